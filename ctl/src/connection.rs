@@ -1,5 +1,5 @@
-//! Decides which schedulers to connect to, and with which certificate: by the flags,
-//! the environment, and the sockets that are on this machine.
+//! Resolves which schedulers to connect to, and with which certificates, from flags, environment variables
+//! and local sockets.
 
 use clap::Args;
 use dray_local::{DEFAULT_DIR, sockets};
@@ -7,32 +7,35 @@ use dray_proto::tls;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The socket of a scheduler that runs as a system service.
+/// The API socket of a scheduler that runs as a system service.
 const SYSTEM_SOCKET: &str = "/run/dray-scheduler/api.sock";
 
-/// The flags about the connection, which every command has.
+/// Global flags that select the cluster and the client certificate.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct Connection {
-    /// Address of a scheduler; may be given several times [env: DRAY_SERVER, separated by commas]
+    /// Name of the context to use, instead of the current one (see `clusterctl context`) [env: DRAY_CONTEXT]
+    #[arg(long, global = true, value_name = "CONTEXT")]
+    pub(crate) context: Option<String>,
+    /// Scheduler address; can be repeated [env: DRAY_SERVER, comma-separated]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub(crate) server: Vec<String>,
-    /// Unix socket of a scheduler on this machine [env: DRAY_SOCKET]
+    /// Path to the Unix socket of a local scheduler [env: DRAY_SOCKET]
     #[arg(long, global = true, value_name = "PATH")]
     pub(crate) socket: Option<PathBuf>,
-    /// Directory with your ca.pem, cert.pem and key.pem [env: DRAY_CONTEXT]
+    /// Directory containing ca.pem, cert.pem and key.pem [env: DRAY_CERT_DIR]
     #[arg(long, global = true, value_name = "DIR")]
-    pub(crate) context: Option<PathBuf>,
-    /// Certificate of the cluster's authority, instead of ca.pem
+    pub(crate) cert_dir: Option<PathBuf>,
+    /// Path to the cluster's CA certificate (overrides ca.pem)
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
-    /// Your certificate, instead of cert.pem
+    /// Path to the client certificate (overrides cert.pem)
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
-    /// Key of your certificate, instead of key.pem
+    /// Path to the client key (overrides key.pem)
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// How long the command may take, for instance 10s or 2m. If not given: 30s for each request, no limit for waiting
+    /// Time limit for the command, e.g. 10s or 2m (default: 30s per request, no limit when waiting)
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Option<Duration>,
 }
@@ -40,67 +43,66 @@ pub(crate) struct Connection {
 /// The schedulers to connect to, in the order in which they are tried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Endpoints {
-    /// Sockets of schedulers on this machine.
+    /// Unix sockets of schedulers on this machine.
     Sockets(Vec<PathBuf>),
-    /// Addresses of schedulers, and the certificates for connecting to them.
+    /// TCP addresses of schedulers, and the TLS certificates to connect with.
     Servers {
         /// The address of each scheduler, as `HOST:PORT`.
         servers: Vec<String>,
-        /// The files with the certificates.
-        files: tls::Files,
+        files: tls::CertificateFiles,
     },
 }
 
-/// Why there is no scheduler to connect to.
+/// An error in resolving which schedulers to connect to.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EndpointsError {
     /// `--server` was given without certificates.
     #[error(
-        "--server needs certificates: add --context DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key"
+        "--server requires certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key"
     )]
     NoCertificates,
-    /// Certificates were named, but a socket would be used, where they count for nothing.
-    #[error("--context, --ca, --cert and --key need --server HOST:PORT: a Unix socket takes no certificate")]
-    UnusedCertificates,
-    /// No scheduler was named, and none was found on this machine.
+    /// Certificates were given, but the connection would use a Unix socket, which ignores them.
     #[error(
-        "no cluster found: there is no local cluster in {local}, and no scheduler at {SYSTEM_SOCKET}\n\
-         start a local cluster with `clusterctl local up`, or name a scheduler with --server HOST:PORT or --socket PATH"
+        "--cert-dir, --ca, --cert and --key require --server HOST:PORT: Unix sockets do not use certificates"
+    )]
+    UnusedCertificates,
+    /// No scheduler was specified, and none was found on this machine.
+    #[error(
+        "no cluster found: no local cluster in {local} and no scheduler at {SYSTEM_SOCKET}\n\
+        start a local cluster with `clusterctl local up`, or specify a scheduler with --server HOST:PORT or --socket PATH"
     )]
     NoCluster {
-        /// The directory in which a local cluster was looked for.
+        /// The directory that was searched for a local cluster.
         local: String,
     },
 }
 
-/// What the choice of schedulers depends on besides the flags.
-pub(crate) struct Surroundings<'a> {
+/// Access to environment variables and the file system, injectable for tests.
+pub(crate) struct HostEnv<'a> {
     /// Reads an environment variable.
     pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
-    /// Lists the sockets of the local cluster in a directory, in the order of its schedulers.
+    /// Lists the scheduler API sockets of the local (single-machine) cluster in the given directory, in
+    /// scheduler order.
     pub(crate) sockets: &'a dyn Fn(&Path) -> Vec<PathBuf>,
     /// Whether a file exists.
     pub(crate) exists: &'a dyn Fn(&Path) -> bool,
 }
 
 impl Connection {
-    /// Decides which schedulers to connect to: by the flags, else by the environment, else by the sockets on this machine.
+    /// Resolves the schedulers to connect to from flags, then environment variables, then local sockets.
     pub(crate) fn endpoints(&self) -> Result<Endpoints, EndpointsError> {
-        self.endpoints_in(&Surroundings {
-            variable: &variable,
-            sockets: &sockets,
-            exists: &|path| path.exists(),
-        })
+        self.endpoints_in(&HostEnv { variable: &variable, sockets: &sockets, exists: &|path| path.exists() })
     }
 
-    /// The directory of the local cluster that the user means, even if none runs there; `None` if the user means another
-    /// cluster.
+    /// Returns the directory of the local (single-machine) cluster that the flags and environment select,
+    /// whether or not it is running, or `None` if they select another cluster.
     pub(crate) fn local_dir(&self) -> Option<PathBuf> {
         self.local_dir_in(&variable)
     }
 
     fn local_dir_in(&self, variable: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
         let local = local_dir(variable);
+        let variable = |name| variable(name).filter(|_| self.context.is_none());
         let by_variable = || variable("DRAY_SOCKET").map(PathBuf::from);
         let meant = match &self.socket {
             Some(socket) => socket.starts_with(&local),
@@ -113,53 +115,56 @@ impl Connection {
         meant.then_some(local)
     }
 
-    fn endpoints_in(&self, around: &Surroundings<'_>) -> Result<Endpoints, EndpointsError> {
+    fn endpoints_in(&self, host: &HostEnv<'_>) -> Result<Endpoints, EndpointsError> {
         let has_certificate =
-            [&self.context, &self.ca, &self.cert, &self.key].into_iter().any(Option::is_some);
-        match self.choose(around)? {
+            [&self.cert_dir, &self.ca, &self.cert, &self.key].into_iter().any(Option::is_some);
+        match self.choose(host)? {
             Endpoints::Sockets(_) if has_certificate => Err(EndpointsError::UnusedCertificates),
             endpoints => Ok(endpoints),
         }
     }
 
-    fn choose(&self, around: &Surroundings<'_>) -> Result<Endpoints, EndpointsError> {
-        let local = local_dir(around.variable);
+    fn choose(&self, host: &HostEnv<'_>) -> Result<Endpoints, EndpointsError> {
+        let local = local_dir(host.variable);
         if let Some(socket) = &self.socket {
             return Ok(Endpoints::Sockets(vec![socket.clone()]));
         }
         if !self.server.is_empty() {
-            return self.with_certificates(self.server.clone(), &local, around);
+            return self.with_certificates(self.server.clone(), &local, host);
         }
-        if let Some(socket) = (around.variable)("DRAY_SOCKET") {
+        // `--context default` has no address, but still overrides the environment.
+        let variable = |name| (host.variable)(name).filter(|_| self.context.is_none());
+        if let Some(socket) = variable("DRAY_SOCKET") {
             return Ok(Endpoints::Sockets(vec![socket.into()]));
         }
-        if let Some(servers) = (around.variable)("DRAY_SERVER") {
+        if let Some(servers) = variable("DRAY_SERVER") {
             let servers = servers.split(',').map(|server| server.trim().to_owned()).collect();
-            return self.with_certificates(servers, &local, around);
+            return self.with_certificates(servers, &local, host);
         }
-        let mut sockets = (around.sockets)(&local);
-        sockets.extend(Some(PathBuf::from(SYSTEM_SOCKET)).filter(|path| (around.exists)(path)));
+        let mut sockets = (host.sockets)(&local);
+        sockets.extend(Some(PathBuf::from(SYSTEM_SOCKET)).filter(|path| (host.exists)(path)));
         if sockets.is_empty() {
             return Err(EndpointsError::NoCluster { local: local.display().to_string() });
         }
         Ok(Endpoints::Sockets(sockets))
     }
 
-    /// Adds the certificates: each by its flag, else from the context, else from the local cluster.
+    /// Resolves each certificate file for `servers` from its flag, then the certificate directory, then the local
+    /// cluster's admin directory.
     fn with_certificates(
         &self,
         servers: Vec<String>,
         local: &Path,
-        around: &Surroundings<'_>,
+        host: &HostEnv<'_>,
     ) -> Result<Endpoints, EndpointsError> {
-        let admin = Some(local.join("admin")).filter(|dir| (around.exists)(dir));
-        let named = self.context.clone().or_else(|| (around.variable)("DRAY_CONTEXT").map(PathBuf::from));
+        let admin = Some(local.join("admin")).filter(|dir| (host.exists)(dir));
+        let named = self.cert_dir.clone().or_else(|| (host.variable)("DRAY_CERT_DIR").map(PathBuf::from));
         let context = named.or(admin);
         let file = |flag: &Option<PathBuf>, name: &str| {
             let inside = || context.as_ref().map(|dir| dir.join(name));
             flag.clone().or_else(inside).ok_or(EndpointsError::NoCertificates)
         };
-        let files = tls::Files {
+        let files = tls::CertificateFiles {
             ca: file(&self.ca, "ca.pem")?,
             cert: file(&self.cert, "cert.pem")?,
             key: file(&self.key, "key.pem")?,
@@ -168,8 +173,8 @@ impl Connection {
     }
 }
 
-/// Reads an environment variable. An empty variable counts as not set.
-fn variable(name: &str) -> Option<String> {
+/// Reads an environment variable, treating an empty value as unset.
+pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
@@ -182,7 +187,7 @@ mod tests {
     use super::*;
 
     fn decide(flags: &Connection, variables: &[(&str, &str)], there: &[&str]) -> String {
-        let around = Surroundings {
+        let around = HostEnv {
             variable: &|name| variables.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned()),
             sockets: &|dir| {
                 let sockets = (1..=2).map(|n| dir.join(format!("scheduler-{n}/api.sock")));
@@ -198,11 +203,11 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_environment_over_what_there_is() {
+    fn flags_override_environment_and_discovery() {
         let none = Connection::default();
         let socket = Connection { socket: Some("/s".into()), ..Default::default() };
         let server = Connection { server: vec!["a:1".into()], ..Default::default() };
-        let context = Connection { context: Some("/c".into()), ..server.clone() };
+        let context = Connection { cert_dir: Some("/c".into()), ..server.clone() };
         let key = Connection { key: Some("/k".into()), ..context.clone() };
         let local = ["/l/scheduler-2/api.sock", "/l/admin", SYSTEM_SOCKET];
         let at = ("DRAY_LOCAL_DIR", "/l");
@@ -211,7 +216,7 @@ mod tests {
                 &none,
                 vec![],
                 vec![],
-                "no cluster found: there is no local cluster in /var/lib/dray/local, and no scheduler at /run/dray-scheduler/api.sock",
+                "no cluster found: no local cluster in /var/lib/dray/local and no scheduler at /run/dray-scheduler/api.sock",
             ),
             (
                 &none,
@@ -222,7 +227,7 @@ mod tests {
             (&none, vec![("DRAY_SOCKET", "/e")], local.to_vec(), r#"["/e"]"#),
             (
                 &none,
-                vec![("DRAY_SERVER", "a:1, b:2"), ("DRAY_CONTEXT", "/c")],
+                vec![("DRAY_SERVER", "a:1, b:2"), ("DRAY_CERT_DIR", "/c")],
                 vec![],
                 r#"["a:1", "b:2"] /c/key.pem"#,
             ),
@@ -232,21 +237,23 @@ mod tests {
                 &server,
                 vec![("DRAY_SOCKET", "/e")],
                 vec![],
-                "--server needs certificates: add --context DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key",
+                "--server requires certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key",
             ),
-            (&context, vec![("DRAY_CONTEXT", "/x")], vec![], r#"["a:1"] /c/key.pem"#),
+            (&context, vec![("DRAY_CERT_DIR", "/x")], vec![], r#"["a:1"] /c/key.pem"#),
             (&key, vec![], vec![], r#"["a:1"] /k"#),
         ];
         for (flags, variables, there, expected) in table {
             assert_eq!(decide(flags, &variables, &there), expected);
         }
+        let default = Connection { context: Some("default".into()), ..Default::default() };
+        assert!(decide(&default, &[("DRAY_SERVER", "prod:1"), at], &local).contains("/l/scheduler-2"));
         let only_context = Connection { server: Vec::new(), ..context };
-        assert!(decide(&only_context, &[at], &local).contains("need --server"));
+        assert!(decide(&only_context, &[at], &local).contains("require --server"));
         assert_eq!(decide(&only_context, &[("DRAY_SERVER", "a:1")], &[]), r#"["a:1"] /c/key.pem"#);
     }
 
     #[test]
-    fn a_local_cluster_is_meant_unless_another_one_is_named() {
+    fn defaults_to_local_cluster() {
         let named = |server: &[&str], socket: Option<&str>| Connection {
             server: server.iter().map(|server| (*server).to_owned()).collect(),
             socket: socket.map(PathBuf::from),

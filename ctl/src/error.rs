@@ -1,39 +1,39 @@
-//! The errors of requests to the cluster, in words for people.
+//! Errors of API requests, formatted for users.
 
 use dray_proto::status::details;
 use std::fmt;
 use tonic::{Code, Status};
 
-/// Why a request failed.
+/// The error of a failed API request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    /// No scheduler answered.
+    /// No scheduler responded.
     #[error(
-        "no scheduler answers; tried:{}\n\
-         if they run, they may have lost their majority: `clusterctl cluster status` shows that\n\
-         check that the cluster runs (`clusterctl local status`), or name another scheduler with --server HOST:PORT or --socket PATH",
+        "unable to connect to any scheduler; tried:{}\n\
+        if the schedulers are running, they may have lost quorum: see `clusterctl cluster status`\n\
+        check that the cluster is running (`clusterctl local status`), or specify another scheduler with --server HOST:PORT or --socket PATH",
         .tried.iter().map(|(place, trouble)| format!("\n  {place}: {trouble}")).collect::<String>()
     )]
-    NoAnswer {
-        /// Each scheduler, and why it didn't answer.
+    Unreachable {
+        /// The address of each scheduler tried, and its error.
         tried: Vec<(String, String)>,
     },
-    /// The cluster refused.
+    /// The cluster rejected the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
 }
 
 impl CallError {
-    /// The code of the cluster's answer, if it gave one.
+    /// Returns the gRPC code of the cluster's response, if there was one.
     pub(crate) fn code(&self) -> Option<Code> {
         match self {
-            CallError::NoAnswer { .. } => None,
+            CallError::Unreachable { .. } => None,
             CallError::Refused(refusal) => Some(refusal.0.code()),
         }
     }
 }
 
-/// A status from the cluster, shown as text for people.
+/// A gRPC error status from the cluster, displayed as a user-facing message.
 #[derive(Debug)]
 pub(crate) struct Refusal(pub(crate) Box<Status>);
 
@@ -52,9 +52,9 @@ impl fmt::Display for Refusal {
         match details.violations.as_slice() {
             [] => write!(f, "{} ({reason})", self.0.message())?,
             [only] => write!(f, "{}: {} ({reason})", only.field, only.problem)?,
-            several => {
-                write!(f, "the request can't be used ({reason}):")?;
-                for violation in several {
+            violations => {
+                write!(f, "the request is invalid ({reason}):")?;
+                for violation in violations {
                     write!(f, "\n  {}: {}", violation.field, violation.problem)?;
                 }
             }
@@ -63,7 +63,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// A code's name as the protocol spells it.
+/// Returns the name of a gRPC status code.
 fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "Ok",
@@ -86,14 +86,14 @@ fn code_name(code: Code) -> &'static str {
     }
 }
 
-/// What the user can do about a refusal, where that isn't obvious.
+/// Returns a hint for status codes whose remedy isn't obvious.
 fn hint(code: Code) -> Option<&'static str> {
     match code {
-        Code::Unauthenticated => Some(
-            "hint: use the certificate of a user that this cluster's authority has signed (--context, or --cert and --key)",
-        ),
+        Code::Unauthenticated => {
+            Some("hint: use a user certificate signed by this cluster's CA (--cert-dir, or --cert and --key)")
+        }
         Code::Unimplemented => Some(
-            "hint: the scheduler is older than this clusterctl and doesn't know this request; see `clusterctl version`",
+            "hint: the scheduler is older than clusterctl and does not support this request; see `clusterctl version`",
         ),
         Code::Ok
         | Code::Cancelled
@@ -113,30 +113,30 @@ fn hint(code: Code) -> Option<&'static str> {
     }
 }
 
-/// The command line makes no sense. `clusterctl` exits with 2.
+/// A command-line usage error. `clusterctl` exits with code 2.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Usage(pub(crate) String);
+pub(crate) struct UsageError(pub(crate) String);
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use dray_model::validate::Violation;
-    use dray_proto::convert::Invalid;
+    use dray_proto::convert::ValidationError;
     use dray_proto::status::with_reason;
 
     #[test]
-    fn refusals_are_told_to_people() {
+    fn formats_refusals() {
         let violation = |field: &str| Violation { field: field.into(), problem: "is bad".into() };
-        let two = Invalid { violations: vec![violation("a"), violation("b[0]")] };
+        let two = ValidationError { violations: vec![violation("a"), violation("b[0]")] };
         for (status, text) in [
             (
                 with_reason(Code::NotFound, "UnknownTask", "there is no task x-0"),
                 "there is no task x-0 (UnknownTask)",
             ),
             (Status::new(Code::Aborted, "changed"), "changed (Aborted)"),
-            (Invalid::field("task", "is bad").into(), "task: is bad (Invalid)"),
-            (two.into(), "the request can't be used (Invalid):\n  a: is bad\n  b[0]: is bad"),
+            (ValidationError::field("task", "is bad").into(), "task: is bad (Invalid)"),
+            (two.into(), "the request is invalid (Invalid):\n  a: is bad\n  b[0]: is bad"),
         ] {
             assert_eq!(CallError::from(Refusal::from(status)).to_string(), text);
         }

@@ -1,14 +1,15 @@
 //! Reads manifests: YAML or JSON, from files, directories or standard input.
 //!
-//! All manifests are read and checked before anything is sent to the cluster. All
-//! problems are reported together, each with its file, line, column and field.
+//! All manifests are parsed and validated before anything is sent to the cluster. All problems are reported
+//! together, each with its file, line, column and field.
 //!
 //! ```text
-//! source (bytes, limits) -> index (where each field is) -> parse (types) -> check (meaning)
+//! source (bytes, size limit) -> index (field positions) -> parse (types) -> validate (semantics)
 //! ```
 
 mod compose;
 mod health;
+mod hints;
 mod index;
 mod parse;
 mod problem;
@@ -20,50 +21,51 @@ mod suggest;
 mod types;
 
 pub(crate) use compose::ComposeArgs;
-pub(crate) use parse::Status;
-pub(crate) use problem::{Problem, Problems};
+pub(crate) use parse::ManifestStatus;
+pub(crate) use problem::{ManifestProblem, ManifestProblems};
 pub(crate) use secret::SecretDocument;
-pub(crate) use spec::Spec;
+pub(crate) use spec::ManifestSpec;
 pub(crate) use types::{API_VERSION, Manifest};
 
 use dray_model::validate::{schedule_violations, violations};
-use index::Index;
-use parse::Parsed;
-use source::Source;
+use index::FieldIndex;
+use parse::ParsedDocument;
+use source::ManifestFile;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// One checked document, and where its fields are.
+/// A parsed workload manifest, with the source position of each field.
 #[derive(Debug, Clone)]
-pub(crate) struct Document {
-    /// The manifest.
+pub(crate) struct WorkloadDocument {
     pub(crate) manifest: Manifest,
-    /// Which version it was made from, if it was read from the cluster.
-    pub(crate) status: Status,
-    source: Arc<Source>,
-    index: Index,
+    /// The version of the workload in the cluster that the manifest is based on, if it came from
+    /// `get -o yaml`.
+    pub(crate) status: ManifestStatus,
+    source: Arc<ManifestFile>,
+    index: FieldIndex,
 }
 
-impl Document {
-    /// Describes a problem with a field. If the field isn't in the document, the problem is shown at its parent.
-    pub(crate) fn problem(&self, field: &str, problem: &str) -> Problem {
-        Problem::at(&self.source, self.index.place(field), field, problem)
+impl WorkloadDocument {
+    /// Builds a manifest error that points at `field`, or at its nearest parent if the document omits the
+    /// field.
+    pub(crate) fn problem(&self, field: &str, problem: &str) -> ManifestProblem {
+        ManifestProblem::at(&self.source, self.index.position(field), field, problem)
     }
 }
 
-/// All documents of a command.
+/// All manifests passed to one `clusterctl` command with `-f`.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
-    /// The workloads, in the order of their documents.
-    pub(crate) workloads: Vec<Document>,
-    /// The secrets and configurations.
+    /// Workload manifests, in the order in which they were read.
+    pub(crate) workloads: Vec<WorkloadDocument>,
+    /// Secret and config manifests.
     pub(crate) secrets: Vec<SecretDocument>,
-    /// The Compose project from which documents were made.
+    /// The Docker Compose project that manifests were generated from, if any.
     pub(crate) project: Option<dray_compose::Project>,
 }
 
-/// Reads and checks all manifests and Compose files that `-f` names.
-pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests, Problems> {
+/// Reads and validates all manifests and Compose files passed with `-f`.
+pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests, ManifestProblems> {
     let (sources, mut problems) = source::read(files);
     let mut all = Manifests::default();
     let (compose_files, sources): (Vec<_>, Vec<_>) =
@@ -74,53 +76,62 @@ pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests,
     problems.extend(all.add_project(compose_files, compose));
     problems.extend(duplicates(&all.workloads));
     if all.workloads.is_empty() && all.secrets.is_empty() && problems.is_empty() {
-        let names: Vec<&str> = files.iter().map(|name| source::shown(name)).collect();
-        problems.push(Problem::of(&names.join(", "), "holds no document; nothing to do"));
+        let names: Vec<&str> = files.iter().map(|name| source::display_name(name)).collect();
+        problems.push(ManifestProblem::in_file(&names.join(", "), "no manifests found; nothing to do"));
     }
-    if problems.is_empty() { Ok(all) } else { Err(Problems(problems)) }
+    if problems.is_empty() { Ok(all) } else { Err(ManifestProblems(problems)) }
 }
 
 impl Manifests {
-    /// Adds the documents of a file, and returns what is wrong with them.
-    fn add(&mut self, source: &Arc<Source>) -> Vec<Problem> {
+    /// Parses and adds the YAML documents of a manifest file, and returns their errors.
+    fn add(&mut self, source: &Arc<ManifestFile>) -> Vec<ManifestProblem> {
         let mut problems = Vec::new();
-        for document in parse::documents(source).unwrap_or_else(|problem| vec![Err(problem)]) {
+        for document in parse::documents(source).unwrap_or_else(|problem| vec![Err(vec![problem])]) {
             match document {
-                Ok(Parsed::Workload(document)) => {
-                    problems.extend(check(&document));
+                Ok(ParsedDocument::Workload(document)) => {
+                    problems.extend(validate(&document));
                     self.workloads.push(*document);
                 }
-                Ok(Parsed::Secret(secret)) if self.secrets.iter().any(|other| other.id == secret.id) => {
-                    problems.push(Problem::of(&source.name, &format!("{} was described already", secret.id)));
+                Ok(ParsedDocument::Secret(secret))
+                    if self.secrets.iter().any(|other| other.id == secret.id) =>
+                {
+                    problems.push(ManifestProblem::in_file(
+                        &source.name,
+                        &format!("{} is already defined", secret.id),
+                    ));
                 }
-                Ok(Parsed::Secret(secret)) => self.secrets.push(secret),
-                Err(problem) => problems.push(problem),
+                Ok(ParsedDocument::Secret(secret)) => self.secrets.push(secret),
+                Err(found) => problems.extend(found),
             }
         }
         problems
     }
 }
 
-/// Checks the meaning of a document.
-fn check(document: &Document) -> Vec<Problem> {
+/// Validates the API version, metadata and spec of a parsed workload.
+fn validate(document: &WorkloadDocument) -> Vec<ManifestProblem> {
     let manifest = &document.manifest;
-    let version = (manifest.api_version != API_VERSION)
-        .then(|| document.problem("apiVersion", &format!("{:?}: write {API_VERSION}", manifest.api_version)));
+    let version = (manifest.api_version != API_VERSION).then(|| {
+        document.problem(
+            "apiVersion",
+            &format!("unsupported version {:?}: must be {API_VERSION}", manifest.api_version),
+        )
+    });
     let mut found = violations(&manifest.metadata.name, &manifest.metadata.labels, &manifest.spec.0);
     found.extend(schedule_violations(&manifest.spec.0));
     let found = found.iter().map(|violation| document.problem(&violation.field, &violation.problem));
     version.into_iter().chain(found).collect()
 }
 
-/// Finds documents with the name of an earlier one.
-fn duplicates(documents: &[Document]) -> Vec<Problem> {
+/// Reports each workload that reuses the name of an earlier one.
+fn duplicates(documents: &[WorkloadDocument]) -> Vec<ManifestProblem> {
     let mut seen = BTreeMap::new();
     let mut problems = Vec::new();
     for document in documents {
-        let place = document.index.place("metadata.name");
+        let place = document.index.position("metadata.name");
         let at = format!("{}:{}", document.source.name, place.line);
         if let Some(first) = seen.get(&document.manifest.metadata.name) {
-            let problem = format!("{:?} was described already at {first}", document.manifest.metadata.name);
+            let problem = format!("{:?} is already defined at {first}", document.manifest.metadata.name);
             problems.push(document.problem("metadata.name", &problem));
         } else {
             seen.insert(document.manifest.metadata.name.clone(), at);

@@ -1,19 +1,20 @@
-//! The kinds of objects that a cluster has, each in a file of its own.
+//! The API object kinds, one per file.
 //!
-//! To add a kind, write a file that implements [`ApiObject`] for the API's message, and add the message's name to the
-//! list below. If the API has a client for this kind, `requests!` writes the methods that use it. Everything that works
-//! with any kind (`get`, `describe`, `delete`, `-o json`, the debug bundle) goes by what that file says.
+//! To add a kind, implement [`ApiObject`] for its API message in a new file, and add the message to `kinds!`
+//! below. If the kind has its own gRPC client, `requests!` generates the request methods. All generic
+//! commands (`get`, `describe`, `delete`, `-o json`, the debug bundle) are driven by that implementation.
 
-/// Implements [`ApiObject::list`], `get`, `watch` and `received` for a kind of object that has a client of its own. `$all`
-/// is the field that contains the objects in the answer to `list`.
+/// Implements [`ApiObject::list`], `get`, `watch` and `received` for a kind that has its own gRPC client.
+/// `$all` is the field of the list response that holds the objects.
 macro_rules! requests {
     ($kind:ident, $client:ident, $all:ident) => {
-        async fn list(channel: super::Channel, request: super::ListRequest) -> super::Answer<Vec<Self>> {
-            let mut client = $client::new(channel).max_decoding_message_size(crate::client::ANSWER_BYTES);
+        async fn list(channel: super::Channel, request: super::ListRequest) -> super::RpcResult<Vec<Self>> {
+            let mut client =
+                $client::new(channel).max_decoding_message_size(crate::client::RESPONSE_BYTES_MAX);
             Ok(client.list(request).await?.map(|answer| answer.$all))
         }
 
-        async fn get(channel: super::Channel, request: super::GetRequest) -> super::Answer<Self> {
+        async fn get(channel: super::Channel, request: super::GetRequest) -> super::RpcResult<Self> {
             $client::new(channel).get(request).await
         }
 
@@ -38,10 +39,10 @@ mod task;
 mod volume;
 mod workload;
 
-pub(crate) use checkpoint::figures;
-pub(crate) use migration::{MigrationView, TermsView, positive};
+pub(crate) use checkpoint::checkpoint_stats;
+pub(crate) use migration::{MigrationParamsView, MigrationView, positive};
 pub(crate) use node::cpu;
-pub(crate) use target::{Target, bare, known_kinds};
+pub(crate) use target::{ObjectSelection, bare_name, known_kinds};
 pub(crate) use task::{is_ready, is_running, status as task_status, tasks_of};
 pub(crate) use workload::{is_job, runs};
 
@@ -56,93 +57,95 @@ use std::pin::Pin;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-/// The type of each kind of object. The API has one message for secrets and configurations, so these two are wrapped.
+/// The Rust type of each object kind. The API has one message for both secrets and configs, so those two are
+/// newtypes.
 mod wire {
     pub(super) use super::secret::{Config, Secret};
     pub(super) use dray_proto::v1::*;
 }
 
-/// The answer of a scheduler.
-pub(crate) type Answer<T> = Result<Response<T>, Status>;
+/// The result of a gRPC call to a scheduler.
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 
-/// A request that only some kinds of objects have.
-type Call<Q, A> = fn(Channel, Q) -> Pin<Box<dyn Future<Output = Answer<A>>>>;
+/// A pointer to an RPC that only some API object kinds support, such as watch or delete.
+type Call<Q, A> = fn(Channel, Q) -> Pin<Box<dyn Future<Output = RpcResult<A>>>>;
 
-/// Opens a stream of changes of one kind of object.
+/// A function that opens a watch stream (change events) for one API object kind.
 pub(crate) type Watch = Call<WatchRequest, Streaming<WatchResponse>>;
 
-/// What commands need to know about a kind of object.
-pub(crate) struct Facts {
-    /// The kind's names: singular, plural and short.
+/// Static metadata about an API object kind (such as workload or node), used by `get`, `describe` and
+/// `delete`.
+pub(crate) struct KindInfo {
+    /// The object kind's names on the command line: singular, plural and short.
     pub(crate) names: [&'static str; 3],
-    /// The titles of the columns of a table.
+    /// Table column headers.
     pub(crate) columns: &'static [&'static str],
-    /// The titles of the further columns of a wide table.
+    /// Additional column headers for `-o wide`.
     pub(crate) wide_columns: &'static [&'static str],
-    /// The kinds of objects that can be part of an object of this kind. `describe` lists them below it, in this order.
-    pub(crate) parts: &'static [Kind],
-    /// How many objects of this kind `describe` lists below another object. It chooses the latest.
-    pub(crate) latest: usize,
-    /// Deletes an object and answers with its name; `None` if users can't delete objects of this kind.
+    /// The kinds of related objects that `describe` lists below an object of this kind, in order.
+    pub(crate) related: &'static [ObjectKind],
+    /// Maximum number of objects of this kind that `describe` lists below another object. The most recent are
+    /// shown.
+    pub(crate) max_listed: usize,
+    /// Deletes an object and returns its name. `None` if users can't delete objects of this kind.
     pub(crate) delete: Option<Call<Deletion, String>>,
 }
 
-/// A request to delete an object.
+/// A request to delete an API object, such as a workload or node.
 #[derive(Debug, Clone)]
 pub(crate) struct Deletion {
-    /// The object's name.
     pub(crate) name: String,
-    /// Delete a node even if it isn't lost, or if tasks wait for it.
+    /// Delete a node even if it hasn't been declared lost, or tasks are waiting for it.
     pub(crate) force: bool,
-    /// Delete a workload's volumes, too.
+    /// Also delete a workload's volumes.
     pub(crate) volumes: bool,
-    /// The id of this write, so that the schedulers do it once even if it is sent again.
+    /// Idempotency key, so that a retried request is applied only once.
     pub(crate) request_id: String,
-    /// Check everything, change nothing.
+    /// Validate the request without applying it (dry run).
     pub(crate) validate_only: bool,
 }
 
-/// The cells of an object's row, and the further cells of a wide table. An empty cell is shown as `-`.
+/// An API object's table row: the default cells and the additional `-o wide` cells. An empty cell is shown as
+/// `-`.
 pub(crate) type Cells = (Vec<String>, Vec<String>);
 
-/// How much an object matters to somebody who looks for a problem. The first matters most.
+/// How relevant an API object is for troubleshooting, most relevant first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Interest {
-    /// The object has failed, or fails again and again.
+pub(crate) enum DebugPriority {
+    /// The API object has failed or keeps failing.
     Failed,
-    /// The object is changing.
-    UnderWay,
-    /// The object is a task that runs.
-    Runs,
-    /// The object is as it should be, and doesn't change.
+    /// The API object is in a transitional state.
+    InProgress,
+    /// The API object is a running task.
+    Running,
+    /// The API object is in its desired state.
     Settled,
 }
 
-/// Everything that is special about a kind of object.
+/// The kind-specific behavior of an API object: how it is fetched and displayed.
 pub(crate) trait ApiObject {
-    /// The facts about this kind.
-    fn facts() -> Facts
+    /// Returns the names, table columns and other static metadata of this API object kind.
+    fn info() -> KindInfo
     where
         Self: Sized;
 
-    /// Asks for all objects of this kind that a selector chooses.
-    async fn list(channel: Channel, request: ListRequest) -> Answer<Vec<Self>>
+    /// Lists the API objects of this kind that match the request's label selector.
+    async fn list(channel: Channel, request: ListRequest) -> RpcResult<Vec<Self>>
     where
         Self: Sized;
 
-    /// Asks for the object with a name.
-    async fn get(channel: Channel, request: GetRequest) -> Answer<Self>
+    /// Fetches an API object by name.
+    async fn get(channel: Channel, request: GetRequest) -> RpcResult<Self>
     where
         Self: Sized,
     {
         let all = Self::list(channel, ListRequest::default()).await?.into_inner();
         let found = all.into_iter().find(|object| object.name() == request.name);
-        let missing =
-            || Status::not_found(format!("there is no {} {}", Self::facts().names[0], request.name));
+        let missing = || Status::not_found(format!("{} {} not found", Self::info().names[0], request.name));
         found.map(Response::new).ok_or_else(missing)
     }
 
-    /// The request that opens a stream of changes; `None` if objects of this kind can't be watched.
+    /// Returns the RPC that opens a watch stream, or `None` if this API object kind can't be watched.
     fn watch() -> Option<Watch>
     where
         Self: Sized,
@@ -150,7 +153,7 @@ pub(crate) trait ApiObject {
         None
     }
 
-    /// Takes an object of this kind out of what a watch has received.
+    /// Extracts an API object of this kind from a watch event.
     fn received(_: Received) -> Option<Self>
     where
         Self: Sized,
@@ -158,104 +161,108 @@ pub(crate) trait ApiObject {
         None
     }
 
-    /// What `-o json` and `-o yaml` show of the object. [`crate::output::view`] has the rules for names and values.
+    /// Returns the object's representation for `-o json` and `-o yaml`. [`crate::render::view`] defines the
+    /// conventions.
     fn view(&self) -> impl Serialize
     where
         Self: Sized;
 
-    /// The object's name, which no other object of its kind has.
+    /// The API object's name, unique within its kind.
     fn name(&self) -> String;
 
-    /// The object's row in a table.
+    /// The API object's row in the table that `clusterctl get` prints.
     fn cells(&self, now_ms: u64) -> Cells;
 
-    /// What is amiss with the object. A narrow table gets a column for it if any object has something to say.
+    /// Describes what is wrong with the API object, if anything. The `clusterctl get` table gains an extra
+    /// column if any object has such a message.
     fn remark(&self, _now_ms: u64) -> String {
         String::new()
     }
 
-    /// Everything that is known about the object, for people.
+    /// Renders the object for `clusterctl describe`.
     fn describe(&self, now_ms: u64) -> anyhow::Result<String>;
 
-    /// Whether the object is part of another one, which has this kind and name.
-    fn is_part_of(&self, _: Kind, _: &str) -> bool {
+    /// Whether this API object belongs to the one with the given kind and name, as a task belongs to its
+    /// workload.
+    fn is_part_of(&self, _: ObjectKind, _: &str) -> bool {
         false
     }
 
-    /// How much the object matters in a debug bundle.
-    fn interest(&self) -> Interest {
-        Interest::Settled
+    /// The API object's priority for inclusion in a debug bundle (diagnostics archive).
+    fn debug_priority(&self) -> DebugPriority {
+        DebugPriority::Settled
     }
 
-    /// The spec of a workload that the object contains. A debug bundle must not have the values of its variables.
+    /// Returns the workload spec embedded in the API object. A debug bundle must redact its environment
+    /// variable values.
     fn spec(&self) -> Option<&wire::WorkloadSpec> {
         None
     }
 
-    /// The spec of a workload that the object contains, for replacing the values of its variables.
+    /// Returns the workload spec embedded in the API object, for redacting its environment variable values.
     fn spec_mut(&mut self) -> Option<&mut wire::WorkloadSpec> {
         None
     }
 
-    /// Texts outside of the spec that may contain values of variables, too.
+    /// Returns the API object's strings outside the workload spec that may also contain environment variable
+    /// values and need redaction.
     fn texts_mut(&mut self) -> Vec<&mut String> {
         Vec::new()
     }
 }
 
-/// Makes [`Kind`] and [`Object`] from a list of the API's messages.
+/// Generates [`ObjectKind`] and [`Object`] from a list of API message types.
 macro_rules! kinds {
     ($($kind:ident),+ $(,)?) => {
-        /// A kind of object.
+        /// A kind of API object.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub(crate) enum Kind { $($kind),+ }
+        pub(crate) enum ObjectKind { $($kind),+ }
 
-        /// An object of any kind.
+        /// An API object of any kind.
         #[derive(Debug, Clone, PartialEq)]
         pub(crate) enum Object { $($kind(wire::$kind)),+ }
 
-        impl Kind {
-            /// All kinds, in the order in which people list them.
-            pub(crate) const ALL: &[Kind] = &[$(Kind::$kind),+];
+        impl ObjectKind {
+            /// All API object kinds, in display order.
+            pub(crate) const ALL: &[ObjectKind] = &[$(ObjectKind::$kind),+];
 
-            /// The facts about this kind.
-            pub(crate) fn facts(self) -> Facts {
-                match self { $(Kind::$kind => <wire::$kind>::facts()),+ }
+            /// Returns the names, table columns and other static metadata of this API object kind.
+            pub(crate) fn facts(self) -> KindInfo {
+                match self { $(ObjectKind::$kind => <wire::$kind>::info()),+ }
             }
 
-            /// The request that opens a stream of changes; `None` if objects of this kind can't be watched.
+            /// Returns the RPC that opens a watch stream, or `None` if this API object kind can't be watched.
             pub(crate) fn watch(self) -> Option<Watch> {
-                match self { $(Kind::$kind => <wire::$kind>::watch()),+ }
+                match self { $(ObjectKind::$kind => <wire::$kind>::watch()),+ }
             }
 
-            /// Takes an object of this kind out of what a watch has received.
+            /// Extracts an API object of this kind from a watch event.
             pub(crate) fn received(self, object: Received) -> Option<Object> {
-                match self { $(Kind::$kind => <wire::$kind>::received(object).map(Object::$kind)),+ }
+                match self { $(ObjectKind::$kind => <wire::$kind>::received(object).map(Object::$kind)),+ }
             }
         }
 
         impl Object {
-            /// The object's kind.
-            pub(crate) fn kind(&self) -> Kind {
-                match self { $(Object::$kind(_) => Kind::$kind),+ }
+            pub(crate) fn kind(&self) -> ObjectKind {
+                match self { $(Object::$kind(_) => ObjectKind::$kind),+ }
             }
         }
 
-        async fn list_by(client: &Client, kind: Kind, request: &ListRequest) -> Result<Vec<Object>, CallError> {
+        async fn list_by(client: &Client, kind: ObjectKind, request: &ListRequest) -> Result<Vec<Object>, CallError> {
             let request = || request.clone();
             match kind {
-                $(Kind::$kind => {
+                $(ObjectKind::$kind => {
                     let all = client.call(|channel| <wire::$kind>::list(channel, request())).await?;
                     Ok(all.into_iter().map(Object::$kind).collect())
                 }),+
             }
         }
 
-        /// Fetches the object with this kind and name.
-        pub(crate) async fn get(client: &Client, kind: Kind, name: &str) -> Result<Object, CallError> {
+        /// Fetches the API object with this kind and name.
+        pub(crate) async fn get(client: &Client, kind: ObjectKind, name: &str) -> Result<Object, CallError> {
             let request = || GetRequest { name: name.to_owned() };
             match kind {
-                $(Kind::$kind => {
+                $(ObjectKind::$kind => {
                     client.call(|channel| <wire::$kind>::get(channel, request())).await.map(Object::$kind)
                 }),+
             }
@@ -289,21 +296,26 @@ macro_rules! kinds {
 
 kinds![Workload, Task, Node, Migration, Checkpoint, Image, Volume, Secret, Config, Event];
 
-/// Fetches all objects of a kind that a selector chooses.
-pub(crate) async fn list(client: &Client, kind: Kind, selector: &str) -> Result<Vec<Object>, CallError> {
+/// Lists the API objects of a kind that match a label selector.
+pub(crate) async fn list(
+    client: &Client,
+    kind: ObjectKind,
+    selector: &str,
+) -> Result<Vec<Object>, CallError> {
     list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: false }).await
 }
 
-/// Fetches what one scheduler last knew of the objects that a selector chooses. This works without a leader.
+/// Lists the API objects that match a label selector from one scheduler's possibly stale copy of the cluster
+/// state. Works without a Raft leader.
 pub(crate) async fn last_known(
     client: &Client,
-    kind: Kind,
+    kind: ObjectKind,
     selector: &str,
 ) -> Result<Vec<Object>, CallError> {
     list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: true }).await
 }
 
-/// An object as programs get it: its kind, then its fields.
+/// The JSON or YAML envelope of an API object: `apiVersion` and `kind`, followed by its fields.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Document<T> {
@@ -313,9 +325,9 @@ struct Document<T> {
     body: T,
 }
 
-impl Kind {
+impl ObjectKind {
     /// The kind's name in the singular, as in `task/redis-0`.
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn singular(self) -> &'static str {
         self.facts().names[0]
     }
 

@@ -1,68 +1,44 @@
-//! Prints everything that `clusterctl` prints.
+//! All output of `clusterctl`.
 //!
-//! Results go to standard output; notes, warnings and errors go to standard error.
-//! Colours appear only on a terminal, and not with `NO_COLOR`.
+//! Results go to stdout; notes, warnings and errors go to stderr. Colors are used only on a terminal, and are
+//! disabled by `NO_COLOR`.
 
 pub(crate) mod describe;
-pub(crate) mod diff;
+pub(crate) mod enum_name;
 pub(crate) mod escape;
+mod format;
+mod jsonpath;
 pub(crate) mod migration;
 pub(crate) mod progress;
-pub(crate) mod status;
 pub(crate) mod table;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub(crate) mod text;
-pub(crate) mod view;
-pub(crate) mod word;
 
-use crate::error::Usage;
-use crate::object::Object;
-use clap::ValueEnum;
+pub(crate) use format::{Encoding, Format};
+
+use crate::error::UsageError;
 use dray_proto::v1::Stream;
 use serde::Serialize;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
-/// How results are shown.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
-    /// A table
-    #[default]
-    Table,
-    /// A table with more columns
-    Wide,
-    /// JSON
-    Json,
-    /// YAML
-    Yaml,
-    /// KIND/NAME, one per line
-    Name,
-}
-
-impl Format {
-    /// Whether the format is for people, and not for programs.
-    pub(crate) fn is_for_people(self) -> bool {
-        matches!(self, Format::Table | Format::Wide)
-    }
-}
-
-/// Standard output and standard error of `clusterctl`.
-pub(crate) struct Out {
+/// Writes to the stdout and stderr of `clusterctl`, with colors if they are terminals.
+pub(crate) struct Printer {
     out: Box<dyn Write + Send>,
     err: Box<dyn Write + Send>,
     out_color: bool,
     err_color: bool,
-    /// Whether progress may move the cursor.
+    /// Whether stderr supports cursor movement, so that progress can be redrawn in place.
     live: bool,
-    /// What `clusterctl` waits for, as it was last printed.
+    /// The most recently printed description of what `clusterctl` is waiting for.
     awaited: String,
 }
 
-/// A colour or weight of text.
+/// A terminal text color or weight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tint {
+pub(crate) enum TextStyle {
     Red,
     Green,
     Yellow,
@@ -70,27 +46,27 @@ pub(crate) enum Tint {
     Bold,
 }
 
-impl Tint {
-    /// Wraps text in the terminal's codes.
+impl TextStyle {
+    /// Wraps text in ANSI escape codes.
     pub(crate) fn paint(self, text: &str) -> String {
         let code = match self {
-            Tint::Bold => 1,
-            Tint::Red => 31,
-            Tint::Green => 32,
-            Tint::Yellow => 33,
-            Tint::Cyan => 36,
+            TextStyle::Bold => 1,
+            TextStyle::Red => 31,
+            TextStyle::Green => 32,
+            TextStyle::Yellow => 33,
+            TextStyle::Cyan => 36,
         };
         format!("\x1b[{code}m{text}\x1b[0m")
     }
 }
 
-impl Out {
-    /// The streams of this process.
-    pub(crate) fn standard() -> Out {
+impl Printer {
+    /// Creates a printer for the process's stdout and stderr.
+    pub(crate) fn standard() -> Printer {
         let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
             || std::env::var_os("TERM").is_some_and(|value| value == "dumb");
         let err_terminal = io::stderr().is_terminal();
-        Out {
+        Printer {
             out: Box::new(io::stdout()),
             err: Box::new(io::stderr()),
             out_color: !plain && io::stdout().is_terminal(),
@@ -100,83 +76,80 @@ impl Out {
         }
     }
 
-    /// What `clusterctl` last said that it waits for; empty if it has never waited.
+    /// Returns the latest progress message that says what `clusterctl` is waiting for, or an empty string if
+    /// it hasn't waited.
     pub(crate) fn awaited(&self) -> &str {
         &self.awaited
     }
 
-    /// Whether progress may be drawn over itself.
+    /// Whether stderr is a terminal on which progress can be redrawn in place.
     pub(crate) fn is_live(&self) -> bool {
         self.live
     }
 
-    /// Prints one line of the result.
+    /// Prints a line to stdout.
     pub(crate) fn line(&mut self, text: impl Display) -> io::Result<()> {
         writeln!(self.out, "{text}")
     }
 
-    /// Prints a piece of the result as it is.
+    /// Writes raw bytes to stdout and flushes.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(bytes)?;
         self.out.flush()
     }
 
-    /// Prints what another program has written to its standard error.
+    /// Writes raw bytes, such as another process's error output, to stderr and flushes.
     pub(crate) fn error_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.err.write_all(bytes)?;
         self.err.flush()
     }
 
-    /// Prints a piece of a container's log to the stream that the container wrote it to. A file or a pipe gets the bytes as they are.
+    /// Writes container log data to the matching stream. Control characters are escaped on a terminal; files
+    /// and pipes get the raw bytes.
     pub(crate) fn log(&mut self, stream: Stream, bytes: &[u8]) -> io::Result<()> {
         let escaped = is_terminal(stream).then(|| escape::log_text(bytes));
         let bytes = escaped.as_ref().map_or(bytes, String::as_bytes);
         if stream == Stream::Stderr { self.error_bytes(bytes) } else { self.bytes(bytes) }
     }
 
-    /// Colours a text for standard output, if colours appear there.
-    pub(crate) fn tinted(&self, tint: Tint, text: &str) -> String {
+    /// Applies a style to text for stdout, if colors are enabled there.
+    pub(crate) fn styled(&self, tint: TextStyle, text: &str) -> String {
         if self.out_color { tint.paint(text) } else { text.to_owned() }
     }
 
-    /// A tick or a cross for standard error.
-    pub(crate) fn mark(&self, went_well: bool) -> String {
-        let (tint, mark) = if went_well { (Tint::Green, "✓") } else { (Tint::Red, "✗") };
+    /// Returns a check mark or a cross, colored for stderr.
+    pub(crate) fn mark(&self, succeeded: bool) -> String {
+        let (tint, mark) = if succeeded { (TextStyle::Green, "✓") } else { (TextStyle::Red, "✗") };
         if self.err_color { tint.paint(mark) } else { mark.to_owned() }
     }
 
-    /// Prints a line to standard error. An error while doing so is ignored.
+    /// Prints a line to stderr, ignoring write errors.
     pub(crate) fn note(&mut self, text: impl Display) {
         let _ = writeln!(self.err, "{text}");
     }
 
-    /// Prints a warning.
+    /// Prints a warning to stderr.
     pub(crate) fn warning(&mut self, text: impl Display) {
-        let label = if self.err_color { Tint::Yellow.paint("warning:") } else { "warning:".into() };
+        let label = if self.err_color { TextStyle::Yellow.paint("warning:") } else { "warning:".into() };
         self.labelled(&label, &text.to_string());
     }
 
-    /// A message may come from an image or from another program. It must not control the terminal.
+    /// Prints a labeled message to stderr, escaping control characters because the text may come from a
+    /// container image or another process.
     fn labelled(&mut self, label: &str, text: &str) {
         let text = escape::printable(text, "\n\t");
         self.note(format_args!("{label} {text}"));
     }
 
-    /// Prints objects. If `single` is set, one object is printed for programs without a list around it.
-    pub(crate) fn objects(&mut self, objects: &[Object], style: Style, single: bool) -> anyhow::Result<()> {
-        match (style.format, objects) {
-            (Format::Table | Format::Wide, _) => self.bytes(table::render(objects, style).as_bytes())?,
-            (Format::Json, [object]) if single => self.json(object)?,
-            (Format::Json, _) => self.json(&view::ListView::of(objects))?,
-            (Format::Yaml, [object]) if single => self.yaml(object)?,
-            (Format::Yaml, _) => self.yaml(&view::ListView::of(objects))?,
-            (Format::Name, _) => {
-                for object in objects {
-                    self.line(format_args!("{}/{}", object.kind().word(), object.name()))?;
-                }
+    /// Prints a value in a machine-readable format: JSON, YAML or a JSONPath template.
+    pub(crate) fn data(&mut self, encoding: Encoding, value: &impl Serialize) -> anyhow::Result<()> {
+        match encoding {
+            Encoding::Json => self.json(value),
+            Encoding::Yaml => self.yaml(value),
+            Encoding::JsonPath(template) => {
+                Ok(self.bytes(template.render(&serde_json::to_value(value)?).as_bytes())?)
             }
         }
-        Ok(())
     }
 
     /// Prints a value as JSON.
@@ -194,32 +167,31 @@ impl Out {
         Ok(self.bytes(yaml(value)?.as_bytes())?)
     }
 
-    /// Prints an error, and returns the exit code: 2 for wrong usage, 1 for any other
-    /// error. An output that nobody reads any more isn't an error.
+    /// Prints an error and returns the exit code: 2 for a usage error, otherwise 1. A broken pipe counts as
+    /// success.
     pub(crate) fn failure(&mut self, error: &anyhow::Error) -> ExitCode {
         if is_broken_pipe(error) {
             return ExitCode::SUCCESS;
         }
-        let label = if self.err_color { Tint::Red.paint("error:") } else { "error:".into() };
+        let label = if self.err_color { TextStyle::Red.paint("error:") } else { "error:".into() };
         self.labelled(&label, &chain(error));
-        ExitCode::from(if error.is::<Usage>() { 2 } else { 1 })
+        ExitCode::from(if error.is::<UsageError>() { 2 } else { 1 })
     }
 }
 
-/// How to show objects.
+/// Options for printing API objects.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Style {
-    /// The format.
+pub(crate) struct PrintOptions {
     pub(crate) format: Format,
-    /// Whether a table has a heading.
+    /// Whether to print table headers.
     pub(crate) headers: bool,
-    /// The present time, to which ages refer.
+    /// The current time in Unix milliseconds, used to compute the AGE column.
     pub(crate) now_ms: u64,
 }
 
-/// Returns a value as YAML, with a line break at its end.
+/// Serializes a value as YAML with a trailing newline.
 pub(crate) fn yaml(value: &impl Serialize) -> anyhow::Result<String> {
-    // A long text stays on one line, as its author wrote it.
+    // Don't fold long strings; keep them as the user wrote them.
     let options = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX };
     let mut text = serde_saphyr::to_string_with_options(value, options)?;
     if !text.ends_with('\n') {
@@ -228,7 +200,7 @@ pub(crate) fn yaml(value: &impl Serialize) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Whether this stream of `clusterctl` is a terminal.
+/// Whether the given output stream of `clusterctl` is a terminal.
 pub(crate) fn is_terminal(stream: Stream) -> bool {
     if stream == Stream::Stderr { io::stderr().is_terminal() } else { io::stdout().is_terminal() }
 }
@@ -238,7 +210,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(broken)
 }
 
-/// The text of an error and its causes. A cause that an earlier text contains is left out.
+/// Formats an error and its causes, skipping any cause that an earlier message already contains.
 fn chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {

@@ -1,57 +1,61 @@
-//! Follows changes of objects, also when the scheduler that sends them is lost.
+//! Watches API objects for changes, reconnecting if the connection to the scheduler is lost.
 //!
-//! If the stream breaks, another scheduler continues it after the last complete
-//! index. If no scheduler has the log from there on, it sends all objects again.
-//! [`Change::Restarted`] announces that.
+//! If the stream breaks, another scheduler resumes it after the last complete log index. If no scheduler
+//! still has the log from that index, all objects are resent, preceded by [`WatchEvent::Restarted`].
 
-use crate::client::{Client, Patience};
-use crate::error::{CallError, Usage};
-use crate::object::{self, Kind, Object};
+use crate::client::{Client, RetryPolicy};
+use crate::error::{CallError, UsageError};
+use crate::object::{self, Object, ObjectKind};
 use dray_proto::v1::watch_response::Object as Received;
 use dray_proto::v1::{WatchRequest, WatchResponse};
 use std::time::Duration;
 use tonic::{Code, Status, Streaming};
 
-/// How long to wait before a broken stream is opened again.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Delay before reopening a broken watch stream.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
-/// What a watch reports.
+/// An event from a watch stream.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Change {
-    /// An object as it is now: it is new, or has changed.
-    Now(Object),
-    /// An object that was removed, as it was last.
+pub(crate) enum WatchEvent {
+    /// A watched API object was added or modified. Holds its current state.
+    Updated(Object),
+    /// A watched API object was removed. Holds its last state.
     Removed(Object),
-    /// All objects that existed at the beginning were reported.
+    /// The watch has delivered all API objects that existed when it started.
     Synced,
-    /// All objects are reported again. Forget what was reported before.
+    /// The watch restarted and will resend all objects. Discard any state built from earlier events.
     Restarted,
 }
 
-/// A stream of changes of one kind of object.
+/// A watch (stream of change events) on one kind of API object, which reconnects if the stream breaks.
 pub(crate) struct Watch<'a> {
     client: &'a Client,
-    kind: Kind,
+    kind: ObjectKind,
     open: object::Watch,
     selector: String,
-    /// The workloads that are watched, or whose tasks are. If the list is empty, all objects of the kind are watched.
+    /// Restricts the watch to these workloads or their tasks. If empty, all objects of the kind are watched.
     workloads: Vec<String>,
     stream: Option<Streaming<WatchResponse>>,
-    /// The index of the last change that was received completely; zero before the first sync.
+    /// Raft log index of the last completely received change, after which a broken watch resumes. Zero until
+    /// the initial list has arrived.
     after: u64,
     synced: bool,
 }
 
 impl<'a> Watch<'a> {
-    /// Opens the stream. It begins with all objects that exist.
-    pub(crate) async fn open(client: &'a Client, kind: Kind, selector: &str) -> anyhow::Result<Watch<'a>> {
+    /// Opens a watch, which first reports all existing objects that match `selector`.
+    pub(crate) async fn open(
+        client: &'a Client,
+        kind: ObjectKind,
+        selector: &str,
+    ) -> anyhow::Result<Watch<'a>> {
         Watch::open_some(client, kind, selector, Vec::new()).await
     }
 
-    /// Opens the stream of some workloads, or of their tasks.
+    /// Opens a watch restricted to the given workloads or their tasks.
     pub(crate) async fn of_workloads(
         client: &'a Client,
-        kind: Kind,
+        kind: ObjectKind,
         workloads: Vec<String>,
     ) -> anyhow::Result<Watch<'a>> {
         Watch::open_some(client, kind, "", workloads).await
@@ -59,32 +63,32 @@ impl<'a> Watch<'a> {
 
     async fn open_some(
         client: &'a Client,
-        kind: Kind,
+        kind: ObjectKind,
         selector: &str,
         workloads: Vec<String>,
     ) -> anyhow::Result<Watch<'a>> {
         let Some(open) = kind.watch() else {
-            return Err(Usage(format!("{} can't be watched", kind.plural())).into());
+            return Err(UsageError(format!("watching {} is not supported", kind.plural())).into());
         };
         let selector = selector.to_owned();
         let mut watch =
             Watch { client, kind, open, selector, workloads, stream: None, after: 0, synced: false };
-        watch.stream = Some(watch.connect(Patience::Short).await?);
+        watch.stream = Some(watch.connect(RetryPolicy::FailFast).await?);
         Ok(watch)
     }
 
-    /// Waits for the next change.
-    pub(crate) async fn next(&mut self) -> Result<Change, CallError> {
+    /// Waits for the next watch event, reconnecting if the stream breaks.
+    pub(crate) async fn next(&mut self) -> Result<WatchEvent, CallError> {
         loop {
             let Some(stream) = &mut self.stream else {
-                match self.connect(Patience::Long).await {
+                match self.connect(RetryPolicy::UntilTimeout).await {
                     Ok(stream) => self.stream = Some(stream),
-                    Err(CallError::Refused(refusal)) => self.broken(*refusal.0).await?,
+                    Err(CallError::Refused(refusal)) => self.handle_stream_error(*refusal.0).await?,
                     Err(error) => return Err(error),
                 }
                 if !self.synced {
                     self.after = 0;
-                    return Ok(Change::Restarted);
+                    return Ok(WatchEvent::Restarted);
                 }
                 continue;
             };
@@ -95,58 +99,58 @@ impl<'a> Watch<'a> {
                     }
                 }
                 Ok(None) => self.pause().await,
-                Err(status) => self.broken(status).await?,
+                Err(status) => self.handle_stream_error(status).await?,
             }
         }
     }
 
-    /// Whether the user has set no limit to the waiting.
+    /// Whether the watch has no time limit, i.e. `--timeout` wasn't given.
     pub(crate) fn is_endless(&self) -> bool {
         self.client.wait_limit().is_none()
     }
 
-    /// Waits until a scheduler would serve the watch, or refuses it for good.
+    /// Waits until a scheduler accepts the watch or rejects it with a non-retryable error.
     pub(crate) async fn until_served(&self) {
         loop {
-            match self.connect(Patience::Long).await {
-                Err(CallError::NoAnswer { .. }) => {}
-                Err(CallError::Refused(refusal)) if Client::may_try_again(&refusal.0) => {}
+            match self.connect(RetryPolicy::UntilTimeout).await {
+                Err(CallError::Unreachable { .. }) => {}
+                Err(CallError::Refused(refusal)) if Client::is_retryable(&refusal.0) => {}
                 Ok(_) | Err(CallError::Refused(_)) => return,
             }
         }
     }
 
-    fn receive(&mut self, response: WatchResponse) -> Option<Change> {
+    fn receive(&mut self, response: WatchResponse) -> Option<WatchEvent> {
         if self.synced || matches!(response.object, Some(Received::Synced(_))) {
             self.after = self.after.max(response.index);
         }
         let object = match response.object? {
             Received::Synced(_) => {
                 self.synced = true;
-                return Some(Change::Synced);
+                return Some(WatchEvent::Synced);
             }
             object => self.kind.received(object)?,
         };
-        Some(if response.removed { Change::Removed(object) } else { Change::Now(object) })
+        Some(if response.removed { WatchEvent::Removed(object) } else { WatchEvent::Updated(object) })
     }
 
     async fn pause(&mut self) {
         self.stream = None;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 
-    /// Waits before a broken stream is opened again; fails if that makes no sense.
-    async fn broken(&mut self, status: Status) -> Result<(), CallError> {
+    /// Handles a stream error: waits before reconnecting, or fails if the error isn't retryable.
+    async fn handle_stream_error(&mut self, status: Status) -> Result<(), CallError> {
         if status.code() == Code::OutOfRange {
             self.synced = false;
-        } else if !Client::may_try_again(&status) {
+        } else if !Client::is_retryable(&status) {
             return Err(CallError::Refused(status.into()));
         }
         self.pause().await;
         Ok(())
     }
 
-    async fn connect(&self, patience: Patience) -> Result<Streaming<WatchResponse>, CallError> {
+    async fn connect(&self, retry: RetryPolicy) -> Result<Streaming<WatchResponse>, CallError> {
         let after_index = if self.synced { self.after } else { 0 };
         let request = || WatchRequest {
             label_selector: self.selector.clone(),
@@ -154,6 +158,6 @@ impl<'a> Watch<'a> {
             workloads: self.workloads.clone(),
         };
         let open = |channel| (self.open)(channel, request());
-        self.client.call_with(patience, Some(crate::client::ATTEMPT), open).await
+        self.client.call_with(retry, Some(crate::client::ATTEMPT_TIMEOUT), open).await
     }
 }

@@ -1,28 +1,28 @@
-//! Checkpoints: files from which a container can be made as it was at one moment.
+//! Checkpoint files, from which a container can be restored to its state at a point in time.
 //!
 //! ```text
-//! take:    what the source of a move sends -> [Writer] -> a file
-//! restore: a file, and those that it builds on -> [Chain] -> what the target of a move receives
+//! take:    migration stream -> CheckpointWriter -> checkpoint file
+//! restore: checkpoint file and its bases -> CheckpointChain -> migration stream
 //! ```
 
 mod blocks;
 mod format;
-mod keep;
 mod reader;
 mod store;
+mod sync;
 #[cfg(test)]
 mod tests;
 mod writer;
 
-pub(crate) use format::{Header, Trailer};
-pub(crate) use keep::{chain, find, keep, refresh};
-pub(crate) use reader::Chain;
-pub(crate) use store::{Store, create, describe};
-pub(crate) use writer::Writer;
+pub(crate) use format::{CheckpointHeader, CheckpointTrailer};
+pub(crate) use reader::CheckpointChain;
+pub(crate) use store::{CheckpointStore, create, describe};
+pub(crate) use sync::{ensure_chain, refresh, scan_store, sync_store};
+pub(crate) use writer::CheckpointWriter;
 
-use crate::expected::Expected;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
+use crate::pending_imports::PendingImports;
 use anyhow::Result;
 use dray_model::ids::CheckpointName;
 use std::collections::BTreeMap;
@@ -34,43 +34,44 @@ use tokio::sync::{Mutex, watch};
 pub(crate) struct Checkpoints {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
-    pub(crate) store: Arc<Store>,
-    /// The files in the store, with their digests.
-    kept: watch::Sender<BTreeMap<CheckpointName, String>>,
-    /// Checkpoints that were imported here and aren't assigned yet.
-    pub(crate) expected: Expected<CheckpointName>,
-    /// Locked while a file is fetched, so that no file is fetched twice at once.
+    pub(crate) store: Arc<CheckpointStore>,
+    /// Digest of each checkpoint file stored on this node.
+    digests: watch::Sender<BTreeMap<CheckpointName, String>>,
+    /// Checkpoints that were imported on this node, but that the scheduler has not listed in the node's
+    /// assignment (desired state) yet.
+    pub(crate) expected: PendingImports<CheckpointName>,
+    /// Held while a checkpoint is downloaded, so that the same file is never fetched twice concurrently.
     fetching: Arc<Mutex<()>>,
 }
 
 impl Checkpoints {
-    /// Opens the store in the data directory.
+    /// Opens the checkpoint store in the data directory.
     pub(crate) fn open(machine: &Machine, node: &NodeHandle) -> Result<Checkpoints> {
         Ok(Checkpoints {
-            store: Arc::new(Store::open(machine.config.data_dir.join("checkpoints"))?),
+            store: Arc::new(CheckpointStore::open(machine.config.data_dir.join("checkpoints"))?),
             machine: machine.clone(),
             node: node.clone(),
-            kept: watch::Sender::default(),
-            expected: Expected::new(),
+            digests: watch::Sender::default(),
+            expected: PendingImports::new(),
             fetching: Arc::default(),
         })
     }
 
-    /// The digest of a checkpoint's file, if the file is in the store.
+    /// Returns the digest of a checkpoint's file, or `None` if this node does not have the file.
     pub(crate) fn digest(&self, name: &CheckpointName) -> Option<String> {
-        self.kept.borrow().get(name).cloned()
+        self.digests.borrow().get(name).cloned()
     }
 
-    /// A receiver that wakes when the files in the store change.
+    /// Subscribes to changes to the set of stored checkpoint files.
     pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<CheckpointName, String>> {
-        self.kept.subscribe()
+        self.digests.subscribe()
     }
 
-    /// Runs work with the store that blocks on a thread of its own.
+    /// Runs a blocking operation on the node's checkpoint files on a worker thread.
     pub(crate) async fn blocking<T, F>(&self, work: F) -> Result<T>
     where
         T: Send + 'static,
-        F: FnOnce(&Store) -> Result<T> + Send + 'static,
+        F: FnOnce(&CheckpointStore) -> Result<T> + Send + 'static,
     {
         let store = self.store.clone();
         self.machine.blocking(move |_| work(&store)).await

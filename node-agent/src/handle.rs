@@ -1,11 +1,10 @@
-//! The way to the node task for every other part of the agent.
+//! The handle through which the rest of the agent talks to the node actor.
 //!
-//! The node task (`node`) owns what is assigned to this node and what is observed on it. By a [`NodeHandle`]
-//! everybody can read the assignment and tell the node task what has happened. Only the node task changes the
-//! assignment.
+//! The node actor (`node`) owns this node's assignment and observed state. With a [`NodeHandle`], any module
+//! can read the assignment and send events to the actor. Only the actor changes the assignment.
 
-use crate::machine::Place;
-use agent_core::Event;
+use crate::machine::NodeAddressing;
+use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result};
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
@@ -14,90 +13,93 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-/// How many messages may wait for the node task.
-const MESSAGES: usize = 256;
-/// How many warnings may wait for a leader. Further ones are only logged.
+/// Capacity of the message queue of the node actor (the agent's main event loop).
+const MAILBOX_CAPACITY: usize = 256;
+/// Maximum number of warnings queued for the leader. Further warnings are only logged.
 const WARNINGS_MAX: usize = 100;
 
-/// What the node task can be told.
+/// A message to the node actor, the event loop that owns this node's desired and observed state.
 #[derive(Debug)]
-pub(crate) enum Message {
-    /// A session with the leader has begun.
+pub(crate) enum NodeMessage {
+    /// A session with the leader was established.
     Joined {
-        /// This node's place in the cluster.
-        place: Place,
-        /// How long a lease lasts, in milliseconds.
+        /// The cluster's address range and this node's address in it.
+        place: NodeAddressing,
         lease_ms: u64,
     },
-    /// The leader has assigned something else to this node.
+    /// The leader sent a new assignment (desired state) for this node.
     Assigned(Box<Assignment>),
     /// The lease of this node's containers was renewed.
-    Renewed,
-    /// Something happened to an instance.
-    Happened(InstanceId, Event),
-    /// One of an instance's several containers has begun or ended.
-    Containers(InstanceId),
-    /// The shim of an instance didn't answer before. It answers now, or it is gone.
-    Found(InstanceId),
-    /// Another node wants to send the task of a migration. The answer is empty if this node isn't prepared for that.
-    Receive(MigrationId, NodeName, oneshot::Sender<Option<Incoming>>),
+    LeaseRenewed,
+    /// A lifecycle event of a task instance on this node.
+    InstanceEvent(InstanceId, InstanceEvent),
+    /// One container of a multi-container task instance started or exited.
+    ContainersChanged(InstanceId),
+    /// The previously unresponsive shim (container parent process) of a task instance has responded, or is
+    /// confirmed dead.
+    ShimResolved(InstanceId),
+    /// A source node wants to start a migration's transfer. The reply is `None` if this node is not prepared
+    /// for the migration.
+    Receive(MigrationId, NodeName, oneshot::Sender<Option<IncomingMigration>>),
 }
 
-/// The permission to receive a task, given by the node task.
+/// Permission to receive a migrating task, granted by the node actor (the agent's main event loop).
 #[derive(Debug)]
-pub(crate) struct Incoming {
-    /// The instance that the task becomes on this node.
+pub(crate) struct IncomingMigration {
+    /// The ID that the migrating task will have on this node: the task and its new fencing epoch.
     pub(crate) id: InstanceId,
     pub(crate) migration: MigrationAssignment,
-    /// Cancelled when the task isn't wanted here any more.
+    /// Cancelled when the task is no longer wanted on this node.
     pub(crate) cancel: CancellationToken,
 }
 
-/// Reaches the node task. Cheap to clone.
+/// Handle for reading the node's assignment (desired state) and sending messages to the node actor (the
+/// agent's main event loop). Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeHandle {
     assignment: watch::Receiver<Arc<Assignment>>,
-    messages: mpsc::Sender<Message>,
-    /// The warnings that the leader hasn't been sent yet.
+    messages: mpsc::Sender<NodeMessage>,
+    /// Warnings not yet sent to the leader.
     warnings: Arc<Mutex<Vec<NodeWarning>>>,
 }
 
-/// The node task's ends of the channels that all handles share.
+/// The node actor's ends of the channels behind [`NodeHandle`].
 #[derive(Debug)]
-pub(crate) struct NodeEnds {
+pub(crate) struct NodeChannels {
     pub(crate) assignment: watch::Sender<Arc<Assignment>>,
-    pub(crate) messages: mpsc::Receiver<Message>,
+    pub(crate) messages: mpsc::Receiver<NodeMessage>,
 }
 
 impl NodeHandle {
-    /// Makes the channels: a handle for everybody, and the other ends for the node task.
-    pub(crate) fn new() -> (NodeHandle, NodeEnds) {
+    /// Creates a handle, and the opposite channel ends for the node actor.
+    pub(crate) fn new() -> (NodeHandle, NodeChannels) {
         let (assignment, assigned) = watch::channel(Arc::default());
-        let (sender, messages) = mpsc::channel(MESSAGES);
+        let (sender, messages) = mpsc::channel(MAILBOX_CAPACITY);
         let handle = NodeHandle { assignment: assigned, messages: sender, warnings: Arc::default() };
-        (handle, NodeEnds { assignment, messages })
+        (handle, NodeChannels { assignment, messages })
     }
 
-    /// The assignment that the node task has accepted last.
+    /// The latest assignment (this node's desired state) that the agent has accepted.
     pub(crate) fn assignment(&self) -> Arc<Assignment> {
         self.assignment.borrow().clone()
     }
 
-    /// A receiver that wakes at each change of the assignment from now on.
+    /// Subscribes to future changes of the node's assignment (desired state).
     pub(crate) fn watch_assignment(&self) -> watch::Receiver<Arc<Assignment>> {
         let mut assignment = self.assignment.clone();
         assignment.mark_unchanged();
         assignment
     }
 
-    /// The assigned task of an instance. An error if the task was taken from this node, or given to it anew.
+    /// Looks up a task instance in the node's assignment (desired state). Fails if the task was unassigned,
+    /// or reassigned with a new fencing epoch.
     pub(crate) fn task(&self, id: &InstanceId) -> Result<TaskAssignment> {
         let assignment = self.assignment.borrow();
         let task = assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch);
-        task.cloned().with_context(|| format!("{id} is no longer assigned"))
+        task.cloned().with_context(|| format!("task {id} is no longer assigned to this node"))
     }
 
-    /// Logs a warning, and has the leader record it as an event of this node. `reason` is one word in CamelCase.
+    /// Logs a warning and queues it for the leader to record as a node event. `reason` is one CamelCase word.
     pub(crate) fn warn(&self, reason: &str, message: String) {
         tracing::warn!(reason, "{message}");
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
@@ -106,24 +108,24 @@ impl NodeHandle {
         }
     }
 
-    /// Returns the warnings since the last call.
+    /// Drains the warnings queued for the leader.
     pub(crate) fn take_warnings(&self) -> Vec<NodeWarning> {
         std::mem::take(&mut self.warnings.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Tells the node task something.
-    pub(crate) async fn tell(&self, message: Message) {
-        // The node task ends only with the process.
+    /// Sends a message to the node actor (the agent's main event loop).
+    pub(crate) async fn send(&self, message: NodeMessage) {
+        // Sending can't fail: the node actor runs until the process exits.
         let _ = self.messages.send(message).await;
     }
 
-    /// Tells the node task what happened to an instance.
-    pub(crate) async fn happened(&self, id: &InstanceId, event: Event) {
-        self.tell(Message::Happened(id.clone(), event)).await;
+    /// Sends a task instance's lifecycle event to the node actor (the agent's main event loop).
+    pub(crate) async fn send_event(&self, id: &InstanceId, event: InstanceEvent) {
+        self.send(NodeMessage::InstanceEvent(id.clone(), event)).await;
     }
 }
 
-/// Replaces a watched value. Its receivers wake only if the new value differs.
+/// Replaces the value of a watch channel, notifying receivers only if the value changed.
 pub(crate) fn publish<T: PartialEq>(to: &watch::Sender<T>, now: T) {
     to.send_if_modified(|last| {
         let changed = *last != now;

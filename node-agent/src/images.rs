@@ -1,5 +1,5 @@
-//! Keeps the container images that are assigned to this node. Those that it lacks are fetched from other nodes, and
-//! those that nothing needs any more are removed. A registry is asked only when a scheduler orders a pull.
+//! Reconciles the node's container images with its assignment (desired state): fetches missing images from
+//! other nodes and removes unused ones. A registry is contacted only when a scheduler requests a pull.
 
 mod layers;
 mod peers;
@@ -7,14 +7,14 @@ mod progress;
 mod pull;
 pub(crate) mod registry;
 
-pub(crate) use progress::Progress;
+pub(crate) use progress::ProgressTracker;
 pub(crate) use pull::pull;
 
-use crate::expected::Expected;
 use crate::handle::{NodeHandle, publish};
 use crate::machine::Machine;
+use crate::pending_imports::PendingImports;
 use anyhow::{Context as _, Result, bail};
-use container_image::{Collected, Digest, Reference};
+use container_image::{Digest, GcSummary, ImageReference};
 use dray_model::assignment::{ImageAssignment, ImageReport};
 use dray_model::image::pinned;
 use dray_proto::v1::ImageProgress;
@@ -25,36 +25,37 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 
-/// The pause before something that has failed is tried again.
-const IMAGE_RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// Delay before retrying a failed image fetch, removal or garbage collection.
+const IMAGE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The images on this node. Cheap to clone.
+/// Shared handle to the container images on this node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Images {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
-    /// The images in the store, by reference.
-    kept: watch::Sender<BTreeMap<String, ImageReport>>,
-    /// Images that were imported here and aren't assigned yet, by name and digest.
-    pub(crate) expected: Expected<String>,
-    /// The images that are being fetched from other nodes.
-    fetches: Arc<Mutex<BTreeMap<Digest, Weak<Fetching>>>>,
-    /// Wakes [`keep`] when a pull has ended, which may have left layers of half an image.
+    /// The container images stored on this node, by reference.
+    stored: watch::Sender<BTreeMap<String, ImageReport>>,
+    /// Container images that were imported on this node and that the scheduler hasn't assigned to it yet, by
+    /// name and digest.
+    pub(crate) pending_imports: PendingImports<String>,
+    /// The container images that are being fetched from other nodes.
+    fetches: Arc<Mutex<BTreeMap<Digest, Weak<SharedFetch>>>>,
+    /// Wakes [`run_reconciler`] to collect garbage after a pull, because an aborted pull may leave orphaned layers.
     pull_ended: Arc<Notify>,
 }
 
-/// What all tasks share that wait for the same image.
+/// State shared by all callers that wait for the same container image to be fetched.
 #[derive(Debug)]
-struct Fetching {
-    /// One of them fetches, and the others wait for it.
-    turn: Semaphore,
-    progress: Progress,
+struct SharedFetch {
+    /// Lets one caller fetch the image while the others wait.
+    permit: Semaphore,
+    progress: ProgressTracker,
 }
 
-/// Has the store swept when it is dropped.
-struct Sweep(Arc<Notify>);
+/// Triggers garbage collection of the container image store when dropped.
+struct GcGuard(Arc<Notify>);
 
-impl Drop for Sweep {
+impl Drop for GcGuard {
     fn drop(&mut self) {
         self.0.notify_one();
     }
@@ -66,88 +67,90 @@ impl Images {
         Images {
             machine,
             node,
-            kept: watch::Sender::default(),
-            expected: Expected::new(),
+            stored: watch::Sender::default(),
+            pending_imports: PendingImports::new(),
             fetches: Arc::default(),
             pull_ended: Arc::default(),
         }
     }
 
-    /// A receiver that wakes when the images in the store change.
+    /// Subscribes to changes of the set of container images stored on this node.
     pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<String, ImageReport>> {
-        self.kept.subscribe()
+        self.stored.subscribe()
     }
 
-    /// How much has arrived of an image that is being fetched from another node.
+    /// Download progress of a container image that is being fetched from another node.
     pub(crate) fn progress(&self, digest: &Digest) -> ImageProgress {
         let fetching = self.fetches.lock().get(digest).and_then(Weak::upgrade);
-        fetching.map(|fetching| fetching.progress.now()).unwrap_or_default()
+        fetching.map(|fetching| fetching.progress.snapshot()).unwrap_or_default()
     }
 
-    fn fetching(&self, digest: &Digest) -> Arc<Fetching> {
+    fn fetching(&self, digest: &Digest) -> Arc<SharedFetch> {
         let mut fetches = self.fetches.lock();
         fetches.retain(|_, fetching| fetching.strong_count() > 0);
-        let new = || Arc::new(Fetching { turn: Semaphore::new(1), progress: Progress::default() });
+        let new =
+            || Arc::new(SharedFetch { permit: Semaphore::new(1), progress: ProgressTracker::default() });
         let fetching = fetches.get(digest).and_then(Weak::upgrade).unwrap_or_else(new);
         fetches.insert(digest.clone(), Arc::downgrade(&fetching));
         fetching
     }
 
-    fn sweep_afterwards(&self) -> Sweep {
-        Sweep(self.pull_ended.clone())
+    fn gc_guard(&self) -> GcGuard {
+        GcGuard(self.pull_ended.clone())
     }
 }
 
-/// Fetches and removes images as the assignment says, as long as the agent runs.
-pub(crate) async fn keep(images: Images) {
+/// Fetches and removes container images to match the node's assignment (desired state). Runs for the lifetime
+/// of the agent.
+pub(crate) async fn run_reconciler(images: Images) {
     refresh(&images).await;
     let mut assignment = images.node.watch_assignment();
-    // An agent that was killed may have left files that no image needs.
-    let mut littered = true;
+    // A killed agent may have left unreferenced files behind.
+    let mut needs_gc = true;
     loop {
         let assigned: Vec<_> = assignment.borrow_and_update().images.values().cloned().collect();
-        let (surplus, wanted): (Vec<_>, Vec<_>) = assigned.into_iter().partition(|image| image.surplus);
-        let mut missed = false;
+        let (surplus, wanted): (Vec<_>, Vec<_>) = assigned.into_iter().partition(|image| image.unused);
+        let mut needs_retry = false;
         let known: BTreeSet<_> = wanted.iter().map(|image| pinned(&image.reference, &image.digest)).collect();
-        images.expected.heard_of(|image| known.contains(image));
+        images.pending_imports.prune(|image| known.contains(image));
         for image in wanted {
             if let Err(error) = ensure(&images, &image).await {
-                tracing::warn!(image = image.reference, "fetch the image: {error:#}");
-                (missed, littered) = (true, true);
+                tracing::warn!(image = image.reference, "failed to fetch image: {error:#}");
+                (needs_retry, needs_gc) = (true, true);
             }
         }
         for image in surplus.iter().filter(|image| is_surplus(&images, image)) {
-            if images.expected.all().contains(&image.reference) {
-                missed = true;
-            } else if let Err(error) = forget(&images, image).await {
-                tracing::warn!(image = image.reference, "remove the image: {error:#}");
-                missed = true;
+            if images.pending_imports.all().contains(&image.reference) {
+                needs_retry = true;
+            } else if let Err(error) = untag(&images, image).await {
+                tracing::warn!(image = image.reference, "failed to remove image: {error:#}");
+                needs_retry = true;
             } else {
-                littered = true;
+                needs_gc = true;
             }
         }
-        if littered {
-            littered = !sweep(&images).await;
-            missed |= littered;
+        if needs_gc {
+            needs_gc = !collect_garbage(&images).await;
+            needs_retry |= needs_gc;
         }
         tokio::select! {
-            // If the pause ends first, the change is still there when it is asked for again.
+            // Cancel-safe: an assignment change stays pending if the retry delay fires first.
             changed = assignment.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(IMAGE_RETRY_PAUSE), if missed => {}
-            // A notification that isn't taken stays for the next round.
+            () = tokio::time::sleep(IMAGE_RETRY_DELAY), if needs_retry => {}
+            // Cancel-safe: an unconsumed notification is kept for the next iteration.
             () = images.pull_ended.notified() => {
                 refresh(&images).await;
-                littered = true;
+                needs_gc = true;
             }
         }
     }
 }
 
-/// Looks what is in the store, and tells the leader.
+/// Lists the container images on this node and publishes the list, so that it is reported to the leader.
 pub(crate) async fn refresh(images: &Images) {
     match images.machine.blocking(list).await {
-        Ok(kept) => publish(&images.kept, kept),
-        Err(error) => tracing::error!("list the images: {error:#}"),
+        Ok(kept) => publish(&images.stored, kept),
+        Err(error) => tracing::error!("failed to list images: {error:#}"),
     }
 }
 
@@ -165,8 +168,7 @@ fn list(machine: &Machine) -> Result<BTreeMap<String, ImageReport>> {
     Ok(kept)
 }
 
-/// Fetches and unpacks a task's image, unless that was done before. Returns the directories of its layers, the lowest
-/// first.
+/// Fetches and unpacks a task's image if necessary. Returns its layer directories, lowest layer first.
 pub(crate) async fn layers(
     images: &Images,
     image: Option<&ImageAssignment>,
@@ -174,7 +176,7 @@ pub(crate) async fn layers(
 ) -> Result<Vec<PathBuf>> {
     let image = image.with_context(|| {
         let name = dray_model::image::name(name);
-        format!("no node has image {name} any more: run `clusterctl image pull {name}`, or import it again with `clusterctl image import FILE --name {name}`")
+        format!("image {name} not found on any node: run `clusterctl image pull {name}`, or import it again with `clusterctl image import FILE --name {name}`")
     })?;
     let digest = ensure(images, image).await?;
     let name = image.reference.clone();
@@ -182,22 +184,25 @@ pub(crate) async fn layers(
         .machine
         .blocking(move |machine| {
             let image = machine.images.image(&digest)?;
-            machine.images.stack(&image, &machine.bounds.image).with_context(|| format!("unpack {name}"))
+            machine
+                .images
+                .stack(&image, &machine.limits.image)
+                .with_context(|| format!("failed to unpack image {name}"))
         })
         .await
 }
 
-/// Fetches an image from another node, unless it is here.
+/// Fetches a container image from another node, unless this node already has it.
 async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
-    let reference: Reference = image.reference.parse()?;
+    let reference: ImageReference = image.reference.parse()?;
     let digest: Digest = image.digest.parse()?;
-    if is_here(images, &reference, &digest).await? {
+    if is_present(images, &reference, &digest).await? {
         return Ok(digest);
     }
     let fetching = images.fetching(&digest);
-    let _turn = fetching.turn.acquire().await?;
-    if is_here(images, &reference, &digest).await? {
-        // The one who fetched the image may have been cancelled before it told the leader.
+    let _turn = fetching.permit.acquire().await?;
+    if is_present(images, &reference, &digest).await? {
+        // The caller that fetched the image may have been cancelled before reporting it to the leader.
         refresh(images).await;
         return Ok(digest);
     }
@@ -206,7 +211,7 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
         match peers::fetch(images, &holder.to_string(), &reference.pinned(&digest), &fetching.progress).await
         {
             Ok(()) => {
-                tracing::info!(image = %reference, %holder, "fetched the image");
+                tracing::info!(image = %reference, %holder, "fetched image");
                 refresh(images).await;
                 return Ok(digest);
             }
@@ -214,20 +219,20 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
         }
     }
     match failures.is_empty() {
-        true => bail!("no node that is up has image {reference}"),
-        false => bail!("fetch image {reference}: {}", failures.join("; ")),
+        true => bail!("no available node has image {reference}"),
+        false => bail!("failed to fetch image {reference}: {}", failures.join("; ")),
     }
 }
 
-/// Whether the image is on this node. If it is there under another name only, it gets this one, too. Names without a
-/// digest are given by imports alone.
-async fn is_here(images: &Images, reference: &Reference, digest: &Digest) -> Result<bool> {
+/// Whether this node has the container image. If it is stored only under another name, it is also tagged with
+/// `reference` pinned to `digest`. Only imports create names without a digest.
+async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest) -> Result<bool> {
     let (pinned, wanted) = (reference.pinned(digest), digest.clone());
     let (known, named) = images
         .machine
         .blocking(move |machine| {
             let known = machine.images.list()?.iter().any(|(name, digest)| name.pinned(digest) == pinned);
-            Ok((known, !known && machine.images.name(&pinned, &wanted)?))
+            Ok((known, !known && machine.images.tag(&pinned, &wanted)?))
         })
         .await?;
     if named {
@@ -236,35 +241,37 @@ async fn is_here(images: &Images, reference: &Reference, digest: &Digest) -> Res
     Ok(known || named)
 }
 
-/// Whether the assignment still says that nothing needs the image.
+/// Whether the node's current assignment (desired state) still marks the container image as unused.
 fn is_surplus(images: &Images, image: &ImageAssignment) -> bool {
-    images.node.assignment().images.get(&image.reference).is_some_and(|image| image.surplus)
+    images.node.assignment().images.get(&image.reference).is_some_and(|image| image.unused)
 }
 
-/// Takes a name from an image. What no named image needs is removed by [`sweep`].
-async fn forget(images: &Images, image: &ImageAssignment) -> Result<()> {
+/// Removes a name from a container image. [`collect_garbage`] deletes the files once no named image
+/// references them.
+async fn untag(images: &Images, image: &ImageAssignment) -> Result<()> {
     let (reference, digest) = (image.reference.parse()?, image.digest.parse()?);
     images.machine.blocking(move |machine| Ok(machine.images.remove(&reference, &digest)?)).await?;
     refresh(images).await;
     Ok(())
 }
 
-/// Removes the files that no image needs any more. Returns false if that has to be tried again later.
-pub(crate) async fn sweep(images: &Images) -> bool {
+/// Deletes the blobs and layers that no image references. Returns false if the collection must be retried
+/// later.
+pub(crate) async fn collect_garbage(images: &Images) -> bool {
     match images.machine.blocking(|machine| Ok(machine.images.collect_garbage()?)).await {
-        Ok(Collected { blobs, layers, blob_bytes }) => {
+        Ok(GcSummary { blobs, layers, blob_bytes }) => {
             if !blobs.is_empty() || !layers.is_empty() {
                 tracing::info!(
                     blobs = blobs.len(),
                     layers = layers.len(),
                     blob_bytes,
-                    "removed files that no image needs"
+                    "removed unreferenced image files"
                 );
             }
             true
         }
         Err(error) => {
-            tracing::debug!("remove files that no image needs: {error:#}");
+            tracing::debug!("failed to remove unreferenced image files: {error:#}");
             false
         }
     }
@@ -273,10 +280,10 @@ pub(crate) async fn sweep(images: &Images) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_model::image::normalised;
+    use dray_model::image::normalized;
 
     #[test]
-    fn manifests_and_stores_call_an_image_the_same() {
+    fn manifest_and_store_normalize_references_alike() {
         let digest = format!("sha256:{}", "0".repeat(64));
         for (text, name) in [
             ("redis", "redis:latest"),
@@ -289,8 +296,8 @@ mod tests {
             ("registry.example/library/redis:7", "registry.example/library/redis:7"),
             (&format!("redis@{digest}"), &format!("redis@{digest}")),
         ] {
-            assert_eq!(normalised(text), name);
-            assert_eq!(text.parse::<Reference>().unwrap().to_string(), name);
+            assert_eq!(normalized(text), name);
+            assert_eq!(text.parse::<ImageReference>().unwrap().to_string(), name);
         }
     }
 }

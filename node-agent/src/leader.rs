@@ -1,17 +1,17 @@
-//! This agent's side of the leading scheduler: the session with it, and the leases of containers while there is no
+//! The agent's connection to the leading scheduler: the session, and lease extension while the cluster has no
 //! leader.
 
 mod outage;
 mod session;
 
 pub(crate) use outage::extend_leases;
-pub(crate) use session::keep;
+pub(crate) use session::run_sessions;
 
-use crate::contact::Contact;
+use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
-use crate::transfer::Watched;
-use agent_core::Reports;
+use crate::transfer::LiveProgress;
+use agent_core::StatusReports;
 use dray_model::VolumeDir;
 use dray_model::assignment::{ImageReport, ReplicationOutcome};
 use dray_model::ids::{CheckpointName, MigrationId};
@@ -20,31 +20,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Everything that the leader is told. A session reports each change.
+/// The node state that the agent watches and reports to the leading scheduler on every change.
 #[derive(Debug, Clone)]
-pub(crate) struct News {
+pub(crate) struct ReportSources {
     /// The state of tasks, migrations and checkpoints on this node.
-    pub(crate) reports: watch::Receiver<Arc<Reports>>,
-    /// The images on this node, by reference.
+    pub(crate) reports: watch::Receiver<Arc<StatusReports>>,
+    /// The container images on this node, by reference.
     pub(crate) images: watch::Receiver<BTreeMap<String, ImageReport>>,
-    /// The checkpoints' files on this node, with their digests.
+    /// The checkpoint files on this node, with their digests.
     pub(crate) checkpoints: watch::Receiver<BTreeMap<CheckpointName, String>>,
-    /// How far the moves from and to this node have come.
-    pub(crate) transfers: watch::Receiver<BTreeMap<MigrationId, Watched>>,
-    /// The volumes that this node has removed, as it was told.
+    /// Transfer progress of migrations from and to this node.
+    pub(crate) transfers: watch::Receiver<BTreeMap<MigrationId, LiveProgress>>,
+    /// The volumes that this node has deleted at the leader's request.
     pub(crate) discarded_volumes: watch::Receiver<BTreeSet<VolumeDir>>,
-    /// How the last update of each replica ended.
-    pub(crate) copied_volumes: watch::Receiver<BTreeMap<VolumeDir, ReplicationOutcome>>,
-    /// Whether the disk is nearly full, once that is known.
+    /// The outcome of the latest replication to each volume replica.
+    pub(crate) replicated_volumes: watch::Receiver<BTreeMap<VolumeDir, ReplicationOutcome>>,
+    /// Whether the node is under disk pressure. `None` until first measured.
     pub(crate) disk_pressure: watch::Receiver<Option<bool>>,
-    /// What the tasks have used. A session adds the histories of tasks that have migrated here.
+    /// Resource usage history of the tasks. For a task that has migrated to this node, the earlier history
+    /// received from the leader is added.
     pub(crate) usage: watch::Sender<UsageHistories>,
 }
 
-/// The parts of the agent that a session works with.
+/// The parts of the agent that its session with the leading scheduler needs.
 #[derive(Debug, Clone)]
-pub(crate) struct Agent {
+pub(crate) struct SessionContext {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
-    pub(crate) contact: Arc<Contact>,
+    pub(crate) contact: Arc<LeaderContact>,
 }

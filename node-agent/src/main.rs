@@ -5,12 +5,12 @@ use dray_node_agent::{Options, run, telemetry};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    // This program is also the shim and the first process of each container. These must stay single-threaded, so they
-    // are started before anything else.
+    // This binary also serves as each container's shim and init process. Both must stay single-threaded, so
+    // dispatch to them before anything else.
     if let Some(code) = container_runtime::dispatch(std::env::args_os()) {
         return code;
     }
-    container_runtime::share_heaps();
+    container_runtime::limit_malloc_arenas();
     telemetry::start();
     match run(&Options::parse()) {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,76 +1,79 @@
-//! Gives containers their secrets and configurations.
+//! Provides secrets and configs to containers.
 //!
-//! The assignment names only pinned sources, never values. A node fetches the values from a scheduler when it makes a container,
-//! also as the target of a move, long before the freeze. It keeps them in memory ([`store`]) until the instance is removed. So a
-//! container can be started again while no scheduler runs, and no value reaches the node's disk.
+//! A node's assignment from the scheduler names the secret versions to use, but never contains their values.
+//! The node fetches the values from a scheduler when it creates a container; on a migration target, that is
+//! long before the freeze. It keeps them on a tmpfs ([`store`]) until the task's instance is removed, so a
+//! container can restart while no scheduler is running, and no value reaches the node's disk.
 
 mod store;
 
-pub(crate) use store::Provided;
+pub(crate) use store::SecretMounts;
 
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
-use crate::volumes::is_carried;
+use crate::volumes::is_in_transfer;
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::secret::{OnChange, Source};
+use dray_model::secret::{OnChange, SecretRef};
 use dray_model::spec::Container;
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::v1::node_secrets_client::NodeSecretsClient;
 use dray_proto::v1::{SecretContent, SecretSource};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use store::{Contents, Store};
+use store::{SecretStore, SecretValues};
 use tokio::time::timeout;
 
-/// How long one scheduler may take to send a value.
+/// Timeout for fetching a secret or config from one scheduler.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest pause between two looks at the files that change in place.
-const UPDATE_PAUSE: Duration = Duration::from_secs(5);
+/// Maximum interval between checks for outdated secret and config files that have `onChange: update`.
+const UPDATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The secrets of this node's containers. Cheap to clone.
+/// Fetches and stores the secrets and configs of this node's containers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Secrets {
     machine: Machine,
-    /// The lock keeps an update from writing files again that were just removed.
-    store: Arc<Mutex<Store>>,
+    /// The secret files on the tmpfs. The lock prevents an update from recreating files that were just
+    /// removed.
+    store: Arc<Mutex<SecretStore>>,
 }
 
-/// What one container is to get.
-pub(crate) struct Fetched {
+/// The fetched secret and config values for one container.
+pub(crate) struct FetchedSecrets {
     instance: InstanceId,
     container: Container,
-    /// The id on the node that the container's root has.
+    /// The host UID of the container's root user.
     root_id: u32,
-    contents: Contents,
+    contents: SecretValues,
 }
 
 impl Secrets {
     pub(crate) fn new(machine: &Machine) -> Secrets {
-        let store = Store::new(machine.config.run_dir.join("secrets"));
+        let store = SecretStore::new(machine.config.run_dir.join("secrets"));
         Secrets { machine: machine.clone(), store: Arc::new(Mutex::new(store)) }
     }
 
-    /// Gets the values that a container uses. Asks a scheduler only for those that the container didn't have before.
+    /// Gets the secret and config values that a container uses, contacting a scheduler only for those not
+    /// cached.
     pub(crate) async fn fetch(
         &self,
         id: &InstanceId,
         task: &TaskAssignment,
         container: &Container,
-    ) -> Result<Fetched> {
-        let mut contents = Contents::new();
+    ) -> Result<FetchedSecrets> {
+        let mut contents = SecretValues::new();
         for source in container.sources() {
             let cached = self.store.lock().cached(id, container, source);
             let content = match cached {
                 Some(content) => content,
-                None => self.ask_any(source).await?,
+                None => self.fetch_from_any(source).await?,
             };
             contents.insert(source.clone(), content);
         }
-        Ok(Fetched {
+        Ok(FetchedSecrets {
             instance: id.clone(),
             container: container.clone(),
             root_id: self.machine.root_id(task.ip)?,
@@ -78,31 +81,33 @@ impl Secrets {
         })
     }
 
-    /// Writes the files and variables of a container that is being made.
-    pub(crate) fn provide(&self, fetched: &Fetched) -> Result<Provided> {
+    /// Writes the secret files and environment variables for a container that is being created.
+    pub(crate) fn provide(&self, fetched: &FetchedSecrets) -> Result<SecretMounts> {
         if fetched.contents.is_empty() {
-            return Ok(Provided::default());
+            return Ok(SecretMounts::default());
         }
-        self.store.lock().write(fetched).context("write the container's secrets")
+        self.store.lock().write(fetched).context("failed to write the container's secrets")
     }
 
-    /// Removes all values of an instance.
-    pub(crate) fn forget(&self, id: &InstanceId) -> Result<()> {
-        self.store.lock().remove(id).context("remove the container's secrets")
+    /// Removes all of a task instance's secret and config values from this node.
+    pub(crate) fn remove(&self, id: &InstanceId) -> Result<()> {
+        self.store.lock().remove(id).context("failed to remove the container's secrets")
     }
 
-    /// Keeps the files with `onChange: update` as the assignment says, for as long as the agent runs.
-    pub(crate) async fn keep(self, node: NodeHandle) {
+    /// Keeps secret and config files that have `onChange: update` at the versions that the scheduler assigns.
+    /// Runs for the lifetime of the agent.
+    pub(crate) async fn run_updater(self, node: NodeHandle) {
         let mut changes = node.watch_assignment();
         loop {
             let assignment = node.assignment();
-            // CRIU compares the sizes of open files, so the files of a task that moves stay as they are.
-            for task in assignment.tasks.values().filter(|task| !is_carried(&assignment, &task.task)) {
+            // Skip tasks being migrated or checkpointed, because CRIU checks the sizes of open files on
+            // restore.
+            for task in assignment.tasks.values().filter(|task| !is_in_transfer(&assignment, &task.task)) {
                 if let Err(error) = self.update(task).await {
-                    tracing::warn!(task = %task.task, "update the files of secrets: {error:#}");
+                    tracing::warn!(task = %task.task, "failed to update secret files: {error:#}");
                 }
             }
-            if let Ok(Err(_closed)) = timeout(UPDATE_PAUSE, changes.changed()).await {
+            if let Ok(Err(_closed)) = timeout(UPDATE_CHECK_INTERVAL, changes.changed()).await {
                 return;
             }
         }
@@ -119,25 +124,31 @@ impl Secrets {
             let store = self.store.lock();
             if store.is_outdated(&id, container) {
                 store.write(&fetched)?;
-                tracing::info!(instance = %id, "update the files of secrets");
+                tracing::info!(instance = %id, "updated secret files");
             }
         }
         Ok(())
     }
 
-    /// Asks all schedulers at once, so that one that is away holds up no start.
-    async fn ask_any(&self, source: &Source) -> Result<SecretContent> {
-        let questions =
-            self.machine.config.schedulers.iter().map(|scheduler| Box::pin(self.ask(*scheduler, source)));
-        let answer = futures::future::select_ok(questions).await;
-        Ok(answer.with_context(|| format!("fetch {} {}", source.id.kind, source.reference()))?.0)
+    /// Requests a secret or config from all schedulers concurrently and takes the first success, so that an
+    /// unreachable scheduler doesn't delay a container's start.
+    async fn fetch_from_any(&self, source: &SecretRef) -> Result<SecretContent> {
+        let requests = self
+            .machine
+            .config
+            .schedulers
+            .iter()
+            .map(|scheduler| Box::pin(self.fetch_from(*scheduler, source)));
+        let answer = futures::future::select_ok(requests).await;
+        Ok(answer.with_context(|| format!("failed to fetch {} {}", source.id.kind, source.reference()))?.0)
     }
 
-    async fn ask(&self, scheduler: SocketAddr, source: &Source) -> Result<SecretContent> {
-        let channel = self.machine.credentials.channel_to(&scheduler.to_string(), Whom::AnyScheduler)?;
+    async fn fetch_from(&self, scheduler: SocketAddr, source: &SecretRef) -> Result<SecretContent> {
+        let channel =
+            self.machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
         let mut client = NodeSecretsClient::new(channel);
         let answer = timeout(FETCH_TIMEOUT, client.fetch(SecretSource::from(source.clone()))).await;
-        let answer = answer.with_context(|| format!("{scheduler} doesn't answer"))?;
+        let answer = answer.with_context(|| format!("request to scheduler {scheduler} timed out"))?;
         Ok(answer.map_err(|status| anyhow!("{scheduler}: {}", status.message()))?.into_inner())
     }
 }

@@ -1,55 +1,63 @@
-//! The bytes of a move on their way from the source to the target.
+//! The data path of a migration from source to target.
 //!
 //! ```text
-//! source: producers --Item--> [queue] --encoder thread--> [messages] --pace--> stream
-//!                 '-pages--> [queue] --encoder thread--> [messages] --pace--> further connections
+//! source: producers --item--> [queue] --encoder thread--> [messages] --pace--> stream
+//!                 '-pages--> [queue] --encoder thread--> [messages] --pace--> parallel memory streams
 //! target: stream --> pages: store thread
-//!                '-> archives: a thread each
+//!                '-> archives: one thread each
 //! ```
 //!
-//! Every queue has a limit, and no message has more than [`CHUNK_BYTES`] of content. So a slow target stops the
-//! source, through HTTP/2's flow control. For each connection a source has at most [`QUEUE_ITEMS`] + [`MESSAGES`]
-//! chunks in memory (36 MiB). A target has at most [`STORE_ITEMS`], and [`ARCHIVE_ITEMS`] for each open archive,
-//! beside the stream's window.
+//! All queues are bounded and no message carries more than [`CHUNK_BYTES`] of payload, so a slow target
+//! applies backpressure to the source through HTTP/2 flow control. A source buffers at most [`ENCODER_QUEUE_CAPACITY`] +
+//! [`STREAM_QUEUE_CAPACITY`] chunks (36 MiB) per connection. A target buffers at most [`STORE_QUEUE_CAPACITY`] chunks, plus
+//! [`ARCHIVE_QUEUE_CAPACITY`] per open archive, plus the stream's window.
 
 mod archive;
 mod coding;
 mod outbox;
 mod progress;
 
-pub(crate) use archive::{Archive, ArchiveWriter, CompanionNote, NOTE, Note, Part, Reader, TreeChecksums};
+pub(crate) use archive::{
+    Archive, ArchivePart, ArchiveReader, ArchiveWriter, METADATA_ARCHIVE, SidecarMetadata, TaskMetadata,
+    TreeChecksums,
+};
 pub(crate) use coding::{Pages, decode, encode, ranges, runs};
-pub(crate) use outbox::{Item, Outbox, Pacer, payload};
-pub(crate) use progress::{Transfers, Watched};
+pub(crate) use outbox::{Outbox, OutboxItem, Pacer, payload};
+pub(crate) use progress::{LiveProgress, Transfers};
 
-use agent_core::versions::{TRANSFER_PROTOCOL, Versions};
+use agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};
 
-/// The most bytes of content that one message may have.
+/// Maximum payload size of one message of a migration stream, in bytes.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
-/// How many items may wait for the encoder.
-pub(crate) const QUEUE_ITEMS: usize = 32;
-/// How many messages may wait for the stream.
-pub(crate) const MESSAGES: usize = 4;
-/// How many messages may wait for the store's thread.
-pub(crate) const STORE_ITEMS: usize = 8;
-/// How many chunks may wait for the thread that writes their archive.
-pub(crate) const ARCHIVE_ITEMS: usize = 8;
+/// Capacity, in items, of the queue in front of the thread that compresses and encodes a migration's outgoing
+/// data.
+pub(crate) const ENCODER_QUEUE_CAPACITY: usize = 32;
+/// Capacity, in messages, of the queue between a migration's encoder thread and its gRPC stream.
+pub(crate) const STREAM_QUEUE_CAPACITY: usize = 4;
+/// Capacity, in messages, of the queue in front of the thread that stores received memory pages on a
+/// migration's target.
+pub(crate) const STORE_QUEUE_CAPACITY: usize = 8;
+/// Capacity, in chunks, of the queue in front of each thread that unpacks a received file tree or volume on a
+/// migration's target.
+pub(crate) const ARCHIVE_QUEUE_CAPACITY: usize = 8;
 
-/// How many bits of a process's number in a message are its pid in its container. The kernel's pids have at most 22 bits.
+/// Number of low bits that hold the PID in a process number, which combines a container index with a PID
+/// within that container. Kernel PIDs have at most 22 bits.
 const PID_BITS: u32 = 24;
 
-/// The number by which messages name a process: the number of its container, and its pid there. For the main container that is
-/// just the pid.
+/// Combines a container index and a PID within that container into the process number that identifies a
+/// process in migration messages. For the main container, this equals the PID.
 pub(crate) fn process_number(container: u32, pid: u32) -> u32 {
     container << PID_BITS | pid
 }
 
-/// The reverse of [`process_number`].
+/// Splits a [`process_number`] into the container index and the PID.
 pub(crate) fn container_and_pid(process: u32) -> (u32, u32) {
     (process >> PID_BITS, process & ((1 << PID_BITS) - 1))
 }
 
-/// The versions of the transfer protocol that this agent speaks.
-pub(crate) fn versions() -> Versions {
-    Versions { oldest: TRANSFER_PROTOCOL, newest: dray_proto::version::newest(TRANSFER_PROTOCOL) }
+/// Returns the range of versions of the node-to-node migration protocol (the transfer protocol) that this
+/// agent supports.
+pub(crate) fn versions() -> VersionRange {
+    VersionRange { oldest: TRANSFER_PROTOCOL, newest: dray_proto::version::newest(TRANSFER_PROTOCOL) }
 }

@@ -1,13 +1,14 @@
-//! Measures what the tasks use, and what else runs on the machine, for the leader's balancer.
+//! Measures the resource usage of tasks and of other processes on the machine. The leader uses it to decide
+//! which tasks to migrate to balance load.
 //!
-//! The agent keeps each task's history too, only so that a new leader can have it.
+//! The agent also keeps each task's usage history, solely so that it can hand it to a new leader.
 
-use crate::clock::unix_ms;
 use crate::handle::NodeHandle;
-use crate::instance::{Member, runtime_id};
+use crate::instance::{InstanceContainer, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_runtime::{Usage, boot_ms};
+use container_runtime::CgroupUsage;
+use dray_linux::clock::{boot_ms, unix_ms};
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories};
@@ -16,26 +17,32 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The time between two samples while memory is filling up, or tasks have just come.
+/// Interval for sampling CPU and memory usage while the node's memory usage is high or new tasks have just
+/// started.
 const FAST_INTERVAL_MS: u64 = 2_000;
-/// From this share of the node's memory on, in percent, it counts as filling up.
-const FILLING_PERCENT: u64 = 60;
-/// From this share of its limit on, in percent, a container runs at its limit.
+/// Share of the node's memory, in percent, above which usage is sampled at the fast interval.
+const HIGH_MEMORY_PERCENT: u64 = 60;
+/// Share of its CPU limit, in percent, from which a container counts as running at its limit.
 const AT_LIMIT_PERCENT: u64 = 90;
 
-/// The kernel's counters at one moment.
+/// A sample of the kernel's CPU and memory usage counters, for the machine and for each container.
 #[derive(Debug, Default)]
 struct Counters {
     at_ms: u64,
-    /// The instances that are assigned, each with its running containers and their CPU limits.
-    tasks: BTreeMap<InstanceId, BTreeMap<u32, (Usage, Option<u64>)>>,
-    /// The ticks in which the machine's CPUs were idle, and all ticks.
+    /// For each task instance assigned to this node, the cgroup usage and CPU limit of its running
+    /// containers, by container index.
+    tasks: BTreeMap<InstanceId, BTreeMap<u32, (CgroupUsage, Option<u64>)>>,
+    /// The machine's idle CPU ticks and total CPU ticks.
     ticks: (u64, u64),
     available_bytes: u64,
 }
 
-/// Runs as long as the agent.
-pub(crate) async fn keep(machine: Machine, node: NodeHandle, histories: watch::Sender<UsageHistories>) {
+/// Samples resource usage into `histories` for the lifetime of the agent.
+pub(crate) async fn run_sampler(
+    machine: Machine,
+    node: NodeHandle,
+    histories: watch::Sender<UsageHistories>,
+) {
     let (mut before, mut has_new_tasks) = (Counters::default(), true);
     loop {
         let assignment = node.assignment();
@@ -44,7 +51,7 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, histories: watch::S
             || !is_known
             || boot_ms() + FAST_INTERVAL_MS / 2 >= before.at_ms + REPORT_INTERVAL_MS;
         let sample = move |machine: &Machine| {
-            (is_due || is_filling(machine)).then(|| read(machine, &assignment)).transpose()
+            (is_due || is_memory_high(machine)).then(|| read(machine, &assignment)).transpose()
         };
         match machine.blocking(sample).await {
             Ok(Some(now)) => {
@@ -66,7 +73,7 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, histories: watch::S
     }
 }
 
-/// Takes over the past of tasks that have migrated here.
+/// Imports the usage histories of tasks that have migrated to this node.
 pub(crate) fn adopt(histories: &watch::Sender<UsageHistories>, arrived: UsageHistories) {
     histories.send_if_modified(|own| {
         for (task, mut history) in arrived.tasks {
@@ -79,8 +86,8 @@ pub(crate) fn adopt(histories: &watch::Sender<UsageHistories>, arrived: UsageHis
     });
 }
 
-fn is_filling(machine: &Machine) -> bool {
-    let threshold = machine.about.capacity.memory_bytes / 100 * FILLING_PERCENT;
+fn is_memory_high(machine: &Machine) -> bool {
+    let threshold = machine.about.capacity.memory_bytes / 100 * HIGH_MEMORY_PERCENT;
     machine.cgroups.cgroup().usage().is_ok_and(|all| all.unreclaimable_bytes > threshold)
 }
 
@@ -88,21 +95,27 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
     let mut tasks = BTreeMap::new();
     for task in assignment.tasks.values() {
         let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
-        let running = Member::containers(&id, task).into_iter().filter_map(|(member, container)| {
-            let usage =
-                machine.cgroups.instance(&runtime_id(&member)).usage().ok().filter(|usage| usage.pids > 0)?;
-            Some((member.number, (usage, container.resources.limits.cpu.map(|limit| limit.0))))
-        });
+        let running =
+            InstanceContainer::containers(&id, task).into_iter().filter_map(|(member, container)| {
+                let usage = machine
+                    .cgroups
+                    .instance(&runtime_id(&member))
+                    .usage()
+                    .ok()
+                    .filter(|usage| usage.pids > 0)?;
+                Some((member.number, (usage, container.resources.limits.cpu.map(|limit| limit.0))))
+            });
         let running = running.collect();
         tasks.insert(id, running);
     }
-    let cpu = KernelStats::current().context("read /proc/stat")?.total;
+    let cpu = KernelStats::current().context("failed to read /proc/stat")?.total;
     let idle = cpu.idle + cpu.iowait.unwrap_or(0);
     let busy = cpu.user
         + cpu.nice
         + cpu.system
         + [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum::<u64>();
-    let available_bytes = Meminfo::current().context("read /proc/meminfo")?.mem_available.unwrap_or(u64::MAX);
+    let available_bytes =
+        Meminfo::current().context("failed to read /proc/meminfo")?.mem_available.unwrap_or(u64::MAX);
     Ok(Counters { at_ms: boot_ms(), tasks, ticks: (idle, idle + busy), available_bytes })
 }
 
@@ -118,23 +131,26 @@ fn record(
             containers.iter().filter_map(|(number, now)| Some((&before.tasks.get(id)?.get(number)?.0, now)));
         let each =
             pairs.map(|(earlier, (later, limit))| rates(earlier, later, *limit, now.at_ms - before.at_ms));
-        // A task that is being restarted keeps its history, and uses nothing meanwhile.
+        // A restarting task keeps its history and counts as using nothing in the meantime.
         let used =
-            each.reduce(together).or_else(|| histories.tasks.get(&id.task).map(|_| TaskUsage::default()));
+            each.reduce(combine).or_else(|| histories.tasks.get(&id.task).map(|_| TaskUsage::default()));
         usage.tasks.extend(used.map(|used| (id.task.clone(), used)));
     }
-    // What a migration takes is over soon, and the memory that it brings is counted for its task already. A task
-    // that has no rates yet would count as other load, too.
+    // Keep the last value of non-task usage during a migration, whose overhead is brief and whose memory
+    // already counts for its task. Also keep it while a task has no rates yet, or that task would count as
+    // non-task usage.
     let is_complete =
         now.tasks.iter().all(|(id, containers)| containers.is_empty() || usage.tasks.contains_key(&id.task));
     let held = histories.other.as_ref().filter(|_| is_migrating || !is_complete).map(|other| other.last);
-    usage.other = held.unwrap_or_else(|| other(machine, usage.total(), before, now));
+    usage.other = held.unwrap_or_else(|| non_task_usage(machine, usage.total(), before, now));
     histories.tasks.retain(|task, _| usage.tasks.contains_key(task));
     histories.record(&usage, machine.about.capacity, unix_ms());
 }
 
-/// Where `[capacity]` is configured, the operator has set the rest of the machine aside for other processes.
-fn other(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters) -> TaskUsage {
+/// Computes the CPU and memory usage of the machine's processes that belong to no task. Zero for a resource
+/// that is set in the agent's `[capacity]` config, because the operator has then reserved the rest of the
+/// machine for those processes.
+fn non_task_usage(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters) -> TaskUsage {
     let (configured, capacity) = (&machine.config.capacity, machine.about.capacity);
     let (idle, all) =
         (now.ticks.0.saturating_sub(before.ticks.0), now.ticks.1.saturating_sub(before.ticks.1));
@@ -146,8 +162,9 @@ fn other(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters)
     TaskUsage { cpu_millis, working_set_bytes: bytes, unreclaimable_bytes: bytes, ..TaskUsage::default() }
 }
 
-/// What one container has used between two samples. Microseconds per millisecond are thousandths.
-fn rates(before: &Usage, now: &Usage, limit_millis: Option<u64>, elapsed_ms: u64) -> TaskUsage {
+/// Computes one container's resource usage between two cgroup samples. CPU microseconds per elapsed
+/// millisecond are millicores; stall microseconds per millisecond are permille of pressure.
+fn rates(before: &CgroupUsage, now: &CgroupUsage, limit_millis: Option<u64>, elapsed_ms: u64) -> TaskUsage {
     let rate = |before_us: u64, now_us: u64| now_us.saturating_sub(before_us) / elapsed_ms.max(1);
     let share = |before_us, now_us| u32::try_from(rate(before_us, now_us).min(1000)).unwrap_or(1000);
     let (cpu_millis, pressures) = (rate(before.cpu_us, now.cpu_us), before.pressure.zip(now.pressure));
@@ -161,8 +178,9 @@ fn rates(before: &Usage, now: &Usage, limit_millis: Option<u64>, elapsed_ms: u64
     }
 }
 
-/// Two containers of a task. The busier one says whether the task waits.
-fn together(one: TaskUsage, other: TaskUsage) -> TaskUsage {
+/// Combines the resource usage of two containers of a task. The CPU pressure, and whether the task runs at
+/// its CPU limit, come from the container that uses more CPU.
+fn combine(one: TaskUsage, other: TaskUsage) -> TaskUsage {
     TaskUsage {
         cpu_millis: one.cpu_millis + other.cpu_millis,
         memory_pressure_permille: one.memory_pressure_permille.max(other.memory_pressure_permille),

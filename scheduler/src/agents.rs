@@ -1,7 +1,7 @@
-//! Channels to the nodes' agents, made when first used and kept.
+//! A cache of gRPC channels to node agents, created on first use.
 
 use dray_model::ids::NodeName;
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::{Credentials, Peer};
 use dray_proto::v1::node_images_client::NodeImagesClient;
 use dray_proto::v1::peer_client::PeerClient;
@@ -11,54 +11,58 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Largest message to or from an agent.
-pub const MESSAGE_MAX: usize = 16 << 20;
+/// Maximum size in bytes of a gRPC message to or from a node agent.
+pub const AGENT_MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Channels to the nodes' agents.
+/// Cached gRPC channels to node agents, keyed by node name and address.
 #[derive(Debug, Clone)]
-pub struct Agents {
+pub struct AgentChannels {
     credentials: Credentials,
     channels: Arc<Mutex<BTreeMap<(NodeName, SocketAddr), Channel>>>,
 }
 
-impl Agents {
-    /// No channel is there yet. The credentials are this scheduler's.
-    pub fn new(credentials: Credentials) -> Agents {
-        Agents { credentials, channels: Arc::default() }
+impl AgentChannels {
+    /// Creates an empty cache of gRPC channels to node agents, which connect with this scheduler's TLS
+    /// credentials.
+    pub fn new(credentials: Credentials) -> AgentChannels {
+        AgentChannels { credentials, channels: Arc::default() }
     }
 
-    /// A client of a node's agent, which serves at an address.
+    /// Returns a `Peer` service client for the agent of `node` at `address`.
     ///
     /// # Errors
-    /// The certificates can't be used.
-    pub fn of(&self, node: &NodeName, address: SocketAddr) -> Result<PeerClient<Channel>, Status> {
+    /// Fails if the TLS certificates are invalid.
+    pub fn peer_client(&self, node: &NodeName, address: SocketAddr) -> Result<PeerClient<Channel>, Status> {
         self.channel(node, address).map(peer)
     }
 
-    /// A client for the images of a node's agent.
+    /// Returns a `NodeImages` service client for the agent of `node` at `address`.
     ///
     /// # Errors
-    /// The certificates can't be used.
-    pub fn images_of(
+    /// Fails if the TLS certificates are invalid.
+    pub fn images_client(
         &self,
         node: &NodeName,
         address: SocketAddr,
     ) -> Result<NodeImagesClient<Channel>, Status> {
-        Ok(NodeImagesClient::new(self.channel(node, address)?).max_decoding_message_size(MESSAGE_MAX))
+        Ok(NodeImagesClient::new(self.channel(node, address)?)
+            .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX))
     }
 
-    /// The channel to a node's agent, which serves at an address.
+    /// Returns the cached channel to the agent of `node` at `address`, creating the channel if needed.
     ///
     /// # Errors
-    /// The certificates can't be used.
+    /// Fails if the TLS certificates are invalid.
     pub fn channel(&self, node: &NodeName, address: SocketAddr) -> Result<Channel, Status> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let channel = match channels.get(&(node.clone(), address)) {
             Some(channel) => channel.clone(),
             None => {
-                let whom = Whom::Exactly(Peer::Node(node.clone()));
-                let channel = self.credentials.channel_to(&address.to_string(), whom);
-                let channel = channel.map_err(|e| Status::internal(format!("agent of {node}: {e}")))?;
+                let expected_peer = ExpectedPeer::Exactly(Peer::Node(node.clone()));
+                let channel = self.credentials.channel_to(&address.to_string(), expected_peer);
+                let channel = channel.map_err(|e| {
+                    Status::internal(format!("failed to create a channel to the agent on {node}: {e}"))
+                })?;
                 channels.insert((node.clone(), address), channel.clone());
                 channel
             }
@@ -67,7 +71,9 @@ impl Agents {
     }
 }
 
-/// A client of the service `Peer` on a channel to an agent.
+/// Wraps a channel to an agent in a `Peer` service client.
 pub fn peer(channel: Channel) -> PeerClient<Channel> {
-    PeerClient::new(channel).max_decoding_message_size(MESSAGE_MAX).max_encoding_message_size(MESSAGE_MAX)
+    PeerClient::new(channel)
+        .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(AGENT_MESSAGE_BYTES_MAX)
 }

@@ -1,18 +1,18 @@
-//! The user's API. Every service here checks what came over the wire, reads
-//! or proposes through [`Cluster`], and renders the state; none of them
-//! decides anything.
+//! The user-facing gRPC API. Each service validates the request, reads or proposes to Raft through
+//! [`Cluster`], and converts the cluster state to API messages. Services make no scheduling decisions.
 //!
-//! Each kind of object has one file: its service, how users see an object, and what a watch sends of it. A new kind is a new
-//! file, and one name in [`Api::add_to`].
+//! Each object kind has one file with its service, its API representation and its watch. To add a kind, add a
+//! file and register the service in [`Api::add_to`].
 
 mod agents;
 mod audit;
 mod balancer;
 mod checkpoints;
 mod cluster;
+mod container_check;
 mod containers;
 pub mod error;
-mod fetching;
+mod image_progress;
 mod images;
 mod migrations;
 mod nodes;
@@ -20,19 +20,18 @@ mod ports;
 mod preflight;
 mod registries;
 mod secrets;
-mod startable;
 mod stream;
 mod tasks;
 mod volumes;
 mod watch;
 mod workloads;
 
-use crate::agents::Agents;
+use crate::agents::AgentChannels;
 use crate::auth::{nodes_only, users_only};
-use crate::clock::now_ms;
 use crate::cluster::Cluster;
-use crate::transfers::Transfers;
+use crate::transfers::ProgressTracker;
 use audit::PerUser;
+use dray_linux::clock::unix_ms;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
 use scheduler_core::{Command, Op, Reply, State, apply};
@@ -53,49 +52,50 @@ use wire::tasks_server::TasksServer;
 use wire::volumes_server::VolumesServer;
 use wire::workloads_server::WorkloadsServer;
 
-/// Most bytes of one request.
-const REQUEST_MAX: usize = 4 << 20;
-/// Most bytes of a request that only names something.
-pub const SHORT_REQUEST_MAX: usize = 16 << 10;
+/// Maximum size of an API request.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of a request that carries only an object name.
+pub const SHORT_REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// What every service of the API works with.
+/// The scheduler's user-facing API server. This one type implements all of its gRPC services.
 #[derive(Debug, Clone)]
 pub struct Api {
     cluster: Cluster,
-    agents: Agents,
-    transfers: Transfers,
+    agents: AgentChannels,
+    transfers: ProgressTracker,
     /// The user whose request is being served.
     user: Option<String>,
 }
 
 impl Api {
-    /// The API over a cluster; `credentials` are for the agents.
-    pub fn new(cluster: Cluster, credentials: Credentials, transfers: Transfers) -> Api {
-        Api { cluster, agents: Agents::new(credentials), transfers, user: None }
+    /// Creates the API for a cluster. `credentials` authenticate calls to node agents.
+    pub fn new(cluster: Cluster, credentials: Credentials, transfers: ProgressTracker) -> Api {
+        Api { cluster, agents: AgentChannels::new(credentials), transfers, user: None }
     }
 
-    /// Adds all services. They are for users only, but for the one from which nodes fetch secrets.
+    /// Registers all API services. Only users may call them, except `NodeSecrets`, which only nodes may call.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
             ($($server:ident),+) => {$(
-                let serve = |api| $server::new(api).max_decoding_message_size(REQUEST_MAX);
+                let serve = |api| $server::new(api).max_decoding_message_size(REQUEST_BYTES_MAX);
                 let server = PerUser { api: self.clone(), serve };
                 routes.add_service(InterceptedService::new(server, users_only));
             )+};
         }
         add!(WorkloadsServer, TasksServer, NodesServer, MigrationsServer, ImagesServer, CheckpointsServer);
         add!(ClusterServer, ContainersServer, VolumesServer, RegistriesServer, SecretsServer, BalancerServer);
-        let secrets = NodeSecretsServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_MAX);
+        let secrets = NodeSecretsServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(secrets, nodes_only));
     }
 
-    /// Reads the state as of now or later.
+    /// Performs a linearizable read of the cluster state.
     async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T, Status> {
-        self.cluster.settle().await?;
+        self.cluster.read_barrier().await?;
         Ok(self.cluster.handle().view(read))
     }
 
-    /// Reads the state for a list. A caller who is content with what is last known needs no leader.
+    /// Reads the cluster state for a list request. If the request sets `last_known`, serves a possibly stale
+    /// local read that needs no Raft leader.
     async fn read_list<T>(
         &self,
         request: &wire::ListRequest,
@@ -104,8 +104,8 @@ impl Api {
         if request.last_known { Ok(self.cluster.handle().view(read)) } else { self.read(read).await }
     }
 
-    /// Writes and then reads; with `validate_only`, in a copy of the state
-    /// that is thrown away.
+    /// Proposes `op` to Raft, then calls `read` on the resulting cluster state. With `validate_only`,
+    /// performs a dry run on a copy of the state.
     async fn write<T>(
         &self,
         op: Op,
@@ -113,7 +113,7 @@ impl Api {
         read: impl FnOnce(&State, Reply) -> T,
     ) -> Result<T, Status> {
         if options.validate_only {
-            return rehearse(self.read(State::clone).await?, op, read);
+            return dry_run(self.read(State::clone).await?, op, read);
         }
         let request_id = Some(options.request_id).filter(|id| !id.is_empty());
         let request_id = request_id.unwrap_or_else(|| self.cluster.new_request_id());
@@ -122,22 +122,23 @@ impl Api {
     }
 }
 
-/// Writes to a copy of the state, and then reads that copy.
-fn rehearse<T>(mut state: State, op: Op, read: impl FnOnce(&State, Reply) -> T) -> Result<T, Status> {
+/// Applies `op` to a copy of the cluster state, bypassing Raft, and calls `read` on the result.
+fn dry_run<T>(mut state: State, op: Op, read: impl FnOnce(&State, Reply) -> T) -> Result<T, Status> {
     let next = state.applied() + 1;
-    let outcome = apply(&mut state, next, &Command::new(now_ms(), op));
-    let reply = outcome.result.map_err(error::of_refusal)?;
+    let outcome = apply(&mut state, next, &Command::new(unix_ms(), op));
+    let reply = outcome.result.map_err(error::refusal_status)?;
     Ok(read(&state, reply))
 }
 
-/// What every mutation takes.
+/// Options common to all mutating requests.
 #[derive(Clone)]
 struct WriteOptions {
     request_id: String,
     validate_only: bool,
 }
 
-/// An object that was written a moment ago and is gone already.
-fn gone(what: &str) -> Status {
-    Status::aborted(format!("{what} was removed meanwhile"))
+/// Returns the error for an API object that was deleted after a request wrote it, but before it could be read
+/// back for the response.
+fn concurrently_deleted(what: &str) -> Status {
+    Status::aborted(format!("{what} was deleted concurrently"))
 }

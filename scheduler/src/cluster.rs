@@ -1,142 +1,143 @@
-//! Reading and writing the replicated state from any scheduler: what only the
-//! leader can do is forwarded to it, and repeated where that is safe.
+//! Reads and writes the replicated cluster state from any scheduler. Operations that need the Raft leader are
+//! forwarded to it, and retried where that is safe.
 //!
-//! A write that was refused by a scheduler that isn't the leader was never
-//! proposed and is repeated freely. One whose fate is unknown is repeated only
-//! under its request id, which makes the second do nothing if the first did.
+//! A write rejected by a non-leader was never proposed, so it is always retried. A write with an unknown
+//! outcome is retried only if it has a request ID, which deduplicates it.
 
-use crate::raft::host::{Applied, Handle, NotServed};
+use crate::raft::host::{AppliedCommand, RaftHandle, RaftRequestError};
 use crate::vault::Vault;
 use dray_model::NodeName;
 use dray_proto::status::{details, leader_hint};
 use dray_proto::v1::raft_client::RaftClient;
-use dray_proto::v1::{ProposeRequest, ReadIndexRequest, SchedulerStatus, StandingRequest};
+use dray_proto::v1::{ProposeRequest, RaftStatusRequest, ReadIndexRequest, SchedulerStatus};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use scheduler_core::codec::{DecodeError, EncodeError, decode_result, encode_command};
-use scheduler_core::liveness::Timing;
+use scheduler_core::liveness::HeartbeatTiming;
 use scheduler_core::load::Metrics;
-use scheduler_core::{Command, Level, Op, Refusal, Reply, State};
+use scheduler_core::{ClusterVersion, Command, Op, Refusal, Reply, State};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// How long a request may look for a leader that serves it.
-const PATIENCE: Duration = Duration::from_secs(8);
-/// How long the leader may take for one request.
-const ATTEMPT: Duration = Duration::from_secs(4);
-/// How long another scheduler may take to say that it is there.
-const PROBE: Duration = Duration::from_millis(1_500);
-/// Between two attempts.
-const PAUSE: Duration = Duration::from_millis(20);
+/// How long a read or write of the cluster state is retried while no Raft leader serves it.
+const LEADER_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for a single request to the Raft leader.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for fetching another scheduler's status.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Delay between attempts to reach the Raft leader.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// How long a refused node is shown. Its agent calls again much sooner.
-const REFUSAL_SHOWN: Duration = Duration::from_secs(20);
+/// How long a node whose agent this scheduler rejected stays listed in the scheduler's status. A running
+/// agent retries much sooner, which renews the entry.
+const REJECTED_NODE_TTL: Duration = Duration::from_secs(20);
 
-/// Another scheduler, or this one.
+/// A scheduler in the Raft group, either this one or a peer.
 #[derive(Debug, Clone)]
 pub struct Voter {
-    /// Where it serves.
+    /// The scheduler's gRPC address.
     pub address: SocketAddr,
-    /// How to reach it; `None`: it is this one.
+    /// The gRPC channel to the scheduler, or `None` for the local scheduler.
     pub channel: Option<Channel>,
 }
 
-/// Where another scheduler stands, if it answers.
-pub async fn ask_status(channel: &Channel) -> Option<SchedulerStatus> {
+/// Fetches another scheduler's status. Returns `None` on error or timeout.
+pub async fn fetch_status(channel: &Channel) -> Option<SchedulerStatus> {
     let mut client = RaftClient::new(channel.clone());
-    let answer = timeout(PROBE, client.standing(StandingRequest {})).await;
+    let answer = timeout(STATUS_TIMEOUT, client.raft_status(RaftStatusRequest {})).await;
     Some(answer.ok()?.ok()?.into_inner())
 }
 
-/// The replicated state, as one scheduler sees and changes it.
+/// A scheduler's handle for reading and writing the replicated cluster state.
 #[derive(Debug, Clone)]
 pub struct Cluster {
-    handle: Handle,
+    handle: RaftHandle,
     voters: Arc<BTreeMap<u64, Voter>>,
     id: u64,
-    /// The highest level that this scheduler goes along with.
-    knows: Level,
-    timing: Timing,
+    /// The highest cluster version that this scheduler supports.
+    max_version: ClusterVersion,
+    timing: HeartbeatTiming,
     vault: Vault,
-    /// Makes request ids; unique with the id and the time of the start.
+    /// Counter for request IDs. Seeded with the start time, so that IDs stay unique across restarts.
     serial: Arc<AtomicU64>,
-    /// When and why this scheduler last refused each node's agent.
+    /// When and why this scheduler last rejected each node's agent.
     refused: Arc<Mutex<BTreeMap<NodeName, (Instant, String)>>>,
-    /// What the nodes use. Empty unless this scheduler leads.
+    /// Resource usage reported by the nodes. Empty unless this scheduler is the leader.
     metrics: Arc<Mutex<Metrics>>,
 }
 
-/// A write that was applied.
+/// The result of a write to the cluster state that was committed through Raft and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Accepted {
-    /// The state machine's answer.
+pub struct AppliedWrite {
+    /// The Raft state machine's reply to the write.
     pub reply: Reply,
-    /// Where in the log it is; this scheduler has applied it.
+    /// The write's index in the Raft log. This scheduler has applied the entry.
     pub index: u64,
 }
 
-/// Why a write wasn't applied, as far as we know.
+/// The reason why a write to the cluster state was not applied, or why its outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// The state machine says no.
+    /// The Raft state machine rejected the command.
     #[error(transparent)]
     Refused(Box<Refusal>),
-    /// Only the leader may do this, and this isn't it.
+    /// The write requires the Raft leader, which this scheduler isn't. Holds the leader's address, if known.
     #[error("this scheduler is not the leader")]
     NotLeader(Option<String>),
-    /// There is no leader, or it can't be reached.
+    /// There is no Raft leader, or the leader is unreachable.
     #[error(
-        "no scheduler leads at the moment, so nothing was changed; repeat this when a majority of the \
-         schedulers is up"
+        "no leader is elected, so nothing was changed; retry when a quorum of the \
+        schedulers is available"
     )]
     NoLeader,
-    /// This scheduler has no cluster.
+    /// This scheduler has not been bootstrapped.
     #[error("{}", ReadError::Uninitialized)]
     Uninitialized,
-    /// It may or may not be applied.
+    /// The Raft leader was lost before it responded, so the write may or may not have been applied.
     #[error(
-        "the leader was lost before it answered: the change may or may not have been made; repeat it with \
-         the same request_id, which does it at most once"
+        "the leader was lost before it responded, so the change may or may not have been applied; retry with \
+        the same request_id, which applies it at most once"
     )]
     Unknown,
-    /// Some schedulers or agents are older than what is asked for.
+    /// The write needs a newer cluster version than some schedulers or agents support.
     #[error(
-        "this needs level {needs} of the cluster, which is at level {level}: {}; upgrade all schedulers and agents, and \
-         repeat this (`clusterctl cluster status` shows their versions)",
-        if behind.is_empty() { "some node's agent is too old" } else { behind }
+        "this operation requires cluster version {needs}, but the cluster is at version {level}: {}; upgrade all schedulers and \
+        agents and retry (`clusterctl cluster status` shows their versions)",
+        if behind.is_empty() { "a node agent is too old" } else { behind }
     )]
-    Early {
-        /// What it needs.
-        needs: Level,
-        /// The cluster's.
-        level: Level,
-        /// The schedulers that are behind, in words.
+    ClusterVersionTooOld {
+        /// The cluster version that the write requires.
+        needs: ClusterVersion,
+        /// The current cluster version.
+        level: ClusterVersion,
+        /// A description of the schedulers that keep the cluster version from being raised, because they are
+        /// too old or unreachable.
         behind: String,
     },
-    /// Too much is waiting.
-    #[error("the leader has too much to do; repeat this later")]
+    /// The Raft leader has too many pending proposals.
+    #[error("the leader is overloaded; retry later")]
     Overloaded,
-    /// A defect, or schedulers of different versions.
-    #[error("schedulers don't understand each other: {0}")]
+    /// A command or result failed to encode or decode, due to a bug or mismatched scheduler versions.
+    #[error("malformed message between schedulers: {0}")]
     Malformed(String),
 }
 
-/// Why the state can't be read as of now.
+/// The reason why a linearizable read failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Only the leader may do this, and this isn't it.
+    /// The read requires the Raft leader, which this scheduler isn't. Holds the leader's address, if known.
     #[error("this scheduler is not the leader")]
     NotLeader(Option<String>),
-    /// Nobody can say what is true now.
-    #[error("no scheduler leads at the moment; repeat this when a majority of the schedulers is up")]
+    /// No Raft leader confirmed the linearizable read (ReadIndex) in time.
+    #[error("no leader is elected; retry when a quorum of the schedulers is available")]
     NoLeader,
-    /// This scheduler has no cluster.
+    /// This scheduler has not been bootstrapped.
     #[error(
         "this scheduler's data directory is empty. For a new cluster, start all schedulers and run `clusterctl cluster \
          bootstrap`; if the scheduler had data before, see docs/recovery.md"
@@ -144,13 +145,14 @@ pub enum ReadError {
     Uninitialized,
 }
 
-/// What one attempt came to when it came to nothing.
-enum Setback {
-    /// Never proposed.
+/// The failure of a single attempt to propose a command to Raft.
+enum AttemptError {
+    /// The command was never proposed to Raft, so a retry is safe.
     NotServed,
-    /// May have been proposed.
+    /// The command may have been proposed to Raft, so a retry could apply it twice unless it has a request
+    /// ID.
     Unknown,
-    /// Trying again is no use.
+    /// Proposing the command failed in a way that a retry can't fix.
     Final(ProposeError),
 }
 
@@ -160,42 +162,45 @@ impl From<EncodeError> for ProposeError {
     }
 }
 
-impl From<DecodeError> for Setback {
+impl From<DecodeError> for AttemptError {
     fn from(error: DecodeError) -> Self {
-        Setback::Final(ProposeError::Malformed(error.to_string()))
+        AttemptError::Final(ProposeError::Malformed(error.to_string()))
     }
 }
 
-impl From<NotServed> for Setback {
-    fn from(error: NotServed) -> Self {
+impl From<RaftRequestError> for AttemptError {
+    fn from(error: RaftRequestError) -> Self {
         match error {
-            NotServed::NotLeader => Setback::NotServed,
-            NotServed::Unknown => Setback::Unknown,
-            NotServed::Overloaded => Setback::Final(ProposeError::Overloaded),
-            NotServed::Early { needs, level } => {
-                Setback::Final(ProposeError::Early { needs, level, behind: String::new() })
+            RaftRequestError::NotLeader => AttemptError::NotServed,
+            RaftRequestError::Unknown => AttemptError::Unknown,
+            RaftRequestError::Overloaded => AttemptError::Final(ProposeError::Overloaded),
+            RaftRequestError::ClusterVersionTooOld { needs, level } => {
+                AttemptError::Final(ProposeError::ClusterVersionTooOld {
+                    needs,
+                    level,
+                    behind: String::new(),
+                })
             }
-            NotServed::Malformed(what) => Setback::Final(ProposeError::Malformed(what)),
+            RaftRequestError::Malformed(what) => AttemptError::Final(ProposeError::Malformed(what)),
         }
     }
 }
 
 impl Cluster {
-    /// The state as scheduler `id` of `voters` sees it.
+    /// Creates the cluster handle for scheduler `id`, one of `voters`.
     pub fn new(
         id: u64,
-        handle: Handle,
+        handle: RaftHandle,
         voters: BTreeMap<u64, Voter>,
-        knows: Level,
-        timing: Timing,
+        max_version: ClusterVersion,
+        timing: HeartbeatTiming,
     ) -> Cluster {
-        let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let serial = u64::try_from(started.as_micros()).unwrap_or_default();
+        let serial = dray_linux::clock::unix_us();
         Cluster {
             handle,
             voters: Arc::new(voters),
             id,
-            knows,
+            max_version,
             timing,
             vault: Vault::default(),
             serial: Arc::new(AtomicU64::new(serial)),
@@ -204,57 +209,58 @@ impl Cluster {
         }
     }
 
-    /// Gives the scheduler the key of the secrets in the state.
+    /// Sets the vault that encrypts and decrypts secrets.
     #[must_use]
     pub fn with_vault(self, vault: Vault) -> Cluster {
         Cluster { vault, ..self }
     }
 
-    /// Encrypts and decrypts the secrets in the state.
+    /// Returns the vault that encrypts and decrypts secrets.
     pub fn vault(&self) -> &Vault {
         &self.vault
     }
 
-    /// This scheduler's replica.
-    pub fn handle(&self) -> &Handle {
+    /// Returns the handle to this scheduler's Raft replica.
+    pub fn handle(&self) -> &RaftHandle {
         &self.handle
     }
 
-    /// Looks at the state, at the usage that this scheduler has heard of, and at the leader's time.
-    pub fn with_metrics<T>(&self, look: impl FnOnce(&State, &mut Metrics, u64) -> T) -> T {
-        self.handle.view(|state| look(state, &mut self.metrics.lock(), self.handle.now_ms(state)))
+    /// Calls `read` with the cluster state, the resource usage metrics that this scheduler has collected, and
+    /// the leader's clock in milliseconds.
+    pub fn with_metrics<T>(&self, read: impl FnOnce(&State, &mut Metrics, u64) -> T) -> T {
+        self.handle.view(|state| read(state, &mut self.metrics.lock(), self.handle.now_ms(state)))
     }
 
-    /// This scheduler's id.
+    /// Returns this scheduler's Raft ID.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// All schedulers.
+    /// Returns all schedulers by Raft ID, including this one.
     pub fn voters(&self) -> &BTreeMap<u64, Voter> {
         &self.voters
     }
 
-    /// Where the leader serves, as far as this scheduler knows.
+    /// Returns the address of the last known Raft leader.
     pub fn leader_address(&self) -> Option<String> {
-        let leader = self.handle.standing().leader?;
+        let leader = self.handle.status().leader?;
         self.voters.get(&leader).map(|voter| voter.address.to_string())
     }
 
-    /// Where this scheduler stands.
-    pub fn status_here(&self) -> SchedulerStatus {
-        let standing = self.handle.standing();
+    /// Returns this scheduler's status.
+    pub fn local_status(&self) -> SchedulerStatus {
+        let raft_status = self.handle.status();
         let address = self.voters.get(&self.id).map(|voter| voter.address.to_string());
         let config = self.handle.config();
         SchedulerStatus {
             id: self.id,
             address: address.unwrap_or_default(),
-            leader: standing.leader == Some(self.id),
+            leader: raft_status.leader == Some(self.id),
             reachable: true,
-            term: standing.term,
+            term: raft_status.term,
             applied: self.handle.view(State::applied),
             version: env!("CARGO_PKG_VERSION").into(),
-            level: self.knows.number(),
+            cluster_version: self.max_version.number(),
             lease_ms: self.timing.lease_ms,
             loss_ms: self.timing.loss_ms,
             secrets_key_id: self.vault.key_id(),
@@ -266,8 +272,8 @@ impl Cluster {
         }
     }
 
-    /// Notes why a node's agent was refused, for `cluster status`; or with `None`, that it wasn't.
-    pub fn note_refusal(&self, node: &NodeName, reason: Option<String>) {
+    /// Records why a node's agent was rejected, for `cluster status`. `None` clears the record.
+    pub fn record_rejection(&self, node: &NodeName, reason: Option<String>) {
         let mut refused = self.refused.lock();
         match reason {
             Some(reason) => refused.insert(node.clone(), (Instant::now(), reason)),
@@ -277,179 +283,183 @@ impl Cluster {
 
     fn refused_nodes(&self) -> BTreeMap<String, String> {
         let mut refused = self.refused.lock();
-        refused.retain(|_, (at, _)| at.elapsed() < REFUSAL_SHOWN);
+        refused.retain(|_, (at, _)| at.elapsed() < REJECTED_NODE_TTL);
         refused.iter().map(|(node, (_, reason))| (node.to_string(), reason.clone())).collect()
     }
 
-    /// Where each scheduler stands; one that doesn't answer is unreachable.
+    /// Fetches the status of all schedulers. Those that don't respond are marked unreachable.
     pub async fn statuses(&self) -> Vec<SchedulerStatus> {
         join_all(self.voters.iter().map(|(id, voter)| self.status_of(*id, voter))).await
     }
 
     async fn status_of(&self, id: u64, voter: &Voter) -> SchedulerStatus {
-        let Some(channel) = &voter.channel else { return self.status_here() };
+        let Some(channel) = &voter.channel else { return self.local_status() };
         let unreachable =
             || SchedulerStatus { id, address: voter.address.to_string(), ..SchedulerStatus::default() };
-        ask_status(channel).await.unwrap_or_else(unreachable)
+        fetch_status(channel).await.unwrap_or_else(unreachable)
     }
 
-    /// Refuses what the cluster's level doesn't allow yet, and names who holds the level back.
-    async fn check_level(&self, op: &Op) -> Result<(), ProposeError> {
-        let (needs, level) = (op.needs(), self.handle.view(State::level));
+    /// Rejects an operation that needs a newer cluster version, naming the schedulers that block the upgrade.
+    async fn check_cluster_version(&self, op: &Op) -> Result<(), ProposeError> {
+        let (needs, level) = (op.min_version(), self.handle.view(State::cluster_version));
         if needs <= level {
             return Ok(());
         }
-        let behind = self.statuses().await.into_iter().filter_map(|one| holds_back(&one, needs));
+        let behind = self.statuses().await.into_iter().filter_map(|one| upgrade_blocker(&one, needs));
         let behind = behind.collect::<Vec<_>>().join(", ");
-        Err(ProposeError::Early { needs, level, behind })
+        Err(ProposeError::ClusterVersionTooOld { needs, level, behind })
     }
 
-    /// A request id that nobody else makes.
+    /// Generates a request ID that is unique in the cluster.
     pub fn new_request_id(&self) -> String {
         format!("scheduler-{}-{:x}", self.id, self.serial.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Writes, wherever the leader is. When this returns well, this scheduler
-    /// has applied it, too.
+    /// Proposes a write to Raft, forwarding it to the leader if necessary. On success, this scheduler has
+    /// also applied the write.
     ///
     /// # Errors
-    /// Says whether it was certainly not applied.
+    /// [`ProposeError::Unknown`] means that the write may have been applied.
     pub async fn propose(
         &self,
         op: Op,
         request_id: Option<String>,
         by: Option<String>,
-    ) -> Result<Accepted, ProposeError> {
+    ) -> Result<AppliedWrite, ProposeError> {
         self.handle.cluster_id().ok_or(ProposeError::Uninitialized)?;
-        self.check_level(&op).await?;
+        self.check_cluster_version(&op).await?;
         let command = Command { now_ms: 0, request_id, op, by };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
         let mut unknown = false;
         loop {
             match self.attempt(&command).await {
                 Ok(accepted) => return Ok(accepted),
-                Err(Setback::Final(error)) => return Err(error),
-                Err(Setback::Unknown) if command.request_id.is_none() => return Err(ProposeError::Unknown),
-                Err(Setback::Unknown) => unknown = true,
-                Err(Setback::NotServed) => {}
+                Err(AttemptError::Final(error)) => return Err(error),
+                Err(AttemptError::Unknown) if command.request_id.is_none() => {
+                    return Err(ProposeError::Unknown);
+                }
+                Err(AttemptError::Unknown) => unknown = true,
+                Err(AttemptError::NotServed) => {}
             }
             if Instant::now() > deadline {
                 return Err(if unknown { ProposeError::Unknown } else { ProposeError::NoLeader });
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Writes, if this scheduler is the leader.
+    /// Proposes a write to this scheduler's own Raft replica, without forwarding to the leader or retries.
     ///
     /// # Errors
-    /// It isn't, or as for [`Cluster::propose`].
-    pub async fn propose_here(&self, command: Command) -> Result<Applied, ProposeError> {
+    /// Fails if this scheduler is not the leader, and otherwise like [`Cluster::propose`].
+    pub async fn propose_local(&self, command: Command) -> Result<AppliedCommand, ProposeError> {
         match self.handle.propose(command).await {
             Ok(applied) => Ok(applied),
-            Err(NotServed::NotLeader) => Err(ProposeError::NotLeader(self.leader_address())),
-            Err(NotServed::Unknown) => Err(ProposeError::Unknown),
-            Err(NotServed::Overloaded) => Err(ProposeError::Overloaded),
-            Err(NotServed::Early { needs, level }) => {
-                Err(ProposeError::Early { needs, level, behind: String::new() })
+            Err(RaftRequestError::NotLeader) => Err(ProposeError::NotLeader(self.leader_address())),
+            Err(RaftRequestError::Unknown) => Err(ProposeError::Unknown),
+            Err(RaftRequestError::Overloaded) => Err(ProposeError::Overloaded),
+            Err(RaftRequestError::ClusterVersionTooOld { needs, level }) => {
+                Err(ProposeError::ClusterVersionTooOld { needs, level, behind: String::new() })
             }
-            Err(NotServed::Malformed(what)) => Err(ProposeError::Malformed(what)),
+            Err(RaftRequestError::Malformed(what)) => Err(ProposeError::Malformed(what)),
         }
     }
 
-    /// The index up to which a reader must have applied to see everything that
-    /// was acknowledged before, if this scheduler is the leader.
+    /// Returns the Raft read index: a reader that has applied it sees all previously acknowledged writes.
     ///
     /// # Errors
-    /// It isn't.
-    pub async fn read_index_here(&self) -> Result<u64, ReadError> {
-        let index = timeout(ATTEMPT, self.handle.read_index()).await;
+    /// Fails if this scheduler is not the leader.
+    pub async fn local_read_index(&self) -> Result<u64, ReadError> {
+        let index = timeout(ATTEMPT_TIMEOUT, self.handle.read_index()).await;
         index.ok().and_then(Result::ok).ok_or_else(|| ReadError::NotLeader(self.leader_address()))
     }
 
-    async fn attempt(&self, command: &Command) -> Result<Accepted, Setback> {
-        let Applied { result, index } = match self.leader_channel() {
+    async fn attempt(&self, command: &Command) -> Result<AppliedWrite, AttemptError> {
+        let AppliedCommand { result, index } = match self.leader_channel() {
             None => self.handle.propose(command.clone()).await?,
             Some(leader) => self.forward(leader, command).await?,
         };
-        let applied = timeout(ATTEMPT, self.handle.wait_applied(index)).await;
-        let reply = result.map_err(|refusal| Setback::Final(ProposeError::Refused(Box::new(refusal))))?;
-        applied.map_err(|_| Setback::Unknown)?;
-        Ok(Accepted { reply, index })
+        let applied = timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await;
+        let reply =
+            result.map_err(|refusal| AttemptError::Final(ProposeError::Refused(Box::new(refusal))))?;
+        applied.map_err(|_| AttemptError::Unknown)?;
+        Ok(AppliedWrite { reply, index })
     }
 
-    async fn forward(&self, leader: Channel, command: &Command) -> Result<Applied, Setback> {
-        let command = encode_command(command).map_err(|e| Setback::Final(e.into()))?.into();
+    async fn forward(&self, leader: Channel, command: &Command) -> Result<AppliedCommand, AttemptError> {
+        let command = encode_command(command).map_err(|e| AttemptError::Final(e.into()))?.into();
         let mut client = RaftClient::new(leader);
-        let answer = timeout(ATTEMPT, client.propose(ProposeRequest { command })).await;
-        let answer = answer.map_err(|_| Setback::Unknown)?.map_err(|status| setback_of(&status))?;
+        let answer = timeout(ATTEMPT_TIMEOUT, client.propose(ProposeRequest { command })).await;
+        let answer =
+            answer.map_err(|_| AttemptError::Unknown)?.map_err(|status| classify_forward_error(&status))?;
         let answer = answer.into_inner();
-        Ok(Applied { result: decode_result(&answer.outcome)?, index: answer.index })
+        Ok(AppliedCommand { result: decode_result(&answer.outcome)?, index: answer.index })
     }
 
-    /// The channel to the leader; `None` while that is this scheduler, or
-    /// unknown: then this one's replica says that it doesn't lead.
+    /// Returns the gRPC channel to the Raft leader, or `None` if the leader is this scheduler or unknown.
+    /// Callers then use the local Raft replica, which rejects the request unless it is the leader.
     pub fn leader_channel(&self) -> Option<Channel> {
-        let leader = self.handle.standing().leader?;
+        let leader = self.handle.status().leader?;
         self.voters.get(&leader)?.channel.clone()
     }
 
-    /// Returns once this scheduler's state holds everything that was
-    /// acknowledged before the call.
+    /// A read barrier: waits until this scheduler has applied all writes that were acknowledged before the
+    /// call.
     ///
     /// # Errors
-    /// No leader could confirm it in time.
-    pub async fn settle(&self) -> Result<u64, ReadError> {
+    /// Fails if no leader confirms the read index in time.
+    pub async fn read_barrier(&self) -> Result<u64, ReadError> {
         self.handle.cluster_id().ok_or(ReadError::Uninitialized)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
         loop {
-            if let Ok(index) = self.try_settle().await {
+            if let Ok(index) = self.try_read_barrier().await {
                 return Ok(index);
             }
             if Instant::now() > deadline {
                 return Err(ReadError::NoLeader);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn try_settle(&self) -> Result<u64, ReadError> {
+    async fn try_read_barrier(&self) -> Result<u64, ReadError> {
         let index = match self.leader_channel() {
-            None => self.read_index_here().await.ok(),
+            None => self.local_read_index().await.ok(),
             Some(leader) => {
                 let mut client = RaftClient::new(leader);
-                let answer = timeout(ATTEMPT, client.read_index(ReadIndexRequest {})).await;
+                let answer = timeout(ATTEMPT_TIMEOUT, client.read_index(ReadIndexRequest {})).await;
                 answer.ok().and_then(Result::ok).map(|answer| answer.into_inner().index)
             }
         };
         let index = index.ok_or(ReadError::NoLeader)?;
-        timeout(ATTEMPT, self.handle.wait_applied(index)).await.map_err(|_| ReadError::NoLeader)?;
+        timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await.map_err(|_| ReadError::NoLeader)?;
         Ok(index)
     }
 }
 
-/// What a leader's refusal to serve means for the one who asked.
-fn setback_of(status: &Status) -> Setback {
+/// Decides from the gRPC error of a Raft proposal that was forwarded to the leader whether a retry is safe.
+fn classify_forward_error(status: &Status) -> AttemptError {
     let reason = details(status).reason;
     match reason.as_str() {
-        "NotLeader" => Setback::NotServed,
-        "Overloaded" => Setback::Final(ProposeError::Overloaded),
-        "Malformed" => Setback::Final(ProposeError::Malformed(status.message().into())),
-        _ if leader_hint(status).is_some() => Setback::NotServed,
-        // The transport's own errors don't say whether anything was sent.
-        _ => Setback::Unknown,
+        "NotLeader" => AttemptError::NotServed,
+        "Overloaded" => AttemptError::Final(ProposeError::Overloaded),
+        "Malformed" => AttemptError::Final(ProposeError::Malformed(status.message().into())),
+        _ if leader_hint(status).is_some() => AttemptError::NotServed,
+        // After a transport error, the request may or may not have been sent.
+        _ => AttemptError::Unknown,
     }
 }
 
-/// Says of a scheduler that it doesn't go along with a level.
-pub fn holds_back(status: &SchedulerStatus, level: Level) -> Option<String> {
+/// Returns why a scheduler blocks the upgrade to a cluster version, or `None` if it doesn't.
+pub fn upgrade_blocker(status: &SchedulerStatus, level: ClusterVersion) -> Option<String> {
     let id = status.id;
     if !status.reachable {
-        return Some(format!("scheduler {id} can't be reached"));
+        return Some(format!("scheduler {id} is unreachable"));
     }
-    let knows = Level::of_number(status.level);
+    let supported = ClusterVersion::from_number(status.cluster_version);
     let version = &status.version;
-    (knows < level).then(|| format!("scheduler {id} ({version}) knows levels up to {knows}"))
+    (supported < level)
+        .then(|| format!("scheduler {id} ({version}) supports cluster versions up to {supported}"))
 }
 
 #[cfg(test)]
@@ -457,19 +467,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scheduler_that_is_behind_is_named() {
-        let status = |reachable, version: &str, level| SchedulerStatus {
+    fn upgrade_blocker_names_outdated_scheduler() {
+        let status = |reachable, version: &str, cluster_version| SchedulerStatus {
             id: 2,
             reachable,
             version: version.into(),
-            level,
+            cluster_version,
             ..SchedulerStatus::default()
         };
-        let check = |status, says: Option<&str>| {
-            assert_eq!(holds_back(&status, Level::TEST_NEXT).as_deref(), says);
+        let check = |status, expected: Option<&str>| {
+            assert_eq!(upgrade_blocker(&status, ClusterVersion::TEST_NEXT).as_deref(), expected);
         };
         check(status(true, "0.2.0", 2), None);
-        check(status(true, "0.2.0", 1), Some("scheduler 2 (0.2.0) knows levels up to 1"));
-        check(status(false, "", 0), Some("scheduler 2 can't be reached"));
+        check(status(true, "0.2.0", 1), Some("scheduler 2 (0.2.0) supports cluster versions up to 1"));
+        check(status(false, "", 0), Some("scheduler 2 is unreachable"));
     }
 }

@@ -1,9 +1,8 @@
-//! The configuration file: what it may say, its defaults, and what is wrong
-//! with one that can't be used. Reads one file and does nothing else.
+//! The scheduler's configuration file: schema, defaults and validation. The only I/O is reading that file.
 
 use dray_model::{ClusterCidr, NodeName};
 use dray_proto::tls;
-use scheduler_core::Level;
+use scheduler_core::ClusterVersion;
 use scheduler_core::{liveness, plan};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -11,85 +10,86 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What one scheduler is told.
+/// The validated configuration of one scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Its Raft id.
+    /// The scheduler's Raft ID.
     pub id: u64,
-    /// Where its log and snapshots are.
+    /// Directory for the Raft log and snapshots.
     pub data_dir: PathBuf,
-    /// Where it serves users, agents and the other schedulers.
+    /// Address on which to serve users, agents and the other schedulers.
     pub listen: SocketAddr,
-    /// Where it serves the machine's root, without TLS.
+    /// Unix socket on which to serve the machine's root user, without TLS.
     pub unix_socket: PathBuf,
-    /// The overlay addresses of tasks and nodes.
+    /// The overlay network's address range for tasks and nodes.
     pub cluster_cidr: ClusterCidr,
-    /// Every voter, itself included.
+    /// The addresses of all Raft voters by ID, including this scheduler.
     pub peers: BTreeMap<u64, SocketAddr>,
-    /// Its certificate files.
-    pub tls: tls::Files,
-    /// How fast things happen.
+    /// Paths of the CA certificate and of this scheduler's certificate and key.
+    pub tls: tls::CertificateFiles,
+    /// Raft and node liveness timing.
     pub timing: Timing,
-    /// How much is moved at a time.
-    pub migrations: Migrations,
-    /// The highest level that this scheduler goes along with. As long as one scheduler holds the level back, all can still
-    /// go back to the version before.
-    pub level_max: Level,
+    /// Limits on concurrent migrations.
+    pub migrations: MigrationLimits,
+    /// The highest cluster version (version of the rules that all schedulers follow) that this scheduler
+    /// accepts. As long as one scheduler keeps the cluster version from being raised, all can still be rolled
+    /// back to the previous release.
+    pub cluster_version_max: ClusterVersion,
 }
 
-/// How much is moved at a time. All schedulers should be told the same.
+/// Limits on concurrent migrations. Should be the same on all schedulers.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Migrations {
-    /// Most moves that one node takes part in, in and out together; the
-    /// others wait for their turn. A group of tasks counts as one.
+pub struct MigrationLimits {
+    /// Maximum number of concurrent migrations per node, inbound and outbound combined. Further migrations
+    /// are queued. A migration group counts as one.
     pub per_node: u32,
-    /// Nodes for which that is another number.
+    /// Overrides of `per_node` for individual nodes.
     pub nodes: BTreeMap<NodeName, u32>,
-    /// Most moves between the same two nodes, either way; not set: as many as
-    /// these nodes take part in.
+    /// Maximum number of concurrent migrations between the same two nodes, in either direction. If unset,
+    /// only the per-node limits apply.
     pub per_link: Option<u32>,
 }
 
-impl Default for Migrations {
-    fn default() -> Migrations {
-        Migrations { per_node: 2, nodes: BTreeMap::new(), per_link: None }
+impl Default for MigrationLimits {
+    fn default() -> MigrationLimits {
+        MigrationLimits { per_node: 2, nodes: BTreeMap::new(), per_link: None }
     }
 }
 
-impl Migrations {
+impl MigrationLimits {
     fn check(&self) -> Result<(), String> {
         if self.per_node == 0 {
-            return Err("migrations.per_node: must be 1 or more".into());
+            return Err("migrations.per_node: must be at least 1".into());
         }
         if self.per_link == Some(0) {
-            return Err("migrations.per_link: must be 1 or more".into());
+            return Err("migrations.per_link: must be at least 1".into());
         }
         match self.nodes.iter().find(|(_, most)| **most == 0) {
-            Some((node, _)) => Err(format!("migrations.nodes.{node}: must be 1 or more")),
+            Some((node, _)) => Err(format!("migrations.nodes.{node}: must be at least 1")),
             None => Ok(()),
         }
     }
 }
 
-/// How fast things happen.
+/// Raft and node liveness timing: the `[timing]` section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Timing {
-    /// Raft's unit of time, in milliseconds.
+    /// Duration of a Raft tick, in milliseconds.
     pub tick_ms: u64,
-    /// Ticks without a leader before an election, at least; at most twice.
+    /// Minimum Raft election timeout, in ticks. The actual timeout is randomized up to twice this value.
     pub election_ticks: usize,
-    /// Ticks between a leader's heartbeats to its followers.
+    /// Interval between the Raft leader's heartbeats, in ticks.
     pub heartbeat_ticks: usize,
-    /// Milliseconds between an agent's heartbeats.
+    /// Interval between an agent's heartbeats, in milliseconds.
     pub heartbeat_ms: u64,
-    /// How long an agent may run tasks that restart elsewhere, counted from
-    /// the moment it sent the last heartbeat that was acknowledged.
+    /// Lease duration: how long a node agent may keep running tasks that could be restarted on another node,
+    /// counted from when it sent its last acknowledged heartbeat.
     pub lease_ms: u64,
-    /// How long the leader waits for a heartbeat before a node is lost.
+    /// Time without a heartbeat after which the leader declares a node lost.
     pub loss_ms: u64,
-    /// Log entries between two snapshots.
+    /// Number of Raft log entries between snapshots.
     pub snapshot_entries: u64,
 }
 
@@ -108,32 +108,32 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Raft's unit of time.
+    /// Returns the duration of a Raft tick.
     pub fn tick(&self) -> Duration {
         Duration::from_millis(self.tick_ms)
     }
 
-    /// The part about agents.
-    pub fn liveness(&self) -> liveness::Timing {
+    /// Returns the settings for agent heartbeats, leases and node loss.
+    pub fn liveness(&self) -> liveness::HeartbeatTiming {
         let Timing { heartbeat_ms, lease_ms, loss_ms, .. } = *self;
-        liveness::Timing { heartbeat_ms, lease_ms, loss_ms }
+        liveness::HeartbeatTiming { heartbeat_ms, lease_ms, loss_ms }
     }
 
     fn check(&self) -> Result<(), String> {
         let rules = [
-            (self.tick_ms >= 5, "tick_ms: must be 5 or more"),
-            (self.heartbeat_ticks >= 1, "heartbeat_ticks: must be 1 or more"),
+            (self.tick_ms >= 5, "tick_ms: must be at least 5"),
+            (self.heartbeat_ticks >= 1, "heartbeat_ticks: must be at least 1"),
             (
                 self.election_ticks > 2 * self.heartbeat_ticks,
                 "election_ticks: must be more than twice heartbeat_ticks",
             ),
-            (self.heartbeat_ms >= 10, "heartbeat_ms: must be 10 or more"),
+            (self.heartbeat_ms >= 10, "heartbeat_ms: must be at least 10"),
             (self.lease_ms >= 2 * self.heartbeat_ms, "lease_ms: must be at least twice heartbeat_ms"),
             (
                 self.liveness().is_safe(),
-                "loss_ms: must be more than lease_ms by a quarter, or a task could run twice",
+                "loss_ms: must exceed lease_ms by a quarter, otherwise a task could run twice",
             ),
-            (self.snapshot_entries >= 100, "snapshot_entries: must be 100 or more"),
+            (self.snapshot_entries >= 100, "snapshot_entries: must be at least 100"),
         ];
         match rules.iter().find(|(fine, _)| !fine) {
             Some((_, problem)) => Err(format!("timing.{problem}")),
@@ -142,40 +142,32 @@ impl Timing {
     }
 }
 
-/// Why a configuration can't be used.
+/// An error loading the scheduler's configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file can't be read.
-    #[error("read {path}")]
+    /// The configuration file can't be read.
+    #[error("failed to read {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// Why not.
         #[source]
         cause: std::io::Error,
     },
-    /// It isn't TOML, or has a key that is unknown or of the wrong type.
+    /// The file is not valid TOML, or has an unknown key or a value of the wrong type.
     #[error("{path}: {cause}")]
-    Syntax {
-        /// The file.
-        path: PathBuf,
-        /// Where and what.
-        cause: Box<toml::de::Error>,
-    },
-    /// A value makes no sense.
+    Syntax { path: PathBuf, cause: Box<toml::de::Error> },
+    /// A value in the configuration file fails validation.
     #[error("{path}: {problem}")]
     Value {
-        /// The file.
         path: PathBuf,
-        /// Which, and what to do.
+        /// The offending configuration key and the rule that it violates.
         problem: String,
     },
 }
 
-/// The file's shape.
+/// The configuration file as parsed, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ConfigFile {
     id: u64,
     data_dir: PathBuf,
     listen: SocketAddr,
@@ -186,8 +178,8 @@ struct File {
     #[serde(default)]
     timing: Timing,
     #[serde(default)]
-    migrations: Migrations,
-    level_max: Option<u32>,
+    migrations: MigrationLimits,
+    cluster_version_max: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -199,19 +191,19 @@ struct TlsFiles {
 }
 
 impl Config {
-    /// Reads and checks a configuration file.
+    /// Reads and validates a configuration file.
     ///
     /// # Errors
-    /// Names the file, and the key that is wrong.
+    /// The error names the file and any invalid key.
     pub fn load(path: &Path) -> Result<Config, ConfigError> {
         let text =
             std::fs::read_to_string(path).map_err(|cause| ConfigError::Read { path: path.into(), cause })?;
         let file = toml::from_str(&text)
             .map_err(|cause| ConfigError::Syntax { path: path.into(), cause: Box::new(cause) })?;
-        Config::of(file).map_err(|problem| ConfigError::Value { path: path.into(), problem })
+        Config::from_file(file).map_err(|problem| ConfigError::Value { path: path.into(), problem })
     }
 
-    fn of(file: File) -> Result<Config, String> {
+    fn from_file(file: ConfigFile) -> Result<Config, String> {
         let peers = file.peers.iter().map(|(id, address)| Ok((voter_id(id)?, *address)));
         let config = Config {
             id: file.id,
@@ -220,40 +212,46 @@ impl Config {
             unix_socket: absolute("unix_socket", file.unix_socket)?,
             cluster_cidr: file.cluster_cidr.parse().map_err(|e| format!("cluster_cidr: {e}"))?,
             peers: peers.collect::<Result<_, String>>()?,
-            tls: tls::Files {
+            tls: tls::CertificateFiles {
                 ca: absolute("tls.ca", file.tls.ca)?,
                 cert: absolute("tls.cert", file.tls.cert)?,
                 key: absolute("tls.key", file.tls.key)?,
             },
             timing: file.timing,
             migrations: file.migrations,
-            level_max: level_max(file.level_max)?,
+            cluster_version_max: max_cluster_version(file.cluster_version_max)?,
         };
         config.timing.check()?;
         config.migrations.check()?;
         if !config.peers.contains_key(&config.id) {
-            return Err(format!("peers: must name this scheduler, too, whose id is {}", config.id));
+            return Err(format!("peers: must include this scheduler (id {})", config.id));
         }
         Ok(config)
     }
 
-    /// How the leader plans.
-    pub fn planning(&self) -> plan::Config {
-        let Migrations { per_node, nodes, per_link } = self.migrations.clone();
-        plan::Config {
-            moves_per_node: per_node,
-            moves_of_node: nodes,
-            moves_per_link: per_link,
-            ..plan::Config::default()
+    /// Returns the configuration for the reconciliation planner that runs on the Raft leader.
+    pub fn planning(&self) -> plan::PlannerConfig {
+        let MigrationLimits { per_node, nodes, per_link } = self.migrations.clone();
+        plan::PlannerConfig {
+            migrations_per_node: per_node,
+            node_migration_limits: nodes,
+            migrations_per_link: per_link,
+            ..plan::PlannerConfig::default()
         }
     }
 }
 
-/// The highest level that this release supports, unless the operator holds the cluster at a lower one.
-fn level_max(configured: Option<u32>) -> Result<Level, String> {
-    let supported = if dray_proto::version::simulates_next() { Level::TEST_NEXT } else { Level::LATEST };
-    match configured.map(Level::of_number) {
-        Some(level) if level < Level::FIRST => Err(format!("level_max: must be at least {}", Level::FIRST)),
+/// Returns the highest cluster version that this release supports, capped by the configured limit.
+fn max_cluster_version(configured: Option<u32>) -> Result<ClusterVersion, String> {
+    let supported = if dray_proto::version::simulates_next() {
+        ClusterVersion::TEST_NEXT
+    } else {
+        ClusterVersion::LATEST
+    };
+    match configured.map(ClusterVersion::from_number) {
+        Some(level) if level < ClusterVersion::FIRST => {
+            Err(format!("cluster_version_max: must be at least {}", ClusterVersion::FIRST))
+        }
         Some(level) => Ok(level.min(supported)),
         None => Ok(supported),
     }
@@ -262,7 +260,7 @@ fn level_max(configured: Option<u32>) -> Result<Level, String> {
 fn voter_id(text: &str) -> Result<u64, String> {
     match text.parse() {
         Ok(id) if id > 0 => Ok(id),
-        Ok(_) | Err(_) => Err(format!("peers.{text}: an id is a whole number from 1")),
+        Ok(_) | Err(_) => Err(format!("peers.{text}: the id must be a positive integer")),
     }
 }
 
@@ -296,22 +294,22 @@ mod tests {
     "#;
 
     fn check(text: &str) -> Result<Config, String> {
-        Config::of(toml::from_str(text).map_err(|e| e.to_string())?)
+        Config::from_file(toml::from_str(text).map_err(|e| e.to_string())?)
     }
 
     #[test]
-    fn a_good_file_is_read() {
+    fn valid_file_is_parsed() {
         let config = check(GOOD).unwrap();
         assert_eq!(config.peers.keys().copied().collect::<Vec<_>>(), [1, 2]);
         assert_eq!(config.timing, Timing { tick_ms: 100, ..Timing::default() });
         let planning = config.planning();
-        assert_eq!((planning.moves_per_node, planning.moves_of_node.len()), (4, 1));
-        assert_eq!(planning.moves_per_link, Some(3));
-        assert_eq!(check(&GOOD.replace("per_link = 3", "")).unwrap().planning().moves_per_link, None);
+        assert_eq!((planning.migrations_per_node, planning.node_migration_limits.len()), (4, 1));
+        assert_eq!(planning.migrations_per_link, Some(3));
+        assert_eq!(check(&GOOD.replace("per_link = 3", "")).unwrap().planning().migrations_per_link, None);
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_key() {
         for (from, to, word) in [
             ("id = 2", "id = 3", "peers"),
             ("1 = ", "0 = ", "peers.0"),

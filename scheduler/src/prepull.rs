@@ -1,13 +1,13 @@
-//! Holds back a run of a cron job with `pullPolicy: always` until its images have been pulled again.
+//! Delays each run of a cron job with `imagePullPolicy: always` until its images have been pulled again.
 //!
-//! The planner proposes a run that is due again and again, so nothing has to be remembered beyond the pull itself. The next
-//! leader simply pulls again.
+//! The planner keeps proposing a due run until it starts, so only the pull in progress needs tracking, in
+//! memory. A new leader pulls again.
 
 use dray_model::ids::WorkloadName;
 use dray_model::image::PullPolicy;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use scheduler_core::plan::Step;
+use scheduler_core::plan::PlanStep;
 use scheduler_core::{Op, State};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,63 +15,66 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long the pulls for one run may take.
+/// Timeout for pulling all container images of one cron job run.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// An older result was for a run that was left out meanwhile.
+/// Maximum age of the result of pulling a cron job's container images. An older result belongs to a run that
+/// has since been skipped.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// Pulls an image into the cluster, or says why that failed.
-pub type Pull = Arc<dyn Fn(String) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+/// A callback that pulls a container image into the cluster. The error is a message for the user.
+pub type ImagePuller = Arc<dyn Fn(String) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// When the pulls for a run have ended, and how.
-type Pulled = (Instant, Result<(), String>);
+/// The completion time and result of pulling the container images for one cron job run.
+type PullOutcome = (Instant, Result<(), String>);
 
-/// The pulls under way in one term of a leader.
+/// The container image pulls in progress for cron job runs, during one Raft leader term.
 pub(crate) struct Prepulls {
-    pull: Pull,
-    under_way: BTreeMap<WorkloadName, AbortOnDropHandle<Pulled>>,
+    pull: ImagePuller,
+    in_progress: BTreeMap<WorkloadName, AbortOnDropHandle<PullOutcome>>,
 }
 
 impl Prepulls {
-    pub(crate) fn new(pull: Pull) -> Prepulls {
-        Prepulls { pull, under_way: BTreeMap::new() }
+    pub(crate) fn new(pull: ImagePuller) -> Prepulls {
+        Prepulls { pull, in_progress: BTreeMap::new() }
     }
 
-    /// Passes a step on, unless it begins a run whose images are still being pulled. If a pull has failed, the run is left out.
-    pub(crate) fn admit(&mut self, state: &State, step: Step) -> Option<Step> {
-        let Op::BeginRun { workload, due_ms } = &step.op else { return Some(step) };
+    /// Filters a planned command: holds back the start of a cron job run while its container images are being
+    /// pulled, and skips the run if a pull failed.
+    pub(crate) fn admit(&mut self, state: &State, step: PlanStep) -> Option<PlanStep> {
+        let Op::StartRun { workload, due_ms } = &step.op else { return Some(step) };
         let containers = state.workload(workload)?.spec.template.containers.iter();
-        let always = containers.filter(|container| container.pull_policy == PullPolicy::Always);
+        let always = containers.filter(|container| container.image_pull_policy == PullPolicy::Always);
         let images: Vec<String> = always.map(|container| container.image.clone()).collect();
         if images.is_empty() {
             return Some(step);
         }
         let Err(why) = self.poll(workload, images)? else { return Some(step) };
-        Some(Step {
+        Some(PlanStep {
             op: Op::SkipRun { workload: workload.clone(), due_ms: *due_ms, why: why.clone() },
             reason: why,
         })
     }
 
-    /// The result of pulling a workload's images; `None` while that goes on.
+    /// Starts or polls the pull of a workload's container images. Returns `None` while the pull is in
+    /// progress.
     fn poll(&mut self, workload: &WorkloadName, images: Vec<String>) -> Option<Result<(), String>> {
         let start = || AbortOnDropHandle::new(tokio::spawn(pull_all(self.pull.clone(), images)));
-        let joined = self.under_way.entry(workload.clone()).or_insert_with(start).now_or_never()?;
-        self.under_way.remove(workload);
+        let joined = self.in_progress.entry(workload.clone()).or_insert_with(start).now_or_never()?;
+        self.in_progress.remove(workload);
         let (ended, result) = joined.ok()?;
         (ended.elapsed() <= RESULT_AGE_MAX).then_some(result)
     }
 }
 
-async fn pull_all(pull: Pull, images: Vec<String>) -> Pulled {
+async fn pull_all(pull: ImagePuller, images: Vec<String>) -> PullOutcome {
     let pulling = async {
         for image in images {
             pull(image.clone())
                 .await
-                .map_err(|why| format!("failed to pull {image} (`pullPolicy: always`): {why}"))?;
+                .map_err(|why| format!("failed to pull {image} (`imagePullPolicy: always`): {why}"))?;
         }
         Ok(())
     };
     let result = timeout(PULL_TIMEOUT, pulling).await;
-    (Instant::now(), result.unwrap_or_else(|_| Err("pulling its images has timed out".into())))
+    (Instant::now(), result.unwrap_or_else(|_| Err("timed out pulling the job's images".into())))
 }

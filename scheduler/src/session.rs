@@ -1,32 +1,31 @@
-//! Sessions with the nodes' agents, served by the leader.
+//! Sessions with node agents, served by the leader.
 //!
-//! An agent says hello, is registered in the log, and gets a welcome and its
-//! full assignment; then a diff whenever that changes. Its heartbeats are
-//! acknowledged only after a majority confirmed, later than the heartbeat's
-//! arrival, that this scheduler leads: see [`scheduler_core::liveness`] for
-//! why that makes leases safe. Its reports become commands.
+//! An agent sends `Hello`, is registered in the Raft log, and receives `Welcome` and its full assignment,
+//! then a diff for each change. A heartbeat is acknowledged only after a quorum has confirmed this
+//! scheduler's leadership, later than the heartbeat's arrival. [`scheduler_core::liveness`] explains why this
+//! makes leases safe. The agent's reports are proposed as commands.
 
 mod admit;
 mod attached;
 mod reports;
 
-use crate::api::error::of_refusal;
+use crate::api::error::refusal_status;
 use crate::auth;
 use crate::cluster::Cluster;
-use crate::contacts::{Calls, Contacts};
-use crate::raft::host::Standing;
-use crate::transfers::Transfers;
-use crate::upgrade::{Protocols, check_agent};
-use attached::Attached;
+use crate::raft::host::RaftStatus;
+use crate::session_registry::{SessionRegistry, SessionSignals};
+use crate::transfers::ProgressTracker;
+use crate::upgrade::{ProtocolRange, check_agent};
+use attached::ActiveSession;
 use dray_model::NodeName;
-use dray_model::node::About;
+use dray_model::node::NodeInfo;
 use dray_model::volume::StoredVolume;
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::status::not_leader;
 use dray_proto::v1 as wire;
 use prost::Message as _;
 use scheduler_core::apply::plan_record_volumes;
-use scheduler_core::{Command, Level, Op, Reply, State};
+use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -37,72 +36,76 @@ use wire::agent_message::Message::Hello;
 use wire::agent_session_server::{AgentSession, AgentSessionServer};
 use wire::scheduler_message::Message;
 
-/// How long an agent may take to say hello.
-const HELLO: Duration = Duration::from_secs(5);
-/// How long an agent waits for a leader that isn't elected yet. Shorter than agents have patience.
-const ELECTION: Duration = Duration::from_secs(2);
-/// Messages that may wait for a slow agent.
-const QUEUE: usize = 64;
-/// Largest message from an agent.
-const MESSAGE_MAX: usize = 8 << 20;
-/// How much an agent may say of its node. All of it goes into the replicated state.
+/// Timeout for an agent's initial `Hello` message.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a connecting node agent is kept waiting for a Raft leader election to finish. Shorter than the
+/// agent's own timeout.
+const ELECTION_WAIT: Duration = Duration::from_secs(2);
+/// Maximum number of messages queued for a slow agent.
+const SESSION_QUEUE_LEN: usize = 64;
+/// Maximum size of a session message from an agent.
+const SESSION_MESSAGE_BYTES_MAX: usize = 8 << 20;
+/// Maximum size of a node agent's `Hello` message. Limited because the node description in it is stored in
+/// the replicated cluster state.
 const HELLO_BYTES_MAX: usize = 256 << 10;
 
-/// Serves the nodes' agents.
+/// The `AgentSession` gRPC service, through which each node agent keeps a session with the Raft leader.
 #[derive(Debug, Clone)]
-pub struct Sessions {
+pub struct SessionService {
     cluster: Cluster,
-    contacts: Contacts,
-    transfers: Transfers,
+    contacts: SessionRegistry,
+    transfers: ProgressTracker,
 }
 
-impl Sessions {
-    /// The gRPC service.
+impl SessionService {
+    /// Returns the tonic server for the `AgentSession` gRPC service.
     pub fn server(
         cluster: Cluster,
-        contacts: Contacts,
-        transfers: Transfers,
-    ) -> AgentSessionServer<Sessions> {
-        AgentSessionServer::new(Sessions { cluster, contacts, transfers })
-            .max_decoding_message_size(MESSAGE_MAX)
+        contacts: SessionRegistry,
+        transfers: ProgressTracker,
+    ) -> AgentSessionServer<SessionService> {
+        AgentSessionServer::new(SessionService { cluster, contacts, transfers })
+            .max_decoding_message_size(SESSION_MESSAGE_BYTES_MAX)
     }
 
-    /// While there is no leader it waits for one, so that thousands of agents needn't ask again and again.
-    async fn check_leads(&self) -> Result<(), Status> {
+    /// Fails unless this scheduler is the Raft leader. Waits briefly for an ongoing election, so that
+    /// thousands of agents don't have to poll.
+    async fn ensure_leader(&self) -> Result<(), Status> {
         let is_decided =
-            |now: &Standing| now.leads || now.leader.is_some_and(|leader| leader != self.cluster.id());
-        let mut standing = self.cluster.handle().subscribe_standing();
-        // If nobody is elected, it says so below.
-        let _ = timeout(ELECTION, standing.wait_for(is_decided)).await;
-        if self.cluster.handle().standing().leads {
+            |now: &RaftStatus| now.is_leader || now.leader.is_some_and(|leader| leader != self.cluster.id());
+        let mut raft_status = self.cluster.handle().subscribe_status();
+        // On timeout, the check below returns the error.
+        let _ = timeout(ELECTION_WAIT, raft_status.wait_for(is_decided)).await;
+        if self.cluster.handle().status().is_leader {
             Ok(())
         } else {
             Err(not_leader(self.cluster.leader_address().as_deref()))
         }
     }
 
-    /// Registers a node, in the log and among those that are heard from.
+    /// Registers a node in the Raft log and in the session registry.
     async fn register(
         &self,
         name: &NodeName,
-        about: About,
-        protocol: Protocols,
+        about: NodeInfo,
+        protocol: ProtocolRange,
     ) -> Result<Attachment, Status> {
-        let level = self.cluster.handle().view(State::level);
+        let level = self.cluster.handle().view(State::cluster_version);
         check_agent(name, &protocol, level)?;
-        let op = Op::RegisterNode { name: name.clone(), about: Box::new(about) };
-        let applied = self.cluster.propose_here(Command::new(0, op)).await?;
-        let Reply::Session { session } = applied.result.map_err(of_refusal)? else {
-            return Err(Status::internal("a registration began no session"));
+        let op = Op::RegisterNode { name: name.clone(), info: Box::new(about) };
+        let applied = self.cluster.propose_local(Command::new(0, op)).await?;
+        let Reply::Session { session } = applied.result.map_err(refusal_status)? else {
+            return Err(Status::internal("node registration did not return a session"));
         };
         self.cluster.handle().wait_applied(applied.index).await;
         let leader = || not_leader(self.cluster.leader_address().as_deref());
-        let calls = self.contacts.registered(name, session, *protocol.end()).ok_or_else(leader)?;
+        let signals = self.contacts.register(name, session, *protocol.end()).ok_or_else(leader)?;
         let welcome = self.cluster.handle().view(|state| self.welcome(state, name));
-        Ok(Attachment { session, level, welcome, calls })
+        Ok(Attachment { session, level, welcome, signals })
     }
 
-    /// This must be over before the agent can report that it has removed one of these volumes.
+    /// Records in the Raft log the volumes on a node's disk that the cluster state doesn't know. Must
+    /// complete before the node's agent can report removing one of them.
     async fn record_unknown_volumes(
         &self,
         name: &NodeName,
@@ -115,7 +118,7 @@ impl Sessions {
             })
             .collect();
         if let Some(op) = self.cluster.handle().view(|state| plan_record_volumes(state, name, &all)) {
-            self.cluster.propose_here(Command::new(0, op)).await?.result.map_err(of_refusal)?;
+            self.cluster.propose_local(Command::new(0, op)).await?.result.map_err(refusal_status)?;
         }
         Ok(())
     }
@@ -132,17 +135,17 @@ impl Sessions {
     }
 }
 
-/// What a registration gives.
+/// The result of registering a node.
 struct Attachment {
     session: u64,
-    /// The cluster's at that time, or an earlier one.
-    level: Level,
+    /// The cluster version, read just before the node was registered.
+    level: ClusterVersion,
     welcome: wire::Welcome,
-    calls: Calls,
+    signals: SessionSignals,
 }
 
 #[tonic::async_trait]
-impl AgentSession for Sessions {
+impl AgentSession for SessionService {
     type AttachStream = ReceiverStream<Result<wire::SchedulerMessage, Status>>;
 
     async fn attach(
@@ -156,30 +159,30 @@ impl AgentSession for Sessions {
         let (protocol, seen) = (hello.oldest_protocol..=hello.protocol, hello.seen.map(Into::into));
         let (name, about) = hello.try_into()?;
         if name != holder {
-            return Err(auth::denied(format!("{holder}'s certificate can't speak for {name}")));
+            return Err(auth::denied(format!("the certificate of {holder} is not valid for node {name}")));
         }
         self.admit(&name, seen).await?;
-        let Attachment { session, level, welcome, calls } = self.register(&name, about, protocol).await?;
+        let Attachment { session, level, welcome, signals } = self.register(&name, about, protocol).await?;
         self.record_unknown_volumes(&name, volumes).await?;
         tracing::info!(node = %name, "agent attached");
-        let (queue, answers) = mpsc::channel(QUEUE);
+        let (queue, responses) = mpsc::channel(SESSION_QUEUE_LEN);
         let welcome = wire::SchedulerMessage { message: Some(Message::Welcome(welcome)) };
-        // The queue is empty, and its other end is right here.
+        // This can't fail: the queue is empty and its receiver is still in scope.
         let _ = queue.try_send(Ok(welcome));
-        let attached = Attached::new((name, session, level), self.clone(), queue);
-        tokio::spawn(attached.run(messages, calls));
-        Ok(Response::new(ReceiverStream::new(answers)))
+        let attached = ActiveSession::new((name, session, level), self.clone(), queue);
+        tokio::spawn(attached.run(messages, signals));
+        Ok(Response::new(ReceiverStream::new(responses)))
     }
 }
 
 async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hello, Status> {
-    let first = timeout(HELLO, messages.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("the agent said nothing"))??;
+    let first = timeout(HELLO_TIMEOUT, messages.message()).await;
+    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the agent's hello"))??;
     match first.and_then(|first| first.message) {
         Some(Hello(hello)) if hello.encoded_len() > HELLO_BYTES_MAX => {
-            Err(Invalid::field("hello", format!("is longer than {HELLO_BYTES_MAX} bytes")).into())
+            Err(ValidationError::field("hello", format!("exceeds {HELLO_BYTES_MAX} bytes")).into())
         }
         Some(Hello(hello)) => Ok(hello),
-        Some(_) | None => Err(Invalid::field("hello", "must come first").into()),
+        Some(_) | None => Err(ValidationError::field("hello", "must be the first message").into()),
     }
 }

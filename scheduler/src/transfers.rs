@@ -1,12 +1,12 @@
-//! How transfers go, now. The sources' agents tell the leader, the leader
-//! tells the other schedulers, and all show it to users. It is in memory only:
-//! nothing is decided by it, and a new leader hears of it within a second.
+//! Live progress of migrations. Agents report it to the leader, the leader streams it to the followers, and
+//! every scheduler shows it to users. It is kept only in memory: no decision depends on it, and a new leader
+//! receives it within a second.
 
 use crate::cluster::Cluster;
 use dray_model::Migration;
 use dray_model::ids::MigrationId;
-use dray_model::migration::Progress;
-use dray_proto::convert::Invalid;
+use dray_model::migration::TransferStatus;
+use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
 use dray_proto::v1::raft_client::RaftClient;
 use std::collections::BTreeMap;
@@ -15,68 +15,69 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
 
-/// Between two attempts to follow the leader, and between two messages.
-const PAUSE: Duration = Duration::from_millis(250);
+/// Delay between migration progress messages from the Raft leader to a follower, and between a follower's
+/// attempts to subscribe to them.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The last that was heard of each transfer under way.
+/// The latest reported progress of each running migration.
 #[derive(Debug, Clone)]
-pub struct Transfers {
-    board: Arc<watch::Sender<Board>>,
+pub struct ProgressTracker {
+    latest: Arc<watch::Sender<ProgressByMigration>>,
 }
 
-/// By migration.
-pub type Board = BTreeMap<MigrationId, Progress>;
+/// Transfer progress by migration ID.
+pub type ProgressByMigration = BTreeMap<MigrationId, TransferStatus>;
 
-/// Where a follower is told how transfers go.
-pub type Told = mpsc::Sender<Result<wire::TransferProgress, Status>>;
+/// The sending half of the stream of migration progress from the Raft leader to a follower.
+pub type ProgressSender = mpsc::Sender<Result<wire::TransferProgress, Status>>;
 
-impl Default for Transfers {
-    fn default() -> Transfers {
-        Transfers { board: Arc::new(watch::Sender::new(Board::new())) }
+impl Default for ProgressTracker {
+    fn default() -> ProgressTracker {
+        ProgressTracker { latest: Arc::new(watch::Sender::new(ProgressByMigration::new())) }
     }
 }
 
-impl Transfers {
-    /// A source says how it goes.
-    pub fn note(&self, id: MigrationId, progress: Progress) {
-        self.board.send_if_modified(|board| board.insert(id, progress) != Some(progress));
+impl ProgressTracker {
+    /// Records the progress that an agent reported for a migration.
+    pub fn record(&self, id: MigrationId, progress: TransferStatus) {
+        self.latest.send_if_modified(|board| board.insert(id, progress) != Some(progress));
     }
 
-    /// Forgets transfers that are over.
-    pub fn keep(&self, is_open: impl Fn(MigrationId) -> bool) {
-        self.board.send_if_modified(|board| {
+    /// Drops the progress of migrations for which `is_open` returns false.
+    pub fn retain(&self, is_open: impl Fn(MigrationId) -> bool) {
+        self.latest.send_if_modified(|board| {
             let before = board.len();
             board.retain(|id, _| is_open(*id));
             board.len() < before
         });
     }
 
-    /// Forgets all.
+    /// Drops the recorded progress of all migrations.
     pub fn clear(&self) {
-        self.keep(|_| false);
+        self.retain(|_| false);
     }
 
-    /// Hears of every change.
-    pub fn subscribe(&self) -> watch::Receiver<Board> {
-        self.board.subscribe()
+    /// Subscribes to changes in the transfer progress of migrations.
+    pub fn subscribe(&self) -> watch::Receiver<ProgressByMigration> {
+        self.latest.subscribe()
     }
 
-    /// A migration as users see it, with how it goes.
+    /// Converts a migration to its API message, including its transfer progress.
     pub fn render(&self, migration: &Migration) -> wire::Migration {
-        let progress = self.board.borrow().get(&migration.id).copied();
+        let progress = self.latest.borrow().get(&migration.id).copied();
         wire::Migration {
             progress: progress.filter(|_| migration.has_progress()).map(Into::into),
             ..migration.clone().into()
         }
     }
 
-    /// The transfers that were heard of.
-    pub fn open(&self) -> Vec<MigrationId> {
-        self.board.borrow().keys().copied().collect()
+    /// Returns the IDs of the migrations that have recorded progress.
+    pub fn active_ids(&self) -> Vec<MigrationId> {
+        self.latest.borrow().keys().copied().collect()
     }
 
-    fn replace(&self, board: Board) {
-        self.board.send_if_modified(|old| {
+    fn replace(&self, board: ProgressByMigration) {
+        self.latest.send_if_modified(|old| {
             let changed = *old != board;
             *old = board;
             changed
@@ -84,36 +85,37 @@ impl Transfers {
     }
 }
 
-/// A board as a message.
-pub fn to_wire(board: &Board) -> wire::TransferProgress {
+/// Converts the progress of all migrations to its protobuf message.
+pub fn to_wire(board: &ProgressByMigration) -> wire::TransferProgress {
     let migrations = board.iter().map(|(id, progress)| (*id, *progress).into());
     wire::TransferProgress { migrations: migrations.collect() }
 }
 
-fn from_wire(message: wire::TransferProgress) -> Result<Board, Invalid> {
+fn from_wire(message: wire::TransferProgress) -> Result<ProgressByMigration, ValidationError> {
     message.migrations.into_iter().map(TryInto::try_into).collect()
 }
 
-/// The leader's side: every change, not too often, until it leads no more.
-pub async fn tell(cluster: Cluster, transfers: Transfers, to: Told) {
-    let (mut board, mut standing) = (transfers.subscribe(), cluster.handle().subscribe_standing());
+/// Streams rate-limited migration progress updates to one Raft follower, until this scheduler loses
+/// leadership.
+pub async fn stream_to_follower(cluster: Cluster, transfers: ProgressTracker, to: ProgressSender) {
+    let (mut board, mut raft_status) = (transfers.subscribe(), cluster.handle().subscribe_status());
     loop {
         let message = to_wire(&board.borrow_and_update());
         if to.send(Ok(message)).await.is_err() {
             return;
         }
-        tokio::time::sleep(PAUSE).await;
-        // Nothing is lost by cancelling: all three only tell of a change.
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        // Cancel safe: all three arms only signal a change.
         tokio::select! {
             changed = board.changed() => if changed.is_err() { return },
-            _ = standing.wait_for(|standing| !standing.leads) => return,
+            _ = raft_status.wait_for(|raft_status| !raft_status.is_leader) => return,
             () = to.closed() => return,
         }
     }
 }
 
-/// A follower's side: has what the leader has, for as long as there is one.
-pub async fn follow(cluster: Cluster, transfers: Transfers) {
+/// Mirrors the leader's migration progress while this scheduler is a follower. Never returns.
+pub async fn follow_leader(cluster: Cluster, transfers: ProgressTracker) {
     loop {
         if let Some(leader) = cluster.leader_channel() {
             let stream = RaftClient::new(leader).transfers(wire::TransfersRequest {}).await;
@@ -122,15 +124,20 @@ pub async fn follow(cluster: Cluster, transfers: Transfers) {
             }
             transfers.clear();
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
     }
 }
 
-async fn copy(mut stream: Streaming<wire::TransferProgress>, transfers: &Transfers) {
+async fn copy(mut stream: Streaming<wire::TransferProgress>, transfers: &ProgressTracker) {
     while let Ok(Some(message)) = stream.message().await {
         match from_wire(message).map_err(Status::from) {
             Ok(board) => transfers.replace(board),
-            Err(status) => return tracing::warn!("the leader's transfers: {}", status.message()),
+            Err(status) => {
+                return tracing::warn!(
+                    "received invalid migration progress from the leader: {}",
+                    status.message()
+                );
+            }
         }
     }
 }
@@ -140,18 +147,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_board_survives_the_wire_and_forgets_what_is_over() {
-        let transfers = Transfers::default();
-        let progress = Progress { round: 2, remaining_bytes: 7, ..Progress::default() };
-        let mut hears = transfers.subscribe();
-        transfers.note(MigrationId(1), progress);
-        transfers.note(MigrationId(2), Progress::default());
-        assert!(hears.has_changed().unwrap());
-        let board = hears.borrow_and_update().clone();
+    fn progress_round_trips_and_is_pruned() {
+        let transfers = ProgressTracker::default();
+        let progress = TransferStatus { round: 2, remaining_bytes: 7, ..TransferStatus::default() };
+        let mut receiver = transfers.subscribe();
+        transfers.record(MigrationId(1), progress);
+        transfers.record(MigrationId(2), TransferStatus::default());
+        assert!(receiver.has_changed().unwrap());
+        let board = receiver.borrow_and_update().clone();
         assert_eq!(from_wire(to_wire(&board)).unwrap(), board);
-        transfers.note(MigrationId(1), progress);
-        assert!(!hears.has_changed().unwrap());
-        transfers.keep(|id| id == MigrationId(1));
-        assert_eq!(hears.borrow_and_update().len(), 1);
+        transfers.record(MigrationId(1), progress);
+        assert!(!receiver.has_changed().unwrap());
+        transfers.retain(|id| id == MigrationId(1));
+        assert_eq!(receiver.borrow_and_update().len(), 1);
     }
 }

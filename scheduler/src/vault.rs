@@ -1,13 +1,14 @@
-//! Encrypts the values of secrets before they reach the log, and decrypts them for those who may have them.
+//! Encrypts secret values before they are written to the Raft log, and decrypts them for authorized callers.
 //!
-//! The cipher is AES-256-GCM. A value's place (`secret/shop/password`) is authenticated with it, so nobody can move a value to
-//! another place. The nonce is an HMAC of place and value, as in RFC 5297's synthetic IV. So the same value in the same place
-//! always has the same ciphertext, and the replicated state can tell whether a value has changed without having the key.
+//! The cipher is AES-256-GCM. A value's path (`secret/shop/password`) is the associated data, so a ciphertext
+//! can't be moved to another path. The nonce is an HMAC of path and value, like the synthetic IV of RFC 5297.
+//! Encryption is therefore deterministic, which lets the state machine detect a changed value without the
+//! key.
 
 use anyhow::{Context as _, anyhow, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use dray_model::secret::{Entries, Sealed, SecretId, Values, fits_variable};
+use dray_model::secret::{SealedValue, SealedValues, SecretEntries, SecretId, fits_variable};
 use dray_proto::status::with_reason;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
@@ -17,14 +18,14 @@ use std::path::Path;
 use std::sync::Arc;
 use tonic::{Code, Status};
 
-/// The shortest content of a key's file.
+/// Minimum length of the key in `secrets.key`.
 const KEY_BYTES_MIN: usize = 32;
 
-/// This scheduler's key, if it has one. Cheap to clone.
+/// Encrypts and decrypts secret values with this scheduler's key, if it has one. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Vault(Option<Arc<Keys>>);
 
-/// What is derived from the key. The `Debug` of ring's keys shows only their algorithms.
+/// The subkeys derived from `secrets.key`. Safe to debug-print: ring's keys show only their algorithm.
 #[derive(Debug)]
 struct Keys {
     cipher: LessSafeKey,
@@ -32,19 +33,20 @@ struct Keys {
     id: u64,
 }
 
-/// Why values can't be encrypted or decrypted.
+/// An error encrypting or decrypting secret values.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VaultError {
-    /// The key's file is missing or empty.
+    /// The `secrets.key` file is missing or empty.
     #[error(
-        "this scheduler has no key for secrets: put the cluster's secrets.key beside its key.pem, and restart it (docs/secrets.md)"
+        "this scheduler has no encryption key for secrets; put the cluster's secrets.key next to its key.pem and restart it (see docs/secrets.md)"
     )]
     NoKey,
-    /// The value in this place doesn't fit the key.
+    /// The secret value at this path (such as `secret/shop/password`) can't be decrypted with this
+    /// scheduler's key.
     #[error(
-        "{0} doesn't fit this scheduler's secrets.key: restore the key that encrypted it, or set the value again"
+        "failed to decrypt {0} with this scheduler's secrets.key; restore the key that encrypted it, or set the value again"
     )]
-    OtherKey(String),
+    WrongKey(String),
 }
 
 impl From<VaultError> for Status {
@@ -54,32 +56,33 @@ impl From<VaultError> for Status {
 }
 
 impl Vault {
-    /// Reads the key. If the file is missing or empty, the vault refuses all values.
+    /// Loads the encryption key for secrets from `file`. If the file is missing or empty, all encryption and
+    /// decryption fails.
     ///
     /// # Errors
-    /// The file can't be read, or is too short for a key.
+    /// Fails if the file is unreadable or the key is too short.
     pub fn load(file: &Path) -> anyhow::Result<Vault> {
         let key = match std::fs::read(file) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            read => read.with_context(|| format!("read {}", file.display()))?,
+            read => read.with_context(|| format!("failed to read {}", file.display()))?,
         };
         match key.trim_ascii() {
             [] => Ok(Vault::default()),
-            key => Vault::new(key).with_context(|| format!("use {}", file.display())),
+            key => Vault::new(key).with_context(|| format!("invalid key in {}", file.display())),
         }
     }
 
     fn new(key: &[u8]) -> anyhow::Result<Vault> {
-        ensure!(key.len() >= KEY_BYTES_MIN, "a key has at least {KEY_BYTES_MIN} bytes");
+        ensure!(key.len() >= KEY_BYTES_MIN, "the key must be at least {KEY_BYTES_MIN} bytes long");
         let derive = |purpose: &str| hmac::sign(&hmac::Key::new(HMAC_SHA256, key), purpose.as_bytes());
-        let cipher =
-            UnboundKey::new(&AES_256_GCM, derive("cipher").as_ref()).map_err(|_| anyhow!("set up AES"))?;
+        let cipher = UnboundKey::new(&AES_256_GCM, derive("cipher").as_ref())
+            .map_err(|_| anyhow!("failed to initialize AES-256-GCM"))?;
         let nonces = hmac::Key::new(HMAC_SHA256, derive("nonces").as_ref());
         let id = u64::from_le_bytes(prefix(&derive("id")));
         Ok(Vault(Some(Arc::new(Keys { cipher: LessSafeKey::new(cipher), nonces, id }))))
     }
 
-    /// A number that tells keys apart, and that anybody may know. Zero without a key.
+    /// Returns a non-secret identifier of the encryption key for secrets, or zero if there is no key.
     pub fn key_id(&self) -> u64 {
         self.0.as_ref().map_or(0, |keys| keys.id)
     }
@@ -87,20 +90,20 @@ impl Vault {
     /// Encrypts the values of a secret.
     ///
     /// # Errors
-    /// There is no key.
-    pub fn seal(&self, id: &SecretId, entries: &Entries) -> Result<Values, VaultError> {
-        self.each(id, entries, |keys, place, value| keys.seal(place, value))
+    /// Fails if the vault has no key.
+    pub fn seal(&self, id: &SecretId, entries: &SecretEntries) -> Result<SealedValues, VaultError> {
+        self.map_values(id, entries, |keys, place, value| keys.seal(place, value))
     }
 
-    /// Decrypts values of a secret.
+    /// Decrypts the values of a secret.
     ///
     /// # Errors
-    /// There is no key, or a value was encrypted with another key.
-    pub fn open(&self, id: &SecretId, values: &Values) -> Result<Entries, VaultError> {
-        self.each(id, values, Keys::open)
+    /// Fails if the vault has no key, or if a value was encrypted with a different key.
+    pub fn open(&self, id: &SecretId, values: &SealedValues) -> Result<SecretEntries, VaultError> {
+        self.map_values(id, values, Keys::open)
     }
 
-    fn each<A, B>(
+    fn map_values<A, B>(
         &self,
         id: &SecretId,
         values: &BTreeMap<String, A>,
@@ -108,21 +111,21 @@ impl Vault {
     ) -> Result<BTreeMap<String, B>, VaultError> {
         let keys = self.0.as_ref().ok_or(VaultError::NoKey)?;
         let one = |(key, value): (&String, &A)| {
-            let place = format!("{id}/{key}");
-            Ok((key.clone(), convert(keys, &place, value).ok_or(VaultError::OtherKey(place))?))
+            let path = format!("{id}/{key}");
+            Ok((key.clone(), convert(keys, &path, value).ok_or(VaultError::WrongKey(path))?))
         };
         values.iter().map(one).collect()
     }
 }
 
 impl Keys {
-    fn seal(&self, place: &str, value: &[u8]) -> Option<Sealed> {
-        let hash = hmac::sign(&self.nonces, &[place.as_bytes(), b"\0", value].concat());
+    fn seal(&self, path: &str, value: &[u8]) -> Option<SealedValue> {
+        let hash = hmac::sign(&self.nonces, &[path.as_bytes(), b"\0", value].concat());
         let (nonce, mut bytes) = (prefix(&hash), value.to_vec());
         self.cipher
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(place), &mut bytes)
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(path), &mut bytes)
             .ok()?;
-        Some(Sealed {
+        Some(SealedValue {
             ciphertext: BASE64.encode([&nonce[..], &bytes].concat()),
             fingerprint: u64::from_le_bytes(prefix(&hash)),
             needs_file: !fits_variable(value),
@@ -130,11 +133,11 @@ impl Keys {
         })
     }
 
-    fn open(&self, place: &str, sealed: &Sealed) -> Option<Vec<u8>> {
+    fn open(&self, path: &str, sealed: &SealedValue) -> Option<Vec<u8>> {
         let mut bytes = BASE64.decode(&sealed.ciphertext).ok()?;
         let (nonce, rest) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        Some(self.cipher.open_in_place(nonce, Aad::from(place), rest).ok()?.to_vec())
+        Some(self.cipher.open_in_place(nonce, Aad::from(path), rest).ok()?.to_vec())
     }
 }
 
@@ -145,12 +148,12 @@ fn prefix<const N: usize>(hash: &hmac::Tag) -> [u8; N] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_model::secret::Kind;
+    use dray_model::secret::SecretKind;
 
     #[test]
-    fn a_value_opens_only_with_its_key_and_in_its_place() {
-        let id = |name: &str| SecretId { kind: Kind::Secret, name: name.into() };
-        let entries = |value: &str| Entries::from([("password".into(), value.into())]);
+    fn decryption_requires_same_key_and_path() {
+        let id = |name: &str| SecretId { kind: SecretKind::Secret, name: name.into() };
+        let entries = |value: &str| SecretEntries::from([("password".into(), value.into())]);
         let (vault, other) = (Vault::new(&[1; 32]).unwrap(), Vault::new(&[2; 32]).unwrap());
         let seal = |name, value| vault.seal(&id(name), &entries(value)).unwrap();
         let sealed = seal("shop", "hunter2");

@@ -1,9 +1,11 @@
-//! Makes manifests of the merged tree. `keys` says which keys exist; each other module converts one subject.
+//! Converts the YAML tree of the merged Compose files to Dray manifests. The `keys` module lists the known
+//! Compose keys; each other module converts one topic.
 //!
-//! Ranges of values aren't checked here. The manifests are checked like all others, and each field knows its origin.
+//! Value ranges aren't validated here. The generated manifests go through normal manifest validation, and
+//! each field records its source location.
 
+mod bind_files;
 mod container;
-mod copies;
 mod deploy;
 mod groups;
 mod keys;
@@ -14,30 +16,31 @@ mod ports;
 mod services;
 mod units;
 
-use crate::node::Node;
-use crate::read::{Merged, merge};
-use crate::report::{Report, Result, meant};
-use crate::{Build, Condition, Manifest, PROJECT_LABEL, Project, Workload};
-use groups::Group;
-use objects::Kind;
+use crate::node::{Node, Result, suggestion};
+use crate::read::{MergedProject, merge};
+use crate::report::Diagnostics;
+use crate::{DependencyCondition, ImageBuild, Manifest, PROJECT_LABEL, Project, Workload};
+use groups::ServiceGroup;
+use objects::DataKind;
 use services::Service;
 use std::collections::BTreeMap;
 
-/// The longest name of an object.
+/// Maximum length of the name of a cluster object, such as a workload, secret or config.
 const NAME_MAX: usize = 52;
 
-/// What all steps read, and what they collect beside the workloads.
+/// State shared by all Compose conversion steps: the merged Compose files, and the diagnostics, secrets,
+/// configs and image builds collected so far.
 struct Context<'a> {
-    merged: &'a Merged,
-    report: &'a mut Report,
-    objects: BTreeMap<(Kind, String), Node>,
-    builds: Vec<Build>,
+    merged: &'a MergedProject,
+    report: &'a mut Diagnostics,
+    objects: BTreeMap<(DataKind, String), Node>,
+    builds: Vec<ImageBuild>,
 }
 
-/// Converts some keys of a service, and writes fields to a part of a manifest.
-type Step = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
+/// Converts some keys of a Compose service into fields of a manifest fragment.
+type ConvertStep = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
 
-pub(crate) fn project(merged: &Merged, report: &mut Report) -> Project {
+pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Project {
     let mut cx = Context { merged, report, objects: BTreeMap::new(), builds: Vec::new() };
     let converted = workloads(&mut cx);
     let (workloads, inactive) = cx.report.keep(converted).unwrap_or_default();
@@ -48,19 +51,19 @@ pub(crate) fn project(merged: &Merged, report: &mut Report) -> Project {
             .map(|(_, node)| Manifest(node.clone()))
             .collect()
     };
-    let (secrets, configs) = (of(Kind::Secret), of(Kind::Config));
+    let (secrets, configs) = (of(DataKind::Secret), of(DataKind::Config));
     Project {
-        name: legal(&merged.name),
+        name: sanitize_name(&merged.name),
         secrets,
         configs,
         workloads,
         inactive,
         builds: cx.builds,
-        notes: Vec::new(),
+        warnings: Vec::new(),
     }
 }
 
-/// The workloads to apply, and the names of those of other profiles.
+/// Returns the workloads to apply, and the names of the workloads that belong to inactive Compose profiles.
 fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     keys::check_project(&cx.merged.root, cx.report)?;
     let services = services::all(cx)?;
@@ -68,18 +71,21 @@ fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     let (mut workloads, mut inactive) = (Vec::new(), Vec::new());
     for group in &groups {
         match group.main() {
-            Some(main) => workloads
-                .push(Workload { manifest: manifest(cx, group, main, &groups), needs: group.needs(&groups) }),
+            Some(main) => workloads.push(Workload {
+                manifest: manifest(cx, group, main, &groups),
+                depends_on: group.needs(&groups),
+            }),
             None => inactive.push(group.name.clone()),
         }
     }
-    check_clashes(&workloads, cx.report)?;
+    check_conflicts(&workloads, cx.report)?;
     sort_by_waits(&mut workloads);
     Ok((workloads, inactive))
 }
 
-/// Refuses two workloads with the same name or published port. The cluster would notice only when the first one is applied.
-fn check_clashes(workloads: &[Workload], report: &mut Report) -> Result {
+/// Rejects two workloads with the same name or published port. The cluster would detect the conflict only
+/// after the first is applied.
+fn check_conflicts(workloads: &[Workload], report: &mut Diagnostics) -> Result {
     let mut claims = Vec::new();
     for Workload { manifest, .. } in workloads {
         claims.push((format!("the name {}", manifest.name()), &manifest.0));
@@ -92,52 +98,70 @@ fn check_clashes(workloads: &[Workload], report: &mut Report) -> Result {
     let mut owners = BTreeMap::new();
     for (what, node) in &claims {
         if let Some(first) = owners.insert(what, node) {
-            report.refuse(node, format!("{what} is taken by {}", first.place));
+            report.refuse(node, format!("{what} is already used by {}", first.location));
         }
     }
     Ok(())
 }
 
-/// Puts the workloads first that have the fewest long waits before them. A service may become healthy only with the help of one
-/// that it doesn't name. The sort is stable, so each workload stays after those that it needs.
+/// Sorts workloads so that those with the fewest `service_healthy` or `service_completed_successfully` waits
+/// in their dependency chain start first. Otherwise a wait could block on a service that needs an undeclared
+/// dependency that hasn't started yet. The sort is stable, so each workload stays after its dependencies.
 fn sort_by_waits(workloads: &mut [Workload]) {
     let mut waits = BTreeMap::<String, usize>::new();
-    for Workload { manifest, needs } in workloads.iter() {
-        let each = needs.iter().map(|need| {
-            waits.get(&need.workload).unwrap_or(&0) + usize::from(need.condition != Condition::Started)
+    for Workload { manifest, depends_on } in workloads.iter() {
+        let each = depends_on.iter().map(|need| {
+            waits.get(&need.workload).unwrap_or(&0)
+                + usize::from(need.condition != DependencyCondition::Started)
         });
         waits.insert(manifest.name().into(), each.max().unwrap_or(0));
     }
     workloads.sort_by_key(|workload| waits[workload.manifest.name()]);
 }
 
-fn manifest(cx: &mut Context<'_>, group: &Group<'_>, main: &Service<'_>, groups: &[Group<'_>]) -> Manifest {
+fn manifest(
+    cx: &mut Context<'_>,
+    group: &ServiceGroup<'_>,
+    main: &Service<'_>,
+    groups: &[ServiceGroup<'_>],
+) -> Manifest {
     let mut manifest = document(main.node, "Workload", &group.name);
     let mut spec = cx.run(deploy::STEPS, main);
     let connected = network::connect(cx, group, groups, &mut spec);
     cx.report.keep(connected);
+    let mut containers = Vec::new();
     for service in group.containers() {
-        let mut container = cx.run(container::STEPS, service);
-        if group.is_awaited(service) {
-            container.set("awaited", service.node.with_plain(true));
-        }
-        if group.is_init(service) {
-            container.set("init", service.node.with_plain(true));
-            container.remove("health");
-        }
+        containers.push((service, cx.run(container::STEPS, service)));
         if let Some(pid) = service.node.find("pid") {
-            spec.set("template.shareProcesses", pid.with_plain(true));
+            spec.set("template.shareProcessNamespace", pid.with_plain(true));
         }
-        spec.push("template.containers", container);
         merge(manifest.slot_at("metadata.labels"), cx.run(&[deploy::labels], service));
     }
+    add_containers(&mut spec, group, containers);
     for extra in group.active().filter_map(|service| service.node.find("x-dray")) {
         merge(&mut spec, extra.clone());
     }
     group.check(main, &spec, cx.report);
-    *manifest.slot_at("metadata.labels").slot(PROJECT_LABEL) = main.node.with_text(legal(&cx.merged.name));
+    *manifest.slot_at("metadata.labels").slot(PROJECT_LABEL) =
+        main.node.with_text(sanitize_name(&cx.merged.name));
     manifest.set("spec", spec);
     Manifest(manifest)
+}
+
+/// Adds the containers of a group of Compose services to its workload spec. The main container starts last,
+/// so its `dependsOn` lists every sidecar that another service waits for.
+fn add_containers(spec: &mut Node, group: &ServiceGroup<'_>, containers: Vec<(&Service<'_>, Node)>) {
+    let (init, mut others): (Vec<_>, Vec<_>) =
+        containers.into_iter().partition(|(service, _)| group.is_init(service));
+    for (_, mut container) in init {
+        container.remove("healthcheck");
+        spec.push("template.initContainers", container);
+    }
+    let awaited = others.iter().filter(|(service, _)| group.is_awaited(service));
+    for name in awaited.filter_map(|(_, container)| container.find("name").cloned()).collect::<Vec<_>>() {
+        others[0].1.push("dependsOn", name);
+    }
+    others.into_iter().for_each(|(_, container)| spec.push("template.containers", container));
 }
 
 fn document(origin: &Node, kind: &str, name: &str) -> Node {
@@ -147,8 +171,8 @@ fn document(origin: &Node, kind: &str, name: &str) -> Node {
 }
 
 impl<'a> Context<'a> {
-    /// Runs all steps, also after one has found a problem.
-    fn run(&mut self, steps: &[Step], service: &Service<'_>) -> Node {
+    /// Runs every conversion step on a Compose service, recording errors instead of stopping at the first.
+    fn run(&mut self, steps: &[ConvertStep], service: &Service<'_>) -> Node {
         let mut fields = service.node.with_keys(&[]);
         for step in steps {
             let done = step(self, service, &mut fields);
@@ -157,30 +181,32 @@ impl<'a> Context<'a> {
         fields
     }
 
-    /// The name in the cluster of something that belongs to the project.
-    fn name_of(&self, own: &str) -> String {
-        legal(&format!("{}-{own}", self.merged.name))
+    /// Returns the cluster-wide name of a Compose project's resource: `PROJECT-NAME`, sanitized.
+    fn qualified_name(&self, own: &str) -> String {
+        sanitize_name(&format!("{}-{own}", self.merged.name))
     }
 
-    /// The definition of a volume, network, secret or config.
+    /// Looks up the top-level definition of a volume, network, secret or config in the Compose file.
     fn defined(&self, section: &str, name: &str, used_at: &Node) -> Result<&'a Node> {
         let all = self.merged.root.entries_at(section)?;
         all.iter().find(|(known, _)| known == name).map(|(_, node)| node).ok_or_else(|| {
-            let hint = meant(name, all.iter().map(|(known, _)| known.as_str()));
-            used_at.remark(format!("the top-level `{section}` has no {name:?}{hint}"))
+            let hint = suggestion(name, all.iter().map(|(known, _)| known.as_str()));
+            used_at.diagnostic(format!("{name:?} is not defined in the top-level `{section}`{hint}"))
         })
     }
 }
 
-/// Whether a definition says that the thing is made outside of the project.
+/// Whether a Compose volume, network, secret or config is marked `external`, i.e. created outside the
+/// project.
 fn is_external(definition: &Node) -> Result<bool> {
     Ok(definition.find("external.name").is_some() || definition.is_on("external")?)
 }
 
-/// A name that Dray takes: `My_App` becomes `my-app`. A name that is too long ends in a checksum.
+/// Converts a name to a valid object name: `My_App` becomes `my-app`. An overlong name is truncated and gets
+/// a checksum suffix.
 ///
-/// Volumes are found by these names, so the result for a name must never change.
-fn legal(name: &str) -> String {
+/// Volumes are looked up by these names, so the mapping must never change.
+fn sanitize_name(name: &str) -> String {
     let words: Vec<_> =
         name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
     let joined = words.join("-").to_lowercase();
@@ -190,8 +216,9 @@ fn legal(name: &str) -> String {
     }
 }
 
-/// Converts the value at `key`, if there is one, and sets it as `field`.
-fn carry(from: &Node, to: &mut Node, table: &[(&str, &str, units::Unit)]) -> Result {
+/// For each `(key, field, converter)` in `table`, converts the value at `key` in `from`, if present, and sets
+/// it as `field` in `to`.
+fn copy_fields(from: &Node, to: &mut Node, table: &[(&str, &str, units::Converter)]) -> Result {
     for (key, field, unit) in table {
         if let Some(value) = from.find(key).map(unit).transpose()?.filter(|value| !value.is_null()) {
             to.set(field, value);

@@ -1,10 +1,11 @@
-//! Turns Compose files into manifests. `docs/compose.md` says what becomes of each key.
+//! Converts Compose files to manifests. `docs/compose.md` documents how each key is handled.
 //!
-//! This crate reads files. It changes nothing, and knows no cluster. Every value remembers where it was written, also in the
-//! manifests. So a later complaint about a manifest's field can name the line of the Compose file.
+//! This crate only reads files; it has no side effects and never contacts a cluster. Every value keeps its
+//! source location, even in the generated manifests, so a later validation error can point to the line in the
+//! Compose file.
 //!
 //! ```text
-//! read:    YAML -> variables -> long forms -> extends, include, further files -> one tree
+//! read:    YAML -> interpolation -> long syntax -> extends, include, override files -> one tree
 //! convert: keys -> services -> groups that share a task -> their order -> manifests
 //! ```
 
@@ -15,154 +16,155 @@ mod node;
 mod read;
 mod report;
 
-pub use node::{File, Place};
+pub use node::Diagnostic;
+pub use node::{ComposeFile, SourceLocation};
 pub use read::{files_in, is_compose};
-pub use report::Remark;
 
 use node::Node;
-use report::Report;
+use report::Diagnostics;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// The label that says to which project a workload belongs.
+/// The label that identifies a workload's Compose project.
 pub const PROJECT_LABEL: &str = "compose";
 
-/// Variables and their values.
+/// Environment variables, by name.
 pub type Variables = BTreeMap<String, String>;
 
-/// What a user says beside the files.
+/// Options for converting Compose files to manifests, from the command line and the environment.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
-    /// The project's name, if the files and their directory shall not decide it.
+pub struct ComposeOptions {
+    /// Overrides the Compose project name, which is otherwise derived from the Compose files and their
+    /// directory.
     pub name: Option<String>,
-    /// The profiles whose services run, too. `*` means all profiles.
+    /// Compose profiles to enable. `*` enables all profiles.
     pub profiles: Vec<String>,
-    /// Files with variables, instead of `.env`.
+    /// Env files to read instead of `.env`.
     pub env_files: Vec<PathBuf>,
-    /// The caller's variables. They win over those in files.
+    /// The caller's environment variables. They take precedence over env files.
     pub environment: Variables,
 }
 
-/// What Compose files ask of a cluster.
+/// A converted Compose project: the manifests to apply and the images to build.
 #[derive(Debug)]
 pub struct Project {
-    /// The project's name. The names of all its objects begin with it.
+    /// The Compose project's name, which prefixes the names of all its workloads, secrets and configs.
     pub name: String,
     /// The Secrets that the workloads use.
     pub secrets: Vec<Manifest>,
     /// The Configs that the workloads use.
     pub configs: Vec<Manifest>,
-    /// The workloads. Each comes after those that it needs.
+    /// The workloads, in dependency order.
     pub workloads: Vec<Workload>,
-    /// The names of the workloads that only other profiles have.
+    /// Names of the workloads that belong only to inactive Compose profiles.
     pub inactive: Vec<String>,
-    /// The images that the project makes itself.
-    pub builds: Vec<Build>,
-    /// What works differently than under Docker, or is left out.
-    pub notes: Vec<Remark>,
+    /// The container images to build before the workloads are applied.
+    pub builds: Vec<ImageBuild>,
+    /// Warnings about Compose settings that are ignored or behave differently than in Docker.
+    pub warnings: Vec<Diagnostic>,
 }
 
-/// A workload, and what it waits for.
+/// A workload manifest and its dependencies.
 #[derive(Debug)]
 pub struct Workload {
-    /// The workload's manifest.
     pub manifest: Manifest,
-    /// What must hold before the manifest is applied.
-    pub needs: Vec<Need>,
+    /// Dependencies that must be satisfied before the manifest is applied.
+    pub depends_on: Vec<WorkloadDependency>,
 }
 
-/// One entry of `depends_on`.
+/// A dependency on another workload, converted from Compose's `depends_on`.
 #[derive(Debug, Clone)]
-pub struct Need {
+pub struct WorkloadDependency {
     /// The workload to wait for.
     pub workload: String,
-    /// What to wait for.
-    pub condition: Condition,
-    /// Whether it is an error if the condition won't be met.
+    pub condition: DependencyCondition,
+    /// Whether it is an error if the dependency never reaches the awaited state (Compose's
+    /// `depends_on.required`).
     pub required: bool,
 }
 
-/// How far another service must have come.
+/// The state that a dependency must reach, as in `depends_on.condition`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Condition {
-    /// The other workload's containers were started.
+pub enum DependencyCondition {
+    /// The dependency's containers have started.
     Started,
-    /// The other workload's health check has succeeded.
+    /// The dependency's health check has passed.
     Healthy,
-    /// The other workload has ended with exit code 0.
+    /// The dependency has exited with code 0.
     Completed,
 }
 
-/// An image to build.
+/// A container image to build, from a Compose service's `build` section.
 #[derive(Debug, Clone)]
-pub struct Build {
-    /// The name by which the manifests use the image.
+pub struct ImageBuild {
+    /// The name to give the built container image, which the generated manifests reference.
     pub image: String,
-    /// The directory with the files.
+    /// The build context directory.
     pub context: PathBuf,
-    /// The Dockerfile, if it isn't the usual one of the context.
+    /// Path of the Dockerfile, if not the default one in the build context.
     pub dockerfile: Option<PathBuf>,
-    /// The text of the Dockerfile, if the Compose file contains it.
+    /// Dockerfile contents from `dockerfile_inline`.
     pub inline: Option<String>,
-    /// The values of `ARG`.
+    /// Build arguments (`ARG` values).
     pub args: Variables,
-    /// The stage to build.
+    /// The stage of a multi-stage Dockerfile to build.
     pub target: Option<String>,
-    /// Whether to build even if the cluster has the image.
+    /// Whether to build the container image even if the cluster already has it.
     pub always: bool,
-    /// Where `build` is written.
-    pub place: Place,
+    /// Location of the `build` key in the Compose file.
+    pub location: SourceLocation,
 }
 
-/// One document, to be written by serde.
+/// A Dray manifest generated from Compose files, serializable with serde.
 #[derive(Clone, serde::Serialize)]
 #[serde(transparent)]
 pub struct Manifest(Node);
 
 impl Project {
-    /// The workload with a name.
+    /// Looks up a workload by name.
     pub fn workload(&self, name: &str) -> Option<&Workload> {
         self.workloads.iter().find(|workload| workload.manifest.name() == name)
     }
 
-    /// All manifests but those of Secrets, in the order in which they are applied.
+    /// Returns all manifests except Secrets, in apply order.
     pub fn public_manifests(&self) -> impl Iterator<Item = &Manifest> {
         self.configs.iter().chain(self.workloads.iter().map(|workload| &workload.manifest))
     }
 }
 
 impl Manifest {
-    /// The name of the object.
+    /// Returns the manifest's `metadata.name`.
     pub fn name(&self) -> &str {
         self.0.find("metadata.name").and_then(|name| name.text().ok()).unwrap_or_default()
     }
 
-    /// The place in a Compose file from which a field was made, such as `spec.template.containers[0].image`. A field that
-    /// the manifest lacks has the place of its parent.
-    pub fn origin(&self, field: &str) -> &Place {
-        &self.0.nearest(field).place
+    /// Returns the Compose file location that a manifest field, such as `spec.template.containers[0].image`,
+    /// was generated from. For a missing field, returns the location of its nearest parent.
+    pub fn origin(&self, field: &str) -> &SourceLocation {
+        &self.0.nearest(field).location
     }
 }
 
 impl std::fmt::Debug for Manifest {
-    /// Leaves the contents out, because they may be secret.
+    /// Prints only the manifest's name, because its contents may be secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name())
     }
 }
 
-/// Merges Compose files, given as path and text, and converts them. Later files change what earlier ones say.
+/// Merges Compose files, given as path and contents, and converts them to Dray manifests. Later files
+/// override earlier ones.
 ///
 /// # Errors
-/// Everything that is wrong with the files, or that Dray refuses.
-pub fn convert(files: &[(PathBuf, String)], options: &Options) -> Result<Project, Vec<Remark>> {
-    let mut report = Report::default();
+/// Returns a diagnostic for every invalid or unsupported setting.
+pub fn convert(files: &[(PathBuf, String)], options: &ComposeOptions) -> Result<Project, Vec<Diagnostic>> {
+    let mut report = Diagnostics::default();
     let merged = read::project(files, options, &mut report);
-    // A tree with holes would only cause further complaints about the same mistakes.
-    let merged = report.keep(merged).filter(|_| report.is_fine());
+    // Converting an incomplete tree would only produce follow-up errors for the same mistakes.
+    let merged = report.keep(merged).filter(|_| report.is_ok());
     let project = merged.map(|merged| convert::project(&merged, &mut report));
     match (project, report.finish()) {
-        (Some(project), (problems, notes)) if problems.is_empty() => Ok(Project { notes, ..project }),
+        (Some(project), (problems, warnings)) if problems.is_empty() => Ok(Project { warnings, ..project }),
         (_, (problems, _)) => Err(problems),
     }
 }

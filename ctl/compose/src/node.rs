@@ -1,39 +1,39 @@
-//! A tree of values that remember where they were written. Both Compose files and the manifests are such trees.
+//! A YAML tree whose values carry their source location. It represents both Compose files and the generated
+//! manifests.
 
-use crate::report::{Remark, Result, meant};
 use serde::{Serialize, Serializer};
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-/// A file that was read.
+/// The name and directory of a Compose file or env file, for error messages and for resolving relative paths.
 #[derive(Debug, Default)]
-pub struct File {
-    /// The path, for messages.
+pub struct ComposeFile {
+    /// The file's path as shown in error messages and warnings.
     pub name: String,
-    /// The absolute directory where the file's relative paths begin.
+    /// The absolute directory against which the file's relative paths are resolved.
     pub(crate) dir: PathBuf,
 }
 
-/// Where a value was written.
+/// The location of a value in a Compose file or env file.
 #[derive(Debug, Clone, Default)]
-pub struct Place {
-    /// The file.
-    pub file: Arc<File>,
-    /// The line, counted from one. Zero means the whole file.
+pub struct SourceLocation {
+    pub file: Arc<ComposeFile>,
+    /// 1-based line number. Zero refers to the whole file.
     pub line: usize,
-    /// The column, counted from one.
+    /// 1-based column number.
     pub column: usize,
-    /// The keys that lead to the value, such as `services.web.ports[0]`.
+    /// Path of the value within the YAML document, such as `services.web.ports[0]`.
     pub field: String,
 }
 
 #[derive(Clone, Default)]
 pub(crate) struct Node {
     pub(crate) value: Value,
-    /// The place of the value's key, if it has one.
-    pub(crate) place: Place,
-    pub(crate) merging: Merging,
+    /// Where this YAML value is in its source file. For a value in a mapping, this is the position of its
+    /// key.
+    pub(crate) location: SourceLocation,
+    pub(crate) merging: MergeMode,
 }
 
 #[derive(Clone, Default)]
@@ -41,35 +41,38 @@ pub(crate) enum Value {
     #[default]
     Null,
     Text(String),
-    /// A single value without quotes: a number, `true`, `false`, or else a text.
+    /// An unquoted YAML scalar: a number, a boolean or a string.
     Plain(String),
     List(Vec<Node>),
     Map(Vec<(String, Node)>),
 }
 
-/// What a value does to the value that an earlier file has for its key.
+/// How a YAML value is merged with the value that an earlier Compose file has for the same key.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Merging {
+pub(crate) enum MergeMode {
     #[default]
     Merge,
-    /// `!override`: replaces the earlier value.
+    /// The YAML tag `!override`: replaces the value from an earlier Compose file.
     Override,
-    /// `!reset`: removes the earlier value.
+    /// The YAML tag `!reset`: removes the value from an earlier Compose file.
     Reset,
 }
 
-impl Place {
-    /// The place of a whole file.
-    pub(crate) fn of(path: &Path) -> Place {
-        Place { file: Arc::new(File { name: shown(path), ..File::default() }), ..Place::default() }
+impl SourceLocation {
+    /// Returns a location that refers to a whole file.
+    pub(crate) fn of(path: &Path) -> SourceLocation {
+        SourceLocation {
+            file: Arc::new(ComposeFile { name: display_path(path), ..ComposeFile::default() }),
+            ..SourceLocation::default()
+        }
     }
 
-    pub(crate) fn remark(&self, text: impl Into<String>) -> Remark {
-        Remark { place: self.clone(), text: text.into() }
+    pub(crate) fn diagnostic(&self, text: impl Into<String>) -> Diagnostic {
+        Diagnostic { location: self.clone(), text: text.into() }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.file.name)?;
         if self.line > 0 {
@@ -79,31 +82,31 @@ impl fmt::Display for Place {
     }
 }
 
-/// The methods that read a node.
+/// Methods that read a YAML node.
 impl Node {
-    pub(crate) fn remark(&self, text: impl Into<String>) -> Remark {
-        self.place.remark(text)
+    pub(crate) fn diagnostic(&self, text: impl Into<String>) -> Diagnostic {
+        self.location.diagnostic(text)
     }
 
     pub(crate) fn is_null(&self) -> bool {
         matches!(self.value, Value::Null)
     }
 
-    /// The value of one key, even if it is null.
+    /// Returns the value of a key in this YAML mapping, even if the value is null.
     pub(crate) fn get(&self, key: &str) -> Option<&Node> {
         self.entries().ok()?.iter().find(|(name, _)| name == key).map(|(_, node)| node)
     }
 
-    /// The value at keys that are joined by dots, unless it is null.
+    /// Returns the value at a dotted path, or `None` if it is missing or null.
     pub(crate) fn find(&self, path: &str) -> Option<&Node> {
         path.split('.').try_fold(self, Node::get).filter(|node| !node.is_null())
     }
 
     pub(crate) fn required(&self, key: &str) -> Result<&Node> {
-        self.find(key).ok_or_else(|| self.remark(format!("`{key}` is missing")))
+        self.find(key).ok_or_else(|| self.diagnostic(format!("`{key}` is required")))
     }
 
-    /// The value at a path such as `a.b[0].c`, or else its nearest parent.
+    /// Returns the value at a path such as `a.b[0].c`, or its nearest existing ancestor.
     pub(crate) fn nearest(&self, path: &str) -> &Node {
         let mut node = self;
         for step in path.split(['.', '[', ']']).filter(|step| !step.is_empty()) {
@@ -117,8 +120,8 @@ impl Node {
     pub(crate) fn text(&self) -> Result<&str> {
         match &self.value {
             Value::Text(text) | Value::Plain(text) => Ok(text),
-            Value::Null => Err(self.remark("has no value")),
-            Value::List(_) | Value::Map(_) => Err(self.remark("expected a single value")),
+            Value::Null => Err(self.diagnostic("a value is required")),
+            Value::List(_) | Value::Map(_) => Err(self.diagnostic("expected a single value")),
         }
     }
 
@@ -126,7 +129,7 @@ impl Node {
         match &self.value {
             Value::List(items) => Ok(items),
             Value::Null => Ok(&[]),
-            _ => Err(self.remark("expected a list: one `- item` per line")),
+            _ => Err(self.diagnostic("expected a list: one `- item` per line")),
         }
     }
 
@@ -134,7 +137,7 @@ impl Node {
         match &self.value {
             Value::Map(entries) => Ok(entries),
             Value::Null => Ok(&[]),
-            _ => Err(self.remark("expected keys: one `name: value` per line")),
+            _ => Err(self.diagnostic("expected a mapping: one `name: value` per line")),
         }
     }
 
@@ -142,27 +145,28 @@ impl Node {
         match self.text()?.to_lowercase().as_str() {
             "true" | "yes" | "y" | "on" => Ok(true),
             "false" | "no" | "n" | "off" => Ok(false),
-            _ => Err(self.remark("expected true or false")),
+            _ => Err(self.diagnostic("expected true or false")),
         }
     }
 
     pub(crate) fn number(&self) -> Result<u64> {
-        self.text()?.parse().map_err(|_| self.remark("expected a whole number, zero or more"))
+        self.text()?.parse().map_err(|_| self.diagnostic("expected a non-negative integer"))
     }
 
-    /// What a word means, by a table.
+    /// Parses this YAML scalar as an enum value by looking it up in `table`.
     pub(crate) fn choice<T: Copy>(&self, table: &[(&str, T)]) -> Result<T> {
         let word = self.text()?;
         let found = table.iter().find(|(known, _)| *known == word).map(|(_, meaning)| *meaning);
         let known = table.iter().map(|(known, _)| *known);
-        found.ok_or_else(|| self.remark(format!("{word:?} is not known{}", meant(word, known))))
+        found.ok_or_else(|| self.diagnostic(format!("unknown value {word:?}{}", suggestion(word, known))))
     }
 
-    /// The absolute path that this value names. `~` is the user's home.
+    /// Resolves this YAML scalar to an absolute path, relative to its Compose file's directory. `~` expands
+    /// to the user's home directory.
     pub(crate) fn path(&self) -> Result<PathBuf> {
         let path = Path::new(self.text()?);
         let at_home = path.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
-        Ok(cleaned(&at_home.unwrap_or_else(|| self.place.file.dir.join(path))))
+        Ok(normalize_path(&at_home.unwrap_or_else(|| self.location.file.dir.join(path))))
     }
 
     pub(crate) fn text_at(&self, path: &str) -> Result<Option<&str>> {
@@ -182,10 +186,10 @@ impl Node {
     }
 }
 
-/// Writing. A value that is made from another one has its place.
+/// Methods that build and modify YAML nodes. A node derived from another inherits its source location.
 impl Node {
     pub(crate) fn with(&self, value: Value) -> Node {
-        Node { value, place: self.place.clone(), merging: Merging::Merge }
+        Node { value, location: self.location.clone(), merging: MergeMode::Merge }
     }
 
     pub(crate) fn with_text(&self, text: impl Into<String>) -> Node {
@@ -206,17 +210,17 @@ impl Node {
         ))
     }
 
-    /// Sets the value at keys that are joined by dots.
+    /// Sets the YAML value at a dotted path such as `a.b.c`.
     pub(crate) fn set(&mut self, path: &str, node: Node) {
         *self.slot_at(path) = node;
     }
 
-    /// Adds an item to the list at keys that are joined by dots.
+    /// Appends an item to the list at a dotted path.
     pub(crate) fn push(&mut self, path: &str, item: Node) {
         let list = self.slot_at(path);
         match &mut list.value {
             Value::List(items) => items.push(item),
-            _ => *list = Node { place: item.place.clone(), ..list.with(Value::List(vec![item])) },
+            _ => *list = Node { location: item.location.clone(), ..list.with(Value::List(vec![item])) },
         }
     }
 
@@ -224,13 +228,14 @@ impl Node {
         path.split('.').fold(self, Node::slot)
     }
 
-    /// The value of one key. A missing key is added with null.
+    /// Returns a mutable reference to the value of a key in this YAML mapping, inserting null if the key is
+    /// missing.
     pub(crate) fn slot(&mut self, key: &str) -> &mut Node {
         let null = self.with(Value::Null);
         if !matches!(self.value, Value::Map(_)) {
             self.value = Value::Map(Vec::new());
         }
-        let Value::Map(entries) = &mut self.value else { unreachable!("it was just made a map") };
+        let Value::Map(entries) = &mut self.value else { unreachable!("the value was just set to a map") };
         let at = entries.iter().position(|(name, _)| name == key).unwrap_or_else(|| {
             entries.push((key.into(), null));
             entries.len() - 1
@@ -254,7 +259,7 @@ impl Node {
 }
 
 impl PartialEq for Node {
-    /// Compares what is written, wherever and with whichever quotes.
+    /// Compares YAML values, ignoring source location and quoting.
     fn eq(&self, other: &Node) -> bool {
         match (&self.value, &other.value) {
             (Value::Null, Value::Null) => true,
@@ -282,8 +287,8 @@ impl Serialize for Node {
     }
 }
 
-/// An absolute path without `.`, `..` and a last slash. Links aren't followed.
-pub(crate) fn cleaned(path: &Path) -> PathBuf {
+/// Normalizes an absolute path lexically, removing `.`, `..` and a trailing slash. Symlinks aren't followed.
+pub(crate) fn normalize_path(path: &Path) -> PathBuf {
     let mut clean = PathBuf::new();
     for part in path.components() {
         match part {
@@ -294,8 +299,37 @@ pub(crate) fn cleaned(path: &Path) -> PathBuf {
     clean
 }
 
-/// A path for messages: without the working directory.
-pub(crate) fn shown(path: &Path) -> String {
+/// Formats a path for messages, relative to the working directory if possible.
+pub(crate) fn display_path(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
     path.strip_prefix(here).unwrap_or(path).display().to_string()
+}
+
+/// The result of a step of the Compose conversion that stops at its first error.
+pub(crate) type Result<T = ()> = std::result::Result<T, Diagnostic>;
+
+/// An error or warning about a location in a Compose file.
+#[derive(Debug, Clone)]
+pub struct Diagnostic {
+    pub location: SourceLocation,
+    /// The message: what is wrong and how to fix it.
+    pub text: String,
+}
+
+impl fmt::Display for Diagnostic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.location, self.text)
+    }
+}
+
+/// Returns a suffix for an error about an unknown name. It suggests the closest known name, or lists the
+/// known names if there are few.
+pub(crate) fn suggestion<'k>(written: &str, known: impl IntoIterator<Item = &'k str>) -> String {
+    let known: Vec<&str> = known.into_iter().collect();
+    let nearest = known.iter().map(|name| (strsim::osa_distance(written, name), name)).min();
+    match nearest {
+        Some((distance, name)) if distance <= 1 + written.len() / 4 => format!("; did you mean {name:?}?"),
+        Some(_) if known.len() <= 12 => format!("; expected one of: {}", known.join(", ")),
+        Some(_) | None => String::new(),
+    }
 }

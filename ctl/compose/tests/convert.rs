@@ -1,13 +1,14 @@
-//! What small Compose files become, and what is said about wrong ones. Whole projects run in `tests/e2e`.
+//! Tests the conversion of small Compose files and the errors for invalid ones. Whole projects are tested in
+//! `tests/e2e`.
 
 #![cfg(test)]
 
-use dray_compose::{Options, Project, convert, is_compose};
+use dray_compose::{ComposeOptions, Project, convert, is_compose};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-/// Converts the project `p`, in a directory with some files.
+/// Converts `texts` as project `p`, in a temporary directory with fixture files.
 fn project(texts: &[&str]) -> Result<Project, String> {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
@@ -21,11 +22,11 @@ fn project(texts: &[&str]) -> Result<Project, String> {
     symlink("../key", path("linked/b")).unwrap();
     fs::write(path("c.yaml"), texts[0]).unwrap();
     let files: Vec<_> = texts.iter().map(|text| (path("c.yaml"), (*text).to_owned())).collect();
-    let converted = convert(&files, &Options { name: Some("p".into()), ..Options::default() });
+    let converted = convert(&files, &ComposeOptions { name: Some("p".into()), ..ComposeOptions::default() });
     converted.map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
 }
 
-/// A file with the service `a`, whose further keys are in line 4.
+/// Returns a Compose file with one service, `a`, and `keys` inserted at line 4.
 fn service(keys: &str) -> String {
     format!("services:\n  a:\n    image: i\n    {keys}\nvolumes: {{v: }}\n")
 }
@@ -35,7 +36,7 @@ fn spec(project: &Project) -> Value {
 }
 
 #[test]
-fn keys_become_fields_of_the_container() {
+fn converts_container_keys() {
     for (keys, field, wanted) in [
         (r#"command: "a 'b c' #d""#, "/args", json!(["a", "b c", "#d"])),
         (
@@ -61,11 +62,12 @@ fn keys_become_fields_of_the_container() {
         ),
         (
             "volumes: [v:/v]\n    blkio_config: {device_write_bps: [{path: /dev/sda, rate: 12mb}], device_read_iops: [{path: /dev/sda, rate: 120}]}",
-            "/limits/io",
+            "/ioLimits",
             json!({"writeBps": "12Mi", "readIops": 120}),
         ),
-        ("healthcheck: {test: [NONE]}", "/health", json!("none")),
-        ("healthcheck: {test: x, interval: 1s, timeout: 1m30s}", "/health/every", json!("1m 30s")),
+        ("init: true", "/init", json!(true)),
+        ("healthcheck: {test: [NONE]}", "/healthcheck", json!("none")),
+        ("healthcheck: {test: x, interval: 1s, timeout: 1m30s}", "/healthcheck/interval", json!("1m 30s")),
         ("volumes: ['./conf:/c/']", "/files", json!([{"path": "/c", "config": "p-a-c", "mode": "0444"}])),
         ("volumes: ['./key:/k']", "/files/0/secret", json!("p-a-k/file")),
         (
@@ -85,7 +87,7 @@ fn keys_become_fields_of_the_container() {
 }
 
 #[test]
-fn keys_become_fields_of_the_workload() {
+fn converts_workload_keys() {
     for (keys, field, wanted) in [
         ("restart: on-failure:3", "/template/restart", json!({"mode": "onFailure", "retries": 3})),
         (
@@ -102,7 +104,7 @@ fn keys_become_fields_of_the_workload() {
 }
 
 #[test]
-fn a_later_file_replaces_commands_and_mounts_and_adds_ports() {
+fn override_replaces_commands_and_mounts_and_appends_ports() {
     let first = service("command: [a]\n    ports: [1]\n    volumes: ['./conf:/d']\n    user: me");
     let second = "services: {a: {command: [b], ports: [2], volumes: ['v:/d/'], user: !reset }}";
     let wanted = json!({"name": "a", "image": "i", "args": ["b"], "ports": [{"port": 1}, {"port": 2}], "volumes": [{"name": "v", "mountPath": "/d", "fromImage": true, "reserve": "256Mi"}]});
@@ -110,55 +112,55 @@ fn a_later_file_replaces_commands_and_mounts_and_adds_ports() {
 }
 
 #[test]
-fn notes_and_fields_know_their_lines() {
+fn warnings_and_fields_keep_source_lines() {
     let project =
         project(&[&service("logging: {driver: x}\n    privileged: false\n    ports:\n    - 1:1\n    - 2:2")])
             .unwrap();
-    assert_eq!(project.notes.iter().map(|note| note.place.line).collect::<Vec<_>>(), [4]);
+    assert_eq!(project.warnings.iter().map(|note| note.location.line).collect::<Vec<_>>(), [4]);
     let origin = project.workloads[0].manifest.origin("spec.template.containers[0].ports[1].publish");
     assert_eq!((origin.line, origin.field.as_str()), (8, "services.a.ports[1]"));
 }
 
 #[test]
-fn problems_name_their_lines() {
+fn errors_include_line_numbers() {
     for (keys, line, wanted) in [
         ("user: x\n\ttty: true", 5, "indented with a tab"),
         ("portz: []", 4, "services.a.portz: unknown key; did you mean \"ports\"?"),
         ("deploy: {resources: {limits: {cpu: 1}}}", 4, "did you mean \"cpus\"?"),
-        ("user: $WHO", 4, "the variable WHO isn't set"),
-        ("image: j", 4, "given twice, first in line 3"),
-        ("depends_on: [b]\n  b: {image: i, links: [a]}", 5, "cycle: a -> b -> a"),
-        ("depends_on: [b]\n  b: {image: i, profiles: [x]}", 4, "only with --profile x"),
+        ("user: $WHO", 4, "variable WHO is not set"),
+        ("image: j", 4, "duplicate key \"image\", first defined on line 3"),
+        ("depends_on: [b]\n  b: {image: i, links: [a]}", 5, "cycle between services: a -> b -> a"),
+        ("depends_on: [b]\n  b: {image: i, profiles: [x]}", 4, "requires --profile x"),
         ("depends_on: [aa]", 4, "did you mean \"a\"?"),
         ("extends: a", 4, "extend each other in a cycle"),
         ("\ninclude: [c.yaml]", 5, "include each other in a cycle"),
-        ("\n  A: {image: i}", 5, "the name p-a is taken"),
-        ("ports: ['1:1']\n  b: {image: i, ports: ['1:2']}", 5, "port 1/tcp is taken"),
-        ("networks: [n]", 4, "has no \"n\""),
-        ("env_file: gone", 4, "can't read"),
+        ("\n  A: {image: i}", 5, "the name p-a is already used"),
+        ("ports: ['1:1']\n  b: {image: i, ports: ['1:2']}", 5, "port 1/tcp is already used"),
+        ("networks: [n]", 4, "\"n\" is not defined"),
+        ("env_file: gone", 4, "failed to read"),
         ("privileged: true", 4, "not supported"),
         ("ports: ['192.0.2.1:1:1']", 4, "all addresses"),
-        ("volumes: ['v:/d']\n    scale: 2", 4, "replicas can't share"),
-        ("volumes: ['./large:/d']", 4, "too much to copy"),
-        ("volumes: ['./linked:/d']", 4, "a link to the outside"),
-        ("volumes: ['./a.conf:/a.conf']", 4, "there is no ./a.conf"),
+        ("volumes: ['v:/d']\n    scale: 2", 4, "replicas cannot share"),
+        ("volumes: ['./large:/d']", 4, "exceeds the limit"),
+        ("volumes: ['./linked:/d']", 4, "points outside the mount"),
+        ("volumes: ['./a.conf:/a.conf']", 4, "./a.conf not found"),
         (
             "expose: [1]\n  b: {image: i, network_mode: 'service:a', ports: [1]}",
             5,
-            "a listens on port 1, too",
+            "a also listens on port 1",
         ),
     ] {
         let text = service(keys);
-        let said = project(&[&text]).unwrap_err();
+        let error = project(&[&text]).unwrap_err();
         assert!(
-            is_compose(&text) && said.contains(&format!("c.yaml:{line}: ")) && said.contains(wanted),
-            "{keys}: {said}"
+            is_compose(&text) && error.contains(&format!("c.yaml:{line}: ")) && error.contains(wanted),
+            "{keys}: {error}"
         );
     }
 }
 
 #[test]
-fn aliases_cannot_fill_the_memory() {
+fn alias_expansion_is_bounded() {
     let levels: Vec<_> = (0..30).map(|n| format!("x-{n}: &a{} [*a{n}, *a{n}, *a{n}]\n", n + 1)).collect();
     assert!(project(&[&format!("x-a: &a0 a\n{}", levels.concat())]).unwrap_err().contains("too large"));
 }

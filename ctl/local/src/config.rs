@@ -1,4 +1,4 @@
-//! Writes the configuration files of schedulers and agents, as text. Pure.
+//! Renders the TOML configuration files of a local cluster's schedulers and node agents. Does no I/O.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -7,29 +7,30 @@ use serde::{Deserialize, Serialize};
 
 use super::layout::{CLUSTER_CIDR, Layout, Member, RUN_DIR, Role};
 
-/// What the user has chosen besides the size of the cluster.
+/// The settings of a local cluster other than its size.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Choices {
-    /// Keys and values for the section `timing` of the schedulers' configuration.
+pub(crate) struct ClusterSettings {
+    /// Entries for the `timing` section of the scheduler configuration.
     pub(crate) timing: Vec<(String, u64)>,
-    /// The labels of nodes: the number of a node, a key and a value.
+    /// Node labels, as node number, key and value.
     pub(crate) labels: Vec<(u8, String, String)>,
-    /// How many hollow nodes the cluster has.
+    /// Number of hollow (simulated) nodes.
     #[serde(default)]
     pub(crate) hollow: u32,
-    /// Whether the cluster reaches nothing outside of itself, and nothing reaches it.
+    /// Whether the cluster is cut off from external networks in both directions.
     #[serde(default)]
     pub(crate) is_isolated: bool,
-    /// How much processor time each node offers.
+    /// CPU capacity of each node.
     pub(crate) cpu: String,
-    /// How much memory each node offers.
+    /// Memory capacity of each node.
     pub(crate) memory: String,
-    /// The cgroup that contains the nodes' cgroups, as the agents' configuration names it.
+    /// Parent of the nodes' cgroups, as written in the node agents' configuration files.
     pub(crate) cgroup: String,
 }
 
-/// The configuration of a member; `None` if the member has no process.
-pub(crate) fn config(layout: &Layout, member: Member, choices: &Choices) -> Option<String> {
+/// Renders the configuration file of the daemon on one member (simulated machine) of a local cluster, or
+/// returns `None` if the member runs no daemon.
+pub(crate) fn config(layout: &Layout, member: Member, choices: &ClusterSettings) -> Option<String> {
     match member.role {
         Role::Scheduler => Some(scheduler(layout, member, choices)),
         Role::Node => Some(agent(layout, member, choices)),
@@ -37,7 +38,7 @@ pub(crate) fn config(layout: &Layout, member: Member, choices: &Choices) -> Opti
     }
 }
 
-/// The configuration of `dray-hollow`.
+/// Renders the configuration file of `dray-hollow`, which simulates `count` nodes for scalability tests.
 fn hollow(layout: &Layout, count: u32) -> String {
     let mut text = String::new();
     line(&mut text, "schedulers", &schedulers(layout));
@@ -51,7 +52,7 @@ fn schedulers(layout: &Layout) -> String {
     format!("[{}]", (1..=layout.schedulers).map(listen).collect::<Vec<_>>().join(", "))
 }
 
-fn scheduler(layout: &Layout, member: Member, choices: &Choices) -> String {
+fn scheduler(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
     let mut text = format!(
         "id = {}\ndata_dir = {}\nlisten = {}\nunix_socket = {}\ncluster_cidr = {}\n\n[peers]\n",
         member.number,
@@ -72,8 +73,9 @@ fn scheduler(layout: &Layout, member: Member, choices: &Choices) -> String {
     text
 }
 
-/// The `timing` settings of a new cluster: those that the user has chosen, and longer heartbeats if there are hollow nodes.
-/// Thousands of heartbeats every second would take the processor time that the schedulers need.
+/// Returns the schedulers' `timing` settings for a new local cluster: the user's overrides, plus a longer
+/// heartbeat interval if there are hollow (simulated) nodes. Otherwise thousands of heartbeats per second
+/// would starve the schedulers of CPU.
 pub(crate) fn timing(chosen: &[(String, u64)], hollow: u32) -> Vec<(String, u64)> {
     let has_own =
         chosen.iter().any(|(key, _)| ["heartbeat_ms", "lease_ms", "loss_ms"].contains(&key.as_str()));
@@ -82,7 +84,7 @@ pub(crate) fn timing(chosen: &[(String, u64)], hollow: u32) -> Vec<(String, u64)
     slow.map(|(key, value)| (key.to_owned(), value)).chain(chosen.iter().cloned()).collect()
 }
 
-fn agent(layout: &Layout, member: Member, choices: &Choices) -> String {
+fn agent(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
     let mut text = String::new();
     line(&mut text, "name", &quoted(&member.to_string()));
     line(&mut text, "data_dir", &path(&layout.data_dir(member)));
@@ -119,7 +121,7 @@ fn path(path: &Path) -> String {
     quoted(&path.to_string_lossy())
 }
 
-/// A JSON string is also a TOML basic string.
+/// Quotes a string for TOML. A JSON string is also a valid TOML basic string.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
@@ -128,14 +130,15 @@ fn quoted(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn parse(member: Member, choices: &Choices) -> toml::Table {
+    fn parse(member: Member, choices: &ClusterSettings) -> toml::Table {
         let layout = Layout { dir: "/tmp/a \"b\"".into(), schedulers: 3, nodes: 2 };
         config(&layout, member, choices).unwrap().parse().unwrap()
     }
 
     #[test]
-    fn a_scheduler_is_told_who_the_voters_are() {
-        let choices = Choices { timing: vec![("tick_ms".to_owned(), 20)], ..Choices::default() };
+    fn scheduler_config_lists_peers() {
+        let choices =
+            ClusterSettings { timing: vec![("tick_ms".to_owned(), 20)], ..ClusterSettings::default() };
         let table = parse(Member::scheduler(2), &choices);
         assert_eq!(table["id"].as_integer(), Some(2));
         assert_eq!(table["unix_socket"].as_str(), Some("/tmp/a \"b\"/scheduler-2/api.sock"));
@@ -146,14 +149,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_told_its_labels_and_capacity() {
+    fn agent_config_has_labels_and_capacity() {
         let label = |node: u8| (node, "example.com/zone".to_owned(), format!("z{node}"));
-        let choices = Choices {
+        let choices = ClusterSettings {
             labels: vec![label(1), label(2)],
             cpu: "2000m".to_owned(),
             memory: "4Gi".to_owned(),
             cgroup: "dray-local".to_owned(),
-            ..Choices::default()
+            ..ClusterSettings::default()
         };
         let table = parse(Member::node(2), &choices);
         assert_eq!(table["name"].as_str(), Some("node-2"));

@@ -1,7 +1,9 @@
-//! Removes a local cluster: every process, cgroup, mount, namespace and file that it has made, and nothing else.
+//! Tears down a local cluster: every process, cgroup, mount, namespace and file that it created, and nothing
+//! else.
 //!
-//! This goes by what exists, not by what should exist. So nothing is left after an interrupted `up`, after a crash, or
-//! if a record is lost. If one step fails, the others are tried all the same, and the error names all failures.
+//! Teardown works from what actually exists rather than from recorded state, so it also cleans up after an
+//! interrupted `up`, a crash or a lost record. If a step fails, the remaining steps still run and the error
+//! lists all failures.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,100 +11,107 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 
+use super::external::HELPER_DIRS;
 use super::files::{entries, remove};
 use super::layout::{SOCKET, member_dirs, pins_dir};
-use super::outside::OUTSIDE_DIRS;
 use super::process::{self, Process};
-use super::state::{Record, lock, lock_file, record_file};
+use super::state::{ClusterRecord, lock, lock_file};
 use super::{cgroup, namespaces, owner};
+use crate::layout::record_file;
 
-/// How long a daemon may take to end by itself, if its data is kept.
+/// Grace period for a scheduler or node agent to exit when a local cluster is stopped with its data kept.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What to keep of a cluster.
+/// What to keep when a local cluster is torn down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leave {
-    /// Keep nothing of the cluster.
+pub enum Retain {
+    /// Remove everything, including the local cluster's data.
     Nothing,
-    /// Keep data, certificates and logs for the next `up`.
+    /// Keep data, certificates and logs for the next `clusterctl local up`.
     Data,
 }
 
-/// What exists of a cluster.
+/// The resources of a local cluster that currently exist on the host.
 #[derive(Debug, Default)]
-struct Made {
-    /// The directories of the cluster's members, and the directory with the pins of mount namespaces.
+struct HostResources {
+    /// The directories of the local cluster's members (simulated machines), and the directory of the bind
+    /// mounts that keep their mount namespaces alive.
     dirs: Vec<PathBuf>,
-    /// The pins of the cluster's network and mount namespaces.
+    /// The bind mounts that keep the local cluster's network and mount namespaces alive.
     pins: Vec<PathBuf>,
-    /// The directories of the cgroup with the cluster's containers: one in each hierarchy.
+    /// The directories of the parent cgroup of the local cluster's containers, one per cgroup hierarchy.
     cgroups: Vec<PathBuf>,
-    /// The file that marks the cluster's names as its own, see [`owner`].
+    /// The marker file that reserves the local cluster's network namespace and cgroup names on this host; see
+    /// [`owner`].
     mark: Option<PathBuf>,
 }
 
-/// Removes the cluster in a directory, if there is one. `say` gets a text about each step.
-pub fn take_down(dir: &Path, leave: Leave, say: &mut dyn FnMut(String)) -> Result<()> {
+/// Tears down the local cluster in `dir`, if there is one. Calls `on_progress` with a description of each
+/// step.
+pub fn tear_down(dir: &Path, leave: Retain, on_progress: &mut dyn FnMut(String)) -> Result<()> {
     let _held = dir.exists().then(|| lock(dir)).transpose()?;
-    let made = Made::find(dir)?;
+    let resources = HostResources::find(dir)?;
     let mut failures = Vec::new();
 
-    say("processes".to_owned());
-    failures.extend(stop_recorded(&made, leave).err());
-    let mount_pins = made.pins.iter().filter(|pin| pin.starts_with(dir));
+    on_progress("processes".to_owned());
+    failures.extend(stop_recorded(&resources, leave).err());
+    let mount_pins = resources.pins.iter().filter(|pin| pin.starts_with(dir));
     failures.extend(mount_pins.filter_map(|pin| namespaces::thaw_volumes(pin, dir).err()));
-    failures.extend(kill_members(&made).err());
-    failures.extend(cgroup::remove(&made.cgroups).err());
-    // Killed agents leave these behind. They are idle and empty, so a kernel without tracefs is no failure.
+    failures.extend(kill_members(&resources).err());
+    failures.extend(cgroup::remove(&resources.cgroups).err());
+    // Killed agents leave trace instances behind. They are idle and empty, so ignore errors such as a missing
+    // tracefs.
     let _no_tracefs = container_volume::remove_stale_traces();
-    say("namespaces and mounts".to_owned());
-    failures.extend(remove_pins(&made).err());
-    failures.extend(made.dirs.iter().filter_map(|dir| namespaces::unmount_below(dir).err()));
-    // Only when everything is unmounted: files on a mount may be somebody else's.
+    on_progress("namespaces and mounts".to_owned());
+    failures.extend(remove_pins(&resources).err());
+    failures.extend(resources.dirs.iter().filter_map(|dir| namespaces::unmount_below(dir).err()));
+    // Delete files only if everything was unmounted: a remaining mount may hold files that aren't ours.
     if failures.is_empty() {
-        say("files".to_owned());
-        failures.extend(remove_files(dir, &made, leave).err());
+        on_progress("files".to_owned());
+        failures.extend(remove_files(dir, &resources, leave).err());
     }
-    all_of(failures)
+    combine_errors(failures)
 }
 
-impl Made {
-    /// Finds what exists of the cluster in a directory. If the directory has no record, nothing in it is a cluster's.
+impl HostResources {
+    /// Discovers the host resources of the local cluster in `dir`. If `dir` lacks the file that describes a
+    /// cluster, none of its contents count as the cluster's.
     fn find(dir: &Path) -> Result<Self> {
-        let mut made = Self::default();
+        let mut resources = Self::default();
         if record_file(dir).exists() {
-            made.dirs = member_dirs(dir)?.into_values().collect();
-            made.dirs.push(pins_dir(dir));
-            made.dirs.extend(OUTSIDE_DIRS.map(|name| dir.join(name)));
-            made.pins = entries(&pins_dir(dir))?;
+            resources.dirs = member_dirs(dir)?.into_values().collect();
+            resources.dirs.push(pins_dir(dir));
+            resources.dirs.extend(HELPER_DIRS.map(|name| dir.join(name)));
+            resources.pins = entries(&pins_dir(dir))?;
         }
-        // The names outside of the directory follow from its path, so they can be found without a record, too.
-        let record = Record::load(dir).ok().flatten();
-        let record = record.map_or_else(|| Record::without_members(dir), Ok)?;
+        // Host-wide names are derived from the directory's path, so they can be found even without a record.
+        let record = ClusterRecord::load(dir).ok().flatten();
+        let record = record.map_or_else(|| ClusterRecord::without_members(dir), Ok)?;
         if owner::is_owner(dir, &record.layout)? {
-            made.pins.extend(namespaces::find_netns(&record.layout)?);
-            made.cgroups = record.cgroups;
-            made.mark = Some(record.layout.owner_mark());
+            resources.pins.extend(namespaces::find_netns(&record.layout)?);
+            resources.cgroups = record.cgroups;
+            resources.mark = Some(record.layout.owner_mark());
         }
-        Ok(made)
+        Ok(resources)
     }
 }
 
-/// Ends the daemons that have a record. If their data is kept, they get time to end by themselves.
-fn stop_recorded(made: &Made, leave: Leave) -> Result<()> {
-    let records = made.dirs.iter().map(|dir| dir.join("process.json"));
+/// Stops the local cluster's daemons that are recorded in a `process.json` file: gracefully if the cluster's
+/// data is kept, otherwise with SIGKILL.
+fn stop_recorded(resources: &HostResources, leave: Retain) -> Result<()> {
+    let records = resources.dirs.iter().map(|dir| dir.join("process.json"));
     let recorded: Vec<Process> = records.filter_map(|record| Process::load(&record)).collect();
     match leave {
-        Leave::Nothing => process::kill(&recorded),
-        Leave::Data => process::stop(&recorded, STOP_TIMEOUT),
+        Retain::Nothing => process::kill(&recorded),
+        Retain::Data => process::stop(&recorded, STOP_TIMEOUT),
     }
 }
 
-/// Kills all processes in the cluster's namespaces: shims, shells, and daemons without a record. A process may start
-/// another one while it is being killed, so this is repeated until none is left.
-fn kill_members(made: &Made) -> Result<()> {
+/// Kills all processes in the local cluster's namespaces: container shims, shells, and daemons whose PID
+/// wasn't recorded. Repeats until none is left, because a process may fork while being killed.
+fn kill_members(resources: &HostResources) -> Result<()> {
     loop {
-        let members = process::members_of(&made.pins)?;
+        let members = process::members_of(&resources.pins)?;
         if members.is_empty() {
             return Ok(());
         }
@@ -110,46 +119,46 @@ fn kill_members(made: &Made) -> Result<()> {
     }
 }
 
-fn remove_pins(made: &Made) -> Result<()> {
-    match made.pins.as_slice() {
+fn remove_pins(resources: &HostResources) -> Result<()> {
+    match resources.pins.as_slice() {
         [] => Ok(()),
-        pins => all_of(namespaces::remove_pins(pins)?),
+        pins => combine_errors(namespaces::remove_pins(pins)?),
     }
 }
 
-fn remove_files(dir: &Path, made: &Made, leave: Leave) -> Result<()> {
+fn remove_files(dir: &Path, resources: &HostResources, leave: Retain) -> Result<()> {
     if record_file(dir).exists() {
-        files_of(dir, made, leave).iter().try_for_each(|path| remove(path))?;
+        files_of(dir, resources, leave).iter().try_for_each(|path| remove(path))?;
     }
-    made.mark.iter().try_for_each(|mark| remove(mark))?;
-    if leave == Leave::Nothing {
+    resources.mark.iter().try_for_each(|mark| remove(mark))?;
+    if leave == Retain::Nothing {
         remove(&lock_file(dir))?;
-        // If the directory has other files, too, it stays.
+        // Keep the directory if it contains unrelated files.
         let _ = fs::remove_dir(dir);
     }
     Ok(())
 }
 
-/// What to remove of a cluster's directory.
-fn files_of(dir: &Path, made: &Made, leave: Leave) -> Vec<PathBuf> {
+/// Returns the paths to delete from a local cluster's directory when the cluster is torn down.
+fn files_of(dir: &Path, resources: &HostResources, leave: Retain) -> Vec<PathBuf> {
     match leave {
-        Leave::Data => {
+        Retain::Data => {
             let temporary = |dir: &PathBuf| ["process.json", SOCKET].map(|file| dir.join(file));
-            made.dirs.iter().flat_map(temporary).chain([pins_dir(dir)]).collect()
+            resources.dirs.iter().flat_map(temporary).chain([pins_dir(dir)]).collect()
         }
-        Leave::Nothing => {
+        Retain::Nothing => {
             let ours = ["ca", "admin", "logs"].map(|name| dir.join(name));
-            // The record comes last: as long as it exists, `down` can be repeated after a failure.
-            made.dirs.iter().cloned().chain(ours).chain([record_file(dir)]).collect()
+            // Delete the record last, so that `down` can be retried after a failure.
+            resources.dirs.iter().cloned().chain(ours).chain([record_file(dir)]).collect()
         }
     }
 }
 
-/// Makes one error of all failures.
-fn all_of(failures: Vec<anyhow::Error>) -> Result<()> {
+/// Combines all failures into one error.
+fn combine_errors(failures: Vec<anyhow::Error>) -> Result<()> {
     if failures.is_empty() {
         return Ok(());
     }
-    let told: Vec<String> = failures.iter().map(|failure| format!("{failure:#}")).collect();
-    Err(anyhow!(told.join("; ")))
+    let messages: Vec<String> = failures.iter().map(|failure| format!("{failure:#}")).collect();
+    Err(anyhow!(messages.join("; ")))
 }

@@ -1,4 +1,4 @@
-//! Finds out whether a local cluster works: by its processes, and by asking its schedulers.
+//! Checks the health of a local cluster by inspecting its processes and querying its schedulers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,46 +14,46 @@ use tonic::transport::{Channel, Endpoint};
 use super::layout::{Layout, Member, Role};
 use super::process::Process;
 
-/// How long a scheduler may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a status query to one scheduler.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long new schedulers may take to start.
+/// How long to wait for new schedulers to start and accept the bootstrap request.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time between two checks of all members.
-const POLL: Duration = Duration::from_millis(50);
+/// Polling interval while waiting for a local cluster's schedulers and nodes to become healthy.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How many lines of a log are shown if its daemon has ended.
-const LAST_LINES: usize = 15;
+/// Number of log lines shown when a daemon has exited.
+const LOG_TAIL_LINES: usize = 15;
 
-/// Whether a member works.
+/// The health of a member (simulated machine) of a local cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    /// A scheduler that leads.
+    /// A scheduler that is the Raft leader.
     Leader,
-    /// A scheduler that follows.
+    /// A scheduler that is a Raft follower.
     Follower,
-    /// A node that the schedulers hear of.
+    /// A node that the schedulers report as ready.
     Ready,
-    /// A member whose process runs, but doesn't do its work.
+    /// The scheduler or node agent is running but not ready.
     NotReady,
-    /// A member whose process doesn't run.
+    /// The scheduler or node agent is not running.
     Dead,
-    /// A member that needs no process.
+    /// Not applicable: the simulated machine runs neither a scheduler nor a node agent.
     None,
 }
 
 impl Health {
-    /// Whether the member works.
-    pub fn is_good(self) -> bool {
+    /// Whether this member of a local cluster is ready, or has no daemon to check.
+    pub fn is_healthy(self) -> bool {
         match self {
             Self::Leader | Self::Follower | Self::Ready | Self::None => true,
             Self::NotReady | Self::Dead => false,
         }
     }
 
-    /// The state as a word, for people and programs.
-    pub fn word(self) -> &'static str {
+    /// Returns the name of this health state, for both human-readable and machine-readable output.
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Leader => "leader",
             Self::Follower => "follower",
@@ -65,45 +65,53 @@ impl Health {
     }
 }
 
-/// The answers of the schedulers.
+/// The schedulers' responses to one round of status queries.
 #[derive(Debug, Default)]
-struct Said {
-    /// Each scheduler's own answer, by number.
+struct SchedulerResponses {
+    /// Each scheduler's status response, by scheduler number.
     status: BTreeMap<u8, StatusResponse>,
-    /// The names of the nodes that the leader hears of.
+    /// Names of the ready nodes.
     nodes: Vec<String>,
 }
 
-/// Checks all members once.
-pub(crate) async fn look(layout: &Layout) -> BTreeMap<Member, Health> {
-    let said = ask_all(layout).await;
-    layout.members().into_iter().map(|member| (member, health(layout, member, &said))).collect()
+/// Checks the health of every member (simulated machine) of a local cluster once.
+pub(crate) async fn check_all(layout: &Layout) -> BTreeMap<Member, Health> {
+    let responses = query_all(layout).await;
+    layout.members().into_iter().map(|member| (member, health(layout, member, &responses))).collect()
 }
 
-/// Waits until all members work. Fails if a process ends meanwhile, or if this takes too long. `say` gets the names of
-/// the members that are missing.
-pub(crate) async fn wait(layout: &Layout, patience: Duration, say: &mut dyn FnMut(String)) -> Result<()> {
-    let deadline = Instant::now() + patience;
+/// Waits until all schedulers and nodes of a local cluster are healthy. Fails if one of their daemons exits
+/// or the timeout expires. Calls `on_progress` with the names of those that aren't ready yet.
+pub(crate) async fn wait(
+    layout: &Layout,
+    timeout: Duration,
+    on_progress: &mut dyn FnMut(String),
+) -> Result<()> {
+    let deadline = Instant::now() + timeout;
     loop {
-        let health = look(layout).await;
+        let health = check_all(layout).await;
         check_alive(layout)?;
         let missing: Vec<String> = health
             .iter()
-            .filter(|(_, health)| !health.is_good())
+            .filter(|(_, health)| !health.is_healthy())
             .map(|(member, _)| member.to_string())
             .collect();
         if missing.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("not ready in time: {}; see {}", missing.join(", "), layout.dir.join("logs").display());
+            bail!(
+                "timed out waiting for {} to become ready; see {}",
+                missing.join(", "),
+                layout.dir.join("logs").display()
+            );
         }
-        say(format!("waiting for {}", missing.join(", ")));
-        tokio::time::sleep(POLL).await;
+        on_progress(format!("waiting for {}", missing.join(", ")));
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Has the schedulers found their cluster as soon as all of them answer.
+/// Bootstraps the Raft cluster, retrying until all schedulers respond.
 pub(crate) async fn bootstrap(layout: &Layout) -> Result<()> {
     let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
     let attempt = async || -> Result<()> {
@@ -118,7 +126,7 @@ pub(crate) async fn bootstrap(layout: &Layout) -> Result<()> {
             }
             Err(_) => check_alive(layout)?,
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -126,14 +134,14 @@ fn check_alive(layout: &Layout) -> Result<()> {
     let is_dead = |member: &Member| member.has_process() && Process::of(layout, *member).is_none();
     let Some(dead) = layout.members().into_iter().find(is_dead) else { return Ok(()) };
     let log = layout.log(dead);
-    bail!("{dead} has ended; these are the last lines of {}:\n{}", log.display(), last_lines(&log))
+    bail!("{dead} exited; last lines of {}:\n{}", log.display(), last_lines(&log))
 }
 
 async fn connect(socket: &Path) -> Result<Channel> {
     Ok(Endpoint::from_shared(format!("unix://{}", socket.display()))?.connect().await?)
 }
 
-fn health(layout: &Layout, member: Member, said: &Said) -> Health {
+fn health(layout: &Layout, member: Member, responses: &SchedulerResponses) -> Health {
     if !member.has_process() {
         return Health::None;
     }
@@ -141,15 +149,15 @@ fn health(layout: &Layout, member: Member, said: &Said) -> Health {
         return Health::Dead;
     }
     match member.role {
-        Role::Scheduler => scheduler_health(member.number, said),
-        Role::Node | Role::Client if said.nodes.contains(&member.to_string()) => Health::Ready,
+        Role::Scheduler => scheduler_health(member.number, responses),
+        Role::Node | Role::Client if responses.nodes.contains(&member.to_string()) => Health::Ready,
         Role::Node | Role::Client => Health::NotReady,
     }
 }
 
-/// A scheduler works if it answers and knows a leader.
-fn scheduler_health(number: u8, said: &Said) -> Health {
-    let Some(status) = said.status.get(&number) else { return Health::NotReady };
+/// Returns a scheduler's health. A scheduler is healthy if it responds and knows the leader.
+fn scheduler_health(number: u8, responses: &SchedulerResponses) -> Health {
+    let Some(status) = responses.status.get(&number) else { return Health::NotReady };
     match status.schedulers.iter().find(|scheduler| scheduler.leader) {
         Some(leader) if leader.id == u64::from(number) => Health::Leader,
         Some(_) => Health::Follower,
@@ -157,34 +165,34 @@ fn scheduler_health(number: u8, said: &Said) -> Health {
     }
 }
 
-async fn ask_all(layout: &Layout) -> Said {
-    let mut said = Said::default();
+async fn query_all(layout: &Layout) -> SchedulerResponses {
+    let mut responses = SchedulerResponses::default();
     for number in 1..=layout.schedulers {
         let Ok(Ok((status, nodes))) =
-            tokio::time::timeout(ANSWER_TIMEOUT, ask(&layout.socket(Member::scheduler(number)))).await
+            tokio::time::timeout(STATUS_TIMEOUT, query(&layout.socket(Member::scheduler(number)))).await
         else {
             continue;
         };
-        said.status.insert(number, status);
-        said.nodes = nodes;
+        responses.status.insert(number, status);
+        responses.nodes = nodes;
     }
-    said
+    responses
 }
 
-/// Asks a scheduler for the cluster's status, and for the names of the nodes that it hears of.
-async fn ask(socket: &Path) -> Result<(StatusResponse, Vec<String>)> {
+/// Queries one scheduler for the cluster status and the names of the ready nodes.
+async fn query(socket: &Path) -> Result<(StatusResponse, Vec<String>)> {
     let channel = connect(socket).await?;
     let status = ClusterClient::new(channel.clone()).status(StatusRequest {}).await?.into_inner();
     let nodes = NodesClient::new(channel).list(ListRequest::default()).await?.into_inner().nodes;
-    let heard = nodes.into_iter().filter(|node| node.liveness() == Liveness::Ready);
-    Ok((status, heard.map(|node| node.name).collect()))
+    let ready = nodes.into_iter().filter(|node| node.liveness() == Liveness::Ready);
+    Ok((status, ready.map(|node| node.name).collect()))
 }
 
-/// The last lines of a log.
+/// Returns the last `LOG_TAIL_LINES` lines of a log file.
 fn last_lines(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
+    lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
 }
 
 #[cfg(test)]
@@ -192,35 +200,35 @@ mod tests {
     use super::*;
     use dray_proto::v1::SchedulerStatus;
 
-    fn answer(leader: Option<u64>) -> StatusResponse {
+    fn response(leader: Option<u64>) -> StatusResponse {
         let scheduler = |id| SchedulerStatus { id, leader: Some(id) == leader, ..SchedulerStatus::default() };
         StatusResponse { schedulers: (1..=3).map(scheduler).collect(), ..StatusResponse::default() }
     }
 
     #[test]
-    fn a_scheduler_is_what_it_says_itself() {
+    fn scheduler_health_follows_its_own_status() {
         let check = |number: u8, status: Option<StatusResponse>, want: Health| {
             let status = status.map(|status| (number, status)).into_iter().collect();
-            assert_eq!(scheduler_health(number, &Said { status, nodes: Vec::new() }), want);
+            assert_eq!(scheduler_health(number, &SchedulerResponses { status, nodes: Vec::new() }), want);
         };
         check(1, None, Health::NotReady);
-        check(1, Some(answer(None)), Health::NotReady);
-        check(1, Some(answer(Some(1))), Health::Leader);
-        check(1, Some(answer(Some(2))), Health::Follower);
+        check(1, Some(response(None)), Health::NotReady);
+        check(1, Some(response(Some(1))), Health::Leader);
+        check(1, Some(response(Some(2))), Health::Follower);
     }
 
     #[tokio::test]
-    async fn a_cluster_that_was_never_started_is_dead() {
+    async fn unstarted_cluster_is_dead() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1 };
-        let health: Vec<Health> = look(&layout).await.into_values().collect();
+        let health: Vec<Health> = check_all(&layout).await.into_values().collect();
         assert_eq!(health, [Health::Dead, Health::Dead, Health::None]);
         let error = wait(&layout, Duration::from_secs(5), &mut |_| ()).await.unwrap_err();
-        assert!(error.to_string().starts_with("scheduler-1 has ended"), "{error}");
+        assert!(error.to_string().starts_with("scheduler-1 exited"), "{error}");
     }
 
     #[test]
-    fn the_end_of_a_log_is_its_last_lines() {
+    fn last_lines_returns_log_tail() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         fs::write(&log, (0..100).map(|n| format!("{n}\n")).collect::<String>()).unwrap();

@@ -1,12 +1,10 @@
-//! The names, addresses and directories of a local cluster. They all follow from the cluster's directory, and from the
-//! numbers of its schedulers and nodes, so `down` finds what a crashed `up` has left.
+//! The names, addresses and directories of a local cluster. All are derived from the cluster's directory and
+//! its scheduler and node counts, so `down` can find whatever a crashed `up` left behind.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
-use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
 
 use anyhow::{Context, Result};
 use ring::digest::{SHA256, digest};
@@ -14,30 +12,32 @@ use serde::{Deserialize, Serialize};
 
 use super::files::entries;
 
-/// The directory of a local cluster, if the user names no other one.
+/// Default directory of a local cluster.
 pub const DEFAULT_DIR: &str = "/var/lib/dray/local";
 
-/// The range of the tasks' IP addresses. It is the schedulers' default, too.
+/// The CIDR for task IP addresses. Matches the schedulers' default.
 pub(crate) const CLUSTER_CIDR: &str = "10.88.0.0/16";
 
-/// The directory with the pins of network namespaces, which `ip netns` uses, too.
+/// Directory of the bind mounts that keep named network namespaces alive, shared with `ip netns`.
 pub(crate) const NETNS_DIR: &str = "/run/netns";
 
-/// The directory with the marks of local clusters, see [`super::owner`].
+/// Directory of the symlinks that record which local cluster owns which namespace and cgroup names; see
+/// [`super::owner`].
 const OWNERS_DIR: &str = "/run/dray-local";
 
-/// The `run_dir` of a node. It is on a tmpfs in the node's own mount namespace.
+/// The runtime directory (`run_dir`) of each node agent in a local cluster. It is on a tmpfs in the node's
+/// own mount namespace.
 pub(crate) const RUN_DIR: &str = "/run/dray";
 
-/// The name of the namespace with the bridge that connects all members.
+/// The name of the network namespace with the bridge that connects all simulated machines of a local cluster.
 const FABRIC: &str = "fabric";
 
-/// The length of the prefix of the network between the members.
+/// Prefix length of the underlay network that connects a local cluster's simulated machines.
 pub(crate) const UNDERLAY_PREFIX: u8 = 24;
 
-/// The most schedulers of a local cluster.
+/// Maximum number of schedulers in a local cluster.
 pub const MAX_SCHEDULERS: u8 = 9;
-/// The most nodes of a local cluster.
+/// Maximum number of nodes in a local cluster.
 pub const MAX_NODES: u8 = 150;
 
 /// The file name of a scheduler's API socket.
@@ -46,36 +46,35 @@ pub(crate) const SOCKET: &str = "api.sock";
 /// The directory and the size of a local cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
-    /// The cluster's directory: an absolute path without links.
+    /// The cluster's directory, as an absolute path with symlinks resolved.
     pub dir: PathBuf,
-    /// How many schedulers the cluster has.
+    /// Number of schedulers.
     pub schedulers: u8,
-    /// How many nodes the cluster has.
+    /// Number of nodes.
     pub nodes: u8,
 }
 
-/// The role of a member.
+/// What a member (simulated machine) of a local cluster runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// The member runs a scheduler.
+    /// The simulated machine runs a scheduler.
     Scheduler,
-    /// The member runs a node agent.
+    /// The simulated machine runs a node agent.
     Node,
-    /// The member runs nothing. Tests start clients there that are no part of the cluster.
+    /// The simulated machine runs no daemon. Tests use it to run clients outside the cluster.
     Client,
 }
 
-/// A member of a local cluster: a network namespace that stands for a machine.
+/// A member of a local cluster: a network namespace that simulates a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
-    /// The member's role.
     pub role: Role,
-    /// The member's number among those with the same role, from 1.
+    /// The 1-based index among the local cluster's machines with the same role: the 2 in `node-2`.
     pub number: u8,
 }
 
 impl fmt::Display for Member {
-    /// The member's name, as in `clusterctl local exec NAME`.
+    /// Formats the simulated machine's name, such as `node-2`, as used in `clusterctl local exec NAME`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.role {
             Role::Scheduler => write!(f, "scheduler-{}", self.number),
@@ -86,7 +85,7 @@ impl fmt::Display for Member {
 }
 
 impl Member {
-    /// The member with this name, whether or not a cluster has it.
+    /// Parses the name of a local cluster's member, such as `node-2`. Doesn't check that the member exists.
     pub fn parse(name: &str) -> Option<Self> {
         let (role, number) = match name.split_once('-') {
             Some(("scheduler", number)) => (Role::Scheduler, number.parse().ok()?),
@@ -97,22 +96,22 @@ impl Member {
         Some(Self { role, number }).filter(|member| member.to_string() == name)
     }
 
-    /// The scheduler with a number, from one on.
+    /// Returns the scheduler with this 1-based number.
     pub fn scheduler(number: u8) -> Self {
         Self { role: Role::Scheduler, number }
     }
 
-    /// The node with a number, from one on.
+    /// Returns the node with this 1-based number.
     pub fn node(number: u8) -> Self {
         Self { role: Role::Node, number }
     }
 
-    /// Whether the member runs a scheduler or an agent.
+    /// Whether this member of a local cluster runs a scheduler or a node agent.
     pub fn has_process(self) -> bool {
         self.role != Role::Client
     }
 
-    /// The member's address on the network between the members.
+    /// This simulated machine's IP address on the network that connects the local cluster's machines.
     pub fn underlay(self) -> Ipv4Addr {
         let host = match self.role {
             Role::Scheduler => self.number,
@@ -122,7 +121,7 @@ impl Member {
         Ipv4Addr::new(10, 77, 0, host)
     }
 
-    /// The address and port that the member's process listens on.
+    /// The address and port that this simulated machine's scheduler or node agent listens on.
     pub fn listen(self) -> SocketAddrV4 {
         let port = match self.role {
             Role::Scheduler => 7000,
@@ -133,7 +132,8 @@ impl Member {
 }
 
 impl Layout {
-    /// All members, in the order in which they are started.
+    /// Returns all members (simulated machines) of the local cluster in start order: schedulers, nodes,
+    /// client.
     pub fn members(&self) -> Vec<Member> {
         let schedulers = (1..=self.schedulers).map(Member::scheduler);
         let nodes = (1..=self.nodes).map(Member::node);
@@ -141,12 +141,12 @@ impl Layout {
         schedulers.chain(nodes).chain([client]).collect()
     }
 
-    /// The directory of a member.
+    /// The directory that holds the configuration, certificates and data of one member of the local cluster.
     pub fn member_dir(&self, member: Member) -> PathBuf {
         self.dir.join(member.to_string())
     }
 
-    /// The directory with the data of a member.
+    /// The `data_dir` of a scheduler or node agent of the local cluster.
     pub fn data_dir(&self, member: Member) -> PathBuf {
         self.member_dir(member).join("data")
     }
@@ -156,42 +156,45 @@ impl Layout {
         self.member_dir(member).join(SOCKET)
     }
 
-    /// The configuration file of a member.
+    /// The configuration file of a scheduler or node agent of the local cluster.
     pub fn config(&self, member: Member) -> PathBuf {
         self.member_dir(member).join("config.toml")
     }
 
-    /// The file with the id of a member's process.
+    /// The file that records the PID of a scheduler or node agent of the local cluster.
     pub(crate) fn process_record(&self, member: Member) -> PathBuf {
         self.member_dir(member).join("process.json")
     }
 
-    /// The log of a member's process.
+    /// The log file of a scheduler or node agent of the local cluster.
     pub fn log(&self, member: Member) -> PathBuf {
         self.dir.join("logs").join(format!("{member}.log"))
     }
 
-    /// The directory with the pins of the nodes' mount namespaces.
+    /// The directory of the bind mounts that keep the nodes' mount namespaces alive.
     pub(crate) fn pins(&self) -> PathBuf {
         pins_dir(&self.dir)
     }
 
-    /// The pin of a node's mount namespace.
+    /// The path of the bind mount that keeps a node's mount namespace alive.
     pub(crate) fn mount_pin(&self, member: Member) -> PathBuf {
         self.pins().join(format!("{member}.mnt"))
     }
 
-    /// The pin of a member's network namespace, a file for `nsenter --net` and `ip netns`.
+    /// The path of the bind mount that keeps a simulated machine's network namespace alive, usable with
+    /// `nsenter --net` and `ip netns`.
     pub fn netns(&self, member: Member) -> PathBuf {
         self.netns_of(&member.to_string())
     }
 
-    /// The pin of the namespace with the bridge that connects all members.
+    /// The path of the bind mount for the network namespace whose bridge connects all simulated machines of
+    /// the local cluster.
     pub(crate) fn fabric(&self) -> PathBuf {
         self.netns_of(FABRIC)
     }
 
-    /// Whether a file in [`NETNS_DIR`] is the pin of a namespace of this cluster, whatever its size was.
+    /// Whether a file in [`NETNS_DIR`] names one of this local cluster's network namespaces, regardless of
+    /// how many schedulers and nodes the cluster currently has.
     pub(crate) fn owns_netns(&self, file_name: &str) -> bool {
         let Some(name) = file_name.strip_prefix(&self.netns_prefix()) else { return false };
         name == FABRIC || Member::parse(name).is_some()
@@ -205,7 +208,8 @@ impl Layout {
         }
     }
 
-    /// The mark that this cluster's names belong to it, see [`super::owner`].
+    /// The marker file that reserves this local cluster's network namespace and cgroup names on the host; see
+    /// [`super::owner`].
     pub(crate) fn owner_mark(&self) -> PathBuf {
         Path::new(OWNERS_DIR).join(self.tag().as_deref().unwrap_or("default"))
     }
@@ -221,8 +225,9 @@ impl Layout {
         }
     }
 
-    /// The part of all names that differs between clusters: 48 bits of a hash of the directory's path. The cluster in
-    /// the default directory has no tag, so its names are short.
+    /// Returns the tag that makes this local cluster's namespace and cgroup names unique on the host: 48 bits
+    /// of a hash of its directory's path. The cluster in the default directory has no tag, to keep its names
+    /// short.
     fn tag(&self) -> Option<String> {
         let hash = digest(&SHA256, self.dir.as_os_str().as_encoded_bytes());
         let tag = || hash.as_ref()[..6].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -230,33 +235,41 @@ impl Layout {
     }
 }
 
-/// Removes links from the path of a cluster's directory, which need not exist. The cluster's names follow from this path,
-/// and the kernel lists mounts by it.
+/// Resolves symlinks in the path of a local cluster's directory, which need not exist. The cluster's
+/// namespace and cgroup names are derived from the resolved path, and the kernel lists mounts by it.
 pub(crate) fn resolve(dir: &Path) -> Result<PathBuf> {
     match (fs::canonicalize(dir), dir.parent(), dir.file_name()) {
         (Err(error), Some(parent), Some(name)) if error.kind() == io::ErrorKind::NotFound => {
             let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
             Ok(resolve(parent)?.join(name))
         }
-        (resolved, ..) => resolved.with_context(|| format!("find {}", dir.display())),
+        (resolved, ..) => resolved.with_context(|| format!("failed to resolve {}", dir.display())),
     }
 }
 
-/// The members that have a directory in a cluster's directory, whatever its size was.
+/// Lists the per-machine subdirectories, such as `node-2`, that exist in a local cluster's directory,
+/// regardless of the cluster's recorded size.
 pub(crate) fn member_dirs(dir: &Path) -> Result<BTreeMap<Member, PathBuf>> {
     let member = |path: &Path| Member::parse(path.file_name()?.to_str()?);
     Ok(entries(dir)?.into_iter().filter_map(|path| Some((member(&path)?, path))).collect())
 }
 
-/// The API sockets of the schedulers in a cluster's directory. The list is empty if the directory can't be read.
+/// The API sockets of the schedulers in a local cluster's directory. The list is empty if the directory can't
+/// be read.
 pub fn sockets(dir: &Path) -> Vec<PathBuf> {
     let members = member_dirs(dir).unwrap_or_default().into_values();
     members.map(|member| member.join(SOCKET)).filter(|socket| socket.exists()).collect()
 }
 
-/// The directory with the pins of mount namespaces in a cluster's directory.
+/// The subdirectory of a local cluster's directory that holds the bind mounts that keep the nodes' mount
+/// namespaces alive.
 pub(crate) fn pins_dir(dir: &Path) -> PathBuf {
     dir.join("ns")
+}
+
+/// Path of the file that describes the local cluster in `dir` (`cluster.json`).
+pub(crate) fn record_file(dir: &Path) -> PathBuf {
+    dir.join("cluster.json")
 }
 
 #[cfg(test)]
@@ -297,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_cluster_fits_its_network() {
+    fn largest_cluster_has_unique_addresses() {
         let largest = Layout { schedulers: MAX_SCHEDULERS, nodes: MAX_NODES, ..layout(DEFAULT_DIR) };
         let mut addresses: Vec<Ipv4Addr> = largest.members().into_iter().map(Member::underlay).collect();
         addresses.sort_unstable();
@@ -306,13 +319,13 @@ mod tests {
     }
 
     #[test]
-    fn the_names_of_many_similar_directories_differ() {
+    fn similar_directories_get_distinct_names() {
         let names: BTreeSet<String> = (0..10_000).map(|n| layout(&format!("/tmp/c{n}")).cgroup()).collect();
         assert_eq!(names.len(), 10_000);
     }
 
     #[test]
-    fn clusters_in_different_directories_do_not_meet() {
+    fn clusters_in_different_directories_do_not_collide() {
         let (default, one, other) = (layout(DEFAULT_DIR), layout("/tmp/c1"), layout("/tmp/c2"));
         let node =
             |layout: &Layout| layout.netns(Member::node(1)).file_name().unwrap().to_str().unwrap().to_owned();

@@ -1,27 +1,29 @@
-//! Whole clusters on one machine, for trying, demonstrating and testing.
+//! Runs a complete cluster on one machine, for evaluation, demos and tests.
 //!
 //! ```text
-//!   fabric namespace:  one bridge, the wire
+//!   fabric namespace:  one bridge, the underlay network
 //!        |             |              |               |
 //!   scheduler-1 ..  scheduler-N    node-1 ..       client        one network namespace each, on 10.77.0.0/24
 //!        |                            |
 //!   api.sock in DIR             own mount namespace with its own /run, own bridge and VXLAN
 //! ```
 //!
-//! The machine's own network isn't changed: `clusterctl` reaches the schedulers by Unix sockets in the cluster's directory.
-//! Everything that [`Cluster::up`] makes is in this directory, or has a name that follows from it. [`take_down`] removes
-//! exactly that. `owner.rs` explains what happens if two directories give the same names.
+//! The host's network configuration isn't changed: `clusterctl` reaches the schedulers through Unix sockets
+//! in the cluster's directory. Everything that [`Cluster::up`] creates is either in that directory or has a
+//! name derived from it, and [`tear_down`] removes exactly those resources. `owner.rs` explains how name
+//! collisions between directories are handled.
 //!
-//! Errors are texts for people. Callers print them, and decide nothing by them.
+//! Errors are human-readable messages. Callers should print them, not match on them.
 
+mod binaries;
 mod cgroup;
 mod config;
 mod down;
+mod external;
 mod files;
 mod health;
 mod layout;
 mod namespaces;
-mod outside;
 mod owner;
 mod process;
 mod state;
@@ -30,56 +32,57 @@ mod tests;
 mod tls;
 mod up;
 
-pub use self::down::{Leave, take_down};
+pub use self::binaries::Binaries;
+pub use self::down::{Retain, tear_down};
 pub use self::health::Health;
 pub use self::layout::{DEFAULT_DIR, Layout, MAX_NODES, MAX_SCHEDULERS, Member, Role, sockets};
-pub use self::up::{Programs, Wish};
+pub use self::up::UpOptions;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use container_network::{NetNs, Wire};
+use container_network::{NetNs, VirtualSwitch};
 use nix::sys::signal::Signal;
 
 use self::process::Process;
-use self::state::Record;
+use self::state::ClusterRecord;
 
-/// The state of a member.
+/// The observed state of a member (simulated machine) of a local cluster.
 #[derive(Debug)]
-pub struct State {
-    /// Whether the member works.
+pub struct MemberState {
     pub health: Health,
-    /// The id of the member's process, if that runs.
+    /// PID of the scheduler or node agent, if it is running.
     pub pid: Option<i32>,
-    /// Whether the member is connected to the others.
+    /// Whether the simulated machine is connected to the local cluster's network, i.e. not partitioned.
     pub is_connected: bool,
 }
 
-/// A local cluster, whether or not it runs.
+/// A local cluster, running or stopped.
 #[derive(Debug)]
 pub struct Cluster {
-    record: Record,
+    record: ClusterRecord,
 }
 
 impl Cluster {
-    /// The cluster in a directory; `None` if there is none.
+    /// Opens the local cluster in `dir`, or returns `None` if there is none.
     pub fn open(dir: &Path) -> Result<Option<Self>> {
-        Ok(Record::open(&layout::resolve(dir)?)?.map(|record| Self { record }))
+        Ok(ClusterRecord::open(&layout::resolve(dir)?)?.map(|record| Self { record }))
     }
 
-    /// Starts the cluster in a directory, or makes a new one there. `say` gets a text about each step.
+    /// Starts the local cluster in `dir`, creating it if needed. Calls `on_progress` with a description of
+    /// each step.
     pub async fn up(
         dir: &Path,
-        wish: &Wish,
-        programs: &Programs,
-        say: &mut dyn FnMut(String),
+        options: &UpOptions,
+        binaries: &Binaries,
+        on_progress: &mut dyn FnMut(String),
     ) -> Result<Self> {
         let dir = layout::resolve(dir)?;
         let _held = up::open_dir(&dir)?;
-        let mut record = up::plan_cluster(&dir, Record::open(&dir)?, wish)?;
-        up::bring_up(&record, programs, say).await?;
+        let mut record = up::plan_cluster(&dir, ClusterRecord::open(&dir)?, options)?;
+        up::bring_up(&record, binaries, on_progress).await?;
         if !record.is_bootstrapped {
             health::bootstrap(&record.layout).await?;
             record.is_bootstrapped = true;
@@ -88,10 +91,10 @@ impl Cluster {
         Ok(Self { record })
     }
 
-    /// Waits until all members work. Fails if a process ends meanwhile, or if this takes too long. `say` gets the names of
-    /// the members that are missing.
-    pub async fn until_ready(&self, timeout: Duration, say: &mut dyn FnMut(String)) -> Result<()> {
-        health::wait(self.layout(), timeout, say).await?;
+    /// Waits until all schedulers and nodes of the local cluster are healthy. Fails if one of their daemons
+    /// exits or the timeout expires. Calls `on_progress` with the names of those that aren't ready yet.
+    pub async fn until_ready(&self, timeout: Duration, on_progress: &mut dyn FnMut(String)) -> Result<()> {
+        health::wait(self.layout(), timeout, on_progress).await?;
         cgroup::lower_cpu_weight(&self.record.cgroups)
     }
 
@@ -100,57 +103,61 @@ impl Cluster {
         &self.record.layout
     }
 
-    /// Checks all members once.
-    pub async fn look(&self) -> Result<BTreeMap<Member, State>> {
-        // A cluster that is stopped has no wire, and this must not make one.
+    /// Returns the current state of every member (simulated machine) of the local cluster.
+    pub async fn status(&self) -> Result<BTreeMap<Member, MemberState>> {
+        // A stopped cluster has no fabric namespace, and a status check must not create one.
         let wire = match NetNs::open(&self.layout().fabric()) {
-            Ok(fabric) => Some(Wire::ensure(&fabric).await?),
+            Ok(fabric) => Some(VirtualSwitch::ensure(&fabric).await?),
             Err(_) => None,
         };
         let mut states = BTreeMap::new();
-        for (member, health) in health::look(self.layout()).await {
+        for (member, health) in health::check_all(self.layout()).await {
             let is_connected = match &wire {
                 Some(wire) => wire.is_connected(&member.to_string()).await?,
                 None => false,
             };
             let pid = Process::of(self.layout(), member).map(|process| process.pid);
-            states.insert(member, State { health, pid, is_connected });
+            states.insert(member, MemberState { health, pid, is_connected });
         }
         Ok(states)
     }
 
-    /// Starts the process of a member. Fails if it already runs.
-    pub fn start(&self, member: Member, programs: &Programs) -> Result<()> {
-        ensure!(member.has_process(), "{member} has no process");
-        let started = up::start_member(self.layout(), member, programs)?;
-        started.map(drop).with_context(|| format!("{member} runs already"))
+    /// Starts one scheduler or node agent of the local cluster. Fails if it is already running.
+    pub fn start(&self, member: Member, binaries: &Binaries) -> Result<()> {
+        ensure!(member.has_process(), "{member} has no daemon");
+        let started = up::start_member(self.layout(), member, binaries)?;
+        started.map(drop).with_context(|| format!("{member} is already running"))
     }
 
-    /// Sends a signal to the process of a member. After SIGKILL, waits until the process has ended.
+    /// Sends a signal to one scheduler or node agent of the local cluster. For SIGKILL, also waits for the
+    /// process to exit.
     pub fn signal(&self, member: Member, signal: Signal) -> Result<()> {
-        ensure!(member.has_process(), "{member} has no process");
-        let process = Process::of(self.layout(), member).with_context(|| format!("{member} does not run"))?;
+        ensure!(member.has_process(), "{member} has no daemon");
+        let process =
+            Process::of(self.layout(), member).with_context(|| format!("{member} is not running"))?;
         match signal {
             Signal::SIGKILL => process::kill(&[process]),
             other => process.signal(other).map(drop),
         }
     }
 
-    /// Disconnects a member from the others. Its packets are lost, as if its cable were broken.
+    /// Partitions one simulated machine from the rest of the local cluster. Its packets are dropped, as if
+    /// its cable were unplugged.
     pub async fn cut(&self, member: Member) -> Result<()> {
         Ok(self.wire().await?.cut(&member.to_string()).await?)
     }
 
-    /// Connects a member that was cut off.
+    /// Reconnects a partitioned machine to the local cluster's network.
     pub async fn join(&self, member: Member) -> Result<()> {
         Ok(self.wire().await?.join(&member.to_string()).await?)
     }
 
-    async fn wire(&self) -> Result<Wire> {
-        Ok(Wire::ensure(&namespaces::ensure_netns(&self.layout().fabric())?).await?)
+    async fn wire(&self) -> Result<VirtualSwitch> {
+        Ok(VirtualSwitch::ensure(&namespaces::ensure_netns(&self.layout().fabric())?).await?)
     }
 
-    /// Runs `work` on a thread of its own in a member's namespaces. Processes that it starts are in them, too.
+    /// Runs `work` on a new thread inside the namespaces of one of the local cluster's simulated machines.
+    /// Processes that `work` spawns inherit them.
     pub fn inside<T: Send>(&self, member: Member, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         namespaces::inside(self.layout(), member, work)
     }

@@ -1,72 +1,87 @@
 //! `apply` and `diff`: create and update workloads from manifests.
 //!
-//! `apply` reads all manifests and checks them, then lets a scheduler check them.
-//! It changes something only if all of them are right.
+//! `apply` validates all manifests, first locally and then on a scheduler. It changes nothing unless all of
+//! them are valid.
 
-use super::project::{self, Building};
-use super::waiting::{Wanted, until_ready};
-use super::{dry_suffix, project_volumes, request_id, secret, style};
+pub(super) mod project;
+mod project_volumes;
+
+use super::{dry_suffix, request_id, secret, style};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{CallError, Refusal};
-use crate::manifest::{self, ComposeArgs, Document, Manifests, Problem, Problems, SecretDocument, Status};
+use crate::manifest::{
+    self, ComposeArgs, ManifestProblem, ManifestProblems, ManifestStatus, Manifests, SecretDocument,
+    WorkloadDocument,
+};
 use crate::object::Object;
-use crate::output::{Format, Out, diff, word};
+use crate::output::{Format, Printer, enum_name};
+use crate::render::diff;
+use crate::wait::WaitFlags;
+use crate::wait::{WaitGoal, wait_until_ready};
 use dray_compose::Project;
 use dray_proto::status::details;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{self as wire, ApplyWorkloadRequest, ApplyWorkloadResponse, PutSecretRequest};
+use project::BuildPolicy;
 use std::process::ExitCode;
 use tonic::Code;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Apply a manifest
   clusterctl apply -f redis.yaml
-  clusterctl apply -f manifests/ --wait --timeout 2m     apply all files of a directory
-  clusterctl apply -f redis.yaml --dry-run --diff        show what would change
-  cat *.yaml | clusterctl apply -f -                     read standard input
-  clusterctl apply -f compose.yaml --profile backup      run a Compose project (docs/compose.md)
 
-Images that the cluster lacks are pulled first. If one manifest is wrong, or an image can't be pulled,
-nothing is changed. `clusterctl explain` prints all fields of a manifest.";
+  # Apply all manifests in a directory and wait up to 2 minutes
+  clusterctl apply -f manifests/ --timeout 2m
 
-/// The arguments of `apply`.
+  # Preview the changes
+  clusterctl apply -f redis.yaml --dry-run --diff
+
+  # Apply manifests from stdin
+  cat *.yaml | clusterctl apply -f -
+
+  # Deploy a Compose project (see docs/compose.md)
+  clusterctl apply -f compose.yaml --profile backup
+
+Missing images are pulled first. If any manifest is invalid or a pull fails, nothing is changed.
+Run `clusterctl explain` to see all manifest fields.";
+
 #[derive(Debug, Default, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// A manifest or Compose file, a directory with manifests or a Compose file, or - for standard input
+    /// Manifest, Compose file, or directory containing either (- for stdin)
     #[arg(short = 'f', long = "filename", required = true, value_name = "FILE")]
     files: Vec<String>,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
-    /// Show the changes
+    /// Print a diff of the changes
     #[arg(long)]
     diff: bool,
-    /// Wait until all tasks are ready, and have stayed so for a moment
-    #[arg(long)]
-    wait: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
     #[command(flatten)]
     compose: ComposeArgs,
-    /// Build the project's images even if the cluster has them
+    /// Rebuild the project's images even if they already exist in the cluster
     #[arg(long, help_heading = "Compose files")]
     build: bool,
 }
 
 impl Args {
-    /// The arguments of `apply -f PATH`.
-    pub(super) fn of_file(path: &std::path::Path) -> Args {
-        Args { files: vec![path.display().to_string()], ..Args::default() }
+    /// Returns the arguments equivalent to `apply -f PATH`.
+    pub(super) fn for_file(path: &std::path::Path) -> Args {
+        Args { files: vec![path.display().to_string()], wait: WaitFlags::NO_WAIT, ..Args::default() }
     }
 }
 
-/// The arguments of `diff`.
+/// The manifest arguments of `clusterctl diff -f`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DiffArgs {
-    /// A manifest or Compose file, a directory with manifests or a Compose file, or - for standard input
+    /// Manifest, Compose file, or directory containing either (- for stdin)
     #[arg(short = 'f', long = "filename", required = true, value_name = "FILE")]
     files: Vec<String>,
     #[command(flatten)]
@@ -74,22 +89,22 @@ pub(crate) struct DiffArgs {
 }
 
 impl Args {
-    fn building(&self) -> Building {
+    fn build_policy(&self) -> BuildPolicy {
         match (self.dry_run, self.build) {
-            (true, _) => Building::Nothing,
-            (false, true) => Building::All,
-            (false, false) => Building::Missing,
+            (true, _) => BuildPolicy::Never,
+            (false, true) => BuildPolicy::Always,
+            (false, false) => BuildPolicy::IfMissing,
         }
     }
 }
 
-/// Runs `apply`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
+/// Runs `clusterctl apply`.
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mut manifests = manifest::load(&args.files, &args.compose)?;
     let client = Client::new(connection)?;
-    project::prepare(&client, &mut manifests, args.building(), out).await?;
+    project::prepare(&client, &mut manifests, args.build_policy(), out).await?;
     let Manifests { workloads: documents, secrets, project } = &manifests;
-    // The images come first, because the check looks into them.
+    // Pull first: validation inspects the images.
     if !args.dry_run {
         pull(&client, documents, out).await?;
     }
@@ -98,9 +113,9 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         None => Vec::new(),
     };
     let mut responses = Vec::new();
-    // One document alone is checked and applied by the same request.
+    // A single document is validated and applied in one request.
     if args.dry_run || documents.len() + secrets.len() > 1 || !handovers.is_empty() {
-        responses = check(&client, documents, secrets).await?;
+        responses = validate(&client, documents, secrets).await?;
     }
     let mut objects = store(args, &client, &manifests, out).await?;
     if args.dry_run {
@@ -111,23 +126,23 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         project_volumes::perform(&client, &handovers, out).await?;
         responses = apply(args, &client, documents, project.as_ref(), out).await?;
     }
-    if !args.output.is_for_people() {
+    if !args.output.is_human_readable() {
         objects.extend(responses.iter().filter_map(|r| r.workload.clone()).map(Object::Workload));
         out.objects(&objects, style(args.output), objects.len() == 1)?;
     }
-    if args.wait && !args.dry_run {
+    if args.wait.is_enabled() && !args.dry_run {
         let workloads = responses.iter().filter_map(|response| response.workload.as_ref());
-        let wanted = workloads.map(Wanted::of).collect();
-        until_ready(&client, wanted, out).await?;
+        let wanted = workloads.map(WaitGoal::after_apply).collect();
+        wait_until_ready(&client, wanted, out).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `diff`.
+/// Runs `clusterctl diff -f`. Exits with 0 if nothing would change, 1 if something would, and 2 on error.
 pub(crate) async fn diff(
     args: &DiffArgs,
     connection: &Connection,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     match compare(args, connection, out).await {
         Ok(false) => Ok(ExitCode::SUCCESS),
@@ -140,14 +155,14 @@ pub(crate) async fn diff(
 }
 
 /// Prints the changes that manifests would make. Returns whether there are any.
-async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Out) -> anyhow::Result<bool> {
+async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Printer) -> anyhow::Result<bool> {
     let mut manifests = manifest::load(&args.files, &args.compose)?;
     let client = Client::new(connection)?;
-    project::prepare(&client, &mut manifests, Building::Nothing, out).await?;
+    project::prepare(&client, &mut manifests, BuildPolicy::Never, out).await?;
     let Manifests { workloads: mut documents, secrets, .. } = manifests;
-    // Also a manifest that is out of date can be compared.
-    documents.iter_mut().for_each(|document| document.status = Status::default());
-    let responses = check(&client, &documents, &secrets).await?;
+    // Clear the etag so that a stale manifest can still be diffed.
+    documents.iter_mut().for_each(|document| document.status = ManifestStatus::default());
+    let responses = validate(&client, &documents, &secrets).await?;
     let mut differs = false;
     for document in &secrets {
         let response = secret::put(&client, secret::request(document, true)).await?;
@@ -162,10 +177,11 @@ async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Out) -> any
     Ok(differs || responses.iter().any(|response| response.change() != wire::Change::Unchanged))
 }
 
-/// Lets a scheduler check every document. The error has all problems.
-async fn check(
+/// Validates every manifest with a dry-run request to a scheduler. The error lists the problems of all
+/// workloads.
+async fn validate(
     client: &Client,
-    documents: &[Document],
+    documents: &[WorkloadDocument],
     secrets: &[SecretDocument],
 ) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
     let mut assumed = Vec::new();
@@ -174,12 +190,12 @@ async fn check(
     }
     let (mut responses, mut found) = (Vec::new(), Vec::new());
     for document in documents {
-        let rehearsal = ApplyWorkloadRequest {
+        let dry_run = ApplyWorkloadRequest {
             validate_only: true,
             assumed_secrets: assumed.clone(),
             ..request(document)
         };
-        match send(client, rehearsal).await {
+        match send(client, dry_run).await {
             Ok(response) => responses.push(response),
             Err(error) => match problems(document, &error) {
                 Some(problems) => found.extend(problems),
@@ -187,26 +203,29 @@ async fn check(
             },
         }
     }
-    if found.is_empty() { Ok(responses) } else { Err(Problems(found).into()) }
+    if found.is_empty() { Ok(responses) } else { Err(ManifestProblems(found).into()) }
 }
 
-/// Has the cluster pull the images of all containers, before anything is applied.
-async fn pull(client: &Client, documents: &[Document], out: &mut Out) -> anyhow::Result<()> {
+/// Pulls the image of every container into the cluster, according to its pull policy.
+async fn pull(client: &Client, documents: &[WorkloadDocument], out: &mut Printer) -> anyhow::Result<()> {
     let mut done = Vec::new();
     for document in documents {
-        for (i, container) in document.manifest.spec.0.template.containers.iter().enumerate() {
-            let wanted @ (image, policy) = (&container.image, container.pull_policy);
+        let template = &document.manifest.spec.0.template;
+        for (i, container) in template.containers.iter().enumerate() {
+            let wanted @ (image, policy) = (&container.image, container.image_pull_policy);
             if done.contains(&wanted) {
                 continue;
             }
-            let field = format!("spec.template.containers[{i}].image");
-            match super::image::ensure(client, image, policy, out).await {
+            let field = format!("{}.image", template.container_path(i));
+            match super::image::ensure_image(client, image, policy, out).await {
                 Ok(()) => done.push(wanted),
-                Err(error) if matches!(error.downcast_ref(), Some(CallError::NoAnswer { .. })) => {
+                Err(error) if matches!(error.downcast_ref(), Some(CallError::Unreachable { .. })) => {
                     return Err(error);
                 }
                 Err(error) => {
-                    return Err(Problems(vec![document.problem(&field, &format!("{error:#}"))]).into());
+                    return Err(
+                        ManifestProblems(vec![document.problem(&field, &format!("{error:#}"))]).into()
+                    );
                 }
             }
         }
@@ -214,14 +233,15 @@ async fn pull(client: &Client, documents: &[Document], out: &mut Out) -> anyhow:
     Ok(())
 }
 
-/// Stores the secrets and configurations. They come before the workloads that use them.
+/// Stores the secrets and configs, which must exist before the workloads that use them.
 async fn store(
     args: &Args,
     client: &Client,
     Manifests { workloads, secrets, project }: &Manifests,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<Vec<Object>> {
-    // Each workload gets one revision, when its turn comes. A dry run stores nothing, so the secret must say who would follow.
+    // Defer updating these workloads, so that each gets only one new revision, when it is applied. A dry run
+    // applies nothing, so there the secret's response must list the workloads that would be updated.
     let applied = workloads.iter().filter(|_| !args.dry_run);
     let deferred: Vec<_> = applied.map(|document| document.manifest.metadata.name.clone()).collect();
     let mut stored = Vec::new();
@@ -232,7 +252,7 @@ async fn store(
             ..secret::request(document, args.dry_run)
         };
         let response = secret::put(client, request).await?;
-        if args.output.is_for_people() {
+        if args.output.is_human_readable() {
             secret::report(&document.id, &response, args.dry_run, out)?;
         }
         stored.extend(response.secret.map(Object::from));
@@ -240,22 +260,22 @@ async fn store(
     Ok(stored)
 }
 
-/// Applies the documents one after the other, and prints each result at once.
+/// Applies the workload manifests in order, printing each result immediately.
 async fn apply(
     args: &Args,
     client: &Client,
-    documents: &[Document],
+    documents: &[WorkloadDocument],
     project: Option<&Project>,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
     let mut responses = Vec::new();
     for document in documents {
         let service = project.and_then(|project| project.workload(&document.manifest.metadata.name));
         if let Some(service) = service {
-            project::wait_for_needs(client, service, &responses, out).await?;
+            project::wait_for_dependencies(client, service, &responses, out).await?;
         }
         let mut response =
-            send(client, request(document)).await.map_err(|error| explained(document, error))?;
+            send(client, request(document)).await.map_err(|error| apply_error(document, error))?;
         report(args, &response, out)?;
         if service.is_some() {
             project::retry_failed(client, &mut response, out).await?;
@@ -265,7 +285,7 @@ async fn apply(
     Ok(responses)
 }
 
-fn request(document: &Document) -> ApplyWorkloadRequest {
+fn request(document: &WorkloadDocument) -> ApplyWorkloadRequest {
     let manifest = &document.manifest;
     ApplyWorkloadRequest {
         name: manifest.metadata.name.clone(),
@@ -281,9 +301,9 @@ async fn send(client: &Client, request: ApplyWorkloadRequest) -> Result<ApplyWor
     client.call(async |channel| WorkloadsClient::new(channel).apply(request.clone()).await).await
 }
 
-/// Turns a refusal into problems with the document's fields. Returns `None` if the
-/// refusal isn't about the document.
-fn problems(document: &Document, error: &CallError) -> Option<Vec<Problem>> {
+/// Converts the error of a rejected apply request into per-field errors in the manifest. Returns `None` if
+/// the error isn't caused by the manifest.
+fn problems(document: &WorkloadDocument, error: &CallError) -> Option<Vec<ManifestProblem>> {
     let CallError::Refused(Refusal(status)) = error else { return None };
     let details = details(status);
     let found: Vec<_> = details.violations.iter().map(|v| document.problem(&v.field, &v.problem)).collect();
@@ -292,8 +312,8 @@ fn problems(document: &Document, error: &CallError) -> Option<Vec<Problem>> {
     }
     if details.reason == "EtagMismatch" {
         let problem = format!(
-            "workload/{} has changed since this was read (at revision {}); `clusterctl diff` shows the difference, and \
-             without `status` the manifest is applied all the same",
+            "workload/{} has been modified since this manifest was read (at revision {}); run `clusterctl diff` to \
+             see the changes, or remove `status` to apply it anyway",
             document.manifest.metadata.name, document.status.revision
         );
         return Some(vec![document.problem("status.etag", &problem)]);
@@ -301,20 +321,20 @@ fn problems(document: &Document, error: &CallError) -> Option<Vec<Problem>> {
     let field = match details.reason.as_str() {
         "TooLarge" => "spec.template.containers[0].resources",
         reason if reason.contains("Image") => "spec.template.containers[0].image",
-        _ if is_about_the_document(status.code()) => "metadata.name",
+        _ if is_document_error(status.code()) => "metadata.name",
         _ => return None,
     };
     Some(vec![document.problem(field, status.message())])
 }
 
-/// Whether a refusal with this code is about the document, not about the cluster.
-fn is_about_the_document(code: Code) -> bool {
+/// Whether this gRPC status code indicates a problem with the applied manifest rather than with the cluster.
+fn is_document_error(code: Code) -> bool {
     matches!(code, Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound | Code::Aborted)
 }
 
-fn explained(document: &Document, error: CallError) -> anyhow::Error {
+fn apply_error(document: &WorkloadDocument, error: CallError) -> anyhow::Error {
     match problems(document, &error) {
-        // `Problems` would say that nothing was changed, but the documents before this one are applied.
+        // `ManifestProblems` would claim that nothing was changed, but earlier documents are already applied.
         Some(problems) => {
             anyhow::Error::msg(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
         }
@@ -322,22 +342,23 @@ fn explained(document: &Document, error: CallError) -> anyhow::Error {
     }
 }
 
-fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Out) -> anyhow::Result<()> {
+fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {
     let name = response.workload.as_ref().map_or("", |workload| &workload.name);
     if args.diff {
         show_diff(response, out)?;
     }
-    if args.output.is_for_people() {
+    if args.output.is_human_readable() {
         let dry = dry_suffix(args.dry_run);
-        out.line(format_args!("workload/{name} {}{dry}", word::change(response.change())))?;
+        out.line(format_args!("workload/{name} {}{dry}", enum_name::change(response.change())))?;
     }
-    for warning in response.warnings.iter().filter(|warning| !project::is_expected(warning, response)) {
+    for warning in response.warnings.iter().filter(|warning| !project::is_expected_warning(warning, response))
+    {
         out.warning(format_args!("workload/{name}: {warning}"));
     }
     Ok(())
 }
 
-fn show_diff(response: &ApplyWorkloadResponse, out: &mut Out) -> anyhow::Result<()> {
+fn show_diff(response: &ApplyWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {
     let Some(workload) = &response.workload else { return Ok(()) };
     if response.change() == wire::Change::Unchanged {
         return Ok(());

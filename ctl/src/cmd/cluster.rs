@@ -1,22 +1,24 @@
-//! `cluster`: shows the status of the cluster, founds a new one, and makes its certificates.
+//! `cluster`: shows cluster status, bootstraps or resumes a cluster, and issues certificates.
 
-use super::{certificate, style};
+mod certificate;
+
+use super::style;
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::CallError;
-use crate::object::{self, Kind};
-use crate::output::status::{has_majority, is_led};
-use crate::output::{self, Format, Out};
+use crate::object::{self, ObjectKind};
+use crate::output::{Format, Printer};
+use crate::render;
+use crate::render::status::{has_leader, has_quorum};
 use clap::Subcommand;
 use dray_proto::v1::cluster_client::ClusterClient;
 use dray_proto::v1::{BootstrapRequest, ResumeRequest, StatusRequest, StatusResponse};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How long each scheduler may take to tell its status. It waits 1.5 s for the others.
+/// Timeout for each scheduler's status response. The scheduler itself waits up to 1.5 s for its peers.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The arguments of `cluster`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -28,56 +30,58 @@ Examples:
   clusterctl cluster status
   clusterctl cluster status -o json
 
-This works without a majority of the schedulers, too. The exit code is 1 if no scheduler leads,
-a scheduler can't be reached or isn't a member, the cluster is on hold, or a node is silent, lost
-or refused.";
+This command also works without a quorum. The exit code is 1 if there is no leader, a scheduler is
+unreachable or not a member, the cluster is on hold, or a node is silent, lost or refused.";
 
 const BOOTSTRAP_HELP: &str = "\
 Examples:
   clusterctl cluster bootstrap
 
-Run this once, after all schedulers have started for the first time. Until then they wait, because
-an empty data directory could also be a replaced disk. Repeating the command changes nothing.";
+Run this once, after all schedulers have started for the first time. They wait for it because an
+empty data directory could also mean a replaced disk. Running it again has no effect.";
 
 const RESUME_HELP: &str = "\
 Examples:
-  clusterctl cluster resume            say what would be lost
+  # Show what resuming would discard
+  clusterctl cluster resume
+
+  # Resume from the older data
   clusterctl cluster resume --force
 
-A cluster is on hold when its schedulers' data is older than what nodes have already seen. If newer
-data exists, put that back instead. See docs/recovery.md.";
+A cluster goes on hold when the schedulers' data is older than the state that nodes have already
+seen. If newer data exists, restore it instead of resuming. See docs/recovery.md.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the schedulers, and how many nodes and tasks are well
+    /// Show the status of the schedulers and a health summary of nodes and tasks
     #[command(after_help = EXAMPLES)]
     Status {
         /// Output format
-        #[arg(short, long, value_enum, default_value_t)]
+        #[arg(short, long, default_value = "table")]
         output: Format,
     },
-    /// Found a new cluster on schedulers that have no data yet
+    /// Bootstrap a new cluster on schedulers that have no data yet
     #[command(after_help = BOOTSTRAP_HELP)]
     Bootstrap {
-        /// Found it even though nodes of another cluster call these schedulers
+        /// Bootstrap even if nodes from another cluster are connecting to these schedulers
         #[arg(long)]
         force: bool,
     },
-    /// End a hold: go on with the schedulers' older data, and undo what happened since
+    /// Resume a cluster that is on hold from the schedulers' older data, discarding later changes
     #[command(after_help = RESUME_HELP)]
     Resume {
-        /// Really do it: tasks that have started or migrated since are stopped
+        /// Confirm the resume. Tasks that started or migrated after the data was written are stopped
         #[arg(long)]
         force: bool,
     },
-    /// Make the certificate authority of a new cluster
+    /// Create the certificate authority for a new cluster
     Init(certificate::InitArgs),
-    /// Make the certificate of a scheduler, a node or a user
+    /// Issue a certificate for a scheduler, node or user
     Certificate(certificate::Args),
 }
 
-/// Runs a command of `cluster`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
+/// Runs a `clusterctl cluster` subcommand.
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { output } => show(*output, &Client::new(connection)?, out).await,
         Command::Bootstrap { force } => {
@@ -90,7 +94,11 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     }
 }
 
-async fn bootstrap(request: BootstrapRequest, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+async fn bootstrap(
+    request: BootstrapRequest,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let done = client.call(async |channel| ClusterClient::new(channel).bootstrap(request).await).await?;
     out.line(format!(
         "cluster {} {}",
@@ -104,44 +112,45 @@ async fn explain_resume(client: &Client) -> anyhow::Result<ExitCode> {
     let Some(hold) = status(client).await?.hold else { anyhow::bail!("the cluster is not on hold") };
     let nodes: Vec<String> = hold.nodes.into_keys().collect();
     anyhow::bail!(
-        "resuming makes all nodes follow the older log: on {}, tasks that have started or migrated since are stopped, and \
-         tasks restart where that log has them. Read docs/recovery.md, then repeat this with --force",
+        "resuming rolls all nodes back to the older Raft log: on {}, tasks that have since started or migrated will be \
+         stopped, and tasks will restart where that log places them. Read docs/recovery.md, then rerun with --force",
         nodes.join(", ")
     )
 }
 
-async fn resume(client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+async fn resume(client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let request = ResumeRequest { request_id: super::request_id() };
     let done = client.call(async |channel| ClusterClient::new(channel).resume(request.clone()).await).await?;
-    out.line(format!("the cluster goes on as generation {}", done.generation))?;
+    out.line(format!("cluster resumed as generation {}", done.generation))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Asks a scheduler for the status of all schedulers. This works without a leader.
+/// Queries one scheduler for the status of all schedulers. Works without a leader.
 pub(super) async fn status(client: &Client) -> Result<StatusResponse, CallError> {
     client.call(async |channel| ClusterClient::new(channel).status(StatusRequest {}).await).await
 }
 
-/// If no scheduler reaches a majority: the one that knows most.
-pub(super) async fn without_majority(client: &Client) -> Option<Client> {
-    best_informed(client).await.filter(|(_, status)| !has_majority(status)).map(|(client, _)| client)
+/// Returns a client for the most up-to-date scheduler if the cluster has no quorum, and `None` otherwise.
+pub(super) async fn client_without_quorum(client: &Client) -> Option<Client> {
+    most_up_to_date(client).await.filter(|(_, status)| !has_quorum(status)).map(|(client, _)| client)
 }
 
-/// Asks each scheduler, because one of them may be cut off from the others.
-async fn best_informed(client: &Client) -> Option<(Client, StatusResponse)> {
+/// Queries every scheduler for the cluster status, since some may be partitioned. Picks the best response:
+/// one that knows a leader, else one that sees a quorum, with ties broken by the highest Raft log index.
+async fn most_up_to_date(client: &Client) -> Option<(Client, StatusResponse)> {
     let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
     let answers = client.call_each(STATUS_TIMEOUT, ask).await;
-    answers.into_iter().max_by_key(|(_, status)| (is_led(status), has_majority(status), status.index))
+    answers.into_iter().max_by_key(|(_, status)| (has_leader(status), has_quorum(status), status.index))
 }
 
-async fn show(format: Format, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let best = best_informed(client).await;
+async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let best = most_up_to_date(client).await;
     let (client, cluster) = match &best {
         Some((client, cluster)) => (client, cluster.clone()),
         None => (client, status(client).await?),
     };
-    let nodes = object::last_known(client, Kind::Node, "").await?;
-    let tasks = object::last_known(client, Kind::Task, "").await?;
-    output::status::print(out, &cluster, &nodes, &tasks, style(format))?;
-    Ok(if output::status::is_well(&cluster, &nodes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let nodes = object::last_known(client, ObjectKind::Node, "").await?;
+    let tasks = object::last_known(client, ObjectKind::Task, "").await?;
+    render::status::print(out, &cluster, &nodes, &tasks, style(format))?;
+    Ok(if render::status::is_healthy(&cluster, &nodes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -1,18 +1,19 @@
-//! `cp`: copies files between this machine and a container. What comes from a container isn't trusted: `container_archive`
-//! unpacks it only at the place that the user has named.
+//! `cp`: copies files between the local filesystem and a container. Archives from a container are untrusted:
+//! `container_archive` unpacks them only at the destination that the user specified.
 
-use super::container::{containers, next, open_streams, reference};
-use super::{INTERRUPTED, unless_interrupted};
+use super::EXIT_INTERRUPTED;
 use crate::client::Client;
-use crate::error::Usage;
-use crate::output::Out;
+use crate::error::UsageError;
+use crate::output::Printer;
 use crate::output::escape::printable;
-use crate::output::progress::Receiving;
+use crate::output::progress::DownloadProgress;
+use crate::stream::container::{containers, next, open_streams, reference};
+use crate::wait::unless_interrupted;
 use anyhow::Context;
 use bytes::Bytes;
 use container_archive::{Destination, pack, top_name, unpack};
 use dray_proto::v1::copy_in_request::Message;
-use dray_proto::v1::copy_response::Message as Said;
+use dray_proto::v1::copy_response::Message as ResponseMessage;
 use dray_proto::v1::{ContainerRef, CopyInRequest, CopyInStart, CopyOutRequest, CopyResponse};
 use std::io::{self, BufWriter, IsTerminal, Read, Write};
 use std::path::PathBuf;
@@ -24,70 +25,78 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::Streaming;
 
-/// How many bytes go into one message.
+/// Maximum number of archive bytes per gRPC message.
 const CHUNK_BYTES: usize = 256 << 10;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Copy a file from a task to the current directory
   clusterctl cp web-0:/etc/nginx/nginx.conf .
-  clusterctl cp site/. web-0:/srv/www             the contents of a directory
-  clusterctl cp web-0:/var/log - | tar t          - is a tar archive on standard output or input
 
-If the destination is a directory, the source is copied into it. Otherwise the destination is the new
-name. Write a local path with a colon as ./a:b. The image needs no tar. A paused task takes and gives
-files, and a task that has ended gives them.";
+  # Copy the contents of a local directory into a task
+  clusterctl cp site/. web-0:/srv/www
 
-/// The arguments of `cp`.
+  # Use - to stream a tar archive to stdout or from stdin
+  clusterctl cp web-0:/var/log - | tar t
+
+If the destination is a directory, the source is copied into it; otherwise the source is copied to
+that name. Prefix a local path that contains a colon with ./ (./a:b). The image does not need tar.
+Files can be copied to and from a paused task, and from a task that has exited.";
+
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// PATH, TASK:PATH or -
+    /// Local PATH, TASK:PATH, or - to read a tar archive from stdin
     #[arg(value_name = "SOURCE")]
     source: String,
-    /// PATH, TASK:PATH or -
+    /// Local PATH, TASK:PATH, or - to write a tar archive to stdout
     #[arg(value_name = "DESTINATION")]
     destination: String,
-    /// The container, if the task has several
+    /// Container name, for multi-container tasks
     #[arg(short, long, value_name = "NAME")]
     container: Option<String>,
-    /// Keep the owners of files. Without this they belong to you, or to the container's root
+    /// Preserve file ownership. By default, files are owned by you locally and by root in the container
     #[arg(short, long)]
     archive: bool,
-    /// If the source is a symbolic link, copy its target
+    /// Follow the source if it is a symbolic link
     #[arg(short = 'L', long)]
     follow_link: bool,
 }
 
 /// A path in a container.
-type Remote = (ContainerRef, String);
+type ContainerPath = (ContainerRef, String);
 
-/// Runs `cp`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+/// Runs `clusterctl cp`.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let warnings = match (args.remote(&args.source)?, args.remote(&args.destination)?) {
         (Some(from), None) => download(args.clone(), from, client, out).await,
         (None, Some(to)) => unless_interrupted(upload(args.clone(), to, client, out)).await,
-        _ => return Err(Usage("write exactly one of source and destination as TASK:PATH".into()).into()),
+        _ => return Err(UsageError("exactly one of source and destination must be TASK:PATH".into()).into()),
     };
-    let Some(warnings) = warnings.with_context(|| format!("copy {} to {}", args.source, args.destination))?
+    let Some(warnings) =
+        warnings.with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?
     else {
-        out.note("Interrupted. Files that were complete stay at the destination.");
-        return Ok(ExitCode::from(INTERRUPTED));
+        out.note("Interrupted. Files that were fully copied remain at the destination.");
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     warnings.iter().for_each(|warning| out.warning(printable(warning, "")));
     Ok(ExitCode::SUCCESS)
 }
 
 impl Args {
-    /// Reads `TASK:PATH`. `None` for a path of this machine.
-    fn remote(&self, text: &str) -> Result<Option<Remote>, Usage> {
+    /// Parses `TASK:PATH`. Returns `None` for a local path.
+    fn remote(&self, text: &str) -> Result<Option<ContainerPath>, UsageError> {
         match text.split_once(':').filter(|(task, _)| !task.is_empty() && !task.contains('/')) {
             None => Ok(None),
-            Some((task, "")) => Err(Usage(format!("write a path after the colon: {task}:/tmp"))),
+            Some((task, "")) => {
+                Err(UsageError(format!("missing path after the colon (for example, {task}:/tmp)")))
+            }
             Some((task, path)) => Ok(Some((reference(task, self.container.as_deref())?, path.to_owned()))),
         }
     }
 
-    /// Puts an archive from a container at the destination. Returns the files that were left out.
+    /// Unpacks a tar archive from a container at the local destination, or writes it to stdout. Returns the
+    /// files that were skipped (devices and named pipes).
     fn store(&self, mut archive: impl Read, name: &str) -> io::Result<Vec<PathBuf>> {
         match self.destination.as_str() {
             "-" => io::copy(&mut archive, &mut io::stdout())
@@ -100,7 +109,8 @@ impl Args {
         }
     }
 
-    /// Writes the source as an archive.
+    /// Writes the local source path to `archive` as a tar archive. If the source is `-`, copies stdin
+    /// unchanged.
     fn load(&self, mut archive: impl Write) -> io::Result<()> {
         match self.source.as_str() {
             "-" => io::copy(&mut io::stdin(), &mut archive).and_then(|_| archive.flush()),
@@ -109,70 +119,74 @@ impl Args {
     }
 }
 
-/// Copies out of a container. Returns warnings, or `None` after Ctrl-C.
+/// Copies files out of a container. Returns warnings, or `None` after Ctrl-C.
 async fn download(
     args: Args,
-    (container, path): Remote,
+    (container, path): ContainerPath,
     client: &Client,
-    out: &Out,
+    out: &Printer,
 ) -> anyhow::Result<Option<Vec<String>>> {
     if args.destination == "-" && io::stdout().is_terminal() {
-        return Err(Usage("the archive would go to the terminal; redirect it, or name a path".into()).into());
+        return Err(UsageError(
+            "refusing to write a tar archive to a terminal; redirect the output or specify a path".into(),
+        )
+        .into());
     }
     let request = CopyOutRequest { container: Some(container), path, follow_link: args.follow_link };
-    let mut answers =
+    let mut responses =
         client.call(async |channel| containers(channel).copy_out(request.clone()).await).await?;
     let (chunks, queue) = mpsc::channel::<Bytes>(8);
     let archive = SyncIoBridge::new(StreamReader::new(ReceiverStream::new(queue).map(io::Result::Ok)));
     let storing = spawn_blocking(move || args.store(archive, top_name(&request.path)));
-    let received = unless_interrupted(receive(&mut answers, chunks, Receiving::new(out))).await;
-    // Also after an error or Ctrl-C: the thread removes its unfinished file.
+    let received = unless_interrupted(receive(&mut responses, chunks, DownloadProgress::new(out))).await;
+    // Join the thread even after an error or Ctrl-C, so that it removes its partial file.
     let stored = storing.await?;
     let Some(mut warnings) = received? else { return Ok(None) };
     warnings.extend(
         stored?
             .iter()
-            .map(|path| format!("{} is a device or a named pipe, and was left out", path.display())),
+            .map(|path| format!("skipped {}: devices and named pipes are not copied", path.display())),
     );
     Ok(Some(warnings))
 }
 
-/// Passes an archive on until it is complete, or until its reader has failed. Returns the node's warnings.
+/// Forwards the chunks of a tar archive from the node to the thread that unpacks it, until the archive is
+/// complete or unpacking fails. Returns the node's warnings.
 async fn receive(
-    answers: &mut Streaming<CopyResponse>,
+    responses: &mut Streaming<CopyResponse>,
     chunks: mpsc::Sender<Bytes>,
-    progress: Receiving,
+    progress: DownloadProgress,
 ) -> anyhow::Result<Vec<String>> {
     let mut total = 0;
     loop {
-        let chunk = match hear(answers).await? {
-            Said::Chunk(chunk) => chunk,
-            Said::Done(done) => return Ok(done.warnings),
+        let chunk = match next_response(responses).await? {
+            ResponseMessage::Chunk(chunk) => chunk,
+            ResponseMessage::Done(done) => return Ok(done.warnings),
         };
         total += chunk.len() as u64;
-        progress.say(total);
+        progress.set_received(total);
         if chunks.send(chunk).await.is_err() {
             return Ok(Vec::new());
         }
     }
 }
 
-/// Copies into a container. Returns the node's warnings.
+/// Copies local files into a container. Returns the warnings from the container's node.
 async fn upload(
     args: Args,
-    (container, path): Remote,
+    (container, path): ContainerPath,
     client: &Client,
-    out: &Out,
+    out: &Printer,
 ) -> anyhow::Result<Vec<String>> {
     let name = if args.source == "-" { "" } else { top_name(&args.source) };
     let start = CopyInStart { container: Some(container), path, name: name.to_owned(), owners: args.archive };
     let call = async |channel, requests| containers(channel).copy_in(requests).await;
-    let (requests, mut answers) =
+    let (requests, mut responses) =
         open_streams(client, CopyInRequest { message: Some(Message::Start(start)) }, call).await?;
-    let chunks = Chunks { requests: requests.clone(), progress: Receiving::new(out), total: 0 };
+    let chunks = ChunkWriter { requests: requests.clone(), progress: DownloadProgress::new(out), total: 0 };
     let sending = async {
         match spawn_blocking(move || args.load(BufWriter::with_capacity(CHUNK_BYTES, chunks))).await? {
-            // If the node has hung up, its answer says why.
+            // If the node closed the stream, its response has the reason.
             Err(error) if !requests.is_closed() => Err(error.into()),
             _ => {
                 drop(requests);
@@ -180,30 +194,30 @@ async fn upload(
             }
         }
     };
-    match tokio::try_join!(sending, hear(&mut answers))? {
-        ((), Said::Done(done)) => Ok(done.warnings),
-        ((), Said::Chunk(_)) => anyhow::bail!("the node has sent an archive instead of an answer"),
+    match tokio::try_join!(sending, next_response(&mut responses))? {
+        ((), ResponseMessage::Done(done)) => Ok(done.warnings),
+        ((), ResponseMessage::Chunk(_)) => anyhow::bail!("unexpected archive data in the node's response"),
     }
 }
 
-async fn hear(answers: &mut Streaming<CopyResponse>) -> anyhow::Result<Said> {
-    next(answers).await?.and_then(|answer| answer.message).context("the connection was lost; copy again")
+async fn next_response(responses: &mut Streaming<CopyResponse>) -> anyhow::Result<ResponseMessage> {
+    next(responses).await?.and_then(|answer| answer.message).context("connection lost; retry the copy")
 }
 
-/// Sends everything that is written to it to the container.
-struct Chunks {
+/// A [`Write`] adapter that uploads its input to the container in chunks.
+struct ChunkWriter {
     requests: mpsc::Sender<CopyInRequest>,
-    progress: Receiving,
+    progress: DownloadProgress,
     total: u64,
 }
 
-impl Write for Chunks {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = &bytes[..bytes.len().min(CHUNK_BYTES)];
         let request = CopyInRequest { message: Some(Message::Chunk(part.to_vec().into())) };
         self.requests.blocking_send(request).map_err(|_| io::ErrorKind::ConnectionAborted)?;
         self.total += part.len() as u64;
-        self.progress.say(self.total);
+        self.progress.set_received(self.total);
         Ok(part.len())
     }
 

@@ -1,72 +1,86 @@
-//! `delete`: deletes objects of any kind that users may delete.
+//! `delete`: deletes workloads and other user-deletable objects.
 
-use super::{dry_suffix, project, request_id, within};
+use super::apply::project;
+use super::{dry_suffix, request_id};
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::error::{CallError, Usage};
+use crate::error::{CallError, UsageError};
 use crate::manifest::{self, ComposeArgs, Manifests};
-use crate::object::{self, Deletion, Kind, Object, Target};
-use crate::output::Out;
-use crate::output::progress::Waiting;
+use crate::object::{self, Deletion, Object, ObjectKind, ObjectSelection};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use crate::wait::WaitFlags;
+use crate::wait::with_timeout;
 use dray_model::secret::SecretId;
 use dray_proto::v1::{Task, TaskPhase};
 use std::process::ExitCode;
 use std::time::Duration;
 use tonic::Code;
 
-/// How long to wait between two checks whether an object still exists.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Interval between checks whether a deleted object still exists.
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl delete redis                               delete a workload and its tasks; volumes are kept
-  clusterctl delete redis --volumes                     delete the data, too
-  clusterctl delete redis web --no-wait                 return before the tasks have ended
-  clusterctl delete -f redis.yaml --ignore-not-found    delete the workloads of a manifest
-  clusterctl delete -f compose.yaml --volumes           delete a Compose project with its data
-  clusterctl delete volume redis-0/data                 delete the data of a task that is gone
+  # Delete a workload and its tasks, keeping its volumes
+  clusterctl delete redis
+
+  # Delete a workload and its volumes
+  clusterctl delete redis --volumes
+
+  # Delete two workloads without waiting for their tasks to stop
+  clusterctl delete redis web --no-wait
+
+  # Delete the objects in a manifest
+  clusterctl delete -f redis.yaml --ignore-not-found
+
+  # Delete a Compose project and its volumes
+  clusterctl delete -f compose.yaml --volumes
+
+  # Delete the volume of a task that no longer exists
+  clusterctl delete volume redis-0/data
+
+  # Delete a checkpoint
   clusterctl delete checkpoint redis-0-7
-  clusterctl delete node node-3                         forget a machine that won't come back
 
-If one object can't be deleted, the others are deleted all the same, and the exit code is 1.
+  # Remove a decommissioned node
+  clusterctl delete node node-3
 
-Delete a node only if its machine is off and stays off: its tasks start on other nodes. If the
-machine comes back, it joins as a new node and removes what it still has.";
+If an object cannot be deleted, the others are still deleted and the exit code is 1.
 
-/// The arguments of `delete`.
+Delete a node only if its machine is permanently shut down: its tasks are restarted on other nodes.
+If the machine comes back, it joins as a new node and removes its leftover state.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The workloads; or another kind of object, and names
+    /// Workload names, or an object kind followed by names
     #[arg(required_unless_present = "files", conflicts_with = "files", value_name = "[KIND] NAME")]
     target: Vec<String>,
-    /// Delete the workloads, secrets and configurations of these manifests or Compose files
+    /// Delete the workloads, secrets and configs defined in a manifest or Compose file
     #[arg(short = 'f', long = "filename", value_name = "FILE")]
     files: Vec<String>,
-    /// Begin, and return at once
-    #[arg(long)]
-    no_wait: bool,
-    /// Wait until the deleted objects no longer exist. This is the default
-    #[arg(long, hide = true, conflicts_with = "no_wait")]
-    wait: bool,
-    /// Check everything, change nothing
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
-    /// Don't fail if something doesn't exist
+    /// Treat "not found" as a successful delete
     #[arg(long)]
     ignore_not_found: bool,
-    /// Delete a node even if it isn't lost yet, or if tasks wait for it. Its machine must be off
+    /// Delete a node even if it is not marked lost or tasks are waiting for it. The machine must be shut down
     #[arg(long)]
     force: bool,
-    /// Delete the workloads' volumes, too. Without this flag they are kept, and a workload of the same name finds them
+    /// Also delete the workloads' volumes. By default, they are kept and reused by a workload with the same
+    /// name
     #[arg(long)]
     volumes: bool,
     #[command(flatten)]
     compose: ComposeArgs,
 }
 
-/// Runs `delete`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
+/// Runs `clusterctl delete`.
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let manifests =
         (!args.files.is_empty()).then(|| manifest::load(&args.files, &args.compose)).transpose()?;
     let (target, secrets) = targets(args, manifests.as_ref())?;
@@ -76,16 +90,16 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         project::check_owner(&client, manifests, out).await?;
     }
     let project = manifests.and_then(|manifests| manifests.project);
-    let how = How {
+    let options = DeleteOptions {
         dry_run: args.dry_run,
         force: args.force,
         volumes: args.volumes,
-        // A project may have been applied only in part.
+        // A Compose project may have been only partially applied.
         ignore_not_found: args.ignore_not_found || project.is_some(),
     };
-    let (deleted, mut code) = all(&client, &target, how, out).await?;
+    let (deleted, mut code) = delete_objects(&client, &target, options, out).await?;
     for SecretId { kind, name } in secrets {
-        // After a dry run the workloads still use their secrets, so the schedulers would refuse.
+        // In a dry run the workloads still use their secrets, so the schedulers would reject the deletion.
         if args.dry_run {
             out.line(format_args!(
                 "{kind}/{name} deleted, unless another workload uses it{}",
@@ -93,100 +107,120 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
             ))?;
             continue;
         }
-        let (_, ended) =
-            all(&client, &Target { kind: Kind::of_secret(kind), names: vec![name] }, how, out).await?;
+        let (_, ended) = delete_objects(
+            &client,
+            &ObjectSelection { kind: ObjectKind::of_secret(kind), names: vec![name] },
+            options,
+            out,
+        )
+        .await?;
         if ended != ExitCode::SUCCESS {
             code = ended;
         }
     }
-    if lingers(deleted.kind) && !args.dry_run {
-        if !args.no_wait {
-            within(&client, "deleting", out, async |out| until_gone(&client, &deleted, out).await).await?;
+    if is_deleted_asynchronously(deleted.kind) && !args.dry_run {
+        if args.wait.is_enabled() {
+            with_timeout(&client, "waiting for the deletion", out, async |out| {
+                wait_until_deleted(&client, &deleted, out).await
+            })
+            .await?;
         }
-        let done = if args.no_wait { "is being deleted" } else { "deleted" };
+        let done = if !args.wait.is_enabled() { "is being deleted" } else { "deleted" };
         for name in &deleted.names {
-            out.line(format_args!("{}/{name} {done}", deleted.kind.word()))?;
+            out.line(format_args!("{}/{name} {done}", deleted.kind.singular()))?;
         }
     }
     Ok(code)
 }
 
-/// Whether an object is still there for a while after the schedulers have agreed to delete it.
-fn lingers(kind: Kind) -> bool {
-    matches!(kind, Kind::Workload | Kind::Node)
+/// Whether objects of this kind are deleted asynchronously, after the schedulers have accepted the request.
+fn is_deleted_asynchronously(kind: ObjectKind) -> bool {
+    matches!(kind, ObjectKind::Workload | ObjectKind::Node)
 }
 
-/// Refuses `delete cp web` if there is a workload `cp`: the line may mean two workloads, or one checkpoint.
-async fn check_unambiguous(client: &Client, words: &[String]) -> anyhow::Result<()> {
-    let [first, second, ..] = words else { return Ok(()) };
-    let Ok(kind) = first.parse::<Kind>() else { return Ok(()) };
-    match object::get(client, Kind::Workload, &first.to_ascii_lowercase()).await {
+/// Rejects arguments whose first word is both an object kind and a workload's name. For example, `cp` is
+/// short for `checkpoint`, so if a workload named `cp` exists, `delete cp web` could mean two workloads or
+/// one checkpoint.
+async fn check_unambiguous(client: &Client, args: &[String]) -> anyhow::Result<()> {
+    let [first, second, ..] = args else { return Ok(()) };
+    let Ok(kind) = first.parse::<ObjectKind>() else { return Ok(()) };
+    match object::get(client, ObjectKind::Workload, &first.to_ascii_lowercase()).await {
         Ok(_) => {
-            let choices = format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.word());
-            Err(Usage(format!("{first:?} is both a workload and a kind of object; write {choices}")).into())
+            let choices = format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.singular());
+            Err(UsageError(format!(
+                "{first:?} is ambiguous: it is both a workload and an object kind; use {choices}"
+            ))
+            .into())
         }
         Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// How to delete objects.
+/// Options for deleting objects.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct How {
-    /// Check everything, change nothing.
+pub(super) struct DeleteOptions {
+    /// Validate the request without deleting anything.
     pub(super) dry_run: bool,
-    /// Delete a node even if it isn't lost, or if tasks wait for it.
+    /// Delete a node even if it isn't marked lost, or if tasks are waiting for it to come back.
     pub(super) force: bool,
-    /// Delete a workload's volumes, too.
+    /// Also delete a workload's volumes.
     pub(super) volumes: bool,
-    /// An object that doesn't exist is no error.
+    /// Treat a missing object as success.
     pub(super) ignore_not_found: bool,
 }
 
-/// Deletes objects, and returns those that were deleted. If one is refused, the error is printed and the others are
-/// deleted all the same. Nothing is printed of an object that [`lingers`].
-pub(super) async fn all(
+/// Deletes objects and returns the deleted ones. If a deletion is rejected, prints the error and continues
+/// with the rest. The caller prints the result for kinds that are deleted asynchronously (see [`is_deleted_asynchronously`]).
+pub(super) async fn delete_objects(
     client: &Client,
-    target: &Target,
-    how: How,
-    out: &mut Out,
-) -> anyhow::Result<(Target, ExitCode)> {
+    target: &ObjectSelection,
+    options: DeleteOptions,
+    out: &mut Printer,
+) -> anyhow::Result<(ObjectSelection, ExitCode)> {
     let kind = target.kind;
     let Some(delete) = kind.facts().delete else {
-        let can = Kind::ALL.iter().filter(|kind| kind.facts().delete.is_some());
+        let can = ObjectKind::ALL.iter().filter(|kind| kind.facts().delete.is_some());
         let can = can.map(|kind| kind.plural()).collect::<Vec<_>>().join(", ");
-        return Err(Usage(format!("a {} can't be deleted; these can: {can}", kind.word())).into());
+        return Err(UsageError(format!(
+            "cannot delete objects of kind {}; supported kinds: {can}",
+            kind.singular()
+        ))
+        .into());
     };
     let (mut deleted, mut code) = (Vec::new(), ExitCode::SUCCESS);
     for name in target.names.iter().cloned() {
-        let (request_id, validate_only) = (request_id(), how.dry_run);
-        let request = Deletion { name, force: how.force, volumes: how.volumes, request_id, validate_only };
+        let (request_id, validate_only) = (request_id(), options.dry_run);
+        let request =
+            Deletion { name, force: options.force, volumes: options.volumes, request_id, validate_only };
         match client.call(|channel| delete(channel, request.clone())).await {
-            Ok(name) if lingers(kind) && !how.dry_run => deleted.push(name),
+            Ok(name) if is_deleted_asynchronously(kind) && !options.dry_run => deleted.push(name),
             Ok(name) => {
-                out.line(format_args!("{}/{name} deleted{}", kind.word(), dry_suffix(how.dry_run)))?;
+                out.line(format_args!("{}/{name} deleted{}", kind.singular(), dry_suffix(options.dry_run)))?;
                 deleted.push(name);
             }
-            Err(error) if how.ignore_not_found && error.code() == Some(Code::NotFound) => {}
+            Err(error) if options.ignore_not_found && error.code() == Some(Code::NotFound) => {}
             Err(error @ CallError::Refused(_)) => code = out.failure(&error.into()),
-            // No scheduler answers, and the requests for the other objects would only wait as long again.
-            Err(error @ CallError::NoAnswer { .. }) => return Err(error.into()),
+            // No scheduler responded, so the remaining requests would time out too.
+            Err(error @ CallError::Unreachable { .. }) => return Err(error.into()),
         }
     }
-    Ok((Target { kind, names: deleted }, code))
+    Ok((ObjectSelection { kind, names: deleted }, code))
 }
 
-/// Deletes objects, and prints nothing.
-///
-/// # Errors
-/// The first one that is refused.
-pub(super) async fn quietly(client: &Client, target: &Target, how: How) -> Result<(), CallError> {
+/// Deletes objects without printing anything, stopping at the first error.
+pub(super) async fn delete_quietly(
+    client: &Client,
+    target: &ObjectSelection,
+    options: DeleteOptions,
+) -> Result<(), CallError> {
     let Some(delete) = target.kind.facts().delete else { return Ok(()) };
     for name in target.names.iter().cloned() {
-        let (force, volumes) = (how.force, how.volumes);
-        let request = Deletion { name, force, volumes, request_id: request_id(), validate_only: how.dry_run };
+        let (force, volumes) = (options.force, options.volumes);
+        let request =
+            Deletion { name, force, volumes, request_id: request_id(), validate_only: options.dry_run };
         match client.call(|channel| delete(channel, request.clone())).await {
-            Err(error) if !(how.ignore_not_found && error.code() == Some(Code::NotFound)) => {
+            Err(error) if !(options.ignore_not_found && error.code() == Some(Code::NotFound)) => {
                 return Err(error);
             }
             Ok(_) | Err(_) => {}
@@ -195,62 +229,67 @@ pub(super) async fn quietly(client: &Client, target: &Target, how: How) -> Resul
     Ok(())
 }
 
-/// What to delete first, and the secrets of the manifests.
-fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(Target, Vec<SecretId>)> {
+/// Returns what `clusterctl delete` must delete, in order: first the workloads or other named objects, then
+/// the manifests' secrets and configs.
+fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(ObjectSelection, Vec<SecretId>)> {
     if let Some(documents) = manifests {
         let names =
             documents.workloads.iter().map(|document| document.manifest.metadata.name.clone()).collect();
         let secrets = documents.secrets.iter().map(|secret| secret.id.clone()).collect();
-        return Ok((Target { kind: Kind::Workload, names }, secrets));
+        return Ok((ObjectSelection { kind: ObjectKind::Workload, names }, secrets));
     }
     if args.compose != ComposeArgs::default() {
-        return Err(Usage("--project-name, --profile and --env-file need -f".into()).into());
+        return Err(UsageError("--project-name, --profile and --env-file require -f".into()).into());
     }
-    let target = Target::parse_of(Kind::Workload, &args.target)?;
-    if args.force && target.kind != Kind::Node {
-        return Err(Usage("--force is for nodes".into()).into());
+    let target = ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target)?;
+    if args.force && target.kind != ObjectKind::Node {
+        return Err(UsageError("--force applies only to nodes".into()).into());
     }
-    if args.volumes && target.kind != Kind::Workload {
-        return Err(Usage("--volumes is for workloads".into()).into());
+    if args.volumes && target.kind != ObjectKind::Workload {
+        return Err(UsageError("--volumes applies only to workloads".into()).into());
     }
     Ok((target, Vec::new()))
 }
 
-/// Which lost node keeps a workload from being deleted.
-async fn held_up(client: &Client, kind: Kind, name: &str) -> anyhow::Result<String> {
-    if kind == Kind::Node {
-        return Ok("; a node goes when its agent has ended and it is lost".into());
+/// Returns a progress message suffix that explains what delays a deletion, such as a task on a lost node.
+async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::Result<String> {
+    if kind == ObjectKind::Node {
+        return Ok("; a node is removed once its agent has stopped and it is marked lost".into());
     }
     let tasks = object::tasks_of(client, name).await?;
     let lost = tasks.into_iter().find(|task| task.phase() == TaskPhase::Unknown);
     let why = |Task { id, node, .. }| {
         format!(
-            "; {id} is on {node}, which is lost. If its machine stays off: `clusterctl delete node {node} --force`"
+            "; {id} is on lost node {node}. If the machine is permanently down, run `clusterctl delete node {node} --force`"
         )
     };
     Ok(lost.map(why).unwrap_or_default())
 }
 
-pub(super) async fn until_gone(client: &Client, target: &Target, out: &mut Out) -> anyhow::Result<()> {
-    let mut waiting = Waiting::new(out);
+pub(super) async fn wait_until_deleted(
+    client: &Client,
+    target: &ObjectSelection,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let mut waiting = Spinner::new(out);
     for name in &target.names {
         loop {
             match object::get(client, target.kind, name).await {
                 Ok(Object::Workload(new)) if !new.deleting => break,
                 Ok(Object::Node(node)) if !node.deleting => {
-                    anyhow::bail!("node/{name} is in the cluster again")
+                    anyhow::bail!("node/{name} has rejoined the cluster")
                 }
                 Ok(_) => {
-                    let why = held_up(client, target.kind, name).await?;
-                    waiting.say(
+                    let why = delay_reason(client, target.kind, name).await?;
+                    waiting.set_message(
                         out,
-                        format!("{}/{name}: waiting until all of it has ended{why}", target.kind.word()),
+                        format!("{}/{name}: waiting for termination{why}", target.kind.singular()),
                     );
                 }
                 Err(error) if error.code() == Some(Code::NotFound) => break,
                 Err(error) => return Err(error.into()),
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(DELETION_POLL_INTERVAL).await;
         }
     }
     Ok(())

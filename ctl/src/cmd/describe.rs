@@ -1,64 +1,75 @@
-//! `describe`: shows everything about an object, and the objects that are part of it.
+//! `describe`: shows the details of an object and its related objects.
 
-use super::connections;
-use super::top::usage::{measured, task_table};
+use super::top::usage::{fetch_task_usage, task_table};
 use crate::client::Client;
-use crate::object::{self, Kind, Object, Target};
-use crate::output::text::now_ms;
-use crate::output::{Out, describe};
+use crate::object::{self, Object, ObjectKind, ObjectSelection};
+use crate::output::{Printer, describe};
+use crate::{connections, render};
+use dray_linux::clock::unix_ms;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl describe task redis-0          why the task doesn't run, its address, its last exit
-  clusterctl describe workload redis        the workload's spec and its tasks
-  clusterctl describe node node-1           the node's resources, and the tasks that run on it
-  clusterctl describe migration m-3         the migration's phases and steps, with their times
-  clusterctl describe checkpoint redis-0-7  the checkpoint's task, its size and its nodes";
+  # Show a task's status, IP address and last exit, or why it is not running
+  clusterctl describe task redis-0
 
-/// The arguments of `describe`.
+  # Show a workload's spec and tasks
+  clusterctl describe workload redis
+
+  # Show a node's resources and tasks
+  clusterctl describe node node-1
+
+  # Show a migration's phases, steps and timings
+  clusterctl describe migration m-3
+
+  # Show a checkpoint's task, size and nodes
+  clusterctl describe checkpoint redis-0-7";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// A kind and names: `task redis-0` or `task/redis-0`
+    /// Object kind and names, as `task redis-0` or `task/redis-0`
     #[arg(required = true, value_name = "KIND NAME")]
     target: Vec<String>,
 }
 
-/// Runs `describe`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let target = Target::parse_named(&args.target)?;
-    all(client, target.kind, &target.names, out).await?;
+/// Runs `clusterctl describe`.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let target = ObjectSelection::parse_named(&args.target)?;
+    describe_objects(client, target.kind, &target.names, out).await?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Describes objects of one kind.
-pub(super) async fn all(client: &Client, kind: Kind, names: &[String], out: &mut Out) -> anyhow::Result<()> {
+/// Prints the `clusterctl describe` output for the named objects of one kind.
+pub(super) async fn describe_objects(
+    client: &Client,
+    kind: ObjectKind,
+    names: &[String],
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     for (i, name) in names.iter().enumerate() {
         let object = object::get(client, kind, name).await?;
-        let parts = parts(client, &object).await?;
+        let parts = related_objects(client, &object).await?;
         if i > 0 {
             out.line("")?;
         }
-        out.bytes(describe::object(&object, &parts, now_ms())?.as_bytes())?;
+        out.bytes(render::describe(&object, &parts, unix_ms())?.as_bytes())?;
         out.bytes(usage(client, &object).await.unwrap_or_default().as_bytes())?;
-        if kind == Kind::Node
-            && let Ok(passing) = connections::through(client, name).await
+        if kind == ObjectKind::Node
+            && let Ok(passing) = connections::routed_through(client, name).await
         {
             let passing = connections::summary(&passing);
-            out.line(format_args!(
-                "Connections to and from the outside: {}",
-                passing.unwrap_or_else(|| "none".into())
-            ))?;
+            out.line(format_args!("External connections: {}", passing.unwrap_or_else(|| "none".into())))?;
         }
     }
     Ok(())
 }
 
-/// What the tasks of an object use, and which requests would fit them. A description is useful without it.
+/// Renders the CPU and memory usage and the recommended resource requests of a task, or of all tasks of a
+/// workload or node. Best effort: returns `None` on error.
 async fn usage(client: &Client, object: &Object) -> Option<String> {
-    /// Only the busiest tasks are shown.
-    const ROWS_MAX: usize = 20;
+    /// Maximum number of tasks in the usage table of `clusterctl describe`, which lists the busiest first.
+    const MAX_USAGE_ROWS: usize = 20;
     let (kind, name) = (object.kind(), object.name());
     let (workload, node) = match object {
         Object::Task(task) => (task.workload.as_str(), task.node.as_str()),
@@ -66,27 +77,28 @@ async fn usage(client: &Client, object: &Object) -> Option<String> {
         Object::Node(_) => ("", name.as_str()),
         _ => return None,
     };
-    let mut tasks = measured(client, workload, node).await.ok()?;
-    tasks.retain(|task| kind != Kind::Task || task.task == name);
-    tasks.truncate(ROWS_MAX);
+    let mut tasks = fetch_task_usage(client, workload, node).await.ok()?;
+    tasks.retain(|task| kind != ObjectKind::Task || task.task == name);
+    tasks.truncate(MAX_USAGE_ROWS);
     (!tasks.is_empty()).then(|| describe::section("Usage", &task_table(&tasks)))
 }
 
-/// Fetches the objects that are part of one.
-async fn parts(client: &Client, whole: &Object) -> anyhow::Result<Vec<(Kind, Vec<Object>)>> {
+/// Fetches the objects related to `whole`, such as a workload's tasks and events.
+async fn related_objects(client: &Client, whole: &Object) -> anyhow::Result<Vec<(ObjectKind, Vec<Object>)>> {
     let mut parts = Vec::new();
-    for &kind in whole.kind().facts().parts {
+    for &kind in whole.kind().facts().related {
         let all = object::list(client, kind, "").await?;
-        parts.push((kind, latest_parts(whole, kind, &all)));
+        parts.push((kind, latest_related(whole, kind, &all)));
     }
     Ok(parts)
 }
 
-/// Chooses the latest objects of a kind that are part of one, in their order.
-pub(super) fn latest_parts(whole: &Object, kind: Kind, all: &[Object]) -> Vec<Object> {
+/// Selects the most recent objects of `kind` that belong to the object `whole`, such as a workload's events,
+/// preserving their order.
+pub(super) fn latest_related(whole: &Object, kind: ObjectKind, all: &[Object]) -> Vec<Object> {
     let (whole_kind, name) = (whole.kind(), whole.name());
     let parts = all.iter().rev().filter(|part| part.is_part_of(whole_kind, &name));
-    let mut latest: Vec<Object> = parts.take(kind.facts().latest).cloned().collect();
+    let mut latest: Vec<Object> = parts.take(kind.facts().max_listed).cloned().collect();
     latest.reverse();
     latest
 }

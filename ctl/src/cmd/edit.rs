@@ -1,11 +1,14 @@
-//! `edit`: opens a workload's manifest in an editor, and applies what the user saves.
+//! `edit`: opens a workload's manifest in an editor and applies the saved result.
 
-use super::{apply, unless_interrupted, workloads};
+use super::{apply, workloads};
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::error::Usage;
-use crate::object::{self, Kind};
-use crate::output::{Out, yaml};
+use crate::error::UsageError;
+use crate::object::Object;
+use crate::object::{self, ObjectKind};
+use crate::output::{Printer, yaml};
+use crate::wait::unless_interrupted;
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 use anyhow::{Context, ensure};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -14,31 +17,36 @@ use tokio::signal::unix::{SignalKind, signal};
 
 const EXAMPLES: &str = "\
 Examples:
+  # Edit a workload
   clusterctl edit redis
+
+  # Use a different editor
   EDITOR='code --wait' clusterctl edit workload/redis
 
-The editor is $VISUAL, $EDITOR or vi. If the manifest is wrong, or somebody else has changed the workload
-meanwhile, nothing is changed, and your text is kept in a file.";
+The editor is taken from $VISUAL or $EDITOR, and defaults to vi. If the manifest is invalid or the
+workload was modified in the meantime, nothing is applied and your changes are saved to a file.";
 
-/// The arguments of `edit`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The workload
+    /// Workload to edit
     #[arg(required = true, num_args = 1..=2, value_name = "WORKLOAD")]
     target: Vec<String>,
+    #[command(flatten)]
+    wait: WaitFlags,
 }
 
-/// Runs `edit`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
+/// Runs `clusterctl edit`.
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let [name] = &workloads(&args.target, "edited")?[..] else {
-        return Err(Usage("edit one workload at a time".into()).into());
+        return Err(UsageError("only one workload can be edited at a time".into()).into());
     };
-    // The text has the workload's etag, by which `apply` notices the changes of others.
-    let before = yaml(&object::get(&Client::new(connection)?, Kind::Workload, name).await?)?;
-    let path = draft(name, &before)?;
+    // The manifest includes the workload's etag, which lets `apply` detect concurrent changes.
+    let before = yaml(&object::get(&Client::new(connection)?, ObjectKind::Workload, name).await?)?;
+    let path = write_temp_manifest(name, &before)?;
     let edited = open_editor(&path).await;
-    let after = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+    let after =
+        std::fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
     if after == before || after.trim().is_empty() {
         std::fs::remove_file(&path)?;
         edited?;
@@ -47,7 +55,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     }
     let applied = async {
         edited?;
-        unless_interrupted(apply::run(&apply::Args::of_file(&path), connection, out))
+        unless_interrupted(apply::run(&apply::Args::for_file(&path), connection, out))
             .await?
             .context("interrupted")
     }
@@ -55,18 +63,29 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     match &applied {
         Ok(_) => std::fs::remove_file(&path)?,
         Err(_) => out.note(format_args!(
-            "Your text is kept. Correct it, and run: clusterctl apply -f {}",
+            "Your changes were saved to a file. Fix it, then run: clusterctl apply -f {}",
             path.display()
         )),
     }
-    applied
+    let code = applied?;
+    let client = Client::new(connection)?;
+    if args.wait.is_enabled()
+        && let Object::Workload(workload) = object::get(&client, ObjectKind::Workload, name).await?
+    {
+        // The editor's Ctrl-C handler is still installed.
+        let wait = wait_until_ready(&client, vec![WaitGoal::after_apply(&workload)], out);
+        return Ok(unless_interrupted(wait)
+            .await?
+            .map_or(ExitCode::from(super::EXIT_INTERRUPTED), |()| code));
+    }
+    Ok(code)
 }
 
 /// Writes a manifest to a new temporary file that only this user can read. The caller removes the file.
-pub(super) fn draft(name: &str, manifest: &str) -> anyhow::Result<PathBuf> {
+pub(super) fn write_temp_manifest(name: &str, manifest: &str) -> anyhow::Result<PathBuf> {
     let file = tempfile::Builder::new().prefix(&format!("{name}-")).suffix(".yaml").tempfile();
-    let mut file = file.context("make a temporary file")?;
-    file.write_all(manifest.as_bytes()).context("write a temporary file")?;
+    let mut file = file.context("failed to create a temporary file")?;
+    file.write_all(manifest.as_bytes()).context("failed to write the temporary file")?;
     Ok(file.keep()?.1)
 }
 
@@ -76,12 +95,20 @@ async fn open_editor(path: &Path) -> anyhow::Result<()> {
         .filter_map(|name| std::env::var(name).ok())
         .find(|text| !text.is_empty());
     let editor = chosen.unwrap_or_else(|| "vi".into());
-    // Ctrl-C is meant for the editor.
+    // Ignore Ctrl-C while the editor is running.
     let _ignored = signal(SignalKind::interrupt())?;
-    // The variable may have arguments, so a shell reads it.
+    // Run through a shell, because the variable may contain arguments.
     let mut shell = tokio::process::Command::new("sh");
-    let status =
-        shell.arg("-c").arg(format!("{editor} \"$0\"")).arg(path).status().await.context("start sh")?;
-    ensure!(status.success(), "the editor `{editor}` ended with {status}; $EDITOR chooses another one");
+    let status = shell
+        .arg("-c")
+        .arg(format!("{editor} \"$0\""))
+        .arg(path)
+        .status()
+        .await
+        .context("failed to run sh to launch the editor")?;
+    ensure!(
+        status.success(),
+        "editor `{editor}` failed ({status}); set $VISUAL or $EDITOR to use a different one"
+    );
     Ok(())
 }

@@ -1,127 +1,174 @@
-//! `get`: lists objects, once or whenever they change.
+//! `get`: lists or watches objects.
 
 mod filter;
 
-use super::cluster::without_majority;
-use super::{now_ms, style};
+use super::cluster::client_without_quorum;
+use super::style;
 use crate::client::Client;
-use crate::error::{CallError, Usage};
-use crate::object::{self, Kind, Object, Target, known_kinds};
-use crate::output::{Format, Out, Style, table, view};
-use crate::watch::{Change, Watch};
-use filter::Filter;
+use crate::error::{CallError, UsageError};
+use crate::object::{self, Object, ObjectKind, ObjectSelection, known_kinds};
+use crate::output::{Encoding, Format, PrintOptions, Printer, table};
+use crate::render;
+use crate::render::view;
+use crate::watch::{Watch, WatchEvent};
+use dray_linux::clock::unix_ms;
+use filter::ObjectFilter;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// After this time without an answer, `get` looks whether the schedulers have a majority.
-const MAJORITY_LOOK_AFTER: Duration = Duration::from_secs(3);
+/// How long `get` waits for a response before checking whether the schedulers have a quorum.
+const QUORUM_CHECK_DELAY: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Examples:
+  # List all tasks
   clusterctl get tasks
-  clusterctl get tasks -l app=redis -o wide      tasks with this label, with more columns
-  clusterctl get workload redis -o yaml          a manifest that you can edit and apply
+
+  # Filter by label and show more columns
+  clusterctl get tasks -l app=redis -o wide
+
+  # Print a workload as a manifest that can be edited and applied
+  clusterctl get workload redis -o yaml
+
+  # Print a single task as JSON
   clusterctl get task/redis-0 -o json
-  clusterctl get migrations -w                   print each change until you press Ctrl-C
+
+  # Print the node of each task
+  clusterctl get tasks -o jsonpath='{range .items[*]}{.name} {.node}{\"\\n\"}{end}'
+
+  # Watch migrations
+  clusterctl get migrations -w
+
+  # List the tasks on a node
   clusterctl get tasks --node node-1
+
+  # List a workload's events from the last 24 hours, with the users who caused them
   clusterctl get events --for workload/redis --since 24h -o wide
-                                                 what happened, when, and who did it
 
-Without a majority of the schedulers, `get` prints what was last known, and its exit code is 1.
+If the schedulers have no quorum, `get` prints the last known state and exits with code 1.
 
-Kinds and their short names: ";
+Object kinds and their short names: ";
 
-/// The arguments of `get`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = format!("{EXAMPLES}{}.", known_kinds()))]
+#[command(after_help = format!("{EXAMPLES}{}. `all`, and kubectl's `pods`, `deployments`, `configmaps` and `pvc` work too.", known_kinds()))]
 pub(crate) struct Args {
-    /// A kind of object, and names if you don't want all: `tasks`, `task redis-0` or `task/redis-0`
+    /// Object kind and optional names, as `tasks`, `task redis-0` or `task/redis-0`
     #[arg(required = true, value_name = "KIND [NAME]")]
     target: Vec<String>,
     #[command(flatten)]
-    listing: Listing,
+    listing: ListOptions,
     #[command(flatten)]
-    filter: Filter,
+    filter: ObjectFilter,
 }
 
-/// The flags of `get` that apply to every kind of object.
+/// The `get` flags that apply to every object kind.
 #[derive(Debug, clap::Args)]
-pub(super) struct Listing {
+pub(super) struct ListOptions {
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
-    /// Print each object again when it changes
+    /// After listing the objects, watch for changes
     #[arg(short, long)]
     watch: bool,
-    /// List only objects with these labels: key=value, key!=value, key, !key, 'key in (a,b)', separated by commas
+    /// Label selector: a comma-separated list of key=value, key!=value, key, !key or 'key in (a,b)'
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     selector: String,
-    /// Print no heading
+    /// Do not print column headers
     #[arg(long)]
     no_headers: bool,
 }
 
-/// Runs `get`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let mut target = Target::parse(&args.target)?;
-    let filter = args.filter.clone().fitted_to(&mut target)?;
+/// Runs `clusterctl get`.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    if args.target == ["all"] {
+        return show_all(args, client, out).await;
+    }
+    let mut target = ObjectSelection::parse(&args.target)?;
+    let filter = args.filter.clone().resolve_for(&mut target)?;
     show(target, &filter, &args.listing, client, out).await
 }
 
-/// Lists all objects of a kind, as `get` does.
+/// Runs `get all`, which lists workloads, tasks and volumes.
+async fn show_all(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let ListOptions { output, watch, selector, no_headers } = &args.listing;
+    if *watch || args.filter != ObjectFilter::default() {
+        return Err(UsageError(
+            "`get all` can't watch or filter; name one kind, as in `get tasks -w`".into(),
+        )
+        .into());
+    }
+    let mut lists = Vec::new();
+    for kind in [ObjectKind::Workload, ObjectKind::Task, ObjectKind::Volume] {
+        lists.push(object::list(client, kind, selector).await?);
+    }
+    lists.retain(|list| !list.is_empty());
+    let style = PrintOptions { headers: !no_headers, ..style(*output) };
+    if !output.is_human_readable() {
+        out.objects(&lists.concat(), style, false)?;
+    } else if lists.is_empty() {
+        out.note("No workloads, tasks or volumes found.");
+    } else {
+        out.bytes(
+            lists.iter().map(|list| render::table(list, style)).collect::<Vec<_>>().join("\n").as_bytes(),
+        )?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Lists all objects of a kind, for `list` subcommands such as `checkpoint list`.
 pub(super) async fn list(
-    kind: Kind,
-    args: &Listing,
+    kind: ObjectKind,
+    args: &ListOptions,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    show(Target { kind, names: Vec::new() }, &Filter::default(), args, client, out).await
+    show(ObjectSelection { kind, names: Vec::new() }, &ObjectFilter::default(), args, client, out).await
 }
 
 async fn show(
-    target: Target,
-    filter: &Filter,
-    args: &Listing,
+    target: ObjectSelection,
+    filter: &ObjectFilter,
+    args: &ListOptions,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     if !target.names.is_empty() && !args.selector.is_empty() {
-        return Err(Usage("use names or --selector, not both".into()).into());
+        return Err(UsageError("names cannot be combined with --selector".into()).into());
     }
-    let style = Style { headers: !args.no_headers, ..style(args.output) };
+    let style = PrintOptions { headers: !args.no_headers, ..style(args.output) };
     if args.watch {
-        let shows = |object: &Object| is_named(&target, object) && filter.shows(object, style.now_ms);
+        let shows = |object: &Object| is_named(&target, object) && filter.matches(object, style.now_ms);
         let watch = Watch::open(client, target.kind, &args.selector).await?;
-        return follow(watch, shows, Columns::new(target.kind, style), out).await;
+        return follow(watch, shows, WatchTable::new(target.kind, style), out).await;
     }
-    let stranded = async {
-        tokio::time::sleep(MAJORITY_LOOK_AFTER).await;
-        without_majority(client).await
+    let quorum_lost = async {
+        tokio::time::sleep(QUORUM_CHECK_DELAY).await;
+        client_without_quorum(client).await
     };
-    // Both arms only read.
+    // Cancel-safe: both arms only read.
     let (mut objects, code) = tokio::select! {
         objects = fetch(client, &target, &args.selector) => (objects?, ExitCode::SUCCESS),
-        Some(scheduler) = stranded => {
-            out.warning("the schedulers have no majority: this is what was last known, and may be old");
+        Some(scheduler) = quorum_lost => {
+            out.warning("the schedulers have no quorum; showing the last known state, which may be stale");
             let mut objects = object::last_known(&scheduler, target.kind, &args.selector).await?;
             objects.retain(|object| is_named(&target, object));
             (objects, ExitCode::FAILURE)
         }
     };
-    objects.retain(|object| filter.shows(object, style.now_ms));
-    if objects.is_empty() && args.output.is_for_people() {
-        out.note(format_args!("There are no {}.", target.kind.plural()));
+    objects.retain(|object| filter.matches(object, style.now_ms));
+    if objects.is_empty() && args.output.is_human_readable() {
+        out.note(format_args!("No {} found.", target.kind.plural()));
     }
     out.objects(&objects, style, target.names.len() == 1)?;
     Ok(code)
 }
 
-fn is_named(target: &Target, object: &Object) -> bool {
+fn is_named(target: &ObjectSelection, object: &Object) -> bool {
     target.names.is_empty() || target.names.contains(&object.name())
 }
 
-async fn fetch(client: &Client, target: &Target, selector: &str) -> anyhow::Result<Vec<Object>> {
+async fn fetch(client: &Client, target: &ObjectSelection, selector: &str) -> anyhow::Result<Vec<Object>> {
     if target.names.is_empty() {
         return Ok(object::list(client, target.kind, selector).await?);
     }
@@ -132,85 +179,85 @@ async fn fetch(client: &Client, target: &Target, selector: &str) -> anyhow::Resu
     Ok(objects)
 }
 
-/// Prints each object when it changes. Ends only with an error, or when nobody reads
-/// the output any more.
+/// Prints each object as it changes. Returns only on error, including when stdout is closed.
 async fn follow(
     mut watch: Watch<'_>,
     shows: impl Fn(&Object) -> bool,
-    mut columns: Columns,
-    out: &mut Out,
+    mut columns: WatchTable,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let style = columns.style;
     let mut shown_tasks = BTreeSet::new();
     loop {
         let (object, removed) = match next(&mut watch, out).await? {
-            Change::Now(object) => (object, false),
-            Change::Removed(object) => (object, true),
-            Change::Synced if style.format.is_for_people() => {
+            WatchEvent::Updated(object) => (object, false),
+            WatchEvent::Removed(object) => (object, true),
+            WatchEvent::Synced if style.format.is_human_readable() => {
                 columns.flush(out)?;
                 continue;
             }
-            Change::Synced | Change::Restarted => continue,
+            WatchEvent::Synced | WatchEvent::Restarted => continue,
         };
-        // A task that leaves the chosen node is shown a last time.
+        // Print a task one last time when it leaves the selected node.
         let was_shown = shown_tasks.remove(&object.name());
         match shows(&object) {
-            true if object.kind() == Kind::Task && !removed => drop(shown_tasks.insert(object.name())),
+            true if object.kind() == ObjectKind::Task && !removed => drop(shown_tasks.insert(object.name())),
             false if !was_shown => continue,
             true | false => {}
         }
         match style.format {
             Format::Table | Format::Wide => columns.row(out, &object, removed)?,
-            Format::Json => out.json_line(&view::ChangeView { object: &object, removed })?,
-            Format::Yaml => {
+            Format::Data(Encoding::Json) => out.json_line(&view::ChangeView { object: &object, removed })?,
+            Format::Data(Encoding::Yaml) => {
                 out.line("---")?;
                 out.yaml(&view::ChangeView { object: &object, removed })?;
             }
+            Format::Data(jsonpath) => out.data(jsonpath, &view::ChangeView { object: &object, removed })?,
             Format::Name => {
                 let gone = if removed { " removed" } else { "" };
-                out.line(format_args!("{}/{}{gone}", object.kind().word(), object.name()))?;
+                out.line(format_args!("{}/{}{gone}", object.kind().singular(), object.name()))?;
             }
         }
     }
 }
 
-/// The next change. Without `--timeout`, this outlasts any time in which no scheduler answers.
-async fn next(watch: &mut Watch<'_>, out: &mut Out) -> Result<Change, CallError> {
+/// Returns the next watch event. Without `--timeout`, waits indefinitely for unreachable schedulers.
+async fn next(watch: &mut Watch<'_>, out: &mut Printer) -> Result<WatchEvent, CallError> {
     loop {
         match watch.next().await {
-            Err(CallError::NoAnswer { .. }) if watch.is_endless() => {
-                out.warning("no scheduler answers; the watch goes on when one does");
+            Err(CallError::Unreachable { .. }) if watch.is_endless() => {
+                out.warning("no scheduler is responding; the watch will resume once one is reachable");
                 watch.until_served().await;
-                out.note("a scheduler answers again");
+                out.note("reconnected to a scheduler");
             }
             change => return change,
         }
     }
 }
 
-/// A table that grows. The first objects are printed together; later the columns only
-/// become wider.
-struct Columns {
-    style: Style,
-    kind: Kind,
+/// The table printed by `get --watch`. The objects that exist at the start are printed together, with aligned
+/// columns. Rows printed later may widen the columns, but never narrow them.
+struct WatchTable {
+    style: PrintOptions,
+    kind: ObjectKind,
     first: Option<Vec<Object>>,
     widths: Vec<usize>,
 }
 
-impl Columns {
-    fn new(kind: Kind, style: Style) -> Columns {
-        Columns { style, kind, first: Some(Vec::new()), widths: Vec::new() }
+impl WatchTable {
+    fn new(kind: ObjectKind, style: PrintOptions) -> WatchTable {
+        WatchTable { style, kind, first: Some(Vec::new()), widths: Vec::new() }
     }
 
-    fn row(&mut self, out: &mut Out, object: &Object, removed: bool) -> std::io::Result<()> {
+    fn row(&mut self, out: &mut Printer, object: &Object, removed: bool) -> std::io::Result<()> {
         if let Some(first) = self.first.as_mut() {
             if !removed {
                 first.push(object.clone());
             }
             return Ok(());
         }
-        let style = Style { now_ms: now_ms(), ..self.style };
-        let mut cells = table::row(object, style.format == Format::Wide, style.now_ms);
+        let style = PrintOptions { now_ms: unix_ms(), ..self.style };
+        let mut cells = render::row(object, style.format == Format::Wide, style.now_ms);
         if removed && let Some(name) = cells.first_mut() {
             name.push_str(" (removed)");
         }
@@ -221,15 +268,15 @@ impl Columns {
         out.line(table::padded(&cells, &self.widths))
     }
 
-    fn flush(&mut self, out: &mut Out) -> std::io::Result<()> {
+    fn flush(&mut self, out: &mut Printer) -> std::io::Result<()> {
         let Some(first) = self.first.take() else { return Ok(()) };
         let wide = self.style.format == Format::Wide;
-        let heading = table::heading(self.kind, wide);
-        let rows: Vec<_> = first.iter().map(|object| table::row(object, wide, self.style.now_ms)).collect();
+        let heading = render::heading(self.kind, wide);
+        let rows: Vec<_> = first.iter().map(|object| render::row(object, wide, self.style.now_ms)).collect();
         let titles = heading.iter().map(|title| (*title).to_owned()).collect();
         self.widths = table::widths(&[], rows.iter().chain(std::iter::once(&titles)));
         if !first.is_empty() {
-            return out.bytes(table::render(&first, self.style).as_bytes());
+            return out.bytes(render::table(&first, self.style).as_bytes());
         }
         out.bytes(table::plain(if self.style.headers { &heading } else { &[] }, rows).as_bytes())
     }

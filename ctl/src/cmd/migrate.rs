@@ -1,19 +1,20 @@
-//! `migrate` moves running tasks to other nodes, `cancel` cancels such a move.
+//! `migrate` and `cancel`: start and cancel live migrations of running tasks.
 
 mod aborted;
-mod begin;
+mod dry_run;
 pub(super) mod follow;
-mod rehearse;
+mod start;
 
-use super::{INTERRUPTED, request_id, style};
+use super::{EXIT_INTERRUPTED, request_id, style};
 use crate::client::Client;
-use crate::error::{CallError, Refusal, Usage};
-use crate::object::{self, Kind, Object, bare};
-use crate::output::{Format, Out};
+use crate::error::{CallError, Refusal, UsageError};
+use crate::object::{self, Object, ObjectKind, bare_name};
+use crate::output::{Format, Printer};
+use crate::wait::WaitFlags;
 use clap::ValueEnum;
 use dray_model::resources::{MemoryBytes, QuantityError};
 use dray_model::validate::{BANDWIDTH_MIN, Violation};
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::status::details;
 use dray_proto::v1::migrations_client::MigrationsClient;
 use dray_proto::v1::{self as wire, CancelMigrationRequest, Migration, MigrationPolicy};
@@ -23,123 +24,136 @@ use tonic::Status;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl migrate redis-0 --to node-2 --wait    move a task, and show each phase
-  clusterctl migrate redis-0                       let the scheduler choose the node
+  # Migrate a task to node-2 and show its progress
+  clusterctl migrate redis-0 --to node-2
+
+  # Let the scheduler choose the target node
+  clusterctl migrate redis-0
+
+  # Check for blockers and estimate the freeze time
   clusterctl migrate redis-0 --to node-2 --dry-run
-                                                   check whether the task can move, and how long it would pause
-  clusterctl migrate web-0 db-0 --group --wait     move both tasks together, or none of them
+
+  # Migrate tasks as a group: either all of them migrate or none does
+  clusterctl migrate web-0 db-0 --group
   clusterctl migrate -l app=shop --group --to node-2
+
+  # Use pre-copy and aim for at most 50ms of downtime
   clusterctl migrate redis-0 --mode precopy --downtime-budget 50ms
+
+  # Copy at up to 50Mi per second, and force the migration after 30 minutes
   clusterctl migrate redis-0 --copy-timeout 30m --on-timeout force --bandwidth 50Mi
-  clusterctl migrate redis-0 --to node-2 --wait -o json
 
-The flags --mode, --downtime-budget, --copy-timeout, --on-timeout and --bandwidth override the
-`migration` settings of the workload for this move. docs/migration.md explains them.
+  # Print the result as JSON
+  clusterctl migrate redis-0 --to node-2 -o json
 
-Each node takes part in a few moves at a time, so a migration may have to wait for its turn.
-`clusterctl get migrations -w` shows all migrations. `clusterctl cancel` cancels one.
+--mode, --downtime-budget, --copy-timeout, --on-timeout and --bandwidth override the workload's
+`migration` settings for this migration. See docs/migration.md.
 
-If you name several tasks without --group, each moves by itself. If one is refused, the others move
-all the same, and the exit code is 1.
+Each node handles a limited number of concurrent migrations, so a migration may be queued. Use
+`clusterctl get migrations -w` to watch migrations and `clusterctl cancel` to cancel one.
 
-With --wait, the exit code is 1 if a migration was aborted; the task then runs on its old node.
-Ctrl-C only ends the waiting; the migration continues.";
+Without --group, tasks are migrated independently. If a migration is rejected, the others still
+start and the exit code is 1.
 
-/// The arguments of `migrate`.
+The exit code is 1 if a migration is aborted; the task then keeps running on its source
+node. Ctrl-C only stops waiting; the migration continues.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The tasks
+    /// Tasks to migrate
     #[arg(value_name = "TASK", required_unless_present = "selector")]
     tasks: Vec<String>,
-    /// Move the running tasks with these labels: key=value, key!=value, key, !key, 'key in (a,b)', separated by commas
+    /// Migrate the running tasks that match a label selector: a comma-separated list of key=value,
+    /// key!=value, key, !key or 'key in (a,b)'
     #[arg(short = 'l', long, value_name = "LABELS", conflicts_with = "tasks")]
     selector: Option<String>,
-    /// The node to move to; if not given, the scheduler chooses one
+    /// Target node (default: chosen by the scheduler)
     #[arg(long, value_name = "NODE", default_value = "", hide_default_value = true)]
     to: String,
-    /// Move all tasks together, or none of them
+    /// Migrate the tasks as a group: either all of them migrate or none does
     #[arg(short, long)]
     group: bool,
     #[command(flatten)]
-    terms: TermsArgs,
-    /// Wait until the migrations have ended, and show their progress
-    #[arg(short, long)]
-    wait: bool,
-    /// Check whether the tasks can move, and how long they would pause; change nothing
+    params: MigrationParamsArgs,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Check for blockers and estimate the freeze time without migrating
     #[arg(long)]
     dry_run: bool,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
 /// The flags that override a workload's `migration` settings.
 #[derive(Debug, clap::Args)]
-struct TermsArgs {
-    /// How to copy the memory
+struct MigrationParamsArgs {
+    /// Memory transfer mode
     #[arg(long, value_enum)]
     mode: Option<Mode>,
-    /// How long the task may pause; it is frozen when a shorter pause is expected: 50ms, 1s
-    #[arg(long, value_name = "DURATION", value_parser = some_time)]
+    /// Target downtime, such as 50ms or 1s. The task is frozen once the estimated freeze time is below this
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
     downtime_budget: Option<Duration>,
-    /// How long copying may take before the pause: 30s, 10m
-    #[arg(long, value_name = "DURATION", value_parser = some_time)]
+    /// Maximum time to spend copying before the freeze, such as 30s or 10m
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
     copy_timeout: Option<Duration>,
-    /// What to do if copying takes longer
+    /// Action to take when --copy-timeout expires
     #[arg(long, value_enum)]
     on_timeout: Option<OnTimeout>,
-    /// How many bytes per second to send at most while the task runs: 50Mi
-    #[arg(long, value_name = "BYTES", value_parser = some_bandwidth)]
+    /// Bandwidth limit in bytes per second while the task is running, such as 50Mi
+    #[arg(long, value_name = "BYTES", value_parser = parse_bandwidth)]
     bandwidth: Option<MemoryBytes>,
-    /// What to compare between the nodes before the migration commits
+    /// What to verify on the target node before the migration commits
     #[arg(long, value_enum)]
     verify: Option<Verification>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Verification {
-    /// The kernel's state of the processes
+    /// Compare the kernel state of the restored processes with that of the originals
     State,
-    /// Also checksums of all memory, files and volumes; the task is frozen while both nodes read them
+    /// Also compare checksums of all memory, files and volumes on the source and target nodes. The task stays
+    /// frozen while both nodes read them
     Contents,
 }
 
-/// Reads a time of at least 1 ms. In a request, zero means that the workload's own setting counts.
-fn some_time(text: &str) -> Result<Duration, String> {
+/// Parses a duration of at least 1 ms. Zero is rejected because in a request it means "use the workload's
+/// setting".
+fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    if time.as_millis() == 0 { Err("use 1ms or more".into()) } else { Ok(time) }
+    if time.as_millis() == 0 { Err("must be at least 1ms".into()) } else { Ok(time) }
 }
 
-fn some_bandwidth(text: &str) -> Result<MemoryBytes, String> {
+fn parse_bandwidth(text: &str) -> Result<MemoryBytes, String> {
     let bandwidth: MemoryBytes = text.parse().map_err(|error: QuantityError| error.to_string())?;
-    if bandwidth.0 < BANDWIDTH_MIN { Err("use 1Mi or more".into()) } else { Ok(bandwidth) }
+    if bandwidth.0 < BANDWIDTH_MIN { Err("must be at least 1Mi".into()) } else { Ok(bandwidth) }
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Mode {
-    /// Choose the best mode that both nodes can do
+    /// Use the best memory transfer mode that both the source and the target node support
     Auto,
-    /// Copy while the task runs, then pause it for the rest
+    /// Copy memory while the task runs, then freeze it to copy the remainder
     Precopy,
-    /// Pause the task while everything is copied
+    /// Freeze the task while all memory is copied
     Stopcopy,
-    /// Copy once, move the task, and fetch the rest while it runs on the target. If the
-    /// source is lost before all is fetched, the task loses its memory and is restarted
+    /// Copy memory once, resume the task on the target, then fetch the remaining pages. If the source fails
+    /// before they are all fetched, the task loses its memory and is restarted
     Postcopy,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum OnTimeout {
-    /// Cancel the migration; the task stays on its node
+    /// Cancel the migration, leaving the task on its current node
     Cancel,
-    /// Pause the task for as long as copying the rest takes
+    /// Freeze the task for as long as it takes to copy the remaining data, even beyond the downtime budget
     Force,
-    /// Move the task, and fetch the rest while it runs on the target: see --mode
+    /// Switch to post-copy: resume the task on the target and fetch the remaining pages (see --mode)
     Postcopy,
 }
 
-impl TermsArgs {
+impl MigrationParamsArgs {
     fn policy(&self) -> MigrationPolicy {
         let millis = |time: Option<Duration>| {
             time.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
@@ -171,20 +185,21 @@ impl TermsArgs {
     }
 }
 
-/// Replaces the names of fields in a refusal by those of the flags that set them.
-fn by_flag(error: CallError) -> CallError {
+/// Replaces the API field names in a migration's validation error with the corresponding flags, such as
+/// `--mode` for `policy.mode`.
+fn with_flag_names(error: CallError) -> CallError {
     let CallError::Refused(Refusal(status)) = &error else { return error };
     let named = details(status).violations.into_iter();
     let violations: Vec<_> =
-        named.map(|v| Violation { field: flag(&v.field).to_owned(), problem: v.problem }).collect();
+        named.map(|v| Violation { field: flag_for_field(&v.field).to_owned(), problem: v.problem }).collect();
     if violations.is_empty() {
         error
     } else {
-        CallError::Refused(Status::from(Invalid { violations }).into())
+        CallError::Refused(Status::from(ValidationError { violations }).into())
     }
 }
 
-fn flag(field: &str) -> &str {
+fn flag_for_field(field: &str) -> &str {
     match field {
         "policy.mode" => "--mode",
         "policy.downtimeBudget" => "--downtime-budget",
@@ -199,113 +214,122 @@ const CANCEL_EXAMPLES: &str = "\
 Examples:
   clusterctl cancel m-3
 
-The task of a cancelled migration stays on its node. A migration can be cancelled until it is
-committed, also while it waits for its turn. If the migration belongs to a group, all migrations of
-the group are cancelled.";
+The task stays on its current node. A migration can be canceled at any time before it commits,
+including while it is queued. Canceling a migration in a group cancels the whole group.";
 
-/// The arguments of `cancel`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = CANCEL_EXAMPLES)]
 pub(crate) struct CancelArgs {
-    /// The migration
+    /// Migration to cancel
     #[arg(value_name = "MIGRATION")]
     migration: String,
 }
 
-/// Runs `migrate`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let target = bare(Kind::Node, &args.to)?;
+/// Runs `clusterctl migrate`.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let target = bare_name(ObjectKind::Node, &args.to)?;
     let tasks = tasks(args, &target, client).await?;
     if tasks.is_empty() {
-        out.note(format_args!("all of these tasks run on {target} already"));
+        out.note(format_args!("all selected tasks are already running on {target}"));
         return show(args, Vec::new(), out);
     }
     if args.dry_run {
-        return rehearse::run(args, &tasks, &target, client, out).await;
+        return dry_run::run(args, &tasks, &target, client, out).await;
     }
-    let begun = begin::begin(args, &tasks, &target, client).await?;
-    begun.warn(out);
-    let all_begun = begun.refused.is_empty();
-    let ended = follow_or_show(args, begun.migrations, client, out).await?;
-    Ok(if all_begun { ended } else { ExitCode::FAILURE })
+    let started = start::start_migrations(args, &tasks, &target, client).await?;
+    started.warn(out);
+    let all_started = started.refused.is_empty();
+    let ended = follow_or_show(args, started.migrations, client, out).await?;
+    Ok(if all_started { ended } else { ExitCode::FAILURE })
 }
 
 async fn follow_or_show(
     args: &Args,
     migrations: Vec<Migration>,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let quiet = !args.output.is_for_people();
-    let follows = args.wait && !migrations.is_empty();
+    let quiet = !args.output.is_human_readable();
+    let follows = args.wait.is_enabled() && !migrations.is_empty();
     if quiet && !follows {
         return show(args, migrations, out);
     }
     if !quiet {
         for migration in &migrations {
-            let begun = if args.wait { "" } else { " begun" };
-            out.line(format_args!("migration/{}{begun}: {}", migration.name, path(migration)))?;
+            let begun = if args.wait.is_enabled() { "" } else { " started" };
+            out.line(format_args!("migration/{}{begun}: {}", migration.name, format_route(migration)))?;
         }
     }
     if follows { follow(args, &migrations, client, out).await } else { Ok(ExitCode::SUCCESS) }
 }
 
-/// Shows the progress of migrations to their end, and then the results.
+/// Shows the progress of migrations until they finish, then prints the results.
 async fn follow(
     args: &Args,
     begun: &[Migration],
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let Some(ended) = follow::until_ended(begun, client, out).await? else {
-        return Ok(ExitCode::from(INTERRUPTED));
+    let Some(ended) = follow::wait_until_finished(begun, client, out).await? else {
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     let code = follow::exit_code(&ended);
     match args.output {
-        Format::Table | Format::Wide => follow::sum_up(client, &ended, args.output, out).await?,
-        Format::Json | Format::Yaml | Format::Name => drop(show(args, ended, out)?),
+        Format::Table | Format::Wide => follow::print_summaries(client, &ended, args.output, out).await?,
+        Format::Data(_) | Format::Name => drop(show(args, ended, out)?),
     }
     Ok(code)
 }
 
-fn show(args: &Args, migrations: Vec<Migration>, out: &mut Out) -> anyhow::Result<ExitCode> {
+fn show(args: &Args, migrations: Vec<Migration>, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let objects: Vec<Object> = migrations.into_iter().map(Object::Migration).collect();
     out.objects(&objects, style(args.output), objects.len() == 1)?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// The names of the tasks to move. With labels, these are the tasks that run on other nodes than the target.
+/// Returns the names of the tasks to migrate. A label selector matches only running tasks that aren't already
+/// on the target node.
 async fn tasks(args: &Args, target: &str, client: &Client) -> anyhow::Result<Vec<String>> {
     let Some(selector) = &args.selector else {
-        return Ok(args.tasks.iter().map(|task| bare(Kind::Task, task)).collect::<Result<_, _>>()?);
+        return Ok(args
+            .tasks
+            .iter()
+            .map(|task| bare_name(ObjectKind::Task, task))
+            .collect::<Result<_, _>>()?);
     };
-    let mut running = object::list(client, Kind::Task, selector).await?;
+    let mut running = object::list(client, ObjectKind::Task, selector).await?;
     running.retain(|object| matches!(object, Object::Task(task) if task.phase() == wire::TaskPhase::Running));
     if running.is_empty() {
-        return Err(Usage(format!("no task with labels {selector} runs")).into());
+        return Err(UsageError(format!("no running tasks match the selector {selector}")).into());
     }
     let elsewhere = |object: &Object| matches!(object, Object::Task(task) if task.node != target);
     Ok(running.iter().filter(|object| elsewhere(object)).map(|object| object.name()).collect())
 }
 
-/// Says what a migration moves: `redis-0 from node-1 to node-2`.
-fn path(migration: &Migration) -> String {
+/// Formats a migration's task and nodes: `redis-0 from node-1 to node-2`.
+fn format_route(migration: &Migration) -> String {
     let group = if migration.group.is_empty() { String::new() } else { format!(" in {}", migration.group) };
     format!("{} from {} to {}{group}", migration.task, migration.source, migration.target)
 }
 
-/// Runs `cancel`.
-pub(crate) async fn cancel(args: &CancelArgs, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let request =
-        CancelMigrationRequest { name: bare(Kind::Migration, &args.migration)?, request_id: request_id() };
+/// Runs `clusterctl cancel`.
+pub(crate) async fn cancel(
+    args: &CancelArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let request = CancelMigrationRequest {
+        name: bare_name(ObjectKind::Migration, &args.migration)?,
+        request_id: request_id(),
+    };
     let cancel = async |channel| MigrationsClient::new(channel).cancel(request.clone()).await;
     let migration = client.call(cancel).await?;
     out.line(format_args!(
-        "migration/{} cancelled; {} stays on {}",
+        "migration/{} canceled; {} stays on {}",
         migration.name, migration.task, migration.source
     ))?;
     if !migration.group.is_empty() {
-        out.note(format_args!("all other migrations of {} are cancelled, too", migration.group));
+        out.note(format_args!("the other migrations in group {} were also canceled", migration.group));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,10 +1,11 @@
-//! `pause` and `unpause`: freeze all processes of tasks, and let them run again.
+//! `pause` and `unpause`: freeze and thaw all processes of tasks.
 
-use super::wait::until;
-use super::{request_id, style, within};
+use super::wait::wait_for_tasks;
+use super::{request_id, style};
 use crate::client::Client;
-use crate::object::{Kind, Object, bare};
-use crate::output::{Format, Out};
+use crate::object::{Object, ObjectKind, bare_name};
+use crate::output::{Format, Printer};
+use crate::wait::with_timeout;
 use anyhow::{Context, ensure};
 use dray_proto::v1::tasks_client::TasksClient;
 use dray_proto::v1::{PauseTaskRequest, Task};
@@ -15,59 +16,64 @@ Examples:
   clusterctl pause web-0 web-1
   clusterctl unpause web-0 web-1
 
-A paused task keeps its memory and its connections, and uses no processor. It isn't ready, so its
-workload's name leads to other tasks, and it isn't probed. It doesn't move: a drain waits for it.
-The pause ends when the task is stopped, replaced or started again.";
+A paused task keeps its memory and connections but uses no CPU. It is not ready, so its workload's
+name resolves to other tasks, and its health checks are suspended. It cannot be migrated, so a drain
+waits for it. Stopping, replacing or restarting a task also clears the pause.";
 
-/// The arguments of `pause` and `unpause`.
+/// Arguments shared by `pause` and `unpause`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The tasks
+    /// Task names
     #[arg(required = true, value_name = "TASK")]
     tasks: Vec<String>,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
-/// Runs `pause` or `unpause`.
+/// Runs `clusterctl pause` or `clusterctl unpause`.
 pub(crate) async fn run(
     args: &Args,
     paused: bool,
     client: &Client,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let mut tasks = Vec::new();
     for name in &args.tasks {
-        let task = set(client, &bare(Kind::Task, name)?, paused, out).await?;
-        if args.output.is_for_people() {
+        let task = set_paused(client, &bare_name(ObjectKind::Task, name)?, paused, out).await?;
+        if args.output.is_human_readable() {
             out.line(format_args!("task/{} {}", task.id, if paused { "paused" } else { "unpaused" }))?;
         }
         tasks.push(Object::Task(task));
     }
-    if !args.output.is_for_people() {
+    if !args.output.is_human_readable() {
         out.objects(&tasks, style(args.output), tasks.len() == 1)?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Pauses or unpauses a task, and waits until its node has done that.
-pub(super) async fn set(client: &Client, name: &str, paused: bool, out: &mut Out) -> anyhow::Result<Task> {
+/// Pauses or unpauses a task, and waits until its node has applied the change.
+pub(super) async fn set_paused(
+    client: &Client,
+    name: &str,
+    paused: bool,
+    out: &mut Printer,
+) -> anyhow::Result<Task> {
     let request =
         PauseTaskRequest { name: name.into(), paused, request_id: request_id(), validate_only: false };
     let task = client.call(async |channel| TasksClient::new(channel).pause(request.clone()).await).await?;
     let judge = |_: &Task, now: Option<&Task>| {
-        let now = now.with_context(|| format!("{name} was removed meanwhile"))?;
+        let now = now.with_context(|| format!("task {name} was deleted while waiting"))?;
         ensure!(
-            now.pause_wanted == paused,
-            "{name} has ended meanwhile, or somebody else has paused or unpaused it"
+            now.pause_requested == paused,
+            "task {name} has exited, or was paused or unpaused by another request"
         );
         Ok((now.paused == paused).then(|| now.clone()))
     };
-    let mut done = within(client, "waiting for the task's node", out, async |out| {
-        until(client, &[task], judge, out).await
+    let mut done = with_timeout(client, "waiting for the task's node", out, async |out| {
+        wait_for_tasks(client, &[task], judge, out).await
     })
     .await?;
-    done.pop().context("no task was watched")
+    done.pop().context("the watch returned no task")
 }

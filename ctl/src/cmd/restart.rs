@@ -1,10 +1,11 @@
-//! `restart`: replaces the tasks of a workload by new ones of the same template, one after the other.
+//! `restart`: performs a rolling restart of a workload's tasks, with an unchanged template.
 
-use super::waiting::{Wanted, until_ready};
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
-use crate::object::{self, Kind, Object};
-use crate::output::Out;
+use crate::object::{self, Object, ObjectKind};
+use crate::output::Printer;
+use crate::wait::WaitFlags;
+use crate::wait::{WaitGoal, wait_until_ready};
 use dray_model::image::PullPolicy;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use dray_proto::v1::{self as wire, RestartWorkloadRequest};
@@ -12,29 +13,30 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Restart a workload
   clusterctl restart redis
-  clusterctl restart redis web --wait
 
-Each task is stopped and started again from its image. The next task follows when all others run. A task
-loses its memory and its files, and keeps its volumes, its name and its IP address.";
+  # Restart two workloads and wait until they are ready
+  clusterctl restart redis web
 
-/// The arguments of `restart`.
+Each task is stopped and recreated from its image; the next one follows once all others are running.
+A task loses its memory and filesystem changes, but keeps its volumes, name and IP address.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The workloads
+    /// Workloads to restart
     #[arg(required = true, value_name = "WORKLOAD")]
     target: Vec<String>,
-    /// Wait until all new tasks are ready
-    #[arg(long)]
-    wait: bool,
-    /// Check everything, change nothing
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Runs `restart`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+/// Runs `clusterctl restart`.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mut wanted = Vec::new();
     for name in &workloads(&args.target, "restarted")? {
         if !args.dry_run {
@@ -47,22 +49,25 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
             validate_only: args.dry_run,
         };
         let restart = async |channel| WorkloadsClient::new(channel).restart(request.clone()).await;
-        wanted.push(Wanted::of(&client.call(restart).await?));
+        wanted.push(WaitGoal::for_workload(&client.call(restart).await?));
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} restarting{dry}"))?;
     }
-    if args.wait && !args.dry_run {
-        until_ready(client, wanted, out).await?;
+    if args.wait.is_enabled() && !args.dry_run {
+        wait_until_ready(client, wanted, out).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Pulls those images of a workload that have `pullPolicy: always`.
-async fn pull(client: &Client, name: &str, out: &mut Out) -> anyhow::Result<()> {
-    let Object::Workload(workload) = object::get(client, Kind::Workload, name).await? else { return Ok(()) };
+/// Pulls the images of the workload's containers that have `imagePullPolicy: always`.
+async fn pull(client: &Client, name: &str, out: &mut Printer) -> anyhow::Result<()> {
+    let Object::Workload(workload) = object::get(client, ObjectKind::Workload, name).await? else {
+        return Ok(());
+    };
     let template = workload.spec.and_then(|spec| spec.template).unwrap_or_default();
-    for container in template.containers.iter().filter(|c| c.pull_policy() == wire::PullPolicy::Always) {
-        super::image::ensure(client, &container.image, PullPolicy::Always, out).await?;
+    for container in template.containers.iter().filter(|c| c.image_pull_policy() == wire::PullPolicy::Always)
+    {
+        super::image::ensure_image(client, &container.image, PullPolicy::Always, out).await?;
     }
     Ok(())
 }

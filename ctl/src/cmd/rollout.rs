@@ -1,45 +1,54 @@
-//! `rollout`: follows the update of a workload, holds it up, and goes back to an earlier revision.
+//! `rollout`: watches, pauses, resumes and rolls back the rolling update of a workload.
 
-use super::waiting::{Wanted, until_ready, why_failed};
-use super::{dry_suffix, request_id, workloads};
+use super::{dry_suffix, request_id, restart, workloads};
 use crate::client::Client;
 use crate::error::CallError;
-use crate::object::{self, Kind, Object, is_job, runs};
-use crate::output::Out;
+use crate::object::{self, Object, ObjectKind, is_job, runs};
+use crate::output::Printer;
 use crate::output::table::plain;
-use crate::output::text::{age, now_ms};
+use crate::output::text::age;
+use crate::wait::{WaitFlags, WaitGoal, format_failure, wait_until_ready};
 use clap::Subcommand;
+use dray_linux::clock::unix_ms;
 use dray_proto::v1::workloads_client::WorkloadsClient;
-use dray_proto::v1::{HoldUpdateRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload};
+use dray_proto::v1::{PauseUpdateRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload};
 use std::process::ExitCode;
 
 const STATUS_EXAMPLES: &str = "\
 Examples:
-  clusterctl rollout status web                  wait until all tasks are ready
+  # Wait until all tasks are ready
+  clusterctl rollout status web
+
+  # Wait at most 5 minutes
   clusterctl rollout status web --timeout 5m
 
-Exit code 1 if the newest revision that somebody has applied has failed. Then its last lines are shown.";
+If the most recently applied revision failed, its last log lines are printed and the exit code is 1.";
 
 const HISTORY_EXAMPLES: &str = "\
 Examples:
   clusterctl rollout history web
 
-The last ten revisions are known. `clusterctl rollout undo web --to N` goes back to one of them.";
+The last 10 revisions are kept. To roll back to one, run `clusterctl rollout undo web --to N`.";
 
 const UNDO_EXAMPLES: &str = "\
 Examples:
-  clusterctl rollout undo web --wait             go back to the revision before
+  # Roll back to the previous revision and wait
+  clusterctl rollout undo web
+
+  # Roll back to revision 3
   clusterctl rollout undo web --to 3
 
-The tasks run the same content of the image as then, also if its name means another one by now. Tasks that
-run it already go on.";
+The rollback uses the image digest of that revision, even if the tag has changed since. Tasks that
+already run that revision are not restarted.";
 
-const HOLD_EXAMPLES: &str = "\
+const PAUSE_EXAMPLES: &str = "\
 Examples:
-  clusterctl rollout pause web                   replace no more tasks for now
-  clusterctl rollout resume web                  go on";
+  # Stop replacing tasks
+  clusterctl rollout pause web
 
-/// The arguments of `rollout`.
+  # Continue the rollout
+  clusterctl rollout resume web";
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -48,80 +57,83 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Wait until the update is through, and say whether it has worked
+    /// Wait for a rollout to finish and report the result
     #[command(after_help = STATUS_EXAMPLES)]
     Status {
-        /// The workload
+        /// Workload name
         workload: String,
     },
-    /// List the latest revisions, and why some have failed
+    /// List recent revisions and the reasons for failed ones
     #[command(after_help = HISTORY_EXAMPLES)]
     History {
-        /// The workload
+        /// Workload name
         workload: String,
     },
-    /// Go back to an earlier revision
+    /// Roll back to a previous revision
     #[command(after_help = UNDO_EXAMPLES)]
-    Undo(Undo),
-    /// Replace no more tasks for now
-    #[command(after_help = HOLD_EXAMPLES)]
+    Undo(UndoArgs),
+    /// Replace all tasks of a workload by a rolling update, like `clusterctl restart`
+    Restart(restart::Args),
+    /// Pause a rollout
+    #[command(after_help = PAUSE_EXAMPLES)]
     Pause {
-        /// The workload
+        /// Workload name
         workload: String,
     },
-    /// Let a paused update go on
-    #[command(after_help = HOLD_EXAMPLES)]
+    /// Resume a paused rollout
+    #[command(after_help = PAUSE_EXAMPLES)]
     Resume {
-        /// The workload
+        /// Workload name
         workload: String,
     },
 }
 
 #[derive(Debug, clap::Args)]
-struct Undo {
-    /// The workload
+struct UndoArgs {
+    /// Workload name
     workload: String,
-    /// The revision to go back to; without it the last one that was another and hasn't failed
+    /// Revision to roll back to (default: the latest one that differs from the current one and did not fail)
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
-    /// Wait until all tasks are ready
-    #[arg(long)]
-    wait: bool,
-    /// Check everything, change nothing
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Runs a command of `rollout`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+/// Runs a `clusterctl rollout` subcommand.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { workload } => {
             let found = find(client, workload).await?;
-            until_ready(client, vec![Wanted::last_asked_for(&found)], out).await?;
+            wait_until_ready(client, vec![WaitGoal::last_applied(&found)], out).await?;
         }
         Command::History { workload } => history(&find(client, workload).await?, out)?,
+        Command::Restart(args) => return restart::run(args, client, out).await,
         Command::Undo(args) => undo(args, client, out).await?,
-        Command::Pause { workload } => hold(workload, true, client, out).await?,
-        Command::Resume { workload } => hold(workload, false, client, out).await?,
+        Command::Pause { workload } => set_paused(workload, true, client, out).await?,
+        Command::Resume { workload } => set_paused(workload, false, client, out).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// The name of the one workload that is meant.
-fn name(word: &str, done: &str) -> anyhow::Result<String> {
-    Ok(workloads(&[word.to_owned()], done)?.remove(0))
+/// Parses a single workload name. `done` is the past participle, such as "paused", for the error message if
+/// the argument names another kind of object.
+fn workload_name(arg: &str, done: &str) -> anyhow::Result<String> {
+    Ok(workloads(&[arg.to_owned()], done)?.remove(0))
 }
 
-async fn find(client: &Client, word: &str) -> anyhow::Result<Workload> {
-    match object::get(client, Kind::Workload, &name(word, "updated")?).await? {
+async fn find(client: &Client, arg: &str) -> anyhow::Result<Workload> {
+    match object::get(client, ObjectKind::Workload, &workload_name(arg, "updated")?).await? {
         Object::Workload(workload) => Ok(workload),
-        other => anyhow::bail!("{} is no workload", other.name()),
+        other => anyhow::bail!("{} is not a workload", other.name()),
     }
 }
 
-async fn undo(args: &Undo, client: &Client, out: &mut Out) -> anyhow::Result<()> {
+async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let request = UndoWorkloadRequest {
-        name: name(&args.workload, "undone")?,
+        name: workload_name(&args.workload, "rolled back")?,
         to: args.to.unwrap_or_default(),
         etag: String::new(),
         request_id: request_id(),
@@ -129,37 +141,37 @@ async fn undo(args: &Undo, client: &Client, out: &mut Out) -> anyhow::Result<()>
     };
     let undo = async |channel| WorkloadsClient::new(channel).undo(request.clone()).await;
     let undone: Workload = client.call(undo).await?;
-    let like = undone.revisions.last().map_or(0, |revision| revision.like);
+    let like = undone.revisions.last().map_or(0, |revision| revision.copy_of);
     let (name, dry) = (&undone.name, dry_suffix(args.dry_run));
     out.line(format_args!(
-        "workload/{name} goes back to revision {like}, as revision {}{dry}",
+        "workload/{name} rolling back to revision {like} (new revision {}){dry}",
         undone.revision
     ))?;
-    if args.wait && !args.dry_run {
-        until_ready(client, vec![Wanted::of(&undone)], out).await?;
+    if args.wait.is_enabled() && !args.dry_run {
+        wait_until_ready(client, vec![WaitGoal::for_workload(&undone)], out).await?;
     }
     Ok(())
 }
 
-async fn hold(word: &str, paused: bool, client: &Client, out: &mut Out) -> anyhow::Result<()> {
-    let name = name(word, if paused { "paused" } else { "resumed" })?;
+async fn set_paused(arg: &str, paused: bool, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+    let name = workload_name(arg, if paused { "paused" } else { "resumed" })?;
     let request =
-        HoldUpdateRequest { name: name.clone(), paused, request_id: request_id(), validate_only: false };
-    let hold = async |channel| WorkloadsClient::new(channel).hold_update(request.clone()).await;
+        PauseUpdateRequest { name: name.clone(), paused, request_id: request_id(), validate_only: false };
+    let hold = async |channel| WorkloadsClient::new(channel).pause_update(request.clone()).await;
     let held: Result<Workload, CallError> = client.call(hold).await;
     held?;
     out.line(format_args!("workload/{name} {}", if paused { "paused" } else { "resumed" }))?;
     Ok(())
 }
 
-fn history(workload: &Workload, out: &mut Out) -> anyhow::Result<()> {
-    let now_ms = now_ms();
+fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
+    let now_ms = unix_ms();
     if is_job(workload) {
         out.bytes(runs(workload, now_ms).as_bytes())?;
         return Ok(());
     }
     if workload.revisions.is_empty() {
-        out.line(format_args!("workload/{} has had no update yet", workload.name))?;
+        out.line(format_args!("workload/{} has no rollout history", workload.name))?;
         return Ok(());
     }
     let row = |known: &Revision| {
@@ -168,37 +180,37 @@ fn history(workload: &Workload, out: &mut Out) -> anyhow::Result<()> {
             age(known.created_ms, now_ms),
             known.image.clone(),
             origin(known),
-            result(workload, known),
+            revision_status(workload, known),
         ]
     };
     let rows = workload.revisions.iter().map(row).collect();
-    out.bytes(plain(&["REVISION", "AGE", "IMAGE", "MADE BY", "RESULT"], rows).as_bytes())?;
-    for failed in workload.revisions.iter().filter(|known| !known.last_words.is_empty()) {
-        out.line(format_args!("\nrevision {}: {}", failed.number, why_failed(failed)))?;
+    out.bytes(plain(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows).as_bytes())?;
+    for failed in workload.revisions.iter().filter(|known| !known.last_logs.is_empty()) {
+        out.line(format_args!("\nrevision {}: {}", failed.number, format_failure(failed)))?;
     }
     Ok(())
 }
 
-/// What has made a revision.
+/// Describes the operation that created a workload revision, such as `apply` or `undo to 3`.
 fn origin(revision: &Revision) -> String {
     match revision.origin() {
         RevisionOrigin::Unspecified => "unknown".into(),
         RevisionOrigin::Apply => "apply".into(),
         RevisionOrigin::Restart => "restart".into(),
-        RevisionOrigin::Undo => format!("undo to {}", revision.like),
-        RevisionOrigin::Rollback => format!("rollback to {}", revision.like),
+        RevisionOrigin::Undo => format!("undo to {}", revision.copy_of),
+        RevisionOrigin::Rollback => format!("rollback to {}", revision.copy_of),
     }
 }
 
-/// What has become of a revision.
-fn result(workload: &Workload, revision: &Revision) -> String {
+/// Describes the rollout status of a workload revision, such as `current`, `replaced` or `in progress`.
+fn revision_status(workload: &Workload, revision: &Revision) -> String {
     match workload.rollout {
         _ if !revision.failed_task.is_empty() => {
             format!("failed: {}: {}", revision.failed_task, revision.failure)
         }
         _ if revision.number < workload.revision => "replaced".into(),
         Some(rollout) if rollout.paused => "paused".into(),
-        Some(_) => "under way".into(),
-        None => "runs".into(),
+        Some(_) => "in progress".into(),
+        None => "current".into(),
     }
 }

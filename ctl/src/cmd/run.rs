@@ -1,18 +1,19 @@
-//! `run`: one task of an image, attached to this terminal as `docker run` does it.
+//! `run`: runs a single task from an image, attached to the terminal like `docker run`.
 //!
-//! The task is a job. It can move while it runs, and its output goes on. With `-i` or `-t` the container waits, and the
-//! command is run in it as by `exec`, so that none of its output is missed and its input can end. With `-d` as well, the
-//! container's first process gets the input and the terminal, for `attach`.
+//! The task is a job, and its output continues across migrations. With `-i` or `-t`, the container only
+//! sleeps and the command runs through `exec`, so that no output is missed and stdin can be closed. If `-d`
+//! is also set, the container's main process gets stdin and the TTY instead, for use with `attach`.
 
 mod docker;
 
-use super::{INTERRUPTED, delete, exec, logs, request_id, unless_interrupted};
+use super::{EXIT_INTERRUPTED, delete, exec, logs, request_id};
 use crate::client::Client;
-use crate::error::Usage;
-use crate::object::{self, Kind, Object, Target, task_status};
-use crate::output::Out;
-use crate::output::progress::Waiting;
-use crate::watch::{Change, Watch};
+use crate::error::UsageError;
+use crate::object::{self, Object, ObjectKind, ObjectSelection, task_status};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use crate::wait::unless_interrupted;
+use crate::watch::{Watch, WatchEvent};
 use anyhow::Context;
 use dray_model::image::PullPolicy;
 use dray_model::resources::{CpuMillis, MemoryBytes, Quantities};
@@ -22,95 +23,104 @@ use std::convert::Infallible;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How long a job that is kept stays after its end.
-const KEPT: Duration = Duration::from_secs(24 * 3600);
+/// How long a finished job created by `clusterctl run` is kept before it is deleted automatically.
+const FINISHED_JOB_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// What a container does in which a command with a terminal runs.
-const WAIT: [&str; 2] = ["sleep", "infinity"];
+/// The container's main command for `clusterctl run -i` or `-t`. It only keeps the container alive, while the
+/// user's command runs through `exec`.
+const IDLE_COMMAND: [&str; 2] = ["sleep", "infinity"];
 
-/// The exit code if the container couldn't be run, as docker has it.
-const NOT_RUN: u8 = 125;
+/// Exit code when the container can't be started, as in `docker run`.
+const EXIT_CANNOT_START: u8 = 125;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Run a command and remove the workload afterwards
   clusterctl run --rm busybox:1 echo hello
-  clusterctl run --rm -it busybox:1 sh                open a shell in a new container
-  clusterctl run -dit --name box busybox:1 sh         a shell that stays; `clusterctl attach box-0`
+
+  # Open a shell in a new container
+  clusterctl run --rm -it busybox:1 sh
+
+  # Start a shell in the background, for `clusterctl attach box-0`
+  clusterctl run -dit --name box busybox:1 sh
+
+  # Set a name and an environment variable
   clusterctl run --name import -e YEAR=2026 shop:2 import-orders
+
+  # Run in the background, and follow with `clusterctl logs -f import-0`
   clusterctl run -d --name import shop:2 import-orders
-                                                      return at once; `clusterctl logs -f import-0`
 
-Everything after the image replaces the image's arguments. clusterctl exits with the exit code of the container.
-Ctrl-C stops the container and deletes it. If it ends by itself, and without --rm, -i and -t, its log is kept for a day:
-`clusterctl logs NAME-0`.";
+Everything after IMAGE replaces the image's default arguments. clusterctl exits with the container's
+exit code. Ctrl-C stops and deletes the container. Without --rm, -i or -t, the logs of a container
+that exits are kept for 24 hours (`clusterctl logs NAME-0`).";
 
-/// The arguments of `run`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Start it, and return at once
+    /// Run the container in the background and print the workload name
     #[arg(short, long)]
     detach: bool,
-    /// Delete it when it has ended
+    /// Automatically remove the workload when the container exits
     #[arg(long)]
     rm: bool,
-    /// The workload's name; chosen after the image if it is left out
+    /// Workload name (default: generated from the image name)
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// A variable; without a value it is taken from here
+    /// Set an environment variable. Without a value, it is taken from the local environment
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
-    /// A file with one variable per line, as for `docker run`
+    /// Read environment variables from a file, one per line
     #[arg(long, value_name = "FILE")]
     env_file: Vec<std::path::PathBuf>,
-    /// The most memory that it may use: 64Mi, 2Gi, or as in Docker 64m, 2g
-    #[arg(short, long, value_name = "SIZE", value_parser = docker::memory)]
+    /// Memory limit, such as 64Mi or 2Gi (Docker units such as 64m and 2g are also accepted)
+    #[arg(short, long, value_name = "SIZE", value_parser = docker::parse_memory)]
     memory: Option<MemoryBytes>,
-    /// How many processors it may use: 500m, 2
+    /// CPU limit, such as 500m or 2
     #[arg(long, value_name = "NUMBER")]
     cpus: Option<CpuMillis>,
-    /// A directory of the node that its operator offers, and where the command sees it
+    /// Bind mount a node directory into the container. The node's configuration must allow the directory
     #[arg(short, long, value_name = "PATH:PATH[:ro]", value_parser = host_path)]
     volume: Vec<wire::HostPath>,
-    /// The directory in which the command begins
+    /// Working directory inside the container
     #[arg(short, long, value_name = "PATH")]
     workdir: Option<String>,
-    /// Run the command as this user of the image, or as this user and group: www-data, 1000, 1000:1000
+    /// User name, UID or UID:GID, such as www-data, 1000 or 1000:1000
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
-    /// When to pull the image: missing, always or never
-    #[arg(long, value_name = "WHEN", default_value = "missing", value_parser = pull_policy)]
+    /// Image pull policy: missing, always or never
+    #[arg(long, value_name = "POLICY", default_value = "missing", value_parser = pull_policy)]
     pull: PullPolicy,
-    /// Run this program instead of the image's
-    #[arg(long, value_name = "PROGRAM")]
+    /// Override the image's entrypoint
+    #[arg(long, value_name = "COMMAND")]
     entrypoint: Option<String>,
-    /// Send standard input to the command
+    /// Pass stdin to the command
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// Give the command a terminal
+    /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
-    /// The image
+    /// Image to run
     #[arg(value_name = "IMAGE")]
     image: String,
-    /// The command's arguments
+    /// Command and arguments, overriding the image's default
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 impl Args {
-    /// Whether the command is run in a container that waits.
+    /// Whether this is an attached `run -i` or `-t`, in which the container only sleeps and the user's
+    /// command runs through `exec`.
     fn is_interactive(&self) -> bool {
         (self.stdin || self.tty) && !self.detach
     }
 }
 
-/// Runs `run`, and exits as the container does.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let name = args.name.clone().unwrap_or_else(|| name_after(&args.image));
-    if let Ok(Object::Workload(_)) = object::get(client, Kind::Workload, &name).await {
-        return Err(Usage(format!(
-            "there is a workload {name} already; choose another --name, or `clusterctl delete {name}`"
+/// Runs `clusterctl run` and returns the container's exit code.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let name = args.name.clone().unwrap_or_else(|| generate_name(&args.image));
+    if let Ok(Object::Workload(_)) = object::get(client, ObjectKind::Workload, &name).await {
+        return Err(UsageError(format!(
+            "workload {name} already exists; choose another --name, or run `clusterctl delete {name}`"
         ))
         .into());
     }
@@ -120,22 +130,25 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         request_id: request_id(),
         ..Default::default()
     };
-    super::image::ensure(client, &args.image, args.pull, out).await?;
+    super::image::ensure_image(client, &args.image, args.pull, out).await?;
     let apply = async |channel| WorkloadsClient::new(channel).apply(request.clone()).await;
     let applied = match client.call(apply).await {
         Err(refusal) if refusal.code() == Some(tonic::Code::InvalidArgument) => {
-            out.warning(format_args!("the container can't be started: {refusal}"));
-            return Ok(ExitCode::from(NOT_RUN));
+            out.warning(format_args!("failed to start the container: {refusal}"));
+            return Ok(ExitCode::from(EXIT_CANNOT_START));
         }
         applied => applied?,
     };
     applied.warnings.iter().for_each(|warning| out.warning(warning));
     if args.detach {
         if let Err(why) =
-            super::within(client, "the start", out, async |out| until_begun(client, &name, out).await).await?
+            crate::wait::with_timeout(client, "waiting for the container to start", out, async |out| {
+                wait_until_started(client, &name, out).await
+            })
+            .await?
         {
-            out.warning(format_args!("the container of workload/{name} can't be started: {why}"));
-            return Ok(ExitCode::from(NOT_RUN));
+            out.warning(format_args!("failed to start the container of workload/{name}: {why}"));
+            return Ok(ExitCode::from(EXIT_CANNOT_START));
         }
         out.line(&name)?;
         return Ok(ExitCode::SUCCESS);
@@ -144,99 +157,108 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     if !matches!(&ended, Ok(Some(_))) || args.rm || args.is_interactive() {
         remove(client, &name, out).await;
     }
-    Ok(ended?.unwrap_or(ExitCode::from(INTERRUPTED)))
+    Ok(ended?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)))
 }
 
-/// Follows the container to its end.
-async fn attach(args: &Args, name: &str, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+/// Streams the container's output until it exits, and returns its exit code.
+async fn attach(args: &Args, name: &str, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let task = format!("{name}-0");
-    if let Err(why) = until_begun(client, name, out).await? {
-        out.warning(format_args!("the container can't be started: {why}"));
-        return Ok(ExitCode::from(NOT_RUN));
+    if let Err(why) = wait_until_started(client, name, out).await? {
+        out.warning(format_args!("failed to start the container: {why}"));
+        return Ok(ExitCode::from(EXIT_CANNOT_START));
     }
     if args.is_interactive() {
         let shell = || vec!["sh".to_owned()];
-        let words: Vec<String> = args.entrypoint.iter().chain(&args.command).cloned().collect();
-        let command = if words.is_empty() { shell() } else { words };
+        let argv: Vec<String> = args.entrypoint.iter().chain(&args.command).cloned().collect();
+        let command = if argv.is_empty() { shell() } else { argv };
         return exec::run(&exec::Args::new(task, command, args.stdin, args.tty), client, out).await;
     }
-    let (follow, mut heard) = (logs::Args::follow(task.clone()), None);
-    // Dropping the watch loses nothing that it has heard.
+    let (follow, mut last_exit) = (logs::Args::follow(task.clone()), None);
+    // Cancel-safe: the watch stores each exit status as soon as it sees it.
     tokio::select! {
         followed = logs::run(&follow, client, out) => followed?,
-        never = hear_exit(client, name, &task, &mut heard) => match never {},
+        never = watch_exit(client, name, &task, &mut last_exit) => match never {},
     };
-    let code = match object::get(client, Kind::Task, &task).await {
+    let code = match object::get(client, ObjectKind::Task, &task).await {
         Ok(Object::Task(ended)) if !ended.suspended.is_empty() => Some(0),
-        Ok(Object::Task(ended)) => ended.last_exit.map(|exit| exit.code).or(heard.map(|exit| exit.code)),
-        Ok(_) => anyhow::bail!("{task} is no task"),
-        Err(error) if error.code() == Some(tonic::Code::NotFound) => heard.map(|exit| exit.code),
+        Ok(Object::Task(ended)) => ended.last_exit.map(|exit| exit.code).or(last_exit.map(|exit| exit.code)),
+        Ok(_) => anyhow::bail!("{task} is not a task"),
+        Err(error) if error.code() == Some(tonic::Code::NotFound) => last_exit.map(|exit| exit.code),
         Err(error) => return Err(error.into()),
     };
     let code = code.with_context(|| {
-        format!("task/{task} was stopped or deleted, and its node hasn't told its exit code")
+        format!("task/{task} was stopped or deleted before its node reported an exit code")
     })?;
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)))
 }
 
-/// Notes how a task ends, because a task that is deleted can't be asked afterwards.
-async fn hear_exit(client: &Client, workload: &str, id: &str, heard: &mut Option<wire::Exit>) -> Infallible {
-    if let Ok(mut tasks) = Watch::of_workloads(client, Kind::Task, vec![workload.to_owned()]).await {
+/// Watches a task and records its exit status, which can't be queried once the task is deleted.
+async fn watch_exit(
+    client: &Client,
+    workload: &str,
+    id: &str,
+    last_exit: &mut Option<wire::Exit>,
+) -> Infallible {
+    if let Ok(mut tasks) = Watch::of_workloads(client, ObjectKind::Task, vec![workload.to_owned()]).await {
         while let Ok(change) = tasks.next().await {
-            if let Change::Now(Object::Task(task)) = change
+            if let WatchEvent::Updated(Object::Task(task)) = change
                 && task.id == id
             {
-                *heard = task.last_exit.or(*heard);
+                *last_exit = task.last_exit.or(*last_exit);
             }
         }
     }
     std::future::pending().await
 }
 
-/// Waits until the container runs or has ended. Returns why not if it can't be started.
-async fn until_begun(client: &Client, name: &str, out: &mut Out) -> anyhow::Result<Result<(), String>> {
-    let mut tasks = Watch::of_workloads(client, Kind::Task, vec![name.to_owned()]).await?;
-    let mut waiting = Waiting::new(out);
+/// Waits until the container is running or has exited. The inner error is the reason it failed to start.
+async fn wait_until_started(
+    client: &Client,
+    name: &str,
+    out: &mut Printer,
+) -> anyhow::Result<Result<(), String>> {
+    let mut tasks = Watch::of_workloads(client, ObjectKind::Task, vec![name.to_owned()]).await?;
+    let mut waiting = Spinner::new(out);
     loop {
-        let Change::Now(Object::Task(task)) = tasks.next().await? else { continue };
+        let WatchEvent::Updated(Object::Task(task)) = tasks.next().await? else { continue };
         match task.phase() {
             TaskPhase::Running | TaskPhase::Exited => return Ok(Ok(())),
             TaskPhase::Failed => return Ok(Err(task.message)),
-            _ => waiting.say(out, waits(&task)),
+            _ => waiting.set_message(out, status_message(&task)),
         }
     }
 }
 
-pub(super) fn waits(task: &Task) -> String {
+pub(super) fn status_message(task: &Task) -> String {
     let why = if task.message.is_empty() { String::new() } else { format!(": {}", task.message) };
     format!("task/{} is {}{why}", task.id, task_status(task))
 }
 
-/// Stops what may still run, and deletes it with its log.
-async fn remove(client: &Client, name: &str, out: &mut Out) {
-    let target = Target { kind: Kind::Workload, names: vec![name.to_owned()] };
-    let how = delete::How { ignore_not_found: true, ..Default::default() };
-    if let Err(error) = delete::quietly(client, &target, how).await {
+/// Deletes the workload, which stops the container and removes its logs. Failure is only a warning.
+async fn remove(client: &Client, name: &str, out: &mut Printer) {
+    let target = ObjectSelection { kind: ObjectKind::Workload, names: vec![name.to_owned()] };
+    let how = delete::DeleteOptions { ignore_not_found: true, ..Default::default() };
+    if let Err(error) = delete::delete_quietly(client, &target, how).await {
         out.warning(format_args!(
-            "workload/{name} may still run; `clusterctl delete {name}` ends it: {error:#}"
+            "failed to delete workload/{name}, which may still be running (run `clusterctl delete {name}`): {error:#}"
         ));
     }
 }
 
 fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
     let limits = Quantities { cpu: args.cpus, memory: args.memory, pids: None };
-    let waits = args.is_interactive();
+    let idle = args.is_interactive();
     let container = wire::Container {
         name: "main".into(),
         image: args.image.clone(),
         stdin: args.stdin && args.detach,
         tty: args.tty && args.detach,
-        command: if waits {
-            WAIT.map(String::from).to_vec()
+        command: if idle {
+            IDLE_COMMAND.map(String::from).to_vec()
         } else {
             args.entrypoint.iter().cloned().collect()
         },
-        args: if waits { Vec::new() } else { args.command.clone() },
+        args: if idle { Vec::new() } else { args.command.clone() },
         env: docker::environment(&args.env_file, &args.env)?,
         working_dir: args.workdir.clone().unwrap_or_default(),
         user: args.user.clone().unwrap_or_default(),
@@ -248,48 +270,49 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
     let template = wire::Template {
         containers: vec![container],
         restart: Some(restart),
-        // A program that is the first in its container and doesn't ask for signals ignores them.
-        stop_signal: if waits { "KILL".into() } else { String::new() },
+        // PID 1 ignores signals for which it has no handler, so `sleep` needs SIGKILL.
+        stop_signal: if idle { "KILL".into() } else { String::new() },
         ..Default::default()
     };
-    // Who follows the container deletes it, and has to hear its exit code first.
-    let kept = if args.rm && args.detach { Duration::ZERO } else { KEPT };
-    let kept = u64::try_from(kept.as_millis()).unwrap_or(u64::MAX);
+    // An attached client deletes the job itself, after it has read the exit code.
+    let ttl_ms = if args.rm && args.detach { Duration::ZERO } else { FINISHED_JOB_TTL };
+    let ttl_ms = u64::try_from(ttl_ms.as_millis()).unwrap_or(u64::MAX);
     Ok(wire::WorkloadSpec {
         kind: WorkloadKind::Job.into(),
         replicas: 1,
         template: Some(template),
-        job: Some(wire::JobPolicy { keep_for_ms: Some(kept), ..Default::default() }),
+        job: Some(wire::JobPolicy { ttl_after_finished_ms: Some(ttl_ms), ..Default::default() }),
         ..Default::default()
     })
 }
 
 fn pull_policy(text: &str) -> Result<PullPolicy, &'static str> {
     match text {
-        "missing" | "ifMissing" => Ok(PullPolicy::IfMissing),
+        "missing" | "ifNotPresent" => Ok(PullPolicy::IfNotPresent),
         "always" => Ok(PullPolicy::Always),
         "never" => Ok(PullPolicy::Never),
-        _ => Err("write missing, always or never"),
+        _ => Err("must be missing, always or never"),
     }
 }
 
 fn host_path(text: &str) -> Result<wire::HostPath, String> {
-    let (path, rest) =
-        text.split_once(':').ok_or("write it as /directory/of/the/node:/directory/of/the/container")?;
+    let (path, rest) = text.split_once(':').ok_or("must be NODE_PATH:CONTAINER_PATH[:ro]")?;
     let (mount_path, read_only) = rest.strip_suffix(":ro").map_or((rest, false), |path| (path, true));
     Ok(wire::HostPath { path: path.into(), mount_path: mount_path.into(), read_only })
 }
 
-pub(super) fn variable(text: &str) -> anyhow::Result<wire::EnvVar> {
+pub(super) fn parse_env_var(text: &str) -> anyhow::Result<wire::EnvVar> {
     let (name, value) = match text.split_once('=') {
         Some((name, value)) => (name, value.to_owned()),
-        None => (text, std::env::var(text).with_context(|| format!("there is no variable {text} here"))?),
+        None => {
+            (text, std::env::var(text).with_context(|| format!("environment variable {text} is not set"))?)
+        }
     };
     Ok(wire::EnvVar { name: name.into(), value, source: None })
 }
 
-/// A new name that says which image it is.
-fn name_after(image: &str) -> String {
+/// Generates a workload name from the image name and a random suffix.
+fn generate_name(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or_default();
     let stem = last.split([':', '@']).next().unwrap_or_default().to_ascii_lowercase();
     let stem: String = stem.chars().filter(char::is_ascii_alphanumeric).take(30).collect();
@@ -302,19 +325,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_says_which_image_it_is() {
+    fn generated_name_starts_with_image_name() {
         for (image, begins) in [
             ("busybox:1", "busybox-"),
             ("registry.example.com:5000/team/My_Shop@sha256:ab", "myshop-"),
             ("", "run-"),
         ] {
-            let name = name_after(image);
+            let name = generate_name(image);
             assert!(name.starts_with(begins) && dray_model::ids::is_label(&name), "{name}");
         }
     }
 
     #[test]
-    fn a_directory_is_named_as_docker_has_it() {
+    fn parses_docker_volume_syntax() {
         let path = |read_only| wire::HostPath { path: "/a".into(), mount_path: "/b".into(), read_only };
         assert_eq!(host_path("/a:/b"), Ok(path(false)));
         assert_eq!(host_path("/a:/b:ro"), Ok(path(true)));
@@ -322,12 +345,12 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_has_a_value_or_is_taken_from_here() {
+    fn env_var_falls_back_to_local_environment() {
         assert_eq!(
-            variable("A=b=c").unwrap(),
+            parse_env_var("A=b=c").unwrap(),
             wire::EnvVar { name: "A".into(), value: "b=c".into(), source: None }
         );
-        assert_eq!(variable("PATH").unwrap().value, std::env::var("PATH").unwrap());
-        assert!(variable("NO_SUCH_VARIABLE").unwrap_err().to_string().contains("NO_SUCH_VARIABLE"));
+        assert_eq!(parse_env_var("PATH").unwrap().value, std::env::var("PATH").unwrap());
+        assert!(parse_env_var("NO_SUCH_VARIABLE").unwrap_err().to_string().contains("NO_SUCH_VARIABLE"));
     }
 }

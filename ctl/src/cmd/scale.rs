@@ -1,40 +1,42 @@
-//! `scale`: changes how many tasks a workload has.
+//! `scale`: sets the number of replicas of a workload.
 
-use super::waiting::{Wanted, until_ready};
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
-use crate::output::Out;
+use crate::output::Printer;
+use crate::wait::WaitFlags;
+use crate::wait::{WaitGoal, wait_until_ready};
 use dray_proto::v1::ScaleWorkloadRequest;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Scale a workload to 3 replicas
   clusterctl scale redis --replicas 3
-  clusterctl scale redis web --replicas 0 --wait       stop all tasks of both workloads
 
-The tasks with the highest numbers are removed first. Their volumes are kept.";
+  # Stop all tasks of two workloads
+  clusterctl scale redis web --replicas 0
 
-/// The arguments of `scale`.
+When scaling down, the highest-numbered tasks are removed first. Their volumes are kept.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The workloads
+    /// Workloads to scale
     #[arg(required = true, value_name = "WORKLOAD")]
     target: Vec<String>,
-    /// How many tasks each workload shall have
+    /// Desired number of replicas
     #[arg(long, value_name = "N")]
     replicas: u32,
-    /// Wait until that many tasks are ready
-    #[arg(long)]
-    wait: bool,
-    /// Check everything, change nothing
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Runs `scale`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+/// Runs `clusterctl scale`.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mut wanted = Vec::new();
     for name in &workloads(&args.target, "scaled")? {
         let request = ScaleWorkloadRequest {
@@ -46,13 +48,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         };
         let scale = async |channel| WorkloadsClient::new(channel).scale(request.clone()).await;
         let scaled = client.call(scale).await?;
-        wanted.push(Wanted::number_of(&scaled));
+        wanted.push(WaitGoal::replica_count(&scaled));
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} scaled to {}{dry}", args.replicas))?;
         scaled.warnings.iter().for_each(|warning| out.warning(format_args!("workload/{name}: {warning}")));
     }
-    if args.wait && !args.dry_run {
-        until_ready(client, wanted, out).await?;
+    if args.wait.is_enabled() && !args.dry_run {
+        wait_until_ready(client, wanted, out).await?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,9 +1,9 @@
-//! `version`: prints the versions of `clusterctl` and of the scheduler that answers.
+//! `version`: prints the client and server versions.
 
 use super::cluster::status;
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::output::{Format, Out};
+use crate::output::{Format, Printer};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -12,16 +12,15 @@ Examples:
   clusterctl version
   clusterctl version -o json";
 
-/// The arguments of `version`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
-/// The documented shape of `version -o json`.
+/// The documented output schema of `version -o json`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct VersionView {
@@ -31,18 +30,17 @@ pub(super) struct VersionView {
 }
 
 impl VersionView {
-    /// The version of this program, and that of a scheduler if one has answered.
+    /// Combines the `clusterctl` version with the scheduler's version, if one responded.
     pub(super) fn of(server: Option<String>) -> VersionView {
         VersionView { client: env!("CARGO_PKG_VERSION").into(), server }
     }
 }
 
-/// Runs `version`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let versions = VersionView::of(server(connection).await.ok());
+/// Runs `clusterctl version`.
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let versions = VersionView::of(server_version(connection).await.ok());
     match args.output {
-        Format::Json => out.json(&versions)?,
-        Format::Yaml => out.yaml(&versions)?,
+        Format::Data(encoding) => out.data(encoding, &versions)?,
         Format::Table | Format::Wide | Format::Name => {
             out.line(format_args!("client {}", versions.client))?;
             let server = versions.server.as_deref().unwrap_or("not reachable");
@@ -52,7 +50,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     Ok(ExitCode::SUCCESS)
 }
 
-/// The version of a scheduler.
-async fn server(connection: &Connection) -> anyhow::Result<String> {
+/// Fetches the version of the first scheduler that responds.
+async fn server_version(connection: &Connection) -> anyhow::Result<String> {
     Ok(status(&Client::new(connection)?).await?.version)
 }

@@ -1,12 +1,12 @@
-//! `wait`: waits until tasks have ended, are ready, or are gone.
+//! `wait`: waits until tasks exit, become ready, or are deleted.
 
-use super::container::Listing;
-use super::within;
 use crate::client::Client;
-use crate::object::{self, Kind, Object, bare};
-use crate::output::Out;
-use crate::output::progress::Waiting;
-use crate::watch::{Change, Watch};
+use crate::object::{self, Object, ObjectKind, bare_name};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use crate::stream::container::ReportFormat;
+use crate::wait::with_timeout;
+use crate::watch::{Watch, WatchEvent};
 use anyhow::{Result, bail};
 use dray_proto::v1::{Task, TaskPhase};
 use serde_json::json;
@@ -16,44 +16,48 @@ use tonic::Code;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl wait import-0                         print the exit code when the container has ended
+  # Wait for a container to exit and print its exit code
+  clusterctl wait import-0
+
+  # Wait up to 2 minutes for a task to become ready
   clusterctl wait db-0 --for ready --timeout 2m
+
+  # Wait for a task to be deleted
   clusterctl wait web-2 --for delete
 
-As `docker wait`, this prints one exit code for each task, and itself exits with 0. A move is no end.
-`clusterctl rollout status` waits for a whole workload.";
+Like `docker wait`, this prints one exit code per task and itself exits with 0. A migration does not
+count as an exit. To wait for a whole workload, use `clusterctl rollout status`.";
 
-/// The arguments of `wait`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The tasks
+    /// Tasks to wait for
     #[arg(required = true, value_name = "TASK")]
     tasks: Vec<String>,
-    /// What to wait for
+    /// Condition to wait for
     #[arg(long = "for", value_enum, default_value_t)]
     condition: Condition,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    output: Listing,
+    output: ReportFormat,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 enum Condition {
-    /// The container has ended, even if it is started again
+    /// The container has exited, even if it is then restarted
     #[default]
     Exit,
-    /// The task runs and can serve
+    /// The task is running and ready
     Ready,
-    /// The task doesn't exist any more
+    /// The task has been deleted
     Delete,
 }
 
-/// Runs `wait`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> Result<ExitCode> {
+/// Runs `clusterctl wait`.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Result<ExitCode> {
     let mut tasks = Vec::new();
     for name in &args.tasks {
-        match object::get(client, Kind::Task, &bare(Kind::Task, name)?).await {
+        match object::get(client, ObjectKind::Task, &bare_name(ObjectKind::Task, name)?).await {
             Ok(Object::Task(task)) => tasks.push(task),
             Err(error) if args.condition != Condition::Delete || error.code() != Some(Code::NotFound) => {
                 return Err(error.into());
@@ -66,10 +70,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> Result<E
         Condition::Ready => Ok(is_ready(first, now)?.then_some(None)),
         Condition::Delete => Ok(now.is_none().then_some(None)),
     };
-    let codes = within(client, "waiting", out, async |out| until(client, &tasks, judge, out).await).await?;
+    let codes = with_timeout(client, "waiting for the condition", out, async |out| {
+        wait_for_tasks(client, &tasks, judge, out).await
+    })
+    .await?;
     match args.output {
-        Listing::Table => codes.iter().flatten().try_for_each(|code| out.line(code))?,
-        Listing::Json => {
+        ReportFormat::Table => codes.iter().flatten().try_for_each(|code| out.line(code))?,
+        ReportFormat::Json => {
             let items =
                 tasks.iter().zip(codes).map(|(task, code)| json!({ "task": task.id, "exitCode": code }));
             out.json(&json!({ "items": items.collect::<Vec<_>>() }))?;
@@ -78,13 +85,14 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> Result<E
     Ok(ExitCode::SUCCESS)
 }
 
-/// The exit code of a container that doesn't run, or that has ended since the `first` look.
+/// Returns the container's exit code if it isn't running, or if it has exited since the initial state
+/// `first`.
 fn exit_code(first: &Task, now: Option<&Task>) -> Result<Option<i32>> {
-    let Some(now) = now else { bail!("{} was removed before its node told an exit code", first.id) };
+    let Some(now) = now else { bail!("task {} was deleted before its node reported an exit code", first.id) };
     let has_ended = matches!(now.phase(), TaskPhase::Exited | TaskPhase::Backoff | TaskPhase::Stopped);
     match now.last_exit {
         Some(exit) if has_ended || now.last_exit != first.last_exit => Ok(Some(exit.code)),
-        None if has_ended => bail!("{} was stopped, and its node has told no exit code", now.id),
+        None if has_ended => bail!("task {} was stopped without a reported exit code", now.id),
         Some(_) | None => Ok(None),
     }
 }
@@ -92,34 +100,37 @@ fn exit_code(first: &Task, now: Option<&Task>) -> Result<Option<i32>> {
 fn is_ready(first: &Task, now: Option<&Task>) -> Result<bool> {
     match now.filter(|now| now.phase() != TaskPhase::Exited) {
         Some(now) => Ok(object::is_ready(now)),
-        None => bail!("{} has ended, and won't become ready", first.id),
+        None => bail!("task {} has exited or was deleted, and will not become ready", first.id),
     }
 }
 
-/// Watches tasks until `judge` has given a result for each. `judge` gets a task as it was at first, and as it is now unless it was
-/// removed.
-pub(super) async fn until<T>(
+/// Watches tasks until `judge` has returned a result for each. `judge` receives a task's initial state and
+/// its current state, which is `None` once the task is deleted.
+pub(super) async fn wait_for_tasks<T>(
     client: &Client,
     tasks: &[Task],
     judge: impl Fn(&Task, Option<&Task>) -> Result<Option<T>>,
-    out: &mut Out,
+    out: &mut Printer,
 ) -> Result<Vec<T>> {
-    let mut watch =
-        Watch::of_workloads(client, Kind::Task, tasks.iter().map(|task| task.workload.clone()).collect())
-            .await?;
-    let mut waiting = Waiting::new(out);
+    let mut watch = Watch::of_workloads(
+        client,
+        ObjectKind::Task,
+        tasks.iter().map(|task| task.workload.clone()).collect(),
+    )
+    .await?;
+    let mut waiting = Spinner::new(out);
     let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
     let (mut known, mut is_synced) = (BTreeMap::new(), false);
     while let Some(open) = results.iter().position(Option::is_none) {
         if let Some(task) = known.get(&tasks[open].id).filter(|_| is_synced) {
-            waiting.say(out, super::run::waits(task));
+            waiting.set_message(out, super::run::status_message(task));
         }
         match watch.next().await? {
-            Change::Now(Object::Task(task)) => drop(known.insert(task.id.clone(), task)),
-            Change::Now(_) => {}
-            Change::Removed(object) => drop(known.remove(&object.name())),
-            Change::Synced => is_synced = true,
-            Change::Restarted => (known, is_synced) = (BTreeMap::new(), false),
+            WatchEvent::Updated(Object::Task(task)) => drop(known.insert(task.id.clone(), task)),
+            WatchEvent::Updated(_) => {}
+            WatchEvent::Removed(object) => drop(known.remove(&object.name())),
+            WatchEvent::Synced => is_synced = true,
+            WatchEvent::Restarted => (known, is_synced) = (BTreeMap::new(), false),
         }
         for (first, result) in
             tasks.iter().zip(&mut results).filter(|(_, result)| is_synced && result.is_none())
@@ -136,7 +147,7 @@ mod tests {
     use TaskPhase::{Exited, Running};
 
     #[test]
-    fn only_a_new_exit_counts_while_the_container_runs() {
+    fn running_container_ignores_previous_exit() {
         let task = |phase: TaskPhase, at_ms: Option<u64>| Task {
             phase: phase.into(),
             last_exit: at_ms.map(|at_ms| dray_proto::v1::Exit { code: 3, at_ms, ..Default::default() }),

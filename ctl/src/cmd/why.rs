@@ -1,10 +1,11 @@
-//! `why`: asks the balancer why a task is where it is, or what it makes of a node.
+//! `clusterctl why`: explains why a task is on its node, or how loaded a node is, as reported by the balancer
+//! (which migrates tasks off overloaded nodes).
 
-use super::container::Listing;
 use crate::client::Client;
-use crate::error::Usage;
-use crate::object::{self, Kind, Target};
-use crate::output::{Out, describe};
+use crate::error::UsageError;
+use crate::object::{self, ObjectKind, ObjectSelection};
+use crate::output::{Printer, describe};
+use crate::stream::container::ReportFormat;
 use dray_proto::v1::ExplainRequest;
 use dray_proto::v1::balancer_client::BalancerClient;
 use dray_proto::v1::explain_request::Subject;
@@ -13,34 +14,43 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl why web-0           why it is on its node, why it waits, migrated or stays
-  clusterctl why node-1          its load, and why its busiest tasks stay or leave
-  clusterctl why task/node-1     a task that has a node's name
+  # Explain why a task is on its node, is pending, or was or was not migrated
+  clusterctl why web-0
 
-Contention and the cost of a migration have one unit: CPUs' worth of waiting. A task migrates when that
-lowers the contention by more than the migration costs. docs/load-balancing.md explains the numbers.";
+  # Explain a node's load, and whether its busiest tasks will be migrated
+  clusterctl why node-1
 
-/// The arguments of `why`.
+  # Select a task that has the same name as a node
+  clusterctl why task/node-1
+
+Contention and migration cost use the same unit: CPUs' worth of waiting time. A task is migrated
+when the reduction in contention exceeds the cost. See docs/load-balancing.md for details.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// A task or a node: `web-0`, `task web-0` or `node/node-1`
+    /// Task or node, as `web-0`, `task web-0` or `node/node-1`
     #[arg(required = true, value_name = "TASK|NODE", num_args = 1..=2)]
     subject: Vec<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    output: Listing,
+    output: ReportFormat,
 }
 
-/// Runs `why`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let subject = match Target::parse_of(Kind::Task, &args.subject)? {
-        Target { kind: Kind::Node, names } if names.len() == 1 => Subject::Node(names.concat()),
-        Target { kind: Kind::Task, names } if names.len() == 1 => {
-            let is_node = args.subject == names && object::get(client, Kind::Node, &names[0]).await.is_ok();
+/// Runs `clusterctl why`.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let subject = match ObjectSelection::parse_with_default_kind(ObjectKind::Task, &args.subject)? {
+        ObjectSelection { kind: ObjectKind::Node, names } if names.len() == 1 => {
+            Subject::Node(names.concat())
+        }
+        ObjectSelection { kind: ObjectKind::Task, names } if names.len() == 1 => {
+            let is_node =
+                args.subject == names && object::get(client, ObjectKind::Node, &names[0]).await.is_ok();
             if is_node { Subject::Node(names.concat()) } else { Subject::Task(names.concat()) }
         }
-        Target { .. } => return Err(Usage("name one task or one node".into()).into()),
+        ObjectSelection { .. } => {
+            return Err(UsageError("exactly one task or node is required".into()).into());
+        }
     };
     let request = ExplainRequest { subject: Some(subject) };
     let all = client
@@ -48,11 +58,11 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         .await?
         .explanations;
     match args.output {
-        Listing::Table => {
+        ReportFormat::Table => {
             let lines: Vec<_> = all.iter().map(|one| (one.topic.as_str(), one.text.clone())).collect();
             out.bytes(describe::fields(&lines).as_bytes())?;
         }
-        Listing::Json => {
+        ReportFormat::Json => {
             let items: Vec<_> =
                 all.iter().map(|one| json!({ "topic": one.topic, "text": one.text })).collect();
             out.json(&json!({ "items": items }))?;

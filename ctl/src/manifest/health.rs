@@ -1,7 +1,8 @@
-//! How manifests write probes: `health: { http: { port: 8080, path: /healthz }, every: 10s }`, or `health: none`.
+//! Manifest syntax of probes: `healthcheck: { http: { port: 8080, path: /healthz }, interval: 10s }`, or
+//! `healthcheck: none`.
 
 use dray_model::duration;
-use dray_model::health::{Check, Health, Probe, Scheme};
+use dray_model::health::{Health, Probe, ProbeCheck, Scheme};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -9,13 +10,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// The word that switches off what the image says.
+/// The `healthcheck` value that disables the container image's built-in health check.
 const NONE: &str = "none";
 
-/// A probe as it is written. Exactly one of the first four fields is set.
+/// A probe as written in a manifest. Exactly one of `http`, `tcp`, `exec` and `grpc` must be set.
 #[derive(Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Written {
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct RawProbe {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     http: Option<Http>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -24,14 +25,14 @@ struct Written {
     exec: Option<Exec>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     grpc: Option<Grpc>,
-    #[serde(default = "every", with = "duration")]
-    every: Duration,
+    #[serde(default = "interval", with = "duration")]
+    interval: Duration,
     #[serde(default = "timeout", with = "duration")]
     timeout: Duration,
-    #[serde(default = "failures")]
-    failures: u32,
-    #[serde(default = "starting", with = "duration")]
-    starting: Duration,
+    #[serde(default = "failure_threshold")]
+    failure_threshold: u32,
+    #[serde(default = "start_period", with = "duration")]
+    start_period: Duration,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -66,75 +67,77 @@ struct Grpc {
     service: String,
 }
 
-fn every() -> Duration {
-    Probe::EVERY
+fn interval() -> Duration {
+    Probe::DEFAULT_INTERVAL
 }
 
 fn timeout() -> Duration {
-    Probe::TIMEOUT
+    Probe::DEFAULT_TIMEOUT
 }
 
-fn failures() -> u32 {
-    Probe::FAILURES
+fn failure_threshold() -> u32 {
+    Probe::DEFAULT_FAILURE_THRESHOLD
 }
 
-fn starting() -> Duration {
-    Probe::STARTING
+fn start_period() -> Duration {
+    Probe::DEFAULT_START_PERIOD
 }
 
 fn root() -> String {
     "/".into()
 }
 
-impl Written {
-    /// The probe; an error if it asks for nothing, or for several things.
-    fn read<E: Error>(self) -> Result<Probe, E> {
-        let Written { http, tcp, exec, grpc, every, timeout, failures, starting } = self;
+impl RawProbe {
+    /// Converts to a [`Probe`]. Fails unless exactly one check type is set.
+    fn into_probe<E: Error>(self) -> Result<Probe, E> {
+        let RawProbe { http, tcp, exec, grpc, interval, timeout, failure_threshold, start_period } = self;
         let http = http.map(|Http { port, path, scheme, headers }| {
-            ("http", Check::Http { port, path, scheme, headers })
+            ("http", ProbeCheck::Http { port, path, scheme, headers })
         });
-        let tcp = tcp.map(|Tcp { port }| ("tcp", Check::Tcp { port }));
-        let exec = exec.map(|Exec { command }| ("exec", Check::Exec { command }));
-        let grpc = grpc.map(|Grpc { port, service }| ("grpc", Check::Grpc { port, service }));
+        let tcp = tcp.map(|Tcp { port }| ("tcp", ProbeCheck::Tcp { port }));
+        let exec = exec.map(|Exec { command }| ("exec", ProbeCheck::Exec { command }));
+        let grpc = grpc.map(|Grpc { port, service }| ("grpc", ProbeCheck::Grpc { port, service }));
         let mut checks = [http, tcp, exec, grpc].into_iter().flatten();
         match (checks.next(), checks.next()) {
-            (Some((_, check)), None) => Ok(Probe { check, every, timeout, failures, starting }),
+            (Some((_, check)), None) => {
+                Ok(Probe { check, interval, timeout, failure_threshold, start_period })
+            }
             (Some((one, _)), Some((other, _))) => Err(E::custom(format!(
-                "has both {one} and {other}; a probe asks one question, so write one of them"
+                "both {one} and {other} are set; a probe must have exactly one check type"
             ))),
-            (None, _) => Err(E::custom("asks for nothing; write one of http, tcp, exec, grpc")),
+            (None, _) => Err(E::custom("missing check type; set one of http, tcp, exec, grpc")),
         }
     }
 
-    fn of(probe: &Probe) -> Written {
-        let Probe { check, every, timeout, failures, starting } = probe.clone();
-        let times = Written { every, timeout, failures, starting, ..Written::default() };
+    fn from_probe(probe: &Probe) -> RawProbe {
+        let Probe { check, interval, timeout, failure_threshold, start_period } = probe.clone();
+        let times = RawProbe { interval, timeout, failure_threshold, start_period, ..RawProbe::default() };
         match check {
-            Check::Http { port, path, scheme, headers } => {
-                Written { http: Some(Http { port, path, scheme, headers }), ..times }
+            ProbeCheck::Http { port, path, scheme, headers } => {
+                RawProbe { http: Some(Http { port, path, scheme, headers }), ..times }
             }
-            Check::Tcp { port } => Written { tcp: Some(Tcp { port }), ..times },
-            Check::Exec { command } => Written { exec: Some(Exec { command }), ..times },
-            Check::Grpc { port, service } => Written { grpc: Some(Grpc { port, service }), ..times },
+            ProbeCheck::Tcp { port } => RawProbe { tcp: Some(Tcp { port }), ..times },
+            ProbeCheck::Exec { command } => RawProbe { exec: Some(Exec { command }), ..times },
+            ProbeCheck::Grpc { port, service } => RawProbe { grpc: Some(Grpc { port, service }), ..times },
         }
     }
 }
 
-/// Reads and writes the field `live`.
-pub(super) mod live {
+/// Reads and writes `readinessProbe` and `livenessProbe`.
+pub(super) mod probe {
     use super::*;
 
     pub(in super::super) fn serialize<S: Serializer>(
         probe: &Option<Probe>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
-        probe.as_ref().map(Written::of).serialize(to)
+        probe.as_ref().map(RawProbe::from_probe).serialize(to)
     }
 
     pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
         from: D,
     ) -> Result<Option<Probe>, D::Error> {
-        Written::deserialize(from)?.read().map(Some)
+        RawProbe::deserialize(from)?.into_probe().map(Some)
     }
 }
 
@@ -142,7 +145,7 @@ pub(super) fn serialize<S: Serializer>(health: &Option<Health>, to: S) -> Result
     match health {
         None => to.serialize_none(),
         Some(Health::Off) => to.serialize_str(NONE),
-        Some(Health::Probe(probe)) => Written::of(probe).serialize(to),
+        Some(Health::Probe(probe)) => RawProbe::from_probe(probe).serialize(to),
     }
 }
 
@@ -160,11 +163,15 @@ impl<'de> Visitor<'de> for ProbeOrNone {
     }
 
     fn visit_str<E: Error>(self, word: &str) -> Result<Health, E> {
-        if word == NONE { Ok(Health::Off) } else { Err(E::custom(format!("{word:?} is not {self}"))) }
+        if word == NONE {
+            Ok(Health::Off)
+        } else {
+            Err(E::custom(format!("invalid value {word:?}: expected {self}")))
+        }
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Health, A::Error> {
-        Written::deserialize(MapAccessDeserializer::new(map))?.read().map(Health::Probe)
+        RawProbe::deserialize(MapAccessDeserializer::new(map))?.into_probe().map(Health::Probe)
     }
 }
 

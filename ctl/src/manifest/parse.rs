@@ -1,86 +1,140 @@
-//! Turns text into a [`Manifest`], and checks its fields and their types. Every error
-//! names its field, which is found by the error's line and column.
+//! Deserializes text into a [`Manifest`], checking field names and types. Every error names its field, which
+//! is looked up by the error's line and column.
 
-use super::index::{self, Index};
-use super::problem::{Place, Problem};
-use super::source::Source;
-use super::types::{ManifestKind, Metadata};
-use super::{Document, Manifest, SecretDocument, Spec, secret, suggest};
-use dray_model::secret::Kind;
+use super::index::{self, FieldIndex};
+use super::problem::{ManifestProblem, SourcePosition};
+use super::source::ManifestFile;
+use super::types::{ManifestKind, WorkloadMetadata};
+use super::{Manifest, ManifestSpec, SecretDocument, WorkloadDocument, hints, secret, suggest};
+use dray_model::secret::SecretKind;
 use dray_model::validate::Violation;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_saphyr::{Error, MessageFormatter, UserMessageFormatter};
 use std::sync::Arc;
 
-/// A document of any kind.
-pub(super) enum Parsed {
-    Workload(Box<Document>),
+/// A parsed workload, secret or config manifest.
+pub(super) enum ParsedDocument {
+    Workload(Box<WorkloadDocument>),
     Secret(SecretDocument),
 }
 
-/// The documents of a file in their order, without empty ones. Fails if the file isn't
-/// YAML.
-pub(super) fn documents(source: &Arc<Source>) -> Result<Vec<Result<Parsed, Problem>>, Problem> {
+/// Parses the non-empty YAML documents of a manifest file, in order. Fails if the file isn't valid YAML.
+pub(super) fn documents(
+    source: &Arc<ManifestFile>,
+) -> Result<Vec<Result<ParsedDocument, Vec<ManifestProblem>>>, ManifestProblem> {
     let indices = index::documents(source)?;
     Ok(indices.into_iter().filter(|index| !index.is_empty()).map(|index| document(source, index)).collect())
 }
 
-fn document(source: &Arc<Source>, index: Index) -> Result<Parsed, Problem> {
-    // Blank lines in place of what precedes keep the line numbers right.
+fn document(source: &Arc<ManifestFile>, index: FieldIndex) -> Result<ParsedDocument, Vec<ManifestProblem>> {
+    // Pad with blank lines so that errors have the line numbers of the whole file.
     let text = "\n".repeat(index.line - 1) + &source.text[index.bytes.clone()];
-    let explained = |error| explain(source, &index, &error);
-    // What is wrong with a document of no known kind is said as for a workload.
-    let kind = match read::<Head>(&text).map(|head| head.kind) {
-        Ok(ManifestKind::Secret) => Some(Kind::Secret),
-        Ok(ManifestKind::Config) => Some(Kind::Config),
+    let explained = |error| problems(source, &index, &error);
+    // A document of unknown kind is parsed as a workload, which reports the error.
+    let kind = match read::<KindHeader>(&text).map(|head| head.kind) {
+        Ok(ManifestKind::Secret) => Some(SecretKind::Secret),
+        Ok(ManifestKind::Config) => Some(SecretKind::Config),
         Ok(ManifestKind::Workload) | Err(_) => None,
     };
     if let Some(kind) = kind {
-        let checked = read::<secret::Written>(&text).map_err(explained)?.check(kind);
-        let problem =
-            |wrong: Violation| Problem::at(source, index.place(&wrong.field), &wrong.field, &wrong.problem);
-        return checked.map(Parsed::Secret).map_err(problem);
+        let checked = read::<secret::RawSecret>(&text).map_err(explained)?.validate(kind);
+        let problem = |wrong: Violation| {
+            ManifestProblem::at(source, index.position(&wrong.field), &wrong.field, &wrong.problem)
+        };
+        return checked.map(ParsedDocument::Secret).map_err(|violation| vec![problem(violation)]);
     }
-    let Written { api_version, kind, metadata, spec, status } = read(&text).map_err(explained)?;
+    let RawWorkload { api_version, kind, metadata, mut spec, status } = read(&text).map_err(explained)?;
+    for container in spec.0.template.containers.iter_mut().filter(|container| container.name.is_empty()) {
+        container.name.clone_from(&metadata.name);
+    }
     let manifest = Manifest { api_version, kind, metadata, spec };
-    Ok(Parsed::Workload(Box::new(Document { manifest, status, source: Arc::clone(source), index })))
+    Ok(ParsedDocument::Workload(Box::new(WorkloadDocument {
+        manifest,
+        status,
+        source: Arc::clone(source),
+        index,
+    })))
 }
 
+/// Deserializes a YAML document. Enum values may be written in any letter case: when serde rejects one, its
+/// case is corrected and the document is parsed again.
 fn read<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
-    serde_saphyr::from_str_with_options(text, options())
+    let mut text = text.to_owned();
+    loop {
+        match serde_saphyr::from_str_with_options(&text, options()) {
+            Ok(value) => return Ok(value),
+            Err(error) => text = respelled(&text, innermost(&error)).ok_or(error)?,
+        }
+    }
 }
 
-/// The field that says how to read the rest of a document.
+/// Returns the YAML text with the enum value that `error` rejects changed to its canonical letter case.
+/// Positions in the text don't change.
+fn respelled(text: &str, error: &Error) -> Option<String> {
+    let Error::SerdeUnknownVariant { variant, expected, .. } = error else { return None };
+    let canonical = expected.iter().find(|name| name.eq_ignore_ascii_case(variant) && **name != variant)?;
+    let place = place_of(error)?;
+    let line: usize = text.split_inclusive('\n').take(place.line - 1).map(str::len).sum();
+    let (before, rest) = text.split_at(line + text[line..].char_indices().nth(place.column - 1)?.0);
+    let is_here = rest.trim_start_matches(['"', '\'']).starts_with(variant);
+    is_here.then(|| before.to_owned() + &rest.replacen(variant, canonical, 1))
+}
+
+fn place_of(error: &Error) -> Option<SourcePosition> {
+    let count = |number| usize::try_from(number).unwrap_or(1).max(1);
+    error
+        .location()
+        .map(|location| SourcePosition { line: count(location.line()), column: count(location.column()) })
+}
+
+/// Returns the parser's error, plus an error for every unsupported manifest field that has a hint. The parser
+/// stops at its first error, so the user would otherwise see them one at a time.
+fn problems(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Vec<ManifestProblem> {
+    let hinted = index.keys().filter_map(|(path, place)| {
+        Some(ManifestProblem::at(
+            source,
+            place,
+            &path,
+            &format!("unknown field; {}", hints::for_field(&path)?),
+        ))
+    });
+    let first = explain(source, index, error);
+    std::iter::once(first.clone()).chain(hinted.filter(|problem| *problem != first)).collect()
+}
+
+/// A manifest's `kind` field alone, which determines how the rest of the manifest is parsed.
 #[derive(Deserialize)]
-struct Head {
+struct KindHeader {
     kind: ManifestKind,
 }
 
-/// A manifest that a person has written, or `get -o yaml`. The latter has a status, too: it says what was read.
+/// A workload manifest as written by a user or by `get -o yaml`. The latter adds a `status` that identifies
+/// which version of the workload was fetched.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-struct Written {
+struct RawWorkload {
     api_version: String,
     kind: ManifestKind,
-    metadata: Metadata,
-    spec: Spec,
+    metadata: WorkloadMetadata,
+    spec: ManifestSpec,
     #[serde(default)]
-    status: Status,
+    status: ManifestStatus,
 }
 
-/// What `get -o yaml` says of the version that it has read. Everything else is passed over.
+/// The part of `status` in `get -o yaml` output that identifies which version of the workload was fetched.
+/// Other status fields are ignored.
 #[derive(Debug, Clone, Default, Deserialize)]
-pub(crate) struct Status {
-    /// Changes with every write.
+pub(crate) struct ManifestStatus {
+    /// Version tag that changes with every write to the workload.
     #[serde(default)]
     pub(crate) etag: String,
-    /// The revision of the template.
+    /// Revision of the workload's template.
     #[serde(default)]
     pub(crate) revision: u64,
 }
 
-/// Limits for parsing. A manifest is small; what aliases repeat counts as if it were written.
+/// Resource limits for the YAML parser. Expanded aliases count toward the limits.
 fn options() -> serde_saphyr::Options {
     serde_saphyr::options! {
         budget: serde_saphyr::budget! {
@@ -99,73 +153,80 @@ fn options() -> serde_saphyr::Options {
     }
 }
 
-/// Turns a parser's error into a problem with a field, in words for people.
-fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
+/// Converts a YAML parser error into a user-facing error that names the manifest field.
+fn explain(source: &ManifestFile, index: &FieldIndex, error: &Error) -> ManifestProblem {
     let error = innermost(error);
-    let place = error.location().map_or(Place { line: index.line, column: 1 }, |location| Place {
-        line: usize::try_from(location.line()).unwrap_or(1).max(1),
-        column: usize::try_from(location.column()).unwrap_or(1).max(1),
-    });
+    let place = place_of(error).unwrap_or(SourcePosition { line: index.line, column: 1 });
     let value = || index.field_of_value(place).unwrap_or_default();
     let (field, problem) = match error {
         Error::SerdeUnknownField { field, expected, .. } => {
             let path = index.field_of_key(place).unwrap_or_else(|| field.clone());
-            (path, format!("unknown field; {}", meant(field, expected)))
+            let advice = hints::for_field(&path).map_or_else(|| hint(field, expected), String::from);
+            (path, format!("unknown field; {advice}"))
         }
         Error::SerdeMissingField { field, .. } => return missing(source, index, place, field),
         Error::DuplicateMappingKey { key, .. } => {
             let key = key.clone().unwrap_or_default();
-            (index.field_of_key(place).unwrap_or(key), "is given twice".into())
+            (index.field_of_key(place).unwrap_or(key), "duplicate field".into())
         }
         Error::SerdeUnknownVariant { variant, expected, .. } => {
-            (value(), format!("{variant:?} is not known; {}", meant(variant, expected)))
+            let advice =
+                hints::for_value(&value(), variant).map_or_else(|| hint(variant, expected), String::from);
+            (value(), format!("unknown value {variant:?}; {advice}"))
         }
         Error::SerdeInvalidType { unexpected, expected, .. }
         | Error::SerdeInvalidValue { unexpected, expected, .. } => {
-            (value(), format!("expected {expected}, but this is {unexpected}"))
+            (value(), format!("expected {expected}, got {unexpected}"))
         }
-        Error::InvalidScalar { .. } if source.ends_at(place) => (value(), "has no value".into()),
-        Error::InvalidScalar { ty, .. } => (value(), format!("expected {}", scalar(ty))),
-        Error::Unexpected { expected, .. } => (value(), format!("expected {}", shape(expected))),
-        Error::NullIntoString { .. } => (value(), "has no value; write \"\" for an empty text".into()),
+        Error::InvalidScalar { .. } if source.ends_at(place) => (value(), "missing value".into()),
+        Error::InvalidScalar { ty, .. } => (value(), format!("expected {}", describe_scalar(ty))),
+        Error::Unexpected { expected, .. } => (value(), format!("expected {}", describe_shape(expected))),
+        Error::NullIntoString { .. } => (value(), "missing value; use \"\" for an empty string".into()),
         Error::Message { msg, .. } => (value(), msg.clone()),
         other => (value(), UserMessageFormatter.format_message(other).into_owned()),
     };
-    Problem::at(source, place, &field, &problem)
+    let is_wrong_type = matches!(error, Error::SerdeInvalidType { .. } | Error::Unexpected { .. });
+    match hints::example(&field).filter(|_| is_wrong_type) {
+        Some(example) => {
+            ManifestProblem::at(source, place, &field, &format!("{problem}; for example `{example}`"))
+        }
+        None => ManifestProblem::at(source, place, &field, &problem),
+    }
 }
 
-/// The problem that a required field is missing. Its place is the mapping that should
-/// have the field.
-fn missing(source: &Source, index: &Index, place: Place, field: &str) -> Problem {
+/// Builds the error for a missing required manifest field, positioned at the YAML mapping that should contain
+/// it.
+fn missing(source: &ManifestFile, index: &FieldIndex, place: SourcePosition, field: &str) -> ManifestProblem {
     let parent = match index.field_of_key(place) {
         Some(key) => index::parent(&key).to_owned(),
         None => index.field_of_value(place).unwrap_or_default(),
     };
     let path = if parent.is_empty() { field.to_owned() } else { format!("{parent}.{field}") };
-    Problem::at(source, index.place(&parent), &path, "is missing")
+    ManifestProblem::at(source, index.position(&parent), &path, "missing required field")
 }
 
-/// Describes a type of single values for people.
-fn scalar(ty: &str) -> &str {
+/// Describes a Rust scalar type in user-facing terms.
+fn describe_scalar(ty: &str) -> &str {
     match ty {
-        "u16" => "a whole number from 0 to 65535",
-        "u32" | "u64" => "a whole number, zero or more",
+        "u16" => "an integer from 0 to 65535",
+        "u32" | "u64" => "a non-negative integer",
         "bool" => "true or false",
         other => other,
     }
 }
 
-/// Describes a YAML construct for people.
-fn shape(expected: &str) -> &str {
+/// Describes an expected YAML construct in user-facing terms.
+fn describe_shape(expected: &str) -> &str {
     match expected {
         "string scalar" => "a single value",
         "sequence start" => "a list: one `- item` per line, or [item, item]",
-        "mapping start" => "fields: one `name: value` per line",
+        "mapping start" => "a mapping: one `name: value` per line",
         other => other,
     }
 }
 
-/// The error without its wrappers.
+/// Returns the underlying YAML parser error, without the wrappers that add source snippet and YAML alias
+/// context.
 fn innermost(error: &Error) -> &Error {
     match error.without_snippet() {
         Error::AliasError { error, .. } => innermost(error),
@@ -173,10 +234,10 @@ fn innermost(error: &Error) -> &Error {
     }
 }
 
-/// Suggests the name that was probably meant, or lists all known names.
-fn meant(written: &str, known: &[&str]) -> String {
+/// Returns a "did you mean" hint for a misspelled name, or else lists all valid names.
+fn hint(written: &str, known: &[&str]) -> String {
     match suggest::nearest(written, known) {
         Some(name) => format!("did you mean {name:?}?"),
-        None => format!("known here: {}", known.join(", ")),
+        None => format!("expected one of: {}", known.join(", ")),
     }
 }

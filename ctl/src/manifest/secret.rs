@@ -1,26 +1,25 @@
-//! Documents of the kinds `Secret` and `Config`.
+//! Parses `Secret` and `Config` manifests.
 
 use super::API_VERSION;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use dray_model::secret::{Entries, Kind, SecretId};
+use dray_model::secret::{SecretEntries, SecretId, SecretKind};
 use dray_model::validate::{Violation, secret_violations};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A secret or a configuration with its values.
+/// A parsed secret or config, with its values.
 #[derive(Clone)]
 pub(crate) struct SecretDocument {
-    /// The kind and the name.
     pub(crate) id: SecretId,
-    /// The values, in the clear.
-    pub(crate) entries: Entries,
+    /// Keys and their plaintext values.
+    pub(crate) entries: SecretEntries,
 }
 
 impl fmt::Debug for SecretDocument {
-    /// Leaves the values out.
+    /// Omits the values, so that secrets can't leak into logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.id)
     }
@@ -28,7 +27,7 @@ impl fmt::Debug for SecretDocument {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub(super) struct Written {
+pub(super) struct RawSecret {
     api_version: String,
     #[serde(rename = "kind")]
     _kind: IgnoredAny,
@@ -45,21 +44,28 @@ struct Metadata {
     name: String,
 }
 
-impl Written {
-    /// Decodes the values. The error is the first thing that is wrong.
-    pub(super) fn check(self, kind: Kind) -> Result<SecretDocument, Violation> {
+impl RawSecret {
+    /// Decodes and validates the values of a secret or config manifest, returning the first violation as the
+    /// error.
+    pub(super) fn validate(self, kind: SecretKind) -> Result<SecretDocument, Violation> {
         if self.api_version != API_VERSION {
-            return Err(Violation { field: "apiVersion".into(), problem: format!("write {API_VERSION}") });
+            return Err(Violation {
+                field: "apiVersion".into(),
+                problem: format!(
+                    "must be {API_VERSION}; unlike in Kubernetes, `data` is plain text, and base64 goes into `binaryData`"
+                ),
+            });
         }
-        let mut entries: Entries = self.data.into_iter().map(|(key, text)| (key, text.into())).collect();
+        let mut entries: SecretEntries =
+            self.data.into_iter().map(|(key, text)| (key, text.into())).collect();
         for (key, text) in self.binary_data {
             let wrong =
                 |problem: &str| Violation { field: format!("binaryData.{key}"), problem: problem.into() };
             let bytes = BASE64
                 .decode(text.split_whitespace().collect::<String>())
-                .map_err(|_| wrong("is not base64"))?;
+                .map_err(|_| wrong("invalid base64"))?;
             if entries.insert(key.clone(), bytes).is_some() {
-                return Err(wrong("is in `data`, too"));
+                return Err(wrong("key is also set in `data`"));
             }
         }
         let id = SecretId { kind, name: self.metadata.name };

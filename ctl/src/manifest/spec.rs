@@ -1,38 +1,40 @@
-//! How manifests write a workload's spec: the names of fields and values, and the defaults of what is left out.
+//! Manifest syntax of a workload spec: field names, enum values and defaults.
 //!
-//! Each private type describes how manifests write the type of the same name in [`dray_model`]. Serde reads and writes the
-//! model's type by this description (`remote`), so nothing needs to be converted. The compiler reports a field or value that
-//! is missing here. The schedulers' log uses the model's own names, so a change of this file can't change the log.
+//! Each private type is a serde `remote` definition for the type of the same name in [`dray_model`]. Serde
+//! reads and writes the model type directly, so no conversion is needed, and the compiler reports any field
+//! or variant that is missing here. The Raft log uses the model's own names, so changing this file can't
+//! change the log format.
 
 use super::{health, sources};
 use dray_model::duration;
 use dray_model::health::{Health, Probe};
 use dray_model::ids::WorkloadName;
 use dray_model::job::{self as job_policy, CronPolicy, JobPolicy};
-use dray_model::placement::{Affinity, Autoscaling, Counted, TopologySpread};
+use dray_model::placement::{Affinity, Autoscaling, CountedResources, TopologySpread};
 use dray_model::resources::{self, CpuMillis, MemoryBytes};
 use dray_model::spec::{self, Labels};
 use dray_model::update;
 use dray_model::{image, is_default, sandbox, secret};
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A workload's spec that is read and written as in a manifest.
+/// A workload spec that serializes in manifest syntax.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct Spec(#[serde(with = "WorkloadSpec")] pub(crate) spec::WorkloadSpec);
+pub(crate) struct ManifestSpec(#[serde(with = "WorkloadSpec")] pub(crate) spec::WorkloadSpec);
 
-impl TryFrom<wire::WorkloadSpec> for Spec {
-    type Error = Invalid;
-    fn try_from(spec: wire::WorkloadSpec) -> Result<Self, Invalid> {
-        spec.try_into().map(Spec)
+impl TryFrom<wire::WorkloadSpec> for ManifestSpec {
+    type Error = ValidationError;
+    fn try_from(spec: wire::WorkloadSpec) -> Result<Self, ValidationError> {
+        spec.try_into().map(ManifestSpec)
     }
 }
 
-/// Makes a module that reads and writes a list by the description of its items. Serde can do that only for a single value.
+/// Generates a serde `with` module for a list of a type from another crate. Serde's `remote` derive supports
+/// only single values.
 macro_rules! list {
     ($module:ident, $item:ty, $description:literal) => {
         mod $module {
@@ -55,7 +57,7 @@ macro_rules! list {
 
 list!(containers, spec::Container, "Container");
 list!(env, spec::EnvVar, "sources::variable");
-list!(files, secret::File, "sources::file");
+list!(files, secret::SecretFile, "sources::file");
 list!(tmpfs, sandbox::Tmpfs, "Tmpfs");
 list!(ports, spec::Port, "Port");
 list!(volumes, spec::VolumeMount, "VolumeMount");
@@ -64,11 +66,11 @@ list!(host_paths, spec::HostPath, "HostPath");
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "spec::WorkloadSpec", deny_unknown_fields, rename_all = "camelCase")]
 struct WorkloadSpec {
-    #[serde(with = "WorkloadKind")]
+    #[serde(rename = "type", default = "service", with = "WorkloadKind")]
     kind: spec::WorkloadKind,
     #[serde(default = "one")]
     replicas: u32,
-    #[serde(with = "Template")]
+    #[serde(with = "template")]
     template: spec::Template,
     #[serde(default, with = "MigrationPolicy")]
     migration: spec::MigrationPolicy,
@@ -78,8 +80,13 @@ struct WorkloadSpec {
     checkpoint: Option<spec::CheckpointPolicy>,
     #[serde(default, with = "UpdatePolicy")]
     update: update::UpdatePolicy,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    may_be_missing: Option<u32>,
+    #[serde(
+        rename = "disruptionBudget",
+        default,
+        with = "disruption_budget",
+        skip_serializing_if = "Option::is_none"
+    )]
+    max_unavailable: Option<u32>,
     #[serde(default, with = "job", skip_serializing_if = "Option::is_none")]
     job: Option<JobPolicy>,
     #[serde(default, with = "cron", skip_serializing_if = "Option::is_none")]
@@ -93,7 +100,7 @@ struct WorkloadSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     unready_fallback: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    hosts: BTreeMap<String, String>,
+    host_aliases: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "is_default")]
     priority: i32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -115,6 +122,10 @@ enum SessionAffinity {
     ClientIp,
 }
 
+fn service() -> spec::WorkloadKind {
+    spec::WorkloadKind::Service
+}
+
 fn one() -> u32 {
     1
 }
@@ -128,17 +139,104 @@ enum WorkloadKind {
     Cron,
 }
 
+mod disruption_budget {
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(deny_unknown_fields, rename_all = "camelCase")]
+    struct DisruptionBudget {
+        max_unavailable: u32,
+    }
+
+    pub(super) fn serialize<S: Serializer>(budget: &Option<u32>, to: S) -> Result<S::Ok, S::Error> {
+        budget.map(|max_unavailable| DisruptionBudget { max_unavailable }).serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+        Ok(Option::<DisruptionBudget>::deserialize(from)?.map(|budget| budget.max_unavailable))
+    }
+}
+
+/// Serde adapter for a task template. `dray_model` has one list of containers, with the init containers
+/// first, whereas a manifest has `initContainers` and `containers`.
+mod template {
+    use super::*;
+
+    pub(super) fn serialize<S: Serializer>(template: &spec::Template, to: S) -> Result<S::Ok, S::Error> {
+        let spec::Template {
+            containers,
+            restart,
+            stop_signal,
+            termination_grace_period,
+            node_selector,
+            affinity,
+            topology_spread,
+            tolerations,
+            counted_resources,
+            share_process_namespace,
+        } = template.clone();
+        let (init_containers, containers) = containers.into_iter().partition(|container| container.is_init);
+        Template {
+            init_containers,
+            containers,
+            restart,
+            stop_signal,
+            termination_grace_period,
+            node_selector,
+            affinity,
+            topology_spread,
+            tolerations,
+            counted_resources,
+            share_process_namespace,
+        }
+        .serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<spec::Template, D::Error> {
+        let Template {
+            init_containers,
+            containers,
+            restart,
+            stop_signal,
+            termination_grace_period,
+            node_selector,
+            affinity,
+            topology_spread,
+            tolerations,
+            counted_resources,
+            share_process_namespace,
+        } = Template::deserialize(from)?;
+        let init =
+            init_containers.into_iter().map(|container| spec::Container { is_init: true, ..container });
+        let containers = init.chain(containers).collect();
+        Ok(spec::Template {
+            containers,
+            restart,
+            stop_signal,
+            termination_grace_period,
+            node_selector,
+            affinity,
+            topology_spread,
+            tolerations,
+            counted_resources,
+            share_process_namespace,
+        })
+    }
+}
+
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::Template", deny_unknown_fields, rename_all = "camelCase")]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Template {
+    #[serde(default, with = "containers", skip_serializing_if = "Vec::is_empty")]
+    init_containers: Vec<spec::Container>,
     #[serde(with = "containers")]
     containers: Vec<spec::Container>,
     #[serde(default, with = "RestartPolicy")]
     restart: spec::RestartPolicy,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     stop_signal: Option<String>,
-    #[serde(default = "spec::Template::default_stop_grace", with = "duration")]
-    stop_grace: Duration,
+    #[serde(default = "spec::Template::default_termination_grace_period", with = "duration")]
+    termination_grace_period: Duration,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     node_selector: Labels,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -147,15 +245,18 @@ struct Template {
     topology_spread: Vec<TopologySpread>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     tolerations: BTreeSet<String>,
-    #[serde(default, skip_serializing_if = "Counted::is_empty")]
-    counted_resources: Counted,
+    #[serde(default, skip_serializing_if = "CountedResources::is_empty")]
+    counted_resources: CountedResources,
     #[serde(default, skip_serializing_if = "is_default")]
-    share_processes: bool,
+    share_process_namespace: bool,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "spec::Container", deny_unknown_fields, rename_all = "camelCase")]
 struct Container {
+    /// The container's name. If the manifest omits it, it is empty until the parser defaults it to the
+    /// workload's name.
+    #[serde(default)]
     name: String,
     image: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -177,27 +278,35 @@ struct Container {
     #[serde(default, with = "host_paths", skip_serializing_if = "Vec::is_empty")]
     host_paths: Vec<spec::HostPath>,
     #[serde(default, with = "health", skip_serializing_if = "Option::is_none")]
-    health: Option<Health>,
-    #[serde(default, with = "health::live", skip_serializing_if = "Option::is_none")]
-    live: Option<Probe>,
+    healthcheck: Option<Health>,
+    #[serde(default, with = "health::probe", skip_serializing_if = "Option::is_none")]
+    readiness_probe: Option<Probe>,
+    #[serde(default, with = "health::probe", skip_serializing_if = "Option::is_none")]
+    liveness_probe: Option<Probe>,
+    #[serde(skip)]
+    is_init: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     init: bool,
     #[serde(default, skip_serializing_if = "is_default")]
-    awaited: bool,
+    depends_on: Vec<String>,
     #[serde(default, with = "PullPolicy", skip_serializing_if = "is_default")]
-    pull_policy: image::PullPolicy,
+    image_pull_policy: image::PullPolicy,
     #[serde(default, skip_serializing_if = "is_default")]
     stdin: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     tty: bool,
-    #[serde(default, with = "Limits", skip_serializing_if = "is_default")]
-    limits: sandbox::Limits,
+    #[serde(default, skip_serializing_if = "is_default")]
+    ulimits: sandbox::Ulimits,
+    #[serde(default, skip_serializing_if = "is_default")]
+    shm_size: Option<MemoryBytes>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    io_limits: sandbox::IoLimits,
     #[serde(default, with = "tmpfs", skip_serializing_if = "is_default")]
     tmpfs: Vec<sandbox::Tmpfs>,
-    #[serde(default, with = "Security", skip_serializing_if = "is_default")]
-    security: sandbox::Security,
+    #[serde(default, with = "SecurityContext", skip_serializing_if = "is_default")]
+    security_context: sandbox::SecurityContext,
     #[serde(default, with = "files", skip_serializing_if = "is_default")]
-    files: Vec<secret::File>,
+    files: Vec<secret::SecretFile>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -207,10 +316,10 @@ struct VolumeMount {
     mount_path: String,
     #[serde(default = "spec::VolumeMount::default_size")]
     size: MemoryBytes,
-    #[serde(default = "spec::VolumeMount::default_copies")]
-    copies: u32,
-    #[serde(default = "spec::VolumeMount::default_copy_every", with = "duration")]
-    copy_every: Duration,
+    #[serde(default = "spec::VolumeMount::default_replicas")]
+    replicas: u32,
+    #[serde(default = "spec::VolumeMount::default_replication_interval", with = "duration")]
+    replication_interval: Duration,
     #[serde(default, with = "job_policy::optional", skip_serializing_if = "Option::is_none")]
     max_lag: Option<Duration>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -233,20 +342,9 @@ struct HostPath {
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "image::PullPolicy", rename_all = "camelCase")]
 enum PullPolicy {
-    IfMissing,
+    IfNotPresent,
     Always,
     Never,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "sandbox::Limits", deny_unknown_fields, rename_all = "camelCase")]
-struct Limits {
-    #[serde(default, skip_serializing_if = "is_default")]
-    open_files: Option<u64>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    shared_memory: Option<MemoryBytes>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    io: sandbox::IoLimits,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -258,16 +356,14 @@ struct Tmpfs {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "sandbox::Security", deny_unknown_fields, rename_all = "camelCase")]
-struct Security {
+#[serde(remote = "sandbox::SecurityContext", deny_unknown_fields, rename_all = "camelCase")]
+struct SecurityContext {
     #[serde(default, skip_serializing_if = "is_default")]
     no_new_privileges: bool,
     #[serde(default, skip_serializing_if = "is_default")]
-    read_only_root: bool,
+    read_only_root_filesystem: bool,
     #[serde(default, skip_serializing_if = "is_default")]
-    add_capabilities: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    drop_capabilities: Vec<String>,
+    capabilities: sandbox::Capabilities,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -387,12 +483,13 @@ enum OnTimeout {
 #[serde(remote = "spec::CheckpointPolicy", deny_unknown_fields)]
 struct CheckpointPolicy {
     #[serde(with = "duration")]
-    every: Duration,
+    interval: Duration,
     #[serde(default = "spec::CheckpointPolicy::default_keep")]
     keep: u32,
 }
 
-/// Makes a module that reads and writes a policy that may be left out, by its description.
+/// Generates a serde `with` module for an `Option` of a policy type from another crate, which uses serde's
+/// `remote` derive.
 macro_rules! optional {
     ($module:ident, $policy:ty, $description:literal) => {
         mod $module {
@@ -429,9 +526,9 @@ struct Job {
     completions: u32,
     parallelism: u32,
     #[serde(with = "job_policy::optional", skip_serializing_if = "Option::is_none")]
-    deadline: Option<Duration>,
+    active_deadline: Option<Duration>,
     #[serde(with = "job_policy::optional", skip_serializing_if = "Option::is_none")]
-    keep_for: Option<Duration>,
+    ttl_after_finished: Option<Duration>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -440,18 +537,18 @@ struct Cron {
     schedule: String,
     #[serde(default = "CronPolicy::default_time_zone")]
     time_zone: String,
-    #[serde(default, with = "IfRunning")]
-    if_running: job_policy::IfRunning,
-    #[serde(default = "CronPolicy::default_start_within", with = "duration")]
-    start_within: Duration,
+    #[serde(default, with = "ConcurrencyPolicy")]
+    concurrency_policy: job_policy::ConcurrencyPolicy,
+    #[serde(default = "CronPolicy::default_starting_deadline", with = "duration")]
+    starting_deadline: Duration,
     #[serde(default)]
     suspended: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "job_policy::IfRunning", rename_all = "lowercase")]
-enum IfRunning {
-    Skip,
+#[serde(remote = "job_policy::ConcurrencyPolicy", rename_all = "lowercase")]
+enum ConcurrencyPolicy {
+    Forbid,
     Replace,
 }
 
@@ -464,18 +561,18 @@ enum IfRunning {
 )]
 struct UpdatePolicy {
     #[serde(with = "Order")]
-    order: update::Order,
-    at_once: u32,
+    order: update::UpdateOrder,
+    parallelism: u32,
     #[serde(with = "duration")]
     min_ready: Duration,
     #[serde(with = "duration")]
-    deadline: Duration,
+    progress_deadline: Duration,
     #[serde(with = "OnFailure")]
     on_failure: update::OnFailure,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "update::Order", rename_all = "camelCase")]
+#[serde(remote = "update::UpdateOrder", rename_all = "camelCase")]
 enum Order {
     StopFirst,
     StartFirst,
@@ -500,37 +597,33 @@ enum NodeLossPolicy {
 mod tests {
     use super::*;
     use crate::output::yaml;
-    use dray_model::health::{Check, Scheme};
+    use dray_model::health::{ProbeCheck, Scheme};
 
     fn job() -> JobPolicy {
-        let (deadline, keep_for) = (Some(Duration::from_secs(3600)), Some(Duration::from_secs(60)));
-        JobPolicy { completions: 5, parallelism: 2, deadline, keep_for }
+        let (active_deadline, ttl_after_finished) =
+            (Some(Duration::from_secs(3600)), Some(Duration::from_secs(60)));
+        JobPolicy { completions: 5, parallelism: 2, active_deadline, ttl_after_finished }
     }
 
     fn cron() -> CronPolicy {
         CronPolicy {
             schedule: "30 3 * * *".into(),
             time_zone: "Europe/Berlin".into(),
-            if_running: job_policy::IfRunning::Replace,
-            start_within: Duration::from_secs(60),
+            concurrency_policy: job_policy::ConcurrencyPolicy::Replace,
+            starting_deadline: Duration::from_secs(60),
             suspended: true,
         }
     }
 
-    fn security() -> sandbox::Security {
-        let (add_capabilities, drop_capabilities) = (vec!["CHOWN".into()], vec!["ALL".into()]);
-        sandbox::Security {
-            no_new_privileges: true,
-            read_only_root: true,
-            add_capabilities,
-            drop_capabilities,
-        }
+    fn security() -> sandbox::SecurityContext {
+        let capabilities = sandbox::Capabilities { add: vec!["CHOWN".into()], drop: vec!["ALL".into()] };
+        sandbox::SecurityContext { no_new_privileges: true, read_only_root_filesystem: true, capabilities }
     }
 
-    fn file() -> secret::File {
+    fn file() -> secret::SecretFile {
         let (source, on_change) =
-            (secret::Source::new(secret::Kind::Config, "site"), secret::OnChange::Update);
-        secret::File { path: "/etc/site".into(), source, mode: 0o440, uid: 1, gid: 2, on_change }
+            (secret::SecretRef::new(secret::SecretKind::Config, "site"), secret::OnChange::Update);
+        secret::SecretFile { path: "/etc/site".into(), source, mode: 0o440, uid: 1, gid: 2, on_change }
     }
 
     fn container() -> spec::Container {
@@ -549,17 +642,20 @@ mod tests {
                 spec::EnvVar {
                     name: "A".into(),
                     value: String::new(),
-                    source: Some(secret::Source::new(secret::Kind::Secret, "a/b")),
+                    source: Some(secret::SecretRef::new(secret::SecretKind::Secret, "a/b")),
                 },
             ],
+            is_init: true,
             init: true,
-            awaited: true,
+            depends_on: vec!["proxy".into()],
             stdin: true,
             tty: true,
-            pull_policy: image::PullPolicy::Always,
-            limits: limits(),
+            image_pull_policy: image::PullPolicy::Always,
+            ulimits: sandbox::Ulimits { nofile: Some(99) },
+            shm_size: Some(MemoryBytes(1 << 30)),
+            io_limits: io_limits(),
             tmpfs: vec![sandbox::Tmpfs { mount_path: "/run".into(), size: Some(MemoryBytes(1 << 20)) }],
-            security: security(),
+            security_context: security(),
             files: vec![file()],
             ports: vec![spec::Port {
                 name: "dns".into(),
@@ -574,10 +670,10 @@ mod tests {
                 name: "data".into(),
                 mount_path: "/data".into(),
                 size: MemoryBytes(1 << 30),
-                copies: 2,
+                replicas: 2,
                 from_image: true,
                 read_only: true,
-                copy_every: Duration::from_secs(10),
+                replication_interval: Duration::from_secs(10),
                 max_lag: Some(Duration::from_secs(120)),
                 reserve: Some(MemoryBytes(16 << 20)),
             }],
@@ -586,41 +682,39 @@ mod tests {
                 mount_path: "/photos".into(),
                 read_only: true,
             }],
-            health: Some(Health::Probe(Probe {
-                every: Duration::from_secs(5),
-                timeout: Duration::from_secs(1),
-                failures: 5,
-                starting: Duration::ZERO,
-                ..Probe::new(Check::Http {
-                    port: 80,
-                    path: "/healthz".into(),
-                    scheme: Scheme::Https,
-                    headers: [("Host".into(), "shop".into())].into(),
-                })
-            })),
-            live: Some(Probe::new(Check::Exec { command: vec!["true".into()] })),
+            healthcheck: Some(healthcheck()),
+            readiness_probe: Some(Probe::new(ProbeCheck::Tcp { port: 80 })),
+            liveness_probe: Some(Probe::new(ProbeCheck::Exec { command: vec!["true".into()] })),
         }
     }
 
-    fn limits() -> sandbox::Limits {
-        sandbox::Limits {
-            open_files: Some(99),
-            shared_memory: Some(MemoryBytes(1 << 30)),
-            io: sandbox::IoLimits {
-                write_bps: Some(MemoryBytes(1 << 20)),
-                read_iops: Some(50),
-                ..Default::default()
-            },
-        }
+    fn io_limits() -> sandbox::IoLimits {
+        sandbox::IoLimits { write_bps: Some(MemoryBytes(1 << 20)), read_iops: Some(50), ..Default::default() }
     }
 
-    /// A spec with every field, none of which has its default value.
+    fn healthcheck() -> Health {
+        let headers = [("Host".into(), "shop".into())].into();
+        Health::Probe(Probe {
+            interval: Duration::from_secs(5),
+            timeout: Duration::from_secs(1),
+            failure_threshold: 5,
+            start_period: Duration::ZERO,
+            ..Probe::new(ProbeCheck::Http {
+                port: 80,
+                path: "/healthz".into(),
+                scheme: Scheme::Https,
+                headers,
+            })
+        })
+    }
+
+    /// A spec with every field set to a non-default value.
     fn full() -> spec::WorkloadSpec {
         spec::WorkloadSpec {
-            kind: spec::WorkloadKind::Service,
+            kind: spec::WorkloadKind::Cron,
             replicas: 2,
             template: spec::Template {
-                containers: vec![container()],
+                containers: vec![container(), spec::Container { is_init: false, ..container() }],
                 restart: spec::RestartPolicy {
                     mode: spec::RestartMode::OnFailure,
                     backoff: Duration::from_millis(1500),
@@ -628,9 +722,9 @@ mod tests {
                     retries: Some(5),
                 },
                 stop_signal: Some("INT".into()),
-                stop_grace: Duration::from_secs(5),
+                termination_grace_period: Duration::from_secs(5),
                 node_selector: Labels::from([("zone".into(), "a".into())]),
-                share_processes: true,
+                share_process_namespace: true,
                 affinity: serde_saphyr::from_str(
                     "{nodes: [{prefer: 'a in (b,c)'}], with: [a], awayFrom: [b]}",
                 )
@@ -649,8 +743,8 @@ mod tests {
                 automatic: false,
             },
             on_node_loss: Some(spec::NodeLossPolicy::Restore),
-            checkpoint: Some(spec::CheckpointPolicy { every: Duration::from_secs(600), keep: 5 }),
-            may_be_missing: Some(1),
+            checkpoint: Some(spec::CheckpointPolicy { interval: Duration::from_secs(600), keep: 5 }),
+            max_unavailable: Some(1),
             job: Some(job()),
             cron: Some(cron()),
             allow_from: Some(["web".parse().unwrap(), "node".parse().unwrap()].into()),
@@ -662,22 +756,22 @@ mod tests {
                 "{minReplicas: 2, maxReplicas: 3, targetCpu: 1, scaleDownDelay: 0s}",
             )
             .unwrap(),
-            hosts: [("db".into(), "shop-db".into())].into(),
+            host_aliases: [("db".into(), "shop-db".into())].into(),
             update: update::UpdatePolicy {
-                order: update::Order::StartFirst,
-                at_once: 2,
+                order: update::UpdateOrder::StartFirst,
+                parallelism: 2,
                 min_ready: Duration::ZERO,
-                deadline: Duration::from_secs(90),
+                progress_deadline: Duration::from_secs(90),
                 on_failure: update::OnFailure::Pause,
             },
         }
     }
 
     #[test]
-    fn every_field_survives_a_manifest_and_the_wire() {
-        let read: Spec = serde_saphyr::from_str(&yaml(&Spec(full())).unwrap()).unwrap();
+    fn spec_round_trips_through_yaml_and_protobuf() {
+        let read: ManifestSpec = serde_saphyr::from_str(&yaml(&ManifestSpec(full())).unwrap()).unwrap();
         assert_eq!(read.0, full());
-        let received = Spec::try_from(wire::WorkloadSpec::from(read.0)).unwrap();
+        let received = ManifestSpec::try_from(wire::WorkloadSpec::from(read.0)).unwrap();
         assert_eq!(received.0, full());
     }
 }

@@ -1,8 +1,8 @@
-//! Volumes: what tasks must not lose.
+//! Display of volumes: the persistent storage of tasks.
 
-use super::{Answer, ApiObject, Cells, Facts, Kind};
-use crate::client::ANSWER_BYTES;
-use crate::output::describe::{fields, when};
+use super::{ApiObject, Cells, KindInfo, ObjectKind, RpcResult};
+use crate::client::RESPONSE_BYTES_MAX;
+use crate::output::describe::{fields, timestamp_with_age};
 use crate::output::text::{age, bytes, rfc3339};
 use dray_model::MemoryBytes;
 use dray_proto::v1::volumes_client::VolumesClient;
@@ -11,13 +11,13 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 impl ApiObject for wire::Volume {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: ["volume", "volumes", "vol"],
-            columns: &["NAME", "SIZE", "USED", "INODES", "NODE", "USED BY", "COPY", "AGE"],
+            columns: &["NAME", "SIZE", "USED", "INODES", "NODE", "USED BY", "REPLICA", "AGE"],
             wide_columns: &["DIRECTORY"],
-            parts: &[],
-            latest: usize::MAX,
+            related: &[],
+            max_listed: usize::MAX,
             delete: Some(|channel, deletion| {
                 let (name, request_id, validate_only) =
                     (deletion.name, deletion.request_id, deletion.validate_only);
@@ -29,8 +29,8 @@ impl ApiObject for wire::Volume {
         }
     }
 
-    async fn list(channel: Channel, request: ListRequest) -> Answer<Vec<Self>> {
-        let mut client = VolumesClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
+    async fn list(channel: Channel, request: ListRequest) -> RpcResult<Vec<Self>> {
+        let mut client = VolumesClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         Ok(client.list(request).await?.map(|all| all.volumes))
     }
 
@@ -42,13 +42,13 @@ impl ApiObject for wire::Volume {
             task: Some(self.task.as_str()).filter(|task| !task.is_empty()),
             created_at: rfc3339(self.created_ms),
             directory: &self.dir,
-            copy: Some(&self.copy_node).filter(|node| !node.is_empty()).map(|node| CopyView {
+            replica: Some(&self.replica_node).filter(|node| !node.is_empty()).map(|node| ReplicaView {
                 node,
-                at: Some(self.copy_ms).filter(|ms| *ms > 0).map(rfc3339),
-                directory: &self.copy_dir,
+                at: Some(self.replica_ms).filter(|ms| *ms > 0).map(rfc3339),
+                directory: &self.replica_dir,
                 in_sync: self.replica_in_sync,
             }),
-            retired_replica: self.retired_replica.as_ref().map(|replica| CopyView {
+            retired_replica: self.retired_replica.as_ref().map(|replica| ReplicaView {
                 node: &replica.node,
                 at: Some(rfc3339(replica.at_ms)),
                 directory: &replica.dir,
@@ -80,7 +80,7 @@ impl ApiObject for wire::Volume {
             self.usage.map(|usage| percent(usage.used_inodes, usage.free_inodes)).unwrap_or_default(),
             self.node.clone(),
             self.task.clone(),
-            self.copy(now_ms),
+            self.replica_summary(now_ms),
             age(self.created_ms, now_ms),
         ];
         (narrow, vec![self.dir.clone()])
@@ -88,7 +88,7 @@ impl ApiObject for wire::Volume {
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let used_by = match self.task.as_str() {
-            "" => "no task; it is kept until somebody deletes it".to_owned(),
+            "" => "<none> (retained until deleted)".to_owned(),
             task => task.to_owned(),
         };
         Ok(fields(&[
@@ -106,34 +106,34 @@ impl ApiObject for wire::Volume {
                     .unwrap_or_default(),
             ),
             ("Node", self.node.clone()),
-            ("Moving to", self.destination.clone()),
+            ("Migrating to", self.destination.clone()),
             ("Project", self.project.clone()),
             ("Directory", format!("volumes/{} in the node's data directory", self.dir)),
             ("Used by", used_by),
-            ("Second copy", self.copy(now_ms)),
-            ("Behind because", self.replication_error.clone()),
-            ("Created", when(self.created_ms, now_ms)),
+            ("Replica", self.replica_summary(now_ms)),
+            ("Replication error", self.replication_error.clone()),
+            ("Created", timestamp_with_age(self.created_ms, now_ms)),
         ]))
     }
 
-    fn is_part_of(&self, kind: Kind, name: &str) -> bool {
+    fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {
         let (task, _) = self.name.split_once('/').unwrap_or_default();
         match kind {
-            Kind::Task => task == name,
-            Kind::Node => self.node == name,
-            Kind::Workload => task.rsplit_once('-').is_some_and(|(workload, _)| workload == name),
-            Kind::Migration
-            | Kind::Checkpoint
-            | Kind::Image
-            | Kind::Secret
-            | Kind::Config
-            | Kind::Volume
-            | Kind::Event => false,
+            ObjectKind::Task => task == name,
+            ObjectKind::Node => self.node == name,
+            ObjectKind::Workload => task.rsplit_once('-').is_some_and(|(workload, _)| workload == name),
+            ObjectKind::Migration
+            | ObjectKind::Checkpoint
+            | ObjectKind::Image
+            | ObjectKind::Secret
+            | ObjectKind::Config
+            | ObjectKind::Volume
+            | ObjectKind::Event => false,
         }
     }
 }
 
-/// What `-o json` and `-o yaml` show of a volume.
+/// The `-o json` and `-o yaml` representation of a volume.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct VolumeView<'a> {
@@ -145,9 +145,9 @@ struct VolumeView<'a> {
     created_at: String,
     directory: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    copy: Option<CopyView<'a>>,
+    replica: Option<ReplicaView<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    retired_replica: Option<CopyView<'a>>,
+    retired_replica: Option<ReplicaView<'a>>,
     #[serde(skip_serializing_if = "str::is_empty")]
     replication_error: &'a str,
     reserved_bytes: u64,
@@ -159,7 +159,7 @@ struct VolumeView<'a> {
     project: &'a str,
 }
 
-/// How full a volume is.
+/// A volume's space and inode usage.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct UsageView {
@@ -170,7 +170,7 @@ struct UsageView {
     free_inodes: u64,
 }
 
-/// The size that a volume has, and the one that it should have if it couldn't be enlarged yet.
+/// Formats a volume's size, followed by the requested size if an expansion is pending.
 fn size(volume: &wire::Volume) -> String {
     let wanted = MemoryBytes(volume.size_bytes);
     match volume.usage.filter(|usage| usage.size_bytes < wanted.0) {
@@ -183,17 +183,18 @@ fn used(used: u64, free: u64, text: fn(u64) -> String) -> String {
     format!("{} ({})", text(used), percent(used, free))
 }
 
-/// Rounded up, as by `df`.
+/// Formats usage as a percentage, rounded up like `df`.
 fn percent(used: u64, free: u64) -> String {
     format!("{}%", used.saturating_mul(100).div_ceil(used.saturating_add(free).max(1)))
 }
 
-/// The second copy of a volume.
+/// The JSON and YAML representation of a volume replica.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct CopyView<'a> {
+struct ReplicaView<'a> {
     node: &'a str,
-    /// Not set as long as there is nothing yet.
+    /// When the volume snapshot that this replica holds was taken. Unset until the first replication
+    /// completes.
     #[serde(skip_serializing_if = "Option::is_none")]
     at: Option<String>,
     directory: &'a str,
@@ -201,16 +202,16 @@ struct CopyView<'a> {
     in_sync: bool,
 }
 
-/// Says where the second copy of a volume is, and how old.
-trait Copied {
-    fn copy(&self, now_ms: u64) -> String;
+/// Formats the location and age of a volume's replicas.
+trait ReplicaSummary {
+    fn replica_summary(&self, now_ms: u64) -> String;
 }
 
-impl Copied for wire::Volume {
-    fn copy(&self, now_ms: u64) -> String {
-        let current = match (self.copy_node.as_str(), self.copy_ms) {
+impl ReplicaSummary for wire::Volume {
+    fn replica_summary(&self, now_ms: u64) -> String {
+        let current = match (self.replica_node.as_str(), self.replica_ms) {
             ("", _) => None,
-            (node, 0) => Some(format!("{node}, is being made")),
+            (node, 0) => Some(format!("{node}, initializing")),
             (node, _) if self.replica_in_sync => Some(format!("{node}, in sync")),
             (node, ms) => Some(format!("{node}, {} old", age(ms, now_ms))),
         };

@@ -1,11 +1,11 @@
-//! Workloads: what a user asks for.
+//! Display of workloads: container templates with a replica count and policies.
 
-use super::{ApiObject, Cells, Deletion, Facts, Kind, cpu};
-use crate::manifest::Spec;
-use crate::output::describe::{fields, section, when};
+use super::{ApiObject, Cells, Deletion, KindInfo, ObjectKind, cpu};
+use crate::manifest::ManifestSpec;
+use crate::output::describe::{fields, section, timestamp_with_age};
 use crate::output::table::{pairs, plain};
 use crate::output::text::{age, bytes, rfc3339, span};
-use crate::output::{word, yaml};
+use crate::output::{enum_name, yaml};
 use dray_model::spec::Labels;
 use dray_proto::v1 as wire;
 use dray_proto::v1::DeleteWorkloadRequest;
@@ -13,13 +13,13 @@ use dray_proto::v1::workloads_client::WorkloadsClient;
 use serde::Serialize;
 
 impl ApiObject for wire::Workload {
-    fn facts() -> Facts {
-        Facts {
+    fn info() -> KindInfo {
+        KindInfo {
             names: ["workload", "workloads", "wl"],
-            columns: &["NAME", "KIND", "READY", "UPDATED", "REVISION", "AGE"],
-            wide_columns: &["ADDRESS", "PORTS", "IMAGE", "CPU", "MEMORY", "LABELS"],
-            parts: &[Kind::Task, Kind::Volume, Kind::Event],
-            latest: usize::MAX,
+            columns: &["NAME", "TYPE", "READY", "UPDATED", "REVISION", "AGE"],
+            wide_columns: &["SERVICE IP", "PORTS", "IMAGE", "CPU", "MEMORY", "LABELS"],
+            related: &[ObjectKind::Task, ObjectKind::Volume, ObjectKind::Event],
+            max_listed: usize::MAX,
             delete: Some(|channel, deletion| {
                 let Deletion { name, volumes, request_id, validate_only, .. } = deletion;
                 let etag = String::new();
@@ -36,7 +36,7 @@ impl ApiObject for wire::Workload {
     fn view(&self) -> impl Serialize {
         WorkloadView {
             metadata: MetadataView { name: &self.name, labels: &self.labels },
-            // A spec that this build doesn't understand comes from a newer scheduler.
+            // A spec that fails to convert comes from a newer scheduler, so omit it.
             spec: self.spec.clone().and_then(|spec| spec.try_into().ok()),
             status: WorkloadStatusView {
                 running: self.running,
@@ -62,11 +62,11 @@ impl ApiObject for wire::Workload {
     fn cells(&self, now_ms: u64) -> Cells {
         let spec = self.spec.clone().unwrap_or_default();
         let containers = spec.template.iter().flat_map(|template| &template.containers);
-        let lasting = || containers.clone().filter(|container| !container.init);
+        let lasting = || containers.clone().filter(|container| !container.is_init);
         let sum = |of: fn(wire::Quantities) -> Option<u64>| {
             lasting().map(requested).filter_map(of).reduce(u64::saturating_add)
         };
-        let kind = word::workload_kind(spec.kind());
+        let kind = enum_name::workload_kind(spec.kind());
         let is_suspended = spec.cron.as_ref().is_some_and(|cron| cron.suspended);
         let doing = match () {
             () if self.deleting => Some("deleting"),
@@ -97,21 +97,21 @@ impl ApiObject for wire::Workload {
         let mut text = fields(&[
             ("Name", self.name.clone()),
             ("Labels", pairs(&self.labels)),
-            ("Kind", word::workload_kind(spec.kind()).into()),
+            ("Type", enum_name::workload_kind(spec.kind()).into()),
             ("Revision", self.revision.to_string()),
             ("Tasks", tasks(self)),
-            ("Address", self.service_ip.clone()),
+            ("Service IP", self.service_ip.clone()),
             ("Ports", ports(&spec)),
             ("Next run", known_time(self.next_run_ms)),
             ("Update", update(self)),
             ("Deleting", if self.deleting { "yes".into() } else { String::new() }),
-            ("Created", when(self.created_ms, now_ms)),
+            ("Created", timestamp_with_age(self.created_ms, now_ms)),
         ]);
         if !self.runs.is_empty() {
             text.push_str(&section("Runs", &runs(self, now_ms)));
         }
         if let Some(spec) = self.spec.clone() {
-            text.push_str(&section("Spec", &yaml(&Spec::try_from(spec)?)?));
+            text.push_str(&section("Spec", &yaml(&ManifestSpec::try_from(spec)?)?));
         }
         Ok(text)
     }
@@ -125,7 +125,7 @@ impl ApiObject for wire::Workload {
     }
 }
 
-/// The ports that a manifest names, as docker writes them: `8080->80/tcp` is port 80, published as 8080.
+/// Formats a workload's ports in Docker's style: `8080->80/tcp` is port 80 published as 8080.
 fn ports(spec: &wire::WorkloadSpec) -> String {
     let port = |port: &wire::Port| {
         let published = if port.publish == 0 { String::new() } else { format!("{}->", port.publish) };
@@ -136,19 +136,19 @@ fn ports(spec: &wire::WorkloadSpec) -> String {
     containers.flat_map(|container| &container.ports).map(port).collect::<Vec<_>>().join(",")
 }
 
-/// Whether its tasks have an end.
+/// Whether the workload's tasks run to completion, i.e. it is a job or cron job.
 pub(crate) fn is_job(workload: &wire::Workload) -> bool {
     let kind = workload.spec.as_ref().map(wire::WorkloadSpec::kind);
     matches!(kind, Some(wire::WorkloadKind::Job | wire::WorkloadKind::Cron))
 }
 
-/// The last run of a job. A schedule may have had none.
-pub(crate) fn last_run(workload: &wire::Workload) -> Option<&wire::Run> {
+/// Returns a job's most recent run. A cron job may not have run yet.
+pub(crate) fn last_run(workload: &wire::Workload) -> Option<&wire::JobRun> {
     workload.runs.last()
 }
 
-/// How a run went, in one word.
-fn run_state(run: &wire::Run) -> &'static str {
+/// Returns a job run's state: `running`, `succeeded` or `failed`.
+fn run_state(run: &wire::JobRun) -> &'static str {
     match (run.ended_ms, run.failure.is_empty()) {
         (0, _) => "running",
         (_, true) => "succeeded",
@@ -156,22 +156,23 @@ fn run_state(run: &wire::Run) -> &'static str {
     }
 }
 
-/// A table of a job's runs, and what those have printed last that have failed.
+/// Renders a table of a job's runs, followed by the last log lines of the failed ones.
 pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
-    let row = |run: &wire::Run| {
-        let took = if run.ended_ms == 0 { now_ms } else { run.ended_ms }.saturating_sub(run.began_ms);
+    let row = |run: &wire::JobRun| {
+        let took = if run.ended_ms == 0 { now_ms } else { run.ended_ms }.saturating_sub(run.started_ms);
         vec![
             run.number.to_string(),
-            age(run.began_ms, now_ms),
+            age(run.started_ms, now_ms),
             span(took / 1000 * 1000),
             run_state(run).into(),
             run.failure.clone(),
         ]
     };
-    let mut text = plain(&["RUN", "AGE", "TOOK", "RESULT", "WHY"], workload.runs.iter().map(row).collect());
-    for run in workload.runs.iter().filter(|run| !run.last_words.is_empty()) {
-        text.push_str(&format!("\nrun {}: task/{} has printed last:\n", run.number, run.failed_task));
-        run.last_words.lines().for_each(|line| text.push_str(&format!("  | {line}\n")));
+    let mut text =
+        plain(&["RUN", "AGE", "DURATION", "RESULT", "REASON"], workload.runs.iter().map(row).collect());
+    for run in workload.runs.iter().filter(|run| !run.last_logs.is_empty()) {
+        text.push_str(&format!("\nrun {}: last log lines of task/{}:\n", run.number, run.failed_task));
+        run.last_logs.lines().for_each(|line| text.push_str(&format!("  | {line}\n")));
     }
     text
 }
@@ -180,7 +181,7 @@ fn known_time(ms: u64) -> String {
     if ms == 0 { String::new() } else { rfc3339(ms) }
 }
 
-/// How many tasks it wants.
+/// Returns a workload's desired number of tasks.
 fn wanted(workload: &wire::Workload) -> u32 {
     let replicas = workload.spec.as_ref().map_or(0, |spec| spec.replicas);
     let is_service = workload.spec.as_ref().is_none_or(|spec| spec.kind() == wire::WorkloadKind::Service);
@@ -191,13 +192,13 @@ fn tasks(workload: &wire::Workload) -> String {
     let running = workload.running;
     if is_job(workload) {
         let wanted = workload.spec.as_ref().map_or(0, |spec| spec.replicas);
-        return format!("{wanted} wanted, {running} running, {} succeeded", workload.succeeded);
+        return format!("{wanted} desired, {running} running, {} succeeded", workload.succeeded);
     }
     let (wanted, ready) = (wanted(workload), ready(workload));
-    format!("{wanted} wanted, {running} running, {ready} ready, {} updated", workload.updated)
+    format!("{wanted} desired, {running} running, {ready} ready, {} updated", workload.updated)
 }
 
-/// The update that is under way, in words; empty if there is none.
+/// Describes the rolling update in progress, or returns an empty string if there is none.
 fn update(workload: &wire::Workload) -> String {
     match workload.rollout {
         Some(wire::Rollout { from, paused }) => {
@@ -208,12 +209,12 @@ fn update(workload: &wire::Workload) -> String {
     }
 }
 
-/// How many tasks can serve.
+/// Returns a workload's number of ready tasks.
 fn ready(workload: &wire::Workload) -> u32 {
     workload.running.saturating_sub(workload.unready)
 }
 
-/// What is reserved for a container: its requests, or else its limits.
+/// Returns a container's resource requests, which default to its limits.
 fn requested(container: &wire::Container) -> wire::Quantities {
     let resources = container.resources.unwrap_or_default();
     let (requests, limits) = (resources.requests.unwrap_or_default(), resources.limits.unwrap_or_default());
@@ -225,13 +226,13 @@ fn requested(container: &wire::Container) -> wire::Quantities {
     }
 }
 
-/// A workload: its manifest and its status. Users can edit it and apply it again.
+/// The JSON and YAML representation of a workload: its manifest and status. Can be edited and applied again.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct WorkloadView<'a> {
     metadata: MetadataView<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    spec: Option<Spec>,
+    spec: Option<ManifestSpec>,
     status: WorkloadStatusView<'a>,
 }
 
@@ -248,7 +249,7 @@ struct MetadataView<'a> {
 struct RunView<'a> {
     number: u64,
     result: &'static str,
-    began_at: String,
+    started_at: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     ended_at: String,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -256,19 +257,19 @@ struct RunView<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     failure: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
-    last_words: &'a str,
+    log_tail: &'a str,
 }
 
 impl RunView<'_> {
-    fn of(run: &wire::Run) -> RunView<'_> {
+    fn of(run: &wire::JobRun) -> RunView<'_> {
         RunView {
             number: run.number,
             result: run_state(run),
-            began_at: rfc3339(run.began_ms),
+            started_at: rfc3339(run.started_ms),
             ended_at: known_time(run.ended_ms),
             failed_task: &run.failed_task,
             failure: &run.failure,
-            last_words: &run.last_words,
+            log_tail: &run.last_logs,
         }
     }
 }

@@ -1,84 +1,90 @@
-//! Texts and tables about migrations, for people.
+//! Human-readable summaries and tables of migrations.
 
+use super::enum_name;
 use super::table::plain;
-use super::text::{bytes, count, known, micros, setting, span};
-use super::word;
+use super::text::{bytes, count, if_known, manifest_duration, micros, span};
 use dray_proto::v1 as wire;
 use dray_proto::v1::MigrationPhase;
 
-/// Writes a rate in bytes per second; an empty text for zero.
+/// Formats a rate in bytes per second, or an empty string for zero.
 pub(crate) fn per_second(value: u64) -> String {
-    known(value, |value| format!("{}/s", bytes(value)))
+    if_known(value, |value| format!("{}/s", bytes(value)))
 }
 
-/// Writes a percentage; an empty text for zero.
+/// Formats a percentage, or an empty string for zero.
 pub(crate) fn percent(value: u32) -> String {
     if value == 0 { String::new() } else { format!("{value}%") }
 }
 
-/// The first line of a failure. The other lines are the end of a log.
+/// Returns the first line of a failure message. The remaining lines are a log excerpt.
 pub(crate) fn reason(failure: &str) -> &str {
     failure.lines().next().unwrap_or_default()
 }
 
-/// Whether a migration is over, except that its source may still have to clean up.
-pub(crate) fn is_over(migration: &wire::Migration) -> bool {
+/// Whether a migration has finished, apart from any cleanup on the source node.
+pub(crate) fn is_finished(migration: &wire::Migration) -> bool {
     match migration.phase() {
-        MigrationPhase::Resumed => !is_lent(migration),
+        MigrationPhase::Resumed => !is_in_postcopy(migration),
         phase => {
             matches!(phase, MigrationPhase::Filled | MigrationPhase::Cleaned | MigrationPhase::Aborted)
         }
     }
 }
 
-/// Whether the task runs on the target while some of its memory may still be only on
-/// the source. This happens after a post-copy.
-pub(crate) fn is_lent(migration: &wire::Migration) -> bool {
-    let terms = migration.terms.unwrap_or_default();
-    let asked =
-        terms.mode() == wire::MigrationMode::PostCopy || terms.on_timeout() == wire::OnTimeout::PostCopy;
-    let carried = !matches!(terms.engine(), wire::Engine::None | wire::Engine::Unspecified);
-    migration.phase() == MigrationPhase::Resumed && asked && carried
+/// Whether a migration is in post-copy: the task runs on the target, but some of its memory may still be only
+/// on the source.
+pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
+    let params = migration.params.unwrap_or_default();
+    let postcopy_enabled =
+        params.mode() == wire::MigrationMode::PostCopy || params.on_timeout() == wire::OnTimeout::PostCopy;
+    let carried = !matches!(params.engine(), wire::TrackingEngine::None | wire::TrackingEngine::Unspecified);
+    migration.phase() == MigrationPhase::Resumed && postcopy_enabled && carried
 }
 
-/// The terms of a migration, on one line.
-pub(crate) fn terms(terms: &wire::MigrationTerms) -> String {
+/// Formats migration parameters on one line.
+pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
     let mut parts = vec![
-        format!("mode {}", word::migration_mode(terms.mode())),
-        format!("engine {}", word::engine(terms.engine())),
-        format!("downtime budget {}", setting(terms.downtime_budget_ms)),
-        format!("timeout {}, then {}", setting(terms.timeout_ms), word::on_timeout(terms.on_timeout())),
+        format!("mode {}", enum_name::migration_mode(params.mode())),
+        format!("engine {}", enum_name::engine(params.engine())),
+        format!("downtime budget {}", manifest_duration(params.downtime_budget_ms)),
+        format!(
+            "timeout {}, then {}",
+            manifest_duration(params.timeout_ms),
+            enum_name::on_timeout(params.on_timeout())
+        ),
     ];
-    if terms.bandwidth_bytes_per_s > 0 {
-        parts.push(format!("at most {}", per_second(terms.bandwidth_bytes_per_s)));
+    if params.bandwidth_bytes_per_s > 0 {
+        parts.push(format!("bandwidth limit {}", per_second(params.bandwidth_bytes_per_s)));
     }
-    if terms.verify() == wire::Verification::Contents {
+    if params.verify() == wire::Verification::Contents {
         parts.push("contents verified".to_owned());
     }
     parts.join(", ")
 }
 
-/// The progress of a transfer, on one line.
-pub(crate) fn going(progress: &wire::Progress) -> String {
+/// Formats the progress of a migration's transfer on one line.
+pub(crate) fn format_progress(progress: &wire::TransferStatus) -> String {
     let sent = progress.sent.unwrap_or_default();
     let mut parts = vec![format!("round {}", progress.round)];
-    for (value, word) in
-        [(sent.memory, "of memory sent"), (sent.files, "of files sent"), (progress.remaining_bytes, "left")]
-    {
+    for (value, word) in [
+        (sent.memory, "of memory sent"),
+        (sent.files, "of files sent"),
+        (progress.remaining_bytes, "remaining"),
+    ] {
         if value > 0 {
             parts.push(format!("{} {word}", bytes(value)));
         }
     }
-    for (rate, word) in [(progress.bandwidth_bytes_per_s, "sent"), (progress.dirty_bytes_per_s, "changed")] {
+    for (rate, word) in [(progress.bandwidth_bytes_per_s, "sent"), (progress.dirty_bytes_per_s, "dirtied")] {
         if rate > 0 {
             parts.push(format!("{} {word}", per_second(rate)));
         }
     }
     if progress.estimated_freeze_us > 0 {
         parts.push(format!(
-            "a freeze would take {}{}",
+            "estimated freeze {}{}",
             micros(progress.estimated_freeze_us),
-            shares(progress)
+            freeze_breakdown(progress)
         ));
     }
     if progress.throttle_percent > 0 {
@@ -87,8 +93,8 @@ pub(crate) fn going(progress: &wire::Progress) -> String {
     parts.join(", ")
 }
 
-/// How much of a freeze would be for memory and for files; the larger part comes first.
-fn shares(progress: &wire::Progress) -> String {
+/// Formats the estimated freeze time's split between memory and files, larger part first.
+fn freeze_breakdown(progress: &wire::TransferStatus) -> String {
     let mut shares =
         [(progress.estimated_memory_us, "for memory"), (progress.estimated_files_us, "for files")];
     shares.sort_unstable_by_key(|(took_us, _)| std::cmp::Reverse(*took_us));
@@ -97,8 +103,8 @@ fn shares(progress: &wire::Progress) -> String {
     if known.is_empty() { String::new() } else { format!(" ({})", known.join(", ")) }
 }
 
-/// What was measured of a migration, on one line.
-pub(crate) fn figures(migration: &wire::Migration) -> String {
+/// Formats a migration's statistics on one line.
+pub(crate) fn migration_stats(migration: &wire::Migration) -> String {
     let mut parts = Vec::new();
     if migration.freeze_us > 0 {
         parts.push(format!("freeze {}", micros(migration.freeze_us)));
@@ -107,7 +113,7 @@ pub(crate) fn figures(migration: &wire::Migration) -> String {
         parts.push(format!("sent {}", bytes(migration.bytes)));
     }
     if migration.frozen_bytes > 0 {
-        parts.push(format!("{} of it frozen", bytes(migration.frozen_bytes)));
+        parts.push(format!("{} of it while frozen", bytes(migration.frozen_bytes)));
     }
     if !migration.rounds.is_empty() {
         parts.push(count(migration.rounds.len(), "round"));
@@ -121,23 +127,23 @@ pub(crate) fn figures(migration: &wire::Migration) -> String {
     parts.join(", ")
 }
 
-/// Makes a table of a migration's phases: when each began, and how long it lasted. The
-/// last phase hasn't ended.
+/// Renders a table of a migration's phases with the start offset and duration of each. The last phase has no
+/// duration.
 pub(crate) fn phases(migration: &wire::Migration) -> String {
     let history = &migration.history;
-    let began = history.first().map_or(0, |time| time.at_ms);
+    let started = history.first().map_or(0, |time| time.at_ms);
     let ends = history.iter().skip(1).map(|next| Some(next.at_ms)).chain([None]);
     let rows = history.iter().zip(ends).map(|(time, end)| {
-        let at = span(time.at_ms.saturating_sub(began));
+        let at = span(time.at_ms.saturating_sub(started));
         let took = end.map(|end| span(end.saturating_sub(time.at_ms))).unwrap_or_default();
-        vec![word::migration_phase(time.phase()).to_owned(), at, took]
+        vec![enum_name::migration_phase(time.phase()).to_owned(), at, took]
     });
-    plain(&["PHASE", "AT", "TOOK"], rows.collect())
+    plain(&["PHASE", "START", "DURATION"], rows.collect())
 }
 
-/// Makes a table of the rounds in which memory was copied while the task ran; an empty text without any.
+/// Renders a table of a migration's pre-copy rounds, or an empty string if there were none.
 pub(crate) fn rounds(migration: &wire::Migration) -> String {
-    let row = |round: &wire::Round| {
+    let row = |round: &wire::PreCopyRound| {
         vec![
             round.number.to_string(),
             bytes(round.sent_bytes),
@@ -146,20 +152,20 @@ pub(crate) fn rounds(migration: &wire::Migration) -> String {
         ]
     };
     let rows: Vec<_> = migration.rounds.iter().map(row).collect();
-    if rows.is_empty() { String::new() } else { plain(&["ROUND", "SENT", "CHANGED MEANWHILE", "TOOK"], rows) }
+    if rows.is_empty() { String::new() } else { plain(&["ROUND", "SENT", "DIRTIED", "DURATION"], rows) }
 }
 
-/// Makes a table of what both sides of a migration did, and how long it took; an empty
-/// text if nothing is known.
+/// Renders a table of the timed steps on a migration's source and target, or an empty string if there are
+/// none.
 pub(crate) fn steps(migration: &wire::Migration) -> String {
-    let row = |step: &wire::Step| {
+    let row = |step: &wire::MigrationStep| {
         let node = match step.side() {
             wire::Side::Source => migration.source.clone(),
             wire::Side::Target => migration.target.clone(),
             wire::Side::Unspecified => String::new(),
         };
-        vec![word::side(step.side()).to_owned(), node, step.name.clone(), micros(step.took_us)]
+        vec![enum_name::side(step.side()).to_owned(), node, step.name.clone(), micros(step.took_us)]
     };
     let rows: Vec<_> = migration.steps.iter().map(row).collect();
-    if rows.is_empty() { String::new() } else { plain(&["SIDE", "NODE", "STEP", "TOOK"], rows) }
+    if rows.is_empty() { String::new() } else { plain(&["SIDE", "NODE", "STEP", "DURATION"], rows) }
 }

@@ -1,17 +1,16 @@
-//! Tables as kubectl prints them: no borders, three spaces between columns.
+//! Renders tables in kubectl's style: no borders, three spaces between columns.
 
 use super::escape::printable;
-use super::{Format, Style};
-use crate::object::{Kind, Object};
 use comfy_table::{ContentArrangement, Table, presets};
 use dray_proto::v1 as wire;
 
-/// A line break in a cell would break the row, and other control characters would control the terminal.
+/// Sanitizes a table cell: line breaks would break the row, and other control characters could manipulate the
+/// terminal.
 fn flat(cell: impl AsRef<str>) -> String {
     printable(&cell.as_ref().replace(['\n', '\r', '\t'], " "), "")
 }
 
-/// Makes a table. Without titles it has no heading.
+/// Renders a table. If `heading` is empty, the header row is omitted.
 pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -31,15 +30,19 @@ pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
     text
 }
 
-/// Makes a table of tasks that will move and tasks that can't. Returns `None` if there are no such tasks.
-pub(crate) fn plan(moving: impl Iterator<Item = [String; 3]>, blocked: &[wire::Blocked]) -> Option<String> {
+/// Renders a table of the tasks that will be migrated and those that are blocked. Returns `None` if there are
+/// neither.
+pub(crate) fn plan(
+    moving: impl Iterator<Item = [String; 3]>,
+    blocked: &[wire::BlockedTask],
+) -> Option<String> {
     let moving = moving.map(Vec::from);
-    let blocked = blocked.iter().map(|b| vec![b.task.clone(), "can't move".into(), b.reason.clone()]);
+    let blocked = blocked.iter().map(|b| vec![b.task.clone(), "blocked".into(), b.reason.clone()]);
     let rows: Vec<_> = moving.chain(blocked).collect();
-    (!rows.is_empty()).then(|| plain(&["TASK", "PLAN", "WHY"], rows))
+    (!rows.is_empty()).then(|| plain(&["TASK", "PLAN", "REASON"], rows))
 }
 
-/// The widths that columns need for these rows. No column gets narrower than before.
+/// Returns the column widths needed for `rows`, never narrower than `before`.
 pub(crate) fn widths<'c>(before: &[usize], rows: impl Iterator<Item = &'c Vec<String>>) -> Vec<usize> {
     let mut widths = before.to_vec();
     for row in rows {
@@ -51,7 +54,7 @@ pub(crate) fn widths<'c>(before: &[usize], rows: impl Iterator<Item = &'c Vec<St
     widths
 }
 
-/// Makes one more row for a table with these widths.
+/// Renders one row padded to the given column widths.
 pub(crate) fn padded(cells: &[String], widths: &[usize]) -> String {
     let width = |i| widths.get(i).copied().unwrap_or_default();
     let cells =
@@ -59,38 +62,7 @@ pub(crate) fn padded(cells: &[String], widths: &[usize]) -> String {
     cells.collect::<String>().trim_end().to_owned()
 }
 
-/// Makes a table of objects of one kind. Without objects it has no heading, either.
-pub(crate) fn render(objects: &[Object], style: Style) -> String {
-    let Some(first) = objects.first() else { return String::new() };
-    let wide = style.format == Format::Wide;
-    let mut heading = heading(first.kind(), wide);
-    let mut rows: Vec<_> = objects.iter().map(|object| row(object, wide, style.now_ms)).collect();
-    let remarks: Vec<_> = objects.iter().map(|object| object.remark(style.now_ms)).collect();
-    if !wide && remarks.iter().any(|remark| !remark.is_empty()) {
-        heading.push("MESSAGE");
-        rows.iter_mut().zip(remarks).for_each(|(row, remark)| row.push(remark));
-    }
-    plain(if style.headers { &heading } else { &[] }, rows)
-}
-
-/// The titles of the columns for a kind of object.
-pub(crate) fn heading(kind: Kind, wide: bool) -> Vec<&'static str> {
-    let facts = kind.facts();
-    let more = if wide { facts.wide_columns } else { &[] };
-    [facts.columns, more].concat()
-}
-
-/// The cells of one object.
-pub(crate) fn row(object: &Object, wide: bool, now_ms: u64) -> Vec<String> {
-    let (mut cells, more) = object.cells(now_ms);
-    if wide {
-        cells.extend(more);
-    }
-    cells.iter_mut().filter(|cell| cell.is_empty()).for_each(|cell| cell.push('-'));
-    cells
-}
-
-/// Labels as `key=value` pairs.
+/// Formats labels as comma-separated `key=value` pairs.
 pub(crate) fn pairs(labels: &std::collections::BTreeMap<String, String>) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }

@@ -1,10 +1,11 @@
-//! Reads the directories of an overlay as the kernel merges them (`Documentation/filesystems/overlayfs.rst`).
+//! Reads overlayfs layers with the kernel's merge semantics (`Documentation/filesystems/overlayfs.rst`).
 //!
-//! Overlayfs marks a deleted file by a device 0:0, a *whiteout*. A directory that has replaced another one is *opaque*. A
-//! directory of the image that was renamed has a *redirect* to its old path, and its files stay in the image's layers.
+//! Overlayfs marks a deleted file with a 0:0 device, a *whiteout*. A directory that replaced another one is
+//! *opaque*. A renamed image directory has a *redirect* to its old path, and its files stay in the lower
+//! layers.
 
-use crate::at;
-use crate::walk::{Content, Found, below, check_depth, names};
+use crate::walk::{FileContent, FileEntry, check_depth, names, walk_tree};
+use crate::with_path;
 use rustix::fs::{CWD, FileType, fgetxattr};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -14,65 +15,74 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
-/// A path at which the container sees something else than its image has.
+/// A path at which the container's filesystem differs from its image.
 pub(crate) struct Difference<'a> {
     pub(crate) path: &'a Path,
-    /// What the container sees, or a whiteout.
-    pub(crate) found: &'a Found,
-    /// What the image has at the path.
-    pub(crate) image: Option<&'a Lower>,
-    /// Whether this is a directory that shows nothing of the image's directory. All that it shows follows as differences.
+    /// The file visible in the container, or a whiteout.
+    pub(crate) entry: &'a FileEntry,
+    /// The container image's file or directory at this path, if any.
+    pub(crate) image: Option<&'a LowerEntry>,
+    /// Whether this is a directory that hides the container image's directory at the same path. Everything in
+    /// it is then reported as a difference too.
     pub(crate) replaces: bool,
 }
 
-type Visit<'v> = dyn FnMut(Difference<'_>) -> io::Result<()> + 'v;
+type DifferenceVisitor<'v> = dyn FnMut(Difference<'_>) -> io::Result<()> + 'v;
 
-/// What the image has at one path. Layers never change, so paths are safe here.
+/// A file or directory in a container image's layers (the overlayfs lower layers). The layers are immutable,
+/// so accessing it by path is free of symlink races.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Lower {
-    /// The file or directory in the highest layer that has it.
+pub(crate) struct LowerEntry {
+    /// The file or directory in the highest container image layer that has it.
     top: PathBuf,
-    /// The directories of the layers that are merged at the path, highest first. Empty for a file.
+    /// The directories of the container image layers that overlayfs merges at this path, highest first. Empty
+    /// for a file.
     directories: Vec<PathBuf>,
 }
 
-/// A directory of the upper layer.
-struct Merged {
-    /// What the image has at the directory's path.
-    image: Lower,
-    /// What the container sees of the image in the directory.
-    shown: Lower,
-    /// See [`Difference::replaces`].
+/// A directory of the overlayfs upper layer (the container's writable layer).
+struct MergedDir {
+    /// The container image's file or directory at this directory's path.
+    image: LowerEntry,
+    /// The container image's contents that are visible in this directory, after applying overlayfs opaque
+    /// markers and redirects.
+    shown: LowerEntry,
+    /// Whether this directory hides the container image's directory at the same path.
     replaces: bool,
 }
 
 /// Visits all differences between an overlay and its lower layers, which are listed lowest first.
-pub(crate) fn differences(upper: &Found, layers: &[PathBuf], visit: &mut Visit<'_>) -> io::Result<()> {
-    let root = Lower { top: PathBuf::new(), directories: layers.iter().rev().cloned().collect() };
-    // The directories from the root down to the present one.
-    let mut above = vec![Merged { image: root.clone(), shown: root.clone(), replaces: false }];
-    below(upper, Path::new(""), &mut |path, found| {
+pub(crate) fn differences(
+    upper: &FileEntry,
+    layers: &[PathBuf],
+    visit: &mut DifferenceVisitor<'_>,
+) -> io::Result<()> {
+    let root = LowerEntry { top: PathBuf::new(), directories: layers.iter().rev().cloned().collect() };
+    // Stack of directories from the root to the current one.
+    let mut above = vec![MergedDir { image: root.clone(), shown: root.clone(), replaces: false }];
+    walk_tree(upper, Path::new(""), &mut |path, entry| {
         above.truncate(path.components().count());
         let (Some(parent), Some(name)) = (above.last(), path.file_name()) else { return Ok(()) };
         let image = parent.image.find(name);
-        let difference = Difference { path, found, image: image.as_ref(), replaces: false };
-        let Content::Directory(directory) = &found.content else {
-            return if parent.replaces && is_whiteout(found) { Ok(()) } else { visit(difference) };
+        let difference = Difference { path, entry, image: image.as_ref(), replaces: false };
+        let FileContent::Directory(directory) = &entry.content else {
+            return if parent.replaces && is_whiteout(entry) { Ok(()) } else { visit(difference) };
         };
         let shown = shown_in(directory, name, &parent.shown, &root).unwrap_or_default();
         let image = image.clone().unwrap_or_default();
-        let merged = Merged { replaces: parent.replaces || shown != image, image, shown };
+        let merged = MergedDir { replaces: parent.replaces || shown != image, image, shown };
         visit(Difference { replaces: merged.replaces, ..difference })?;
         if merged.replaces {
-            visit_moved(path, &merged, &names(directory)?, visit)?;
+            visit_renamed(path, &merged, &names(directory)?, visit)?;
         }
         above.push(merged);
         Ok(())
     })
 }
 
-/// What the container sees of the image in a directory of the upper layer.
-fn shown_in(directory: &File, name: &OsStr, parent: &Lower, root: &Lower) -> Option<Lower> {
+/// Resolves which of the container image's contents are visible in an overlayfs upper-layer directory,
+/// honoring opaque markers and redirects.
+fn shown_in(directory: &File, name: &OsStr, parent: &LowerEntry, root: &LowerEntry) -> Option<LowerEntry> {
     if is_opaque(directory) {
         return None;
     }
@@ -84,34 +94,36 @@ fn shown_in(directory: &File, name: &OsStr, parent: &Lower, root: &Lower) -> Opt
     })
 }
 
-/// Visits the files of the image that a renamed directory has taken along, except the `covered` names, which are sorted.
-fn visit_moved(
+/// Visits the container image's files inside a directory that the container renamed, except those in the
+/// sorted list `covered`.
+fn visit_renamed(
     parent: &Path,
-    merged: &Merged,
+    merged: &MergedDir,
     covered: &[OsString],
-    visit: &mut Visit<'_>,
+    visit: &mut DifferenceVisitor<'_>,
 ) -> io::Result<()> {
     check_depth(parent)?;
     for name in merged.shown.names()?.iter().filter(|name| covered.binary_search(name).is_err()) {
         let Some(shown) = merged.shown.find(name) else { continue };
         let (path, image) = (parent.join(name), merged.image.find(name));
-        let found = Found::open(CWD, &shown.top).map_err(at(&path))?;
+        let found = FileEntry::open(CWD, &shown.top).map_err(with_path(&path))?;
         let replaces = !shown.directories.is_empty();
-        visit(Difference { path: &path, found: &found, image: image.as_ref(), replaces })?;
-        visit_moved(&path, &Merged { image: image.unwrap_or_default(), shown, replaces }, &[], visit)?;
+        visit(Difference { path: &path, entry: &found, image: image.as_ref(), replaces })?;
+        visit_renamed(&path, &MergedDir { image: image.unwrap_or_default(), shown, replaces }, &[], visit)?;
     }
     Ok(())
 }
 
-impl Lower {
-    /// What the image has under a name in this directory.
-    fn find(&self, name: &OsStr) -> Option<Lower> {
+impl LowerEntry {
+    /// Looks up `name` in this container image directory, honoring overlayfs whiteouts and opaque
+    /// directories.
+    fn find(&self, name: &OsStr) -> Option<LowerEntry> {
         let mut directories = Vec::new();
         for path in self.directories.iter().map(|directory| directory.join(name)) {
             let Ok(found) = fs::symlink_metadata(&path) else { continue };
             if !found.is_dir() && directories.is_empty() {
                 let is_whiteout = found.file_type().is_char_device() && found.rdev() == 0;
-                return (!is_whiteout).then_some(Lower { top: path, directories });
+                return (!is_whiteout).then_some(LowerEntry { top: path, directories });
             }
             let is_last = !found.is_dir() || File::open(&path).is_ok_and(|directory| is_opaque(&directory));
             directories.extend(found.is_dir().then_some(path));
@@ -119,10 +131,10 @@ impl Lower {
                 break;
             }
         }
-        Some(Lower { top: directories.first()?.clone(), directories })
+        Some(LowerEntry { top: directories.first()?.clone(), directories })
     }
 
-    /// The names that the image has in this directory.
+    /// Lists the file names in this container image directory, merged across layers.
     pub(crate) fn names(&self) -> io::Result<BTreeSet<OsString>> {
         let mut all = BTreeSet::new();
         for directory in &self.directories {
@@ -133,15 +145,15 @@ impl Lower {
     }
 }
 
-pub(crate) fn is_whiteout(found: &Found) -> bool {
-    matches!(found.content, Content::Special(FileType::CharacterDevice)) && found.stat.st_rdev == 0
+pub(crate) fn is_whiteout(found: &FileEntry) -> bool {
+    matches!(found.content, FileContent::Special(FileType::CharacterDevice)) && found.stat.st_rdev == 0
 }
 
 fn is_opaque(directory: &File) -> bool {
     attribute(directory, "trusted.overlay.opaque").is_some_and(|value| value == "y")
 }
 
-/// An extended attribute that is no longer than a path.
+/// Reads an xattr whose value is at most `PATH_MAX` bytes long.
 fn attribute(directory: &File, name: &str) -> Option<OsString> {
     let mut value = [0; 4096];
     let length = fgetxattr(directory, name, &mut value[..]).ok()?;

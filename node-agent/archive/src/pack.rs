@@ -1,7 +1,7 @@
-//! Writes files into an archive.
+//! Packs files into a tar archive.
 
-use crate::at;
-use crate::walk::{Content, Found, below};
+use crate::walk::{FileContent, FileEntry, walk_tree};
+use crate::with_path;
 use rustix::fs::{CWD, FileType, Stat, major, minor};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,7 +9,8 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use tar::{Builder, EntryType, Header};
 
-/// The name that a source has in its archive. The name is empty if only the contents of a directory are meant: `/etc/.`.
+/// Returns the name under which the path `source` is stored at the top of its tar archive. Empty if only a
+/// directory's contents are copied, as in `/etc/.`.
 #[must_use]
 pub fn top_name(source: &str) -> &str {
     match source.trim_end_matches('/').rsplit('/').next() {
@@ -18,32 +19,30 @@ pub fn top_name(source: &str) -> &str {
     }
 }
 
-/// Writes a file or a directory as an archive, under its [`top_name`]. With `follow_link`, a source that is a symbolic link
-/// stands for the link's target.
-///
-/// # Errors
-/// A file can't be read, or the archive can't be written. The error names the file.
+/// Packs a file or directory into a tar archive, under its [`top_name`]. If `source` is a symlink and
+/// `follow_link` is set, packs the link's target instead.
 pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<()> {
     let (name, source) = (Path::new(top_name(source)), Path::new(source));
-    let path = if follow_link { source.canonicalize().map_err(at(source))? } else { source.to_owned() };
-    let top = Found::open(CWD, &path).map_err(at(source))?;
-    if top.is_of_kernel() || matches!(top.content, Content::Special(_)) {
+    let path =
+        if follow_link { source.canonicalize().map_err(with_path(source))? } else { source.to_owned() };
+    let top = FileEntry::open(CWD, &path).map_err(with_path(source))?;
+    if top.is_procfs_or_sysfs() || matches!(top.content, FileContent::Special(_)) {
         let refusal =
-            "devices, pipes, sockets and files of /proc and /sys can't be copied; read them with `cat`";
-        return Err(at(source)(io::Error::other(refusal)));
+            "cannot copy devices, pipes, sockets or files in /proc and /sys; use `cat` to read them";
+        return Err(with_path(source)(io::Error::other(refusal)));
     }
     let mut packer = Packer::new(archive);
     if !name.as_os_str().is_empty() {
-        packer.add(name, &top).map_err(at(source))?;
+        packer.add(name, &top).map_err(with_path(source))?;
     }
-    below(&top, name, &mut |path, found| packer.add(path, found))?;
+    walk_tree(&top, name, &mut |path, found| packer.add(path, found))?;
     packer.finish()
 }
 
-/// An archive that is being written.
+/// A tar writer that preserves hard links.
 pub(crate) struct Packer<W: Write> {
     pub(crate) archive: Builder<W>,
-    /// The first path of each file that has several, by device and inode.
+    /// The first archived path of each hard-linked file, keyed by device and inode.
     linked: BTreeMap<(u64, u64), PathBuf>,
 }
 
@@ -52,22 +51,22 @@ impl<W: Write> Packer<W> {
         Packer { archive: Builder::new(archive), linked: BTreeMap::new() }
     }
 
-    /// Adds one file. A socket is left out, because tar has no entry for sockets.
-    pub(crate) fn add(&mut self, path: &Path, Found { stat, content }: &Found) -> io::Result<()> {
+    /// Adds one file to the tar archive. Sockets are skipped because tar cannot represent them.
+    pub(crate) fn add(&mut self, path: &Path, FileEntry { stat, content }: &FileEntry) -> io::Result<()> {
         match content {
-            Content::Regular(file) => self.add_regular(path, stat, file),
-            Content::Link(target) => {
+            FileContent::Regular(file) => self.add_regular(path, stat, file),
+            FileContent::Link(target) => {
                 self.archive.append_link(&mut header(stat, EntryType::Symlink), path, target)
             }
-            Content::Directory(_) => self.add_empty(path, stat, EntryType::Directory),
-            Content::Special(FileType::Fifo) => self.add_empty(path, stat, EntryType::Fifo),
-            Content::Special(FileType::CharacterDevice) => self.add_empty(path, stat, EntryType::Char),
-            Content::Special(FileType::BlockDevice) => self.add_empty(path, stat, EntryType::Block),
-            Content::Special(_socket) => Ok(()),
+            FileContent::Directory(_) => self.add_empty(path, stat, EntryType::Directory),
+            FileContent::Special(FileType::Fifo) => self.add_empty(path, stat, EntryType::Fifo),
+            FileContent::Special(FileType::CharacterDevice) => self.add_empty(path, stat, EntryType::Char),
+            FileContent::Special(FileType::BlockDevice) => self.add_empty(path, stat, EntryType::Block),
+            FileContent::Special(_socket) => Ok(()),
         }
     }
 
-    /// Adds an entry without content.
+    /// Adds a tar entry without content, such as a directory or device.
     pub(crate) fn add_empty(&mut self, path: &Path, stat: &Stat, kind: EntryType) -> io::Result<()> {
         let mut header = header(stat, kind);
         header.set_device_major(major(stat.st_rdev))?;
@@ -84,12 +83,12 @@ impl<W: Write> Packer<W> {
         }
         let mut header = header(stat, EntryType::Regular);
         header.set_size(stat.st_size.unsigned_abs());
-        // The header has promised a size. More or fewer bytes would be read as further entries.
+        // Write exactly the size in the header. Any other length would corrupt the following entries.
         let mut content = file.take(stat.st_size.unsigned_abs());
         self.archive.append_data(&mut header, path, &mut content)?;
         match content.limit() {
             0 => Ok(()),
-            _ => Err(io::Error::other("the file became shorter while it was read; try again")),
+            _ => Err(io::Error::other("file was truncated while being read; try again")),
         }
     }
 
@@ -98,7 +97,8 @@ impl<W: Write> Packer<W> {
     }
 }
 
-/// Owners are numbers. Looking up their names would load libraries of the container (CVE-2019-14271).
+/// Builds a tar header with numeric owners only. Resolving user names would load libraries from the container
+/// (CVE-2019-14271).
 fn header(stat: &Stat, kind: EntryType) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);

@@ -1,237 +1,197 @@
-//! Dumps a running container into a directory of images.
+//! Dumps a running container into a directory of CRIU images.
 //!
 //! ```text
 //! CRIU starts ─► freeze ─► frozen() ─► CRIU dumps ─► freeze again ─► held() ─┬─ Kill: all killed, then thawed
-//!     runs        stopped from here on                                      └─ Keep: CRIU lets go, stays frozen
+//!    running      stopped from here on                                      └─ Keep: CRIU detaches, stays frozen
 //! ```
 //!
-//! The cgroup freezer keeps the container stopped, not CRIU. From the call of `frozen()` on, the container runs again only
-//! after a call of [`Freezer::thaw`]. This module itself thaws a container only after it has killed all of it. This holds
-//! if CRIU fails, if CRIU is killed, if a hook refuses, and if the caller's process dies while CRIU waits for it. (In that
-//! last case CRIU sees its socket closed, lets go of the container, and leaves the cgroup frozen as it found it.) Thawing
-//! is up to the caller, who knows whether the container may run.
+//! The cgroup freezer, not CRIU, keeps the container stopped. Once the `frozen` hook is called, the container
+//! resumes only through [`Freezer::thaw`]. This module thaws a container only after killing all its
+//! processes. That holds even if CRIU fails or is killed, if a hook refuses, or if the calling process dies
+//! while CRIU waits for it. (In the last case, CRIU sees its socket close, detaches, and leaves the cgroup
+//! frozen as it found it.) Thawing is left to the caller, which knows whether the container may run.
 
+pub use checkpoint_inspect::spec::{CriuLogLevel, DumpSpec};
+
+use crate::escaped;
+use checkpoint_criu::{Criu, CriuSession, FastBreakpoints, SharedNamespaces, refusal};
+use checkpoint_fixups::sockets::{self, SocketError};
+use checkpoint_fixups::{terminals, vfork, watches};
+use checkpoint_inspect::spec::GHOST_FILE_BYTES_MAX;
+use checkpoint_memory::exclude::{self, ExcludedMemory};
+use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use std::fs::{self, File};
-use std::io;
-use std::mem;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use std::{io, mem};
 
 use nix::fcntl::Flock;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::criu::image::give_own_network;
-use crate::criu::rpc::{CgroupMode, Kind, NetworkLock, Options, Request};
-use crate::criu::session::{Answer, Event, Notification, Place, Refused, SessionError};
-use crate::criu::{Criu, QuickBreakpoints, Session};
-use crate::error::chain;
-use crate::freezer::{Freezer, FreezerError};
-use crate::locks::Looking;
-use crate::loopback::Closed;
-use crate::manifest::{Manifest, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
-use crate::runaways;
-use crate::sockets::{self, SocketError};
-use crate::terminals;
-use crate::verify::{Noting, Seizing};
-use crate::vfork;
-use crate::watches;
-use crate::withhold::{self, Carried};
+use checkpoint_criu::image::mark_own_network_namespace;
+use checkpoint_criu::rpc::{CgroupMode, CriuOptions, CriuRequest, Kind, NetworkLock};
+use checkpoint_criu::session::{
+    CriuEnvironment, CriuEvent, CriuNotification, CriuSessionError, HookRefusal, HookResult,
+};
+use checkpoint_fixups::locks::LockScan;
+use checkpoint_fixups::loopback::LoopbackBlock;
+use checkpoint_inspect::manifest::{DumpManifest, SHARED_PIDS_KEY, mount_key};
+use checkpoint_inspect::verify::{EarlyInspection, PendingSnapshot};
 
 /// The name of CRIU's log within the log directory.
-const LOG: &str = "dump.log";
+const DUMP_LOG_FILE: &str = "dump.log";
 
-/// The configuration file for what a request can't say. For each open file CRIU looks for a build id in its first page, which the
-/// disk has to read if the program doesn't (`O_DIRECT`): a database with 50 files stood still for another 30 ms. The size will do,
-/// because the target has the same image, and gets all other files with the task.
-const SETTINGS: (&str, &str) = ("criu.conf", "file-validation filesize\n");
+/// Name and contents of the CRIU config file for options that RPC cannot set. By default, CRIU looks for a
+/// build ID in the first page of each open file, which needs a disk read if the page is not cached
+/// (`O_DIRECT`): that added 30 ms of freeze time for a database with 50 files. Validating the size is enough,
+/// because the target node has the same container image and receives all other files with the task.
+const CRIU_CONFIG: (&str, &str) = ("criu.conf", "file-validation filesize\n");
 
-/// How long the freezer may take to stop the container. It usually takes a millisecond.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
-
-/// How many bytes a deleted file that is still open may have, for CRIU to carry it in the images.
-pub(crate) const GHOST_BYTES: u32 = 256 << 20;
-
-/// How much CRIU logs.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum LogLevel {
-    /// CRIU logs warnings and errors.
-    #[default]
-    Errors,
-    /// CRIU logs everything, which makes it slow. This is for finding out why something failed.
-    Everything,
-}
-
-impl LogLevel {
-    pub(crate) fn number(self) -> i32 {
-        match self {
-            Self::Errors => 2,
-            Self::Everything => 4,
-        }
-    }
-}
-
-/// Which container to dump, and where to put the images.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DumpSpec {
-    /// The process id of the container's init on this machine.
-    pub init: i32,
-    /// The freezer of the container's cgroup.
-    pub freezer: Freezer,
-    /// An empty directory for the images, best on a tmpfs.
-    pub images: PathBuf,
-    /// The directory for CRIU's log.
-    pub logs: PathBuf,
-    /// The mount points that the restore will provide, as paths inside the container.
-    pub mounts: Vec<PathBuf>,
-    /// The inodes of the standard pipes that the shim holds.
-    pub stdio: StdioPipes,
-    /// How much CRIU logs.
-    pub log_level: LogLevel,
-    /// What the container shares with the main container of its task. `None` if it is the main container.
-    pub shares: Option<Shares>,
-    /// Whether checksums of all memory go with the images. The restore then compares them.
-    pub checksums: bool,
-}
-
-/// What happens to a container whose images are complete.
+/// What to do with a container once its dump is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
-    /// The container runs elsewhere, so this one is killed. None of its tasks runs another instruction, and no peer
-    /// notices.
+pub enum PostDumpAction {
+    /// Kill the container because it now runs elsewhere. No thread executes another instruction, and network
+    /// peers notice nothing.
     Kill,
-    /// The container stays as it was, frozen.
+    /// Leave the container intact and frozen.
     Keep,
 }
 
-/// The caller's functions that are called while CRIU waits.
+/// Callbacks that run at fixed points of a CRIU dump while CRIU waits.
 pub struct DumpHooks<'a> {
-    /// Called when CRIU is ready and the container still runs. A refusal ends the dump, and nothing has happened.
-    pub ready: &'a mut dyn FnMut() -> Result<(), Refused>,
-    /// Called when the container has just been frozen and CRIU has touched nothing. The caller raises the network shield,
-    /// copies the memory that CRIU is not to carry, and returns the ranges of that memory. A refusal ends the dump.
-    pub frozen: &'a mut dyn FnMut() -> Result<Carried, Refused>,
-    /// Called when the images are complete and the container is still frozen. The caller decides what happens to the
-    /// container, and may take as long as it needs.
-    pub held: &'a mut dyn FnMut(&Phases) -> Fate,
+    /// Called when CRIU is ready to dump and the container is still running. An error aborts the dump with no
+    /// side effects.
+    pub ready: &'a mut dyn FnMut() -> Result<(), HookRefusal>,
+    /// Called right after the container is frozen, before CRIU touches it. The hook blocks the container's
+    /// ingress traffic, copies the memory to exclude from the dump, and returns the address ranges of that
+    /// memory. An error aborts the dump.
+    pub frozen: &'a mut dyn FnMut() -> Result<ExcludedMemory, HookRefusal>,
+    /// Called when the CRIU images are complete and the container is still frozen. Decides whether to kill or
+    /// keep the container, and may block indefinitely.
+    pub held: &'a mut dyn FnMut(&DumpPhases) -> PostDumpAction,
 }
 
-/// How long each part of a dump took, so far.
+/// The duration of each completed phase of a CRIU dump.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Phases {
-    /// From the start of CRIU to the end of the `ready` hook. The container ran.
+pub struct DumpPhases {
+    /// Time from starting CRIU until the `ready` hook returned. The container was still running.
     pub start: Duration,
-    /// Freezing the container, and the `frozen` hook.
+    /// Time to freeze the container and run the `frozen` hook.
     pub freeze: Duration,
-    /// The dump by CRIU. The container was frozen.
+    /// Time that CRIU took to dump the frozen container.
     pub dump: Duration,
-    /// The part of `dump` in which CRIU waited for the snapshot that the restored container is compared with.
+    /// The part of `dump` that CRIU spent waiting for Dray to record the process state against which the
+    /// restored container is compared.
     pub snapshot: Duration,
-    /// Whether CRIU was kept from seeing the memory that the caller carries. If not, the images have that memory, too.
-    pub withheld: bool,
-    /// The `held` hook, in which the caller decided.
+    /// Whether the memory that the caller transfers itself was excluded from the dump. If not, the CRIU
+    /// images contain it too.
+    pub memory_excluded: bool,
+    /// Time spent in the `held` hook, deciding whether to kill or keep the container.
     pub held: Duration,
-    /// Killing the container, or letting go of it.
+    /// Time to kill the container, or for CRIU to detach from it, after the dump.
     pub finish: Duration,
 }
 
-/// How a dump ended.
+/// The state in which a successful dump left the container.
 #[derive(Debug)]
-pub enum Outcome {
-    /// The container has been killed. Its parent still has to reap its init.
+pub enum DumpOutcome {
+    /// The container was killed. Its parent still has to reap the init process.
     Killed {
-        /// How long each part took.
-        phases: Phases,
-        /// An error that CRIU reported after the container had been killed.
-        complaint: Option<SessionError>,
+        phases: DumpPhases,
+        /// An error that CRIU reported after the container was killed.
+        late_error: Option<CriuSessionError>,
     },
-    /// The container is as it was before the dump, but frozen.
-    Kept {
-        /// How long each part took.
-        phases: Phases,
-    },
+    /// The container is unchanged by the dump, but frozen.
+    Kept { phases: DumpPhases },
 }
 
-/// Why a dump failed. If the dump had frozen the container, it is still frozen, and otherwise as it was.
+/// An error dumping a container. If the dump had already frozen the container, it stays frozen; it is
+/// otherwise unchanged.
 #[derive(Debug, Error)]
 pub enum DumpError {
-    /// The directory for images or logs can't be opened.
-    #[error("open {path}")]
+    /// The directory for CRIU's images or log, or another path that the dump needs, is inaccessible.
+    #[error("failed to access {path}")]
     Directory {
-        /// The directory.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// CRIU failed, or a hook refused.
-    #[error("dump process {init}")]
+    /// CRIU failed, or one of the caller's hooks aborted the dump.
+    #[error("failed to dump the container with init PID {init}")]
     Criu {
-        /// The process id of the container's init.
         init: i32,
-        /// The cause.
         #[source]
-        cause: SessionError,
+        cause: CriuSessionError,
     },
     /// CRIU was killed, and the container could not be frozen again. The container may be running.
-    #[error("freeze the container again after CRIU was killed")]
+    #[error("failed to refreeze the container after CRIU was killed")]
     Freeze(#[source] FreezerError),
-    /// CRIU was killed, and the container's TCP connections are still in repair mode. A thaw would reset them.
-    #[error("take the container's connections out of repair mode after CRIU was killed")]
-    Heal(#[source] SocketError),
+    /// CRIU was killed and left the container's TCP connections in repair mode. Thawing the container would
+    /// reset them.
+    #[error("failed to take the container's TCP connections out of repair mode after CRIU was killed")]
+    TcpRepair(#[source] SocketError),
 }
 
-/// Dumps a container. The call returns when the container has been killed or let go, so it needs a thread of its own.
+/// Dumps a container with CRIU. Blocks until the container is killed or CRIU detaches, so call it on a
+/// dedicated thread.
 ///
 /// # Errors
-/// When the container can't be dumped. [`DumpError`] says in which state the container is then.
-pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result<Outcome, DumpError> {
+/// [`DumpError`] describes the state in which a failed dump leaves the container.
+pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result<DumpOutcome, DumpError> {
     let images = open(&spec.images)?;
     let logs = open(&spec.logs)?;
-    let failed = |cause: SessionError| DumpError::Criu { init: spec.init, cause };
-    // This is needed once per process, and takes time that is better spent while the container still runs.
-    withhold::prepare();
-    runaways::prepare();
-    let mut run = Run::new(spec, hooks);
-    let mut place = Place { network: Some(format!("/proc/{}/ns/net", spec.init).into()), ..Place::default() };
+    let failed = |cause: CriuSessionError| DumpError::Criu { init: spec.init, cause };
+    // One-time, per-process initialization. Do it while the container is still running.
+    exclude::prepare();
+    escaped::prepare();
+    let mut run = DumpRun::new(spec, hooks);
+    let mut place = CriuEnvironment {
+        network: Some(format!("/proc/{}/ns/net", spec.init).into()),
+        ..CriuEnvironment::default()
+    };
     let links = spec.logs.join("namespaces");
-    place.show_namespaces(spec.init, &links).map_err(|cause| DumpError::Directory { path: links, cause })?;
-    let mut session: Session = criu.start(place).map_err(failed)?;
-    let _breakpoints = QuickBreakpoints::begin();
+    place
+        .expose_namespaces(spec.init, &links)
+        .map_err(|cause| DumpError::Directory { path: links, cause })?;
+    let mut session: CriuSession = criu.start(place).map_err(failed)?;
+    let _breakpoints = FastBreakpoints::enable();
     let criu = session.pid().cast_signed();
     let watched = watches::paths(spec.init, &spec.freezer);
-    let (settings, content) = (spec.logs.join(SETTINGS.0), SETTINGS.1);
+    let (settings, content) = (spec.logs.join(CRIU_CONFIG.0), CRIU_CONFIG.1);
     fs::write(&settings, content).map_err(|cause| DumpError::Directory { path: settings.clone(), cause })?;
     let mut request = request(spec, watched, images.as_raw_fd(), logs.as_raw_fd());
     request.options.get_or_insert_default().external.extend(shared_pids(spec)?);
     request.options.get_or_insert_default().external.extend(terminals::external(spec.init));
-    let result =
-        session.run(&request, &spec.logs.join(LOG), &mut |notification| run.answer(criu, &notification));
+    let result = session.run(&request, &spec.logs.join(DUMP_LOG_FILE), &mut |notification| {
+        run.handle_notification(criu, &notification)
+    });
     drop(session);
     run.phases.finish = run.lap();
     let phases = run.phases;
-    match (result, run.fate) {
-        (result, Some(Decided::Killed)) => Ok(Outcome::Killed { phases, complaint: result.err() }),
-        (Err(SessionError::Refused { .. }), Some(Decided::Kept)) => Ok(Outcome::Kept { phases }),
-        (Err(cause @ SessionError::Gone { .. }), _) => {
-            heal(&spec.freezer)?;
+    match (result, run.applied_action) {
+        (result, Some(AppliedAction::Killed)) => Ok(DumpOutcome::Killed { phases, late_error: result.err() }),
+        (Err(CriuSessionError::Refused { .. }), Some(AppliedAction::Kept)) => {
+            Ok(DumpOutcome::Kept { phases })
+        }
+        (Err(cause @ CriuSessionError::Exited { .. }), _) => {
+            recover(&spec.freezer)?;
             Err(failed(cause))
         }
         (Err(cause), _) => Err(failed(cause)),
-        // CRIU kills the container by itself unless it is refused, and reports success only after it was answered at
-        // `post-dump`.
-        (Ok(_), _) => Ok(Outcome::Killed { phases, complaint: None }),
+        // CRIU reports success only if the `post-dump` hook did not refuse, and it then kills the container
+        // itself.
+        (Ok(_), _) => Ok(DumpOutcome::Killed { phases, late_error: None }),
     }
 }
 
-/// Tells CRIU of a pid namespace that belongs to another container.
+/// Returns CRIU's `--external` argument for a PID namespace that belongs to another container, if the dumped
+/// container shares one.
 fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, DumpError> {
-    if spec.shares != Some(Shares::Processes) {
+    if spec.shares != Some(SharedNamespaces::Processes) {
         return Ok(None);
     }
     let path = PathBuf::from(format!("/proc/{}/ns/pid", spec.init));
@@ -239,19 +199,19 @@ fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, DumpError> {
     Ok(Some(format!("pid[{inode}]:{SHARED_PIDS_KEY}")))
 }
 
-/// Repairs a container whose CRIU has been killed: freezes it again, and takes its connections out of repair mode.
-fn heal(freezer: &Freezer) -> Result<(), DumpError> {
-    freezer.freeze(PATIENCE).map_err(DumpError::Freeze)?;
-    sockets::leave_repair(freezer).map(drop).map_err(DumpError::Heal)
+/// Recovers a container after CRIU was killed: refreezes it and takes its TCP connections out of repair mode.
+fn recover(freezer: &Freezer) -> Result<(), DumpError> {
+    freezer.freeze(FREEZE_TIMEOUT).map_err(DumpError::Freeze)?;
+    sockets::leave_repair(freezer).map(drop).map_err(DumpError::TcpRepair)
 }
 
-/// The request to CRIU. `watched` has the paths of the files that the container watches. Pure.
-fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> Request {
+/// Builds the CRIU dump request. `watched` lists the paths that the container watches with inotify. Pure.
+fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> CriuRequest {
     let external = |path: &PathBuf| format!("mnt[{}]:{}", path.display(), mount_key(path));
-    let options = Options {
+    let options = CriuOptions {
         images_dir_fd: images,
         work_dir_fd: Some(logs),
-        log_file: Some(LOG.to_owned()),
+        log_file: Some(DUMP_LOG_FILE.to_owned()),
         log_level: Some(spec.log_level.number()),
         notify_scripts: Some(true),
         pid: Some(spec.init),
@@ -260,157 +220,162 @@ fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> Req
         tcp_established: Some(true),
         file_locks: Some(true),
         link_remap: Some(true),
-        ghost_limit: Some(GHOST_BYTES),
+        ghost_limit: Some(GHOST_FILE_BYTES_MAX),
         irmap_scan_paths: watched,
         orphan_pts_master: Some(true),
         manage_cgroups_mode: Some(CgroupMode::Ignore as i32),
         network_lock: Some(NetworkLock::Skip as i32),
-        config_file: Some(spec.logs.join(SETTINGS.0).display().to_string()),
-        ..Options::default()
+        config_file: Some(spec.logs.join(CRIU_CONFIG.0).display().to_string()),
+        ..CriuOptions::default()
     };
-    Request { options: Some(options), ..Request::of(Kind::Dump) }
+    CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Dump) }
 }
 
 pub(crate) fn open(dir: &Path) -> Result<File, DumpError> {
     File::open(dir).map_err(|cause| DumpError::Directory { path: dir.to_owned(), cause })
 }
 
-/// What happened to the container after the `held` hook.
+/// Whether the container was killed or kept after its dump, as the `held` hook decided.
 #[derive(Debug, Clone, Copy)]
-enum Decided {
+enum AppliedAction {
     Killed,
     Kept,
 }
 
-/// The state of one dump.
-struct Run<'a> {
+/// The state of a CRIU dump in progress.
+struct DumpRun<'a> {
     spec: &'a DumpSpec,
     hooks: DumpHooks<'a>,
     since: Instant,
-    phases: Phases,
-    carried: Carried,
-    entrance: Option<Flock<File>>,
-    locks: Option<Looking>,
-    seizing: Option<Seizing>,
-    snapshot: Option<Noting>,
-    loopback: Option<Closed>,
-    withholding: Option<Arc<AtomicBool>>,
-    fate: Option<Decided>,
+    phases: DumpPhases,
+    excluded: ExcludedMemory,
+    exec_lock: Option<Flock<File>>,
+    locks: Option<LockScan>,
+    seizing: Option<EarlyInspection>,
+    snapshot: Option<PendingSnapshot>,
+    loopback: Option<LoopbackBlock>,
+    exclusion_started: Option<Arc<AtomicBool>>,
+    applied_action: Option<AppliedAction>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> DumpRun<'a> {
     fn new(spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Self {
-        let (phases, carried) = (Phases::default(), Carried::new());
+        let (phases, excluded) = (DumpPhases::default(), ExcludedMemory::new());
         let since = Instant::now();
         Self {
             spec,
             hooks,
             since,
             phases,
-            carried,
-            entrance: None,
+            excluded,
+            exec_lock: None,
             locks: None,
             seizing: None,
             snapshot: None,
             loopback: None,
-            withholding: None,
-            fate: None,
+            exclusion_started: None,
+            applied_action: None,
         }
     }
 
-    fn answer(&mut self, criu: i32, notification: &Notification) -> Answer {
+    fn handle_notification(&mut self, criu: i32, notification: &CriuNotification) -> HookResult {
         match notification.event {
-            Event::PreDump => self.freeze(),
-            Event::QueryExtFiles => self.begin_snapshot().and_then(|()| self.withhold(criu)),
-            Event::PostDump => self.end_snapshot().and_then(|()| self.hold()),
-            Event::PreRestore
-            | Event::SetupNamespaces
-            | Event::PostSetupNamespaces
-            | Event::OrphanPtsMaster
-            | Event::PostRestore
-            | Event::PreResume
-            | Event::PostResume
-            | Event::Other(_) => Ok(()),
+            CriuEvent::PreDump => self.freeze(),
+            CriuEvent::QueryExtFiles => self.start_snapshot().and_then(|()| self.exclude_memory(criu)),
+            CriuEvent::PostDump => self.finish_snapshot().and_then(|()| self.hold()),
+            CriuEvent::PreRestore
+            | CriuEvent::SetupNamespaces
+            | CriuEvent::PostSetupNamespaces
+            | CriuEvent::OrphanPtsMaster
+            | CriuEvent::PostRestore
+            | CriuEvent::PreResume
+            | CriuEvent::PostResume
+            | CriuEvent::Other(_) => Ok(()),
         }
     }
 
-    /// CRIU is ready. The container stands still from here on.
-    fn freeze(&mut self) -> Answer {
+    /// Handles CRIU's `pre-dump` notification: freezes the container, which stays stopped from here on.
+    fn freeze(&mut self) -> HookResult {
         (self.hooks.ready)()?;
         self.phases.start = self.lap();
         vfork::freeze(&self.spec.freezer)?;
-        // The hook comes before any refusal: from its call on, the caller thaws.
-        let entrance = self.spec.freezer.close_entrance();
-        self.carried = (self.hooks.frozen)()?;
-        self.entrance =
-            Some(entrance.map_err(|_| Refused::because("a command is just entering the container (exec)"))?);
-        runaways::check(&self.spec.freezer)?;
-        self.seizing = Some(Seizing::begin(self.spec.init, self.spec.freezer.clone()));
+        // Call the `frozen` hook before any refusal: it makes the caller responsible for thawing.
+        let exec_lock = self.spec.freezer.block_exec();
+        self.excluded = (self.hooks.frozen)()?;
+        self.exec_lock = Some(
+            exec_lock.map_err(|_| HookRefusal::because("an exec command is starting in the container"))?,
+        );
+        escaped::check(&self.spec.freezer)?;
+        self.seizing = Some(EarlyInspection::start(self.spec.init, self.spec.freezer.clone()));
         self.loopback =
-            self.spec.shares.is_none().then(|| Closed::new(self.spec.init, "dump")).transpose()?;
-        self.locks = Some(Looking::begin(self.spec.freezer.clone()));
+            self.spec.shares.is_none().then(|| LoopbackBlock::new(self.spec.init, "dump")).transpose()?;
+        self.locks = Some(LockScan::start(self.spec.freezer.clone()));
         self.phases.freeze = self.lap();
         Ok(())
     }
 
-    /// CRIU has seized all tasks, and has changed nothing of them yet.
-    fn begin_snapshot(&mut self) -> Answer {
-        let began = Instant::now();
-        let noting = self.seizing.take().map(|seizing| seizing.end(self.spec));
-        self.snapshot = noting.transpose().map_err(|error| refusal(&error))?;
-        self.phases.snapshot += began.elapsed();
+    /// Starts recording the process state that the restored container will be compared with, once CRIU has
+    /// seized all threads but not yet modified them.
+    fn start_snapshot(&mut self) -> HookResult {
+        let started = Instant::now();
+        let capture = self.seizing.take().map(|seizing| seizing.finish(self.spec));
+        self.snapshot = capture.transpose().map_err(|error| refusal(&error))?;
+        self.phases.snapshot += started.elapsed();
         Ok(())
     }
 
-    fn end_snapshot(&mut self) -> Answer {
-        let began = Instant::now();
-        let noting = self
+    fn finish_snapshot(&mut self) -> HookResult {
+        let started = Instant::now();
+        let capture = self
             .snapshot
             .take()
-            .ok_or_else(|| Refused::because("this CRIU is too old: run deploy/setup-host.sh"))?;
-        noting.end(&self.spec.images).map_err(|error| refusal(&error))?;
-        self.phases.snapshot += began.elapsed();
+            .ok_or_else(|| HookRefusal::because("the installed CRIU is too old: run deploy/setup-host.sh"))?;
+        capture.finish(&self.spec.images).map_err(|error| refusal(&error))?;
+        self.phases.snapshot += started.elapsed();
         Ok(())
     }
 
-    /// CRIU has seized all tasks and is about to look at their memory.
-    fn withhold(&mut self, criu: i32) -> Answer {
-        if self.carried.is_empty() {
+    /// Excludes the memory that the caller transfers itself from the dump, once CRIU has seized all threads
+    /// and is about to read their memory.
+    fn exclude_memory(&mut self, criu: i32) -> HookResult {
+        if self.excluded.is_empty() {
             return Ok(());
         }
-        let carried = mem::take(&mut self.carried);
-        self.withholding =
-            Some(withhold::withhold(criu, &self.spec.images, carried).map_err(|error| refusal(&error))?);
+        let carried = mem::take(&mut self.excluded);
+        self.exclusion_started =
+            Some(exclude::exclude_memory(criu, &self.spec.images, carried).map_err(|error| refusal(&error))?);
         Ok(())
     }
 
-    /// The images are complete. CRIU thawed the cgroup after it had seized the tasks. The cgroup is frozen again here, so
-    /// that the tasks stay stopped even if CRIU is killed.
-    fn hold(&mut self) -> Answer {
-        self.loopback.iter_mut().for_each(Closed::open);
+    /// Handles CRIU's `post-dump` notification: finalizes the CRIU images, then kills or keeps the container.
+    /// CRIU thawed the cgroup after seizing the threads, so it is refrozen here to keep them stopped even if
+    /// CRIU is killed.
+    fn hold(&mut self) -> HookResult {
+        self.loopback.iter_mut().for_each(LoopbackBlock::unblock);
         self.phases.dump = self.lap();
-        self.phases.withheld = self.withholding.as_ref().is_some_and(|begun| begun.load(Ordering::Relaxed));
-        self.spec.freezer.freeze(PATIENCE).map_err(|error| refusal(&error))?;
+        self.phases.memory_excluded =
+            self.exclusion_started.as_ref().is_some_and(|begun| begun.load(Ordering::Relaxed));
+        self.spec.freezer.freeze(FREEZE_TIMEOUT).map_err(|error| refusal(&error))?;
         if self.spec.shares.is_none() {
-            give_own_network(&self.spec.images).map_err(|error| refusal(&error))?;
+            mark_own_network_namespace(&self.spec.images).map_err(|error| refusal(&error))?;
         }
         let locks =
-            self.locks.take().map_or(Ok(Vec::new()), Looking::end).map_err(|error| refusal(&error))?;
-        let mut manifest = Manifest::new(self.spec.stdio, self.spec.mounts.iter().cloned(), locks);
+            self.locks.take().map_or(Ok(Vec::new()), LockScan::finish).map_err(|error| refusal(&error))?;
+        let mut manifest = DumpManifest::new(self.spec.stdio, self.spec.mounts.iter().cloned(), locks);
         manifest.terminals =
-            terminals::note(&self.spec.freezer, &self.spec.images).map_err(|error| refusal(&error))?;
+            terminals::record(&self.spec.freezer, &self.spec.images).map_err(|error| refusal(&error))?;
         manifest.write(&self.spec.images).map_err(|error| refusal(&error))?;
-        let fate = (self.hooks.held)(&self.phases);
+        let action = (self.hooks.held)(&self.phases);
         self.phases.held = self.lap();
-        match fate {
-            Fate::Kill => {
+        match action {
+            PostDumpAction::Kill => {
                 self.spec.freezer.kill_all().map_err(|error| refusal(&error))?;
-                self.fate = Some(Decided::Killed);
+                self.applied_action = Some(AppliedAction::Killed);
                 Ok(())
             }
-            Fate::Keep => {
-                self.fate = Some(Decided::Kept);
-                Err(Refused::because("the container stays"))
+            PostDumpAction::Keep => {
+                self.applied_action = Some(AppliedAction::Kept);
+                Err(HookRefusal::because("the container is kept after the dump"))
             }
         }
     }
@@ -419,9 +384,4 @@ impl<'a> Run<'a> {
         let now = Instant::now();
         now.duration_since(mem::replace(&mut self.since, now))
     }
-}
-
-/// An error and its causes as a refusal, which has only text.
-pub(crate) fn refusal(error: &dyn std::error::Error) -> Refused {
-    Refused { reason: chain(error) }
 }

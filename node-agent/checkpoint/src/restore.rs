@@ -1,193 +1,140 @@
-//! Restores a container from a directory of images. The container becomes a child of the caller.
+//! Restores a container from a directory of CRIU images. The container becomes a child of the caller.
 //!
 //! ```text
-//! prepare: CRIU starts, waits ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─► thawed, runs
-//!                                        in its cgroups,     gets locks      complete;     verified:
-//!                                        network still empty and memory      frozen        the last no
+//! prepare: CRIU starts, waits ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─►
+//! thawed, running
+//!                                        in its cgroups,     gets locks      complete;     verified; last
+//!                                        network still empty and memory      frozen        chance to abort
 //! ```
 //!
-//! CRIU gives the processes their ids, capabilities and filters only after `post-restore`. So they are frozen before CRIU lets go of
-//! them, and verified when it has. From then on the freezer keeps them still.
+//! CRIU sets the processes' credentials, capabilities and seccomp filters only after `post-restore`. So the
+//! container is frozen before CRIU detaches and verified afterwards. From then on, the freezer keeps it
+//! stopped.
 //!
-//! The shim calls this, and the restored init becomes its child: the init is first a child of CRIU, and when CRIU ends it
-//! passes to the shim, which is the reaper of its orphans. (CRIU could make the init its own sibling. But then CRIU would
-//! trace the init until the end of the restore, and nobody else could make calls in it while it is held.)
+//! The caller is the container's shim. The restored init starts as a child of CRIU and is reparented to the
+//! shim, a child subreaper, when CRIU exits. (CRIU could create init as its own sibling, but it would then
+//! ptrace init until the end of the restore, which would prevent syscall injection while init is held.)
 //!
-//! CRIU itself starts in a cgroup namespace whose root is the container's cgroup, and the container inherits that
-//! namespace. But CRIU stays in the caller's cgroups, so that the container's limits and freezer don't concern it.
+//! CRIU starts in a cgroup namespace rooted at the container's cgroup, and the container inherits that
+//! namespace. CRIU itself stays in the caller's cgroups, so the container's limits and freezer do not affect
+//! it.
 
 mod run;
 
+pub use checkpoint_inspect::spec::{MountSource, RestoreSpec, TcpRestoreMode};
+
+use checkpoint_criu::jail::{self, open_detached};
+use checkpoint_criu::{Criu, CriuSession, FastBreakpoints, SharedNamespaces};
+use checkpoint_fixups::terminals;
+use checkpoint_inspect::validation::{self, AddedRestriction, ImageValidationError};
+use checkpoint_inspect::verify::{self, VerifyError};
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use nix::sys::prctl::set_child_subreaper;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::criu::cow::separate_offsets;
-use crate::criu::image::{ImageError, forget_parent_death};
-use crate::criu::jail::{self, open_alone};
-use crate::criu::rpc::{CgroupMode, InheritFd, Kind, NetworkLock, Options, Request};
-use crate::criu::session::{Answer, Notification, Place, SessionError};
-use crate::criu::{Criu, QuickBreakpoints, Session};
-use crate::dump::LogLevel;
-use crate::guard::{self, Grant, GuardError, Tightened};
-use crate::inject::{InjectError, visit};
-use crate::locks::LockError;
-use crate::manifest::{Manifest, ManifestError, SHARED_PIDS_KEY, Shares, StdioPipes, mount_key};
-use crate::terminals;
-use crate::verify::{self, Verify, VerifyError};
-use run::{Checkpoint, Run};
+use checkpoint_criu::cow::separate_offsets;
+use checkpoint_criu::image::{ImagePatchError, clear_parent_death_signals};
+use checkpoint_criu::rpc::{CgroupMode, CriuOptions, CriuRequest, InheritFd, Kind, NetworkLock};
+use checkpoint_criu::session::{CriuEnvironment, CriuNotification, CriuSessionError, HookResult};
+use checkpoint_fixups::locks::LockError;
+use checkpoint_inspect::manifest::{DumpManifest, DumpManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key};
+use checkpoint_process::inject::{InjectError, inject_syscalls};
+use run::{RestoreInputs, RestoreRun};
 
 /// The name of CRIU's log within the log directory.
-const LOG: &str = "restore.log";
+const RESTORE_LOG_FILE: &str = "restore.log";
 
-/// Which images to restore, and what the container gets.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreSpec {
-    /// The directory of the images.
-    pub images: PathBuf,
-    /// The directory for CRIU's log.
-    pub logs: PathBuf,
-    /// The mount point that becomes the container's root. It must be mounted like the root of the dumped container, in the
-    /// caller's mount namespace. CRIU sees the directory above it, too.
-    pub root: PathBuf,
-    /// The mounts that the dumped container had from outside.
-    pub mounts: Vec<MountSource>,
-    /// The container's cgroups, one directory for each hierarchy.
-    pub cgroups: Vec<PathBuf>,
-    /// What the container may have. Images that ask for more are refused. `None` believes the images, which is safe only
-    /// for images that have never left this machine.
-    pub grant: Option<Grant>,
-    /// How much CRIU logs.
-    pub log_level: LogLevel,
-    /// What happens to TCP connections that were open.
-    pub connections: Connections,
-    /// How much of the restored container is verified.
-    pub verify: Verify,
-    /// What the container shares with the main container of its task, see [`Prepared::beside`].
-    pub shares: Option<Shares>,
-}
+/// The container's ends of the new stdin, stdout and stderr pipes. `None` where the dumped container had no
+/// pipe.
+pub type StdioFds<'a> = [Option<BorrowedFd<'a>>; 3];
 
-/// What happens to TCP connections that were open when the container was dumped.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Connections {
-    /// The connections go on, because nobody has used them since the dump.
-    #[default]
-    Keep,
-    /// The connections are closed, because their other ends have gone on without the container.
-    Close,
-}
-
-/// A mount that the container gets from outside.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MountSource {
-    /// The mount point inside the container.
-    pub path: PathBuf,
-    /// The mount point on this machine. **It must have the wanted flags already**: CRIU binds it, and doesn't always set
-    /// the flags that the dumped mount had.
-    pub source: PathBuf,
-}
-
-/// The container's ends of new pipes for standard input, output and error. None where the dumped container had no pipe.
-pub type Stdio<'a> = [Option<BorrowedFd<'a>>; 3];
-
-/// A CRIU that has started and waits for images.
+/// A restore whose CRIU process is already running and waiting for the checkpoint's image files.
 #[derive(Debug)]
-pub struct Prepared {
+pub struct PreparedRestore {
     spec: RestoreSpec,
-    session: Session,
-    _breakpoints: QuickBreakpoints,
-    /// The numbers of the descriptors that CRIU has inherited for standard input, output and error.
+    session: CriuSession,
+    _breakpoints: FastBreakpoints,
+    /// Descriptor numbers of the stdin, stdout and stderr pipes that CRIU inherited.
     stdio: [Option<i32>; 3],
-    /// The descriptor that CRIU takes for a shared pid namespace.
-    pids: Option<InheritFd>,
-    /// The init of the task's main container.
-    main: Option<i32>,
+    /// Placeholder descriptor that CRIU treats as the shared PID namespace.
+    pid_namespace: Option<InheritFd>,
+    /// Init PID of the task's main container.
+    main_init: Option<i32>,
 }
 
-/// A restored container, which runs.
+/// A restored, running container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restored {
-    /// The process id of its init, which is a child of the caller.
+pub struct RestoredContainer {
+    /// PID of the container's init, which is a child of the caller.
     pub init: i32,
-    /// How long each part took.
     pub phases: RestorePhases,
-    /// The restrictions of this node that the container lacked before.
-    pub tightened: BTreeSet<Tightened>,
+    /// Security restrictions of this node that the dumped container lacked and that were added to its CRIU
+    /// images.
+    pub added_restrictions: BTreeSet<AddedRestriction>,
 }
 
-/// How long each part of a restore took.
+/// The duration of each phase of a CRIU restore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestorePhases {
-    /// From the request until the container was complete, without the hook for `setup-namespaces`.
+    /// Time from the restore request until the container was fully restored, excluding the `setup-namespaces`
+    /// hook.
     pub restore: Duration,
-    /// The hook for `setup-namespaces`.
+    /// Time spent in the `setup-namespaces` hook.
     pub network: Duration,
-    /// The hooks for `post-restore` and `post-resume`. Nothing of the container ran.
+    /// Time spent in the `post-restore` and `post-resume` hooks, before the container ran.
     pub held: Duration,
-    /// From the end of the last hook until the container ran.
+    /// Time from the end of the last CRIU hook until the restored container was running.
     pub resume: Duration,
 }
 
-/// Why a restore failed. Nothing of the container has run, and all of it has been killed. If CRIU was killed before it
-/// could reap the container's init, the caller has to reap it.
+/// An error restoring a container. The container never ran, and all its processes have been killed. If CRIU
+/// was killed before it could reap the container's init, the caller must reap it.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// A directory can't be opened, or a descriptor can't be duplicated.
-    #[error("open {path}")]
+    /// A path could not be opened, or a descriptor could not be duplicated.
+    #[error("failed to open {path}")]
     Open {
-        /// The directory or descriptor.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The caller can't become the reaper of its orphans.
-    #[error("become a reaper of orphans")]
-    Reaper(#[source] io::Error),
-    /// The checkpoint's description can't be read, or the restore lacks one of its mounts.
-    #[error("use the checkpoint's description")]
-    Manifest(#[from] ManifestError),
-    /// CRIU's list of file locks can't be read.
-    #[error("find out which files the container had locked")]
+    #[error("failed to become a child subreaper")]
+    Subreaper(#[source] io::Error),
+    /// The dump manifest (Dray's metadata next to the CRIU images) could not be read, or it lists a mount
+    /// that the restore does not provide.
+    #[error("failed to load the dump manifest")]
+    Manifest(#[from] DumpManifestError),
+    /// CRIU's list of file locks could not be read.
+    #[error("failed to determine the container's file locks")]
     Locks(#[from] LockError),
-    /// The images ask for more than the container may have.
-    #[error("this node refuses the task's images")]
-    Guard(#[from] GuardError),
-    /// CRIU's images can't be changed as needed.
-    #[error("prepare the images")]
-    Image(#[from] ImageError),
-    /// The container can't be brought into the namespaces that it shares.
-    #[error("enter the namespaces of the task's main container")]
+    /// The CRIU images are malformed or request more privileges than the container is allowed.
+    #[error("the task's CRIU images failed validation on this node")]
+    Validation(#[from] ImageValidationError),
+    #[error("failed to prepare the CRIU images for restore")]
+    Image(#[from] ImagePatchError),
+    #[error("failed to join the namespaces of the task's main container")]
     Join(#[source] io::Error),
-    /// The restored container isn't what it must be.
+    /// The restored container failed the check against its sandbox and its state before the dump.
     #[error(transparent)]
     Verify(VerifyError),
-    /// CRIU failed, or a hook refused.
-    #[error("restore from {images}")]
+    /// CRIU failed, or a hook aborted the restore.
+    #[error("failed to restore the container from {images}")]
     Criu {
-        /// The directory of the images.
         images: PathBuf,
-        /// The cause.
         #[source]
-        cause: SessionError,
+        cause: CriuSessionError,
     },
 }
 
-/// Starts CRIU for a restore, before there are images. The caller becomes the reaper of its orphans
-/// (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
-///
-/// # Errors
-/// When CRIU can't be started.
-pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepared, RestoreError> {
-    set_child_subreaper(true).map_err(|errno| RestoreError::Reaper(errno.into()))?;
+/// Starts CRIU for a restore ahead of time, before the CRIU images are available. Makes the caller a child
+/// subreaper (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
+pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<PreparedRestore, RestoreError> {
+    set_child_subreaper(true).map_err(|errno| RestoreError::Subreaper(errno.into()))?;
     verify::prepare();
     let mut inherit = Vec::new();
     let mut numbers = [None; 3];
@@ -195,97 +142,118 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepa
         let Some(stream) = stream else { continue };
         let copy: OwnedFd = stream
             .try_clone_to_owned()
-            .map_err(|cause| RestoreError::Open { path: PathBuf::from("a standard stream"), cause })?;
+            .map_err(|cause| RestoreError::Open { path: PathBuf::from("a stdio pipe"), cause })?;
         *number = Some(copy.as_raw_fd());
         inherit.push(copy);
     }
-    let mut pids = None;
-    if spec.shares == Some(Shares::Processes) {
-        // CRIU wants a namespace to enter. It gets the one that it is in: the real one doesn't exist yet, and `Joining` enters that.
+    let mut pid_namespace = None;
+    if spec.shares == Some(SharedNamespaces::Processes) {
+        // CRIU needs a PID namespace to join, but the shared one does not exist yet. Give it its own as a
+        // placeholder; `NamespaceJoiner` joins the real one.
         let own = open(Path::new("/proc/self/ns/pid"))?;
-        pids = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
+        pid_namespace = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
         inherit.push(own.into());
     }
-    let place = Place { cgroups: spec.cgroups.clone(), inherit, ..Place::default() };
-    let shown = jail::of_container(&spec.root, spec.mounts.iter().map(|mount| mount.source.as_path()));
+    let place = CriuEnvironment { cgroups: spec.cgroups.clone(), inherit, ..CriuEnvironment::default() };
+    let shown = jail::container_binds(&spec.root, spec.mounts.iter().map(|mount| mount.source.as_path()));
     let session = criu
         .start_jailed(place, &shown)
         .map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
-    Ok(Prepared { spec, session, _breakpoints: QuickBreakpoints::begin(), stdio: numbers, pids, main: None })
+    Ok(PreparedRestore {
+        spec,
+        session,
+        _breakpoints: FastBreakpoints::enable(),
+        stdio: numbers,
+        pid_namespace,
+        main_init: None,
+    })
 }
 
-/// Calls [`prepare`], and then [`Prepared::run`].
-///
-/// # Errors
-/// See [`RestoreError`].
+/// Restores a container in one step: calls [`prepare`], then [`PreparedRestore::run`].
 pub fn restore(
     criu: &Criu,
     spec: RestoreSpec,
-    stdio: Stdio<'_>,
-    hook: &mut dyn FnMut(Notification) -> Answer,
-) -> Result<Restored, RestoreError> {
+    stdio: StdioFds<'_>,
+    hook: &mut dyn FnMut(CriuNotification) -> HookResult,
+) -> Result<RestoredContainer, RestoreError> {
     prepare(criu, spec, stdio)?.run(hook)
 }
 
-impl Prepared {
-    /// The process id of the CRIU that waits.
+impl PreparedRestore {
+    /// Returns the PID of the waiting CRIU process.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.session.pid()
     }
 
-    /// Names the init of the container whose namespaces this one shares. That container's restore must have reached
-    /// `setup-namespaces`.
-    pub fn beside(&mut self, main: i32) {
-        self.main = Some(main);
+    /// Sets the init PID of the task's main container, whose namespaces this container shares. The main
+    /// container's restore must have reached CRIU's `setup-namespaces` hook.
+    pub fn set_main_init(&mut self, main: i32) {
+        self.main_init = Some(main);
     }
 
-    /// Restores the container. The call returns when the container runs.
+    /// Restores the container and returns once it is running.
     ///
-    /// `hook` is called at every event at which CRIU waits, and may take as long as it needs. It may refuse,
-    /// which ends the restore. Nothing of the container runs before `post-resume` is answered.
-    /// Before `setup-namespaces` the init is put into the container's cgroups.
+    /// `hook` is called for every CRIU notification and may block indefinitely. An error from it aborts the
+    /// restore. Init is placed in the container's cgroups before the `setup-namespaces` hook, and no
+    /// container code runs until the `post-resume` hook returns.
     ///
-    /// The restored init gets no signal when its parent dies, even if it had asked for one. [`die_with_parent`] asks for it
-    /// again.
+    /// The restored init has no parent-death signal, even if it had one when dumped. Use [`set_parent_death_signal`]
+    /// to set it again.
     ///
     /// # Errors
-    /// See [`RestoreError`].
-    pub fn run(mut self, hook: &mut dyn FnMut(Notification) -> Answer) -> Result<Restored, RestoreError> {
-        let manifest = Manifest::read(&self.spec.images)?;
+    /// [`RestoreError`] describes the state that a failed restore leaves behind.
+    pub fn run(
+        mut self,
+        hook: &mut dyn FnMut(CriuNotification) -> HookResult,
+    ) -> Result<RestoredContainer, RestoreError> {
+        let manifest = DumpManifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
         let locks = manifest.locks;
-        let admitted = self.spec.grant.as_ref().map(|grant| guard::admit(&self.spec, grant, &locks));
-        let tightened = admitted.transpose()?.unwrap_or_default();
-        forget_parent_death(&self.spec.images)?;
+        let admitted = self
+            .spec
+            .security_context
+            .as_ref()
+            .map(|grant| validation::validate_images(&self.spec, grant, &locks));
+        let added_restrictions = admitted.transpose()?.unwrap_or_default();
+        clear_parent_death_signals(&self.spec.images)?;
         separate_offsets(&self.spec.images)?;
-        let open =
-            |dir: &Path| open_alone(dir).map_err(|cause| RestoreError::Open { path: dir.to_owned(), cause });
+        let open = |dir: &Path| {
+            open_detached(dir).map_err(|cause| RestoreError::Open { path: dir.to_owned(), cause })
+        };
         let images = open(&self.spec.images)?;
         let logs = open(&self.spec.logs)?;
         let mut inherited = inherited(&manifest.stdio, self.stdio);
-        inherited.extend(self.pids.take());
+        inherited.extend(self.pid_namespace.take());
         let request = request(&self.spec, inherited, images.as_fd(), logs.as_fd());
-        let log = self.spec.logs.join(LOG);
-        let checkpoint =
-            Checkpoint { locks, terminals: terminals::Restoring::of(manifest.terminals), tightened };
-        let mut run = Run::new(&self.spec, checkpoint, (self.pid().cast_signed(), self.main), hook);
-        let result = self.session.run(&request, &log, &mut |notification| run.answer(notification));
-        run.end(result.map(drop))
+        let log = self.spec.logs.join(RESTORE_LOG_FILE);
+        let checkpoint = RestoreInputs {
+            locks,
+            terminals: terminals::TerminalRestorer::of(manifest.terminals),
+            added_restrictions,
+        };
+        let mut run =
+            RestoreRun::new(&self.spec, checkpoint, (self.pid().cast_signed(), self.main_init), hook);
+        let result =
+            self.session.run(&request, &log, &mut |notification| run.handle_notification(notification));
+        run.finish(result.map(drop))
     }
 }
 
-/// Has the kernel kill a restored init when its parent dies. An init that is started in the usual way asks for that by
-/// itself.
+/// Sets `PR_SET_PDEATHSIG` in a restored init, so that the kernel kills it when its parent dies. A normally
+/// started init sets this itself.
 ///
 /// # Errors
-/// When the init has ended, or doesn't stop to make the call.
-pub fn die_with_parent(init: i32) -> Result<(), InjectError> {
+/// Fails if init has exited or does not stop for syscall injection.
+pub fn set_parent_death_signal(init: i32) -> Result<(), InjectError> {
     let signal = [libc::PR_SET_PDEATHSIG, libc::SIGKILL].map(|number| u64::from(number.unsigned_abs()));
-    visit(init, |visit| visit.call(libc::SYS_prctl, [signal[0], signal[1], 0, 0, 0, 0]).map(drop))
+    inject_syscalls(init, |visit| {
+        visit.syscall(libc::SYS_prctl, [signal[0], signal[1], 0, 0, 0, 0]).map(drop)
+    })
 }
 
-/// Tells CRIU which descriptor replaces which pipe. If two streams are one pipe, CRIU wants to hear of it once.
+/// Maps each dumped stdio pipe to the descriptor that replaces it. A pipe shared by two streams must be
+/// listed only once.
 fn inherited(pipes: &StdioPipes, numbers: [Option<i32>; 3]) -> Vec<InheritFd> {
     let mut found: Vec<InheritFd> = Vec::new();
     for (pipe, number) in pipes.iter().zip(numbers) {
@@ -298,35 +266,35 @@ fn inherited(pipes: &StdioPipes, numbers: [Option<i32>; 3]) -> Vec<InheritFd> {
     found
 }
 
-/// The request to CRIU. Pure.
+/// Builds the CRIU restore request. Pure.
 fn request(
     spec: &RestoreSpec,
     inherit_fd: Vec<InheritFd>,
     images: BorrowedFd<'_>,
     logs: BorrowedFd<'_>,
-) -> Request {
+) -> CriuRequest {
     let external =
         |mount: &MountSource| format!("mnt[{}]:{}", mount_key(&mount.path), mount.source.display());
-    let options = Options {
+    let options = CriuOptions {
         images_dir_fd: images.as_raw_fd(),
         work_dir_fd: Some(logs.as_raw_fd()),
-        log_file: Some(LOG.to_owned()),
+        log_file: Some(RESTORE_LOG_FILE.to_owned()),
         log_level: Some(spec.log_level.number()),
         notify_scripts: Some(true),
         root: Some(spec.root.display().to_string()),
         external: spec.mounts.iter().map(external).collect(),
         inherit_fd,
         empty_ns: Some(libc::CLONE_NEWNET.unsigned_abs()),
-        tcp_established: Some(spec.connections == Connections::Keep),
-        tcp_close: Some(spec.connections == Connections::Close),
+        tcp_established: Some(spec.connections == TcpRestoreMode::Keep),
+        tcp_close: Some(spec.connections == TcpRestoreMode::Close),
         file_locks: Some(true),
         link_remap: Some(true),
         orphan_pts_master: Some(true),
         manage_cgroups_mode: Some(CgroupMode::Ignore as i32),
         network_lock: Some(NetworkLock::Skip as i32),
-        ..Options::default()
+        ..CriuOptions::default()
     };
-    Request { options: Some(options), ..Request::of(Kind::Restore) }
+    CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Restore) }
 }
 
 fn open(dir: &Path) -> Result<fs::File, RestoreError> {

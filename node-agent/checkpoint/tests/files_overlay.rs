@@ -1,5 +1,5 @@
-//! Files of an overlay that a process has mapped shared, as a container has them: what it writes there shows in no
-//! times, and arrives all the same. Needs root.
+//! Checks that writes through `MAP_SHARED` mappings of overlayfs files are transferred, although they don't
+//! update timestamps. Needs root.
 
 #![expect(unreachable_pub, reason = "the modules of tests are shared")]
 #![expect(dead_code, reason = "this binary doesn't use all of them")]
@@ -11,20 +11,20 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::files::{Source, State, Target};
+use container_checkpoint::files::{TreeReceiver, TreeSender, TreeState};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
 
 use mapping::Mapping;
-use program::{Program, role, say};
+use program::{TestProcess, print_line, role};
 
 mod mapping;
 mod program;
 
-/// Longer than a change makes a file suspicious.
-const SETTLED: Duration = Duration::from_millis(2100);
+/// Longer than the period in which a recently changed file is always reread.
+const SETTLE_TIME: Duration = Duration::from_millis(2100);
 
-/// Not a test: this binary is also the process that maps files.
+/// Not a test: the entry point when this binary runs as the process that maps files.
 #[test]
 fn program() {
     if role().as_deref() == Some("map") {
@@ -32,23 +32,23 @@ fn program() {
     }
 }
 
-/// Writes to its mappings when told to.
+/// Maps two files, and writes to both mappings for each line on stdin.
 fn map() {
     fs::hard_link("/data/lower", "/data/link").unwrap();
     fs::write("/data/upper", vec![1; 50_000]).unwrap();
     let mut mappings = ["/data/lower", "/data/upper"].map(|path| Mapping::new(Path::new(path)).unwrap());
-    // Its content is still there, under its other name.
+    // The file remains reachable through its hard link.
     fs::remove_file("/data/lower").unwrap();
     let mut poke = |value| mappings.iter_mut().for_each(|mapping| mapping.poke(20_000, value));
     poke(1);
-    say("ready");
+    print_line("ready");
     for _ in std::io::stdin().lines() {
         poke(2);
-        say("poked");
+        print_line("poked");
     }
 }
 
-/// An overlay in which this binary can run.
+/// An overlayfs mount that contains this binary, so that it can run chrooted there.
 struct Overlay {
     home: TempDir,
 }
@@ -84,22 +84,24 @@ impl Drop for Overlay {
     }
 }
 
-/// Sends the overlay's upper directory while a process writes to its mappings; says whether all came.
+/// Transfers the overlay's upper directory while a process writes to its mappings, and returns whether the
+/// copy is complete. `known` selects whether the sender is given the process's PID.
 fn arrives(known: bool) -> bool {
     let overlay = Overlay::new();
     let merged = overlay.at("merged");
-    let mut program = Program::start_by(&["chroot", merged.to_str().unwrap()], "map");
+    let mut program = TestProcess::start_under(&["chroot", merged.to_str().unwrap()], "map");
     let tasks = if known { vec![program.pid()] } else { Vec::new() };
-    thread::sleep(SETTLED);
+    thread::sleep(SETTLE_TIME);
     let (copy, upper) = (TempDir::new_in("/var/tmp").unwrap(), overlay.at("upper"));
-    let (mut source, mut target) = (Source::open(&upper).unwrap(), Target::open(copy.path()).unwrap());
-    for state in [State::Live, State::Frozen] {
+    let (mut source, mut target) =
+        (TreeSender::open(&upper).unwrap(), TreeReceiver::open(copy.path()).unwrap());
+    for state in [TreeState::Live, TreeState::Frozen] {
         let mut stream = Vec::new();
         source.send(&mut stream, state, &tasks).unwrap();
         target.apply(stream.as_slice()).unwrap();
-        if state == State::Live {
-            program.tell("poke");
-            program.hears("poked");
+        if state == TreeState::Live {
+            program.send_line("poke");
+            program.expect_line("poked");
         }
     }
     ["data/upper", "data/link"].iter().all(|name| {
@@ -110,12 +112,13 @@ fn arrives(known: bool) -> bool {
 }
 
 #[test]
-fn what_is_written_through_a_mapping_arrives() {
+fn mapped_writes_are_transferred() {
     assert!(arrives(true));
 }
 
 #[test]
-fn without_knowing_the_processes_it_would_not() {
-    // Unless somebody syncs the disk just then: the next write faults after that.
+fn mapped_writes_are_missed_without_pids() {
+    // Try several times: if the disk is synced at that moment, the next write faults and updates the
+    // timestamps.
     assert!((0..5).any(|_| !arrives(false)));
 }

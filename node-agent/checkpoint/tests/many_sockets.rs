@@ -1,4 +1,5 @@
-//! A process with more sockets than we may have descriptors. The test has a binary of its own, because it lowers that limit.
+//! Inspects a process that has more sockets than our `RLIMIT_NOFILE` allows. A separate binary, because the
+//! test lowers that limit.
 #![expect(unreachable_pub, reason = "the module is shared by several test binaries")]
 #![expect(dead_code, reason = "this binary doesn't use all of that module")]
 
@@ -8,14 +9,14 @@ use std::net::UdpSocket;
 
 use container_checkpoint::{preflight, sockets};
 use nix::sys::resource::{Resource, setrlimit};
-use program::{Cgroup, Program, role, say};
+use program::{Cgroup, TestProcess, print_line, role};
 
-/// Not a test: this binary is also the process with the sockets.
+/// Not a test: the entry point when this binary runs as the process with the sockets.
 #[test]
 fn program() {
     if role().is_some() {
         let _sockets: Vec<_> = (0..200).map(|_| UdpSocket::bind("127.0.0.1:0").expect("a socket")).collect();
-        say("ready");
+        print_line("ready");
         loop {
             std::thread::park();
         }
@@ -23,11 +24,11 @@ fn program() {
 }
 
 #[test]
-fn sockets_are_taken_one_by_one() {
-    let program = Program::start("sockets");
+fn handles_more_sockets_than_descriptor_limit() {
+    let program = TestProcess::start("sockets");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     setrlimit(Resource::RLIMIT_NOFILE, 64, 64).expect("a lower limit");
-    assert_eq!(preflight::glance(program.pid(), &cgroup.0, &[]).expect("a report").processes, 1);
+    assert_eq!(preflight::quick_inspect(program.pid(), &cgroup.0, &[]).expect("a report").processes, 1);
     assert_eq!(sockets::leave_repair(&cgroup.0).expect("all sockets"), 0);
 }

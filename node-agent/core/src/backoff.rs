@@ -1,31 +1,32 @@
-//! How long to wait before a container is started again.
+//! Restart policy and exponential backoff between container restarts.
 
 use dray_model::spec::{RestartMode, RestartPolicy};
 use dray_model::task::Exit;
 use std::time::Duration;
 
-/// The wait after the given number of ends in a row: doubles from
-/// `policy.backoff` up to `policy.backoff_max`.
-pub fn delay(policy: &RestartPolicy, ends_in_a_row: u32) -> Duration {
-    let doublings = ends_in_a_row.saturating_sub(1).min(31);
+/// Returns the delay before restarting a container after the given number of consecutive exits. The delay
+/// doubles from `policy.backoff` up to `policy.backoff_max`.
+pub fn delay(policy: &RestartPolicy, consecutive_exits: u32) -> Duration {
+    let doublings = consecutive_exits.saturating_sub(1).min(31);
     policy.backoff.saturating_mul(1 << doublings).min(policy.backoff_max)
 }
 
-/// When the wait that began at `since_ms` is over, in Unix milliseconds.
-pub(crate) fn restart_at_ms(policy: &RestartPolicy, ends_in_a_row: u32, since_ms: u64) -> u64 {
-    since_ms.saturating_add(u64::try_from(delay(policy, ends_in_a_row).as_millis()).unwrap_or(u64::MAX))
+/// Returns when a container's restart backoff that started at `since_ms` ends, in Unix milliseconds.
+pub(crate) fn restart_at_ms(policy: &RestartPolicy, consecutive_exits: u32, since_ms: u64) -> u64 {
+    since_ms.saturating_add(u64::try_from(delay(policy, consecutive_exits).as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Whether a container that ended so is started again. `ill`: it was ended because its probe had failed.
-pub fn is_restarted(policy: &RestartPolicy, exit: &Exit, ill: bool) -> bool {
+/// Whether the restart policy restarts a container after this exit. `unhealthy` means that the container was
+/// stopped because its health check failed.
+pub fn should_restart(policy: &RestartPolicy, exit: &Exit, unhealthy: bool) -> bool {
     match policy.mode {
         RestartMode::Always => true,
-        RestartMode::OnFailure => ill || !exit.success(),
+        RestartMode::OnFailure => unhealthy || !exit.success(),
         RestartMode::Never => false,
     }
 }
 
-/// Whether a run was long enough to begin counting anew.
+/// Whether a container ran long enough to reset its backoff.
 pub fn is_stable(policy: &RestartPolicy, ran: Duration) -> bool {
     ran >= policy.backoff_max
 }
@@ -35,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_double_up_to_the_longest() {
+    fn delay_doubles_up_to_max() {
         let policy = RestartPolicy::default();
         let seconds: Vec<u64> = (1..=8).map(|n| delay(&policy, n).as_secs()).collect();
         assert_eq!(seconds, [1, 2, 4, 8, 16, 32, 60, 60]);
@@ -43,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn modes() {
+    fn restart_modes() {
         let exit = |code| Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 };
         let policy = |mode| RestartPolicy { mode, ..RestartPolicy::default() };
         let table = [
@@ -52,9 +53,9 @@ mod tests {
             (RestartMode::Never, false, false),
         ];
         for (mode, after_success, after_failure) in table {
-            assert_eq!(is_restarted(&policy(mode), &exit(0), false), after_success, "{mode:?}");
-            assert_eq!(is_restarted(&policy(mode), &exit(1), false), after_failure, "{mode:?}");
-            assert_eq!(is_restarted(&policy(mode), &exit(0), true), after_failure, "{mode:?}, ill");
+            assert_eq!(should_restart(&policy(mode), &exit(0), false), after_success, "{mode:?}");
+            assert_eq!(should_restart(&policy(mode), &exit(1), false), after_failure, "{mode:?}");
+            assert_eq!(should_restart(&policy(mode), &exit(0), true), after_failure, "{mode:?}, unhealthy");
         }
     }
 }

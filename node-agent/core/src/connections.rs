@@ -1,66 +1,72 @@
-//! How many connections a transfer uses: as many as make it faster.
+//! Decides how many parallel connections a transfer between nodes uses: adds connections while throughput
+//! improves.
 //!
-//! One connection is one thread that encrypts and one that decrypts, and one window of what is under way. Where the
-//! link takes more than that, a second connection makes a difference, and where it doesn't there is no use for one.
+//! Each connection is limited by one encrypting thread, one decrypting thread and one window of data in
+//! flight. Another connection helps only if the link can carry more than that.
 
 use crate::rate::rate;
 use std::time::Duration;
 
-/// Less says nothing about a speed.
+/// Minimum size of a meaningful throughput sample.
 const SAMPLE_BYTES: u64 = 64 << 20;
-/// How much faster all must be with one more, in percent, for yet another to be tried.
-const WORTH_PERCENT: u64 = 120;
-/// Most that are opened unless told otherwise; also by how many processors share one.
-const MOST: u32 = 4;
-const PROCESSORS_EACH: u32 = 2;
+/// Throughput that a transfer must reach after adding a connection, in percent of the previous throughput,
+/// before it opens another.
+const MIN_SPEEDUP_PERCENT: u64 = 120;
+/// Default limit on a transfer's parallel connections. The default is further capped at one connection per
+/// `CPUS_PER_CONNECTION` CPUs.
+const DEFAULT_MAX_CONNECTIONS: u32 = 4;
+const CPUS_PER_CONNECTION: u32 = 2;
 
-/// Decides when to open another.
+/// Decides when a transfer between nodes opens another parallel connection.
 #[derive(Debug, Clone)]
-pub struct Connections {
+pub struct ConnectionScaler {
     open: u32,
-    most: u32,
-    /// Bytes per second with one less.
-    before: Option<u64>,
+    max: u32,
+    /// Throughput before the latest connection was opened, in bytes per second.
+    previous_rate: Option<u64>,
     bytes: u64,
     took: Duration,
 }
 
-impl Connections {
-    /// Begins with one. `configured` is what the node's owner wants at most; a transfer that is limited needs one only.
-    pub fn new(processors: u32, configured: Option<u32>, is_limited: bool) -> Connections {
-        let most = configured.unwrap_or((processors / PROCESSORS_EACH).clamp(1, MOST));
-        Connections {
+impl ConnectionScaler {
+    /// Starts a transfer with one connection. `configured` is the maximum number of connections from the
+    /// node's configuration. A rate-limited transfer never uses more than one.
+    pub fn new(cpus: u32, configured: Option<u32>, is_limited: bool) -> ConnectionScaler {
+        let most = configured.unwrap_or((cpus / CPUS_PER_CONNECTION).clamp(1, DEFAULT_MAX_CONNECTIONS));
+        ConnectionScaler {
             open: 1,
-            most: if is_limited { 1 } else { most },
-            before: None,
+            max: if is_limited { 1 } else { most },
+            previous_rate: None,
             bytes: 0,
             took: Duration::ZERO,
         }
     }
 
-    /// Takes in how much memory was sent in how long, with all that are open; says whether to open another.
-    pub fn sent(&mut self, bytes: u64, took: Duration) -> bool {
+    /// Records that all open connections together sent `bytes` in `took`. Returns whether to open another
+    /// connection.
+    pub fn record_sent(&mut self, bytes: u64, took: Duration) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
         self.took = self.took.saturating_add(took);
-        if self.open >= self.most || self.bytes < SAMPLE_BYTES {
+        if self.open >= self.max || self.bytes < SAMPLE_BYTES {
             return false;
         }
         let rate = rate(self.bytes, self.took);
         (self.bytes, self.took) = (0, Duration::ZERO);
-        let worth = self.before.is_none_or(|before| rate >= before.saturating_mul(WORTH_PERCENT) / 100);
+        let worth =
+            self.previous_rate.is_none_or(|before| rate >= before.saturating_mul(MIN_SPEEDUP_PERCENT) / 100);
         if !worth {
-            self.most = self.open;
+            self.max = self.open;
             return false;
         }
-        self.before = Some(rate);
+        self.previous_rate = Some(rate);
         self.open += 1;
         true
     }
 
-    /// The last one could not be opened: it stays as it was.
-    pub fn failed(&mut self) {
+    /// Records that the latest connection failed to open. No further connections are attempted.
+    pub fn record_open_failure(&mut self) {
         self.open -= 1;
-        self.most = self.open;
+        self.max = self.open;
     }
 }
 
@@ -68,19 +74,19 @@ impl Connections {
 mod tests {
     use super::*;
 
-    /// How many are open in the end, if so many MB a second pass through one, and through the link.
-    fn check(mut connections: Connections, each: u64, link: u64, expected: u32) {
+    /// Checks the final connection count, given the MB/s of one connection (`each`) and of the link.
+    fn check(mut connections: ConnectionScaler, each: u64, link: u64, expected: u32) {
         for _ in 0..100 {
             let rate = (each * u64::from(connections.open)).min(link);
-            let _opened = connections.sent(rate * 100_000, Duration::from_millis(100));
+            let _opened = connections.record_sent(rate * 100_000, Duration::from_millis(100));
         }
-        assert_eq!(connections.open, expected, "{each} MB/s each, {link} MB/s in all");
+        assert_eq!(connections.open, expected, "{each} MB/s per connection, {link} MB/s in total");
     }
 
     #[test]
-    fn there_are_as_many_as_make_it_faster() {
-        let of = |processors, configured, limited| Connections::new(processors, configured, limited);
-        // The one that made no difference stays, and is the last.
+    fn adds_connections_while_throughput_improves() {
+        let of = |cpus, configured, limited| ConnectionScaler::new(cpus, configured, limited);
+        // The first connection that brings no gain stays open, and is the last one opened.
         check(of(16, None, false), 600, 1_200, 3);
         check(of(16, None, false), 600, 10_000, 4);
         check(of(16, None, false), 600, 118, 2);
@@ -91,15 +97,17 @@ mod tests {
     }
 
     #[test]
-    fn one_that_can_not_be_opened_is_not_tried_again() {
-        let mut connections = Connections::new(16, None, false);
-        assert!(connections.sent(SAMPLE_BYTES, Duration::from_millis(100)));
-        connections.failed();
-        assert!(!connections.sent(SAMPLE_BYTES, Duration::from_millis(100)));
+    fn stops_scaling_after_open_failure() {
+        let mut connections = ConnectionScaler::new(16, None, false);
+        assert!(connections.record_sent(SAMPLE_BYTES, Duration::from_millis(100)));
+        connections.record_open_failure();
+        assert!(!connections.record_sent(SAMPLE_BYTES, Duration::from_millis(100)));
     }
 
     #[test]
-    fn little_says_nothing() {
-        assert!(!Connections::new(16, None, false).sent(SAMPLE_BYTES - 1, Duration::from_millis(1)));
+    fn ignores_small_samples() {
+        assert!(
+            !ConnectionScaler::new(16, None, false).record_sent(SAMPLE_BYTES - 1, Duration::from_millis(1))
+        );
     }
 }

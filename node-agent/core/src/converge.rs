@@ -1,340 +1,364 @@
-//! When to freeze a task that is being copied while it runs.
+//! Pre-copy convergence: decides when to freeze a task that is being copied while it runs.
 //!
 //! ```text
-//! scan -> next -+- Send, Rest: copy what changed, or nothing; scan again
-//!               +- Throttle: the same, but let the task have less CPU first
-//!               +- Freeze: what is left fits into the budget
-//!               +- Force, Cancel: time is up, and the policy says so
+//! scan -> next -+- Send, Rest: copy the changes (or nothing), then scan again
+//!               +- Throttle: reduce the task's CPU quota, then act as for Send
+//!               +- Freeze: the remaining data fits the downtime budget
+//!               +- Force, Cancel: timed out; the policy picks one of the two
 //! ```
 //!
-//! Each round sends what the round before has left behind, so what is left
-//! shrinks by the factor `dirty rate / bandwidth`. When it doesn't shrink, the
-//! task is slowed down in steps. If the last step doesn't help, a move that may
-//! be called off is called off soon. Once the time for copying is over, the answer
-//! is one of those that end it, whatever was measured.
+//! Each pre-copy round sends what was dirtied during the previous one, so the remaining data shrinks by the
+//! factor `dirty rate / bandwidth`. If it doesn't shrink, the task's CPU is throttled in steps. If the last
+//! step doesn't help either, a migration that may be canceled is canceled early. After the timeout, the
+//! decision always ends pre-copy, regardless of the measurements.
 //!
-//! What is left is counted in time: how long sending it would take while the
-//! task is frozen. Files are read before they are sent, to find what of them
-//! changed, and that takes time, too, see [`estimate`].
+//! The remaining data is expressed as time: how long sending it would take while the task is frozen. That
+//! includes the time to read files to find their changes; see [`estimate`].
 
 mod estimate;
 mod reason;
 mod rules;
 
-pub use estimate::{Estimate, Files, Measured, Part};
-pub use rules::Rules;
+pub use estimate::{FileMeasurement, FreezeEstimate, PayloadKind, RoundMeasurement};
+pub use rules::PrecopyPolicy;
 
 use crate::rate::{bytes, time};
-use estimate::Speeds;
+use estimate::Rates;
 use std::borrow::Cow;
 use std::time::Duration;
 
-/// Another round must be worth this much of the freeze, once it fits.
-const GAIN_MIN: Duration = Duration::from_millis(3);
-/// The most rounds that only make a freeze shorter which fits already.
-const POLISH_ROUNDS_MAX: u32 = 4;
-/// What is left must shrink to this part of what the round before left, in percent.
+/// Minimum freeze time that another pre-copy round must save to be worth running once the downtime budget is
+/// met.
+const MIN_ROUND_GAIN: Duration = Duration::from_millis(3);
+/// Maximum number of extra pre-copy rounds to shorten a freeze that already fits the downtime budget.
+const MAX_EXTRA_ROUNDS: u32 = 4;
+/// A pre-copy round makes progress if the data left to send shrinks to this percentage of the previous
+/// round's.
 const SHRINK_PERCENT: u32 = 85;
-/// CPU time that a task may have, in permille of what it used, step by step.
-const LADDER: [u32; 7] = [700, 500, 350, 250, 150, 100, 50];
-/// For how long, and for how many rounds, the last step of the ladder may bring no progress before the move is called off.
+/// The successive CPU quotas that slow a task down so that pre-copy converges, in permille of the task's
+/// unthrottled usage.
+const THROTTLE_STEPS: [u32; 7] = [700, 500, 350, 250, 150, 100, 50];
+/// Time and number of pre-copy rounds without progress, with the task's CPU fully throttled, after which the
+/// migration is canceled.
 const STUCK_TIME: Duration = Duration::from_secs(10);
 const STUCK_ROUNDS: u32 = 3;
-/// Bytes per second assumed until something was measured: 1 Gbit/s.
-pub const BANDWIDTH_ASSUMED: u64 = 125_000_000;
-/// What a freeze costs besides sending memory, until one was seen.
-pub const FIXED_ASSUMED: Duration = Duration::from_millis(50);
-/// What was written less than a second ago has to be read again, whether or
-/// not it is written again: files show that a task is slow only after that.
-const FILES_STEP: Duration = Duration::from_millis(1500);
-/// Between two rounds that mostly read files.
+/// Bandwidth to a migration's target node that is assumed until the first measurement, in bytes per second (1
+/// Gbit/s).
+pub const ASSUMED_BANDWIDTH: u64 = 125_000_000;
+/// Fixed freeze time (everything but sending memory) assumed until a freeze has been measured.
+pub const ASSUMED_FREEZE_OVERHEAD: Duration = Duration::from_millis(50);
+/// Minimum time between reductions of a migrating task's CPU quota when most of the data left to send is
+/// files. A file written in the last second must be read again even if it has not changed since, so the
+/// effect of throttling only shows after that second.
+const FILES_THROTTLE_INTERVAL: Duration = Duration::from_millis(1500);
+/// Pause between pre-copy rounds that mostly read files.
 const FILES_PAUSE: Duration = Duration::from_millis(100);
-/// Between two rounds of a task that only waits for others.
-const WAIT_PAUSE: Duration = Duration::from_millis(50);
-/// Between two rounds that find little.
-const PAUSE: Duration = Duration::from_millis(2);
-/// How long after its own time a task waits for others.
+/// Pause between pre-copy rounds while a task waits for the other tasks of its migration group, which are
+/// frozen together.
+const GROUP_WAIT_PAUSE: Duration = Duration::from_millis(50);
+/// Pause between pre-copy rounds that find few changes.
+const ROUND_PAUSE: Duration = Duration::from_millis(2);
+/// How long past its own pre-copy timeout a task waits for the other tasks of its migration group, which are
+/// frozen together.
 pub const GROUP_GRACE: Duration = Duration::from_secs(30);
 
-/// Whether the task may be frozen.
+/// Whether a migration's source node may freeze the task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leave {
-    /// As soon as it is worth it.
+pub enum FreezePermission {
+    /// Freeze as soon as pre-copy has converged.
     WhenReady,
-    /// Not yet: others that must be frozen together with it aren't ready.
+    /// Don't freeze yet: other tasks in the migration group aren't ready.
     Wait,
-    /// At once: all are ready, or time is up and the policy says so.
+    /// Freeze immediately: the whole group is ready, or the migration timed out and its policy forces the
+    /// freeze.
     Now,
 }
 
-/// What to do next.
+/// The next step of the pre-copy loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// Send what is pending, then scan again, but not before the pause is over.
+pub enum PrecopyAction {
+    /// Send the changed memory and files to the target node, then scan for changes again.
     Send {
-        /// From the last scan to the next, at least.
+        /// Minimum time between the previous scan for changed memory and files and the next.
         pause: Duration,
     },
-    /// Let the task have only so much of the CPU time it used, then go on as
-    /// after [`Verdict::Send`].
+    /// Reduce the task's CPU quota, then continue as for [`PrecopyAction::Send`].
     Throttle {
-        /// In permille.
+        /// The new CPU quota, in permille of the task's unthrottled CPU usage.
         permille: u32,
     },
-    /// Do nothing until the pause is over.
-    Rest {
-        /// For so long.
-        pause: Duration,
-    },
-    /// Freeze it: what is left fits.
+    /// Send no migration data for the duration of `pause`.
+    Idle { pause: Duration },
+    /// Freeze the task: the remaining data fits the downtime budget.
     Freeze,
-    /// Freeze it although what is left doesn't fit.
+    /// Freeze the task even though the remaining data exceeds the downtime budget.
     Force,
-    /// Leave it where it is.
+    /// Cancel the migration and leave the task on the source node.
     Cancel,
 }
 
-/// A verdict and why.
+/// The next pre-copy step, with the reason and the estimate behind it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Decision {
-    /// What to do.
-    pub verdict: Verdict,
-    /// Whether the task could be frozen within its budget now.
+pub struct PrecopyDecision {
+    pub action: PrecopyAction,
+    /// Whether the task could be frozen within its downtime budget now.
     pub converged: bool,
-    /// Why, for a person.
+    /// Human-readable reason for the decision.
     pub reason: Cow<'static, str>,
-    /// What was made of the measurements.
-    pub estimate: Estimate,
+    pub estimate: FreezeEstimate,
 }
 
-/// A verdict and its reason.
-type Judged = (Verdict, Cow<'static, str>);
+type ActionWithReason = (PrecopyAction, Cow<'static, str>);
 
-/// One migration's way to its freeze.
+/// Drives the pre-copy rounds of one migration until the task can be frozen.
 #[derive(Debug, Clone)]
-pub struct Converge {
-    rules: Rules,
-    speeds: Speeds,
-    /// What was left at the scan before the last.
-    before: Option<Duration>,
-    polished: u32,
-    /// How far down the ladder.
-    steps: usize,
-    /// Since when it has been there, or since when what is left doesn't shrink.
-    stepped: Option<Duration>,
+pub struct PrecopyController {
+    rules: PrecopyPolicy,
+    speeds: Rates,
+    /// Time to send the remaining memory and files, as estimated after the previous pre-copy round.
+    previous_remaining: Option<Duration>,
+    extra_rounds: u32,
+    /// Number of times that the task's CPU quota has been reduced so far to make pre-copy converge.
+    throttle_steps: usize,
+    /// Time since pre-copy started at which the task's CPU quota was last reduced or, before the first
+    /// reduction, at which the data left to send stopped shrinking.
+    stepped_at: Option<Duration>,
     progress: Option<Progress>,
-    /// Whether further throttling has been found to cost more than it saves.
+    /// Whether throttling the task further has been found to cost more CPU than it saves in freeze time.
     is_throttling_futile: bool,
 }
 
-/// The last time that what is left has shrunk at the last step of the ladder.
+/// The latest pre-copy round in which the data left to send shrank while the task's CPU was fully throttled.
 #[derive(Debug, Clone, Copy)]
 struct Progress {
-    left: Duration,
+    remaining: Duration,
     at: Duration,
     rounds_since: u32,
 }
 
-impl Converge {
-    /// Begins; `bandwidth` is what an earlier migration to the same node has
-    /// measured, if there was one.
-    pub fn new(rules: Rules, bandwidth: Option<u64>) -> Converge {
-        let speeds = Speeds::new(bandwidth.unwrap_or(BANDWIDTH_ASSUMED));
-        Converge {
+impl PrecopyController {
+    /// Creates the pre-copy controller for one migration. `bandwidth` is the rate measured by an earlier
+    /// migration to the same node, if any.
+    pub fn new(rules: PrecopyPolicy, bandwidth: Option<u64>) -> PrecopyController {
+        let speeds = Rates::new(bandwidth.unwrap_or(ASSUMED_BANDWIDTH));
+        PrecopyController {
             rules,
             speeds,
-            before: None,
-            polished: 0,
-            steps: 0,
-            stepped: None,
+            previous_remaining: None,
+            extra_rounds: 0,
+            throttle_steps: 0,
+            stepped_at: None,
             progress: None,
             is_throttling_futile: false,
         }
     }
 
-    /// Bytes per second, as far as is known by now.
+    /// Current estimate of the bandwidth to the migration's target node, in bytes per second.
     pub fn bandwidth(&self) -> u64 {
         self.speeds.bandwidth
     }
 
-    /// Bytes per second that can be sent, and may.
-    pub fn speed(&self) -> u64 {
+    /// Estimated bandwidth capped by the rate limit, in bytes per second.
+    pub fn effective_bandwidth(&self) -> u64 {
         self.speeds.limited(self.rules.limit)
     }
 
-    /// Whether anything is copied while the task runs.
-    pub fn has_rounds(&self) -> bool {
-        self.rules.rounds
+    /// Whether data is copied while the task runs (pre-copy), as opposed to stop-and-copy.
+    pub fn is_precopy(&self) -> bool {
+        self.rules.precopy
     }
 
-    /// Why it is called off, if what was measured last wasn't sent in time.
-    pub fn not_converged(&self, measured: &Measured) -> String {
+    /// Returns the error message for a migration that timed out before the data in `measured` was sent.
+    pub fn not_converged_message(&self, measured: &RoundMeasurement) -> String {
         reason::not_converged(self.rules.budget, measured, &self.estimate(measured))
     }
 
-    /// How long the copying may go on.
-    pub fn within(&self) -> Duration {
-        self.rules.within
+    /// Maximum duration of the pre-copy phase.
+    pub fn timeout(&self) -> Duration {
+        self.rules.timeout
     }
 
-    /// Whether it is called off when its time is up: then nothing is worth
-    /// finishing any more.
-    pub fn is_called_off(&self) -> bool {
+    /// Whether the migration is canceled at its timeout. If so, there is no point in finishing a pre-copy
+    /// round that runs past the timeout.
+    pub fn cancels_on_timeout(&self) -> bool {
         !self.rules.force
     }
 
-    /// What can be sent within the budget of a freeze that costs `fixed` besides, in bytes.
-    pub fn room_bytes(&self, fixed: Duration) -> u64 {
-        bytes(self.speed(), self.room(fixed))
+    /// Number of bytes that can be sent within the downtime budget, given a `fixed` freeze overhead.
+    pub fn budget_bytes(&self, fixed: Duration) -> u64 {
+        bytes(self.effective_bandwidth(), self.send_budget(fixed))
     }
 
-    /// Decides after a scan.
-    pub fn next(&mut self, measured: &Measured, leave: Leave) -> Decision {
-        self.speeds.learn(measured);
+    /// Decides the next pre-copy step after a scan for changed memory and files.
+    pub fn next(&mut self, measured: &RoundMeasurement, permission: FreezePermission) -> PrecopyDecision {
+        self.speeds.update(measured);
         let estimate = self.estimate(measured);
-        let converged = !self.rules.rounds || self.fits(&estimate) || self.went_once();
-        let (verdict, reason) = self.decide(measured, leave, &estimate, converged);
+        let converged = !self.rules.precopy || self.fits(&estimate) || self.is_single_round_done();
+        let (action, reason) = self.decide(measured, permission, &estimate, converged);
         self.progress = self.progress.filter(|_| !converged);
-        self.before = Some(estimate.left());
-        let estimate = Estimate { throttle_permille: self.permille(), ..estimate };
-        Decision { verdict, converged, reason, estimate }
+        self.previous_remaining = Some(estimate.remaining());
+        let estimate = FreezeEstimate { throttle_permille: self.permille(), ..estimate };
+        PrecopyDecision { action, converged, reason, estimate }
     }
 
-    fn estimate(&self, measured: &Measured) -> Estimate {
+    fn estimate(&self, measured: &RoundMeasurement) -> FreezeEstimate {
         let estimate = self.speeds.estimate(measured, self.rules.limit);
-        Estimate { throttle_permille: self.permille(), ..estimate }
+        FreezeEstimate { throttle_permille: self.permille(), ..estimate }
     }
 
     fn permille(&self) -> u32 {
-        self.steps.checked_sub(1).and_then(|step| LADDER.get(step)).copied().unwrap_or(1000)
+        self.throttle_steps.checked_sub(1).and_then(|step| THROTTLE_STEPS.get(step)).copied().unwrap_or(1000)
     }
 
-    /// Whether what is left can be sent within the budget. The fixed part is an
-    /// estimate, too, and no round makes it shorter: a quarter of the budget is
-    /// always there for the rest, and so is an eighth of the fixed part. To slow
-    /// a task down for less than that isn't worth it.
-    fn fits(&self, estimate: &Estimate) -> bool {
-        estimate.left() <= self.room(estimate.fixed)
-            || (self.is_throttling_futile && estimate.left() <= estimate.fixed)
+    /// Whether the data left to migrate can be sent within the downtime budget. The freeze's fixed overhead
+    /// is only an estimate and no pre-copy round can reduce it, so sending always gets at least a quarter of
+    /// the budget and an eighth of the overhead. Throttling a task to save less than that isn't worth it.
+    fn fits(&self, estimate: &FreezeEstimate) -> bool {
+        estimate.remaining() <= self.send_budget(estimate.fixed)
+            || (self.is_throttling_futile && estimate.remaining() <= estimate.fixed)
     }
 
-    /// Whether a step of the ladder takes a larger share of the task's CPU than it can save of the freeze. That only counts if the
-    /// fixed part is most of the freeze and misses the budget by itself: otherwise the user's budget is worth the throttling.
-    fn is_futile(&self, permille: u32, estimate: &Estimate) -> bool {
-        let (left, fixed) = (estimate.left(), estimate.fixed);
+    /// Whether throttling a migrating task to `permille` takes a larger share of its CPU than it can save of
+    /// the freeze time. Applies only if the freeze's fixed overhead exceeds the time to send the data and
+    /// uses up the downtime budget by itself. Otherwise, meeting the user's budget is worth the throttling.
+    fn is_futile(&self, permille: u32, estimate: &FreezeEstimate) -> bool {
+        let (left, fixed) = (estimate.remaining(), estimate.fixed);
         fixed >= self.rules.budget && left <= fixed && (fixed + left) * (1000 - permille) > left * 1000
     }
 
-    fn room(&self, fixed: Duration) -> Duration {
+    fn send_budget(&self, fixed: Duration) -> Duration {
         let budget = self.rules.budget;
         budget.saturating_sub(fixed).max(budget / 4).max(fixed / 8)
     }
 
-    fn went_once(&self) -> bool {
-        self.rules.once && self.before.is_some()
+    fn is_single_round_done(&self) -> bool {
+        self.rules.single_round && self.previous_remaining.is_some()
     }
 
-    fn decide(&mut self, measured: &Measured, leave: Leave, estimate: &Estimate, fits: bool) -> Judged {
-        if !self.rules.rounds && leave != Leave::Wait {
-            return (Verdict::Freeze, "the policy asks for stop and copy".into());
+    fn decide(
+        &mut self,
+        measured: &RoundMeasurement,
+        permission: FreezePermission,
+        estimate: &FreezeEstimate,
+        fits: bool,
+    ) -> ActionWithReason {
+        if !self.rules.precopy && permission != FreezePermission::Wait {
+            return (PrecopyAction::Freeze, "the policy requires stop-and-copy".into());
         }
-        match leave {
-            Leave::Now => (Verdict::Freeze, "the scheduler says so".into()),
-            Leave::Wait => self.wait(measured, estimate, fits),
-            Leave::WhenReady if measured.elapsed >= self.rules.within => self.time_is_up(measured, fits),
-            Leave::WhenReady if self.went_once() => {
-                (Verdict::Freeze, "the rest follows when it runs there".into())
+        match permission {
+            FreezePermission::Now => (PrecopyAction::Freeze, "the scheduler requested the freeze".into()),
+            FreezePermission::Wait => self.wait(measured, estimate, fits),
+            FreezePermission::WhenReady if measured.elapsed >= self.rules.timeout => {
+                self.on_timeout(measured, fits)
             }
-            Leave::WhenReady if fits => self.polish(measured, estimate),
-            Leave::WhenReady => self.shrink(measured, estimate),
+            FreezePermission::WhenReady if self.is_single_round_done() => {
+                (PrecopyAction::Freeze, "the remaining memory follows by post-copy".into())
+            }
+            FreezePermission::WhenReady if fits => self.shorten_freeze(measured, estimate),
+            FreezePermission::WhenReady => self.shrink(measured, estimate),
         }
     }
 
-    fn time_is_up(&self, measured: &Measured, fits: bool) -> Judged {
+    fn on_timeout(&self, measured: &RoundMeasurement, fits: bool) -> ActionWithReason {
         match (fits, self.rules.force) {
-            (true, _) => (Verdict::Freeze, "time is up, and what is left fits into the budget".into()),
-            (false, true) => {
-                (Verdict::Force, "time is up, and the policy says to freeze it all the same".into())
+            (true, _) => {
+                (PrecopyAction::Freeze, "timed out, but the remaining data fits the downtime budget".into())
             }
-            (false, false) => (Verdict::Cancel, self.not_converged(measured).into()),
+            (false, true) => (PrecopyAction::Force, "timed out, and the policy forces the freeze".into()),
+            (false, false) => (PrecopyAction::Cancel, self.not_converged_message(measured).into()),
         }
     }
 
-    /// It could be frozen: is another round worth it?
-    fn polish(&mut self, measured: &Measured, estimate: &Estimate) -> Judged {
+    /// Decides whether another pre-copy round is worthwhile once the remaining data fits the downtime budget.
+    fn shorten_freeze(&mut self, measured: &RoundMeasurement, estimate: &FreezeEstimate) -> ActionWithReason {
         let pending = measured.pending_bytes();
         let round = time(pending, estimate.bandwidth);
         let after = time(bytes(estimate.dirty_rate, round).min(pending), estimate.bandwidth);
-        if round - after < GAIN_MIN || self.polished >= POLISH_ROUNDS_MAX {
-            return (Verdict::Freeze, "what is left fits into the budget".into());
+        if round - after < MIN_ROUND_GAIN || self.extra_rounds >= MAX_EXTRA_ROUNDS {
+            return (PrecopyAction::Freeze, "the remaining data fits the downtime budget".into());
         }
-        self.polished += 1;
-        (Verdict::Send { pause: Duration::ZERO }, "another round makes the freeze shorter".into())
+        self.extra_rounds += 1;
+        (PrecopyAction::Send { pause: Duration::ZERO }, "another round shortens the freeze".into())
     }
 
-    fn shrink(&mut self, measured: &Measured, estimate: &Estimate) -> Judged {
-        let send = Verdict::Send { pause: PAUSE };
-        let Some(before) = self.before else { return (send, "the first round".into()) };
-        let left = estimate.left();
-        if self.is_called_off() && self.steps == LADDER.len() && self.is_stuck(left, measured.elapsed) {
-            return (Verdict::Cancel, reason::stuck(self.rules.budget, measured, estimate).into());
+    fn shrink(&mut self, measured: &RoundMeasurement, estimate: &FreezeEstimate) -> ActionWithReason {
+        let send = PrecopyAction::Send { pause: ROUND_PAUSE };
+        let Some(before) = self.previous_remaining else { return (send, "first pre-copy round".into()) };
+        let left = estimate.remaining();
+        if self.cancels_on_timeout()
+            && self.throttle_steps == THROTTLE_STEPS.len()
+            && self.is_stuck(left, measured.elapsed)
+        {
+            return (PrecopyAction::Cancel, reason::stuck(self.rules.budget, measured, estimate).into());
         }
         let keeps_up = measured.dirtied_in.is_zero() || left < measured.dirtied_in * SHRINK_PERCENT / 100;
         if left <= before * SHRINK_PERCENT / 100 && keeps_up {
-            return (send, "what is left shrinks".into());
+            return (send, "the remaining data is shrinking".into());
         }
-        let since = *self.stepped.get_or_insert(measured.elapsed);
-        let files = estimate.most() == Part::Files;
-        if files && measured.elapsed < since + FILES_STEP {
-            let send = Verdict::Send { pause: FILES_PAUSE };
-            return (send, "files that were written a moment ago have to be read once more".into());
+        let since = *self.stepped_at.get_or_insert(measured.elapsed);
+        let files = estimate.dominant_payload() == PayloadKind::Files;
+        if files && measured.elapsed < since + FILES_THROTTLE_INTERVAL {
+            let send = PrecopyAction::Send { pause: FILES_PAUSE };
+            return (send, "recently written files must be read again".into());
         }
-        match LADDER.get(self.steps) {
+        match THROTTLE_STEPS.get(self.throttle_steps) {
             Some(permille) if self.is_futile(*permille, estimate) => {
                 self.is_throttling_futile = true;
-                (send, "throttling would cost the task more than it saves of the freeze".into())
+                (send, "throttling would cost more CPU than it saves in freeze time".into())
             }
             Some(permille) => {
-                self.steps += 1;
-                self.stepped = Some(measured.elapsed);
+                self.throttle_steps += 1;
+                self.stepped_at = Some(measured.elapsed);
                 (
-                    Verdict::Throttle { permille: *permille },
-                    "what is left doesn't shrink: the task is slowed down".into(),
+                    PrecopyAction::Throttle { permille: *permille },
+                    "the remaining data is not shrinking; throttling the task".into(),
                 )
             }
             None => {
-                let pause = if files { FILES_PAUSE } else { PAUSE };
-                let reason = "what is left doesn't shrink, and the task can't be slowed down further";
-                (Verdict::Send { pause }, reason.into())
+                let pause = if files { FILES_PAUSE } else { ROUND_PAUSE };
+                let reason = "the remaining data is not shrinking, and the task is fully throttled";
+                (PrecopyAction::Send { pause }, reason.into())
             }
         }
     }
 
-    /// Notes a round at the last step of the ladder. Returns whether such rounds have stopped to help.
-    fn is_stuck(&mut self, left: Duration, now: Duration) -> bool {
+    /// Records a pre-copy round that ran with the task's CPU fully throttled. Returns whether such rounds
+    /// have stopped making progress.
+    fn is_stuck(&mut self, remaining: Duration, now: Duration) -> bool {
         let progress = match self.progress {
-            Some(last) if left > last.left * SHRINK_PERCENT / 100 => {
+            Some(last) if remaining > last.remaining * SHRINK_PERCENT / 100 => {
                 Progress { rounds_since: last.rounds_since + 1, ..last }
             }
-            Some(_) | None => Progress { left, at: now, rounds_since: 0 },
+            Some(_) | None => Progress { remaining, at: now, rounds_since: 0 },
         };
         self.progress = Some(progress);
         progress.rounds_since >= STUCK_ROUNDS && now >= progress.at + STUCK_TIME
     }
 
-    fn wait(&mut self, measured: &Measured, estimate: &Estimate, fits: bool) -> Judged {
-        if measured.elapsed >= self.rules.within.saturating_add(GROUP_GRACE) {
-            return (Verdict::Cancel, "its group did not become ready".into());
+    fn wait(
+        &mut self,
+        measured: &RoundMeasurement,
+        estimate: &FreezeEstimate,
+        fits: bool,
+    ) -> ActionWithReason {
+        if measured.elapsed >= self.rules.timeout.saturating_add(GROUP_GRACE) {
+            return (PrecopyAction::Cancel, "timed out waiting for the migration group".into());
         }
-        if !self.rules.rounds {
-            return (Verdict::Rest { pause: WAIT_PAUSE }, "it waits for its group".into());
+        if !self.rules.precopy {
+            return (
+                PrecopyAction::Idle { pause: GROUP_WAIT_PAUSE },
+                "waiting for the migration group".into(),
+            );
         }
-        let time_is_up = measured.elapsed >= self.rules.within;
-        if fits || self.went_once() || self.rules.force && time_is_up {
-            return (Verdict::Send { pause: WAIT_PAUSE }, "it waits for its group".into());
+        let timed_out = measured.elapsed >= self.rules.timeout;
+        if fits || self.is_single_round_done() || self.rules.force && timed_out {
+            return (
+                PrecopyAction::Send { pause: GROUP_WAIT_PAUSE },
+                "waiting for the migration group".into(),
+            );
         }
-        if time_is_up {
-            return self.time_is_up(measured, fits);
+        if timed_out {
+            return self.on_timeout(measured, fits);
         }
         self.shrink(measured, estimate)
     }

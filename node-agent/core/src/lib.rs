@@ -1,22 +1,21 @@
-//! One node's decisions: what to do next for every container, given what the
-//! scheduler assigned and what is there.
+//! The node agent's decision logic: computes the next action for every container from the scheduler's
+//! assignment and the observed state.
 //!
 //! ```text
 //! Assignment + Observed --reconcile--> Actions --worker--> Events --observe--> Observed
-//!                       --report-----> what the scheduler is told
+//!                       --report-----> status reports to the scheduler
 //! ```
 //!
-//! The rule that everything serves: **an instance may run only while the
-//! assignment lists its task at its epoch, wanted to run.** A frozen source
-//! thaws and a held target is released by that rule alone, whatever else was
-//! heard or missed.
+//! The central invariant: **an instance (a task's copy on this node) may run only while the assignment lists
+//! its task at the instance's fencing epoch with the desired state `Run`.** This rule alone decides when a
+//! migration's frozen source is thawed and when its restored target may start running, regardless of which
+//! other messages were received or lost.
 //!
 //! No I/O, no clock, no randomness.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::wildcard_enum_match_arm)]
 
-mod adjusted;
 pub mod backoff;
 pub mod compression;
 pub mod connections;
@@ -24,15 +23,16 @@ pub mod converge;
 pub mod disk;
 pub mod fence;
 pub mod health;
+pub mod multi_container;
 pub mod observed;
-pub mod pace;
 pub mod rate;
+pub mod rate_limit;
 pub mod reconcile;
 pub mod report;
-pub mod several;
+mod resize;
 pub mod versions;
 
-pub use adjusted::{adjusted, has_the_same};
-pub use observed::{Event, Instance, Observed, Pause, Stage};
-pub use reconcile::{Action, reconcile};
-pub use report::Reports;
+pub use observed::{Instance, InstanceEvent, InstanceStage, ObservedState, PauseState};
+pub use reconcile::{InstanceAction, reconcile};
+pub use report::StatusReports;
+pub use resize::{has_same_resources, instances_to_resize};

@@ -1,9 +1,10 @@
-//! What this node has of each instance, and how events change it.
+//! The observed state of each task instance (a task's containers on this node), and the events that change
+//! it.
 //!
 //! ```text
 //! owner:   Starting -> Running <-> Stopping -> Exited -> Removing -> (gone)
 //!             |-> Failed              Exited | Failed -> Starting (again)
-//! taken:   Running -> Copying -> Freezing -> Running | Frozen
+//! checkpt: Running -> Copying -> Freezing -> Running | Frozen
 //! source:  Running -> Copying -> Freezing -> Frozen -> Thawing -> Running
 //!             ^----------'            |-> Running    '-> Removing -> (gone)
 //!                                     '-> Lending -> Removing -> (gone)
@@ -12,542 +13,551 @@
 //! adopted: Silent -> any of these
 //! ```
 //!
-//! A stage whose name ends in `-ing` (but `Running` and `Waiting`) has a
-//! worker, and only its event ends it.
+//! In a stage whose name ends in `-ing` (except `Running`, `Waiting` and `Lending`), a worker is operating on
+//! the instance, and only that worker's event ends the stage.
 
-use crate::backoff::{is_restarted, restart_at_ms};
-use crate::health::Standing;
-use crate::several::{Cause, SidecarNeed};
-use dray_model::assignment::{MigrationAssignment, TaskAssignment};
-use dray_model::checkpoint::{CheckpointFigures, CheckpointFile};
+use crate::backoff::{restart_at_ms, should_restart};
+use crate::health::HealthStatus;
+use crate::multi_container::{ExitCause, SidecarNeed, describe_exit};
+use dray_model::DesiredState;
+use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
+use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId};
-use dray_model::migration::{Figures, Step};
-use dray_model::several::ContainerStatus;
-use dray_model::task::Exit;
-use std::collections::BTreeMap;
+use dray_model::migration::{MigrationStats, MigrationStep};
+use dray_model::task::{ContainerStatus, Exit};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// All instances of the node.
+/// The observed state of all task instances on the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Observed {
-    /// By id.
+pub struct ObservedState {
     pub instances: BTreeMap<InstanceId, Instance>,
 }
 
-/// One container, or what there is of it.
+/// The observed state of an instance: one task on this node at one fencing epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instance {
-    /// Where it stands.
-    pub stage: Stage,
-    /// When it entered the stage, in Unix milliseconds.
+    pub stage: InstanceStage,
+    /// When the task instance entered its current lifecycle stage, in Unix milliseconds.
     pub since_ms: u64,
-    /// How often its container was started again here.
+    /// Number of times the container has been restarted.
     pub restarts: u32,
-    /// How many of its ends came one after the other without a stable run.
-    pub ends_in_a_row: u32,
-    /// How its container last ended.
+    /// Number of consecutive container exits without a stable run. Determines the restart backoff.
+    pub consecutive_exits: u32,
     pub last_exit: Option<Exit>,
-    /// Why it isn't running, for a person.
+    /// Human-readable reason why the task isn't running.
     pub message: String,
-    /// The migration it takes part in.
-    pub part: Option<Part>,
-    /// The checkpoint that is or was last taken of it.
-    pub capture: Option<Capture>,
-    /// Whether its container has run at this epoch: from then on it is started from its image.
+    /// The live migration that this task takes part in, with this node as source or target.
+    pub migration: Option<LocalMigration>,
+    /// The task's current or most recent checkpoint on this node.
+    pub capture: Option<CheckpointCapture>,
+    /// Whether the container has run since the task was assigned to this node (at this fencing epoch). If so,
+    /// it restarts from its container image and not from a checkpoint.
     pub has_run: bool,
-    /// Whether its worker was told to give up.
+    /// Whether the worker that is operating on this task has been asked to cancel its operation.
     pub cancelled: bool,
-    /// Whether its container is frozen because a user wants that. Its stage stays [`Stage::Running`].
-    pub pause: Pause,
-    /// Whether its container has ended since it last ran.
-    pub ended: bool,
-    /// Whether it was restored and its memory is still being filled in. It
-    /// runs, but can't be a source.
+    /// Whether a user has paused the container. The stage stays [`InstanceStage::Running`] while it is paused.
+    pub pause: PauseState,
+    /// Whether the container has exited since it last ran.
+    pub exited: bool,
+    /// Whether memory pages are still being copied into a restored container. The container runs, but can't
+    /// be migrated yet.
     pub filling: bool,
-    /// What its probes say of its container.
-    pub health: Standing,
-    /// Each container, if the task has several.
+    /// The container's health according to its probes.
+    pub health: HealthStatus,
+    /// Per-container status, for a multi-container task.
     pub containers: Vec<ContainerStatus>,
     /// The sidecars that must be stopped or restarted, by name.
     pub sidecar_needs: BTreeMap<String, SidecarNeed>,
-    /// Whether a worker is stopping or starting a sidecar. The stage stays [`Stage::Running`].
+    /// Whether a worker is stopping or starting a sidecar. The stage stays [`InstanceStage::Running`].
     pub sidecar_busy: bool,
 }
 
-/// Whether a container is frozen because a user has paused its task.
+/// Whether a container is frozen because a user paused its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pause {
+pub enum PauseState {
     /// The container isn't paused.
     Off,
     /// A worker is freezing the container.
-    Beginning,
+    Pausing,
     /// The container is frozen.
     On,
     /// A worker is thawing the container.
-    Ending,
+    Unpausing,
 }
 
-/// An instance's part in a migration.
+/// The state of a live migration on this node, which is its source or its target.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
-    /// The migration.
+pub struct LocalMigration {
     pub migration: MigrationId,
-    /// Why this side can't go on.
+    /// Why the migration failed on this node.
     pub failure: Option<String>,
-    /// Source: whether it could be frozen within its budget by now.
+    /// On the migration's source only: whether the task could now be frozen within its downtime budget.
     pub converged: bool,
-    /// What was measured so far.
-    pub figures: Figures,
+    /// Migration statistics collected so far.
+    pub stats: MigrationStats,
 }
 
-/// A checkpoint that is taken of an instance.
+/// The state of a checkpoint that this node is taking, or has taken, of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Capture {
-    /// The checkpoint.
+pub struct CheckpointCapture {
     pub checkpoint: CheckpointName,
-    /// What came of it, once that is known: the file, or why there is none.
-    pub outcome: Option<Result<(CheckpointFile, CheckpointFigures), String>>,
+    /// The checkpoint file or an error message. `None` while the checkpoint is in progress.
+    pub outcome: Option<Result<(CheckpointFile, CheckpointStats), String>>,
 }
 
-/// Where an instance stands.
+/// The lifecycle stage of a task instance on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
-    /// Image, root file system, network and process are being made.
+pub enum InstanceStage {
+    /// The container's image, root file system, network and process are being set up.
     Starting,
-    /// Its container runs.
     Running,
-    /// It was asked to end and will be killed after its grace.
+    /// The container has been sent its stop signal and is killed after the grace period.
     Stopping,
-    /// Its container ended; directories are left.
+    /// The container has exited. Its directories still exist.
     Exited,
-    /// It couldn't be started; the message says why.
+    /// The container failed to start. [`Instance::message`] has the reason.
     Failed,
-    /// Source: it runs, and is being copied, to a node or a file.
+    /// The running container is being pre-copied to another node or to a checkpoint file.
     Copying,
-    /// Source: it is frozen, and is being dumped and sent or written.
+    /// The container is frozen and is being dumped to another node or to a checkpoint file.
     Freezing,
-    /// Source: it is frozen until the log has decided; also if a checkpoint was taken after which it is to stop.
+    /// Migration source: the container stays frozen until the migration is committed or aborted. Also follows
+    /// a checkpoint after which the task is to stop.
     Frozen,
-    /// An earlier agent has left it, and its shim doesn't answer yet: nothing is known of it, and nothing is done to it.
-    Silent,
-    /// Source: it is the target's, frozen here for good, and memory that the
-    /// target lacks is fetched from it.
+    /// The container was started by a previous agent process, and its shim (parent process) hasn't responded
+    /// yet. Its state is unknown, so it is left alone.
+    Unresponsive,
+    /// Migration source: the target node now owns the task. The container stays frozen here and serves the
+    /// memory pages that the target still lacks.
     Lending,
-    /// Source: it is being set running again.
+    /// Migration source: the container is being thawed.
     Thawing,
-    /// Target: everything but the process is being made.
+    /// Migration target: everything that the container needs except its process is being set up.
     Preparing,
-    /// Target: it waits for the source's stream.
+    /// Migration target: waiting for the source node to start sending the container's state.
     Waiting,
-    /// Target: the stream arrives and CRIU restores.
+    /// Migration target: the container's state is being received and CRIU is restoring it.
     Restoring,
-    /// Target: restored, and held until the log has decided.
+    /// Migration target: the container is restored and stays frozen until the migration is committed or
+    /// aborted.
     Held,
-    /// Target: it is being set running.
+    /// Migration target: the restored container is being resumed.
     Releasing,
-    /// Target: it can't take part; the part's failure says why.
+    /// Migration target: the migration failed on this node. [`LocalMigration::failure`] has the reason.
     Broken,
-    /// Everything of it is being removed.
+    /// The task's containers and all of their resources are being removed from this node.
     Removing,
 }
 
-impl Stage {
-    /// Whether a worker is at it.
+impl InstanceStage {
+    /// Whether a background worker is operating on the task's containers in this stage.
     pub fn is_busy(self) -> bool {
         match self {
-            Stage::Starting
-            | Stage::Stopping
-            | Stage::Copying
-            | Stage::Freezing
-            | Stage::Thawing
-            | Stage::Preparing
-            | Stage::Restoring
-            | Stage::Releasing
-            | Stage::Removing => true,
-            Stage::Running
-            | Stage::Exited
-            | Stage::Failed
-            | Stage::Frozen
-            | Stage::Silent
-            | Stage::Lending
-            | Stage::Waiting
-            | Stage::Held
-            | Stage::Broken => false,
+            InstanceStage::Starting
+            | InstanceStage::Stopping
+            | InstanceStage::Copying
+            | InstanceStage::Freezing
+            | InstanceStage::Thawing
+            | InstanceStage::Preparing
+            | InstanceStage::Restoring
+            | InstanceStage::Releasing
+            | InstanceStage::Removing => true,
+            InstanceStage::Running
+            | InstanceStage::Exited
+            | InstanceStage::Failed
+            | InstanceStage::Frozen
+            | InstanceStage::Unresponsive
+            | InstanceStage::Lending
+            | InstanceStage::Waiting
+            | InstanceStage::Held
+            | InstanceStage::Broken => false,
         }
     }
 }
 
-/// What a worker, a shim or the peer says.
+/// A change to a task instance, reported by a background worker, a container's shim or the other node of a
+/// migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
-    /// Its container runs.
+pub enum InstanceEvent {
+    /// The container is running.
     Started,
-    /// Its container has other limits now, or still the old ones: then the message says why.
-    Adjusted {
-        /// For a person; empty if it has them.
+    /// An in-place update of the container's resource limits has succeeded or failed.
+    Resized {
+        /// Why the resource limits couldn't be updated. Empty on success.
         message: String,
     },
-    /// The health probes of the container have come to another result. The first result is sent before [`Event::Started`]: so a
-    /// container isn't taken for ready before it was asked.
-    Examined(Standing),
-    /// It couldn't be started.
-    StartFailed {
-        /// Why, for a person.
-        message: String,
-    },
-    /// An init container has failed. That counts as an end of the task.
-    InitFailed(Cause),
-    /// Its container ended.
+    /// The container's health status changed. The first status is sent before [`InstanceEvent::Started`], so that a
+    /// container isn't considered ready before it has been probed.
+    HealthChanged(HealthStatus),
+    /// The container failed to start.
+    StartFailed { message: String },
+    /// An init container failed. Counts as an exit of the task.
+    InitFailed(ExitCause),
+    /// The container exited.
     Exited {
-        /// How.
         exit: Exit,
-        /// Whether its run was long enough to count ends anew.
+        /// Whether the container ran long enough to reset its restart backoff.
         stable: bool,
-        /// Why, for a person, if that can't be seen from the exit.
+        /// Human-readable cause, if the exit status doesn't show it.
         reason: Option<String>,
     },
-    /// The worker that was to pause or unpause the container is done.
+    /// The worker finished pausing or unpausing the container.
     PauseChanged {
         /// Whether the container is paused now.
         paused: bool,
-        /// Why the worker has failed, for a person.
+        /// Why pausing or unpausing the container failed, if it did.
         failure: Option<String>,
     },
-    /// The worker that was to stop or start a sidecar is done, whether it succeeded or not.
+    /// The worker finished stopping or starting a sidecar, successfully or not.
     SidecarHandled,
-    /// It could neither be asked to end nor be killed: it is removed, which ends it by all means.
-    StopFailed {
-        /// Why, for a person.
-        message: String,
-    },
-    /// Target: everything but the process is there.
+    /// The container could be neither signaled nor killed. The task instance is then removed, which
+    /// terminates the container by force.
+    StopFailed { message: String },
+    /// Migration target: everything that the container needs except its process is set up.
     Prepared,
-    /// Target: the source's stream began.
+    /// Migration target: the source node has started to send the container's state.
     Receiving,
-    /// Target: restored and held.
+    /// Migration target: the container is restored and held frozen.
     Restored {
-        /// What was done.
-        steps: Vec<Step>,
+        /// The steps of the restore, for the migration statistics.
+        steps: Vec<MigrationStep>,
     },
-    /// Target: preparing, receiving or restoring failed.
-    Broken {
-        /// Why, for a person.
-        message: String,
-    },
-    /// Target: it runs.
+    /// Migration target: preparing, receiving or restoring the container failed.
+    Broken { message: String },
+    /// Migration target: the restored container is running.
     Released {
-        /// What was done.
-        steps: Vec<Step>,
-        /// From the freeze on the source to the resume here, in µs.
+        /// The steps taken to resume the container, for the migration statistics.
+        steps: Vec<MigrationStep>,
+        /// Time from the freeze on the migration's source node to the resume on this node, in µs.
         freeze_us: u64,
     },
-    /// Target: its memory begins to be filled in.
+    /// Migration target: the pager (userfaultfd handler) has started to copy memory pages into the container.
     Filling,
-    /// Target: all its memory is there. May come before it runs.
+    /// Migration target: all of the container's memory is present. This event may arrive before the container
+    /// runs.
     Filled,
-    /// Source: it could be frozen within its budget.
+    /// Migration source: the task could now be frozen within its downtime budget.
     Converged,
-    /// Source: it is frozen, and the dump goes on.
+    /// Migration source: the container is frozen and the CRIU dump is in progress.
     Froze,
-    /// Source: everything was sent; it is frozen.
-    Sent {
-        /// What was measured.
-        figures: Figures,
-    },
-    /// Source: it could not be dumped or sent.
+    /// Migration source: the container's state has been sent in full. The container is still frozen.
+    Sent { stats: MigrationStats },
+    /// Migration source: dumping or sending the container failed.
     SendFailed {
-        /// Why, for a person.
         message: String,
-        /// Whether it is left frozen.
+        /// Whether the container was left frozen.
         frozen: bool,
-        /// What was measured until then.
-        figures: Figures,
+        /// Migration statistics collected up to the failure.
+        stats: MigrationStats,
     },
-    /// A checkpoint was taken, and its file is on the disk.
+    /// A checkpoint is complete and its file is on disk.
     Captured {
-        /// The file.
         file: CheckpointFile,
-        /// What was measured.
-        figures: CheckpointFigures,
-        /// Whether it is left frozen.
+        stats: CheckpointStats,
+        /// Whether the container was left frozen.
         frozen: bool,
     },
-    /// A checkpoint could not be taken.
+    /// Taking a checkpoint failed.
     CaptureFailed {
-        /// Why, for a person.
         message: String,
-        /// Whether it is left frozen.
+        /// Whether the container was left frozen.
         frozen: bool,
     },
-    /// Source: it runs again.
+    /// Migration source: the container is running again.
     Thawed,
-    /// Source: it could not be set running again; it is frozen as before, and
-    /// tried again.
-    ThawFailed {
-        /// Why, for a person.
-        message: String,
-    },
-    /// Nothing is left of it.
+    /// Migration source: thawing failed. The container stays frozen and the thaw is retried.
+    ThawFailed { message: String },
+    /// The task's containers and their resources have been removed completely from this node.
     Removed,
-    /// Something is left of it; removing is tried again.
-    RemoveFailed {
-        /// What, for a person.
-        message: String,
-    },
+    /// Removing the task's containers from this node failed and will be retried.
+    RemoveFailed { message: String },
 }
 
 impl Instance {
-    /// An instance in a stage, with nothing behind it.
-    pub fn new(stage: Stage, since_ms: u64) -> Instance {
+    /// Creates the state of a task instance in the given lifecycle stage, with no restarts or exits yet.
+    pub fn new(stage: InstanceStage, since_ms: u64) -> Instance {
         Instance {
             stage,
             since_ms,
             restarts: 0,
-            ends_in_a_row: 0,
+            consecutive_exits: 0,
             last_exit: None,
             message: String::new(),
-            part: None,
+            migration: None,
             capture: None,
             has_run: false,
             cancelled: false,
-            pause: Pause::Off,
-            ended: false,
+            pause: PauseState::Off,
+            exited: false,
             filling: false,
-            health: Standing::Ready,
+            health: HealthStatus::Ready,
             containers: Vec::new(),
             sidecar_needs: BTreeMap::new(),
             sidecar_busy: false,
         }
     }
 
-    /// Enters a stage.
-    pub fn enter(&mut self, stage: Stage, now_ms: u64) {
+    /// Transitions to `stage` and clears any pending cancellation.
+    pub fn enter(&mut self, stage: InstanceStage, now_ms: u64) {
         self.stage = stage;
         self.since_ms = now_ms;
         self.cancelled = false;
     }
 
-    /// Whether an earlier agent may have frozen it for a migration without that being in the ledger.
+    /// Whether the container may have been frozen for `migration` before the agent restarted: it is frozen,
+    /// but linked to no migration.
     pub(crate) fn may_be_frozen_for(&self, migration: &MigrationAssignment) -> bool {
-        self.stage == Stage::Frozen && self.part.is_none() && migration.phase.is_transfer()
+        self.stage == InstanceStage::Frozen && self.migration.is_none() && migration.phase.is_transfer()
     }
 
-    /// Whether it is still to become what a checkpoint has of it: nothing of it has run yet.
-    pub(crate) fn is_to_be_restored(&self, task: &TaskAssignment) -> bool {
+    /// Whether the container must be restored from its task's checkpoint, because it has not run on this node
+    /// yet.
+    pub(crate) fn needs_restore(&self, task: &TaskAssignment) -> bool {
         task.restore.is_some() && !self.has_run
     }
 
-    /// Whether its container, which has ended, is started again. One that was ended because it was ill has failed, whatever
-    /// its exit code.
-    pub(crate) fn is_started_again(&self, task: &TaskAssignment) -> bool {
+    /// Whether the exited container should be restarted. A container that was stopped for being unhealthy
+    /// counts as failed, regardless of its exit code.
+    pub(crate) fn needs_restart(&self, task: &TaskAssignment) -> bool {
         let policy = &task.template.restart;
-        let may_retry = policy.retries.is_none_or(|most| self.restarts_of(task) < most);
-        // The end of a restore is none of the task's.
-        self.is_to_be_restored(task)
+        let may_retry = policy.retries.is_none_or(|most| self.restart_count(task) < most);
+        // An exit during a restore doesn't count as an exit of the task.
+        self.needs_restore(task)
             || self
                 .last_exit
-                .is_none_or(|exit| may_retry && is_restarted(policy, &exit, self.health.is_ill()))
+                .is_none_or(|exit| may_retry && should_restart(policy, &exit, self.health.is_unhealthy()))
     }
 
-    /// How often its container was started again. An agent that was restarted doesn't know that, but the scheduler does.
-    pub(crate) fn restarts_of(&self, task: &TaskAssignment) -> u32 {
+    /// Returns the restart count. A restarted agent has lost its own count, so the scheduler's is used if it
+    /// is higher.
+    pub(crate) fn restart_count(&self, task: &TaskAssignment) -> u32 {
         self.restarts.max(task.restarts)
     }
 
-    /// When a container that has ended or failed is started again, in Unix milliseconds.
+    /// Returns when an exited or failed container is due to restart, in Unix milliseconds.
     pub(crate) fn retry_ms(&self, task: &TaskAssignment) -> u64 {
-        restart_at_ms(&task.template.restart, self.ends_in_a_row, self.since_ms)
+        restart_at_ms(&task.template.restart, self.consecutive_exits, self.since_ms)
     }
 
-    fn fail_part(&mut self, message: String) {
-        self.capture_ended(Err(message.clone()));
-        if let Some(part) = &mut self.part {
+    fn record_failure(&mut self, message: String) {
+        self.finish_capture(Err(message.clone()));
+        if let Some(part) = &mut self.migration {
             part.failure = Some(message);
         }
     }
 
-    /// What comes first counts.
-    fn capture_ended(&mut self, outcome: Result<(CheckpointFile, CheckpointFigures), String>) {
+    /// Records the checkpoint's outcome. The first outcome wins.
+    fn finish_capture(&mut self, outcome: Result<(CheckpointFile, CheckpointStats), String>) {
         if let Some(capture) = &mut self.capture {
             capture.outcome.get_or_insert(outcome);
         }
     }
 
-    /// Is left as its worker says, unless it has ended meanwhile.
-    fn leave(&mut self, frozen: bool, now_ms: u64) {
-        let left = if frozen { Stage::Frozen } else { Stage::Running };
-        self.enter(if self.ended { Stage::Exited } else { left }, now_ms);
+    /// Sets the stage after a CRIU dump: `Frozen` or `Running` according to `frozen`, or `Exited` if the
+    /// container exited in the meantime.
+    fn finish_dump(&mut self, frozen: bool, now_ms: u64) {
+        let left = if frozen { InstanceStage::Frozen } else { InstanceStage::Running };
+        self.enter(if self.exited { InstanceStage::Exited } else { left }, now_ms);
     }
 
-    fn add_figures(&mut self, figures: &Figures) {
-        if let Some(part) = &mut self.part {
-            part.figures.merge(figures);
+    fn merge_stats(&mut self, stats: &MigrationStats) {
+        if let Some(part) = &mut self.migration {
+            part.stats.merge(stats);
         }
     }
 }
 
-impl Observed {
-    /// Takes in what happened to an instance. Events about instances that
-    /// are gone are late and change nothing.
-    pub fn observe(&mut self, id: &InstanceId, event: Event, now_ms: u64) {
+impl ObservedState {
+    /// Applies an event to a task instance's observed state. Late events for removed instances are ignored.
+    pub fn observe(&mut self, id: &InstanceId, event: InstanceEvent, now_ms: u64) {
         let Some(instance) = self.instances.get_mut(id) else { return };
         match event {
-            Event::Removed => {
-                self.instances.remove(id);
+            InstanceEvent::Removed => drop(self.instances.remove(id)),
+            InstanceEvent::RemoveFailed { message } => failed(instance, message, now_ms),
+            InstanceEvent::Started => mark_running(instance, now_ms),
+            InstanceEvent::HealthChanged(health_status) => instance.health = health_status,
+            InstanceEvent::Resized { message } if instance.stage == InstanceStage::Running => {
+                instance.message = message
             }
-            Event::RemoveFailed { message } => {
-                instance.message = message;
-                instance.enter(Stage::Failed, now_ms);
+            InstanceEvent::Resized { .. } => {}
+            InstanceEvent::PauseChanged { paused, failure } => pause_changed(instance, paused, failure),
+            InstanceEvent::SidecarHandled => (instance.sidecar_busy, instance.cancelled) = (false, false),
+            InstanceEvent::Thawed => resumed(instance, now_ms),
+            InstanceEvent::Released { steps, freeze_us } => {
+                instance.merge_stats(&MigrationStats { steps, freeze_us, ..MigrationStats::default() });
+                resumed(instance, now_ms);
             }
-            Event::Started => run(instance, now_ms),
-            Event::Examined(standing) => instance.health = standing,
-            Event::Adjusted { message } if instance.stage == Stage::Running => instance.message = message,
-            Event::Adjusted { .. } => {}
-            Event::PauseChanged { paused, failure } => pause_changed(instance, paused, failure),
-            Event::SidecarHandled => (instance.sidecar_busy, instance.cancelled) = (false, false),
-            Event::Thawed => go_on(instance, now_ms),
-            Event::Released { steps, freeze_us } => {
-                instance.add_figures(&Figures { steps, freeze_us, ..Figures::default() });
-                go_on(instance, now_ms);
-            }
-            Event::Filling => instance.filling = true,
-            Event::Filled => instance.filling = false,
-            Event::Converged => {
-                if let Some(part) = &mut instance.part {
+            InstanceEvent::Filling => instance.filling = true,
+            InstanceEvent::Filled => instance.filling = false,
+            InstanceEvent::Converged => {
+                if let Some(part) = &mut instance.migration {
                     part.converged = true;
                 }
             }
-            Event::StartFailed { message } => {
-                instance.message = message;
+            InstanceEvent::StartFailed { message } => {
                 instance.filling = false;
-                instance.ends_in_a_row += 1;
-                instance.enter(Stage::Failed, now_ms);
+                instance.consecutive_exits += 1;
+                failed(instance, message, now_ms);
             }
-            // Its end may have come meanwhile.
-            Event::StopFailed { message } if instance.stage == Stage::Stopping => {
+            // The container may have exited in the meantime.
+            InstanceEvent::StopFailed { message } if instance.stage == InstanceStage::Stopping => {
+                failed(instance, message, now_ms)
+            }
+            InstanceEvent::StopFailed { .. } => {}
+            InstanceEvent::Exited { exit, stable, reason } => {
+                exited(instance, (exit, stable), reason, now_ms)
+            }
+            InstanceEvent::InitFailed(cause) => init_failed(instance, &cause, now_ms),
+            InstanceEvent::Prepared => instance.enter(InstanceStage::Waiting, now_ms),
+            InstanceEvent::Receiving => instance.enter(InstanceStage::Restoring, now_ms),
+            InstanceEvent::Restored { steps } => restored(instance, steps, now_ms),
+            InstanceEvent::Broken { message } => {
+                instance.record_failure(message);
+                instance.enter(InstanceStage::Broken, now_ms);
+            }
+            InstanceEvent::Froze => instance.enter(InstanceStage::Freezing, now_ms),
+            InstanceEvent::Sent { stats } => {
+                instance.merge_stats(&stats);
+                instance.enter(InstanceStage::Frozen, now_ms);
+            }
+            InstanceEvent::SendFailed { message, frozen, stats } => {
+                instance.merge_stats(&stats);
+                instance.record_failure(message);
+                instance.finish_dump(frozen, now_ms);
+            }
+            InstanceEvent::Captured { file, stats, frozen } => {
+                instance.finish_capture(Ok((file, stats)));
+                instance.finish_dump(frozen, now_ms);
+            }
+            InstanceEvent::CaptureFailed { message, frozen } => {
+                instance.finish_capture(Err(message));
+                instance.finish_dump(frozen, now_ms);
+            }
+            InstanceEvent::ThawFailed { message } => {
                 instance.message = message;
-                instance.enter(Stage::Failed, now_ms);
-            }
-            Event::StopFailed { .. } => {}
-            Event::Exited { exit, stable, reason } => exited(instance, (exit, stable), reason, now_ms),
-            Event::InitFailed(cause) => init_failed(instance, &cause, now_ms),
-            Event::Prepared => instance.enter(Stage::Waiting, now_ms),
-            Event::Receiving => instance.enter(Stage::Restoring, now_ms),
-            Event::Restored { steps } => restored(instance, steps, now_ms),
-            Event::Broken { message } => {
-                instance.fail_part(message);
-                instance.enter(Stage::Broken, now_ms);
-            }
-            Event::Froze => instance.enter(Stage::Freezing, now_ms),
-            Event::Sent { figures } => {
-                instance.add_figures(&figures);
-                instance.enter(Stage::Frozen, now_ms);
-            }
-            Event::SendFailed { message, frozen, figures } => {
-                instance.add_figures(&figures);
-                instance.fail_part(message);
-                instance.leave(frozen, now_ms);
-            }
-            Event::Captured { file, figures, frozen } => {
-                instance.capture_ended(Ok((file, figures)));
-                instance.leave(frozen, now_ms);
-            }
-            Event::CaptureFailed { message, frozen } => {
-                instance.capture_ended(Err(message));
-                instance.leave(frozen, now_ms);
-            }
-            Event::ThawFailed { message } => {
-                instance.message = message;
-                instance.enter(if instance.ended { Stage::Exited } else { Stage::Frozen }, now_ms);
+                let stage = if instance.exited { InstanceStage::Exited } else { InstanceStage::Frozen };
+                instance.enter(stage, now_ms);
             }
         }
     }
 }
 
 fn pause_changed(instance: &mut Instance, paused: bool, failure: Option<String>) {
-    instance.pause = if paused { Pause::On } else { Pause::Off };
-    if instance.stage == Stage::Running {
+    instance.pause = if paused { PauseState::On } else { PauseState::Off };
+    if instance.stage == InstanceStage::Running {
         instance.message = failure.unwrap_or_default();
     }
 }
 
-/// It is held, unless it has ended since. Then another worker may be at it already.
-fn restored(instance: &mut Instance, steps: Vec<Step>, now_ms: u64) {
-    if matches!(instance.stage, Stage::Starting | Stage::Running | Stage::Removing) {
+/// Marks a restored container as frozen and awaiting the migration's commit, unless it has exited. In that
+/// case another worker may already be operating on it.
+fn restored(instance: &mut Instance, steps: Vec<MigrationStep>, now_ms: u64) {
+    if matches!(instance.stage, InstanceStage::Starting | InstanceStage::Running | InstanceStage::Removing) {
         return;
     }
-    instance.add_figures(&Figures { steps, ..Figures::default() });
-    if instance.ended {
-        instance.fail_part("the container ended".into());
+    instance.merge_stats(&MigrationStats { steps, ..MigrationStats::default() });
+    if instance.exited {
+        instance.record_failure("the container exited".into());
     }
-    instance.enter(if instance.ended { Stage::Exited } else { Stage::Held }, now_ms);
+    instance.enter(if instance.exited { InstanceStage::Exited } else { InstanceStage::Held }, now_ms);
 }
 
-/// It was set running; it may have ended before its worker said so, and another be at it by now.
-fn go_on(instance: &mut Instance, now_ms: u64) {
+/// Marks a thawed or resumed container as running, unless it exited before the worker reported. In that case
+/// another worker may already be operating on it.
+fn resumed(instance: &mut Instance, now_ms: u64) {
     instance.has_run = true;
-    if !instance.ended {
-        run(instance, now_ms);
+    if !instance.exited {
+        mark_running(instance, now_ms);
     }
 }
 
-fn run(instance: &mut Instance, now_ms: u64) {
+fn mark_running(instance: &mut Instance, now_ms: u64) {
     instance.message.clear();
-    instance.ended = false;
+    instance.exited = false;
     instance.has_run = true;
-    instance.enter(Stage::Running, now_ms);
+    instance.enter(InstanceStage::Running, now_ms);
 }
 
-/// An end may be heard of while a worker is busy with the instance; the
-/// worker then fails by itself, and its event is the one that counts.
+/// Records a container exit. If a background worker is operating on the container, the stage is left
+/// unchanged: the worker will fail, and its event determines the next stage.
 fn exited(instance: &mut Instance, (exit, stable): (Exit, bool), reason: Option<String>, now_ms: u64) {
     instance.last_exit = Some(exit);
-    instance.ended = true;
-    // Its memory went with it.
+    instance.exited = true;
+    // An exited container has no memory left to fill in.
     instance.filling = false;
-    let ends = if stable { 0 } else { instance.ends_in_a_row };
+    let ends = if stable { 0 } else { instance.consecutive_exits };
     match instance.stage {
-        Stage::Running
-        | Stage::Stopping
-        | Stage::Frozen
-        | Stage::Lending
-        | Stage::Held
-        | Stage::Thawing
-        | Stage::Releasing => {
-            instance.ends_in_a_row = ends + 1;
+        InstanceStage::Running
+        | InstanceStage::Stopping
+        | InstanceStage::Frozen
+        | InstanceStage::Lending
+        | InstanceStage::Held
+        | InstanceStage::Thawing
+        | InstanceStage::Releasing => {
+            instance.consecutive_exits = ends + 1;
             instance.message = match &instance.health {
-                Standing::Ill { why } => why.clone(),
-                Standing::Ready | Standing::Unready { .. } => reason.unwrap_or_else(|| describe(&exit)),
+                HealthStatus::Unhealthy { reason: why } => why.clone(),
+                HealthStatus::Ready | HealthStatus::Unready { .. } => {
+                    reason.unwrap_or_else(|| describe_exit(&exit))
+                }
             };
-            instance.fail_part("the container ended".into());
-            instance.enter(Stage::Exited, now_ms);
+            instance.record_failure("the container exited".into());
+            instance.enter(InstanceStage::Exited, now_ms);
         }
-        Stage::Starting
-        | Stage::Exited
-        | Stage::Failed
-        | Stage::Silent
-        | Stage::Copying
-        | Stage::Freezing
-        | Stage::Preparing
-        | Stage::Waiting
-        | Stage::Restoring
-        | Stage::Broken
-        | Stage::Removing => {}
+        InstanceStage::Starting
+        | InstanceStage::Exited
+        | InstanceStage::Failed
+        | InstanceStage::Unresponsive
+        | InstanceStage::Copying
+        | InstanceStage::Freezing
+        | InstanceStage::Preparing
+        | InstanceStage::Waiting
+        | InstanceStage::Restoring
+        | InstanceStage::Broken
+        | InstanceStage::Removing => {}
     }
 }
 
-fn init_failed(instance: &mut Instance, cause: &Cause, now_ms: u64) {
-    instance.health = Standing::Ready;
-    run(instance, now_ms);
+fn init_failed(instance: &mut Instance, cause: &ExitCause, now_ms: u64) {
+    instance.health = HealthStatus::Ready;
+    mark_running(instance, now_ms);
     exited(instance, (cause.exit, false), Some(cause.to_string()), now_ms);
 }
 
-pub(crate) fn describe(exit: &Exit) -> String {
-    match (exit.oom_killed, exit.signal) {
-        (true, _) if exit.node_oom => {
-            "killed by the kernel: its node ran out of memory; a memory request protects a task".into()
+/// Identifies one run of a container by its task instance and restart count.
+pub type ContainerRun = (InstanceId, u32);
+
+/// Returns the containers to probe: those that this node owns and that are running.
+///
+/// A container is not probed while it is being copied for a migration or checkpoint, because it may be
+/// throttled and an exec probe would block the dump. Probes are also suspended while its memory is being
+/// filled in, while it is paused, and while one of its sidecars restarts.
+pub fn probe_targets(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<ContainerRun> {
+    let is_owned = |id: &InstanceId| {
+        let task = assignment.tasks.get(&id.task);
+        task.is_some_and(|task| task.epoch == id.epoch && task.desired == DesiredState::Run)
+    };
+    let runs = |have: &Instance| {
+        have.stage == InstanceStage::Running
+            && !have.filling
+            && have.pause == PauseState::Off
+            && !have.sidecar_busy
+    };
+    let running = observed.instances.iter().filter(|(id, have)| runs(have) && is_owned(id));
+    running.map(|(id, have)| (id.clone(), have.restarts)).collect()
+}
+
+impl Instance {
+    /// Updates the per-container statuses. A restarted container keeps its last exit status.
+    pub fn update_containers(&mut self, mut now: Vec<ContainerStatus>) {
+        for (now, before) in now.iter_mut().zip(&self.containers) {
+            now.last_exit = now.last_exit.or(before.last_exit);
         }
-        (true, _) => "killed by the kernel: it reached its memory limit".into(),
-        (false, 0) => format!("exited with code {}", exit.code),
-        (false, signal) => format!("ended by signal {signal}"),
+        self.containers = now;
     }
+}
+
+fn failed(instance: &mut Instance, message: String, now_ms: u64) {
+    instance.message = message;
+    instance.enter(InstanceStage::Failed, now_ms);
 }

@@ -1,18 +1,18 @@
-//! Hollow nodes: each has a real session with the leading scheduler, and says that whatever it is given runs. So one machine
-//! shows how large a cluster the schedulers carry, without a thousand machines.
+//! Hollow (simulated) nodes for scale testing. Each holds a real session with the leader scheduler and
+//! reports every assigned task as running, so one machine can simulate a cluster of thousands of nodes.
 //!
 //! ```text
-//! a certificate for each node  -->  node: one session after the other  -->  duty: what to report
+//! one certificate per node  -->  node: session loop  -->  report: simulated status
 //! ```
 
 #![forbid(unsafe_code)]
 
-mod duty;
 mod node;
+mod report;
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use dray_proto::authority::{Authority, Holder};
+use dray_proto::authority::{Authority, CertificateSubject};
 use dray_proto::tls::Peer;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -21,11 +21,17 @@ use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 
-/// Nodes without containers. Workloads for them name any image that a real node has imported.
+/// Simulates nodes that run no containers. Their workloads may use any container image that a real node has
+/// imported.
 #[derive(Debug, Parser)]
-#[command(name = "dray-hollow", version, about, after_help = "`clusterctl local up --hollow N` starts this.")]
+#[command(
+    name = "dray-hollow",
+    version,
+    about,
+    after_help = "Usually started by `clusterctl local up --hollow N`."
+)]
 struct Options {
-    /// The configuration file (TOML): `schedulers`, `authority` and `count`
+    /// Configuration file (TOML) with the keys `schedulers`, `authority` and `count`
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
@@ -33,44 +39,45 @@ struct Options {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Config {
-    /// The schedulers' addresses.
     schedulers: Vec<SocketAddr>,
     /// The directory of the cluster's CA, which signs a certificate for each node.
     authority: PathBuf,
-    /// How many nodes.
+    /// Number of hollow (simulated) nodes to run.
     count: u32,
 }
 
-/// So many nodes look for the leader at a time. Each real one has a processor of its own for that; these would wait for each other
-/// until the schedulers lose patience.
-const SEARCHES: usize = 64;
+/// Maximum number of simulated nodes that search for the leader scheduler concurrently. Unlike real nodes,
+/// they share CPUs, so without a limit they would delay each other until the schedulers time out.
+const MAX_CONCURRENT_SEARCHES: usize = 64;
 
 fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let config = load(&Options::parse().config)?;
     dray_proto::tls::install_crypto();
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().enable_all().build().context("start the runtime")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .context("failed to start the async runtime")?;
     runtime.block_on(run(config))
 }
 
 fn load(file: &Path) -> Result<Config> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
+    let text = std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
     toml::from_str(&text).with_context(|| file.display().to_string())
 }
 
 async fn run(config: Config) -> Result<()> {
     let authority = Authority::load(&config.authority)?;
     let schedulers: Arc<[SocketAddr]> = config.schedulers.into();
-    let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
-    let turns = Arc::new(Semaphore::new(SEARCHES));
+    let mut terminate = signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_SEARCHES));
     for number in 1..=config.count {
         let name = format!("hollow-{number}");
-        let holder = Holder { peer: Peer::Node(name.parse()?), addresses: Vec::new() };
+        let holder = CertificateSubject { peer: Peer::Node(name.parse()?), addresses: Vec::new() };
         let credentials = authority.credentials(&holder)?;
-        tokio::spawn(node::keep(name, number, schedulers.clone(), credentials, turns.clone()));
+        tokio::spawn(node::run(name, number, schedulers.clone(), credentials, permits.clone()));
     }
-    tracing::info!(nodes = config.count, "all hollow nodes have begun");
+    tracing::info!(nodes = config.count, "started all hollow nodes");
     terminate.recv().await;
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! One hollow node: a session with the leader, and another one when it ends.
+//! One hollow (simulated) node: holds a session with the leader scheduler and reconnects when it ends.
 
-use crate::duty::Reported;
+use crate::report::Reported;
 use anyhow::{Result, bail};
 use dray_model::assignment::{Assignment, AssignmentDiff};
-use dray_proto::search::{Attached, Search};
+use dray_proto::discovery::{LeaderDiscovery, LeaderSession};
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -12,39 +12,47 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::transport::Endpoint;
-use wire::agent_message::Message as Say;
-use wire::scheduler_message::Message as Hear;
+use wire::agent_message::Message as ToScheduler;
+use wire::scheduler_message::Message as FromScheduler;
 
-/// How long a scheduler may take to let a node in.
+/// Timeout for a scheduler to accept a node's session.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// After so much silence the connection is tested. Heartbeats come more often than that, so no processor time goes into tests.
-const QUIET_TIMEOUT: Duration = Duration::from_secs(8);
+/// Idle time before an HTTP/2 keepalive ping. Heartbeats are more frequent, so no CPU time is spent on pings.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(8);
 
-/// Has a session with the leading scheduler, for ever.
-pub(crate) async fn keep(
+/// Maintains a simulated node's session with the leader scheduler, reconnecting forever.
+pub(crate) async fn run(
     name: String,
     number: u32,
     schedulers: Arc<[SocketAddr]>,
     credentials: Credentials,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 ) {
-    let quiet = |endpoint: Endpoint| endpoint.http2_keep_alive_interval(QUIET_TIMEOUT);
-    let mut search = Search::new(credentials, &schedulers, number as usize, quiet);
+    let quiet = |endpoint: Endpoint| endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL);
+    let mut search = LeaderDiscovery::new(credentials, &schedulers, number as usize, quiet);
     loop {
-        if let Err(error) = attach(&name, number, &mut search, &turns).await {
+        if let Err(error) = run_session(&name, number, &mut search, &permits).await {
             tracing::debug!(node = name, "{error:#}");
         }
-        search.pause().await;
+        search.back_off().await;
     }
 }
 
-/// One session from its begin to its end.
-async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore) -> Result<()> {
-    let turn = turns.acquire().await?;
-    let Attached { say, mut hear, .. } = search.attach(hello(name, number), ATTACH_TIMEOUT).await?;
-    drop(turn);
-    let first = hear.message().await?.and_then(|first| first.message);
-    let Some(Hear::Welcome(welcome)) = first else { bail!("the scheduler doesn't begin with a welcome") };
+/// Runs one session between a simulated node and the leader scheduler until it ends.
+async fn run_session(
+    name: &str,
+    number: u32,
+    search: &mut LeaderDiscovery,
+    permits: &Semaphore,
+) -> Result<()> {
+    let permit = permits.acquire().await?;
+    let LeaderSession { sender, mut receiver, .. } =
+        search.attach(hello(name, number), ATTACH_TIMEOUT).await?;
+    drop(permit);
+    let first = receiver.message().await?.and_then(|first| first.message);
+    let Some(FromScheduler::Welcome(welcome)) = first else {
+        bail!("the scheduler did not start the session with a welcome message")
+    };
     let mut beats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let period = Duration::from_millis(dray_model::usage::REPORT_INTERVAL_MS);
@@ -53,30 +61,31 @@ async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore)
     samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut assignment, mut reported, mut sequence) = (Assignment::default(), Reported::default(), 0);
     loop {
-        // All arms only wait: cancelling any of them loses nothing.
+        // Cancel-safe: every arm only waits, so canceling one loses nothing.
         tokio::select! {
-            _ = samples.tick() => say.send(message(Say::Usage(usage(&assignment)))).await?,
+            _ = samples.tick() => sender.send(message(ToScheduler::Usage(usage(&assignment)))).await?,
             _ = beats.tick() => {
                 sequence += 1;
                 let generation = assignment.generation;
-                say.send(message(Say::Heartbeat(wire::Heartbeat { sequence, generation }))).await?;
+                sender.send(message(ToScheduler::Heartbeat(wire::Heartbeat { sequence, generation }))).await?;
             }
-            heard = hear.message() => {
-                match heard?.and_then(|heard| heard.message) {
-                    Some(Hear::Full(full)) => assignment = full.try_into()?,
-                    Some(Hear::Diff(diff)) => assignment.apply(AssignmentDiff::try_from(diff)?)?,
-                    Some(Hear::HeartbeatAck(_) | Hear::Welcome(_) | Hear::Histories(_)) => continue,
+            received = receiver.message() => {
+                match received?.and_then(|received| received.message) {
+                    Some(FromScheduler::Full(full)) => assignment = full.try_into()?,
+                    Some(FromScheduler::Diff(diff)) => assignment.apply(AssignmentDiff::try_from(diff)?)?,
+                    Some(FromScheduler::HeartbeatAck(_) | FromScheduler::Welcome(_) | FromScheduler::Histories(_)) => continue,
                     None => return Ok(()),
                 }
                 if let Some(report) = reported.next(&assignment) {
-                    say.send(message(Say::Report(report))).await?;
+                    sender.send(message(ToScheduler::Report(report))).await?;
                 }
             }
         }
     }
 }
 
-/// Each task uses up to one CPU and 1 GiB, going by its slot.
+/// Simulates resource usage: up to one CPU and 1 GiB per task, derived from the task's ordinal in its
+/// workload.
 fn usage(assignment: &Assignment) -> wire::UsageReport {
     let used = |task: &dray_model::TaskId| {
         let permille = u64::from(task.slot) * 37 % 1000;
@@ -94,11 +103,12 @@ fn usage(assignment: &Assignment) -> wire::UsageReport {
     wire::UsageReport { tasks: assignment.tasks.keys().map(used).collect(), ..Default::default() }
 }
 
-fn message(message: Say) -> wire::AgentMessage {
+fn message(message: ToScheduler) -> wire::AgentMessage {
     wire::AgentMessage { message: Some(message) }
 }
 
-/// A machine with 64 processors and 256 GiB. Nobody is at its addresses: nothing is ever sent there.
+/// Builds a simulated node's registration message, for a machine with 64 CPUs and 256 GiB of memory. Its
+/// addresses are fake, and nothing is ever sent to them.
 fn hello(name: &str, number: u32) -> wire::Hello {
     let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 0)) + number);
     let capacity = wire::Quantities {

@@ -1,4 +1,5 @@
-//! How a layer or archive is compressed, by its first bytes. What an archive says about itself is not trusted.
+//! Detects the compression of a container image layer or archive from its magic bytes. Declared media types
+//! are not trusted.
 
 use std::io::{self, BufReader, Cursor, Read};
 
@@ -8,19 +9,19 @@ use oci_spec::image::MediaType;
 const GZIP_MAGIC: [u8; 3] = [0x1f, 0x8b, 0x08];
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// A compression this store can read.
+/// A compression format that the container image store can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// Stored as it is.
+    /// Uncompressed.
     Plain,
-    /// gzip (RFC 1952), also of several members.
+    /// gzip (RFC 1952), including multi-member files.
     Gzip,
     /// Zstandard (RFC 8878).
     Zstd,
 }
 
 impl Compression {
-    fn of(start: &[u8]) -> Self {
+    fn detect(start: &[u8]) -> Self {
         if start.starts_with(&GZIP_MAGIC) {
             Self::Gzip
         } else if start.starts_with(&ZSTD_MAGIC) {
@@ -30,7 +31,7 @@ impl Compression {
         }
     }
 
-    /// The media type of a layer compressed this way.
+    /// The OCI media type of an image layer with this compression.
     pub(crate) fn layer_media_type(self) -> MediaType {
         match self {
             Self::Plain => MediaType::ImageLayer,
@@ -42,7 +43,7 @@ impl Compression {
 
 type Sniffed<R> = io::Chain<Cursor<Vec<u8>>, R>;
 
-/// Reads plain bytes out of whatever compression the source has.
+/// A reader that detects its source's compression and decompresses it.
 pub(crate) enum Decompressed<R: Read> {
     Plain(Sniffed<R>),
     Gzip(Box<MultiGzDecoder<Sniffed<R>>>),
@@ -53,7 +54,7 @@ impl<R: Read> Decompressed<R> {
     pub(crate) fn new(mut reader: R) -> io::Result<Self> {
         let mut start = Vec::with_capacity(ZSTD_MAGIC.len());
         reader.by_ref().take(ZSTD_MAGIC.len() as u64).read_to_end(&mut start)?;
-        let compression = Compression::of(&start);
+        let compression = Compression::detect(&start);
         let sniffed = Cursor::new(start).chain(reader);
         Ok(match compression {
             Compression::Plain => Self::Plain(sniffed),
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn each_compression_is_recognised_by_its_first_bytes() {
+    fn detects_compression_by_magic_bytes() {
         let text = b"some text, some text, some text";
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(text).expect("compress");
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn shorter_than_any_magic_is_plain() {
+    fn short_input_is_plain() {
         assert_eq!(plain(b""), (Compression::Plain, vec![]));
         assert_eq!(plain(&[0x1f]), (Compression::Plain, vec![0x1f]));
     }

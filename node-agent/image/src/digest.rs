@@ -1,6 +1,7 @@
-//! The name of content: `sha256:<64 lowercase hex digits>`.
+//! Content digests of the form `sha256:<64 lowercase hex digits>`.
 //!
-//! Only SHA-256 is accepted; every image tool writes it, and one algorithm leaves no room for a weaker one.
+//! Only SHA-256 is accepted. Every container image tool writes it, and a single algorithm rules out a
+//! downgrade to a weaker one.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -11,8 +12,7 @@ use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "sha256:";
 const HEX_LENGTH: usize = 64;
-/// What is read at a time.
-const READ_BYTES: usize = 1 << 20;
+const READ_BUFFER_BYTES: usize = 1 << 20;
 
 /// The SHA-256 digest of some content.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -21,27 +21,24 @@ pub struct Digest {
     hex: String,
 }
 
-/// Why a text is not a digest.
+/// The error returned for a malformed digest string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is not a digest: expected sha256: and 64 lowercase hex digits")]
+#[error("invalid digest `{text}`: expected sha256: followed by 64 lowercase hex digits")]
 pub struct DigestError {
     text: String,
 }
 
 impl Digest {
-    /// The digest of these bytes.
+    /// Computes the digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         let mut hasher = Hasher::default();
         hasher.update(bytes);
         hasher.finish()
     }
 
-    /// The digest of all that comes, and how many bytes that was.
-    ///
-    /// # Errors
-    /// When it can't be read.
+    /// Reads `from` to the end and returns the digest and size of its content.
     pub fn of_reader(from: &mut impl Read) -> io::Result<(Self, u64)> {
-        let (mut hasher, mut buffer, mut bytes) = (Hasher::default(), vec![0; READ_BYTES], 0);
+        let (mut hasher, mut buffer, mut bytes) = (Hasher::default(), vec![0; READ_BUFFER_BYTES], 0);
         loop {
             match from.read(&mut buffer)? {
                 0 => return Ok((hasher.finish(), bytes)),
@@ -53,12 +50,12 @@ impl Digest {
         }
     }
 
-    /// The 64 hex digits, without the algorithm's name; safe as a file name.
+    /// The digest's 64 hex digits, without the algorithm's name; safe as a file name.
     pub fn hex(&self) -> &str {
         &self.hex
     }
 
-    /// The first 12 hex digits, for messages and listings.
+    /// The digest's first 12 hex digits, for messages and listings.
     pub fn short(&self) -> &str {
         &self.hex[..12]
     }
@@ -105,7 +102,7 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// Computes a [`Digest`] piece by piece.
+/// Computes a [`Digest`] incrementally.
 pub(crate) struct Hasher(Context);
 
 impl Default for Hasher {
@@ -125,19 +122,27 @@ impl Hasher {
     }
 }
 
+/// A reference to a container image blob (layer, config or manifest) by digest and size.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Blob {
+    pub digest: Digest,
+    /// Size in bytes.
+    pub size: u64,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn of_nothing_is_the_well_known_value() {
+    fn empty_input_has_known_digest() {
         let text = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         assert_eq!(Digest::of(b"").to_string(), text);
         assert_eq!(text.parse(), Ok(Digest::of(b"")));
     }
 
     #[test]
-    fn refuses_everything_else() {
+    fn rejects_malformed_digests() {
         let hex = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         let refused = [
             String::new(),

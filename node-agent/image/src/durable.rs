@@ -1,37 +1,38 @@
-//! Files that are either entirely there or not at all, also after a power loss; and locks between processes.
+//! Atomic, crash-safe file updates and inter-process file locks.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
 
-/// Holds a lock file's lock until dropped.
+/// An `flock` on a lock file, released on drop.
 #[derive(Debug)]
-pub(crate) struct Lock {
+pub(crate) struct FileLock {
     _file: File,
 }
 
-/// How a lock is shared.
+/// Whether a file lock is shared or exclusive.
 #[derive(Clone, Copy)]
-pub(crate) enum Sharing {
+pub(crate) enum LockMode {
     Shared,
     Exclusive,
 }
 
-impl Lock {
-    /// Waits for the lock. Each call opens the file anew, so threads of one process exclude each other too.
-    pub(crate) fn wait(path: &Path, sharing: Sharing) -> io::Result<Self> {
-        let operation = match sharing {
-            Sharing::Shared => FlockOperation::LockShared,
-            Sharing::Exclusive => FlockOperation::LockExclusive,
+impl FileLock {
+    /// Blocks until the lock is acquired. Each call reopens the file, so the lock also excludes other threads
+    /// of the same process.
+    pub(crate) fn acquire(path: &Path, mode: LockMode) -> io::Result<Self> {
+        let operation = match mode {
+            LockMode::Shared => FlockOperation::LockShared,
+            LockMode::Exclusive => FlockOperation::LockExclusive,
         };
         let file = open_lock(path)?;
         flock(&file, operation)?;
         Ok(Self { _file: file })
     }
 
-    /// Takes the lock alone, or answers `None` when someone else has it.
+    /// Takes the lock exclusively without blocking. Returns `None` if it is already held.
     pub(crate) fn try_exclusive(path: &Path) -> io::Result<Option<Self>> {
         let file = open_lock(path)?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -49,14 +50,4 @@ fn open_lock(path: &Path) -> io::Result<File> {
 /// Makes a rename, creation or removal in this directory durable.
 pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
-}
-
-/// Replaces a file's content in one step. `temporary` is a directory on the same file system.
-pub(crate) fn replace_file(path: &Path, temporary: &Path, content: &[u8]) -> io::Result<()> {
-    let mut file = tempfile::NamedTempFile::new_in(temporary)?;
-    file.write_all(content)?;
-    // The content must be on disk before its name is.
-    file.as_file().sync_all()?;
-    file.persist(path).map_err(|error| error.error)?;
-    path.parent().map_or(Ok(()), sync_directory)
 }

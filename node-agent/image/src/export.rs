@@ -1,20 +1,20 @@
-//! Writes an image for another program: an OCI layout tar of one image, its documents first.
+//! Exports a container image as an OCI layout tar archive, with the JSON documents first.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
 
 use serde_json::json;
 
-use crate::digest::Digest;
-use crate::image::{Blob, Image};
+use crate::digest::{Blob, Digest};
+use crate::image::Image;
 use crate::import::REF_NAME;
 use crate::manifest::OCI_MANIFEST;
-use crate::reference::Reference;
+use crate::reference::ImageReference;
 use crate::store::ImageStore;
 
 const LAYOUT: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
 
-/// Docker's media types, and those of OCI for the same content.
+/// Docker media types and their OCI equivalents.
 const MEDIA_TYPES: [(&str, &str); 4] = [
     ("application/vnd.docker.distribution.manifest.v2+json", OCI_MANIFEST),
     ("application/vnd.docker.container.image.v1+json", "application/vnd.oci.image.config.v1+json"),
@@ -23,11 +23,12 @@ const MEDIA_TYPES: [(&str, &str); 4] = [
 ];
 
 impl ImageStore {
-    /// Writes the image for other programs: an OCI layout tar that also has the table of contents of `docker save`. A manifest
-    /// in Docker's format is converted, because podman and skopeo refuse it in a layout. That changes its digest.
-    pub fn save(&self, image: &Image, reference: &Reference, writer: impl Write) -> io::Result<()> {
-        let _shared = self.share()?;
-        let text = std::fs::read_to_string(self.blob_path(image.own_manifest()))?;
+    /// Writes a container image as an OCI layout tar archive that also contains the `manifest.json` of
+    /// `docker save`. A Docker-format manifest is converted to OCI, because podman and skopeo reject it in a
+    /// layout. The conversion changes its digest.
+    pub fn save(&self, image: &Image, reference: &ImageReference, writer: impl Write) -> io::Result<()> {
+        let _shared = self.lock_shared()?;
+        let text = std::fs::read_to_string(self.blob_path(image.platform_manifest_digest()))?;
         let text = MEDIA_TYPES.iter().fold(text, |text, (docker, oci)| text.replace(docker, oci));
         let manifest = Blob { digest: Digest::of(text.as_bytes()), size: text.len() as u64 };
         let mut archive = tar::Builder::new(writer);
@@ -39,7 +40,7 @@ impl ImageStore {
         ] {
             append(&mut archive, name, text.len() as u64, text.as_bytes())?;
         }
-        for blob in image.blobs().filter(|blob| blob.digest != *image.own_manifest()) {
+        for blob in image.blobs().filter(|blob| blob.digest != *image.platform_manifest_digest()) {
             self.append_blob(&mut archive, &path(blob), blob)?;
         }
         archive.into_inner()?.flush()
@@ -55,13 +56,13 @@ fn path(blob: &Blob) -> String {
     format!("blobs/sha256/{}", blob.digest.hex())
 }
 
-fn docker_contents(image: &Image, reference: &Reference) -> String {
+fn docker_contents(image: &Image, reference: &ImageReference) -> String {
     let tags = Vec::from_iter(reference.tag().map(|_| reference.short()));
     let layers: Vec<_> = image.layers.iter().map(|layer| path(&layer.blob)).collect();
     json!([{ "Config": path(&image.config_blob), "RepoTags": tags, "Layers": layers }]).to_string()
 }
 
-fn index(manifest: &Blob, reference: &Reference) -> String {
+fn index(manifest: &Blob, reference: &ImageReference) -> String {
     json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.index.v1+json",

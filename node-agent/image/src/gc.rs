@@ -1,4 +1,5 @@
-//! Removes what nothing needs any more: blobs and layers that no named image has.
+//! Garbage collection of container images: removes the blobs and unpacked layers that no named image
+//! references.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,80 +7,79 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::digest::Digest;
-use crate::durable::Lock;
+use crate::durable::FileLock;
 use crate::image::ImageError;
 use crate::store::{ImageStore, StoreError, io_error};
 
-/// What garbage collection did.
+/// The container image blobs and layers that a garbage collection removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Collected {
-    /// Blobs removed.
+pub struct GcSummary {
     pub blobs: BTreeSet<Digest>,
-    /// Unpacked layers removed.
+    /// OCI diff IDs (digests of the uncompressed tar) of the removed unpacked layers.
     pub layers: BTreeSet<Digest>,
-    /// Bytes of the removed blobs.
+    /// Total size of the removed blobs.
     pub blob_bytes: u64,
 }
 
-/// Why nothing, or not everything, was removed.
+/// An error that prevented some or all of a garbage collection of container images.
 #[derive(Debug, thiserror::Error)]
-pub enum GarbageError {
-    /// An import, unpacking or export is going on; try again later.
+pub enum GcError {
+    /// A container image is being imported, unpacked or exported. Retry later.
     #[error("the image store is busy")]
     Busy,
-    /// The store could not be read.
-    #[error("collect garbage")]
+    /// The container image store could not be read.
+    #[error("failed to garbage-collect images")]
     Store(#[from] StoreError),
-    /// An image's documents could not be read, so what it needs is unknown. Nothing was removed.
-    #[error("collect garbage: image {manifest}")]
+    /// A container image's manifest or config is unreadable, so its blobs are unknown. Nothing was removed.
+    #[error("failed to garbage-collect images: cannot read image {manifest}")]
     Image {
-        /// The image's manifest.
         manifest: Digest,
-        /// Why.
         #[source]
         cause: ImageError,
     },
-    /// Some things could not be removed; everything else was.
-    #[error("collect garbage: {} could not be removed, first {}", failures.len(), failures[0].0.display())]
+    /// Some unused image blobs or layers could not be removed. All others were.
+    #[error("failed to remove {} unused blobs or layers, starting with {}", failures.len(), failures[0].0.display())]
     Remove {
-        /// What, and why not; at least one.
+        /// Each path that could not be removed, with its error. Never empty.
         failures: Vec<(PathBuf, io::Error)>,
     },
 }
 
-/// Everything that must stay.
+/// The blobs and layers that named container images reference, which garbage collection must keep.
 #[derive(Default)]
-struct Needed {
+struct LiveSet {
     blobs: BTreeSet<Digest>,
     layers: BTreeSet<Digest>,
 }
 
 impl ImageStore {
-    /// Removes blobs and layers that no named image needs. Does not wait for others at work.
-    pub fn collect_garbage(&self) -> Result<Collected, GarbageError> {
+    /// Removes the blobs and layers that no named container image references. Fails with [`GcError::Busy`]
+    /// instead of waiting if the image store is in use.
+    pub fn collect_garbage(&self) -> Result<GcSummary, GcError> {
         let path = self.lock_path();
-        let lock = Lock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;
-        let Some(_alone) = lock else { return Err(GarbageError::Busy) };
-        let needed = self.needed()?;
+        let lock = FileLock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;
+        let Some(_exclusive) = lock else { return Err(GcError::Busy) };
+        let needed = self.live_set()?;
         self.clear_tmp()?;
         let mut sweep = Sweep { tmp: self.tmp_dir(), ..Sweep::default() };
         let blobs = sweep.remove_others(&self.blobs_dir(), &needed.blobs)?;
         let layers = sweep.remove_others(&self.layers_dir(), &needed.layers)?;
         if sweep.failures.is_empty() {
-            Ok(Collected { blobs, layers, blob_bytes: sweep.blob_bytes })
+            Ok(GcSummary { blobs, layers, blob_bytes: sweep.blob_bytes })
         } else {
-            Err(GarbageError::Remove { failures: sweep.failures })
+            Err(GcError::Remove { failures: sweep.failures })
         }
     }
 
-    fn needed(&self) -> Result<Needed, GarbageError> {
-        let mut needed = Needed::default();
+    fn live_set(&self) -> Result<LiveSet, GcError> {
+        let mut needed = LiveSet::default();
         let named: BTreeSet<Digest> = self.list()?.into_values().collect();
         for manifest in named {
             let image = self
                 .image(&manifest)
-                .map_err(|cause| GarbageError::Image { manifest: manifest.clone(), cause })?;
-            // The layer of an image's implied directories is named after its manifest.
+                .map_err(|cause| GcError::Image { manifest: manifest.clone(), cause })?;
+            // The synthetic layer that holds an image's implied directories is named after the manifest
+            // digest.
             needed.layers.insert(manifest.clone());
             needed.blobs.insert(manifest);
             needed.blobs.extend(image.blobs().map(|blob| blob.digest.clone()));
@@ -89,7 +89,7 @@ impl ImageStore {
     }
 }
 
-/// Tries everything and remembers what failed.
+/// The sweep phase of a garbage collection. Continues past removal errors and collects them.
 #[derive(Default)]
 struct Sweep {
     tmp: PathBuf,
@@ -102,7 +102,7 @@ impl Sweep {
         let mut removed = BTreeSet::new();
         for entry in fs::read_dir(dir).map_err(|cause| io_error("list", dir, cause))? {
             let entry = entry.map_err(|cause| io_error("list", dir, cause))?;
-            // What is not called by a digest is not ours.
+            // Entries that aren't named after a digest were not created by the store.
             let Some(digest) = entry.file_name().to_str().and_then(Digest::from_hex) else { continue };
             if keep.contains(&digest) {
                 continue;
@@ -118,7 +118,7 @@ impl Sweep {
     fn remove(&mut self, entry: &fs::DirEntry) -> io::Result<()> {
         let metadata = entry.metadata()?;
         if metadata.is_dir() {
-            // Out of sight first: a crash must not leave half a layer under the name of a whole one.
+            // Rename first, so that a crash can't leave a partial layer under a valid layer name.
             let gone = self.tmp.join(entry.file_name());
             fs::rename(entry.path(), &gone)?;
             return fs::remove_dir_all(gone);

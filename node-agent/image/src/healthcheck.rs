@@ -1,20 +1,20 @@
-//! The HEALTHCHECK of an image. Docker writes it into the configuration; the image specification doesn't know it.
+//! Parses a container image's `HEALTHCHECK`, a Docker extension to the OCI image config.
 
 use serde::Deserialize;
 use std::time::Duration;
 
-/// The command by which an image says whether its program works.
+/// A container image's health check command and timing. `None` means that the image doesn't set the value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Healthcheck {
-    /// The program and its arguments.
+    /// The executable and its arguments.
     pub command: Vec<String>,
-    /// The time from one check to the next, if the image says it.
+    /// Time between health checks.
     pub interval: Option<Duration>,
-    /// How long the command may take, if the image says it.
+    /// Timeout of a single health check.
     pub timeout: Option<Duration>,
-    /// How long failures don't count after a start, if the image says it.
+    /// Time after container startup during which failed health checks don't count.
     pub start_period: Option<Duration>,
-    /// How many failures in a row count, if the image says it.
+    /// Number of consecutive failures that make the container unhealthy.
     pub retries: Option<u32>,
 }
 
@@ -26,13 +26,13 @@ struct Configuration {
 #[derive(Deserialize)]
 struct Config {
     #[serde(rename = "Healthcheck")]
-    healthcheck: Option<Written>,
+    healthcheck: Option<RawHealthcheck>,
 }
 
-/// Times are in nanoseconds; zero means that the image doesn't say it.
+/// The health check as Docker serializes it. Durations are in nanoseconds, and zero means unset.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Written {
+struct RawHealthcheck {
     test: Vec<String>,
     interval: u64,
     timeout: u64,
@@ -41,25 +41,25 @@ struct Written {
 }
 
 impl Healthcheck {
-    /// Reads it from an image's configuration. `None` if there is none, if the image switches that of its base off, or if it
-    /// can't be understood: that is no reason to refuse the image.
+    /// Parses the health check from an image's config. Returns `None` if it is absent, disabled (`NONE`) or
+    /// malformed; a malformed health check doesn't invalidate the image.
     pub(crate) fn read(configuration: &[u8]) -> Option<Healthcheck> {
-        let written = serde_json::from_slice::<Configuration>(configuration).ok()?.config?.healthcheck?;
+        let raw = serde_json::from_slice::<Configuration>(configuration).ok()?.config?.healthcheck?;
         let time = |nanos: u64| Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero());
         Some(Healthcheck {
-            command: command(&written.test)?,
-            interval: time(written.interval),
-            timeout: time(written.timeout),
-            start_period: time(written.start_period),
-            retries: Some(written.retries).filter(|retries| *retries > 0),
+            command: command(&raw.test)?,
+            interval: time(raw.interval),
+            timeout: time(raw.timeout),
+            start_period: time(raw.start_period),
+            retries: Some(raw.retries).filter(|retries| *retries > 0),
         })
     }
 }
 
 fn command(test: &[String]) -> Option<Vec<String>> {
-    let (kind, words) = test.split_first()?;
-    match (kind.as_str(), words) {
-        ("CMD", [_, ..]) => Some(words.to_vec()),
+    let (kind, args) = test.split_first()?;
+    match (kind.as_str(), args) {
+        ("CMD", [_, ..]) => Some(args.to_vec()),
         ("CMD-SHELL", [script]) => Some(vec!["/bin/sh".into(), "-c".into(), script.clone()]),
         _none => None,
     }
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_docker_writes() {
+    fn parses_docker_healthchecks() {
         let read = |check: &str| {
             Healthcheck::read(format!(r#"{{"config":{{"Cmd":["x"],"Healthcheck":{check}}}}}"#).as_bytes())
         };

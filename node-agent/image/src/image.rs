@@ -1,123 +1,100 @@
-//! An image in the store: its manifest and configuration, read and checked.
+//! Loads and validates a container image's manifest and config.
 
-use std::fs;
-use std::io;
+use crate::digest::{Blob, Digest, DigestError};
+use std::{fs, io};
 
 use oci_spec::image::{ImageConfiguration, ImageManifest};
 
 use crate::config::{ConfigError, ImageConfig};
-use crate::digest::{Digest, DigestError};
 use crate::healthcheck::Healthcheck;
-use crate::manifest::{Manifest, Platform, PlatformError};
+use crate::manifest::{ManifestOrIndex, Platform, PlatformError};
 use crate::store::ImageStore;
 
-/// Manifests and configurations are small; more than this is an attack or a mistake.
+/// Maximum size of a container image's manifest or config. Real ones are small, so anything larger is an
+/// attack or a mistake.
 pub const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 
-/// An image whose manifest, configuration and layer blobs are all in the store.
+/// A container image whose manifest, config and layer blobs are all in the node's image store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
-    /// Digest of the manifest; the image's identity. An image that was pulled by the digest of an index has that digest here.
+    /// The manifest digest, which identifies the container image. For an image pulled by the digest of a
+    /// multi-platform index, this is the index digest.
     pub manifest: Digest,
-    /// If `manifest` is an index: the manifest in it for this machine.
-    pub chosen: Option<Blob>,
-    /// The processor it is built for, in the specification's words (`amd64`, `arm64`).
+    /// If `manifest` is a multi-platform OCI index, the manifest selected from it for this node's platform.
+    pub platform_manifest: Option<Blob>,
+    /// The CPU architecture, by its OCI name (`amd64`, `arm64`).
     pub architecture: String,
-    /// The configuration blob.
     pub config_blob: Blob,
-    /// How to run it.
+    /// The container image's execution defaults, such as its entrypoint and environment.
     pub config: ImageConfig,
-    /// From the base up.
+    /// The container image's layers, base layer first.
     pub layers: Vec<Layer>,
 }
 
-/// A blob some document refers to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Blob {
-    /// Digest of its bytes.
-    pub digest: Digest,
-    /// Their number.
-    pub size: u64,
-}
-
-/// One layer of an image.
+/// One layer of a container image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layer {
-    /// The layer as it came, compressed or not.
+    /// The layer's blob as it was received, compressed or not.
     pub blob: Blob,
-    /// Digest of its uncompressed tar; names the unpacked directory.
+    /// Digest of the layer's uncompressed tar. Also the name of its unpacked directory.
     pub diff_id: Digest,
 }
 
-/// Why an image's documents make no image.
+/// An error loading a container image from its manifest and config.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// A document could not be read.
-    #[error("read {document} {digest}")]
+    /// The container image's manifest or config could not be read.
+    #[error("failed to read {document} {digest}")]
     Read {
-        /// `manifest` or `configuration`.
+        /// Which of the image's documents is unreadable: `manifest` or `configuration`.
         document: &'static str,
-        /// Its digest.
         digest: Digest,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// A document is not what it should be.
-    #[error("{document} {digest} cannot be understood")]
+    /// The container image's manifest or config is malformed.
+    #[error("failed to parse {document} {digest}")]
     Parse {
-        /// `manifest` or `configuration`.
+        /// Which of the image's documents is malformed: `manifest` or `configuration`.
         document: &'static str,
-        /// Its digest.
         digest: Digest,
-        /// Where.
         #[source]
         cause: serde_json::Error,
     },
-    /// A digest of another algorithm, or none at all.
-    #[error("{document} {digest} names a blob")]
+    /// The container image's manifest or config contains a malformed or non-SHA-256 digest.
+    #[error("{document} {digest} has an invalid blob reference")]
     Digest {
-        /// `manifest` or `configuration`.
+        /// Which of the image's documents contains the invalid digest: `manifest` or `configuration`.
         document: &'static str,
-        /// The document's digest.
+        /// Digest of the image manifest or config that contains the invalid blob reference.
         digest: Digest,
-        /// The name it uses.
         #[source]
         cause: DigestError,
     },
-    /// A value in the configuration makes no sense.
-    #[error("configuration {digest}")]
+    /// The container image's config contains an invalid value.
+    #[error("invalid image config {digest}")]
     Config {
-        /// The configuration's digest.
         digest: Digest,
-        /// Which value.
         #[source]
         cause: ConfigError,
     },
-    /// An index has nothing for this machine.
+    /// The multi-platform image index has no manifest for this node's platform.
     #[error(transparent)]
     Platform(#[from] PlatformError),
-    /// Manifest and configuration disagree.
-    #[error("manifest {digest} has {layers} layers, its configuration has {diff_ids}")]
-    LayerCount {
-        /// The manifest's digest.
-        digest: Digest,
-        /// Layers in the manifest.
-        layers: usize,
-        /// Layers in the configuration.
-        diff_ids: usize,
-    },
+    /// The container image's manifest and config list different numbers of layers.
+    #[error("manifest {digest} lists {layers} layers, but its config lists {diff_ids}")]
+    LayerCount { digest: Digest, layers: usize, diff_ids: usize },
 }
 
 impl ImageStore {
-    /// Reads an image by its manifest's digest, as [`list`](Self::list) gives it.
+    /// Loads a container image by its manifest digest, as returned by [`list`](Self::list).
     pub fn image(&self, manifest: &Digest) -> Result<Image, ImageError> {
         Image::read(manifest, |blob| fs::read(self.blob_path(blob)))
     }
 }
 
 impl Image {
-    /// Assembles an image from documents that `read` fetches by digest.
+    /// Assembles a container image from its manifest and config, which `read` fetches by digest.
     pub(crate) fn read(
         digest: &Digest,
         mut read: impl FnMut(&Digest) -> io::Result<Vec<u8>>,
@@ -126,8 +103,11 @@ impl Image {
             read(digest).map_err(|cause| ImageError::Read { document, digest: digest.clone(), cause })
         };
         let named = document("manifest", digest)?;
-        let chosen = parse::<Manifest>("manifest", digest, &named)?.choose(&Platform::host())?;
-        let own = chosen.as_ref().map_or(Ok(named), |chosen| document("manifest", &chosen.digest))?;
+        let platform_manifest =
+            parse::<ManifestOrIndex>("manifest", digest, &named)?.select_platform(&Platform::host())?;
+        let own = platform_manifest
+            .as_ref()
+            .map_or(Ok(named), |platform_manifest| document("manifest", &platform_manifest.digest))?;
         let manifest: ImageManifest = parse("manifest", digest, &own)?;
         let config_blob = blob("manifest", digest, manifest.config())?;
         let bytes = document("configuration", &config_blob.digest)?;
@@ -137,20 +117,23 @@ impl Image {
         let config = ImageConfig { healthcheck: Healthcheck::read(&bytes), ..config };
         let layers = pair_layers(digest, &manifest, &config_blob.digest, &configuration)?;
         let architecture = configuration.architecture().to_string();
-        Ok(Self { manifest: digest.clone(), chosen, architecture, config_blob, config, layers })
+        Ok(Self { manifest: digest.clone(), platform_manifest, architecture, config_blob, config, layers })
     }
 
-    /// The digest of the manifest that lists the image's layers.
-    pub fn own_manifest(&self) -> &Digest {
-        self.chosen.as_ref().map_or(&self.manifest, |chosen| &chosen.digest)
+    /// The digest of the platform-specific manifest that lists the image's layers, never that of an index.
+    pub fn platform_manifest_digest(&self) -> &Digest {
+        self.platform_manifest.as_ref().map_or(&self.manifest, |chosen| &chosen.digest)
     }
 
-    /// All blobs besides the manifest.
+    /// Returns all of the container image's blobs except the top-level manifest or index.
     pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
-        self.chosen.iter().chain([&self.config_blob]).chain(self.layers.iter().map(|layer| &layer.blob))
+        self.platform_manifest
+            .iter()
+            .chain([&self.config_blob])
+            .chain(self.layers.iter().map(|layer| &layer.blob))
     }
 
-    /// Bytes of all blobs besides the manifest.
+    /// Total size of [`blobs`](Self::blobs), in bytes.
     pub fn size_bytes(&self) -> u64 {
         self.blobs().map(|blob| blob.size).sum()
     }

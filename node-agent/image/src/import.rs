@@ -1,8 +1,8 @@
-//! Brings images into the store: OCI layouts and Docker archives (tar, compressed or not, or a directory), plain root
-//! file systems.
+//! Imports container images from OCI layouts (tar archive or directory), Docker archives and plain root file
+//! system tars. Archives may be compressed.
 //!
-//! Everything is staged and verified first; an image becomes visible by its name, in the last step. A failed import
-//! leaves nothing.
+//! All blobs are staged and verified first. An image only becomes visible in the last step, when its
+//! reference is stored, so a failed import leaves nothing behind.
 
 mod commit;
 mod docker;
@@ -12,32 +12,33 @@ mod rootfs;
 mod source;
 mod staging;
 
+use crate::manifest::host_architecture;
 use std::io::Read;
 use std::path::Path;
 
 use serde::Serialize;
 
-use self::source::Source;
+use self::source::ImportSource;
 use self::staging::Staging;
 use crate::config::ImageConfig;
 use crate::digest::Digest;
 use crate::image::{Image, MAX_DOCUMENT_BYTES};
-use crate::reference::Reference;
+use crate::reference::ImageReference;
 use crate::store::ImageStore;
 use crate::stream::read_document;
 
-pub use self::commit::Commit;
+pub use self::commit::CommitOptions;
 pub use self::error::ImportError;
 pub(crate) use self::oci::REF_NAME;
 
-/// How to import.
+/// Options for importing container images.
 #[derive(Clone, Debug)]
 pub struct ImportOptions {
-    /// What to call the image. `None`: what the archive calls it.
-    pub reference: Option<Reference>,
-    /// Which of several platforms to take, in the specification's words (`amd64`, `arm64`).
+    /// The name to give the imported container image. If `None`, the names in the archive are used.
+    pub reference: Option<ImageReference>,
+    /// The CPU architecture to select from a multi-platform image, by its OCI name (`amd64`, `arm64`).
     pub architecture: String,
-    /// The most bytes an archive's files may have together, decompressed.
+    /// Maximum total size of an image archive's files after decompression.
     pub max_bytes: u64,
 }
 
@@ -47,49 +48,52 @@ impl Default for ImportOptions {
     }
 }
 
-/// An image that was imported.
+/// An imported container image and the reference (name and tag) that it is stored under.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Imported {
-    /// The name it now has.
-    pub reference: Reference,
-    /// The image.
+pub struct ImportedImage {
+    pub reference: ImageReference,
     pub image: Image,
 }
 
-/// An image found in the source: a staged manifest and the names the source has for it.
+/// A container image found in the archive or directory being imported: its manifest's digest and the names
+/// that it has there.
 struct Candidate {
     manifest: Digest,
     names: Vec<String>,
 }
 
 impl ImageStore {
-    /// Imports the images of an archive: an OCI layout or what `docker save` wrote, plain, gzip or zstd. The result
-    /// has an entry for each name.
-    pub fn import(&self, reader: impl Read, options: &ImportOptions) -> Result<Vec<Imported>, ImportError> {
-        let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Begin)?;
-        let source = Source::read_archive(reader, &mut staging)?;
+    /// Imports the images in an OCI layout or `docker save` archive, which may be uncompressed, gzip or zstd.
+    /// Returns one entry per image name.
+    pub fn import(
+        &self,
+        reader: impl Read,
+        options: &ImportOptions,
+    ) -> Result<Vec<ImportedImage>, ImportError> {
+        let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Staging)?;
+        let source = ImportSource::read_archive(reader, &mut staging)?;
         self.import_source(&source, staging, options)
     }
 
-    /// Imports the images of an unpacked OCI layout.
+    /// Imports the container images of an unpacked OCI layout.
     pub fn import_directory(
         &self,
         path: &Path,
         options: &ImportOptions,
-    ) -> Result<Vec<Imported>, ImportError> {
-        let staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Begin)?;
-        self.import_source(&Source::open_directory(path)?, staging, options)
+    ) -> Result<Vec<ImportedImage>, ImportError> {
+        let staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Staging)?;
+        self.import_source(&ImportSource::open_directory(path)?, staging, options)
     }
 
-    /// Makes an image of one layer out of a root file system's tar.
+    /// Creates a single-layer container image from a tar of a root file system.
     pub fn import_rootfs(
         &self,
         reader: impl Read,
-        reference: Reference,
+        reference: ImageReference,
         config: &ImageConfig,
         options: &ImportOptions,
-    ) -> Result<Imported, ImportError> {
-        let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Begin)?;
+    ) -> Result<ImportedImage, ImportError> {
+        let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Staging)?;
         let candidate =
             rootfs::build_image(reader, config, &options.architecture, options.max_bytes, &mut staging)?;
         let imported = check_image(&candidate.manifest, reference, &options.architecture, &staging)?;
@@ -99,10 +103,10 @@ impl ImageStore {
 
     fn import_source(
         &self,
-        source: &Source,
+        source: &ImportSource,
         mut staging: Staging<'_>,
         options: &ImportOptions,
-    ) -> Result<Vec<Imported>, ImportError> {
+    ) -> Result<Vec<ImportedImage>, ImportError> {
         let candidates = find_images(source, &mut staging, &options.architecture)?;
         let named = choose(candidates, options.reference.as_ref())?;
         let imported = named
@@ -113,22 +117,23 @@ impl ImageStore {
         Ok(imported)
     }
 
-    /// Blobs first, names last: a name never leads to a blob that is not there.
-    fn publish(&self, staging: &mut Staging<'_>, imported: &[Imported]) -> Result<(), ImportError> {
+    /// Moves imported container images from the staging directory into the image store. Blobs are committed
+    /// before names, so a name never refers to a missing blob.
+    fn publish(&self, staging: &mut Staging<'_>, imported: &[ImportedImage]) -> Result<(), ImportError> {
         let mut names = Vec::new();
-        for Imported { reference, image } in imported {
+        for ImportedImage { reference, image } in imported {
             let digests = std::iter::once(&image.manifest).chain(image.blobs().map(|blob| &blob.digest));
             staging
                 .commit(digests)
                 .map_err(|cause| ImportError::Commit { manifest: image.manifest.clone(), cause })?;
             names.push((reference.clone(), image.manifest.clone()));
         }
-        self.name_images(&names).map_err(ImportError::Register)
+        self.tag_images(&names).map_err(ImportError::Register)
     }
 }
 
 fn find_images(
-    source: &Source,
+    source: &ImportSource,
     staging: &mut Staging<'_>,
     architecture: &str,
 ) -> Result<Vec<Candidate>, ImportError> {
@@ -138,15 +143,18 @@ fn find_images(
     docker::find_images(source, staging)?.ok_or(ImportError::NotAnImage)
 }
 
-/// Which images to import, and under which names.
+/// Selects which of an archive's container images to import, and the name of each.
 fn choose(
     candidates: Vec<Candidate>,
-    wanted: Option<&Reference>,
-) -> Result<Vec<(Digest, Reference)>, ImportError> {
+    wanted: Option<&ImageReference>,
+) -> Result<Vec<(Digest, ImageReference)>, ImportError> {
     let Some(wanted) = wanted else { return choose_all(candidates) };
     let names: Vec<String> = candidates.iter().flat_map(|candidate| candidate.names.clone()).collect();
     let called = |candidate: &Candidate| {
-        candidate.names.iter().any(|name| name.parse::<Reference>().is_ok_and(|name| name == wanted.short()))
+        candidate
+            .names
+            .iter()
+            .any(|name| name.parse::<ImageReference>().is_ok_and(|name| name == wanted.short()))
     };
     let pinned = |candidate: &Candidate| wanted.digest() == Some(&candidate.manifest);
     let only = candidates.len() == 1;
@@ -155,13 +163,13 @@ fn choose(
     };
     match wanted.digest() {
         Some(digest) if *digest != chosen.manifest => {
-            Err(ImportError::Pinned { wanted: wanted.clone(), actual: chosen.manifest })
+            Err(ImportError::PinMismatch { wanted: wanted.clone(), actual: chosen.manifest })
         }
         Some(_) | None => Ok(vec![(chosen.manifest, wanted.clone())]),
     }
 }
 
-fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(Digest, Reference)>, ImportError> {
+fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(Digest, ImageReference)>, ImportError> {
     let mut named = Vec::new();
     for Candidate { manifest, names } in candidates {
         for name in names {
@@ -171,13 +179,14 @@ fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(Digest, Reference)>, Im
     if named.is_empty() { Err(ImportError::Nameless) } else { Ok(named) }
 }
 
-/// Reads a staged image and checks that nothing of it is missing.
+/// Loads a container image from the import's staging directory, and verifies its architecture and that all of
+/// its blobs are present.
 fn check_image(
     manifest: &Digest,
-    reference: Reference,
+    reference: ImageReference,
     architecture: &str,
     staging: &Staging<'_>,
-) -> Result<Imported, ImportError> {
+) -> Result<ImportedImage, ImportError> {
     let read = |digest: &Digest| read_document(staging.open(digest)?, MAX_DOCUMENT_BYTES);
     let image = Image::read(manifest, read)
         .map_err(|cause| ImportError::Image { manifest: manifest.clone(), cause })?;
@@ -194,26 +203,17 @@ fn check_image(
             return Err(ImportError::WrongSize { entry, expected: blob.size, actual: found.size });
         }
     }
-    Ok(Imported { reference, image })
+    Ok(ImportedImage { reference, image })
 }
 
-/// Stages a document of our own. Keys are sorted, so that equal values have equal digests.
+/// Writes a generated image manifest or config to the import's staging directory. JSON keys are sorted, so
+/// that equal values have equal digests.
 fn stage_json(what: &str, value: &impl Serialize, staging: &mut Staging<'_>) -> Result<Digest, ImportError> {
     let sorted = serde_json::to_value(value).and_then(|value| serde_json::to_vec(&value));
     let bytes = sorted.map_err(|cause| ImportError::Document { path: what.to_owned(), cause })?;
-    staging.add(&bytes[..]).map(|blob| blob.digest).map_err(ImportError::Begin)
+    staging.add(&bytes[..]).map(|blob| blob.digest).map_err(ImportError::Staging)
 }
 
 fn oci_digest(digest: &Digest) -> Result<oci_spec::image::Digest, ImportError> {
     digest.to_string().parse().map_err(ImportError::Specification)
-}
-
-/// This machine's architecture in the specification's words.
-pub(crate) fn host_architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        "x86" => "386",
-        other => other,
-    }
 }

@@ -1,7 +1,8 @@
-//! The images of a node: a store in a directory, filled from archives or blob by blob, unpacked into overlay layers.
+//! A node's container image store: a directory that is filled from archives or blob by blob, and whose images
+//! are unpacked into overlayfs layers.
 //!
-//! Owns: verifying, storing and unpacking images, and sending them to another node. Must never: run anything, mount
-//! anything, or trust what an archive says about itself. Everything blocks; readers and writers are `std::io`.
+//! This crate verifies, stores, unpacks and exports images. It never runs or mounts anything, and never
+//! trusts an archive's own metadata. All calls block and use `std::io` readers and writers.
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -15,7 +16,6 @@
 //! # }
 //! ```
 
-mod arrival;
 mod compression;
 mod config;
 mod digest;
@@ -26,6 +26,7 @@ mod gc;
 mod healthcheck;
 mod image;
 mod import;
+mod ingest;
 mod manifest;
 mod pax;
 mod reference;
@@ -34,17 +35,18 @@ mod store;
 mod stream;
 mod unpack;
 
-pub use arrival::{Arrival, ArrivalError, Claim, Documents};
 pub use compression::Compression;
 pub use config::{ConfigError, ExposedPort, ImageConfig, PortProtocol};
+pub use digest::Blob;
 pub use digest::{Digest, DigestError};
-pub use files::Files;
-pub use gc::{Collected, GarbageError};
+pub use files::ImageFiles;
+pub use gc::{GcError, GcSummary};
 pub use healthcheck::Healthcheck;
-pub use image::{Blob, Image, ImageError, Layer, MAX_DOCUMENT_BYTES};
-pub use import::{Commit, ImportError, ImportOptions, Imported};
-pub use manifest::{Descriptor, Manifest, OCI_MANIFEST, Platform, PlatformError};
-pub use reference::{Reference, ReferenceError};
-pub use reserve::Reserve;
+pub use image::{Image, ImageError, Layer, MAX_DOCUMENT_BYTES};
+pub use import::{CommitOptions, ImportError, ImportOptions, ImportedImage};
+pub use ingest::{BlobClaim, ImageDocuments, ImageIngest, IngestError};
+pub use manifest::{Descriptor, ManifestOrIndex, OCI_MANIFEST, Platform, PlatformError};
+pub use reference::{ImageReference, ReferenceError};
+pub use reserve::DiskReserve;
 pub use store::{ImageStore, StoreError};
 pub use unpack::{EntryError, LayerError, UnpackError, UnpackLimits};

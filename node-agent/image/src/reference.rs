@@ -1,8 +1,9 @@
-//! What a user calls an image: `[host[:port]/]name[:tag][@digest]`.
+//! Container image references of the form `[host[:port]/]name[:tag][@digest]`.
 //!
-//! Strict: a text either follows the grammar of the OCI distribution specification or is refused with the part that
-//! is wrong. Normalised as `docker` shows it: without a tag and a digest, the tag is `latest`, and what other programs
-//! call `docker.io/library/redis` is `redis`. `dray_model::image` has the same rule for manifests.
+//! Parsing is strict: a reference that violates the grammar of the OCI distribution specification is rejected
+//! with an error that names the invalid part. References are normalized the way `docker` displays them: the
+//! tag defaults to `latest` if there is neither tag nor digest, and `docker.io/library/redis` becomes
+//! `redis`. `dray_model::image` applies the same rule to workload manifests.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,94 +16,84 @@ const DEFAULT_TAG: &str = "latest";
 const MAX_NAME: usize = 255;
 const MAX_TAG: usize = 128;
 
-/// A parsed, normalised image reference.
+/// A parsed, normalized container image reference, such as `redis:7`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Reference {
+pub struct ImageReference {
     name: String,
     tag: Option<String>,
     digest: Option<Digest>,
 }
 
-/// Why a text is not an image reference.
+/// An error parsing a container image reference.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReferenceError {
-    /// Name, tag or digest is empty although its separator is there.
-    #[error("image reference `{text}`: the {part} is empty")]
+    /// The container image's name is empty, or a separator is followed by an empty tag or digest.
+    #[error("invalid image reference `{text}`: the {part} is empty")]
     Empty {
-        /// The whole reference.
         text: String,
-        /// Which part.
+        /// The empty part of the image reference: `name`, `tag` or `digest`.
         part: &'static str,
     },
-    /// The name breaks the grammar.
+    /// A component of the container image's name violates the OCI reference grammar.
     #[error(
-        "image reference `{text}`: bad name part `{part}`: lowercase letters and digits, separated by \
-         `.`, `_`, `__` or dashes"
+        "invalid image reference `{text}`: name component `{part}` must consist of lowercase letters and digits, \
+        separated by `.`, `_`, `__` or dashes"
     )]
     Name {
-        /// The whole reference.
         text: String,
-        /// The offending path component.
+        /// The invalid path component of the container image's name.
         part: String,
     },
-    /// The name is too long.
-    #[error("image reference `{text}`: the name is longer than {MAX_NAME} bytes")]
-    Long {
-        /// The whole reference.
-        text: String,
-    },
-    /// The tag breaks the grammar.
+    /// The container image's name is too long.
+    #[error("invalid image reference `{text}`: the name exceeds {MAX_NAME} bytes")]
+    NameTooLong { text: String },
+    /// The container image's tag violates the OCI reference grammar.
     #[error(
-        "image reference `{text}`: bad tag `{tag}`: at most {MAX_TAG} letters, digits, `_`, `.` and `-`, not \
-         starting with `.` or `-`"
+        "invalid image reference `{text}`: tag `{tag}` must be at most {MAX_TAG} letters, digits, `_`, `.` or `-`, \
+        and must not start with `.` or `-`"
     )]
-    Tag {
-        /// The whole reference.
-        text: String,
-        /// The offending tag.
-        tag: String,
-    },
-    /// The digest is not a SHA-256 one.
-    #[error("image reference `{text}`")]
+    Tag { text: String, tag: String },
+    /// The digest in the image reference is not a valid SHA-256 digest.
+    #[error("invalid image reference `{text}`")]
     Digest {
-        /// The whole reference.
         text: String,
-        /// What is wrong with the digest.
         #[source]
         cause: DigestError,
     },
 }
 
-impl Reference {
-    /// Host and path, without tag and digest.
+impl ImageReference {
+    /// The container image's registry host and repository path, without tag and digest.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The tag; `None` only where a digest is given instead.
+    /// The container image's tag; `None` only where a digest is given instead.
     pub fn tag(&self) -> Option<&str> {
         self.tag.as_deref()
     }
 
-    /// The manifest's digest, if the reference pins one.
+    /// The image manifest's digest, if the reference pins one.
     pub fn digest(&self) -> Option<&Digest> {
         self.digest.as_ref()
     }
 
-    /// What means this content for ever, wherever the name leads later: `redis:7@sha256:…`.
+    /// Returns this reference pinned to `digest`, such as `redis:7@sha256:…`. A pinned reference keeps
+    /// identifying the same content when the tag moves.
     pub fn pinned(&self, digest: &Digest) -> Self {
         Self { digest: Some(digest.clone()), ..self.clone() }
     }
 
-    /// What archives call it: by tag where it has one, else by digest.
+    /// Returns the image reference as written in image archives: the name with its tag, or with its digest if
+    /// it has no tag.
     pub(crate) fn short(&self) -> Self {
         let digest = if self.tag.is_some() { None } else { self.digest.clone() };
         Self { name: self.name.clone(), tag: self.tag.clone(), digest }
     }
 }
 
-impl FromStr for Reference {
+impl FromStr for ImageReference {
     type Err = ReferenceError;
 
     fn from_str(text: &str) -> Result<Self, ReferenceError> {
@@ -117,11 +108,11 @@ impl FromStr for Reference {
         }
         let implied = if digest.is_none() { Some(DEFAULT_TAG) } else { None };
         let tag = tag.or(implied).map(str::to_owned);
-        Ok(Self { name: short(name).to_owned(), tag, digest })
+        Ok(Self { name: strip_default_prefix(name).to_owned(), tag, digest })
     }
 }
 
-impl TryFrom<String> for Reference {
+impl TryFrom<String> for ImageReference {
     type Error = ReferenceError;
 
     fn try_from(text: String) -> Result<Self, ReferenceError> {
@@ -129,13 +120,13 @@ impl TryFrom<String> for Reference {
     }
 }
 
-impl From<Reference> for String {
-    fn from(reference: Reference) -> Self {
+impl From<ImageReference> for String {
+    fn from(reference: ImageReference) -> Self {
         reference.to_string()
     }
 }
 
-impl fmt::Display for Reference {
+impl fmt::Display for ImageReference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
         if let Some(tag) = &self.tag {
@@ -148,13 +139,13 @@ impl fmt::Display for Reference {
     }
 }
 
-/// A name without what `docker` leaves out.
-fn short(name: &str) -> &str {
+/// Strips the default `docker.io/` and `library/` prefixes, as `docker` does.
+fn strip_default_prefix(name: &str) -> &str {
     let path = name.strip_prefix("docker.io/").unwrap_or(name);
     path.strip_prefix("library/").filter(|name| !name.contains('/')).unwrap_or(path)
 }
 
-/// A colon before the last slash belongs to a host's port.
+/// Splits off the tag. A colon before the last slash introduces the host's port instead.
 fn split_tag(text: &str) -> (&str, Option<&str>) {
     match text.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
@@ -174,7 +165,7 @@ fn check_name(text: &str, name: &str) -> Result<(), ReferenceError> {
         return Err(ReferenceError::Empty { text: text.to_owned(), part: "name" });
     }
     if name.len() > MAX_NAME {
-        return Err(ReferenceError::Long { text: text.to_owned() });
+        return Err(ReferenceError::NameTooLong { text: text.to_owned() });
     }
     let path = match name.split_once('/') {
         Some((host, path)) if is_host(host) => path,
@@ -186,7 +177,8 @@ fn check_name(text: &str, name: &str) -> Result<(), ReferenceError> {
     }
 }
 
-/// The first component is a host where it could not be anything else: with a dot or a port, or `localhost`.
+/// Whether the first component of a container image's name is a registry host: it must be `localhost` or
+/// contain a dot or a port.
 fn is_host(text: &str) -> bool {
     let (host, port) = match text.split_once(':') {
         Some((host, port)) => (host, Some(port)),
@@ -202,7 +194,7 @@ fn is_host(text: &str) -> bool {
     distinct && host.split('.').all(label) && port.is_none_or(|port| port.parse::<u16>().is_ok())
 }
 
-/// `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*`
+/// Whether `text` is a valid path component: `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*`.
 fn is_component(text: &str) -> bool {
     let word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let ends = |b: Option<&u8>| b.is_some_and(|b| word(*b));
@@ -232,7 +224,7 @@ mod tests {
     const DIGEST: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn parses_and_normalises() {
+    fn parses_and_normalizes() {
         let pinned = format!("redis@{DIGEST}");
         let both = format!("a/b:1@{DIGEST}");
         let table = [
@@ -253,7 +245,7 @@ mod tests {
             (&both, &both, "a/b", Some("1")),
         ];
         for (text, display, name, tag) in table {
-            let reference: Reference = text.parse().expect(text);
+            let reference: ImageReference = text.parse().expect(text);
             assert_eq!(reference.to_string(), display);
             assert_eq!((reference.name(), reference.tag()), (name, tag), "{text}");
             assert_eq!(reference.to_string().parse(), Ok(reference), "{text} survives a round trip");
@@ -261,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_breaks_the_grammar() {
+    fn rejects_invalid_references() {
         let long = "a".repeat(256);
         let long_tag = format!("a:{}", "t".repeat(129));
         let refused = [
@@ -292,7 +284,7 @@ mod tests {
             &long_tag,
         ];
         for text in refused {
-            assert!(text.parse::<Reference>().is_err(), "{text}");
+            assert!(text.parse::<ImageReference>().is_err(), "{text}");
         }
     }
 }

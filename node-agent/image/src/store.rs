@@ -1,16 +1,16 @@
-//! The store: a directory of verified blobs, unpacked layers, and names for images.
+//! The container image store's directory layout: verified blobs, unpacked layers and image references.
 //!
 //! ```text
 //! references.json      reference -> manifest digest
-//! blobs/sha256/<hex>   manifests, configurations, layers as they came; complete and verified if present
-//! layers/<hex>/        a layer unpacked with plain ids, by diff id; complete if present
-//! tmp/                 work in progress; whatever lies here without a lock is garbage
+//! blobs/sha256/<hex>   manifests, configs and layers as received; complete and verified if present
+//! layers/<hex>/        an unpacked layer with unmapped IDs, by diff ID; complete if present
+//! tmp/                 work in progress; garbage if no one holds the lock
 //! lock                 shared by importers and unpackers, exclusive for garbage collection
 //! references.lock      exclusive while references.json is replaced
 //! ```
 //!
-//! Nothing under `blobs/` and `layers/` is ever changed in place: things appear by rename, after an fsync, and go
-//! only by garbage collection. Any number of processes and threads may use one store.
+//! Nothing under `blobs/` or `layers/` is modified in place: entries are added by fsync and rename, and
+//! removed only by garbage collection. Any number of processes and threads can share a store.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -21,107 +21,106 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::durable::{self, Lock, Sharing};
-use crate::reference::Reference;
-use crate::reserve::Reserve;
+use crate::durable::{FileLock, LockMode};
+use crate::reference::ImageReference;
+use crate::reserve::DiskReserve;
 
-/// An image store in a directory.
+/// A directory that stores container images.
 #[derive(Clone, Debug)]
 pub struct ImageStore {
     root: PathBuf,
-    pub(crate) reserve: Reserve,
+    pub(crate) reserve: DiskReserve,
 }
 
-/// Why the store could not be read or its names not be changed.
+/// An error accessing the container image store or updating its image names.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// A file or directory of the store is not accessible.
-    #[error("image store: {action} {path}")]
+    /// A file or directory of the container image store is not accessible.
+    #[error("image store: failed to {action} {path}")]
     Io {
-        /// What we were doing.
+        /// The failed operation, as a verb such as `read`.
         action: &'static str,
-        /// To what.
         path: PathBuf,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// The table of names is damaged.
-    #[error("image store: {path} is damaged")]
+    /// The image store's `references.json`, which maps image names to digests, is corrupt.
+    #[error("image store: {path} is corrupt")]
     References {
-        /// The table's path.
         path: PathBuf,
-        /// Where it is damaged.
         #[source]
         cause: serde_json::Error,
     },
 }
 
-/// The content of `references.json`.
+/// The content of the image store's `references.json`, which maps image names to manifest digests.
 #[derive(Default, Serialize, Deserialize)]
 struct References {
-    references: BTreeMap<Reference, Digest>,
+    references: BTreeMap<ImageReference, Digest>,
 }
 
 impl ImageStore {
-    /// Opens the store, creating its directories where they are missing, and clears what a crash left behind.
+    /// Opens the container image store, creating any missing directories and removing leftovers from a crash.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, StoreError> {
         let root: PathBuf = root.into();
-        let store = Self { reserve: Reserve { dir: root.clone(), bytes: 0 }, root };
+        let store = Self { reserve: DiskReserve { dir: root.clone(), bytes: 0 }, root };
         for dir in [store.blobs_dir(), store.layers_dir(), store.tmp_dir()] {
-            // Private, because layers hold set-user-id programs that are nobody's on this host.
+            // Mode 0700, because layers contain setuid binaries that host users must not be able to run.
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
             created.map_err(|cause| io_error("create", &dir, cause))?;
         }
-        // Someone else is at work: then what lies in tmp/ may be theirs.
+        // If another process holds the lock, the files in tmp/ may be in use.
         let path = store.lock_path();
-        if let Some(_lock) = Lock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))? {
+        if let Some(_lock) = FileLock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))? {
             store.clear_tmp()?;
         }
         Ok(store)
     }
 
-    /// Has the store refuse whatever would leave less than so many bytes free on its disk.
+    /// Makes the container image store reject writes once less than `bytes` of disk space is free.
     #[must_use]
     pub fn with_reserve(mut self, bytes: u64) -> Self {
         self.reserve.bytes = bytes;
         self
     }
 
-    /// The store's directory.
+    /// The container image store's directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// All names with the digests of their manifests, in order.
-    pub fn list(&self) -> Result<BTreeMap<Reference, Digest>, StoreError> {
+    /// Returns every image reference with its manifest digest.
+    pub fn list(&self) -> Result<BTreeMap<ImageReference, Digest>, StoreError> {
         Ok(self.read_references()?.references)
     }
 
-    /// Forgets that a name leads to an image, or led to it; the content stays until
-    /// [`collect_garbage`](Self::collect_garbage). True if it was known.
-    pub fn remove(&self, reference: &Reference, manifest: &Digest) -> Result<bool, StoreError> {
+    /// Untags a container image: removes the name `reference` from the image `manifest`, even if the tag has
+    /// since moved to another image. Returns whether a name was removed. The content remains until
+    /// [`collect_garbage`](Self::collect_garbage) runs.
+    pub fn remove(&self, reference: &ImageReference, manifest: &Digest) -> Result<bool, StoreError> {
         let pinned = reference.pinned(manifest);
-        self.change_references(|references| {
+        self.update_references(|references| {
             let before = references.len();
             references.retain(|name, digest| name.pinned(digest) != pinned);
             references.len() < before
         })
     }
 
-    /// Gives another name to an image that has one; false if it has none.
-    pub fn name(&self, reference: &Reference, manifest: &Digest) -> Result<bool, StoreError> {
-        let _shared = self.share().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
+    /// Adds the name `reference` to a container image that already has a name in the image store. Returns
+    /// `false` if there is no such image.
+    pub fn tag(&self, reference: &ImageReference, manifest: &Digest) -> Result<bool, StoreError> {
+        let _shared = self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
         let known = self.list()?.values().any(|digest| digest == manifest);
         if known {
-            self.name_images(&[(reference.clone(), manifest.clone())])?;
+            self.tag_images(&[(reference.clone(), manifest.clone())])?;
         }
         Ok(known)
     }
 
-    /// Gives names to manifests that are already in the store. What a name led to before keeps it with its digest.
-    pub(crate) fn name_images(&self, named: &[(Reference, Digest)]) -> Result<(), StoreError> {
-        self.change_references(|references| {
+    /// Tags container images that are already in the image store. If a tag pointed to another image, that
+    /// image keeps the name `NAME:TAG@DIGEST`.
+    pub(crate) fn tag_images(&self, named: &[(ImageReference, Digest)]) -> Result<(), StoreError> {
+        self.update_references(|references| {
             for (reference, digest) in named {
                 references.remove(&reference.pinned(digest));
                 let former = references.insert(reference.clone(), digest.clone());
@@ -132,18 +131,19 @@ impl ImageStore {
         })
     }
 
-    fn change_references<T>(
+    fn update_references<T>(
         &self,
-        change: impl FnOnce(&mut BTreeMap<Reference, Digest>) -> T,
+        change: impl FnOnce(&mut BTreeMap<ImageReference, Digest>) -> T,
     ) -> Result<T, StoreError> {
         let lock = self.root.join("references.lock");
-        let _lock = Lock::wait(&lock, Sharing::Exclusive).map_err(|cause| io_error("lock", &lock, cause))?;
+        let _lock =
+            FileLock::acquire(&lock, LockMode::Exclusive).map_err(|cause| io_error("lock", &lock, cause))?;
         let mut references = self.read_references()?;
         let result = change(&mut references.references);
         let path = self.references_path();
         serde_json::to_vec_pretty(&references)
             .map_err(io::Error::from)
-            .and_then(|content| durable::replace_file(&path, &self.tmp_dir(), &content))
+            .and_then(|content| dray_linux::file::replace_file_durably(&path, &content))
             .map_err(|cause| io_error("replace", &path, cause))?;
         Ok(result)
     }
@@ -159,7 +159,7 @@ impl ImageStore {
         }
     }
 
-    /// Removes all work in progress. The caller holds the lock exclusively.
+    /// Empties the image store's `tmp/` directory. The caller must hold the image store's lock exclusively.
     pub(crate) fn clear_tmp(&self) -> Result<(), StoreError> {
         let dir = self.tmp_dir();
         let entries = fs::read_dir(&dir).map_err(|cause| io_error("list", &dir, cause))?;
@@ -175,17 +175,18 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Keeps garbage collection out while something is added.
-    pub(crate) fn share(&self) -> io::Result<Lock> {
-        Lock::wait(&self.lock_path(), Sharing::Shared)
+    /// Takes the image store's lock in shared mode, which blocks garbage collection.
+    pub(crate) fn lock_shared(&self) -> io::Result<FileLock> {
+        FileLock::acquire(&self.lock_path(), LockMode::Shared)
     }
 
-    /// Where a blob is, if the store has it. The file must only be read.
+    /// Returns the path of a blob in the image store, whether or not it exists. The file must not be
+    /// modified.
     pub fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.blobs_dir().join(digest.hex())
     }
 
-    /// Where a layer is, or will be once it is unpacked.
+    /// Returns the path of an unpacked container image layer, whether or not it exists yet.
     pub fn layer_path(&self, diff_id: &Digest) -> PathBuf {
         self.layers_dir().join(diff_id.hex())
     }
@@ -227,26 +228,26 @@ mod tests {
         (dir, store)
     }
 
-    fn reference(text: &str) -> Reference {
+    fn reference(text: &str) -> ImageReference {
         text.parse().expect("reference")
     }
 
     #[test]
-    fn names_are_kept() {
+    fn references_persist_across_reopen() {
         let (dir, store) = store();
         let digest = Digest::of(b"manifest");
-        store.name_images(&[(reference("a:1"), digest.clone())]).expect("name");
+        store.tag_images(&[(reference("a:1"), digest.clone())]).expect("name");
         let again = ImageStore::open(dir.path()).expect("open");
         assert_eq!(again.list().expect("read"), BTreeMap::from([(reference("a:1"), digest)]));
     }
 
     #[test]
-    fn what_a_name_led_to_stays_until_it_is_removed() {
+    fn retagged_image_stays_until_removed() {
         let (_dir, store) = store();
         let (old, new) = (Digest::of(b"old"), Digest::of(b"new"));
         let name = reference("a:1");
         let list = || store.list().expect("list").into_keys().collect::<Vec<_>>();
-        let import = |digest: &Digest| store.name_images(&[(name.clone(), digest.clone())]).expect("name");
+        let import = |digest: &Digest| store.tag_images(&[(name.clone(), digest.clone())]).expect("name");
         import(&old);
         import(&new);
         assert_eq!(list(), [name.clone(), name.pinned(&old)]);
@@ -256,27 +257,27 @@ mod tests {
         assert!(store.remove(&name, &new).expect("remove"));
         assert!(!store.remove(&name, &new).expect("remove"));
         assert_eq!(list(), std::slice::from_ref(&name));
-        assert!(store.name(&reference("b:1"), &old).expect("name"));
-        assert!(!store.name(&reference("c:1"), &new).expect("name"));
+        assert!(store.tag(&reference("b:1"), &old).expect("name"));
+        assert!(!store.tag(&reference("c:1"), &new).expect("name"));
         assert_eq!(list(), [name, reference("b:1")]);
     }
 
     #[test]
-    fn nobody_else_can_reach_the_layers() {
+    fn directories_are_private() {
         let (dir, _) = store();
         let mode = |path| fs::metadata(dir.path().join(path)).expect("metadata").permissions().mode() & 0o777;
         assert_eq!((mode("layers"), mode("blobs"), mode("tmp")), (0o700, 0o700, 0o700));
     }
 
     #[test]
-    fn a_damaged_table_is_an_error_not_an_empty_store() {
+    fn corrupt_references_file_is_an_error() {
         let (dir, store) = store();
         fs::write(dir.path().join("references.json"), "{\"references\": {").expect("write");
         assert!(matches!(store.list(), Err(StoreError::References { .. })));
     }
 
     #[test]
-    fn writers_of_names_do_not_lose_each_others() {
+    fn concurrent_tagging_loses_no_references() {
         let (_dir, store) = store();
         std::thread::scope(|scope| {
             for thread in 0..4 {
@@ -284,7 +285,7 @@ mod tests {
                 scope.spawn(move || {
                     for n in 0..10 {
                         let name = reference(&format!("t{thread}:{n}"));
-                        store.name_images(&[(name, Digest::of(b"x"))]).expect("name");
+                        store.tag_images(&[(name, Digest::of(b"x"))]).expect("name");
                     }
                 });
             }
@@ -293,11 +294,11 @@ mod tests {
     }
 
     #[test]
-    fn opening_clears_what_a_crash_left_unless_someone_works() {
+    fn open_clears_tmp_unless_store_is_in_use() {
         let (dir, store) = store();
         let left = dir.path().join("tmp/left");
         fs::create_dir(&left).expect("create");
-        let working = store.share().expect("lock");
+        let working = store.lock_shared().expect("lock");
         ImageStore::open(dir.path()).expect("open");
         assert!(left.exists());
         drop(working);

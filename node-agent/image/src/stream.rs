@@ -1,4 +1,4 @@
-//! Readers that watch what passes through them: hashing, limiting, and walking a tar without trusting it.
+//! Reader adapters for hashing and size limits, and iteration over untrusted tar archives.
 
 use std::cell::RefCell;
 use std::io::{self, Read};
@@ -6,28 +6,29 @@ use std::rc::Rc;
 
 use crate::digest::{Digest, Hasher};
 
-/// What one extended tar header (long names, PAX records) may take; the tar reader holds it in memory.
+/// Maximum size of an entry's extended tar headers (long names, PAX records), which the tar reader buffers in
+/// memory.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
 
-/// Hashes and counts everything that is read through it.
-pub(crate) struct Hashing<R> {
+/// A reader that hashes and counts the bytes read through it.
+pub(crate) struct HashingReader<R> {
     inner: R,
     hasher: Hasher,
     bytes: u64,
 }
 
-impl<R: Read> Hashing<R> {
+impl<R: Read> HashingReader<R> {
     pub(crate) fn new(inner: R) -> Self {
         Self { inner, hasher: Hasher::default(), bytes: 0 }
     }
 
-    /// The digest and length of all that was read.
+    /// Returns the digest and length of the data read.
     pub(crate) fn finish(self) -> (Digest, u64) {
         (self.hasher.finish(), self.bytes)
     }
 }
 
-impl<R: Read> Read for Hashing<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.hasher.update(&buffer[..count]);
@@ -36,20 +37,20 @@ impl<R: Read> Read for Hashing<R> {
     }
 }
 
-/// Fails, instead of ending, once more than its limit was read.
-pub(crate) struct Limited<R> {
+/// A reader that fails once its limit is exceeded, unlike `Take`, which reports end of file.
+pub(crate) struct LimitedReader<R> {
     inner: R,
     limit: u64,
     left: u64,
 }
 
-impl<R: Read> Limited<R> {
+impl<R: Read> LimitedReader<R> {
     pub(crate) fn new(inner: R, limit: u64) -> Self {
         Self { inner, limit, left: limit }
     }
 }
 
-impl<R: Read> Read for Limited<R> {
+impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.left = self.left.checked_sub(count as u64).ok_or_else(|| too_large(self.limit))?;
@@ -58,46 +59,47 @@ impl<R: Read> Read for Limited<R> {
 }
 
 fn too_large(limit: u64) -> io::Error {
-    io::Error::new(io::ErrorKind::FileTooLarge, format!("more than the limit of {limit} bytes"))
+    io::Error::new(io::ErrorKind::FileTooLarge, format!("size exceeds the limit of {limit} bytes"))
 }
 
-/// Reads a small document whole; fails when it is larger than `limit` bytes.
+/// Reads a small document into memory. Fails if it is larger than `limit` bytes.
 pub(crate) fn read_document(reader: impl Read, limit: u64) -> io::Result<Vec<u8>> {
     let mut document = Vec::new();
-    Limited::new(reader, limit).read_to_end(&mut document)?;
+    LimitedReader::new(reader, limit).read_to_end(&mut document)?;
     Ok(document)
 }
 
-/// Keeps and limits what the tar reader reads while it looks for the next entry. An entry's content passes freely.
-pub(crate) struct Metered<R> {
+/// A reader that records and limits the header bytes that the tar reader consumes between entries. Entry
+/// content passes through unchanged.
+pub(crate) struct HeaderRecorder<R> {
     inner: R,
-    /// `None` while content is read.
+    /// The tar header bytes read so far, or `None` while a tar entry's content is being read.
     headers: Rc<RefCell<Option<Vec<u8>>>>,
 }
 
-impl<R: Read> Read for Metered<R> {
+impl<R: Read> Read for HeaderRecorder<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         if let Some(headers) = self.headers.borrow_mut().as_mut() {
             headers.extend_from_slice(&buffer[..count]);
             if headers.len() as u64 > MAX_HEADER_BYTES {
-                return Err(io::Error::other("an entry's header is too large"));
+                return Err(io::Error::other("tar entry header is too large"));
             }
         }
         Ok(count)
     }
 }
 
-/// What stopped [`each_entry`].
+/// An error from iterating over a tar archive with [`each_entry`].
 pub(crate) enum WalkError<E> {
-    /// The archive itself: unreadable, truncated, or with too many entries.
+    /// The tar archive is unreadable, is truncated or has too many entries.
     Archive(io::Error),
-    /// The visitor.
+    /// The callback that handles each tar entry returned an error.
     Visit(E),
 }
 
 impl<E> WalkError<E> {
-    /// Joins both kinds into the visitor's own error type.
+    /// Converts to the error type of the per-entry callback, mapping tar archive errors with `archive`.
     pub(crate) fn unify(self, archive: impl FnOnce(io::Error) -> E) -> E {
         match self {
             Self::Archive(cause) => archive(cause),
@@ -106,10 +108,10 @@ impl<E> WalkError<E> {
     }
 }
 
-/// An entry as [`each_entry`] shows it.
-pub(crate) type Entry<'a, R> = tar::Entry<'a, Metered<R>>;
+/// A tar entry as passed to the visitor of [`each_entry`].
+pub(crate) type Entry<'a, R> = tar::Entry<'a, HeaderRecorder<R>>;
 
-/// Visits a tar's entries in order, then reads the archive to its very end so that a hash covers all of it.
+/// Visits a tar's entries in order, then drains the reader so that a hash covers the entire archive.
 pub(crate) fn each_entry<R: Read, E>(
     reader: R,
     max_entries: u64,
@@ -118,20 +120,22 @@ pub(crate) fn each_entry<R: Read, E>(
     each_entry_with_headers(reader, max_entries, |entry, _| visit(entry))
 }
 
-/// Like [`each_entry`]. The visitor also gets the bytes of all headers that belong to the entry.
+/// Like [`each_entry`], but also passes the raw bytes of each tar entry's headers to the callback.
 pub(crate) fn each_entry_with_headers<R: Read, E>(
     reader: R,
     max_entries: u64,
     mut visit: impl FnMut(&mut Entry<'_, R>, &[u8]) -> Result<(), E>,
 ) -> Result<(), WalkError<E>> {
     let headers = Rc::new(RefCell::new(Some(Vec::new())));
-    let mut archive = tar::Archive::new(Metered { inner: reader, headers: Rc::clone(&headers) });
+    let mut archive = tar::Archive::new(HeaderRecorder { inner: reader, headers: Rc::clone(&headers) });
     let mut seen = 0_u64;
     for entry in archive.entries().map_err(WalkError::Archive)? {
         let mut entry = entry.map_err(WalkError::Archive)?;
         seen += 1;
         if seen > max_entries {
-            return Err(WalkError::Archive(io::Error::other(format!("more than {max_entries} entries"))));
+            return Err(WalkError::Archive(io::Error::other(format!(
+                "archive exceeds the limit of {max_entries} entries"
+            ))));
         }
         visit(&mut entry, &headers.take().unwrap_or_default()).map_err(WalkError::Visit)?;
         io::copy(&mut entry, &mut io::sink()).map_err(WalkError::Archive)?;
@@ -146,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limited_passes_up_to_the_limit_and_fails_beyond() {
+    fn limited_reader_fails_beyond_limit() {
         assert_eq!(read_document(&b"12345"[..], 5).expect("fits"), b"12345");
         assert_eq!(
             read_document(&b"123456"[..], 5).expect_err("too large").kind(),
@@ -155,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_extended_header_is_refused_before_it_fills_memory() {
+    fn rejects_oversized_extended_header() {
         let mut header = tar::Header::new_ustar();
         header.set_entry_type(tar::EntryType::XHeader);
         header.set_size(1 << 40);
@@ -166,9 +170,9 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_covers_what_follows_the_end_of_the_archive() {
+    fn hash_covers_trailing_bytes() {
         let archive = [&[0_u8; 1024][..], b"trailing"].concat();
-        let mut hashing = Hashing::new(&archive[..]);
+        let mut hashing = HashingReader::new(&archive[..]);
         assert!(each_entry::<_, ()>(&mut hashing, 0, |_| Ok(())).is_ok());
         assert_eq!(hashing.finish(), (Digest::of(&archive), 1032));
     }

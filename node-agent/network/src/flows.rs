@@ -1,17 +1,20 @@
-//! Connections between tasks and the world outside of the cluster, as the kernel tracks them (conntrack), and how they go on when
-//! their task moves.
+//! Connections between tasks and hosts outside the cluster, as tracked by conntrack, and how they survive
+//! migration.
 //!
-//! Such a connection hangs on the node where it began: that node translates addresses for it, so the other end knows that node and no
-//! other. When the task moves, its new node learns of these connections from the old one. It notes each in its own table with a mark
-//! that names the old node, and sends what belongs to it there:
+//! An external connection is tied to the node where it was opened, its *gateway*: that node performs NAT, so
+//! the remote end knows only that node's address. When the task migrates, the source hands these connections
+//! to the target. The target adds a conntrack entry for each, with a mark that identifies the gateway, and
+//! routes the connection's packets there:
 //!
 //! ```text
-//!   before:  task on node 1 --> node 1 translates --> outside
-//!   after:   task on node 2 --> node 2 sees the mark --> node 1 translates --> outside
+//!   before:  task on node 1 --> NAT on node 1 --> outside
+//!   after:   task on node 2 --> node 2 routes by mark --> NAT on node 1 --> outside
 //! ```
 //!
-//! Answers take the way to the task that all packets take. The kernel forgets the entry when the connection ends.
+//! Replies reach the task through the overlay like any other packet. The kernel removes the entry when the
+//! connection closes.
 
+use crate::service::Service;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -34,73 +37,72 @@ use rtnetlink::packet_route::rule::RuleAttribute;
 use serde::{Deserialize, Serialize};
 
 use crate::bridge::BRIDGE;
-use crate::guard::{Published, Transport};
 use crate::netlink::LinkError;
 use crate::netns::NetNsError;
 use crate::node::NodeNetwork;
 
-/// What the mark of a connection that hangs on another node begins with. The rest is the end of that node's address.
-pub(crate) const MARK: u32 = 0xd7 << 24;
-/// The part of the mark that says so.
-pub(crate) const MARK_MASK: u32 = 0xff << 24;
+/// Top byte of the conntrack mark of an external connection whose NAT is done by another node (its gateway).
+/// The other bytes are the low bytes of that node's address.
+pub(crate) const GATEWAY_MARK: u32 = 0xd7 << 24;
+/// Selects the bits of a conntrack mark that hold [`GATEWAY_MARK`].
+pub(crate) const GATEWAY_MARK_MASK: u32 = 0xff << 24;
 
-/// How long the kernel remembers connections over which nothing is sent, in seconds: as long as those that it has seen from the
-/// beginning.
+/// Idle timeouts of the conntrack entries that Dray adds, in seconds. They match those of entries that the
+/// kernel creates itself.
 const TCP_TIMEOUT_S: u32 = 432_000;
 const UDP_TIMEOUT_S: u32 = 180;
 
 /// The state ESTABLISHED of a TCP connection (`enum tcp_conntrack`).
 const ESTABLISHED: u8 = 3;
-/// The first of the states after both ends have closed it.
+/// The first TCP conntrack state in which both ends have closed the connection.
 const TIME_WAIT: u8 = 7;
-/// Packets aren't checked against each other: this node sees only those of one side (`IP_CT_TCP_FLAG_BE_LIBERAL`).
+/// Conntrack flag that disables TCP window tracking (`IP_CT_TCP_FLAG_BE_LIBERAL`). Needed for a migrated
+/// task's external connections, of which this node sees only one direction.
 const LIBERAL: u8 = 0x08;
-/// The attributes that say so for each side (`CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and `_REPLY`).
-const FLAGS_OF_ASKER: u16 = 4;
-const FLAGS_OF_ASKED: u16 = 5;
+/// Netlink attributes for the TCP flags of each direction (`CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and `_REPLY`).
+const TCP_FLAGS_ORIGINAL: u16 = 4;
+const TCP_FLAGS_REPLY: u16 = 5;
 
-/// Room for the kernel's answers, in bytes.
-const BUFFER_BYTES: usize = 64 << 10;
+/// Size of the buffer for netlink responses.
+const NETLINK_BUFFER_BYTES: usize = 64 << 10;
 
-/// A connection between a task and somebody outside of the cluster.
+/// A connection between a task and a host outside the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Flow {
     /// The task's address and port.
     pub task: SocketAddrV4,
-    /// The other end.
+    /// The external peer's address and port.
     pub outside: SocketAddrV4,
-    /// How they talk.
     pub transport: Transport,
-    /// The node on which it hangs, by its address in the cluster's range.
+    /// Overlay address of the node that performs NAT for the connection.
     pub gateway: Ipv4Addr,
 }
 
-/// The kernel's table of connections can't be used.
+/// An error while listing or rerouting tasks' connections to hosts outside the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum FlowError {
-    /// The kernel doesn't answer, or refuses.
-    #[error("{operation} the kernel's table of connections")]
-    Table {
-        /// What was tried.
+    /// A conntrack netlink request failed.
+    #[error("failed to {operation} the conntrack table")]
+    Conntrack {
         operation: &'static str,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// No way to the other node could be made.
+    /// The route to the node that performs NAT for an external connection could not be added.
     #[error(transparent)]
-    Way(#[from] LinkError),
-    /// The node's namespace could not be joined.
+    Route(#[from] LinkError),
+    /// The node's network namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetNsError),
 }
 
 impl NodeNetwork {
-    /// The connections with the outside that a task has by way of this node, and those that go on from here through others. For a task
-    /// that leaves: a connection that somebody outside is just opening is forgotten. Who asks again is led to where the task is then.
+    /// Lists the external connections of a task that is migrating away, whichever node performs NAT for them.
+    /// Inbound connections that are still in the handshake are deleted from conntrack, so that the client's
+    /// retry reaches the task's new node.
     pub fn flows(&self, task: Ipv4Addr) -> Result<Vec<Flow>, FlowError> {
         let (range, own) = (self.spec().overlay, self.spec().overlay.addr());
-        self.table(|table| {
+        self.with_conntrack(|table| {
             let mut flows = Vec::new();
             for entry in table.list()? {
                 let flow = entry.flow(own, |address| range.contains(address));
@@ -109,8 +111,8 @@ impl NodeNetwork {
                 else {
                     continue;
                 };
-                if entry.is_opening() && entry.asked.from == flow.outside {
-                    table.forget(entry.asked, flow.transport)?;
+                if entry.is_opening() && entry.original.from == flow.outside {
+                    table.delete(entry.original, flow.transport)?;
                 } else {
                     flows.push(flow);
                 }
@@ -119,114 +121,123 @@ impl NodeNetwork {
         })
     }
 
-    /// How many connections each task has with the outside by way of this node, also if the task is elsewhere.
-    pub fn passing(&self) -> Result<BTreeMap<Ipv4Addr, u32>, FlowError> {
+    /// Counts, per task, the external connections for which this node performs NAT, including tasks that now
+    /// run elsewhere.
+    pub fn count_nat_flows(&self) -> Result<BTreeMap<Ipv4Addr, u32>, FlowError> {
         let range = self.spec().overlay;
         let mut count = BTreeMap::new();
-        for entry in self.table(|table| table.list())? {
-            if let Some(task) = entry.passes(|address| range.contains(address)) {
+        for entry in self.with_conntrack(|table| table.list())? {
+            if let Some(task) = entry.nat_task(|address| range.contains(address)) {
                 *count.entry(task).or_default() += 1;
             }
         }
         Ok(count)
     }
 
-    /// Has connections of a task that came here go on through the nodes on which they hang.
-    pub async fn lead_back(&self, flows: &[Flow]) -> Result<(), FlowError> {
+    /// Routes the external connections of a task that migrated here through the nodes where they were opened,
+    /// which still perform NAT for them.
+    pub async fn route_via_gateways(&self, flows: &[Flow]) -> Result<(), FlowError> {
         let own = self.spec().overlay.addr();
         let elsewhere: Vec<&Flow> = flows.iter().filter(|flow| flow.gateway != own).collect();
         let gateways: BTreeSet<Ipv4Addr> = elsewhere.iter().map(|flow| flow.gateway).collect();
         for gateway in gateways {
-            self.ensure_way(gateway).await?;
+            self.ensure_gateway_route(gateway).await?;
         }
         if elsewhere.is_empty() {
             Ok(())
         } else {
-            self.table(|table| elsewhere.iter().try_for_each(|flow| table.note(flow)))
+            self.with_conntrack(|table| elsewhere.iter().try_for_each(|flow| table.insert(flow)))
         }
     }
 
-    /// Sends packets with a node's mark to that node. May be repeated.
-    async fn ensure_way(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
+    /// Adds a policy route that sends packets marked for `gateway`, the node that performs NAT for their
+    /// connection, to that node. Idempotent.
+    async fn ensure_gateway_route(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
         let by = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(self.bridge());
         let mark = mark_of(gateway);
-        // Only what comes in from a task: the datagram that carries it to the other node inherits the mark.
+        // Match only packets from tasks: the VXLAN datagram that carries them to the gateway inherits the
+        // mark.
         let what = vec![RuleAttribute::Iifname(BRIDGE.to_owned()), RuleAttribute::FwMark(mark)];
-        self.netlink().lead(what, mark, by).await
+        self.netlink().add_policy_route(what, mark, by).await
     }
 
-    fn table<T: Send>(&self, work: impl FnOnce(&mut Table) -> io::Result<T> + Send) -> Result<T, FlowError> {
-        let opened = self.namespace().run(|| Table::open().and_then(|mut table| work(&mut table)))?;
-        opened.map_err(|cause| FlowError::Table { operation: "use", cause })
+    fn with_conntrack<T: Send>(
+        &self,
+        work: impl FnOnce(&mut Conntrack) -> io::Result<T> + Send,
+    ) -> Result<T, FlowError> {
+        let opened = self.namespace().run(|| Conntrack::open().and_then(|mut table| work(&mut table)))?;
+        opened.map_err(|cause| FlowError::Conntrack { operation: "access", cause })
     }
 }
 
-/// Forgets where datagrams to published ports have gone, if nobody can serve there any more, or couldn't yet. Clients that go on sending
-/// would keep the old way open for ever. Blocks for as long as the kernel's list takes.
-pub(crate) fn forget_datagrams(
+/// Deletes the conntrack entries of UDP flows to published ports that don't lead to a ready task. Otherwise a
+/// client that keeps sending would keep its stale entry alive forever. Blocks while the kernel dumps the
+/// table.
+pub(crate) fn delete_stale_udp_entries(
     own: Ipv4Addr,
-    published: &BTreeMap<(Transport, u16), Published>,
+    published: &BTreeMap<(Transport, u16), PublishedPort>,
 ) -> io::Result<()> {
     if published.keys().all(|(transport, _)| *transport != Transport::Udp) {
         return Ok(());
     }
-    let mut table = Table::open()?;
+    let mut table = Conntrack::open()?;
     for entry in table.list()?.iter().filter(|entry| entry.transport == Some(Transport::Udp)) {
-        let led = published.get(&(Transport::Udp, entry.asked.to.port()));
-        let serves = |published: &Published| published.ready.contains(entry.answered.from.ip());
-        if *entry.asked.to.ip() == own && led.is_some_and(|published| !serves(published)) {
-            table.forget(entry.asked, Transport::Udp)?;
+        let led = published.get(&(Transport::Udp, entry.original.to.port()));
+        let serves = |published: &PublishedPort| published.ready.contains(entry.reply.from.ip());
+        if *entry.original.to.ip() == own && led.is_some_and(|published| !serves(published)) {
+            table.delete(entry.original, Transport::Udp)?;
         }
     }
     Ok(())
 }
 
-/// The mark of connections that hang on a node.
+/// Returns the conntrack mark for external connections whose NAT is done by the node with the address
+/// `gateway`.
 fn mark_of(gateway: Ipv4Addr) -> u32 {
-    MARK | u32::from(gateway) & !MARK_MASK
+    GATEWAY_MARK | u32::from(gateway) & !GATEWAY_MARK_MASK
 }
 
-/// The kernel's table of connections.
-struct Table {
+/// A netlink connection to the kernel's conntrack table.
+struct Conntrack {
     socket: Socket,
     buffer: Vec<u8>,
 }
 
-/// One connection, as its first packet went and as answers come.
+/// A conntrack entry: the original and reply tuples of one connection.
 #[derive(Debug, Default)]
-struct Entry {
-    asked: End,
-    answered: End,
+struct ConntrackEntry {
+    original: AddressPair,
+    reply: AddressPair,
     transport: Option<Transport>,
     mark: u32,
     is_translated: bool,
-    /// Where a TCP connection stands (`enum tcp_conntrack`).
+    /// TCP conntrack state (`enum tcp_conntrack`).
     state: Option<u8>,
 }
 
-/// From where to where packets go.
+/// Source and destination of one direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct End {
+struct AddressPair {
     from: SocketAddrV4,
     to: SocketAddrV4,
 }
 
-impl Default for End {
-    fn default() -> End {
+impl Default for AddressPair {
+    fn default() -> AddressPair {
         let nobody = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
-        End { from: nobody, to: nobody }
+        AddressPair { from: nobody, to: nobody }
     }
 }
 
-impl Table {
-    fn open() -> io::Result<Table> {
+impl Conntrack {
+    fn open() -> io::Result<Conntrack> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        Ok(Table { socket, buffer: vec![0; BUFFER_BYTES] })
+        Ok(Conntrack { socket, buffer: vec![0; NETLINK_BUFFER_BYTES] })
     }
 
-    fn list(&mut self) -> io::Result<Vec<Entry>> {
+    fn list(&mut self) -> io::Result<Vec<ConntrackEntry>> {
         self.send(ConntrackMessage::Get(Vec::new()), NLM_F_DUMP)?;
         let mut entries = Vec::new();
         loop {
@@ -234,18 +245,19 @@ impl Table {
                 match message.payload {
                     NetlinkPayload::Done(_) => return Ok(entries),
                     NetlinkPayload::Error(error) => return Err(error.to_io()),
-                    NetlinkPayload::InnerMessage(message) => entries.extend(Entry::read(message)),
+                    NetlinkPayload::InnerMessage(message) => entries.extend(ConntrackEntry::read(message)),
                     _ => {}
                 }
             }
         }
     }
 
-    /// Notes a connection that hangs on another node, instead of what was known of one with the same ends.
-    fn note(&mut self, flow: &Flow) -> io::Result<()> {
-        let ends = End { from: flow.task, to: flow.outside };
-        self.forget(ends, flow.transport)?;
-        let answered = End { from: ends.to, to: ends.from };
+    /// Adds a conntrack entry for an external connection whose NAT is done by another node, replacing any
+    /// entry with the same addresses and ports.
+    fn insert(&mut self, flow: &Flow) -> io::Result<()> {
+        let ends = AddressPair { from: flow.task, to: flow.outside };
+        self.delete(ends, flow.transport)?;
+        let answered = AddressPair { from: ends.to, to: ends.from };
         let mut attributes = vec![
             ConntrackAttribute::CtaTupleOrig(ends.tuple(flow.transport)),
             ConntrackAttribute::CtaTupleReply(answered.tuple(flow.transport)),
@@ -254,8 +266,11 @@ impl Table {
         match flow.transport {
             Transport::Tcp => {
                 let liberal = |side| ProtoInfoTCP::Other(DefaultNla::new(side, vec![LIBERAL, LIBERAL]));
-                let info =
-                    vec![ProtoInfoTCP::State(ESTABLISHED), liberal(FLAGS_OF_ASKER), liberal(FLAGS_OF_ASKED)];
+                let info = vec![
+                    ProtoInfoTCP::State(ESTABLISHED),
+                    liberal(TCP_FLAGS_ORIGINAL),
+                    liberal(TCP_FLAGS_REPLY),
+                ];
                 attributes.push(ConntrackAttribute::CtaProtoInfo(vec![ProtoInfo::TCP(info)]));
                 attributes.push(ConntrackAttribute::CtaTimeout(TCP_TIMEOUT_S));
             }
@@ -266,16 +281,16 @@ impl Table {
         self.request(ConntrackMessage::New(attributes), NLM_F_CREATE)
     }
 
-    /// Forgets a connection; not knowing it is success.
-    fn forget(&mut self, asked: End, transport: Transport) -> io::Result<()> {
-        let asked = ConntrackAttribute::CtaTupleOrig(asked.tuple(transport));
-        match self.request(ConntrackMessage::Delete(vec![asked]), 0) {
+    /// Deletes a conntrack entry. Succeeds if it doesn't exist.
+    fn delete(&mut self, original: AddressPair, transport: Transport) -> io::Result<()> {
+        let original = ConntrackAttribute::CtaTupleOrig(original.tuple(transport));
+        match self.request(ConntrackMessage::Delete(vec![original]), 0) {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
             Ok(()) | Err(_) => Ok(()),
         }
     }
 
-    /// Sends a request and waits until the kernel has done it.
+    /// Sends a netlink request and waits for the kernel's acknowledgment.
     fn request(&mut self, message: ConntrackMessage, flags: u16) -> io::Result<()> {
         self.send(message, flags | NLM_F_ACK)?;
         for message in self.receive()? {
@@ -304,7 +319,7 @@ impl Table {
         let mut messages = Vec::new();
         while !rest.is_empty() {
             let message = NetlinkMessage::<NetfilterMessage>::deserialize(rest).map_err(io::Error::other)?;
-            // Each begins at a multiple of four.
+            // Netlink messages are aligned to four bytes.
             let taken = usize::try_from(message.header.length).map_err(io::Error::other)?.next_multiple_of(4);
             rest = rest.get(taken.max(4)..).unwrap_or_default();
             messages.push(message);
@@ -321,8 +336,8 @@ fn state(info: &[ProtoInfo]) -> Option<u8> {
     states.find_map(|info| if let ProtoInfoTCP::State(state) = info { Some(*state) } else { None })
 }
 
-impl End {
-    fn read(tuples: &[Tuple]) -> (End, Option<Transport>) {
+impl AddressPair {
+    fn read(tuples: &[Tuple]) -> (AddressPair, Option<Transport>) {
         let (mut addresses, mut ports, mut transport) = ([Ipv4Addr::UNSPECIFIED; 2], [0; 2], None);
         for tuple in tuples {
             match tuple {
@@ -342,7 +357,7 @@ impl End {
             }
         }
         let [from, to] = [0, 1].map(|end: usize| SocketAddrV4::new(addresses[end], ports[end]));
-        (End { from, to }, transport)
+        (AddressPair { from, to }, transport)
     }
 
     fn tuple(self, transport: Transport) -> Vec<Tuple> {
@@ -364,19 +379,19 @@ impl End {
     }
 }
 
-impl Entry {
-    /// What the kernel says of one connection; `None`: not one with ports.
-    fn read(message: NetfilterMessage) -> Option<Entry> {
+impl ConntrackEntry {
+    /// Parses a conntrack netlink message. Returns `None` unless it describes a TCP or UDP connection.
+    fn read(message: NetfilterMessage) -> Option<ConntrackEntry> {
         let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
             return None;
         };
-        let mut entry = Entry::default();
+        let mut entry = ConntrackEntry::default();
         for attribute in attributes {
             match attribute {
                 ConntrackAttribute::CtaTupleOrig(tuples) => {
-                    (entry.asked, entry.transport) = End::read(&tuples)
+                    (entry.original, entry.transport) = AddressPair::read(&tuples)
                 }
-                ConntrackAttribute::CtaTupleReply(tuples) => (entry.answered, _) = End::read(&tuples),
+                ConntrackAttribute::CtaTupleReply(tuples) => (entry.reply, _) = AddressPair::read(&tuples),
                 ConntrackAttribute::CtaMark(mark) => entry.mark = mark,
                 ConntrackAttribute::CtaProtoInfo(info) => entry.state = state(&info),
                 ConntrackAttribute::CtaStatus(status) => {
@@ -388,8 +403,8 @@ impl Entry {
         entry.transport.is_some().then_some(entry)
     }
 
-    /// Whether both ends have closed it. The kernel remembers it for a while.
-    fn is_over(&self) -> bool {
+    /// Whether both ends have closed the connection. Conntrack keeps such entries for a while.
+    fn is_closed(&self) -> bool {
         self.state.is_some_and(|state| state >= TIME_WAIT)
     }
 
@@ -397,32 +412,53 @@ impl Entry {
         self.state.is_some_and(|state| state < ESTABLISHED)
     }
 
-    /// The task of a connection with the outside that this node translates.
-    fn passes(&self, is_ours: impl Fn(&Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
-        let task = if is_ours(self.asked.from.ip()) { self.asked.from } else { self.answered.from };
-        let outside = if is_ours(self.asked.from.ip()) { self.asked.to } else { self.asked.from };
-        let passes = !self.is_over() && self.is_translated && self.mark & MARK_MASK != MARK;
+    /// Returns the task's address if this is an open external connection for which this node performs NAT.
+    fn nat_task(&self, is_ours: impl Fn(&Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
+        let task = if is_ours(self.original.from.ip()) { self.original.from } else { self.reply.from };
+        let outside = if is_ours(self.original.from.ip()) { self.original.to } else { self.original.from };
+        let passes = !self.is_closed() && self.is_translated && self.mark & GATEWAY_MARK_MASK != GATEWAY_MARK;
         (passes && is_ours(task.ip()) && !is_ours(outside.ip())).then_some(*task.ip())
     }
 
-    /// The connection as its task sees it, if it is one of a task with somebody else by way of a node.
+    /// Converts a conntrack entry to the connection as its task sees it, if it is open and a node performs
+    /// NAT for it.
     fn flow(&self, own: Ipv4Addr, is_task: impl Fn(&Ipv4Addr) -> bool) -> Option<Flow> {
         let transport = self.transport?;
-        let hangs_elsewhere = self.mark & MARK_MASK == MARK;
-        if self.is_over() || !hangs_elsewhere && !self.is_translated {
+        let has_remote_gateway = self.mark & GATEWAY_MARK_MASK == GATEWAY_MARK;
+        if self.is_closed() || !has_remote_gateway && !self.is_translated {
             return None;
         }
-        // The node may have replaced the address of either end: the task is who sends what the other end then gets.
-        let (task, outside) = if is_task(self.asked.from.ip()) {
-            (self.asked.from, self.asked.to)
+        // NAT may have rewritten either end, so use the tuple in which the task is the sender.
+        let (task, outside) = if is_task(self.original.from.ip()) {
+            (self.original.from, self.original.to)
         } else {
-            (self.answered.from, self.answered.to)
+            (self.reply.from, self.reply.to)
         };
-        let gateway = if hangs_elsewhere {
-            Ipv4Addr::from(u32::from(own) & MARK_MASK | self.mark & !MARK_MASK)
+        let gateway = if has_remote_gateway {
+            Ipv4Addr::from(u32::from(own) & GATEWAY_MARK_MASK | self.mark & !GATEWAY_MARK_MASK)
         } else {
             own
         };
         is_task(task.ip()).then_some(Flow { task, outside, transport, gateway })
     }
+}
+
+/// A transport protocol with ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Transport {
+    Tcp,
+    Udp,
+}
+
+/// The backends of a port that is published on the node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PublishedPort {
+    /// The tasks behind the published port, from which one is chosen for each connection.
+    pub backends: Service,
+    /// The container port on which the backend tasks listen.
+    pub port: u16,
+    /// All ready tasks behind the published port, including those to which this node sends no new
+    /// connections.
+    pub ready: BTreeSet<Ipv4Addr>,
 }

@@ -1,7 +1,8 @@
-//! Route netlink: one connection per network namespace, and the requests that several facilities share.
+//! Route netlink (rtnetlink): one connection per network namespace, and the requests that several modules
+//! share.
 //!
-//! It decodes links into plain values for the planners and names link and operation in every error. It
-//! decides nothing.
+//! This module decodes network interfaces (links) into plain values for the functions that plan changes, and
+//! names the interface and operation in every error. It makes no decisions.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -19,91 +20,81 @@ use rtnetlink::{Error, Handle, LinkMessageBuilder, LinkUnspec, RouteMessageBuild
 use crate::address::Mac;
 use crate::netns::{NetNs, NetNsError};
 
-/// A connection to the kernel's network configuration in one namespace. Cheap to clone.
+/// A route netlink connection to one network namespace. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Netlink {
     handle: Handle,
 }
 
-/// Why a request about a link failed.
+/// An error from a route netlink request.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// The kernel refused, or did not answer.
-    #[error("{operation} {link}")]
+    /// The kernel rejected the netlink request or did not respond.
+    #[error("failed to {operation} {link}")]
     Request {
-        /// What was being done, such as `create`.
+        /// The attempted operation as a verb phrase, such as `create`.
         operation: &'static str,
-        /// To which link.
         link: String,
-        /// The kernel's answer.
         #[source]
         cause: Error,
     },
-    /// A link that must be there is not.
-    #[error("link {link} does not exist")]
-    Missing {
-        /// Its name.
-        link: String,
-    },
-    /// The connection itself failed.
-    #[error("open a netlink connection")]
+    #[error("network interface {link} not found")]
+    Missing { link: String },
+    #[error("failed to open a netlink connection")]
     Connect(#[source] io::Error),
-    /// The namespace could not be joined.
-    #[error("reach a network namespace")]
+    #[error("failed to access a network namespace")]
     Namespace(#[from] NetNsError),
 }
 
 impl LinkError {
-    /// Makes an adapter for `map_err` that names the operation and the link.
+    /// Makes an adapter for `map_err` that names the operation and the network interface.
     pub(crate) fn of(operation: &'static str, link: &str) -> impl FnOnce(Error) -> Self {
         let link = link.to_owned();
         move |cause| Self::Request { operation, link, cause }
     }
 }
 
-/// What the kernel says about one link.
+/// A network interface as reported by the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// Its index, unique in its namespace.
+    /// Interface index, unique within the namespace.
     pub index: u32,
-    /// Its name.
     pub name: String,
-    /// Index of the bridge it is a port of.
+    /// Index of the bridge that this network interface is a port of, if any.
     pub controller: Option<u32>,
-    /// Largest packet in bytes.
+    /// MTU in bytes.
     pub mtu: u32,
-    /// Its Ethernet address.
     pub mac: Option<Mac>,
-    /// Whether it is administratively up.
+    /// Whether the network interface is administratively up.
     pub up: bool,
-    /// Its free-form alias.
+    /// Free-form interface alias (`IFLA_IFALIAS`).
     pub alias: Option<String>,
-    /// What a tunnel was made with.
-    pub tunnel: Option<Tunnel>,
+    /// VXLAN settings, if this is a VXLAN interface.
+    pub tunnel: Option<VxlanSettings>,
 }
 
-/// The settings of a VXLAN link that cannot be changed after it was made.
+/// The settings of a VXLAN interface that cannot be changed after creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tunnel {
-    /// Network identifier.
+pub struct VxlanSettings {
+    /// VXLAN network identifier.
     pub vni: u32,
-    /// UDP port.
+    /// UDP port of the VXLAN traffic.
     pub port: u16,
-    /// The underlay address it sends from.
+    /// Underlay source address of the VXLAN packets.
     pub local: Option<Ipv4Addr>,
-    /// Whether it learns where addresses are from what it receives.
+    /// Whether the VXLAN interface learns FDB entries from received packets.
     pub learning: bool,
 }
 
 impl Netlink {
-    /// Opens a connection in the calling thread's namespace. Needs a tokio runtime.
+    /// Opens a netlink connection in the calling thread's network namespace. Requires a tokio runtime.
     pub fn open() -> Result<Self, LinkError> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Connect)?;
         tokio::spawn(connection);
         Ok(Self { handle })
     }
 
-    /// Opens a connection in another namespace. Needs a tokio runtime.
+    /// Opens a netlink connection in the given network namespace. Requires a tokio runtime.
     pub fn open_in(namespace: &NetNs) -> Result<Self, LinkError> {
         let runtime = tokio::runtime::Handle::current();
         namespace.run(move || {
@@ -116,7 +107,7 @@ impl Netlink {
         &self.handle
     }
 
-    /// Looks a link up by name.
+    /// Looks up a network interface by name.
     pub async fn find(&self, name: &str) -> Result<Option<Link>, LinkError> {
         let mut answers = self.handle.link().get().match_name(name).execute();
         match answers.try_next().await {
@@ -126,18 +117,18 @@ impl Netlink {
         }
     }
 
-    /// Looks up a link that must be there.
+    /// Looks up a network interface by name, and fails if it doesn't exist.
     pub async fn get(&self, name: &str) -> Result<Link, LinkError> {
         self.find(name).await?.ok_or_else(|| LinkError::Missing { link: name.to_owned() })
     }
 
-    /// All links of the namespace.
+    /// Lists all interfaces of the network namespace.
     pub async fn list(&self) -> Result<Vec<Link>, LinkError> {
         let answers = self.handle.link().get().execute();
         answers.map_ok(decode_link).try_collect().await.map_err(LinkError::of("list", "all links"))
     }
 
-    /// The names of all bridges of the namespace.
+    /// The names of all bridges of the network namespace.
     pub(crate) async fn bridges(&self) -> Result<Vec<String>, LinkError> {
         let is_bridge = |message: &LinkMessage| {
             let mut infos = message.attributes.iter().filter_map(|attribute| match attribute {
@@ -152,12 +143,12 @@ impl Netlink {
         Ok(messages.into_iter().filter(is_bridge).map(|message| decode_link(message).name).collect())
     }
 
-    /// Creates a link; an error if the name is taken.
+    /// Creates a network interface. Fails if the name is already in use.
     pub async fn create(&self, name: &str, message: LinkMessage) -> Result<(), LinkError> {
         self.handle.link().add(message).execute().await.map_err(LinkError::of("create", name))
     }
 
-    /// Changes a link; `operation` is for the error.
+    /// Modifies a network interface. `operation` is the verb phrase for the error message.
     pub async fn change(
         &self,
         operation: &'static str,
@@ -167,7 +158,7 @@ impl Netlink {
         self.handle.link().change(message).execute().await.map_err(LinkError::of(operation, name))
     }
 
-    /// Deletes a link if it is there; says whether it was.
+    /// Deletes a network interface. Returns whether it existed.
     pub async fn delete(&self, name: &str) -> Result<bool, LinkError> {
         let Some(link) = self.find(name).await? else { return Ok(false) };
         match self.handle.link().del(link.index).execute().await {
@@ -177,30 +168,30 @@ impl Netlink {
         }
     }
 
-    /// Brings a link up.
+    /// Brings a network interface up.
     pub async fn bring_up(&self, name: &str) -> Result<(), LinkError> {
         self.change("bring up", name, LinkUnspec::new_with_name(name).up().build()).await
     }
 
-    /// IPv4 addresses of a link, each with its prefix.
+    /// IPv4 addresses of a network interface, each with its prefix.
     pub async fn addresses(&self, link: &Link) -> Result<Vec<Ipv4Net>, LinkError> {
         Ok(self.address_messages(link).await?.iter().filter_map(decode_address).collect())
     }
 
-    /// Adds an address to a link; having it already is success.
+    /// Adds an IP address to a network interface. Succeeds if the interface already has it.
     pub async fn add_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
         let request = self.handle.address().add(link.index, address.addr().into(), address.prefix_len());
-        there(request.execute().await).map_err(LinkError::of("add an address to", &link.name))
+        ignore_exists(request.execute().await).map_err(LinkError::of("add an address to", &link.name))
     }
 
-    /// Sends everything by way of a neighbour for which there is no other route; having such a route already is success.
+    /// Adds a default route via `gateway`. Succeeds if a default route already exists.
     pub async fn add_default_route(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
         let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
-        let added = there(self.handle.route().add(route).execute().await);
-        added.map_err(LinkError::of("add a default route through", &gateway.to_string()))
+        let added = ignore_exists(self.handle.route().add(route).execute().await);
+        added.map_err(LinkError::of("add a default route via", &gateway.to_string()))
     }
 
-    /// The main table's routes: where packets go, and by which link.
+    /// Lists the routes of the main routing table as pairs of destination and output interface index.
     pub(crate) async fn routes(&self) -> Result<Vec<(Ipv4Net, u32)>, LinkError> {
         let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let answers = self.handle.route().get(all).execute();
@@ -213,26 +204,26 @@ impl Netlink {
             .collect())
     }
 
-    /// Sends what a rule names by one route, which has a table of its own. May be repeated.
-    pub(crate) async fn lead(
+    /// Adds a route to `table`, and a routing rule that sends matching packets to that table. Idempotent.
+    pub(crate) async fn add_policy_route(
         &self,
-        what: Vec<RuleAttribute>,
+        selector: Vec<RuleAttribute>,
         table: u32,
-        by: RouteMessageBuilder<Ipv4Addr>,
+        route: RouteMessageBuilder<Ipv4Addr>,
     ) -> Result<(), LinkError> {
-        let added = self.handle.route().add(by.table_id(table).build()).replace().execute().await;
+        let added = self.handle.route().add(route.table_id(table).build()).replace().execute().await;
         added.map_err(LinkError::of("add a route to table", &table.to_string()))?;
         let mut rule = self.handle.rule().add().v4().table_id(table).action(RuleAction::ToTable);
-        rule.message_mut().attributes.extend(what);
-        there(rule.execute().await).map_err(LinkError::of("add a rule for table", &table.to_string()))
+        rule.message_mut().attributes.extend(selector);
+        ignore_exists(rule.execute().await).map_err(LinkError::of("add a rule for table", &table.to_string()))
     }
 
-    /// Takes an address off a link; not having it is success.
+    /// Removes an IP address from a network interface. Succeeds if the interface doesn't have it.
     pub async fn drop_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
         for message in self.address_messages(link).await? {
             if decode_address(&message) == Some(address) {
                 let request = self.handle.address().del(message);
-                request.execute().await.map_err(LinkError::of("take an address off", &link.name))?;
+                request.execute().await.map_err(LinkError::of("remove an address from", &link.name))?;
             }
         }
         Ok(())
@@ -244,25 +235,22 @@ impl Netlink {
     }
 }
 
-/// Lets a namespace have an address for itself, on its loopback link.
-///
-/// # Errors
-/// When the link can't be reached or changed.
-pub async fn add_own_address(namespace: &NetNs, address: Ipv4Addr) -> Result<(), LinkError> {
+/// Adds an IP address to the loopback interface of a network namespace.
+pub async fn add_loopback_address(namespace: &NetNs, address: Ipv4Addr) -> Result<(), LinkError> {
     let inside = Netlink::open_in(namespace)?;
     let link = inside.get("lo").await?;
     inside.add_address(&link, Ipv4Net::from(address)).await
 }
 
-/// The result of adding something: having it already is success.
-fn there(added: Result<(), Error>) -> Result<(), Error> {
+/// Treats `EEXIST` as success.
+fn ignore_exists(added: Result<(), Error>) -> Result<(), Error> {
     match added {
         Err(cause) if errno(&cause) != Some(libc::EEXIST) => Err(cause),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
-/// The kernel's error number in a netlink answer.
+/// Extracts the errno from a netlink error response.
 pub(crate) fn errno(error: &Error) -> Option<i32> {
     match error {
         Error::NetlinkError(answer) => answer.code.map(|code| -code.get()),
@@ -270,7 +258,7 @@ pub(crate) fn errno(error: &Error) -> Option<i32> {
     }
 }
 
-/// A message builder for changes of the link with this index.
+/// A netlink message builder for changes to the network interface with this index.
 pub(crate) fn by_index(index: u32) -> LinkMessageBuilder<LinkUnspec> {
     LinkUnspec::new_with_index(index)
 }
@@ -300,9 +288,9 @@ fn decode_link(message: LinkMessage) -> Link {
     link
 }
 
-fn decode_tunnel(info: LinkInfo) -> Option<Tunnel> {
+fn decode_tunnel(info: LinkInfo) -> Option<VxlanSettings> {
     let LinkInfo::Data(InfoData::Vxlan(settings)) = info else { return None };
-    let mut tunnel = Tunnel { vni: 0, port: 0, local: None, learning: false };
+    let mut tunnel = VxlanSettings { vni: 0, port: 0, local: None, learning: false };
     for setting in settings {
         match setting {
             InfoVxlan::Id(vni) => tunnel.vni = vni,
@@ -315,7 +303,8 @@ fn decode_tunnel(info: LinkInfo) -> Option<Tunnel> {
     Some(tunnel)
 }
 
-/// `None`: it leads nowhere, or is for everything else.
+/// Returns a route's destination and output interface, or `None` for default routes and routes without an
+/// output interface.
 fn decode_route(message: &RouteMessage) -> Option<(Ipv4Net, u32)> {
     let (mut to, mut link) = (None, None);
     for attribute in &message.attributes {

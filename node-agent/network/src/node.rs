@@ -1,11 +1,13 @@
-//! A node's network as a whole: made once when the agent starts, then handed to everything else here.
+//! Sets up a node's network when the agent starts. The other modules operate on the resulting
+//! [`NodeNetwork`].
 
+use crate::bridge::{self, BRIDGE, BridgeSpec, PortRole, VOID_BRIDGE};
+use crate::vxlan::{self, TUNNEL, TunnelSpec};
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::{fs, io};
 
 use tokio::sync::Mutex;
 
@@ -13,136 +15,134 @@ use ipnet::Ipv4Net;
 use rtnetlink::LinkVeth;
 
 use crate::address::{HOST_END_PREFIX, Mac};
-use crate::asked::{ASK, ASK_TAIL};
-use crate::bridge::{self, BRIDGE, BridgeSpec, Role, VOID};
-use crate::encryption::{self, ENCRYPTING};
-use crate::hold::{HOLD, HOLD_TAIL};
 use crate::netlink::{Link, LinkError, Netlink};
 use crate::netns::NetNs;
 use crate::sys::PacketSocket;
-use crate::vxlan::{self, TUNNEL, TunnelSpec};
 
-/// What new namespaces' own tables of TCP connections have, in entries of 8 bytes. More connections than that share them.
-const CONNECTIONS: &str = "16384";
+/// Number of 8-byte buckets in each new network namespace's TCP connection hash table. It doesn't limit the
+/// number of connections.
+const TCP_EHASH_ENTRIES: &str = "16384";
 
-/// The largest packet that every IPv4 host can take, in bytes (RFC 791): there is no smaller limit for containers.
+/// Minimum container MTU in bytes: the packet size that every IPv4 host must accept (RFC 791).
 pub const MTU_MIN: u32 = 576;
 
-/// Packets between nodes must have room for those of containers, and for what is added.
-const UNDERLAY_MTU_MIN: u32 = MTU_MIN + vxlan::OVERHEAD_BYTES + encryption::OVERHEAD_BYTES;
+/// Minimum underlay MTU: the minimum container MTU plus the VXLAN and WireGuard overhead.
+const UNDERLAY_MTU_MIN: u32 = MTU_MIN + vxlan::OVERHEAD_BYTES + WIREGUARD_OVERHEAD_BYTES;
 
-/// What a node's network is made from.
+/// The configuration of a node's network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeSpec {
     /// The node's own address on the overlay, with the whole cluster's prefix.
     pub overlay: Ipv4Net,
-    /// The address at which containers ask for names. Each node has it, for its own containers.
+    /// Address of the DNS resolver for containers. Every node serves its own containers on this address.
     pub resolver: Ipv4Addr,
-    /// The range of the addresses that stand for several tasks ([`crate::service`]).
+    /// The service IP range ([`crate::service`]).
     pub services: Ipv4Net,
-    /// The node's address on the network between the nodes; some link must have it.
+    /// The node's address on the network between the nodes. It must be assigned to one of the node's
+    /// interfaces.
     pub underlay: Ipv4Addr,
     /// VXLAN network identifier of the cluster.
     pub vni: u32,
     /// VXLAN's UDP port.
     pub port: u16,
-    /// Whether what nodes send each other for their containers is encrypted ([`crate::encryption`]).
+    /// Whether container traffic between nodes is encrypted ([`crate::encryption`]).
     pub is_encrypted: bool,
 }
 
-/// A node's network, ready for instances. Open it in the namespace it belongs to.
+/// A handle to a node's configured network. Open it in the network namespace it belongs to.
 #[derive(Debug)]
 pub struct NodeNetwork {
     netlink: Netlink,
     namespace: NetNs,
     spec: NodeSpec,
-    /// The largest packet between containers that the network between the nodes lets this one take, in bytes.
+    /// The largest overlay MTU that this node's underlay allows, in bytes.
     pub(crate) largest_mtu: u32,
-    /// The largest packet that containers send each other now, in bytes: one that every node of the cluster can take.
+    /// The current overlay MTU in bytes, which every node in the cluster supports.
     pub(crate) mtu: AtomicU32,
     links: NodeLinks,
-    /// Kept open, because opening and closing one takes longer than what it is for.
+    /// Packet socket for sending Ethernet frames. Kept open because opening and closing one takes longer than
+    /// a send.
     sender: PacketSocket,
-    /// Tasks whose frames are relayed to where they went; told to end when a task comes back.
+    /// Cancellation flags for the forwarding of packets to tasks that just migrated away, by task address. A
+    /// flag is set when its task migrates back.
     pub(crate) relays: Mutex<BTreeMap<Ipv4Addr, Arc<AtomicBool>>>,
-    /// What the tunnel's table says: the node that has each address. Locked while the kernel's tables are changed.
-    pub(crate) elsewhere: Mutex<BTreeMap<Ipv4Addr, Ipv4Addr>>,
+    /// In-memory copy of the VXLAN tunnel's FDB: the node of each remote task address. Locked while the
+    /// kernel's FDB and neighbor tables are updated.
+    pub(crate) remote_endpoints: Mutex<BTreeMap<Ipv4Addr, Ipv4Addr>>,
 }
 
-/// Indexes of a node's own links.
+/// Interface indexes of the bridges, VXLAN tunnel and veths that Dray creates once per node.
 #[derive(Clone, Copy, Debug)]
 struct NodeLinks {
     bridge: u32,
     void: u32,
     tunnel: u32,
-    hold: u32,
-    hold_tail: u32,
-    ask_tail: u32,
+    buffer_port: u32,
+    buffer_peer: u32,
+    miss_peer: u32,
 }
 
-/// Why a node's network could not be made.
+/// An error while setting up a node's network.
 #[derive(Debug, thiserror::Error)]
-pub enum NodeError {
-    /// No link has the underlay address.
-    #[error("no link of this machine has the underlay address {0}")]
+pub enum NodeNetworkError {
+    #[error("underlay address {0} is not assigned to any network interface on this machine")]
     NoUnderlay(Ipv4Addr),
-    /// The underlay's packets are too small to carry ours.
+    /// The underlay MTU is too small to carry encapsulated container packets.
     #[error("MTU {mtu} of {link} is too small for VXLAN")]
-    SmallUnderlay {
-        /// The underlay's link.
-        link: String,
-        /// Its MTU in bytes.
-        mtu: u32,
-    },
-    /// Something else on this machine uses addresses of the cluster.
+    SmallUnderlay { link: String, mtu: u32 },
+    /// An existing route on this machine overlaps with an address range of the cluster.
     #[error(
-        "this machine sends {route} through {link}, but the cluster uses {range}: remove that network, or begin a cluster with \
-         another `cluster_cidr`"
+        "route {route} on {link} conflicts with the cluster range {range}: remove that network, or create the cluster with \
+        a different `cluster_cidr`"
     )]
-    Taken {
-        /// The cluster's range.
+    RangeConflict {
         range: Ipv4Net,
-        /// What the machine has.
+        /// Destination of the conflicting route.
         route: Ipv4Net,
-        /// The link where it leads.
+        /// Output interface of the conflicting route.
         link: String,
     },
-    /// No socket for announcements (needs `CAP_NET_RAW`).
-    #[error("open a packet socket")]
+    /// The packet socket for sending Ethernet frames could not be opened (requires `CAP_NET_RAW`).
+    #[error("failed to open a packet socket")]
     Sender(#[source] io::Error),
-    /// A link could not be made as wanted.
+    /// A network interface could not be created or configured.
     #[error(transparent)]
     Link(#[from] LinkError),
 }
 
 impl NodeNetwork {
-    /// Makes the node's bridges, tunnel and hold port in the calling thread's network namespace. What is
-    /// there already and right stays untouched: containers do not notice an agent's restart.
-    pub async fn ensure(spec: NodeSpec) -> Result<Self, NodeError> {
+    /// Sets up the node's bridges, VXLAN tunnel and packet capture ports in the calling thread's network
+    /// namespace. Interfaces that are already correct are left untouched, so containers don't notice an agent
+    /// restart.
+    pub async fn ensure(spec: NodeSpec) -> Result<Self, NodeNetworkError> {
         let namespace = NetNs::current().map_err(LinkError::from)?;
         Self::ensure_in(namespace, spec).await
     }
 
-    /// The same in another namespace.
-    pub async fn ensure_in(namespace: NetNs, spec: NodeSpec) -> Result<Self, NodeError> {
+    /// Like [`Self::ensure`], but in the given network namespace.
+    pub async fn ensure_in(namespace: NetNs, spec: NodeSpec) -> Result<Self, NodeNetworkError> {
         let netlink = Netlink::open_in(&namespace)?;
         if netlink.find(BRIDGE).await?.is_none() {
             check_ranges(&netlink, [spec.overlay.trunc(), spec.services]).await?;
         }
-        let largest_mtu = largest_packet(&netlink, spec.underlay, spec.is_encrypted).await?;
+        let largest_mtu = max_overlay_mtu(&netlink, spec.underlay, spec.is_encrypted).await?;
         let links = ensure_links(&netlink, &spec, largest_mtu).await?;
-        let has_others = netlink.bridges().await?.iter().any(|name| ![BRIDGE, VOID].contains(&name.as_str()));
-        namespace.run(|| settle(has_others)).map_err(LinkError::from)?;
-        let sender =
-            namespace.run(PacketSocket::sender).map_err(LinkError::from)?.map_err(NodeError::Sender)?;
-        let (relays, elsewhere) = (Mutex::default(), Mutex::default());
+        let has_others =
+            netlink.bridges().await?.iter().any(|name| ![BRIDGE, VOID_BRIDGE].contains(&name.as_str()));
+        namespace.run(|| apply_node_sysctls(has_others)).map_err(LinkError::from)?;
+        let sender = namespace
+            .run(PacketSocket::sender)
+            .map_err(LinkError::from)?
+            .map_err(NodeNetworkError::Sender)?;
+        let (relays, remote_endpoints) = (Mutex::default(), Mutex::default());
         let mtu = AtomicU32::new(largest_mtu);
-        let network = Self { netlink, namespace, spec, largest_mtu, mtu, links, sender, relays, elsewhere };
+        let network =
+            Self { netlink, namespace, spec, largest_mtu, mtu, links, sender, relays, remote_endpoints };
         network.adopt_forwarding().await?;
         Ok(network)
     }
 
-    /// Deletes everything of ours in the namespace, instances' links included.
+    /// Deletes all of Dray's interfaces in the node's network namespace, including the tasks' veth pairs.
     pub async fn remove(&self) -> Result<(), LinkError> {
         for link in self.netlink.list().await? {
             if is_ours(&link.name) {
@@ -152,17 +152,16 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// What it was made from.
     pub fn spec(&self) -> &NodeSpec {
         &self.spec
     }
 
-    /// Largest packet between containers, in bytes.
+    /// The current overlay MTU in bytes.
     pub fn mtu(&self) -> u32 {
         self.mtu.load(Ordering::Relaxed)
     }
 
-    /// The namespace the network is in.
+    /// The node's network namespace.
     pub fn namespace(&self) -> &NetNs {
         &self.namespace
     }
@@ -187,83 +186,89 @@ impl NodeNetwork {
         self.links.tunnel
     }
 
-    /// The port of the bridge that frames of frozen instances are sent to.
-    pub(crate) fn hold_port(&self) -> u32 {
-        self.links.hold
+    /// Interface index of the bridge port that receives Ethernet frames addressed to frozen tasks.
+    pub(crate) fn buffer_port(&self) -> u32 {
+        self.links.buffer_port
     }
 
-    /// The link where frames sent to the hold port come out.
-    pub(crate) fn hold_tail(&self) -> u32 {
-        self.links.hold_tail
+    /// Index of the veth interface on which Ethernet frames for frozen tasks are captured for buffering.
+    pub(crate) fn buffer_peer(&self) -> u32 {
+        self.links.buffer_peer
     }
 
-    /// The link where frames come out that nobody takes.
-    pub(crate) fn ask_tail(&self) -> u32 {
-        self.links.ask_tail
+    /// Index of the veth interface on which Ethernet frames without a forwarding entry are captured.
+    pub(crate) fn miss_peer(&self) -> u32 {
+        self.links.miss_peer
     }
 }
 
-/// Settings of the kernel for the node's namespace. None is vital: a kernel that doesn't have one does without.
-fn settle(has_others: bool) {
-    separate_connections();
-    // Containers use IPv4 alone. Whoever sends a router's advertisement is heard by nobody.
-    set(&format!("net/ipv6/conf/{BRIDGE}/disable_ipv6"), "1");
-    // What is sent from port to port needn't pass the rules for IP, which takes time. Other bridges may count on them.
-    if !has_others {
+/// Sets the sysctls of the node's network namespace. None is essential, so those that the kernel lacks are
+/// skipped.
+fn apply_node_sysctls(has_other_bridges: bool) {
+    enable_per_netns_tcp_hash();
+    // Containers use only IPv4. Disabling IPv6 also makes the node ignore router advertisements from them.
+    set_sysctl(&format!("net/ipv6/conf/{BRIDGE}/disable_ipv6"), "1");
+    // Passing bridged frames through the IP rules costs time and isn't needed, but other bridges may rely on
+    // it.
+    if !has_other_bridges {
         for rules in ["iptables", "ip6tables", "arptables"] {
-            set(&format!("net/bridge/bridge-nf-call-{rules}"), "0");
+            set_sysctl(&format!("net/bridge/bridge-nf-call-{rules}"), "0");
         }
     }
 }
 
-/// Writes a setting of the calling thread's namespace (sysctl(8)).
-pub(crate) fn set(name: &str, value: &str) {
+/// Writes a sysctl in the calling thread's network namespace, ignoring errors.
+pub(crate) fn set_sysctl(name: &str, value: &str) {
     let _ = fs::write(format!("/proc/sys/{name}"), value);
 }
 
-/// Gives each network namespace that is made from here on a table of TCP connections of its own, unless somebody has chosen
-/// otherwise (`tcp_child_ehash_entries` in the kernel's ip-sysctl.rst, Linux 6.1). The machine's table grows with its memory, and
-/// whoever lists the connections of one namespace has the kernel go through all of it: 2 to 3 ms with 24 GiB, four times while
-/// a task is frozen.
-fn separate_connections() {
+/// Gives each new network namespace its own TCP connection hash table, unless the sysctl is already set
+/// (`tcp_child_ehash_entries` in the kernel's ip-sysctl.rst, Linux 6.1). The global table grows with the
+/// machine's memory, and listing one namespace's connections scans all of it. With 24 GiB that takes 2 to 3
+/// ms, and a migration does it four times while the task is frozen.
+fn enable_per_netns_tcp_hash() {
     let setting = "/proc/sys/net/ipv4/tcp_child_ehash_entries";
     if fs::read_to_string(setting).is_ok_and(|entries| entries.trim() == "0") {
-        // Without it moves take longer, and that is all.
-        let _ = fs::write(setting, CONNECTIONS);
+        // A failure only makes migrations slower.
+        let _ = fs::write(setting, TCP_EHASH_ENTRIES);
     }
 }
 
 fn is_ours(name: &str) -> bool {
-    let fixed = [BRIDGE, VOID, TUNNEL, ENCRYPTING, HOLD, HOLD_TAIL, ASK, ASK_TAIL];
+    let fixed = [BRIDGE, VOID_BRIDGE, TUNNEL, WIREGUARD_LINK, BUFFER_PORT, BUFFER_PEER, MISS_PORT, MISS_PEER];
     fixed.contains(&name) || name.starts_with(HOST_END_PREFIX) && name.len() == 15
 }
 
-/// Refuses ranges of which the machine sends a part elsewhere. A wider route may have them as its part: the cluster's ranges come
-/// before it.
-async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), NodeError> {
+/// Fails if an existing route lies within one of the cluster's IP ranges. Wider routes are fine, because the
+/// cluster's more specific routes take precedence.
+async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), NodeNetworkError> {
     for (route, link) in netlink.routes().await? {
         if let Some(range) = ranges.into_iter().find(|range| range.contains(&route)) {
             let links = netlink.list().await?;
             let link = links.into_iter().find(|found| found.index == link).map(|found| found.name);
-            return Err(NodeError::Taken { range, route, link: link.unwrap_or_default() });
+            return Err(NodeNetworkError::RangeConflict { range, route, link: link.unwrap_or_default() });
         }
     }
     Ok(())
 }
 
-/// The largest packet between containers that a node with this underlay address can take, in bytes.
-pub async fn overlay_mtu(underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, NodeError> {
-    largest_packet(&Netlink::open()?, underlay, is_encrypted).await
+/// Returns the largest overlay MTU that a node with this underlay address supports, in bytes.
+pub async fn overlay_mtu(underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, NodeNetworkError> {
+    max_overlay_mtu(&Netlink::open()?, underlay, is_encrypted).await
 }
 
-/// What the network between the nodes takes, less what is added to each packet.
-async fn largest_packet(netlink: &Netlink, underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, NodeError> {
-    let added = if is_encrypted { encryption::OVERHEAD_BYTES } else { 0 } + vxlan::OVERHEAD_BYTES;
+/// Returns the underlay MTU minus the encapsulation overhead.
+async fn max_overlay_mtu(
+    netlink: &Netlink,
+    underlay: Ipv4Addr,
+    is_encrypted: bool,
+) -> Result<u32, NodeNetworkError> {
+    let added = if is_encrypted { WIREGUARD_OVERHEAD_BYTES } else { 0 } + vxlan::OVERHEAD_BYTES;
     Ok(underlay_mtu(netlink, underlay).await? - added)
 }
 
-/// Packet size of the link with the underlay address.
-pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Result<u32, NodeError> {
+/// Returns the MTU of the network interface that has the node's underlay address.
+pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Result<u32, NodeNetworkError> {
     for link in netlink.list().await? {
         let addresses = netlink.addresses(&link).await?;
         if !addresses.iter().any(|address| address.addr() == underlay) {
@@ -271,43 +276,45 @@ pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Resul
         }
         let Link { name, mtu, .. } = link;
         return if mtu < UNDERLAY_MTU_MIN {
-            Err(NodeError::SmallUnderlay { link: name, mtu })
+            Err(NodeNetworkError::SmallUnderlay { link: name, mtu })
         } else {
             Ok(mtu)
         };
     }
-    Err(NodeError::NoUnderlay(underlay))
+    Err(NodeNetworkError::NoUnderlay(underlay))
 }
 
 async fn ensure_links(netlink: &Netlink, spec: &NodeSpec, mtu: u32) -> Result<NodeLinks, LinkError> {
-    let void = BridgeSpec { name: VOID, mac: None, addresses: Vec::new(), mtu, up: false };
+    let void = BridgeSpec { name: VOID_BRIDGE, mac: None, addresses: Vec::new(), mtu, up: false };
     let void = bridge::ensure_bridge(netlink, &void).await?;
     let mac = Some(Mac::of(spec.overlay.addr()));
     let addresses = vec![spec.overlay, Ipv4Net::new_assert(spec.resolver, 32)];
     let main = BridgeSpec { name: BRIDGE, mac, addresses, mtu, up: true };
     let main = bridge::ensure_bridge(netlink, &main).await?;
     let bridges = [main.index, void.index];
-    let (hold, hold_tail) = ensure_outlet(netlink, [HOLD, HOLD_TAIL], bridges, Role::Hold).await?;
-    let (_, ask_tail) = ensure_outlet(netlink, [ASK, ASK_TAIL], bridges, Role::Ask).await?;
+    let (hold, hold_tail) =
+        ensure_capture_port(netlink, [BUFFER_PORT, BUFFER_PEER], bridges, PortRole::Buffer).await?;
+    let (_, ask_tail) = ensure_capture_port(netlink, [MISS_PORT, MISS_PEER], bridges, PortRole::Miss).await?;
     let tunnel = TunnelSpec { vni: spec.vni, port: spec.port, local: spec.underlay, mtu };
     let tunnel = vxlan::ensure_tunnel(netlink, &tunnel, main.index).await?;
     Ok(NodeLinks {
         bridge: main.index,
         void: void.index,
         tunnel: tunnel.index,
-        hold: hold.index,
-        hold_tail: hold_tail.index,
-        ask_tail: ask_tail.index,
+        buffer_port: hold.index,
+        buffer_peer: hold_tail.index,
+        miss_peer: ask_tail.index,
     })
 }
 
-/// A port of the bridge whose frames go to sockets of ours. It is one end of a veth pair; the other, its tail, is up, for capturing,
-/// but a port of the void, so that nobody answers what comes out of it.
-async fn ensure_outlet(
+/// Ensures a bridge port whose frames Dray captures with packet sockets. The port is one end of a veth pair.
+/// Its peer is up, for capturing, but attached to `dray-void`, so that the node's network stack doesn't
+/// respond to the frames.
+async fn ensure_capture_port(
     netlink: &Netlink,
     [port, tail]: [&str; 2],
     [bridge, void]: [u32; 2],
-    role: Role,
+    role: PortRole,
 ) -> Result<(Link, Link), LinkError> {
     if netlink.find(port).await?.is_none() {
         netlink.create(port, LinkVeth::new(port, tail).build()).await?;
@@ -321,3 +328,22 @@ async fn ensure_outlet(
     }
     Ok((port, tail))
 }
+
+/// Name of the WireGuard interface.
+pub(crate) const WIREGUARD_LINK: &str = "dray-wg";
+
+/// Bytes that WireGuard adds to a packet, as assumed by its own default MTU.
+pub(crate) const WIREGUARD_OVERHEAD_BYTES: u32 = 80;
+
+/// The bridge port that receives Ethernet frames whose destination has no forwarding entry.
+pub const MISS_PORT: &str = "dray-ask";
+
+/// The veth peer of [`MISS_PORT`], on which the agent captures Ethernet frames whose destination has no
+/// forwarding entry.
+pub const MISS_PEER: &str = "dray-asked";
+
+/// The bridge port that receives Ethernet frames addressed to frozen tasks, so that they can be buffered.
+pub const BUFFER_PORT: &str = "dray-hold";
+
+/// The veth peer of [`BUFFER_PORT`], on which the agent captures Ethernet frames addressed to frozen tasks.
+pub const BUFFER_PEER: &str = "dray-held";

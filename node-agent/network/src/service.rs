@@ -1,15 +1,15 @@
-//! Service addresses: one address for all tasks of a workload that are ready.
+//! Service IPs: one virtual address for all ready tasks of a workload.
 //!
-//! The task is chosen when a program *connects*: a small BPF program of the containers' cgroup replaces the service's address by the
-//! task's. From then on the socket holds the task's own address. So nothing is translated packet by packet, and there is nothing that
-//! a move could lose.
+//! The backend task is chosen at *connect* time: a small BPF program attached to the containers' cgroup
+//! replaces the service IP with the task's address. From then on the socket holds the task's own address, so
+//! there is no per-packet NAT and no state that a migration could lose.
 //!
 //! ```text
-//!   connect(10.89.0.5:80) --program--> connect(10.88.0.17:80)
-//!   sendto(10.89.0.5:53)  --program--> sendto(10.88.0.17:53), and back: recvfrom() says 10.89.0.5:53
+//!   connect(10.89.0.5:80) --BPF--> connect(10.88.0.17:80)
+//!   sendto(10.89.0.5:53)  --BPF--> sendto(10.88.0.17:53), and recvfrom() reports 10.89.0.5:53
 //! ```
 //!
-//! The programs stay when the agent ends, with what they know. The next agent replaces them.
+//! The BPF programs and their maps outlive the agent. The next agent replaces them.
 
 mod program;
 
@@ -22,154 +22,163 @@ use std::path::Path;
 
 use ipnet::Ipv4Net;
 
-use crate::sys::bpf::{self, Kind, Map};
-use program::{Chooser, HOOKS};
+use dray_linux::bpf::{self, Kind, Map};
+use program::{HOOKS, ProgramGenerator};
 
-/// Most service addresses and most tasks behind them.
+/// Capacities of the BPF maps for service IPs and for their backends.
 const SERVICES_MAX: u32 = 1 << 16;
-const TASKS_MAX: u32 = 1 << 20;
-/// How many sockets may wait for answers of a service that they sent datagrams to. What is forgotten of the others is only by which
-/// address they asked.
-const ASKED_MAX: u32 = 1 << 16;
+const BACKENDS_MAX: u32 = 1 << 20;
+/// Capacity of the LRU map that translates the source of UDP replies back to the service IP. An evicted
+/// socket loses only that translation.
+const REVERSE_NAT_MAX: u32 = 1 << 16;
 
-/// How many groups the clients of a sticky service form, for each of its tasks.
-const GROUPS_PER_TASK: usize = 16;
+/// Number of client hash buckets per backend task for a service IP with session affinity.
+const BUCKETS_PER_TASK: usize = 16;
 
-/// Whom a service address stands for.
+/// The backends of a service IP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
-    /// The tasks that are ready. Without one, connections are refused.
+    /// The ready tasks behind the service IP. If there are none, connections are refused.
     pub tasks: Vec<Ipv4Addr>,
-    /// Whether a client gets the same task each time, as long as that one is ready.
+    /// Session affinity: whether a client always gets the same task while that task is ready.
     pub sticky: bool,
 }
 
-/// Service addresses can't be used.
+/// A BPF operation for service IPs failed.
 #[derive(Debug, thiserror::Error)]
-#[error("{operation} for service addresses")]
+#[error("failed to {operation} for service IPs")]
 pub struct ServiceError {
     operation: &'static str,
     #[source]
     cause: io::Error,
 }
 
-/// The service addresses that this node's containers can connect to.
+/// The service IPs that this node's containers can connect to, backed by BPF maps.
 #[derive(Debug)]
-pub struct Services {
+pub struct ServiceTable {
     maps: Maps,
-    known: BTreeMap<Ipv4Addr, Known>,
+    installed: BTreeMap<Ipv4Addr, InstalledService>,
 }
 
-/// What the programs look things up in.
+/// The BPF maps with which the BPF programs translate service IPs to task addresses.
 #[derive(Debug)]
 struct Maps {
-    /// By service address: how many places there are, their generation, and whether it is sticky.
+    /// Maps a service IP to its backend count, generation and session affinity flag.
     services: Map,
-    /// By service address, generation and place: a task.
-    places: Map,
-    /// By socket, and task and port that it sent to: the service that it asked.
-    asked: Map,
+    /// Maps (service IP, generation, backend index) to a task address.
+    backends: Map,
+    /// Maps (socket cookie, task address, port) to the service IP that the socket originally addressed.
+    reverse_nat: Map,
 }
 
 #[derive(Debug)]
-struct Known {
+struct InstalledService {
     service: Service,
     generation: u32,
-    places: u32,
+    backend_count: u32,
 }
 
-impl Services {
-    /// Makes a table that nobody uses yet.
-    pub fn new() -> Result<Services, ServiceError> {
+impl ServiceTable {
+    /// Creates an empty service table that isn't attached to any cgroup yet.
+    pub fn new() -> Result<ServiceTable, ServiceError> {
         let make = || {
             Ok(Maps {
                 services: Map::new(Kind::Hash, 4, 12, SERVICES_MAX)?,
-                places: Map::new(Kind::Hash, 12, 4, TASKS_MAX)?,
-                asked: Map::new(Kind::Recent, 16, 4, ASKED_MAX)?,
+                backends: Map::new(Kind::Hash, 12, 4, BACKENDS_MAX)?,
+                reverse_nat: Map::new(Kind::LruHash, 16, 4, REVERSE_NAT_MAX)?,
             })
         };
-        let maps = make().map_err(|cause| ServiceError { operation: "make a BPF map", cause })?;
-        Ok(Services { maps, known: BTreeMap::new() })
+        let maps = make().map_err(|cause| ServiceError { operation: "create a BPF map", cause })?;
+        Ok(ServiceTable { maps, installed: BTreeMap::new() })
     }
 
-    /// Has the sockets of a cgroup (version 2), and of all below it, use this table instead of any earlier one. `range` is that of all
-    /// service addresses. DNS queries to 127.0.0.11 go to `resolver`.
+    /// Attaches the BPF programs to a cgroup v2 and its descendants, replacing any earlier ones. `range` is
+    /// the service IP range. DNS queries to 127.0.0.11 are redirected to `resolver`.
     pub fn attach(&self, cgroup: &Path, range: Ipv4Net, resolver: Ipv4Addr) -> Result<(), ServiceError> {
         let attach = || {
             let cgroup = File::open(cgroup)?;
-            let chooser =
-                Chooser::new(range, resolver, [&self.maps.services, &self.maps.places, &self.maps.asked]);
+            let chooser = ProgramGenerator::new(
+                range,
+                resolver,
+                [&self.maps.services, &self.maps.backends, &self.maps.reverse_nat],
+            );
             for hook in HOOKS {
-                let program = bpf::load(&chooser.program(hook), hook.number())?;
-                bpf::attach(program.as_fd(), cgroup.as_fd(), hook.number())?;
+                bpf::attach_socket_address_program(
+                    cgroup.as_fd(),
+                    &chooser.program(hook),
+                    hook.attach_type(),
+                )?;
             }
             Ok(())
         };
         attach().map_err(|cause| ServiceError { operation: "load a BPF program", cause })
     }
 
-    /// Says whom each service address stands for from now on. Connections that exist stay as they are.
+    /// Replaces all service IPs and their backends. Existing connections are unaffected.
     pub fn replace(&mut self, wanted: &BTreeMap<Ipv4Addr, Service>) -> Result<(), ServiceError> {
-        let failed = |cause| ServiceError { operation: "write a BPF map", cause };
+        let failed = |cause| ServiceError { operation: "update a BPF map", cause };
         let gone: Vec<Ipv4Addr> =
-            self.known.keys().filter(|address| !wanted.contains_key(address)).copied().collect();
-        gone.into_iter().try_for_each(|address| self.forget(address)).map_err(failed)?;
+            self.installed.keys().filter(|address| !wanted.contains_key(address)).copied().collect();
+        gone.into_iter().try_for_each(|address| self.remove(address)).map_err(failed)?;
         for (address, service) in wanted {
-            if self.known.get(address).is_none_or(|known| known.service != *service) {
+            if self.installed.get(address).is_none_or(|known| known.service != *service) {
                 self.put(*address, service).map_err(failed)?;
             }
         }
         Ok(())
     }
 
-    /// First the new places, then the entry that leads to them, so that there is always somebody to connect to.
+    /// Installs a service IP in the BPF maps. Writes its backends before the service entry that refers to
+    /// them, so that a lookup always finds a backend.
     fn put(&mut self, address: Ipv4Addr, service: &Service) -> io::Result<()> {
-        let places = places(service);
+        let places = backend_table(service);
         let count = u32::try_from(places.len()).map_err(io::Error::other)?;
-        let generation = self.known.get(&address).map_or(0, |known| known.generation.wrapping_add(1));
-        let key = number(address);
+        let generation = self.installed.get(&address).map_or(0, |known| known.generation.wrapping_add(1));
+        let key = raw_address(address);
         for (place, task) in (0..count).zip(&places) {
-            self.maps.places.set(&[key, generation, place], &[number(*task)])?;
+            self.maps.backends.set(&[key, generation, place], &[raw_address(*task)])?;
         }
         self.maps.services.set(&[key], &[count, generation, u32::from(service.sticky)])?;
-        let known = Known { service: service.clone(), generation, places: count };
-        match self.known.insert(address, known) {
-            Some(old) => self.forget_places(address, &old),
+        let known = InstalledService { service: service.clone(), generation, backend_count: count };
+        match self.installed.insert(address, known) {
+            Some(old) => self.remove_backends(address, &old),
             None => Ok(()),
         }
     }
 
-    fn forget(&mut self, address: Ipv4Addr) -> io::Result<()> {
-        self.maps.services.remove(&[number(address)])?;
-        match self.known.remove(&address) {
-            Some(old) => self.forget_places(address, &old),
+    fn remove(&mut self, address: Ipv4Addr) -> io::Result<()> {
+        self.maps.services.remove(&[raw_address(address)])?;
+        match self.installed.remove(&address) {
+            Some(old) => self.remove_backends(address, &old),
             None => Ok(()),
         }
     }
 
-    fn forget_places(&self, address: Ipv4Addr, known: &Known) -> io::Result<()> {
-        let mut places = 0..known.places;
-        places.try_for_each(|place| self.maps.places.remove(&[number(address), known.generation, place]))
+    fn remove_backends(&self, address: Ipv4Addr, known: &InstalledService) -> io::Result<()> {
+        let mut places = 0..known.backend_count;
+        places
+            .try_for_each(|place| self.maps.backends.remove(&[raw_address(address), known.generation, place]))
     }
 }
 
-/// An address as it is in memory, and as the programs read it.
-fn number(address: Ipv4Addr) -> u32 {
+/// Converts an address to the network-byte-order `u32` that the BPF programs read.
+fn raw_address(address: Ipv4Addr) -> u32 {
     u32::from_ne_bytes(address.octets())
 }
 
-/// The tasks that the programs choose from, by place. For a sticky service each place is a group of clients. A group keeps its task
-/// when others come and go: it belongs to the task that has the highest number of all for it (rendezvous hashing).
-pub(crate) fn places(service: &Service) -> Vec<Ipv4Addr> {
+/// Returns the backend table that connections are distributed over. With session affinity, each entry is a
+/// hash bucket of clients, assigned to the task with the highest hash for that bucket (rendezvous hashing). A
+/// bucket thus keeps its task when other tasks are removed.
+pub(crate) fn backend_table(service: &Service) -> Vec<Ipv4Addr> {
     if !service.sticky {
         return service.tasks.clone();
     }
-    let groups = (service.tasks.len() * GROUPS_PER_TASK).next_power_of_two().max(256);
+    let groups = (service.tasks.len() * BUCKETS_PER_TASK).next_power_of_two().max(256);
     let of_group = |group: usize| service.tasks.iter().max_by_key(|task| mix(group as u64, **task)).copied();
     (0..groups).filter_map(of_group).collect()
 }
 
-/// A number that is the same on all nodes and looks like chance (the finalizer of MurmurHash3).
+/// Hashes a session affinity bucket and a backend task identically on all nodes (the MurmurHash3 finalizer).
 fn mix(group: u64, task: Ipv4Addr) -> u64 {
     let mut number = group << 32 | u64::from(u32::from(task));
     for factor in [0xff51_afd7_ed55_8ccd_u64, 0xc4ce_b9fe_1a85_ec53] {
@@ -183,14 +192,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_of_clients_keeps_its_task_when_another_one_goes() {
+    fn affinity_survives_removal_of_another_task() {
         let task = |number| Ipv4Addr::new(10, 88, 0, number);
-        let of =
-            |tasks: &[u8]| places(&Service { tasks: tasks.iter().map(|n| task(*n)).collect(), sticky: true });
+        let of = |tasks: &[u8]| {
+            backend_table(&Service { tasks: tasks.iter().map(|n| task(*n)).collect(), sticky: true })
+        };
         let (before, after) = (of(&[1, 2, 3, 4]), of(&[1, 2, 4]));
         assert_eq!((before.len(), after.len()), (256, 256));
         let moved = before.iter().zip(&after).filter(|(before, after)| before != after);
-        assert!(moved.clone().all(|(before, _)| *before == task(3)), "only its own clients go to others");
-        assert!((40..90).contains(&moved.count()), "it had about a quarter of them");
+        assert!(
+            moved.clone().all(|(before, _)| *before == task(3)),
+            "only the removed task's buckets may be reassigned"
+        );
+        assert!(
+            (40..90).contains(&moved.count()),
+            "the removed task should own about a quarter of the buckets"
+        );
     }
 }

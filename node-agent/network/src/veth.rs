@@ -1,8 +1,9 @@
-//! The veth pair that connects an instance: its host end on the node, `eth0` in the container's namespace.
+//! The veth pair that connects a task instance to the network: its host end on the node, `eth0` in the
+//! container's namespace.
 //!
-//! A host end is named after its instance, carries the instance's id as its alias, and is made *shielded*:
-//! nothing reaches a new namespace until [`crate::shield`] says so. The container's network namespace
-//! belongs to the container's user namespace; root on the node has all capabilities there.
+//! A host end is named after its instance, has the instance id as its alias, and is created *blocked*:
+//! nothing reaches a new namespace until [`crate::ingress_block`] unblocks it. The container's network namespace is
+//! owned by the container's user namespace, in which the node's root has all capabilities.
 
 use std::net::Ipv4Addr;
 
@@ -11,88 +12,80 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkUnspec, LinkVeth};
 
 use crate::address::{HOST_END_PREFIX, Mac, host_end_name};
+use crate::ingress_block::IngressBlock;
 use crate::netlink::{Link, LinkError, Netlink, by_index};
 use crate::netns::NetNs;
-use crate::node::{NodeNetwork, set};
-use crate::shield::Shield;
+use crate::node::{NodeNetwork, set_sysctl};
 
-/// Name of the link inside the container.
+/// Name of the network interface inside the container.
 pub const CONTAINER_END: &str = "eth0";
 
-/// What connects one instance.
+/// The desired state of a task's veth pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VethSpec<'a> {
-    /// The instance's id, `<task>@<epoch>`.
+    /// The ID of the task instance that owns the veth pair: `<task>@<fencing epoch>`, such as `redis-0@3`.
     pub instance: &'a str,
-    /// The task's address; its prefix is the cluster's.
+    /// The task's IP address. It gets the prefix length of the cluster's range.
     pub address: Ipv4Addr,
 }
 
-/// A host end found on the node.
+/// The host end of a veth pair found on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostEnd {
-    /// The link's name.
     pub link: String,
-    /// The instance it belongs to; `None` if its maker died between making and naming it.
+    /// The task instance that owns the veth pair, or `None` if the agent died between creating the interface
+    /// and recording the owner in its alias.
     pub instance: Option<String>,
-    /// Whether packets pass.
-    pub shield: Shield,
+    pub ingress_block: IngressBlock,
 }
 
-/// Why an instance could not be connected.
+/// An error while setting up a task's veth pair.
 #[derive(Debug, thiserror::Error)]
 pub enum VethError {
-    /// The name that follows from the instance's id belongs to another instance.
+    /// The veth interface name derived from the task instance's ID is in use by another instance.
     #[error("link {link} belongs to instance {owner}, not to {instance}")]
-    Taken {
-        /// The link.
-        link: String,
-        /// Who has it.
-        owner: String,
-        /// Who wants it.
-        instance: String,
-    },
-    /// A link could not be made as wanted.
+    NameConflict { link: String, owner: String, instance: String },
+    /// A network interface could not be created or configured.
     #[error(transparent)]
     Link(#[from] LinkError),
 }
 
-/// What to do about an instance's pair.
+/// One change to a task's veth pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PairStep {
-    /// Delete a host end whose other end is not in the instance's namespace.
+    /// Delete a veth pair whose container end is not in the task's network namespace.
     Delete,
-    /// Make the pair.
     Create,
-    /// Write the instance's id on the host end.
-    Name,
+    /// Set the interface alias of the veth's host end to the task instance's ID.
+    SetAlias,
 }
 
-/// Lists what to do about a pair of this instance. Pure.
+/// Lists the changes that bring a task's veth pair to its desired state, without applying them.
 fn plan_pair(
     spec: &VethSpec<'_>,
     host: Option<&Link>,
     container: Option<&Link>,
 ) -> Result<Vec<PairStep>, VethError> {
-    let Some(link) = host else { return Ok(vec![PairStep::Create, PairStep::Name]) };
+    let Some(link) = host else { return Ok(vec![PairStep::Create, PairStep::SetAlias]) };
     match link.alias.as_deref() {
-        Some(owner) if owner != spec.instance => Err(VethError::Taken {
+        Some(owner) if owner != spec.instance => Err(VethError::NameConflict {
             link: link.name.clone(),
             owner: owner.to_owned(),
             instance: spec.instance.to_owned(),
         }),
-        _ if container.is_none() => Ok(vec![PairStep::Delete, PairStep::Create, PairStep::Name]),
-        None => Ok(vec![PairStep::Name]),
+        _ if container.is_none() => Ok(vec![PairStep::Delete, PairStep::Create, PairStep::SetAlias]),
+        None => Ok(vec![PairStep::SetAlias]),
         Some(_) => Ok(Vec::new()),
     }
 }
 
 impl NodeNetwork {
-    /// Connects an instance whose network namespace is `container`, with its address, MAC and default route
-    /// set and its links up. A new pair starts shielded; an existing one keeps its shield as it is.
+    /// Connects the network namespace `container` to the node, sets its address, MAC and default route, and
+    /// brings its interfaces up. A new veth pair starts with its traffic blocked; an existing one stays
+    /// blocked or unblocked.
     pub async fn ensure_veth(&self, spec: &VethSpec<'_>, container: &NetNs) -> Result<(), VethError> {
         let name = host_end_name(spec.instance);
-        container.run(settle_inside).map_err(LinkError::from)?;
+        container.run(apply_container_sysctls).map_err(LinkError::from)?;
         let inside = Netlink::open_in(container)?;
         let host = self.netlink().find(&name).await?;
         for step in plan_pair(spec, host.as_ref(), inside.find(CONTAINER_END).await?.as_ref())? {
@@ -102,17 +95,18 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// Disconnects an instance; says whether it was connected.
+    /// Deletes a task instance's veth pair. Returns whether it existed.
     pub async fn delete_veth(&self, instance: &str) -> Result<bool, LinkError> {
         self.netlink().delete(&host_end_name(instance)).await
     }
 
-    /// Deletes a host end that was found, also one without an instance; says whether it was there.
+    /// Deletes a veth pair by its host end, even if no task is recorded as its owner. Returns whether it
+    /// existed.
     pub async fn delete_host_end(&self, end: &HostEnd) -> Result<bool, LinkError> {
         self.netlink().delete(&end.link).await
     }
 
-    /// All host ends on this node, for finding those whose instance is gone.
+    /// Lists all veth host ends on this node, so that the caller can find orphaned ones.
     pub async fn host_ends(&self) -> Result<Vec<HostEnd>, LinkError> {
         let links = self.netlink().list().await?;
         let ours = links.into_iter().filter(|link| link.name.starts_with(HOST_END_PREFIX));
@@ -121,8 +115,8 @@ impl NodeNetwork {
     }
 
     fn host_end(&self, link: Link) -> HostEnd {
-        let shield = Shield::of(&link, self.bridge());
-        HostEnd { link: link.name, instance: link.alias, shield }
+        let ingress_block = IngressBlock::of(&link, self.bridge());
+        HostEnd { link: link.name, instance: link.alias, ingress_block }
     }
 
     async fn apply_pair_step(
@@ -135,16 +129,16 @@ impl NodeNetwork {
         match step {
             PairStep::Delete => self.netlink().delete(name).await.map(drop),
             PairStep::Create => self.create_pair(spec, container, name).await,
-            PairStep::Name => {
+            PairStep::SetAlias => {
                 let link = self.netlink().get(name).await?;
                 let message = by_index(link.index).alias(spec.instance).build();
-                self.netlink().change("name the instance of", name, message).await
+                self.netlink().change("set the alias of", name, message).await
             }
         }
     }
 
-    /// One message makes both ends, the container's in its namespace and the host's in the void, so that
-    /// there is no moment when either is somewhere else.
+    /// Creates both ends of a veth pair in one netlink request, the container end in its namespace and the
+    /// host end on the always-down bridge `dray-void`, so that neither is ever attached elsewhere.
     async fn create_pair(&self, spec: &VethSpec<'_>, container: &NetNs, name: &str) -> Result<(), LinkError> {
         let inner = LinkUnspec::new_with_name(CONTAINER_END)
             .address(Mac::of(spec.address).0.to_vec())
@@ -171,14 +165,14 @@ impl NodeNetwork {
     }
 }
 
-/// Settings of a new container's namespace.
-fn settle_inside() {
-    // As `dray0`: no IPv6 on the link that is made next. Loopback has it.
-    set("net/ipv6/conf/default/disable_ipv6", "1");
-    // Every user may listen on every port: nobody else is there whom this could harm.
-    set("net/ipv4/ip_unprivileged_port_start", "0");
+/// Sets the sysctls of a new container's network namespace.
+fn apply_container_sysctls() {
+    // As on `dray0`, disable IPv6 on the link that is created next. Loopback keeps it.
+    set_sysctl("net/ipv6/conf/default/disable_ipv6", "1");
+    // Let any user bind any port: the namespace isn't shared with anyone this could harm.
+    set_sysctl("net/ipv4/ip_unprivileged_port_start", "0");
     // CRIU can't save MPTCP sockets. Go's listeners try MPTCP first since 1.24, and fall back to TCP if it is off.
-    set("net/mptcp/enabled", "0");
+    set_sysctl("net/mptcp/enabled", "0");
 }
 
 #[cfg(test)]
@@ -199,17 +193,17 @@ mod tests {
     }
 
     #[test]
-    fn plans() {
+    fn plans_veth_changes() {
         let spec = VethSpec { instance: "redis-0@3", address: Ipv4Addr::new(10, 88, 1, 1) };
         let check = |host: Option<Link>, container: Option<Link>, want: &[PairStep]| {
             assert_eq!(plan_pair(&spec, host.as_ref(), container.as_ref()).unwrap(), want);
         };
-        use PairStep::{Create, Delete, Name};
-        check(None, None, &[Create, Name]);
+        use PairStep::{Create, Delete, SetAlias};
+        check(None, None, &[Create, SetAlias]);
         check(Some(link(Some("redis-0@3"))), Some(link(None)), &[]);
-        check(Some(link(None)), Some(link(None)), &[Name]);
-        check(Some(link(Some("redis-0@3"))), None, &[Delete, Create, Name]);
-        check(Some(link(None)), None, &[Delete, Create, Name]);
+        check(Some(link(None)), Some(link(None)), &[SetAlias]);
+        check(Some(link(Some("redis-0@3"))), None, &[Delete, Create, SetAlias]);
+        check(Some(link(None)), None, &[Delete, Create, SetAlias]);
         let taken = plan_pair(&spec, Some(&link(Some("web-7@1"))), None).unwrap_err();
         assert!(taken.to_string().ends_with("belongs to instance web-7@1, not to redis-0@3"), "{taken}");
     }

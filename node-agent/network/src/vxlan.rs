@@ -1,50 +1,48 @@
-//! The VXLAN device `dray-vx` that carries frames between nodes. It learns nothing; [`crate::forwarding`]
-//! programs it.
+//! The VXLAN device `dray-vx`, which carries Ethernet frames between nodes. MAC learning is disabled;
+//! [`crate::forwarding`] programs its FDB.
 
 use std::net::Ipv4Addr;
 
 use rtnetlink::LinkVxlan;
 
-use crate::bridge::{self, Role};
-use crate::netlink::{Link, LinkError, Netlink, Tunnel, by_index};
+use crate::bridge::{self, PortRole};
+use crate::netlink::{Link, LinkError, Netlink, VxlanSettings, by_index};
 
-/// Name of the tunnel device.
+/// Name of the VXLAN device.
 pub const TUNNEL: &str = "dray-vx";
 
 /// Bytes that VXLAN over IPv4 adds to a packet: Ethernet 14, IP 20, UDP 8, VXLAN 8.
 pub const OVERHEAD_BYTES: u32 = 50;
 
-/// What the tunnel should be.
+/// The desired state of the VXLAN device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TunnelSpec {
-    /// Network identifier, the same on all nodes of a cluster.
+    /// VXLAN network identifier, the same on all nodes of a cluster.
     pub vni: u32,
-    /// UDP port, the same on all nodes of a cluster.
+    /// VXLAN's UDP port, the same on all nodes of a cluster.
     pub port: u16,
     /// This node's address on the network between the nodes.
     pub local: Ipv4Addr,
-    /// Largest packet it carries, in bytes: the underlay's less [`OVERHEAD_BYTES`].
+    /// MTU in bytes: the underlay MTU minus [`OVERHEAD_BYTES`].
     pub mtu: u32,
 }
 
-/// One change to the tunnel.
+/// One configuration change to the VXLAN device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TunnelStep {
-    /// Delete it, because it was made with other settings.
+    /// Delete the VXLAN device, because settings that can't be changed after creation differ from the desired
+    /// ones.
     Delete,
-    /// Make it.
     Create,
-    /// Give it its packet size.
     SetMtu,
-    /// Make it a port of the bridge.
+    /// Attach the VXLAN device to the node's container bridge.
     Attach,
-    /// Bring it up.
     Up,
 }
 
-/// Lists what to change so that the tunnel is as wanted. Pure.
+/// Lists the changes that bring the VXLAN device to its desired state, without applying them.
 pub fn plan_tunnel(want: &TunnelSpec, have: Option<&Link>, bridge: u32) -> Vec<TunnelStep> {
-    let settings = Tunnel { vni: want.vni, port: want.port, local: Some(want.local), learning: false };
+    let settings = VxlanSettings { vni: want.vni, port: want.port, local: Some(want.local), learning: false };
     let fresh = [TunnelStep::Create, TunnelStep::SetMtu, TunnelStep::Attach, TunnelStep::Up];
     let Some(link) = have else { return fresh.to_vec() };
     if link.tunnel != Some(settings) {
@@ -58,14 +56,14 @@ pub fn plan_tunnel(want: &TunnelSpec, have: Option<&Link>, bridge: u32) -> Vec<T
     needed.into_iter().filter_map(|(needed, step)| needed.then_some(step)).collect()
 }
 
-/// Makes the tunnel as wanted, a port of the bridge with this index, and returns it.
+/// Creates or updates the VXLAN device to match `want`, attaches it to `bridge`, and returns its link.
 pub async fn ensure_tunnel(netlink: &Netlink, want: &TunnelSpec, bridge: u32) -> Result<Link, LinkError> {
     let have = netlink.find(TUNNEL).await?;
     for step in plan_tunnel(want, have.as_ref(), bridge) {
         apply_tunnel_step(netlink, want, bridge, step).await?;
     }
     let link = netlink.get(TUNNEL).await?;
-    bridge::set_port(netlink, &link, Role::Tunnel).await?;
+    bridge::set_port(netlink, &link, PortRole::Tunnel).await?;
     Ok(link)
 }
 
@@ -95,9 +93,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plans() {
+    fn plans_tunnel_changes() {
         let want = TunnelSpec { vni: 88, port: 4789, local: Ipv4Addr::new(10, 77, 0, 11), mtu: 1450 };
-        let tunnel = Tunnel { vni: 88, port: 4789, local: Some(want.local), learning: false };
+        let tunnel = VxlanSettings { vni: 88, port: 4789, local: Some(want.local), learning: false };
         let link = Link {
             index: 7,
             name: TUNNEL.to_owned(),
@@ -118,10 +116,10 @@ mod tests {
         check(Some(&Link { up: false, mtu: 1500, ..link.clone() }), &[SetMtu, Up]);
         let again = [Delete, Create, SetMtu, Attach, Up];
         for other in [
-            Tunnel { vni: 89, ..tunnel },
-            Tunnel { port: 8472, ..tunnel },
-            Tunnel { local: None, ..tunnel },
-            Tunnel { learning: true, ..tunnel },
+            VxlanSettings { vni: 89, ..tunnel },
+            VxlanSettings { port: 8472, ..tunnel },
+            VxlanSettings { local: None, ..tunnel },
+            VxlanSettings { learning: true, ..tunnel },
         ] {
             check(Some(&Link { tunnel: Some(other), ..link.clone() }), &again);
         }

@@ -1,109 +1,110 @@
-//! Requests to one registry: where they go, what they show, and their repetition.
+//! The HTTP client for one container image registry: URLs, authentication and retries.
 
+use crate::http::{RESPONSE_TIMEOUT, body, check_status, with_timeout};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use container_image::MAX_DOCUMENT_BYTES;
 use reqwest::{Method, Proxy, RequestBuilder, Response, StatusCode, Url};
 
 use crate::error::RegistryError;
-use crate::login::{Challenge, Login, Proof};
+use crate::login::{AuthChallenge, Login, RequestAuth};
 use crate::{redirect, retry, tls};
 
-/// What references call Docker Hub. Its registry and its search have other hosts.
+/// Docker Hub's host name in image references. Its registry and search APIs are served by other hosts.
 pub(crate) const DOCKER_HUB: &str = "docker.io";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a registry may take to begin an answer. A mirror may first have to ask another registry.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a registry may be silent in the middle of an answer.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How to reach a registry.
+/// Connection settings for a container image registry.
 #[derive(Clone, Default)]
-pub struct Settings {
-    /// `host` or `host:port`.
+pub struct RegistrySettings {
+    /// The registry's address: `host` or `host:port`.
     pub host: String,
-    /// Shown only if the registry asks for it.
+    /// Credentials, sent only if the registry requests authentication.
     pub login: Option<Login>,
-    /// Certificates that are trusted beside those of the machine, in PEM.
+    /// PEM certificates to trust in addition to the system's CAs.
     pub authorities_pem: String,
-    /// Whether to speak HTTP instead of HTTPS.
+    /// Whether to use HTTP instead of HTTPS.
     pub plain_http: bool,
-    /// The URL of an HTTP proxy. If it is empty, `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` count.
+    /// URL of an HTTP proxy. If empty, `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` apply.
     pub proxy: String,
 }
 
-/// A function that tells the user why something takes longer.
-pub type Notify = Arc<dyn Fn(String) + Send + Sync>;
+/// A callback that notifies the user of a delay, such as a retry.
+pub type RetryNotifier = Arc<dyn Fn(String) + Send + Sync>;
 
-/// One registry.
-pub struct Registry {
-    settings: Settings,
+/// A client for one OCI registry.
+pub struct RegistryClient {
+    settings: RegistrySettings,
     http: reqwest::Client,
     base: Url,
-    /// What tokens are asked for.
+    /// The scope requested for the registry's bearer tokens, such as `repository:library/redis:pull`.
     scope: String,
-    proof: Mutex<Proof>,
-    notify: Notify,
+    auth: Mutex<RequestAuth>,
+    notify: RetryNotifier,
 }
 
-/// The images of one name in a registry.
+/// A client for one repository in a container image registry.
 pub struct Repository {
-    pub(crate) registry: Registry,
+    pub(crate) registry: RegistryClient,
     name: String,
 }
 
-impl Registry {
-    /// Checks the settings. The first request makes a connection.
-    pub fn new(settings: Settings, notify: Notify) -> Result<Registry, RegistryError> {
+impl RegistryClient {
+    /// Validates the settings and creates a registry client. Doesn't connect until the first request.
+    pub fn new(settings: RegistrySettings, notify: RetryNotifier) -> Result<RegistryClient, RegistryError> {
         let scheme = if settings.plain_http { "http" } else { "https" };
         let host = if settings.host == DOCKER_HUB { "registry-1.docker.io" } else { &settings.host };
         let base = Url::parse(&format!("{scheme}://{host}/v2/"));
-        let base = base.map_err(|error| RegistryError::Settings(format!("{host:?} is no host: {error}")))?;
-        // Keys for signatures are found by the host as it is written, so `:0443` must not be another way to the same registry.
+        let base = base
+            .map_err(|error| RegistryError::Settings(format!("invalid registry host {host:?}: {error}")))?;
+        // Signature keys are looked up by the literal host, so an alias such as `:0443` must not reach the
+        // same registry.
         let with_port = format!(
             "{}:{}",
             base.host_str().unwrap_or_default(),
             base.port_or_known_default().unwrap_or_default()
         );
         if host != base.authority() && host != with_port {
-            return Err(RegistryError::Settings(format!("write {host} as {}", base.authority())));
+            return Err(RegistryError::Settings(format!(
+                "registry host {host} must be written as {}",
+                base.authority()
+            )));
         }
         let mut http = reqwest::Client::builder()
             .user_agent(concat!("dray/", env!("CARGO_PKG_VERSION")))
             .tls_backend_preconfigured(tls::config(&settings.authorities_pem)?)
-            // This also holds for token servers and redirections.
+            // Also applies to token servers and redirects.
             .https_only(!settings.plain_http)
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
         if !settings.proxy.is_empty() {
-            let unusable = |_| RegistryError::Settings("write the proxy as http://HOST:PORT".into());
+            let unusable = |_| RegistryError::Settings("invalid proxy URL: expected http://HOST:PORT".into());
             http = http.proxy(Proxy::all(&settings.proxy).map_err(unusable)?);
         }
-        let (scope, proof) = (String::new(), Mutex::new(Proof::Nothing));
-        Ok(Registry { settings, http: http.build()?, base, scope, proof, notify })
+        let (scope, auth) = (String::new(), Mutex::new(RequestAuth::Anonymous));
+        Ok(RegistryClient { settings, http: http.build()?, base, scope, auth, notify })
     }
 
-    /// A repository to pull from, such as `library/redis`.
-    pub fn reading(self, name: &str) -> Repository {
+    /// Returns a client with pull access to a repository, such as `library/redis`.
+    pub fn for_pull(self, name: &str) -> Repository {
         Repository {
-            registry: Registry { scope: format!("repository:{name}:pull"), ..self },
+            registry: RegistryClient { scope: format!("repository:{name}:pull"), ..self },
             name: name.into(),
         }
     }
 
-    /// A repository to push to.
-    pub fn writing(self, name: &str) -> Repository {
+    /// Returns a client with pull and push access to a container image repository.
+    pub fn for_push(self, name: &str) -> Repository {
         Repository {
-            registry: Registry { scope: format!("repository:{name}:pull,push"), ..self },
+            registry: RegistryClient { scope: format!("repository:{name}:pull,push"), ..self },
             name: name.into(),
         }
     }
 
-    /// Tries the connection and the login. Returns whether the registry has asked for a login.
+    /// Tests the connection and credentials. Returns whether the registry required authentication.
     pub async fn check(&self) -> Result<bool, RegistryError> {
         self.read(self.base.clone()).await?;
-        Ok(!matches!(self.proof(), Proof::Nothing))
+        Ok(!matches!(self.auth(), RequestAuth::Anonymous))
     }
 
     /// The registry's host.
@@ -111,18 +112,19 @@ impl Registry {
         &self.settings.host
     }
 
-    /// The address of a path below `/v2/`, of an absolute path, or a whole URL.
+    /// Builds a registry URL from `path`, which may be relative to `/v2/`, absolute, or a full URL.
     pub(crate) fn url(&self, path: &str) -> Result<Url, RegistryError> {
         self.base.join(path).map_err(|error| RegistryError::Malformed(error.to_string()))
     }
 
-    /// Gets a small document.
+    /// Fetches a small document from the registry, with retries.
     pub(crate) async fn read(&self, url: Url) -> Result<Vec<u8>, RegistryError> {
-        self.repeat(|| async { body(self.send(Method::GET, &url, |request| request).await?).await }).await
+        self.with_retries(|| async { body(self.send(Method::GET, &url, |request| request).await?).await })
+            .await
     }
 
-    /// Makes attempts until one succeeds, or another makes no sense.
-    pub(crate) async fn repeat<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RegistryError>
+    /// Runs `attempt` until it succeeds or the retry policy gives up.
+    pub(crate) async fn with_retries<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RegistryError>
     where
         F: Future<Output = Result<T, RegistryError>>,
     {
@@ -130,26 +132,27 @@ impl Registry {
         loop {
             match attempt().await {
                 Ok(done) => return Ok(done),
-                Err(error) => self.pause_after(error, &mut failures).await?,
+                Err(error) => self.back_off(error, &mut failures).await?,
             }
         }
     }
 
-    /// Counts a failure and waits for the next attempt. Returns the error if there is to be no further attempt.
-    pub(crate) async fn pause_after(
+    /// Counts a failed registry request and sleeps until the next attempt. Returns the error if it should not
+    /// be retried.
+    pub(crate) async fn back_off(
         &self,
         error: RegistryError,
         failures: &mut u32,
     ) -> Result<(), RegistryError> {
-        let Some(pause) = retry::pause(&error, *failures) else { return Err(error) };
+        let Some(pause) = retry::delay(&error, *failures) else { return Err(error) };
         *failures += 1;
-        (self.notify)(format!("{}: {error}; trying again in {pause:?}", self.host()));
+        (self.notify)(format!("{}: {error}; retrying in {pause:?}", self.host()));
         tokio::time::sleep(pause).await;
         Ok(())
     }
 
-    /// Sends a request, and once more with a login if the registry asks for one. `complete` adds headers and the body, and a
-    /// timeout if the body is large.
+    /// Sends a request, and resends it with credentials if the registry responds with an authentication
+    /// challenge. `complete` adds the headers, the body and, for a large body, a timeout.
     pub(crate) async fn send(
         &self,
         method: Method,
@@ -157,41 +160,44 @@ impl Registry {
         complete: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, RegistryError> {
         let request = || complete(self.http.request(method.clone(), url.clone()));
-        let answer = self.send_once(url, request()).await?;
-        // A host to which the registry has redirected the request must not get the login.
-        let asks = answer.status() == StatusCode::UNAUTHORIZED && self.is_own(answer.url());
-        let Some(challenge) = Challenge::of(&answer, &self.scope).filter(|_| asks) else {
-            return succeeded(answer).await;
+        let response = self.send_once(url, request()).await?;
+        // Never send credentials to a host that the registry redirected to.
+        let needs_auth =
+            response.status() == StatusCode::UNAUTHORIZED && self.is_registry_origin(response.url());
+        let Some(challenge) = AuthChallenge::from_response(&response, &self.scope).filter(|_| needs_auth)
+        else {
+            return check_status(response).await;
         };
-        let proof = challenge.answer(&self.http, self.settings.login.as_ref()).await?;
-        *self.proof.lock().unwrap_or_else(PoisonError::into_inner) = proof;
-        succeeded(self.send_once(url, request()).await?).await
+        let auth = challenge.authenticate(&self.http, self.settings.login.as_ref()).await?;
+        *self.auth.lock().unwrap_or_else(PoisonError::into_inner) = auth;
+        check_status(self.send_once(url, request()).await?).await
     }
 
     async fn send_once(&self, url: &Url, request: RequestBuilder) -> Result<Response, RegistryError> {
-        let proof = if self.is_own(url) { self.proof() } else { Proof::Nothing };
-        let request = proof.add_to(request).build()?;
-        let answer = within(
-            request.timeout().copied().unwrap_or(ANSWER_TIMEOUT),
+        let auth = if self.is_registry_origin(url) { self.auth() } else { RequestAuth::Anonymous };
+        let request = auth.add_to(request).build()?;
+        let response = with_timeout(
+            request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT),
             redirect::follow(&self.http, request),
         )
         .await?;
-        // The registry has allowed the request. A signed address may have expired, and the next attempt gets a new one.
-        if answer.status() == StatusCode::FORBIDDEN && !self.is_own(answer.url()) {
-            let store = answer.url().host_str().unwrap_or_default();
-            return Err(RegistryError::Broken(format!(
-                "{store}, where the registry keeps its files, answers 403"
+        // The registry itself authorized the request, so a presigned URL may have expired. A retry gets a new
+        // one.
+        if response.status() == StatusCode::FORBIDDEN && !self.is_registry_origin(response.url()) {
+            let store = response.url().host_str().unwrap_or_default();
+            return Err(RegistryError::Interrupted(format!(
+                "the registry's storage backend {store} returned 403 Forbidden"
             )));
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    fn is_own(&self, url: &Url) -> bool {
+    fn is_registry_origin(&self, url: &Url) -> bool {
         url.origin() == self.base.origin()
     }
 
-    fn proof(&self) -> Proof {
-        self.proof.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn auth(&self) -> RequestAuth {
+        self.auth.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -204,39 +210,4 @@ impl Repository {
     pub(crate) fn url(&self, path: &str) -> Result<Url, RegistryError> {
         self.registry.url(&format!("/v2/{}/{path}", self.name))
     }
-}
-
-/// Turns an answer that is no success into an error.
-pub(crate) async fn succeeded(answer: Response) -> Result<Response, RegistryError> {
-    let status = answer.status();
-    if status.is_success() {
-        return Ok(answer);
-    }
-    let wait = header(&answer, "retry-after").and_then(|text| retry::retry_after(text, SystemTime::now()));
-    Err(RegistryError::of_answer(status, &body(answer).await.unwrap_or_default(), wait))
-}
-
-/// Reads a small answer whole.
-pub(crate) async fn body(mut answer: Response) -> Result<Vec<u8>, RegistryError> {
-    let mut body = Vec::new();
-    while let Some(chunk) = within(STALL_TIMEOUT, answer.chunk()).await? {
-        body.extend_from_slice(&chunk);
-        if body.len() as u64 > MAX_DOCUMENT_BYTES {
-            return Err(RegistryError::Malformed(format!(
-                "a document has more than {MAX_DOCUMENT_BYTES} bytes"
-            )));
-        }
-    }
-    Ok(body)
-}
-
-pub(crate) fn header<'a>(answer: &'a Response, name: &str) -> Option<&'a str> {
-    answer.headers().get(name)?.to_str().ok()
-}
-
-pub(crate) async fn within<T>(
-    limit: Duration,
-    work: impl Future<Output = reqwest::Result<T>>,
-) -> Result<T, RegistryError> {
-    Ok(tokio::time::timeout(limit, work).await.map_err(|_| RegistryError::stalled(limit))??)
 }

@@ -1,4 +1,5 @@
-//! Why a registry didn't do what was asked, in its own words where it has some.
+//! Errors of requests to a container image registry, which quote the registry's own message where there is
+//! one.
 
 use std::error::Error;
 use std::time::Duration;
@@ -7,88 +8,82 @@ use container_image::Digest;
 use reqwest::StatusCode;
 use serde_json::Value;
 
-/// How many characters of a registry's answer an error repeats.
-const WORDS_MAX: usize = 300;
+/// Maximum number of characters of a registry's response that an error quotes.
+const MAX_MESSAGE_CHARS: usize = 300;
 
-/// Why a request to a registry failed. The caller says which registry and which request.
+/// A failed registry request. The caller adds which registry and request it was.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// A setting can't be used.
+    /// A registry setting is invalid.
     #[error("{0}")]
     Settings(String),
-    /// No connection could be made.
-    #[error("the registry can't be reached: {0}")]
+    #[error("failed to connect to the registry: {0}")]
     Unreachable(String),
-    /// The connection broke, or the registry sent nothing for too long.
-    #[error("the connection broke: {0}")]
-    Broken(String),
-    /// The registry's certificate was refused.
-    #[error("the certificate isn't trusted: {0}")]
+    /// The connection to the registry was interrupted or timed out.
+    #[error("the connection to the registry was interrupted: {0}")]
+    Interrupted(String),
+    /// The registry's TLS certificate failed verification.
+    #[error("the registry's certificate is not trusted: {0}")]
     Untrusted(String),
-    /// The registry doesn't speak TLS.
-    #[error("the registry doesn't speak HTTPS")]
+    /// The registry's response to the TLS handshake was not TLS.
+    #[error("the registry does not support HTTPS")]
     NotTls,
-    /// The registry wants a login, or another one.
-    #[error("not allowed: the registry says {0}")]
+    /// Credentials are missing, wrong or insufficient (HTTP 401 or 403).
+    #[error("access denied: the registry returned {0}")]
     Denied(String),
-    /// The registry has no such thing.
-    #[error("not found: the registry says {0}")]
+    /// The repository, manifest or blob doesn't exist (HTTP 404).
+    #[error("not found: the registry returned {0}")]
     NotFound(String),
-    /// The registry can't serve now.
-    #[error("the registry says {words}{}", wait.map(|wait| format!(", and asks to wait {} s", wait.as_secs())).unwrap_or_default())]
+    /// The registry is temporarily unavailable or is rate limiting.
+    #[error("the registry returned {message}{}", wait.map(|wait| format!("; retry after {} s", wait.as_secs())).unwrap_or_default())]
     Busy {
-        /// The registry's answer.
-        words: String,
-        /// The answer's `Retry-After`.
+        /// The registry's error message and HTTP status.
+        message: String,
+        /// The response's `Retry-After` header.
         wait: Option<Duration>,
     },
-    /// The registry refuses for another reason.
-    #[error("the registry says {0}")]
+    /// The registry rejected the request with any other HTTP status.
+    #[error("the registry returned {0}")]
     Refused(String),
-    /// The answer breaks the specification.
-    #[error("the registry's answer can't be used: {0}")]
+    /// The registry's response violates the OCI distribution specification.
+    #[error("invalid response from the registry: {0}")]
     Malformed(String),
-    /// A document isn't the one that was asked for.
-    #[error("the digest doesn't match: the registry has sent {actual} instead of {expected}")]
-    Mismatch {
-        /// The digest that was asked for.
-        expected: Digest,
-        /// The digest of what was sent.
-        actual: Digest,
-    },
-    /// No signature of the image was made with a trusted key.
+    /// A manifest or blob doesn't match its expected digest.
+    #[error("digest mismatch: the registry sent {actual}, expected {expected}")]
+    Mismatch { expected: Digest, actual: Digest },
+    /// The container image has no signature from a trusted key. Holds the number of other signatures found.
     #[error("the image isn't signed by a trusted key (other signatures: {0})")]
     Unsigned(usize),
 }
 
 impl RegistryError {
-    /// The error for an answer that is no success.
-    pub(crate) fn of_answer(status: StatusCode, body: &[u8], wait: Option<Duration>) -> Self {
-        let words = words(status, body);
+    /// Classifies a registry's error response by its HTTP status.
+    pub(crate) fn from_response(status: StatusCode, body: &[u8], wait: Option<Duration>) -> Self {
+        let message = response_message(status, body);
         match status.as_u16() {
-            401 | 403 => Self::Denied(words),
-            404 => Self::NotFound(words),
-            408 | 429 | 500 | 502..=504 => Self::Busy { words, wait },
-            _ => Self::Refused(words),
+            401 | 403 => Self::Denied(message),
+            404 => Self::NotFound(message),
+            408 | 429 | 500 | 502..=504 => Self::Busy { message, wait },
+            _ => Self::Refused(message),
         }
     }
 
-    pub(crate) fn stalled(limit: Duration) -> Self {
-        Self::Broken(format!("nothing has arrived for {} s", limit.as_secs()))
+    pub(crate) fn timed_out(limit: Duration) -> Self {
+        Self::Interrupted(format!("timed out after {} s without data", limit.as_secs()))
     }
 }
 
 impl From<reqwest::Error> for RegistryError {
     fn from(error: reqwest::Error) -> Self {
-        // The address of a blob may contain a token.
+        // A blob's URL may contain a token.
         let error = error.without_url();
-        let cause = first_cause(&error);
+        let cause = root_cause(&error);
         match cause.downcast_ref() {
-            Some(rustls::Error::InvalidCertificate(why)) => Self::Untrusted(distrust(why)),
+            Some(rustls::Error::InvalidCertificate(why)) => Self::Untrusted(describe_certificate_error(why)),
             Some(rustls::Error::InvalidMessage(_)) if error.is_connect() => Self::NotTls,
             _ if error.is_connect() => Self::Unreachable(cause.to_string()),
             _ if error.is_builder() || error.is_redirect() => Self::Malformed(cause.to_string()),
-            _ => Self::Broken(cause.to_string()),
+            _ => Self::Interrupted(cause.to_string()),
         }
     }
 }
@@ -99,29 +94,30 @@ impl From<serde_json::Error> for RegistryError {
     }
 }
 
-/// Says in words what rustls only has a name for.
-fn distrust(why: &rustls::CertificateError) -> String {
+/// Describes a certificate error in plain language where rustls only prints a variant name.
+fn describe_certificate_error(why: &rustls::CertificateError) -> String {
     match why.to_string() {
-        name if name == "UnknownIssuer" => "its authority is unknown".into(),
+        name if name == "UnknownIssuer" => "it is signed by an unknown authority".into(),
         name if name.contains("CaUsedAsEndEntity") => "it is self-signed".into(),
-        words => words,
+        message => message,
     }
 }
 
-fn first_cause<'e>(error: &'e (dyn Error + 'static)) -> &'e (dyn Error + 'static) {
+fn root_cause<'e>(error: &'e (dyn Error + 'static)) -> &'e (dyn Error + 'static) {
     // `source` of an I/O error skips the error that it wraps.
     match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
-        Some(wrapped) => first_cause(wrapped),
-        None => error.source().map_or(error, first_cause),
+        Some(wrapped) => root_cause(wrapped),
+        None => error.source().map_or(error, root_cause),
     }
 }
 
-/// The messages in an answer, quoted so that they can't control a terminal, and its status.
-fn words(status: StatusCode, body: &[u8]) -> String {
+/// Formats a response's error messages and status. The messages are quoted and escaped, so they can't inject
+/// terminal control sequences.
+fn response_message(status: StatusCode, body: &[u8]) -> String {
     let json: Value = serde_json::from_slice(body).unwrap_or_default();
     let errors = json["errors"].as_array().into_iter().flatten();
     let messages: Vec<_> = errors.filter_map(|error| error["message"].as_str()).collect();
     let text = if messages.is_empty() { String::from_utf8_lossy(body).into() } else { messages.join("; ") };
-    let text: String = text.trim().chars().take(WORDS_MAX).collect();
+    let text: String = text.trim().chars().take(MAX_MESSAGE_CHARS).collect();
     if text.is_empty() || text.starts_with('<') { status.to_string() } else { format!("{text:?} ({status})") }
 }

@@ -1,16 +1,17 @@
-//! Checks signatures that were made by `cosign sign --key`.
+//! Verifies image signatures created by `cosign sign --key`.
 //!
 //! A signature is a blob in the image's repository, in one of two formats (`specs/` in cosign's repository):
 //!
-//! - *Simple signing* (cosign 1 and 2, skopeo, podman): the manifest with the tag `sha256-<hex>.sig` lists documents that
-//!   name the image's digest. Each signature is an annotation.
-//! - *Bundles* (cosign 3): a manifest that refers to the image lists a signed envelope, whose statement names the digest.
+//! - *Simple signing* (cosign 1 and 2, skopeo, podman): the manifest tagged `sha256-<hex>.sig` lists payloads
+//!   that contain the image's digest. Each signature is stored in an annotation.
+//! - *Bundles* (cosign 3): a referrer of the image lists a signed DSSE envelope, whose statement contains the
+//!   digest.
 //!
-//! No transparency log is asked: the key alone decides.
+//! No transparency log is consulted; verification relies on the key alone.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use container_image::{Descriptor, Digest, Manifest};
+use container_image::{Descriptor, Digest, ManifestOrIndex};
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{SubjectPublicKeyInfoDer, alg_id};
@@ -22,19 +23,20 @@ use crate::error::RegistryError;
 const SIGNATURE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
 const BUNDLE_TYPE: &str = "application/vnd.dev.sigstore.bundle";
 const STATEMENT_TYPE: &str = "application/vnd.in-toto+json";
-/// A statement with another predicate is an attestation, such as a list of vulnerabilities, and approves nothing.
+/// The in-toto predicate type of a signature. Any other predicate is an attestation, such as a vulnerability
+/// report, and doesn't approve the image.
 const SIGNING_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
-/// How many of the manifests that refer to an image are looked at.
+/// Maximum number of a container image's OCI referrers (attached artifacts) that are checked for signatures.
 const REFERRERS_MAX: usize = 100;
 
-/// Public keys, of which one must have signed an image.
+/// A set of trusted public keys. A container image must be signed by at least one of them.
 #[derive(Debug)]
-pub struct Keys(Vec<UnparsedPublicKey<Vec<u8>>>);
+pub struct TrustedKeys(Vec<UnparsedPublicKey<Vec<u8>>>);
 
-impl Keys {
-    /// Reads one or more keys as `cosign generate-key-pair` makes them.
-    pub fn from_pem(pem: &str) -> Result<Keys, RegistryError> {
-        // What stands before the point in the SubjectPublicKeyInfo of a P-256 key (RFC 5480).
+impl TrustedKeys {
+    /// Parses one or more PEM public keys, as created by `cosign generate-key-pair`.
+    pub fn from_pem(pem: &str) -> Result<TrustedKeys, RegistryError> {
+        // The DER bytes that precede the curve point in a P-256 SubjectPublicKeyInfo (RFC 5480).
         let prefix = [&[0x30, 0x59, 0x30, 0x13], alg_id::ECDSA_P256.as_ref(), &[0x03, 0x42, 0x00]].concat();
         let keys = SubjectPublicKeyInfoDer::pem_slice_iter(pem.as_bytes()).map(|key| {
             Some(UnparsedPublicKey::new(
@@ -43,45 +45,47 @@ impl Keys {
             ))
         });
         let keys = keys.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty());
-        let why = "a key for signatures must be a public key of ECDSA P-256 in PEM, such as cosign.pub";
-        keys.map(Keys).ok_or_else(|| RegistryError::Settings(why.into()))
+        let why =
+            "invalid signature key: expected an ECDSA P-256 public key in PEM format, such as cosign.pub";
+        keys.map(TrustedKeys).ok_or_else(|| RegistryError::Settings(why.into()))
     }
 
-    fn have_signed(&self, message: &[u8], signature_base64: &str) -> bool {
+    fn verify_signature(&self, message: &[u8], signature_base64: &str) -> bool {
         let signature = BASE64_STANDARD.decode(signature_base64).unwrap_or_default();
         self.0.iter().any(|key| key.verify(message, &signature).is_ok())
     }
 
-    fn approve_by_document(&self, image: &Digest, document: &[u8], signature: &str) -> bool {
+    fn verify_simple_signing(&self, image: &Digest, document: &[u8], signature: &str) -> bool {
         let critical = &json(document)["critical"];
-        self.have_signed(document, signature)
+        self.verify_signature(document, signature)
             && critical["type"] == "cosign container image signature"
             && critical["image"]["docker-manifest-digest"] == image.to_string().as_str()
     }
 
-    fn approve_by_bundle(&self, image: &Digest, bundle: &[u8]) -> bool {
+    fn verify_bundle(&self, image: &Digest, bundle: &[u8]) -> bool {
         let envelope = &json(bundle)["dsseEnvelope"];
         let payload =
             BASE64_STANDARD.decode(envelope["payload"].as_str().unwrap_or_default()).unwrap_or_default();
         let head = format!("DSSEv1 {} {STATEMENT_TYPE} {} ", STATEMENT_TYPE.len(), payload.len());
         let (message, statement) = ([head.as_bytes(), &payload].concat(), json(&payload));
         let mut signatures = items(&envelope["signatures"]).filter_map(|signature| signature["sig"].as_str());
-        signatures.any(|signature| self.have_signed(&message, signature))
+        signatures.any(|signature| self.verify_signature(&message, signature))
             && statement["predicateType"] == SIGNING_PREDICATE
             && items(&statement["subject"]).any(|subject| subject["digest"]["sha256"] == image.hex())
     }
 }
 
 impl Repository {
-    /// Fails unless one of the keys has signed one of the digests: that of an image's index, or of its manifest.
-    pub async fn verify(&self, digests: &[Digest], keys: &Keys) -> Result<(), RegistryError> {
+    /// Verifies that a trusted key has signed at least one of `digests`, which are those of an image's index
+    /// and manifest.
+    pub async fn verify(&self, digests: &[Digest], keys: &TrustedKeys) -> Result<(), RegistryError> {
         let mut others = 0;
         for digest in digests {
             for signature in self.signatures(digest).await? {
                 let content = self.document(&signature.digest).await?;
-                let approved = match annotated(&signature) {
-                    Some(signature) => keys.approve_by_document(digest, &content, signature),
-                    None => keys.approve_by_bundle(digest, &content),
+                let approved = match signature_annotation(&signature) {
+                    Some(signature) => keys.verify_simple_signing(digest, &content, signature),
+                    None => keys.verify_bundle(digest, &content),
                 };
                 if approved {
                     return Ok(());
@@ -92,7 +96,8 @@ impl Repository {
         Err(RegistryError::Unsigned(others))
     }
 
-    /// The blobs that may be signatures of a manifest, the smallest first: attestations are large.
+    /// Returns the blobs that may be cosign signatures of an image manifest. Sorted smallest first, so that
+    /// signatures are checked before attestations, which are large.
     async fn signatures(&self, digest: &Digest) -> Result<Vec<Descriptor>, RegistryError> {
         let mut names = vec![format!("sha256-{}.sig", digest.hex())];
         let referrers = self.referrers(digest).await?.and_then(|index| index.manifests).unwrap_or_default();
@@ -101,20 +106,21 @@ impl Repository {
         for name in names {
             blobs.extend(self.find(&name).await?.and_then(|manifest| manifest.layers).unwrap_or_default());
         }
-        blobs.retain(|blob| annotated(blob).is_some() || blob.media_type.starts_with(BUNDLE_TYPE));
+        blobs.retain(|blob| signature_annotation(blob).is_some() || blob.media_type.starts_with(BUNDLE_TYPE));
         blobs.sort_by_key(|blob| blob.size);
         Ok(blobs)
     }
 
-    /// The index of the manifests that refer to one. A registry that doesn't know this request has the index under a tag.
-    async fn referrers(&self, digest: &Digest) -> Result<Option<Manifest>, RegistryError> {
+    /// Fetches the index of an image manifest's OCI referrers (attached artifacts). Falls back to the tag
+    /// `sha256-<hex>` for a registry without the referrers API.
+    async fn referrers(&self, digest: &Digest) -> Result<Option<ManifestOrIndex>, RegistryError> {
         match self.registry.read(self.url(&format!("referrers/{digest}"))?).await {
             Ok(index) => Ok(serde_json::from_slice(&index).ok()),
             Err(_) => self.find(&format!("sha256-{}", digest.hex())).await,
         }
     }
 
-    async fn find(&self, tag_or_digest: &str) -> Result<Option<Manifest>, RegistryError> {
+    async fn find(&self, tag_or_digest: &str) -> Result<Option<ManifestOrIndex>, RegistryError> {
         match self.manifest(tag_or_digest).await {
             Err(RegistryError::NotFound(_)) => Ok(None),
             fetched => Ok(Some(fetched?.manifest)),
@@ -122,7 +128,7 @@ impl Repository {
     }
 }
 
-fn annotated(blob: &Descriptor) -> Option<&String> {
+fn signature_annotation(blob: &Descriptor) -> Option<&String> {
     blob.annotations.as_ref()?.get(SIGNATURE_ANNOTATION)
 }
 
@@ -138,7 +144,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 mod tests {
     use super::*;
 
-    // cosign 3.0.4 has made these keys and signatures.
+    // These keys and signatures were generated with cosign 3.0.4.
     const KEY: &str = include_str!("../testdata/cosign.pub");
     const OTHER_KEY: &str = include_str!("../testdata/other.pub");
     const BUNDLE: &[u8] = include_bytes!("../testdata/bundle.json");
@@ -148,7 +154,7 @@ mod tests {
     const IMAGE: &str = "sha256:b72966823904cd17daa7d0eeccaa548dca089a27d46dae0b7a62f7aea02258bf";
 
     #[test]
-    fn a_signature_counts_only_for_its_key_and_its_image() {
+    fn signature_is_bound_to_key_and_image() {
         let (image, other_image) = (IMAGE.parse().unwrap(), Digest::of(b"other"));
         let both = [OTHER_KEY, KEY].concat();
         for (pem, image, approved) in [
@@ -157,10 +163,10 @@ mod tests {
             (OTHER_KEY, &image, false),
             (KEY, &other_image, false),
         ] {
-            let keys = Keys::from_pem(pem).unwrap();
-            assert_eq!(keys.approve_by_document(image, DOCUMENT, SIGNATURE), approved);
-            assert_eq!(keys.approve_by_bundle(image, BUNDLE), approved);
+            let keys = TrustedKeys::from_pem(pem).unwrap();
+            assert_eq!(keys.verify_simple_signing(image, DOCUMENT, SIGNATURE), approved);
+            assert_eq!(keys.verify_bundle(image, BUNDLE), approved);
         }
-        assert!(Keys::from_pem("no key").is_err());
+        assert!(TrustedKeys::from_pem("no key").is_err());
     }
 }

@@ -1,99 +1,49 @@
-//! What to run: an OCI runtime specification plus what it leaves open (id range, layers, cgroup, logs).
+//! The container bundle: an OCI runtime spec plus Dray's own settings (UID/GID range, image layers, cgroup,
+//! logs).
 //!
-//! A [`Bundle`] is a value. It is written to `spec.json` in the instance's directory before anything happens, so that
-//! the shim, a restarted agent and a restore all read the same. Nothing here touches the kernel.
+//! A [`Bundle`] is plain data. It is written to `spec.json` in the container's directory first, so the
+//! container's shim, a restarted agent and a CRIU restore all see the same configuration. This module does
+//! not touch the kernel.
 
-use std::path::PathBuf;
-use std::{fmt, fs, io};
+use crate::id::InstanceId;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use container_checkpoint::Shares;
+use container_checkpoint::SharedNamespaces;
 use oci_spec::runtime::Spec;
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 
 use crate::cgroup::Cgroup;
 use crate::spec::STDIN_ANNOTATION;
 
-/// Names one container on one node: the task and the epoch it was placed with, for example `redis-0@3`.
-///
-/// It is also a directory's name, so it is checked to be one plain path component.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct InstanceId(String);
-
-/// A text that can't name an instance.
-#[derive(Debug, Error)]
-#[error(
-    "{text:?} is no instance id: it must be 1 to 128 characters of [A-Za-z0-9._@-], not starting with a dot"
-)]
-pub struct InvalidInstanceId {
-    text: String,
-}
-
-impl InstanceId {
-    /// Checks and wraps `text`.
-    ///
-    /// # Errors
-    /// When the text isn't 1 to 128 characters of `[A-Za-z0-9._@-]`, or starts with a dot.
-    pub fn new(text: impl Into<String>) -> Result<Self, InvalidInstanceId> {
-        let text = text.into();
-        let plain = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
-        let valid = (1..=128).contains(&text.len()) && !text.starts_with('.') && text.chars().all(plain);
-        if valid { Ok(Self(text)) } else { Err(InvalidInstanceId { text }) }
-    }
-
-    /// The id as text.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl TryFrom<String> for InstanceId {
-    type Error = InvalidInstanceId;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        Self::new(text)
-    }
-}
-
-impl From<InstanceId> for String {
-    fn from(id: InstanceId) -> Self {
-        id.0
-    }
-}
-
-impl fmt::Display for InstanceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-/// A range of user and group ids of the node that a container's ids `0..size` are mapped to.
+/// A user namespace mapping from the container's UIDs and GIDs `0..size` to a range of host IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdMap {
-    /// The user and group id on the node that the container's root has.
+    /// The host UID and GID of the container's root user.
     pub base: u32,
-    /// The number of ids in the range.
+    /// The number of UIDs and GIDs in the mapped range.
     pub size: u32,
-    /// Ids of the container beyond `size`, followed by zeros. See [`IdMap::with_high`].
+    /// Additional container UIDs and GIDs above `size` that are also mapped. Unused elements are zero. See
+    /// [`IdMap::with_high`].
     high: [u32; IdMap::HIGH_MAX],
 }
 
 impl IdMap {
-    /// How many ids beyond its range a container can have.
+    /// Maximum number of a container's UIDs and GIDs that can be mapped above the regular range (0 to 65535).
     pub const HIGH_MAX: usize = 32;
-    /// The first id that gives its place to a high one. Neither Debian nor systemd hands out the ids from here on.
-    const DISPLACED: u32 = 61_100;
+    /// The first of the container UIDs and GIDs that give up their host IDs, so that IDs above 65535 can be
+    /// mapped instead. Neither Debian nor systemd allocates these.
+    const FIRST_DISPLACED_ID: u32 = 61_100;
 
-    /// The usual range: 65536 ids from `base`.
+    /// Creates the default user namespace mapping of 65536 UIDs and GIDs, starting at host ID `base`.
     #[must_use]
     pub fn at(base: u32) -> Self {
         Self { base, size: 65536, high: [0; Self::HIGH_MAX] }
     }
 
-    /// Also maps the first [`Self::HIGH_MAX`] of these ids that lie beyond the range. The range on the node doesn't grow:
-    /// each high id takes the place of an id from 61100 on, which the container then lacks.
+    /// Also maps up to [`Self::HIGH_MAX`] of the container UIDs and GIDs in `ids` that are above the regular
+    /// range (0 to 65535). The host range does not grow: each such ID takes over the host ID of a container
+    /// ID from 61100 upward, which becomes unmapped.
     #[must_use]
     pub fn with_high(mut self, ids: impl IntoIterator<Item = u32>) -> Self {
         for id in ids {
@@ -107,29 +57,29 @@ impl IdMap {
         self
     }
 
-    /// Whether the container has this user id, and this group id.
+    /// Whether `id` is mapped in the container's user namespace, as both a UID and a GID.
     #[must_use]
     pub fn has(&self, id: u32) -> bool {
         self.extents().iter().any(|[first, _, count]| (*first..first + count).contains(&id))
     }
 
-    /// The lines of `uid_map` (user_namespaces(7)): the first id in the container, the first on the node, and how many.
+    /// Returns the `uid_map` lines (user_namespaces(7)) as `[container ID, host ID, count]`.
     #[must_use]
     pub fn extents(&self) -> Vec<[u32; 3]> {
-        let high = self.high.iter().take_while(|id| **id != 0).zip(Self::DISPLACED..);
+        let high = self.high.iter().take_while(|id| **id != 0).zip(Self::FIRST_DISPLACED_ID..);
         let Some(rest) = high.clone().last().map(|(_, place)| place + 1) else {
             return vec![[0, self.base, self.size]];
         };
-        let low = [[0, self.base, Self::DISPLACED], [rest, self.base + rest, self.size - rest]];
+        let low = [[0, self.base, Self::FIRST_DISPLACED_ID], [rest, self.base + rest, self.size - rest]];
         low.into_iter().chain(high.map(|(id, place)| [*id, self.base + place, 1])).collect()
     }
 }
 
-/// How much of a container's output is kept.
+/// Log rotation limits of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
-    /// The shim begins another log file before one grows beyond this size. When a container moves, its last log file is
-    /// read as a whole while the container is frozen.
+    /// Size at which the container's log file is rotated. During a migration, the last log file is read in
+    /// full while the container is frozen.
     pub file_bytes: u64,
     /// The number of log files kept, the one being written included. At least 1.
     pub files: u32,
@@ -141,45 +91,56 @@ impl Default for LogLimits {
     }
 }
 
-/// A small file written into the root file system before the first start (for example `/etc/hosts`).
+/// A small file written into the root filesystem before the first start, such as `/etc/hosts`.
 ///
-/// It becomes part of the upper directory, so it moves with the container. A restore doesn't write it again.
+/// The file lives in the overlayfs upper directory, so it migrates with the container and is not rewritten on
+/// restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeedFile {
-    /// Absolute path as the container sees it; missing directories are made.
+    /// Absolute path inside the container. Missing parent directories are created.
     pub path: PathBuf,
-    /// The whole content.
-    pub content: String,
-    /// Permission bits, for example `0o644`.
-    pub mode: u32,
+    /// The file's content.
+    pub content: SeedContent,
 }
 
-/// What a container is to the other containers of its task.
+/// The content of a file that is written into a container's root filesystem before its first start
+/// ([`SeedFile`]).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SeedContent {
+    /// A world-readable file with this text.
+    Text(String),
+    /// A copy of the executable at this path on the node. Unlike a bind mount, the copy migrates with the
+    /// container.
+    Executable(PathBuf),
+}
+
+/// The role of a container within its task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Role {
-    /// The task has no other container.
+pub enum ContainerRole {
+    /// The only container of its task.
     #[default]
-    Alone,
-    /// The others share this container's namespaces. Its program is looked up only when it is started, because an init container
-    /// may bring the program.
+    Standalone,
+    /// The main container, whose namespaces the others join. Its executable is resolved only at start,
+    /// because an init container may provide it.
     Main,
-    /// The container shares namespaces of the main container, which must have been made before.
-    Companion {
-        /// The main container.
+    /// A sidecar or init container that joins namespaces of the main container, which must already exist.
+    Secondary {
         main: InstanceId,
-        /// What is shared.
-        shares: Shares,
+        /// The namespaces shared with the main container.
+        shares: SharedNamespaces,
     },
 }
 
-impl Role {
-    /// What the container shares with the main container, unless it is the main container.
+impl ContainerRole {
+    /// Returns the namespaces that a secondary container shares with the main container, or `None` for other
+    /// roles.
     #[must_use]
-    pub fn shares(&self) -> Option<Shares> {
+    pub fn shares(&self) -> Option<SharedNamespaces> {
         match self {
-            Self::Alone | Self::Main => None,
-            Self::Companion { shares, .. } => Some(*shares),
+            Self::Standalone | Self::Main => None,
+            Self::Secondary { shares, .. } => Some(*shares),
         }
     }
 }
@@ -187,40 +148,37 @@ impl Role {
 /// Everything the runtime must know to run one container.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Bundle {
-    /// The container's id.
     pub instance: InstanceId,
-    /// What to run, as an OCI runtime specification. The runtime honours process, root.readonly, hostname, mounts, and
-    /// linux.{resources (cpu, memory, pids), devices, maskedPaths, readonlyPaths, seccomp}. The namespaces follow
-    /// from `role`.
+    /// The OCI runtime spec. The runtime honors process, root.readonly, hostname, mounts, and
+    /// linux.{resources (cpu, memory, pids), devices, maskedPaths, readonlyPaths, seccomp}. Namespaces are
+    /// derived from `role`.
     pub spec: Spec,
-    /// The user as the image or the workload wrote it (`name`, `uid`, `name:group`, `uid:gid`), looked up in the
-    /// container's own `/etc/passwd`; `None` takes the numbers in the specification.
+    /// The user to run as, from the container image or workload (`name`, `uid`, `name:group`, `uid:gid`),
+    /// resolved in the container's `/etc/passwd`. `None` uses the numeric IDs in the OCI spec.
     pub user: Option<String>,
-    /// The private id range; `None` keeps the node's user namespace.
+    /// The user namespace mapping. `None` runs the container in the host's user namespace.
     pub idmap: Option<IdMap>,
-    /// Read-only layer directories, lowest first.
+    /// The container image's read-only layer directories, lowest first.
     pub layers: Vec<PathBuf>,
-    /// The directory that holds (or will hold) the overlay's `upper` and `work` directories.
+    /// The directory that holds (or will hold) the overlayfs `upper` and `work` directories.
     pub writable_dir: PathBuf,
     /// The container's cgroup, see [`crate::CgroupRoot::instance`].
     pub cgroup: Cgroup,
-    /// What the container is to the other containers of its task.
-    pub role: Role,
-    /// How much output is kept.
+    pub role: ContainerRole,
     pub logs: LogLimits,
-    /// Files to write before the first start.
+    /// Files to write into the container's root filesystem before its first start.
     pub files: Vec<SeedFile>,
-    /// The link of the node that leads to the container. It is down while the container is frozen because its lease has run out, so
-    /// that nobody takes it for alive.
+    /// The container's host-side network interface. It is set down while the container is frozen because its
+    /// lease (this node's right to run it) has expired, so that peers don't consider the container alive.
     pub link: Option<String>,
-    /// A file in memory with further variables, each as `NAME=value` and a NUL byte. They stay out of the bundle's own file,
-    /// which is on the disk.
+    /// Path of an in-memory file with secret environment variables, as NUL-terminated `NAME=value` entries.
+    /// This keeps them out of the container's on-disk `spec.json`.
     pub secret_env: Option<PathBuf>,
 }
 
 impl Bundle {
-    /// Adds the variables of [`Bundle::secret_env`] to the specification. The caller must not write the bundle to a file
-    /// afterwards, and its process leaves no core dump from now on.
+    /// Merges the secret environment variables ([`Bundle::secret_env`]) into the OCI spec and disables core
+    /// dumps for the calling process. The bundle must not be written to disk afterwards.
     pub(crate) fn load_secret_env(&mut self) -> io::Result<()> {
         let (Some(file), Some(process)) = (&self.secret_env, self.spec.process_mut()) else { return Ok(()) };
         nix::sys::prctl::set_dumpable(false)?;
@@ -230,7 +188,7 @@ impl Bundle {
         Ok(())
     }
 
-    /// Whether the container's program has a terminal.
+    /// Whether the container's process has a TTY.
     pub(crate) fn has_terminal(&self) -> bool {
         self.spec.process().as_ref().is_some_and(|process| process.terminal() == Some(true))
     }
@@ -241,24 +199,33 @@ impl Bundle {
         is_open && !self.has_terminal()
     }
 
-    /// The overlay's upper directory. It holds what the container has changed, with the ids that the container sees.
+    /// The overlayfs upper directory, which holds the container's changes with container-side owner IDs.
     #[must_use]
     pub fn upper_dir(&self) -> PathBuf {
         self.writable_dir.join("upper")
     }
 
-    /// The overlay's work directory.
+    /// The overlayfs work directory.
     #[must_use]
     pub fn work_dir(&self) -> PathBuf {
         self.writable_dir.join("work")
     }
 
-    /// The user and group id on the node that the container's root has. What the runtime makes for the container
-    /// belongs to it.
+    /// The host UID and GID of the container's root user, which owns the files that the runtime creates for
+    /// the container.
     #[must_use]
     pub fn root_id(&self) -> u32 {
         self.idmap.map_or(0, |map| map.base)
     }
+}
+
+/// The file in a container's directory that holds its configuration ([`Bundle`]).
+pub const SPEC_FILE: &str = "spec.json";
+
+/// Reads a container's configuration from `spec.json` in its directory. `None` if it has not been written
+/// yet.
+pub(crate) fn read_bundle(instance_dir: &Path) -> Option<Bundle> {
+    serde_json::from_slice(&fs::read(instance_dir.join(SPEC_FILE)).ok()?).ok()
 }
 
 #[cfg(test)]
@@ -266,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn high_ids_take_places_within_the_range() {
+    fn high_ids_map_into_host_range() {
         let extents = |ids: &[u32]| IdMap::at(100_000).with_high(ids.iter().copied()).extents();
         assert_eq!(extents(&[0, 65_535, u32::MAX]), [[0, 100_000, 65_536]]);
         assert_eq!(
@@ -278,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_id_is_one_plain_path_component() {
+    fn instance_id_is_single_path_component() {
         for good in ["redis-0@3", "a", "web.v2-11@1"] {
             assert_eq!(InstanceId::new(good).expect("valid").as_str(), good);
         }

@@ -1,14 +1,17 @@
-//! The agent's side: makes, finds and removes containers. Every call blocks, and is short unless its description says
-//! otherwise.
+//! The node agent's API to create and delete containers, and to reconnect to existing ones. All calls block,
+//! and return quickly unless documented otherwise.
 //!
-//! A [`Runtime`] holds two directories and the program to re-exec, and nothing else. All that is known of containers is
-//! on disk and in their shims, so an agent may be killed at any moment and the next one goes on.
+//! A [`Runtime`] holds only two directories and the binary to re-exec. All container state lives on disk and
+//! in the containers' shims (parent processes), so the agent can be killed at any time and a new one can take
+//! over.
 
 mod container;
 mod delete;
 mod events;
-mod process;
 
+use crate::bundle::read_bundle;
+use crate::bundle::{Bundle, SPEC_FILE};
+use crate::protocol::RequestError;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -18,125 +21,106 @@ use std::process::{Command, Stdio};
 
 use thiserror::Error;
 
-use crate::bundle::{Bundle, InstanceId};
-use crate::files::replace_file;
-use crate::program::{Program, ProgramError};
-use crate::shim::channel;
-use crate::shim::protocol::{Request, RestoreOrder};
-use crate::shim::state::{State, StateError, read_state};
+use crate::channel;
+use crate::id::InstanceId;
+use crate::protocol::{RestoreParams, ShimRequest};
+use crate::shim_binary::{ShimBinary, ShimBinaryError};
+use crate::state::{ShimState, StateError, read_state};
+use dray_linux::file::replace_file;
 
-pub use container::{Attachment, Container, RequestError};
+pub use container::{Attachment, Container};
 pub use delete::DeleteError;
-pub(crate) use delete::read_bundle;
-pub use events::Events;
-pub use process::Process;
+pub use events::ContainerEvents;
 
-/// The file in an instance's directory that holds its [`Bundle`].
-pub const SPEC_FILE: &str = "spec.json";
-
-/// The file in an instance's directory to which its shim writes its own errors.
+/// The file in a container's directory that receives the stderr of the container's shim.
 const SHIM_LOG: &str = "shim.log";
 
-/// How much of the end of a shim's log [`Runtime::last_words`] returns.
-const LAST_WORDS_BYTES: usize = 2048;
+/// Maximum number of bytes that [`Runtime::shim_log_tail`] returns from the end of a container shim's error
+/// log.
+const SHIM_LOG_TAIL_BYTES: usize = 2048;
 
-/// The containers of one node.
+/// Manages the containers of one node.
 #[derive(Debug)]
 pub struct Runtime {
     containers_dir: PathBuf,
     run_dir: PathBuf,
-    program: Program,
+    shim_binary: ShimBinary,
 }
 
-/// Why a container couldn't be made.
+/// An error from creating a container.
 #[derive(Debug, Error)]
 pub enum CreateError {
-    /// The instance has a container already.
-    #[error("container {instance} exists already")]
-    Exists {
-        /// The instance.
-        instance: InstanceId,
-    },
-    /// A directory or file couldn't be made.
-    #[error("create {path}")]
+    #[error("container {instance} already exists")]
+    Exists { instance: InstanceId },
+    #[error("failed to create {path}")]
     Path {
-        /// The directory or file.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// The shim's process couldn't be started.
-    #[error("start the shim")]
+    #[error("failed to start the container's shim")]
     Spawn(#[source] io::Error),
-    /// The shim couldn't be asked, or refused.
+    /// The request to the container's shim failed or was rejected.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
-/// What [`Runtime::adopt`] found of an instance.
+/// The result of reconnecting to an existing container with [`Runtime::adopt`].
 #[derive(Debug)]
 pub enum Adopted {
-    /// The shim answers. With its container and its state.
-    Live(Container, Box<State>),
-    /// The shim is gone, and with it every process of the container. With the last record, if there was one.
-    Dead(Option<Box<State>>),
+    /// The container's shim is running and reported this state.
+    Live(Container, Box<ShimState>),
+    /// The container's shim and all of its processes have exited. Holds the last persisted state, if any.
+    Dead(Option<Box<ShimState>>),
 }
 
-/// Why nothing can be said of an instance.
+/// An error from reconnecting to an existing container, whose state is therefore unknown.
 #[derive(Debug, Error)]
 pub enum AdoptError {
-    /// The instance's record can't be read.
+    /// The container's persisted state is unreadable.
     #[error(transparent)]
     State(#[from] StateError),
-    /// The shim may live, but doesn't answer.
+    /// The container's shim may be alive but does not respond.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
 impl Runtime {
-    /// A runtime over two directories, each of which gets one directory for each instance. They are made as needed. The
-    /// parents of `run_dir` must be searchable by all users (best with mode 0711). Shims re-exec the calling program,
-    /// whose `main` must begin with [`crate::dispatch`].
-    ///
-    /// # Errors
-    /// When the program can't be opened.
+    /// Creates a container runtime that keeps a subdirectory per container in `containers_dir` and `run_dir`,
+    /// creating both as needed. The parents of `run_dir` must be searchable by all users (preferably mode
+    /// 0711). The containers' shims re-exec the current binary, whose `main` must call [`crate::dispatch`]
+    /// first.
     pub fn new(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
-    ) -> Result<Self, ProgramError> {
-        Self::with_program(containers_dir, run_dir, Path::new("/proc/self/exe"))
+    ) -> Result<Self, ShimBinaryError> {
+        Self::with_shim_binary(containers_dir, run_dir, Path::new("/proc/self/exe"))
     }
 
-    /// A runtime as by [`Runtime::new`], whose shims run `program`. Its `main` must begin with [`crate::dispatch`].
-    ///
-    /// # Errors
-    /// When the program can't be opened.
-    pub fn with_program(
+    /// Like [`Runtime::new`], but the containers' shims run the given binary, whose `main` must call
+    /// [`crate::dispatch`] first.
+    pub fn with_shim_binary(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
-        program: &Path,
-    ) -> Result<Self, ProgramError> {
-        let program = Program::open(program)?;
-        Ok(Self { containers_dir: containers_dir.into(), run_dir: run_dir.into(), program })
+        shim_binary: &Path,
+    ) -> Result<Self, ShimBinaryError> {
+        let shim_binary = ShimBinary::open(shim_binary)?;
+        Ok(Self { containers_dir: containers_dir.into(), run_dir: run_dir.into(), shim_binary })
     }
 
-    /// The directory of an instance that outlives a reboot.
+    /// A container's persistent directory, which survives a reboot.
     #[must_use]
     pub fn instance_dir(&self, instance: &InstanceId) -> PathBuf {
         self.containers_dir.join(instance.as_str())
     }
 
-    /// The directory of an instance that is worth nothing after a reboot.
+    /// A container's runtime directory, whose contents are invalid after a reboot.
     #[must_use]
     pub fn instance_run_dir(&self, instance: &InstanceId) -> PathBuf {
         self.run_dir.join(instance.as_str())
     }
 
-    /// The instances that have a directory, whatever their state.
-    ///
-    /// # Errors
-    /// When the directory can't be read.
+    /// Lists all containers that have a directory on this node, in any state.
     pub fn list(&self) -> io::Result<Vec<InstanceId>> {
         let mut instances = Vec::new();
         let entries = match fs::read_dir(&self.containers_dir) {
@@ -151,30 +135,28 @@ impl Runtime {
         Ok(instances)
     }
 
-    /// Makes a container that waits for [`Container::start`]. Its namespaces exist (see [`Container::init`]), its
-    /// program doesn't run yet. After an error only directories are left; [`Runtime::delete`] removes them.
+    /// Creates a container that waits for [`Container::start`]. Its namespaces exist (see
+    /// [`Container::init`]) but its command is not running yet. On failure only directories remain, which
+    /// [`Runtime::delete`] removes.
     ///
     /// # Errors
-    /// When the instance exists, or a step fails. [`CreateError::Request`] with a [`crate::Refusal::Program`] means
-    /// that the workload or its image is at fault.
+    /// Fails if the container already exists or a setup step fails. [`CreateError::Request`] with
+    /// [`crate::Refusal::Program`] means that the workload or its container image is at fault.
     pub fn create(&self, bundle: &Bundle) -> Result<Container, CreateError> {
-        self.launch(bundle, &Request::Create)
+        self.launch(bundle, &ShimRequest::Create)
     }
 
-    /// Makes all that a restore needs (cgroup, mounts, a CRIU that waits), but no process of the container. Afterwards,
-    /// bring CRIU's images, the upper directory and the content of the tmpfs mounts ([`State::externals`]), and call
-    /// [`Container::restore`].
-    ///
-    /// # Errors
-    /// As [`Runtime::create`].
-    pub fn prepare_restore(&self, bundle: &Bundle, order: &RestoreOrder) -> Result<Container, CreateError> {
-        self.launch(bundle, &Request::Prepare(order.clone()))
+    /// Prepares to restore a container: creates the cgroup and mounts and starts a waiting CRIU, but no
+    /// container process. The caller then provides the CRIU images, the overlayfs upper directory and the
+    /// tmpfs contents ([`ShimState::externals`]), and calls [`Container::restore`].
+    pub fn prepare_restore(&self, bundle: &Bundle, order: &RestoreParams) -> Result<Container, CreateError> {
+        self.launch(bundle, &ShimRequest::Prepare(order.clone()))
     }
 
-    /// Finds an instance that an earlier agent (or this one) made.
+    /// Reconnects to an existing container, which a previous agent process may have created.
     ///
     /// # Errors
-    /// When its record can't be read, or its shim lives and doesn't answer.
+    /// Fails if the persisted state is unreadable, or the shim is alive but does not respond.
     pub fn adopt(&self, instance: &InstanceId) -> Result<Adopted, AdoptError> {
         let container =
             Container::new(instance.clone(), &self.instance_dir(instance), &self.instance_run_dir(instance));
@@ -185,57 +167,55 @@ impl Runtime {
         }
     }
 
-    /// The last record of an instance, whether its shim lives or not. `None` if there is no record.
-    ///
-    /// # Errors
-    /// When there is a record and it can't be read.
-    pub fn last_state(&self, instance: &InstanceId) -> Result<Option<State>, StateError> {
+    /// Reads a container's last persisted state, whether or not its shim is alive. `None` if there is none.
+    pub fn last_state(&self, instance: &InstanceId) -> Result<Option<ShimState>, StateError> {
         read_state(&self.instance_dir(instance), &self.instance_run_dir(instance))
     }
 
-    /// The last errors that the instance's shim has written to its own log, to explain why it ended. `None` if it wrote
-    /// none.
+    /// Returns the tail of the error log of a container's shim, to help explain why the shim exited. `None`
+    /// if the log is empty.
     #[must_use]
-    pub fn last_words(&self, instance: &InstanceId) -> Option<String> {
-        let said = fs::read(self.instance_dir(instance).join(SHIM_LOG)).ok()?;
-        let end = &said[said.len().saturating_sub(LAST_WORDS_BYTES)..];
-        Some(String::from_utf8_lossy(end).trim().to_owned()).filter(|words| !words.is_empty())
+    pub fn shim_log_tail(&self, instance: &InstanceId) -> Option<String> {
+        let log = fs::read(self.instance_dir(instance).join(SHIM_LOG)).ok()?;
+        let end = &log[log.len().saturating_sub(SHIM_LOG_TAIL_BYTES)..];
+        Some(String::from_utf8_lossy(end).trim().to_owned()).filter(|text| !text.is_empty())
     }
 
-    /// The program to re-exec.
-    pub(crate) fn program(&self) -> &Program {
-        &self.program
+    /// The binary to re-exec for container shims and for the exec and copy helper processes.
+    pub(crate) fn shim_binary(&self) -> &ShimBinary {
+        &self.shim_binary
     }
 
-    /// The ids of a container that has been created or prepared.
+    /// Returns the user namespace mapping of a created or prepared container.
     #[must_use]
     pub fn id_map(&self, instance: &InstanceId) -> Option<crate::IdMap> {
         read_bundle(&self.instance_dir(instance))?.idmap
     }
 
-    fn launch(&self, bundle: &Bundle, request: &Request) -> Result<Container, CreateError> {
+    fn launch(&self, bundle: &Bundle, request: &ShimRequest) -> Result<Container, CreateError> {
         let (dir, run_dir) = (self.instance_dir(&bundle.instance), self.instance_run_dir(&bundle.instance));
         if dir.join(SPEC_FILE).exists() {
             return Err(CreateError::Exists { instance: bundle.instance.clone() });
         }
-        make_dir(&dir, 0o700)?;
-        // A restored init, which is nobody on the node, must reach the mounts staged below it.
-        make_dir(&run_dir, 0o711)?;
-        let listener = channel::listen_in(&run_dir).map_err(at(&run_dir))?;
-        let spec = serde_json::to_vec(bundle).map_err(|cause| at(&dir)(cause.into()))?;
-        replace_file(&dir.join(SPEC_FILE), &spec).map_err(at(&dir))?;
+        create_dir(&dir, 0o700)?;
+        // A restored init is unprivileged on the host, and must be able to reach the mounts staged under this
+        // directory.
+        create_dir(&run_dir, 0o711)?;
+        let listener = channel::listen_in(&run_dir).map_err(path_error(&run_dir))?;
+        let spec = serde_json::to_vec(bundle).map_err(|cause| path_error(&dir)(cause.into()))?;
+        replace_file(&dir.join(SPEC_FILE), &spec).map_err(path_error(&dir))?;
         self.spawn_shim(&dir, &run_dir, listener)?;
         let container = Container::new(bundle.instance.clone(), &dir, &run_dir);
         container.request(request)?;
         Ok(container)
     }
 
-    /// Starts the shim with the listening socket as its standard input. Connecting works at once, before the shim is
-    /// ready.
+    /// Starts a container's shim with the listening socket as its stdin, so clients can connect before the
+    /// shim is ready.
     fn spawn_shim(&self, dir: &Path, run_dir: &Path, listener: OwnedFd) -> Result<(), CreateError> {
         let log = dir.join(SHIM_LOG);
-        let stderr = File::create(&log).map_err(at(&log))?;
-        let child = Command::new(format!("/proc/self/fd/{}", self.program.as_raw_fd()))
+        let stderr = File::create(&log).map_err(path_error(&log))?;
+        let child = Command::new(format!("/proc/self/fd/{}", self.shim_binary.as_raw_fd()))
             .arg("shim")
             .arg("--instance-dir")
             .arg(dir)
@@ -246,16 +226,17 @@ impl Runtime {
             .stdout(Stdio::null())
             .stderr(Stdio::from(stderr))
             .spawn();
-        // Dropping the handle neither kills nor reaps it: `delete` reaps by pidfd, and so does init after our death.
+        // Dropping the handle neither kills nor reaps the shim. `delete` reaps it by pidfd, or the host's
+        // init does if the agent exits.
         child.map(drop).map_err(CreateError::Spawn)
     }
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> CreateError {
+fn path_error(path: &Path) -> impl FnOnce(io::Error) -> CreateError {
     let path = path.to_owned();
     move |cause| CreateError::Path { path, cause }
 }
 
-fn make_dir(dir: &Path, mode: u32) -> Result<(), CreateError> {
-    fs::DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(at(dir))
+fn create_dir(dir: &Path, mode: u32) -> Result<(), CreateError> {
+    fs::DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(path_error(dir))
 }

@@ -1,7 +1,7 @@
-//! The nodes and links of a container's `/dev`.
+//! Populates a container's `/dev` with device nodes and symlinks.
 //!
-//! Made from outside, because nobody can make a device node in a user namespace. Only harmless devices are made, and
-//! every other mount of the container is `nodev`.
+//! Nodes are created from outside the container, because `mknod` is not permitted in a user namespace. Only
+//! safe devices are created, and all other mounts of the container are `nodev`.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -12,11 +12,11 @@ use rustix::fs::{AtFlags, FileType, Mode, chmodat, chownat, makedev, mkdirat, mk
 use rustix::process::{Gid, Uid};
 use thiserror::Error;
 
-/// The devices that every container has: name, major, minor (runtime specification, "Default Devices").
-pub(crate) const NODES: [(&str, u32, u32); 6] =
+/// Default devices of every container, as (name, major, minor) (OCI runtime spec, "Default Devices").
+pub(crate) const DEFAULT_DEVICES: [(&str, u32, u32); 6] =
     [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
 
-/// Links (runtime specification, "Dev symbolic links").
+/// Symlinks in `/dev`, as (name, target) (OCI runtime spec, "Dev symbolic links").
 const LINKS: [(&str, &str); 5] = [
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
@@ -25,41 +25,52 @@ const LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 
-/// Mount points.
+/// Mount points in `/dev`.
 const DIRS: [&str; 3] = ["pts", "shm", "mqueue"];
 
-/// Something in `/dev` couldn't be made.
+/// An error from populating a container's `/dev`.
 #[derive(Debug, Error)]
 pub(crate) enum DeviceError {
-    #[error("make {name}")]
-    Make {
+    #[error("failed to create {name}")]
+    Create {
         name: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("device {0:?} is not below /dev, or no plain device")]
+    #[error("unsupported device {0:?}: must be a character or block device under /dev")]
     Unsupported(PathBuf),
 }
 
-/// Fills the empty directory `dev`. Everything in it belongs to `owner`.
-pub(crate) fn fill_dev(dev: BorrowedFd<'_>, extra: &[LinuxDevice], owner: u32) -> Result<(), DeviceError> {
-    for (name, major, minor) in NODES {
-        let node =
-            Node { file_type: FileType::CharacterDevice, mode: 0o666, major, minor, uid: owner, gid: owner };
-        make_node(dev, Path::new(name), &node)?;
+/// Populates the empty directory `dev`, a container's `/dev`, with device nodes, directories and symlinks.
+/// Nodes and directories are owned by the host UID and GID `owner`.
+pub(crate) fn populate_dev(
+    dev: BorrowedFd<'_>,
+    extra: &[LinuxDevice],
+    owner: u32,
+) -> Result<(), DeviceError> {
+    for (name, major, minor) in DEFAULT_DEVICES {
+        let node = DeviceNode {
+            file_type: FileType::CharacterDevice,
+            mode: 0o666,
+            major,
+            minor,
+            uid: owner,
+            gid: owner,
+        };
+        create_node(dev, Path::new(name), &node)?;
     }
     for name in DIRS {
         let made = mkdirat(dev, name, Mode::from_raw_mode(0o755))
-            .and_then(|()| own(dev, Path::new(name), owner, owner));
+            .and_then(|()| set_owner(dev, Path::new(name), owner, owner));
         made.map_err(failed(Path::new(name)))?;
     }
     for (name, target) in LINKS {
         symlinkat(target, dev, name).map_err(failed(Path::new(name)))?;
     }
-    extra.iter().try_for_each(|device| make_extra(dev, device, owner))
+    extra.iter().try_for_each(|device| create_spec_device(dev, device, owner))
 }
 
-struct Node {
+struct DeviceNode {
     file_type: FileType,
     mode: u32,
     major: u32,
@@ -68,8 +79,8 @@ struct Node {
     gid: u32,
 }
 
-/// A device the specification names. Its path's directories are made as needed.
-fn make_extra(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(), DeviceError> {
+/// Creates a device listed in the OCI spec, including its parent directories.
+fn create_spec_device(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(), DeviceError> {
     let unsupported = || DeviceError::Unsupported(device.path().clone());
     let name = device.path().strip_prefix("/dev").map_err(|_| unsupported())?;
     let number = |n: i64| u32::try_from(n).map_err(|_| unsupported());
@@ -84,7 +95,7 @@ fn make_extra(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(
             Err(errno) => return Err(failed(parent)(errno)),
         }
     }
-    let node = Node {
+    let node = DeviceNode {
         file_type,
         mode: device.file_mode().unwrap_or(0o666),
         major: number(device.major())?,
@@ -92,23 +103,23 @@ fn make_extra(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(
         uid: owner.saturating_add(device.uid().unwrap_or(0)),
         gid: owner.saturating_add(device.gid().unwrap_or(0)),
     };
-    make_node(dev, name, &node)
+    create_node(dev, name, &node)
 }
 
-fn make_node(dev: BorrowedFd<'_>, name: &Path, node: &Node) -> Result<(), DeviceError> {
+fn create_node(dev: BorrowedFd<'_>, name: &Path, node: &DeviceNode) -> Result<(), DeviceError> {
     let mode = Mode::from_raw_mode(node.mode);
     let made = mknodat(dev, name, node.file_type, mode, makedev(node.major, node.minor))
-        // The umask took bits away.
+        // Restore the mode bits that the umask cleared.
         .and_then(|()| chmodat(dev, name, mode, AtFlags::empty()))
-        .and_then(|()| own(dev, name, node.uid, node.gid));
+        .and_then(|()| set_owner(dev, name, node.uid, node.gid));
     made.map_err(failed(name))
 }
 
-fn own(dev: BorrowedFd<'_>, name: &Path, uid: u32, gid: u32) -> rustix::io::Result<()> {
+fn set_owner(dev: BorrowedFd<'_>, name: &Path, uid: u32, gid: u32) -> rustix::io::Result<()> {
     chownat(dev, name, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::SYMLINK_NOFOLLOW)
 }
 
 fn failed(name: &Path) -> impl FnOnce(rustix::io::Errno) -> DeviceError {
     let name = Path::new("/dev").join(name);
-    move |errno| DeviceError::Make { name, cause: errno.into() }
+    move |errno| DeviceError::Create { name, cause: errno.into() }
 }

@@ -1,13 +1,15 @@
-//! Runs another command in a running container.
+//! Executes a command in a running container.
 //!
-//! A short-lived process (the helper, a re-exec of our own program) forks the command and leads it into the container.
-//! Neither the agent nor the shim can do that: only a process with one thread can enter a pid or user namespace, and it
-//! can't go back. The helper itself stays outside, and kills the command when its caller is gone.
+//! A short-lived helper (a re-exec of this binary) forks the command into the container. Neither the agent
+//! nor the shim can do this, because joining a PID or user namespace requires a single-threaded process and
+//! is irreversible. The helper stays outside the container and kills the command if its caller disconnects.
 //!
-//! A container can't be checkpointed while such a command runs, because the command's parent is outside.
+//! A container cannot be checkpointed while an exec is running, because the command's parent is outside the
+//! container.
 
 mod helper;
 
+use crate::terminal::TerminalSize;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
@@ -19,11 +21,10 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::client::RequestError;
-use crate::program::Program;
-use crate::shim::channel::Channel;
-use crate::shim::protocol::Refusal;
-use crate::shim::state::ProcessId;
+use crate::channel::Channel;
+use crate::protocol::{Refusal, RequestError};
+use crate::shim_binary::ShimBinary;
+use crate::state::ProcessId;
 
 pub(crate) use helper::run;
 
@@ -32,46 +33,36 @@ pub(crate) use helper::run;
 pub struct ExecRequest {
     /// Command and arguments.
     pub args: Vec<String>,
-    /// Variables (`NAME=value`) that are added to the container's own environment.
+    /// Environment variables (`NAME=value`) added to the container's environment.
     pub env: Vec<String>,
-    /// Working directory. `None` is that of the container's own program.
+    /// Working directory. `None` uses the container's.
     pub cwd: Option<PathBuf>,
-    /// The user, written as in [`crate::Bundle::user`]. `None` is that of the container's own program.
+    /// The user to run the command as (`name`, `uid`, `name:group` or `uid:gid`). `None` uses the
+    /// container's.
     pub user: Option<String>,
-    /// The size of the command's terminal. `None` gives the command three pipes instead.
+    /// The size of the command's TTY. `None` connects stdio to pipes instead.
     pub terminal: Option<TerminalSize>,
 }
 
-/// The size of a terminal in characters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TerminalSize {
-    /// Height in lines.
-    pub rows: u16,
-    /// Width in characters.
-    pub columns: u16,
-}
-
-/// The caller's ends of a command's standard input and output. They block, and belong to the caller.
+/// The caller's ends of an exec command's stdio. The descriptors are blocking.
 #[derive(Debug)]
 pub enum ExecStdio {
     /// Pipes for a command without a terminal.
     Pipes {
-        /// What is written here is the command's input. Closing it ends the input.
+        /// The command's stdin. Closing it sends EOF.
         stdin: OwnedFd,
-        /// The command's standard output.
         stdout: OwnedFd,
-        /// The command's standard error.
         stderr: OwnedFd,
     },
-    /// The terminal of a command that wanted one.
+    /// The PTY of a command that requested a terminal.
     Terminal {
-        /// The terminal's master. Reading it fails with `EIO` when the command has ended.
+        /// The PTY master. Reads fail with `EIO` after the command exits.
         master: OwnedFd,
     },
 }
 
-/// A command that runs in a container. Dropping this value kills the command. The descriptor is readable when the
-/// command has ended.
+/// A command running in a container. Dropping this value kills the command. The value's file descriptor
+/// becomes readable when the command exits.
 #[derive(Debug)]
 pub struct Exec {
     stdio: Option<ExecStdio>,
@@ -79,58 +70,59 @@ pub struct Exec {
     helper: Child,
 }
 
-/// How a command ended.
+/// The exit status of an exec command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecExit {
-    /// The exit code, or 128 + the number of the signal that killed the command, as a shell says it.
+    /// The exit code, or 128 + the signal number if the command was killed, as in a shell.
     pub code: i32,
     /// The signal that killed the command.
     pub signal: Option<i32>,
 }
 
-/// Why a command couldn't be run in a container.
+/// An error from executing a command in a container.
 #[derive(Debug, Error)]
 pub enum ExecError {
-    /// The exec helper couldn't be started, or didn't answer.
-    #[error("{step}")]
+    /// The helper process that runs the command in the container failed to start or did not respond.
+    #[error("failed to {step}")]
     Helper {
-        /// What was being done.
+        /// The operation that failed, as a verb phrase.
         step: &'static str,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// The shim couldn't be asked.
+    /// The request to the container's shim failed.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The container doesn't run, or the command can't be executed.
+    /// The container is not running, or the command cannot be executed.
     #[error(transparent)]
     Refused(#[from] Refusal),
 }
 
-/// A command for a container.
+/// The input of the exec helper process: a command and the container to run it in.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Job {
-    /// Holds the container's specification.
+pub(crate) struct ExecJob {
+    /// The directory that contains the container's configuration (`spec.json`).
     pub instance_dir: PathBuf,
-    /// The container's init.
+    /// The container's init process.
     pub init: ProcessId,
     pub request: ExecRequest,
 }
 
-/// How long a command may take to begin.
-const START_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
+/// Timeout for an exec command to start.
+const EXEC_START_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
-/// From caller to helper. The first one comes with the command's three pipe ends, unless it wants a terminal.
+/// A message to the helper process that runs a command in a container. `Run` carries the command's three
+/// stdio pipes, unless it uses a terminal.
 #[derive(Debug, Serialize, Deserialize)]
-enum Order {
-    Run { job: Job },
+enum HelperRequest {
+    Run { job: ExecJob },
     Signal { signal: i32 },
 }
 
-/// From helper to caller. `Started` comes with the terminal's master, if there is one.
+/// A message from the helper process that runs a command in a container. `Started` carries the PTY master, if
+/// there is one.
 #[derive(Debug, Serialize, Deserialize)]
-enum Notice {
+enum HelperEvent {
     Started,
     Exited { exit: ExecExit },
     Failed { refusal: Refusal },
@@ -141,9 +133,9 @@ fn failed(step: &'static str) -> impl Fn(io::Error) -> ExecError {
 }
 
 impl Exec {
-    pub(crate) fn start(program: &Program, job: Job) -> Result<Self, ExecError> {
+    pub(crate) fn start(program: &ShimBinary, job: ExecJob) -> Result<Self, ExecError> {
         let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-        let (ours, theirs) = pair.map_err(|errno| failed("make a socket pair")(errno.into()))?;
+        let (ours, theirs) = pair.map_err(|errno| failed("create a socket pair")(errno.into()))?;
         let helper = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()))
             .arg("container-exec")
             .current_dir("/")
@@ -153,58 +145,57 @@ impl Exec {
             .spawn()
             .map_err(failed("start the exec helper"))?;
         let mut exec = Self { stdio: None, control: Channel::new(ours), helper };
-        exec.stdio = Some(exec.order(job)?);
+        exec.stdio = Some(exec.send_job(job)?);
         Ok(exec)
     }
 
-    fn order(&self, job: Job) -> Result<ExecStdio, ExecError> {
+    fn send_job(&self, job: ExecJob) -> Result<ExecStdio, ExecError> {
         let (ours, theirs) = match job.request.terminal {
             Some(_) => (None, Vec::new()),
-            None => pipes().map(|(ours, theirs)| (Some(ours), theirs)).map_err(failed("make pipes"))?,
+            None => pipes().map(|(ours, theirs)| (Some(ours), theirs)).map_err(failed("create pipes"))?,
         };
         let fds: Vec<BorrowedFd<'_>> = theirs.iter().map(AsFd::as_fd).collect();
-        self.control.send_with(&Order::Run { job }, &fds).map_err(failed("order the command"))?;
-        // The container can stop the command's process before it has begun, so that no answer ever comes.
-        let answered = poll(&mut [PollFd::new(&self.control, PollFlags::IN)], Some(&START_TIMEOUT));
-        if answered.map_err(|errno| failed("hear from the exec helper")(errno.into()))? == 0 {
+        self.control
+            .send_with(&HelperRequest::Run { job }, &fds)
+            .map_err(failed("send the command to the exec helper"))?;
+        // The container can SIGSTOP the new process before it execs, in which case no reply ever arrives.
+        let answered = poll(&mut [PollFd::new(&self.control, PollFlags::IN)], Some(&EXEC_START_TIMEOUT));
+        if answered.map_err(|errno| failed("read the exec helper's reply")(errno.into()))? == 0 {
             return Err(failed("start the command")(io::ErrorKind::TimedOut.into()));
         }
         let (notice, fds) =
-            self.control.receive_with::<Notice>().map_err(failed("hear from the exec helper"))?;
+            self.control.receive_with::<HelperEvent>().map_err(failed("read the exec helper's reply"))?;
         match (notice, ours, fds.into_iter().next()) {
-            (Some(Notice::Started), Some(pipes), _) => Ok(pipes),
-            (Some(Notice::Started), None, Some(master)) => Ok(ExecStdio::Terminal { master }),
-            (Some(Notice::Failed { refusal }), ..) => Err(refusal.into()),
-            (Some(Notice::Started | Notice::Exited { .. }) | None, ..) => {
-                Err(failed("hear from the exec helper")(io::ErrorKind::UnexpectedEof.into()))
+            (Some(HelperEvent::Started), Some(pipes), _) => Ok(pipes),
+            (Some(HelperEvent::Started), None, Some(master)) => Ok(ExecStdio::Terminal { master }),
+            (Some(HelperEvent::Failed { refusal }), ..) => Err(refusal.into()),
+            (Some(HelperEvent::Started | HelperEvent::Exited { .. }) | None, ..) => {
+                Err(failed("read the exec helper's reply")(io::ErrorKind::UnexpectedEof.into()))
             }
         }
     }
 
-    /// Takes the caller's ends of the command's input and output. `None` if they have been taken before.
+    /// Takes the caller's ends of the command's stdio. Returns `None` if already taken.
     #[must_use]
     pub fn take_stdio(&mut self) -> Option<ExecStdio> {
         self.stdio.take()
     }
 
     /// Sends a signal to the command.
-    ///
-    /// # Errors
-    /// When the helper is gone.
     pub fn signal(&self, signal: i32) -> Result<(), ExecError> {
-        self.control.send(&Order::Signal { signal }).map_err(failed("send a signal"))
+        self.control.send(&HelperRequest::Signal { signal }).map_err(failed("send a signal"))
     }
 
-    /// Waits until the command has ended. Some of its output may still be in the pipes.
+    /// Waits for the command to exit. Output may still be buffered in the pipes.
     ///
     /// # Errors
-    /// When the helper was killed.
+    /// Fails if the exec helper was killed.
     pub fn wait(&mut self) -> Result<ExecExit, ExecError> {
         let lost = failed("wait for the command");
-        match self.control.receive::<Notice>().map_err(&lost)? {
-            Some(Notice::Exited { exit }) => Ok(exit),
-            Some(Notice::Failed { refusal }) => Err(refusal.into()),
-            Some(Notice::Started) | None => Err(lost(io::ErrorKind::UnexpectedEof.into())),
+        match self.control.receive::<HelperEvent>().map_err(&lost)? {
+            Some(HelperEvent::Exited { exit }) => Ok(exit),
+            Some(HelperEvent::Failed { refusal }) => Err(refusal.into()),
+            Some(HelperEvent::Started) | None => Err(lost(io::ErrorKind::UnexpectedEof.into())),
         }
     }
 }
@@ -217,14 +208,14 @@ impl AsFd for Exec {
 
 impl Drop for Exec {
     fn drop(&mut self) {
-        // The end of the conversation tells the helper to kill and end; then it is ours to reap. If it has ended
-        // already, there is nobody to tell.
+        // Shutting down the channel makes the helper kill the command and exit. The shutdown fails harmlessly
+        // if the helper has already exited.
         let _gone = self.control.shut_down();
         let _reaped = self.helper.wait();
     }
 }
 
-/// The caller's ends and the command's.
+/// Creates the stdio pipes and returns the caller's ends and the command's ends.
 fn pipes() -> io::Result<(ExecStdio, Vec<OwnedFd>)> {
     let (their_stdin, stdin) = pipe_with(PipeFlags::CLOEXEC)?;
     let (stdout, their_stdout) = pipe_with(PipeFlags::CLOEXEC)?;

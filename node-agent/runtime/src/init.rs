@@ -1,17 +1,18 @@
-//! The container's first process, from its birth in new namespaces until it becomes the container's program.
+//! The container's init process, from its creation in new namespaces until it execs the container's command.
 //!
-//! Runs in a forked copy of the shim (which is single-threaded) and talks to it over a socket pair, one packet a step:
+//! Init is a fork of the container's single-threaded shim. The two exchange one packet per step over a socket
+//! pair:
 //!
 //! ```text
 //!                                       init: session, cgroups
-//! shim: Cue::Assemble  ids are mapped,  init: mounts, pivot_root, hidden paths, looks the program up
-//!       the pieces are made
-//! init: Report         ready, or not    shim: records it, waits for the agent
-//! shim: Cue::Go        at the start     init: gives up privileges, execs (which closes the socket)
-//! init: Report         if that failed
+//! shim: Assemble       IDs are mapped,  init: mounts, pivot_root, masked paths, resolves the command
+//!       mounts are prepared
+//! init: InitReport     ready or failed  shim: records the result, waits for the agent
+//! shim: Go             on start         init: drops privileges, execs (which closes the socket)
+//! init: InitReport     if the exec failed
 //! ```
 //!
-//! If the shim dies, the socket ends and init with it.
+//! If the shim dies, the socket closes and init exits.
 
 mod assemble;
 mod paths;
@@ -29,58 +30,60 @@ use nix::unistd::{
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::bundle::{Bundle, Role};
-use crate::cgroup::{CgroupError, Entry};
-use crate::exec::TerminalSize;
-use crate::process::{Program, ProgramError};
-use crate::rootfs::{Rootfs, Step, Steps};
-use crate::shim::channel::Channel;
-use crate::shim::protocol::Refusal;
-use crate::shim::state::External;
+use crate::bundle::{Bundle, ContainerRole};
+use crate::cgroup::{CgroupError, CgroupJoiner};
+use crate::channel::Channel;
+use crate::process::{LaunchError, ResolvedCommand};
+use crate::protocol::Refusal;
+use crate::rootfs::{MountStep, MountSteps, Rootfs};
+use crate::state::ExternalMount;
 use crate::sys::{close_all_but, default_signal_actions, exit_now};
-use crate::terminal::open_terminal;
+use crate::terminal::{TerminalSize, open_terminal};
 use container_checkpoint::chain;
 
 use assemble::AssembleError;
 
-/// What the shim tells init.
+/// A message from a container's shim to the container's init process.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Cue {
-    /// Its ids are mapped. Comes with the detached mounts: the root, the empty directory, and those of the steps.
-    Assemble { steps: Vec<Step> },
-    /// Become the program.
+pub(crate) enum InitCommand {
+    /// Tells the container's init process that its UIDs and GIDs are mapped, so it can assemble the root
+    /// filesystem. Carries the detached mounts as file descriptors: the root, the empty directory for masking
+    /// paths, and one for each step that attaches a mount.
+    Assemble { steps: Vec<MountStep> },
+    /// Execute the container's command.
     Go,
 }
 
-/// What init tells the shim.
+/// A message from a container's init process to the container's shim.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Report {
-    /// All is made and checked. The paths that were masked. Comes with the terminal's master, if there is one.
-    Ready { masked: Vec<External> },
-    /// It can't go on.
+pub(crate) enum InitReport {
+    /// The container is set up and ready to start. Lists the masked paths, and carries the PTY master if
+    /// there is one.
+    Ready { masked: Vec<ExternalMount> },
+    /// Setting up the container or executing its command failed.
     Failed { refusal: Refusal },
 }
 
-/// What init needs, all of it opened and made by the shim.
+/// The inputs of a container's init process, prepared by the container's shim.
 #[derive(Debug)]
 pub(crate) struct Init<'a> {
     pub bundle: &'a Bundle,
     pub channel: Channel,
-    /// The end for standard input, if that is a pipe.
+    /// The read end of the stdin pipe, if stdin is a pipe.
     pub stdin: Option<OwnedFd>,
-    /// The ends for standard output and standard error.
+    /// The write ends of the stdout and stderr pipes.
     pub stdout: OwnedFd,
     pub stderr: OwnedFd,
 }
 
-/// Why init can't become the program.
+/// An error that prevents a container's init process from executing the container's command.
 #[derive(Debug, Error)]
 enum InitError {
-    #[error("talk to the shim")]
+    #[error("failed to communicate with the container's shim")]
     Channel(#[source] io::Error),
-    #[error("the shim ended")]
+    #[error("the container's shim exited before the container started")]
     Orphaned,
-    #[error("{step}")]
+    #[error("failed to {step}")]
     Step {
         step: &'static str,
         #[source]
@@ -91,20 +94,22 @@ enum InitError {
     #[error(transparent)]
     Assemble(#[from] AssembleError),
     #[error(transparent)]
-    Program(#[from] ProgramError),
-    #[error("the specification has no process")]
+    Program(#[from] LaunchError),
+    #[error("the OCI spec has no process")]
     NoProcess,
 }
 
 impl Init<'_> {
-    /// Enters its cgroups by `entry` and becomes the container's program, or ends.
-    pub(crate) fn run(self, entry: Entry) -> ! {
+    /// Joins the cgroup through `entry` and execs the container's command. Exits on failure.
+    pub(crate) fn run(self, entry: CgroupJoiner) -> ! {
         let error = match self.prepare(entry) {
-            Ok(program) => match self.wait_for_go().and_then(|()| program.map_or_else(|| self.look_up(), Ok))
-            {
-                Ok(program) => program.execute().into(),
-                Err(error) => error,
-            },
+            Ok(program) => {
+                match self.wait_for_start().and_then(|()| program.map_or_else(|| self.resolve_program(), Ok))
+                {
+                    Ok(program) => program.execute().into(),
+                    Err(error) => error,
+                }
+            }
             Err(error) => error,
         };
         let refusal = error.refusal();
@@ -112,67 +117,72 @@ impl Init<'_> {
             Refusal::Program { code, .. } => *code,
             Refusal::Phase { .. } | Refusal::Failed { .. } => 125,
         };
-        // If the shim is gone there is nobody to tell.
-        let _told = self.channel.send(&Report::Failed { refusal });
+        // Ignore send errors: the shim may have exited.
+        let _sent = self.channel.send(&InitReport::Failed { refusal });
         exit_now(code)
     }
 
-    /// Returns the program, unless that is looked up after the gate.
-    fn prepare(&self, entry: Entry) -> Result<Option<Program>, InitError> {
-        become_leader().map_err(|errno| InitError::Step { step: "start a session", cause: errno.into() })?;
-        // First of all, so that the container pays for what is made in it. The cgroup namespace begins where we are then.
-        entry.pass()?;
+    /// Sets up the container and resolves its command. Returns `None` for the main container of a
+    /// multi-container task, whose command is resolved at start because an init container may provide it.
+    fn prepare(&self, entry: CgroupJoiner) -> Result<Option<ResolvedCommand>, InitError> {
+        become_session_leader()
+            .map_err(|errno| InitError::Step { step: "start a session", cause: errno.into() })?;
+        // Join the cgroup first, so that setup is charged to the container and the cgroup namespace is rooted
+        // there.
+        entry.join()?;
         let mut needed = vec![self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()];
         needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
-        close_all_but(&needed).map_err(step("close what the shim has open"))?;
-        let rootfs = self.wait_for_pieces()?;
-        become_root(self.bundle).map_err(step("become root of the user namespace"))?;
+        close_all_but(&needed).map_err(step("close inherited file descriptors"))?;
+        let rootfs = self.receive_rootfs()?;
+        become_root(self.bundle).map_err(step("switch to root in the user namespace"))?;
         let masked = assemble::assemble(self.bundle, rootfs)?;
         if let Some(name) = self.bundle.spec.hostname() {
-            sethostname(name).map_err(|errno| step("set the host name")(errno.into()))?;
+            sethostname(name).map_err(|errno| step("set the hostname")(errno.into()))?;
         }
         unshare(CloneFlags::CLONE_NEWCGROUP)
-            .map_err(|errno| step("make a cgroup namespace")(errno.into()))?;
-        self.connect_stdio().map_err(step("connect standard input and output"))?;
+            .map_err(|errno| step("create a cgroup namespace")(errno.into()))?;
+        self.connect_stdio().map_err(step("set up stdio"))?;
         let master = self.bundle.has_terminal().then(connect_terminal);
-        let master = master.transpose().map_err(step("make a terminal"))?;
-        let program = (self.bundle.role != Role::Main).then(|| self.look_up()).transpose()?;
+        let master = master.transpose().map_err(step("allocate a terminal"))?;
+        let program =
+            (self.bundle.role != ContainerRole::Main).then(|| self.resolve_program()).transpose()?;
         self.channel
-            .send_with(&Report::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
+            .send_with(&InitReport::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
             .map_err(InitError::Channel)?;
         Ok(program)
     }
 
-    fn look_up(&self) -> Result<Program, InitError> {
+    fn resolve_program(&self) -> Result<ResolvedCommand, InitError> {
         let process = self.bundle.spec.process().as_ref().ok_or(InitError::NoProcess)?;
         let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-        let program = Program::look_up(process, self.bundle.user.as_deref(), seccomp)?;
+        let program = ResolvedCommand::resolve(process, self.bundle.user.as_deref(), seccomp)?;
         if self.bundle.has_terminal() {
             std::os::unix::fs::fchown(io::stdin(), Some(program.uid()), None)
-                .map_err(step("give the terminal to the program's user"))?;
+                .map_err(step("change the terminal's owner to the container's user"))?;
         }
         Ok(program)
     }
 
-    fn wait_for_pieces(&self) -> Result<Rootfs, InitError> {
-        let (cue, fds) = self.channel.receive_with::<Cue>().map_err(InitError::Channel)?;
+    fn receive_rootfs(&self) -> Result<Rootfs, InitError> {
+        let (cue, fds) = self.channel.receive_with::<InitCommand>().map_err(InitError::Channel)?;
         let mut fds = fds.into_iter();
         match (cue, fds.next(), fds.next()) {
-            (Some(Cue::Assemble { steps }), Some(root), Some(empty)) => {
-                Ok(Rootfs { root, empty, below: Steps { steps, mounts: fds.collect() } })
+            (Some(InitCommand::Assemble { steps }), Some(root), Some(empty)) => {
+                Ok(Rootfs { root, empty, submounts: MountSteps { steps, mounts: fds.collect() } })
             }
             _anything_else => Err(InitError::Orphaned),
         }
     }
 
-    fn wait_for_go(&self) -> Result<(), InitError> {
-        match self.channel.receive::<Cue>().map_err(InitError::Channel)? {
-            Some(Cue::Go) => Ok(()),
-            Some(Cue::Assemble { .. }) | None => Err(InitError::Orphaned),
+    fn wait_for_start(&self) -> Result<(), InitError> {
+        match self.channel.receive::<InitCommand>().map_err(InitError::Channel)? {
+            Some(InitCommand::Go) => Ok(()),
+            Some(InitCommand::Assemble { .. }) | None => Err(InitError::Orphaned),
         }
     }
 
-    /// Without a pipe, standard input is the container's own `/dev/null`: one of the node's couldn't be checkpointed.
+    /// Connects stdio. Without a pipe, stdin is the container's own `/dev/null`, because the host's could not
+    /// be checkpointed.
     fn connect_stdio(&self) -> io::Result<()> {
         match &self.stdin {
             Some(pipe) => dup2_stdin(pipe)?,
@@ -183,7 +193,7 @@ impl Init<'_> {
     }
 }
 
-/// Replaces all three streams by a new terminal. Returns the terminal's master.
+/// Allocates a PTY, connects stdin, stdout and stderr to it, and returns the master.
 fn connect_terminal() -> io::Result<OwnedFd> {
     let (master, slave) = open_terminal(TerminalSize { rows: 24, columns: 80 })?;
     rustix::process::ioctl_tiocsctty(&slave)?;
@@ -193,9 +203,10 @@ fn connect_terminal() -> io::Result<OwnedFd> {
     Ok(master)
 }
 
-/// The first process of a session that lies within the container (else it couldn't be checkpointed), with no signal
-/// ignored or blocked, that dies with the shim.
-fn become_leader() -> nix::Result<()> {
+/// Starts a new session (setsid(2)), because CRIU requires the session leader to be inside the container.
+/// Also resets signal actions and the signal mask, and arranges for this process to die with the container's
+/// shim.
+fn become_session_leader() -> nix::Result<()> {
     set_pdeathsig(Signal::SIGKILL)?;
     default_signal_actions();
     SigSet::empty().thread_set_mask()?;
@@ -207,7 +218,7 @@ fn become_root(bundle: &Bundle) -> io::Result<()> {
         setgroups(&[])?;
         setresgid(Gid::from_raw(0), Gid::from_raw(0), Gid::from_raw(0))?;
         setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0))?;
-        // A change of user forgets this.
+        // Changing credentials clears the parent-death signal.
         set_pdeathsig(Signal::SIGKILL)?;
     }
     Ok(())
@@ -222,7 +233,7 @@ impl InitError {
         let message = chain(self);
         let code = match self {
             Self::Program(error) => error.exit_code(),
-            Self::Assemble(error) => error.is_images_fault().then_some(125),
+            Self::Assemble(error) => error.is_caused_by_image().then_some(125),
             Self::NoProcess => Some(125),
             Self::Channel(_) | Self::Orphaned | Self::Cgroup(_) | Self::Step { .. } => None,
         };

@@ -1,72 +1,85 @@
-//! Containers from kernel primitives. Knows nothing of the cluster.
+//! A container runtime built directly on kernel primitives, independent of the cluster.
 //!
-//! A container is described by a [`Bundle`] (an OCI runtime specification plus a small part of ours), made by a
-//! [`Runtime`], and kept by its **shim**: a small process that outlives the agent.
+//! A container is described by a [`Bundle`] (an OCI runtime spec plus Dray's own settings), created by a
+//! [`Runtime`], and supervised by its **shim**, a small process that outlives the agent.
 //!
 //! ```text
-//! agent: Runtime::create -> spec.json, shim.sock -> shim: cgroup, mounts, clone3 -> init: pivot_root, waits at the gate
-//!        Container::start -------------------------------- opens the gate --------> init: drops privileges, execs
+//! agent: Runtime::create -> spec.json, shim.sock -> shim: cgroup, mounts, clone3 -> init: pivot_root, waits
+//! for start
+//!        Container::start ------------------------------- signals start ---------> init: drops privileges, execs
 //! ```
 //!
-//! Shim, init and exec helper are re-execs of the calling program: its `main` must call [`dispatch`] before anything
-//! else, while it is still single-threaded.
+//! The shim and the exec and copy helpers are re-execs of the calling binary, and init is a fork of the shim.
+//! The binary's `main` must call [`dispatch`] first, while the process is still single-threaded.
 
 mod bundle;
-mod census;
 mod cgroup;
+mod channel;
 mod client;
+mod context;
 mod copy;
 mod devices;
 mod exec;
-mod files;
+mod id;
 mod init;
 mod mounts;
 mod namespaces;
 mod overlay;
+mod pidfd;
 mod process;
-mod program;
+mod process_list;
+mod protocol;
 mod removal;
 mod rootfs;
 mod security;
 mod shim;
+mod shim_binary;
 mod spec;
+mod state;
 mod sys;
 mod terminal;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-pub use bundle::{Bundle, IdMap, InstanceId, InvalidInstanceId, LogLimits, Role, SeedFile};
-pub use census::ProcessFacts;
+pub use bundle::SPEC_FILE;
+pub use bundle::{Bundle, ContainerRole, IdMap, LogLimits, SeedContent, SeedFile};
 pub use cgroup::{
-    Cgroup, CgroupError, CgroupRoot, Controller, CpuClass, CpuQuota, Hierarchy, Io, IoRates, LayoutError,
-    Limits, Pressure, Usage, Version,
+    Cgroup, CgroupError, CgroupLimits, CgroupRoot, CgroupUsage, CgroupVersion, Controller, CpuClass,
+    CpuQuota, Hierarchy, IoRates, IoUsage, LayoutError, Pressure,
 };
 pub use client::{
-    AdoptError, Adopted, Attachment, Container, CreateError, DeleteError, Events, Process, RequestError,
-    Runtime, SPEC_FILE,
+    AdoptError, Adopted, Attachment, Container, ContainerEvents, CreateError, DeleteError, Runtime,
 };
 pub use copy::CopyRequest;
-pub use exec::{Exec, ExecError, ExecExit, ExecRequest, ExecStdio, TerminalSize};
-pub use files::{replace_file, replace_file_durably};
+pub use exec::{Exec, ExecError, ExecExit, ExecRequest, ExecStdio};
+pub use id::{InstanceId, InvalidInstanceId};
 pub use mounts::is_reserved;
 pub use oci_spec::runtime::{Mount, Process as ProcessSpec};
+pub use pidfd::ProcessHandle;
 pub use process::{UserError, command_candidates, missing_file_capabilities, user_ids};
-pub use program::ProgramError;
+pub use process_list::ProcessInfo;
+pub use protocol::RequestError;
+pub use protocol::{Refusal, RestoreParams, ShimEvent};
 pub use removal::remove_tree;
 pub use security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
-pub use shim::attached::Heard;
-pub use shim::boot_ms;
+pub use shim::attached::AttachPacket;
 pub use shim::log::log_files;
-pub use shim::protocol::{Event, Refusal, RestoreOrder};
-pub use shim::state::{Backing, Exit, External, Hook, Phase, ProcessId, STATE_FILE, State, StateError};
+pub use shim_binary::ShimBinaryError;
 pub use spec::{
-    Overrides, SpecError, bind_own, bind_shared, build_spec, open_files, scratch_tmpfs, shared_memory,
+    SpecError, SpecOverrides, bind_exclusive, bind_shared, build_spec, open_files, scratch_tmpfs,
+    shared_memory,
 };
-pub use sys::{share_heaps, trim_heap};
+pub use state::{
+    ContainerExit, ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook, STATE_FILE,
+    ShimState, StateError,
+};
+pub use sys::{limit_malloc_arenas, trim_heap};
+pub use terminal::TerminalSize;
 
-/// Runs this process as a shim or an exec helper, if `args` (the program's name first) ask for one, and returns its
-/// exit code. Call this before anything else in `main`.
+/// Runs this process as a container's shim, or as the helper that executes a command in or copies files to or
+/// from a container, if `args` (including `argv[0]`) select one of these. Returns the exit code. Call this
+/// first in `main`.
 #[must_use]
 pub fn dispatch(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     let args: Vec<String> = args.into_iter().skip(1).filter_map(|arg| arg.into_string().ok()).collect();

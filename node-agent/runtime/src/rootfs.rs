@@ -1,14 +1,15 @@
-//! The container's mounts that are made outside of it, as detached mounts: overlay root, tmpfs, binds, cgroup.
+//! Creates a container's mounts from the host as detached mounts: overlayfs root, tmpfs, bind and cgroup
+//! mounts.
 //!
-//! Works as the node's root, in the shim. The results are plain file descriptors: init attaches them in its own mount
-//! namespace, a restore attaches them where CRIU finds them. Nothing becomes visible on the node.
+//! Runs as host root in the shim (the container's parent process) and returns file descriptors. The
+//! container's init process attaches them in its mount namespace, and a restore attaches them where CRIU
+//! expects them. No mount becomes visible on the host.
 
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, mkdirat, openat2};
 use rustix::io::Errno;
@@ -21,29 +22,29 @@ use thiserror::Error;
 
 use crate::bundle::Bundle;
 use crate::cgroup::{Cgroup, Controller, Hierarchy};
-use crate::devices::{DeviceError, fill_dev};
+use crate::devices::{DeviceError, populate_dev};
 use crate::mounts::{BindOptions, KernelFs, MountKind, MountPlan, MountPlanError, plan_mounts};
 use crate::namespaces::{IdmapNamespace, NamespaceError};
 use crate::overlay::{Layer, Overlay, OverlayError};
-use crate::shim::state::Backing;
-use crate::sys::{Depth, MountAttr, mount_setattr};
+use crate::state::MountBacking;
+use crate::sys::{MountAttr, MountDepth, mount_setattr};
 
-/// A mount couldn't be made.
+/// An error from preparing a container's mounts.
 #[derive(Debug, Error)]
 pub(crate) enum RootfsError {
     #[error(transparent)]
     Plan(#[from] MountPlanError),
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("fill /dev")]
+    #[error("failed to populate /dev")]
     Devices(#[from] DeviceError),
-    #[error("create {path}")]
+    #[error("failed to create {path}")]
     Create {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("{what} {path}")]
+    #[error("failed to {what} {path}")]
     Mount {
         what: &'static str,
         path: PathBuf,
@@ -54,24 +55,25 @@ pub(crate) enum RootfsError {
     Overlay(#[from] OverlayError),
 }
 
-/// Attributes of everything that holds no programs and no devices.
-const INERT: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
+/// Mount attributes for filesystems that contain no executables or devices.
+const NOSUID_NODEV_NOEXEC: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
-/// One mount below the root.
+/// One mount to set up under the container's root.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Step {
-    /// Where the container sees it.
+pub(crate) struct MountStep {
+    /// The mount point inside the container.
     pub destination: PathBuf,
-    pub what: What,
+    pub action: MountAction,
 }
 
-/// How a mount comes to be.
+/// How the container's init process sets up a mount.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum What {
-    /// It is there, detached, and only wants attaching.
-    Attach(Backing),
-    /// It shows a namespace, so init makes it.
-    Make {
+pub(crate) enum MountAction {
+    /// Attach a detached mount that the shim (the container's parent process) has prepared.
+    Attach(MountBacking),
+    /// Create a kernel filesystem, such as procfs. The container's init process must do this itself, because
+    /// the filesystem is tied to one of its namespaces.
+    Create {
         fs: KernelFs,
         /// `MOUNT_ATTR_*` flags.
         attributes: u64,
@@ -79,56 +81,58 @@ pub(crate) enum What {
     },
 }
 
-/// What is mounted below the root, in this order, and the detached mounts for those steps that attach one.
+/// The ordered steps that set up the mounts under a container's root, with one detached mount for each
+/// [`MountAction::Attach`] step.
 #[derive(Debug, Default)]
-pub(crate) struct Steps {
-    pub steps: Vec<Step>,
+pub(crate) struct MountSteps {
+    pub steps: Vec<MountStep>,
     pub mounts: Vec<OwnedFd>,
 }
 
-impl Steps {
-    fn attach(&mut self, destination: PathBuf, backing: Backing, mount: OwnedFd) {
-        self.steps.push(Step { destination, what: What::Attach(backing) });
+impl MountSteps {
+    fn attach(&mut self, destination: PathBuf, backing: MountBacking, mount: OwnedFd) {
+        self.steps.push(MountStep { destination, action: MountAction::Attach(backing) });
         self.mounts.push(mount);
     }
 }
 
-/// A container's file system, in pieces.
+/// The detached mounts that make up a container's filesystem.
 #[derive(Debug)]
 pub(crate) struct Rootfs {
-    /// The overlay.
+    /// The overlayfs root.
     pub root: OwnedFd,
-    /// What goes below it.
-    pub below: Steps,
-    /// An empty read-only directory, for masked ones.
+    /// The mounts under the container's root directory.
+    pub submounts: MountSteps,
+    /// An empty read-only directory, which is mounted over directories that the container must not see.
     pub empty: OwnedFd,
 }
 
-/// Makes everything that `bundle` asks for, with the ids of `userns`.
+/// Prepares all mounts of the container that `bundle` describes, idmapped to the user namespace `userns`.
 pub(crate) fn prepare(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<Rootfs, RootfsError> {
     Ok(Rootfs {
         root: overlay(bundle, userns)?,
-        below: prepare_steps(bundle, userns, |_| true)?,
+        submounts: prepare_steps(bundle, userns, |_| true)?,
         empty: empty_dir(bundle)?,
     })
 }
 
-/// What can be mounted only when everything of a restore has arrived: the overlay, whose upper directory is filled until then,
-/// and the container's volumes, each with the place where the container sees it.
-pub(crate) fn prepare_late(bundle: &Bundle) -> Result<(OwnedFd, Steps), RootfsError> {
+/// Prepares the mounts of a restored container that must wait until all its files have been received: the
+/// overlayfs root, whose upper directory is written until then, and the volumes.
+pub(crate) fn prepare_late(bundle: &Bundle) -> Result<(OwnedFd, MountSteps), RootfsError> {
     let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
     let userns = userns.as_ref().map(AsFd::as_fd);
     Ok((overlay(bundle, userns)?, prepare_steps(bundle, userns, MountPlan::is_volume)?))
 }
 
-/// All other mounts of a restore, and an empty directory for masked ones.
-pub(crate) fn prepare_early(bundle: &Bundle) -> Result<(Steps, OwnedFd), RootfsError> {
+/// Prepares the mounts of a restored container that [`prepare_late`] does not cover, and the empty directory
+/// that is mounted over masked paths.
+pub(crate) fn prepare_early(bundle: &Bundle) -> Result<(MountSteps, OwnedFd), RootfsError> {
     let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
     let steps = prepare_steps(bundle, userns.as_ref().map(AsFd::as_fd), |plan| !plan.is_volume())?;
     Ok((steps, empty_dir(bundle)?))
 }
 
-/// Where the container sees its volumes, in the order of [`prepare_late`].
+/// Returns the mount points of the container's volumes, in the order of [`prepare_late`].
 pub(crate) fn volumes(bundle: &Bundle) -> Result<Vec<PathBuf>, RootfsError> {
     let plans = plan_mounts(bundle.spec.mounts().as_deref().unwrap_or_default())?;
     Ok(plans.into_iter().filter(MountPlan::is_volume).map(|plan| plan.destination).collect())
@@ -138,9 +142,9 @@ fn prepare_steps(
     bundle: &Bundle,
     userns: Option<BorrowedFd<'_>>,
     which: impl Fn(&MountPlan) -> bool,
-) -> Result<Steps, RootfsError> {
+) -> Result<MountSteps, RootfsError> {
     let plans = plan_mounts(bundle.spec.mounts().as_deref().unwrap_or_default())?;
-    let mut steps = Steps::default();
+    let mut steps = MountSteps::default();
     let wanted = plans.into_iter().filter(which);
     wanted.into_iter().try_for_each(|plan| prepare_mount(bundle, plan, userns, &mut steps))?;
     Ok(steps)
@@ -148,20 +152,20 @@ fn prepare_steps(
 
 fn empty_dir(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
     let data = [("mode".to_owned(), Some("555".to_owned())), ("size".to_owned(), Some("4k".to_owned()))];
-    tmpfs(Path::new("(masked)"), &data, libc::MOUNT_ATTR_RDONLY | INERT, bundle.root_id())
+    tmpfs(Path::new("(masked)"), &data, libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC, bundle.root_id())
 }
 
 fn prepare_mount(
     bundle: &Bundle,
     plan: MountPlan,
     userns: Option<BorrowedFd<'_>>,
-    steps: &mut Steps,
+    steps: &mut MountSteps,
 ) -> Result<(), RootfsError> {
     let owner = bundle.root_id();
     let mount = match &plan.kind {
         MountKind::Kernel(fs) => {
-            let what = What::Make { fs: *fs, attributes: plan.attributes, data: plan.data };
-            steps.steps.push(Step { destination: plan.destination, what });
+            let action = MountAction::Create { fs: *fs, attributes: plan.attributes, data: plan.data };
+            steps.steps.push(MountStep { destination: plan.destination, action });
             return Ok(());
         }
         MountKind::Cgroup => return cgroup_mounts(&bundle.cgroup, &plan, owner, steps),
@@ -173,15 +177,15 @@ fn prepare_mount(
             bind(source, *options, attr)?
         }
     };
-    let backing = plan.backing().unwrap_or(Backing::Bind);
+    let backing = plan.backing().unwrap_or(MountBacking::Bind);
     steps.attach(plan.destination, backing, mount);
     Ok(())
 }
 
-/// The overlay over all layers, with the ids of `userns`.
+/// Mounts the overlayfs of the container image's layers and the writable layer, idmapped to `userns`.
 pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<OwnedFd, RootfsError> {
-    make_dir(&bundle.upper_dir(), 0o755)?;
-    make_dir(&bundle.work_dir(), 0o700)?;
+    create_dir(&bundle.upper_dir(), 0o755)?;
+    create_dir(&bundle.work_dir(), 0o700)?;
     let read_only = MountAttr { set: libc::MOUNT_ATTR_RDONLY, ..MountAttr::default() };
     let layer = |path: &PathBuf, attr| {
         Ok(Layer { path: path.clone(), mount: bind(path, BindOptions::default(), attr)? })
@@ -192,13 +196,13 @@ pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result
     Ok(Overlay { layers, writable, owner: bundle.root_id() }.mount()?)
 }
 
-/// The overlay's upper directory, for reading. No device in it can be opened.
+/// Opens the overlay's upper directory through a read-only, `nodev` mount.
 pub(crate) fn open_upper(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
-    let attr = MountAttr { set: libc::MOUNT_ATTR_RDONLY | INERT, ..MountAttr::default() };
+    let attr = MountAttr { set: libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC, ..MountAttr::default() };
     bind(&bundle.upper_dir(), BindOptions::default(), attr)
 }
 
-/// A detached copy of the mount at `path`.
+/// Creates a detached bind mount of `path`.
 fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, RootfsError> {
     let failed = |what| move |cause: io::Error| RootfsError::Mount { what, path: path.to_owned(), cause };
     let depth = if options.recursive { OpenTreeFlags::AT_RECURSIVE } else { OpenTreeFlags::empty() };
@@ -210,13 +214,12 @@ fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, R
         | OpenTreeFlags::AT_EMPTY_PATH
         | depth;
     let mount = open_tree(source, "", flags).map_err(io::Error::from).map_err(failed("open"))?;
-    mount_setattr(mount.as_fd(), MountAttr { propagation: libc::MS_PRIVATE, ..attr }, Depth::Tree)
-        .map_err(failed("set up"))?;
+    mount_setattr(mount.as_fd(), MountAttr { propagation: libc::MS_PRIVATE, ..attr }, MountDepth::Tree)
+        .map_err(failed("set mount attributes on"))?;
     Ok(mount)
 }
 
-/// Forbids writing.
-pub(crate) fn set_read_only(mount: BorrowedFd<'_>, depth: Depth) -> io::Result<()> {
+pub(crate) fn set_read_only(mount: BorrowedFd<'_>, depth: MountDepth) -> io::Result<()> {
     mount_setattr(mount, MountAttr { set: libc::MOUNT_ATTR_RDONLY, ..MountAttr::default() }, depth)
 }
 
@@ -233,7 +236,7 @@ fn idmap_attr(userns: Option<BorrowedFd<'_>>) -> MountAttr {
     })
 }
 
-/// A new tmpfs, owned by `owner` unless its options say otherwise.
+/// Creates a detached tmpfs, owned by `owner` unless `data` sets another owner.
 fn tmpfs(
     destination: &Path,
     data: &[(String, Option<String>)],
@@ -250,13 +253,14 @@ fn tmpfs(
         fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attribute_flags(attributes))
     };
     make().map_err(|errno: Errno| RootfsError::Mount {
-        what: "make the tmpfs for",
+        what: "create a tmpfs for",
         path: destination.to_owned(),
         cause: errno.into(),
     })
 }
 
-/// Sets a file system's own options. Ids are the container's, so they are moved into its range (which starts at `base`).
+/// Sets filesystem-specific mount options. `uid` and `gid` are container IDs, so they are shifted by `base`
+/// into the host range.
 pub(crate) fn set_data(context: &OwnedFd, data: &[(String, Option<String>)], base: u32) -> Result<(), Errno> {
     for (key, value) in data {
         match (key.as_str(), value) {
@@ -271,7 +275,7 @@ pub(crate) fn set_data(context: &OwnedFd, data: &[(String, Option<String>)], bas
     Ok(())
 }
 
-/// The flags as the wrapper's type; the kernel's numbers are the same.
+/// Converts raw `MOUNT_ATTR_*` flags to the rustix type.
 pub(crate) fn attribute_flags(attributes: u64) -> MountAttrFlags {
     MountAttrFlags::from_bits_retain(u32::try_from(attributes).unwrap_or(u32::MAX))
 }
@@ -279,24 +283,29 @@ pub(crate) fn attribute_flags(attributes: u64) -> MountAttrFlags {
 fn devices(bundle: &Bundle, plan: &MountPlan) -> Result<OwnedFd, RootfsError> {
     let mount = tmpfs(&plan.destination, &plan.data, plan.attributes, bundle.root_id())?;
     let extra = bundle.spec.linux().as_ref().and_then(|linux| linux.devices().as_deref()).unwrap_or_default();
-    fill_dev(mount.as_fd(), extra, bundle.root_id())?;
+    populate_dev(mount.as_fd(), extra, bundle.root_id())?;
     Ok(mount)
 }
 
-/// The container's own cgroup, read-only: the v2 directory itself, or a tmpfs with one directory per v1 hierarchy.
+/// Prepares read-only mounts of the container's cgroup: the v2 directory itself, or a tmpfs with one
+/// directory per v1 hierarchy.
 fn cgroup_mounts(
     cgroup: &Cgroup,
     plan: &MountPlan,
     owner: u32,
-    steps: &mut Steps,
+    steps: &mut MountSteps,
 ) -> Result<(), RootfsError> {
-    let attr = MountAttr { set: plan.attributes | libc::MOUNT_ATTR_RDONLY | INERT, ..MountAttr::default() };
-    let mut push = |destination, mount| steps.attach(destination, Backing::Bind, mount);
+    let attr = MountAttr {
+        set: plan.attributes | libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC,
+        ..MountAttr::default()
+    };
+    let mut push = |destination, mount| steps.attach(destination, MountBacking::Bind, mount);
     if let Some(only) = cgroup.unified() {
         push(plan.destination.clone(), bind(&only.dir, BindOptions::default(), attr)?);
         return Ok(());
     }
-    // The `devices` and `blkio` hierarchies belong to the node, and a container must have the same mounts on every node.
+    // Hide `devices` and `blkio`: their use varies by node, and a container must have the same mounts on
+    // every node.
     let shown = cgroup
         .hierarchies
         .iter()
@@ -304,13 +313,13 @@ fn cgroup_mounts(
     let named: Vec<(&Hierarchy, &OsStr)> =
         shown.filter_map(|h| Some((h, h.mount_point.file_name()?))).collect();
     let data = [("mode".to_owned(), Some("755".to_owned())), ("size".to_owned(), Some("64k".to_owned()))];
-    let directory = tmpfs(&plan.destination, &data, INERT, owner)?;
+    let directory = tmpfs(&plan.destination, &data, NOSUID_NODEV_NOEXEC, owner)?;
     for (_, name) in &named {
         let made = mkdirat(&directory, *name, Mode::from_raw_mode(0o555));
         made.map_err(|errno| RootfsError::Create { path: plan.destination.join(name), cause: errno.into() })?;
     }
-    set_read_only(directory.as_fd(), Depth::One).map_err(|cause| RootfsError::Mount {
-        what: "make read-only",
+    set_read_only(directory.as_fd(), MountDepth::One).map_err(|cause| RootfsError::Mount {
+        what: "set the read-only flag on",
         path: plan.destination.clone(),
         cause,
     })?;
@@ -321,7 +330,7 @@ fn cgroup_mounts(
     Ok(())
 }
 
-fn make_dir(path: &Path, mode: u32) -> Result<(), RootfsError> {
+fn create_dir(path: &Path, mode: u32) -> Result<(), RootfsError> {
     let made = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
     made.map_err(|cause| RootfsError::Create { path: path.to_owned(), cause })
 }

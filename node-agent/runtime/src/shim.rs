@@ -1,28 +1,24 @@
 //! The shim: the small process that is a container's parent and outlives the agent.
 //!
-//! A single-threaded loop around `poll`. It owns the container's output pipes and its log, reaps init and records the
-//! exit, freezes the container when its lease runs out, and answers an agent (any agent) on a socket. It decides nothing
-//! about the cluster, and removes nothing: what is left of a container is the agent's to look at and delete.
+//! The shim is a single-threaded `poll` loop. It owns the container's output pipes and log, reaps init and
+//! records its exit, freezes the container when its lease expires, and serves agent requests on a socket. It
+//! makes no cluster decisions and deletes nothing: the agent inspects and removes exited containers.
 //!
-//! If the shim dies, its container dies with it: nobody would be left to freeze it when its lease ends.
+//! If the shim dies, its container is killed, because nothing else could freeze it on lease expiry.
 
 pub(crate) mod attached;
-pub(crate) mod channel;
-mod companion;
 mod create;
-mod filling;
 mod input;
-mod life;
+mod lifecycle;
 pub(crate) mod log;
 mod output;
-pub(crate) mod protocol;
+mod paging;
 mod requests;
 mod restore;
-pub(crate) mod state;
+mod secondary;
 mod timer;
 
-pub use timer::boot_ms;
-
+use crate::bundle::{Bundle, SPEC_FILE};
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
@@ -33,36 +29,33 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use rustix::event::{PollFd, PollFlags, poll};
 use thiserror::Error;
 
-use crate::bundle::Bundle;
-use crate::client::SPEC_FILE;
 use crate::sys::{survive_signal, take_stdin};
 use container_checkpoint::chain;
 
-use channel::{Channel, accept};
-use create::Gate;
-use filling::Filling;
-pub(crate) use life::exit_of;
-use output::Output;
-use protocol::{Event, Reply};
-use restore::Restore;
-use state::{Phase, ProcessId, State, write_state};
+use crate::channel::{Channel, accept};
+use crate::protocol::{ShimEvent, ShimReply};
+use crate::state::{ContainerPhase, ProcessId, ShimState, write_state};
+use create::StartGate;
+use output::ContainerIo;
+use paging::Paging;
+use restore::PendingRestore;
 use timer::Timer;
 
-/// More agents than this don't talk to one shim.
+/// Maximum number of accepted connections that have not sent their request yet.
 const PEERS_MAX: usize = 32;
 
-/// The shim can't go on.
+/// A fatal error in the shim (a container's parent process).
 #[derive(Debug, Error)]
 pub(crate) enum ShimError {
     #[error("usage: shim --instance-dir DIR --run-dir DIR, with a listening socket as standard input")]
     Usage,
-    #[error("read {path}")]
+    #[error("failed to read {path}")]
     Spec {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("{step}")]
+    #[error("failed to {step}")]
     Step {
         step: &'static str,
         #[source]
@@ -70,68 +63,70 @@ pub(crate) enum ShimError {
     },
 }
 
-/// The shim's state of mind.
+/// The in-memory state of the event loop of the shim (a container's parent process).
 struct Shim {
     dir: PathBuf,
     run_dir: PathBuf,
     bundle: Bundle,
-    state: State,
+    state: ShimState,
     listener: OwnedFd,
-    /// Connections whose request is still to come.
+    /// Accepted connections that have not sent their request yet.
     peers: Vec<Channel>,
     subscribers: Vec<Channel>,
-    /// Runs while the container may.
+    /// Fires when the container's lease (its time-limited right to run) expires.
     lease: Timer,
-    /// Runs while the record isn't on disk.
+    /// Fires when the persisted exit state is due to be synced to disk.
     sync: Timer,
     unsynced: bool,
-    /// The container's init, as long as it lives.
+    /// A pidfd of the container's init, until it is reaped.
     init: Option<OwnedFd>,
-    /// Init waits behind it.
-    gate: Option<Gate>,
-    output: Option<Output>,
-    /// A restore that waits for its checkpoint.
-    prepared: Option<Restore>,
-    /// The CRIU that restores, as long as it does.
+    /// Keeps the container's init process from executing its command until the container is started.
+    gate: Option<StartGate>,
+    output: Option<ContainerIo>,
+    /// A prepared restore that is waiting for its checkpoint data.
+    prepared: Option<PendingRestore>,
+    /// A pidfd of the CRIU process, while a restore is in progress.
     restoring: Option<OwnedFd>,
-    /// The agent's answer to the hook that is held.
+    /// The agent's answer to the CRIU hook that is waiting: whether the restore may proceed.
     restore_verdict: Option<bool>,
-    /// Memory that the container is still to get.
-    filling: Filling,
-    /// Ends the loop once nothing of the container is left.
-    ending: bool,
-    /// Who asked for that end, and is told when it has come.
-    waiting_for_end: Vec<Channel>,
+    /// The state of post-copy paging, which loads a restored container's memory on demand.
+    paging: Paging,
+    /// Whether to exit the event loop once the container's init process is gone.
+    shutting_down: bool,
+    /// Connections that requested the shutdown and get their reply when it completes.
+    shutdown_waiters: Vec<Channel>,
 }
 
-/// Something to attend to.
+/// An event source that `poll` reported as ready.
 #[derive(Debug, Clone, Copy)]
-enum Ready {
+enum PollEvent {
     Output,
     Pager,
     InitExit,
-    LeaseEnd,
+    LeaseExpired,
     SyncDue,
     Peer(usize),
     SubscriberGone(usize),
     Connection,
-    CriuEnd,
+    CriuExit,
 }
 
-/// Runs the shim until it is told to end. `args` are those after `shim`.
+/// Entry point of the shim (a container's parent process), which runs until it is shut down. `args` are the
+/// arguments after `shim`.
 pub(crate) fn run(args: &[String]) -> ExitCode {
-    match Shim::begin(args).and_then(Shim::attend) {
+    match Shim::new(args).and_then(Shim::run_loop) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain("end", &error);
+            log_error("exiting on error", &error);
             ExitCode::FAILURE
         }
     }
 }
 
-/// Standard error is a file in the instance's directory. A disk that is full is no reason to end, and a container with us.
-fn complain(what: &str, error: &dyn std::error::Error) {
-    let _unheard = writeln!(io::stderr(), "shim: {what}: {}", chain(error));
+/// Logs an error to stderr, which is `shim.log`. Write errors are ignored, so a full disk cannot kill the
+/// shim and its container.
+fn log_error(what: &str, error: &dyn std::error::Error) {
+    let _written = writeln!(io::stderr(), "shim: {what}: {}", chain(error));
 }
 
 fn failed(step: &'static str) -> impl FnOnce(io::Error) -> ShimError {
@@ -139,27 +134,28 @@ fn failed(step: &'static str) -> impl FnOnce(io::Error) -> ShimError {
 }
 
 impl Shim {
-    fn begin(args: &[String]) -> Result<Self, ShimError> {
+    fn new(args: &[String]) -> Result<Self, ShimError> {
         let [a, dir, b, run_dir] = args else { return Err(ShimError::Usage) };
         if a != "--instance-dir" || b != "--run-dir" {
             return Err(ShimError::Usage);
         }
         let listener = detach().map_err(failed("detach from the agent"))?;
-        open_many_files();
+        raise_nofile_limit();
         let mut bundle = read_spec(Path::new(dir))?;
-        bundle.load_secret_env().map_err(failed("read the secret variables"))?;
+        bundle.load_secret_env().map_err(failed("read the secret environment variables"))?;
         let own = i32::try_from(std::process::id()).ok().and_then(ProcessId::of);
-        let own = own.ok_or_else(|| failed("find myself in /proc")(io::ErrorKind::NotFound.into()))?;
+        let own =
+            own.ok_or_else(|| failed("find the shim process in /proc")(io::ErrorKind::NotFound.into()))?;
         let mut shim = Self {
             dir: dir.into(),
             run_dir: run_dir.into(),
-            state: State::new(bundle.instance.clone(), own),
+            state: ShimState::new(bundle.instance.clone(), own),
             bundle,
             listener,
             peers: Vec::new(),
             subscribers: Vec::new(),
-            lease: Timer::new().map_err(failed("make a timer"))?,
-            sync: Timer::new().map_err(failed("make a timer"))?,
+            lease: Timer::new().map_err(failed("create a timer"))?,
+            sync: Timer::new().map_err(failed("create a timer"))?,
             unsynced: false,
             init: None,
             gate: None,
@@ -167,62 +163,66 @@ impl Shim {
             prepared: None,
             restoring: None,
             restore_verdict: None,
-            filling: Filling::default(),
-            ending: false,
-            waiting_for_end: Vec::new(),
+            paging: Paging::default(),
+            shutting_down: false,
+            shutdown_waiters: Vec::new(),
         };
-        // So that even a shim that never answers can be found, and ended.
-        shim.record();
+        // Persist the shim's PID right away, so that it can be found and killed even if it never responds.
+        shim.persist_state();
         Ok(shim)
     }
 
-    fn attend(mut self) -> Result<(), ShimError> {
-        while !(self.ending && self.init.is_none()) {
-            self.turn()?;
-            if self.state.phase == Phase::Restoring
+    fn run_loop(mut self) -> Result<(), ShimError> {
+        while !(self.shutting_down && self.init.is_none()) {
+            self.poll_once()?;
+            if self.state.phase == ContainerPhase::Restoring
                 && let Some(restore) = self.prepared.take()
             {
                 self.run_restore(restore);
             }
         }
-        if self.waiting_for_end.is_empty() {
+        if self.shutdown_waiters.is_empty() {
             self.sync_now();
         }
-        let end = Reply::Done { state: Box::new(self.state) };
-        // Who has gone meanwhile needs no answer.
-        self.waiting_for_end.iter().for_each(|peer| drop(peer.send(&end)));
+        let end = ShimReply::Done { state: Box::new(self.state) };
+        // Ignore send errors: a waiter may have disconnected.
+        self.shutdown_waiters.iter().for_each(|peer| drop(peer.send(&end)));
         Ok(())
     }
 
-    /// One turn of the loop. Also taken within a restore's hooks, so that the shim answers while CRIU is held.
-    fn turn(&mut self) -> Result<(), ShimError> {
+    /// Runs one iteration of the shim's event loop. Also called while CRIU waits in a restore hook, so that
+    /// the shim keeps serving requests.
+    fn poll_once(&mut self) -> Result<(), ShimError> {
         let ready = self.wait().map_err(failed("wait for events"))?;
-        // Highest index first: handling one may remove it from its list.
+        // Handle the highest index first, because handling a connection may remove it from its list.
         for ready in ready.into_iter().rev() {
             self.handle(ready);
         }
         Ok(())
     }
 
-    /// Blocks until something is ready. Listed so that, from the end: output before the exit that ends it, and peers and
-    /// subscribers from the last to the first.
-    fn wait(&self) -> io::Result<Vec<Ready>> {
-        let mut sources = vec![(Ready::Connection, PollFd::new(&self.listener, PollFlags::IN))];
+    /// Blocks until an event source is ready. The caller handles the result in reverse: output before init's
+    /// exit, and peers and subscribers from last to first.
+    fn wait(&self) -> io::Result<Vec<PollEvent>> {
+        let mut sources = vec![(PollEvent::Connection, PollFd::new(&self.listener, PollFlags::IN))];
         let peers = self.peers.iter().enumerate();
-        sources.extend(peers.map(|(i, peer)| (Ready::Peer(i), PollFd::new(peer, PollFlags::IN))));
-        // A subscriber says nothing more: anything from it is its end.
+        sources.extend(peers.map(|(i, peer)| (PollEvent::Peer(i), PollFd::new(peer, PollFlags::IN))));
+        // Subscribers send nothing after subscribing, so a readable socket means a disconnect.
         let subscribers = self.subscribers.iter().enumerate();
-        sources.extend(subscribers.map(|(i, s)| (Ready::SubscriberGone(i), PollFd::new(s, PollFlags::IN))));
-        sources.push((Ready::SyncDue, PollFd::new(&self.sync, PollFlags::IN)));
-        sources.push((Ready::LeaseEnd, PollFd::new(&self.lease, PollFlags::IN)));
-        sources.extend(self.init.iter().map(|init| (Ready::InitExit, PollFd::new(init, PollFlags::IN))));
-        // Before the exit, of which it may know the reason.
-        let pager = self.filling.descriptors();
-        sources.extend(pager.map(|fd| (Ready::Pager, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
-        sources.extend(self.restoring.iter().map(|criu| (Ready::CriuEnd, PollFd::new(criu, PollFlags::IN))));
-        let written = self.output.iter().map(Output::written);
-        sources.extend(written.map(|fd| (Ready::Output, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
-        let (names, mut fds): (Vec<Ready>, Vec<PollFd<'_>>) = sources.into_iter().unzip();
+        sources
+            .extend(subscribers.map(|(i, s)| (PollEvent::SubscriberGone(i), PollFd::new(s, PollFlags::IN))));
+        sources.push((PollEvent::SyncDue, PollFd::new(&self.sync, PollFlags::IN)));
+        sources.push((PollEvent::LeaseExpired, PollFd::new(&self.lease, PollFlags::IN)));
+        sources.extend(self.init.iter().map(|init| (PollEvent::InitExit, PollFd::new(init, PollFlags::IN))));
+        // The pager is handled before init's exit, because it may report the cause of that exit.
+        let pager = self.paging.descriptors();
+        sources.extend(pager.map(|fd| (PollEvent::Pager, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
+        sources.extend(
+            self.restoring.iter().map(|criu| (PollEvent::CriuExit, PollFd::new(criu, PollFlags::IN))),
+        );
+        let written = self.output.iter().map(ContainerIo::poll_fd);
+        sources.extend(written.map(|fd| (PollEvent::Output, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
+        let (names, mut fds): (Vec<PollEvent>, Vec<PollFd<'_>>) = sources.into_iter().unzip();
         match poll(&mut fds, None) {
             Err(rustix::io::Errno::INTR) => return Ok(Vec::new()),
             polled => polled?,
@@ -231,21 +231,21 @@ impl Shim {
         Ok(ready.map(|(name, _)| name).collect())
     }
 
-    fn handle(&mut self, ready: Ready) {
+    fn handle(&mut self, ready: PollEvent) {
         match ready {
-            Ready::Output => self.on_output(),
-            Ready::Pager => self.on_pager(),
-            Ready::InitExit => self.on_init_exit(),
-            Ready::LeaseEnd => self.on_lease_end(),
-            Ready::SyncDue => self.sync_now(),
-            Ready::Peer(index) => {
+            PollEvent::Output => self.on_output(),
+            PollEvent::Pager => self.on_pager(),
+            PollEvent::InitExit => self.on_init_exit(),
+            PollEvent::LeaseExpired => self.on_lease_expired(),
+            PollEvent::SyncDue => self.sync_now(),
+            PollEvent::Peer(index) => {
                 let peer = self.peers.swap_remove(index);
                 self.on_request(peer);
             }
-            Ready::SubscriberGone(index) => drop(self.subscribers.swap_remove(index)),
-            Ready::Connection => self.on_connection(),
-            // Seen by the hook in which it was held.
-            Ready::CriuEnd => {}
+            PollEvent::SubscriberGone(index) => drop(self.subscribers.swap_remove(index)),
+            PollEvent::Connection => self.on_connection(),
+            // Handled by the restore hook that is waiting.
+            PollEvent::CriuExit => {}
         }
     }
 
@@ -253,7 +253,7 @@ impl Shim {
         match accept(&self.listener) {
             Ok(Some(peer)) if self.peers.len() < PEERS_MAX => self.peers.push(peer),
             Ok(_one_too_many_or_none) => {}
-            Err(cause) => complain("accept a connection", &cause),
+            Err(cause) => log_error("failed to accept a connection", &cause),
         }
     }
 
@@ -261,52 +261,54 @@ impl Shim {
         if let Some(output) = &mut self.output
             && let Err(cause) = output.serve()
         {
-            complain("write the log", &cause);
+            log_error("failed to write the container's log", &cause);
         }
     }
 
-    /// Writes the record. The container goes on if that fails: its agent can still ask.
-    fn record(&mut self) {
-        let final_record = self.state.phase == Phase::Exited;
+    /// Persists the container's state. A failure is only logged, since the agent can still query the shim.
+    fn persist_state(&mut self) {
+        let final_record = self.state.phase == ContainerPhase::Exited;
         let dir = if final_record { &self.dir } else { &self.run_dir };
         if let Err(error) = write_state(dir, &self.state) {
-            complain("record the state", &error);
+            log_error("failed to persist the container's state", &error);
         }
     }
 
-    /// Tells all subscribers. One that doesn't listen is cut off (and dropped when the loop finds it gone, by its place in
-    /// the list, which must not change before); it may come again and is told the state.
-    fn tell(&mut self, event: &Event) {
+    /// Sends an event to all subscribers. A subscriber that is not reading is disconnected and may
+    /// resubscribe to get the current state. The event loop removes it later, because list indices must stay
+    /// stable until then.
+    fn broadcast(&mut self, event: &ShimEvent) {
         for subscriber in &self.subscribers {
             if subscriber.send(event).is_err() {
-                // It may have gone by itself, which comes to the same.
+                // The subscriber may have disconnected already.
                 let _gone = subscriber.shut_down();
             }
         }
     }
 }
 
-/// Takes the listening socket from standard input, and cuts what ties us to the agent: session, terminal signals.
+/// Takes the listening socket from stdin and detaches from the agent's session and terminal signals.
 fn detach() -> io::Result<OwnedFd> {
     let listener = take_stdin()?;
     nix::unistd::dup2_stdin(fs::File::open("/dev/null")?)?;
-    // Already a leader (started from a shell): then there is no tie.
+    // Fails if the shim is already a process group leader (started from a shell), which is harmless.
     let _leader = nix::unistd::setsid();
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
         survive_signal(signal);
     }
     nix::sys::prctl::set_name(c"dray-shim")?;
-    // A dying agent must not take its shims along.
+    // The shim must survive the agent's exit.
     nix::sys::prctl::set_pdeathsig(None)?;
     Ok(listener)
 }
 
-/// A pager keeps a descriptor for each process whose memory isn't all there. Containers have limits of their own.
-fn open_many_files() {
+/// Raises the shim's soft `RLIMIT_NOFILE`, because the pager (userfaultfd handler) holds one descriptor per
+/// restored process that still lacks memory pages. Containers get their own limits.
+fn raise_nofile_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     if let Err(errno) = raised {
-        complain("raise the limit of open files", &errno);
+        log_error("failed to raise the open file limit", &errno);
     }
 }
 

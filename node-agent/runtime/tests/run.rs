@@ -1,8 +1,10 @@
-//! Containers on the real kernel: how they begin and end, and what they see.
+//! Tests of container start, exit and environment on the real kernel.
 
 mod node;
 
-use container_runtime::{CreateError, Overrides, Phase, Refusal, RequestError, SeedFile};
+use container_runtime::{
+    ContainerPhase, CreateError, Refusal, RequestError, SeedContent, SeedFile, SpecOverrides,
+};
 use node::{Node, sh};
 
 #[test]
@@ -13,7 +15,7 @@ fn exit_codes_and_signals_are_recorded() {
         let (exit, _) = node.run(&bundle);
         assert_eq!((exit.code, exit.signal, exit.oom), (code, signal, false), "{script}");
         let state = node.runtime.last_state(&bundle.instance).expect("read").expect("a record");
-        assert_eq!((state.phase, state.exit), (Phase::Exited, Some(exit)), "the record on disk");
+        assert_eq!((state.phase, state.exit), (ContainerPhase::Exited, Some(exit)), "the record on disk");
     };
     check("zero@1", "exit 0", 0, None);
     check("one@1", "exit 1", 1, None);
@@ -22,7 +24,7 @@ fn exit_codes_and_signals_are_recorded() {
 }
 
 #[test]
-fn it_is_alone_and_by_itself() {
+fn namespaces_isolate_container() {
     let node = Node::new();
     let mut overrides = sh("echo $$ /proc/[0-9]*; hostname; id; cat /proc/self/uid_map; \
                             grep -vc :/$ /proc/self/cgroup; ls /sys/class/net; grep -c . /proc/net/unix");
@@ -42,7 +44,7 @@ fn it_is_alone_and_by_itself() {
 }
 
 #[test]
-fn it_runs_as_the_user_it_is_told() {
+fn runs_as_configured_user() {
     let node = Node::new();
     let check = |name: &str, user: &str, expected: [&str; 2]| {
         let mut bundle = node.script(name, "id; echo $HOME; echo reopened > /dev/stdout");
@@ -56,9 +58,9 @@ fn it_runs_as_the_user_it_is_told() {
 }
 
 #[test]
-fn what_can_not_be_run_is_said_clearly() {
+fn exec_failures_have_clear_errors() {
     let node = Node::new();
-    let check = |name: &str, overrides: Overrides, user: Option<&str>, message: &str, code| {
+    let check = |name: &str, overrides: SpecOverrides, user: Option<&str>, message: &str, code| {
         let mut bundle = node.bundle(name, &overrides);
         bundle.user = user.map(str::to_owned);
         let refusal = match node.runtime.create(&bundle) {
@@ -70,14 +72,14 @@ fn what_can_not_be_run_is_said_clearly() {
         let exit = exit.expect("exited");
         assert_eq!((exit.code, exit.error.as_deref()), (code, Some(message)));
     };
-    let args = |args: &[&str]| Overrides {
+    let args = |args: &[&str]| SpecOverrides {
         args: Some(args.iter().map(|&arg| arg.into()).collect()),
-        ..Overrides::default()
+        ..SpecOverrides::default()
     };
     check("none@1", args(&["foo"]), None, "command not found in image: foo", 127);
     check("path@1", args(&["/bin/foo", "x"]), None, "command not found in image: /bin/foo", 127);
     check("dir@1", args(&["/etc"]), None, "command is not executable in image: /etc", 126);
-    check("empty@1", args(&[]), None, "no command: neither the image nor the workload names one", 125);
+    check("empty@1", args(&[]), None, "no command specified in the image or the workload", 125);
     check("nul@1", args(&["echo", "a\0b"]), None, "command not found in image: echo", 127);
     check("nul@2", args(&["cat", "a\0b"]), None, "argument 1 contains a NUL byte", 125);
     let message = "user not found in image: nobody (no such name in /etc/passwd)";
@@ -85,17 +87,17 @@ fn what_can_not_be_run_is_said_clearly() {
 }
 
 #[test]
-fn a_script_without_its_interpreter_fails_at_the_start() {
+fn missing_interpreter_fails_at_start() {
     let node = Node::new();
     let script = node.image().join("bin/script");
     std::fs::write(&script, "#!/bin/no-such-shell\n").expect("write");
     std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("chmod");
-    let bundle =
-        node.bundle("script@1", &Overrides { args: Some(vec!["script".into()]), ..Overrides::default() });
-    let container = node.runtime.create(&bundle).expect("it is there and executable");
+    let bundle = node
+        .bundle("script@1", &SpecOverrides { args: Some(vec!["script".into()]), ..SpecOverrides::default() });
+    let container = node.runtime.create(&bundle).expect("the script exists and is executable");
     match container.start() {
         Err(RequestError::Refused(Refusal::Program { message, code: 127 })) => {
-            assert!(message.starts_with("the interpreter of /bin/script is not in the image"), "{message}");
+            assert!(message.starts_with("interpreter of /bin/script not found in image"), "{message}");
         }
         other => panic!("{other:?}"),
     }
@@ -103,26 +105,28 @@ fn a_script_without_its_interpreter_fails_at_the_start() {
 }
 
 #[test]
-fn its_network_can_be_set_up_before_it_starts() {
+fn netns_exists_before_start() {
     let node = Node::new();
     let bundle = node.script("net@1", "cat /sys/class/net/lo/operstate");
     let container = node.runtime.create(&bundle).expect("create");
-    let init = container.init().expect("ask").expect("init waits");
+    let init = container.init().expect("query the shim").expect("init waits");
     let own = std::fs::read_link("/proc/self/ns/net").expect("own");
     let theirs = std::fs::read_link(format!("/proc/{}/ns/net", init.pid())).expect("theirs");
     assert_ne!(own, theirs);
-    assert_eq!(container.status().expect("status").phase, Phase::Created);
+    assert_eq!(container.status().expect("status").phase, ContainerPhase::Created);
     assert!(node.log(&bundle).is_empty(), "nothing runs before the start");
     container.start().expect("start");
     assert_eq!(node::wait_exit(&container).code, 0);
 }
 
 #[test]
-fn files_are_written_into_its_own_layer() {
+fn seed_files_go_to_writable_layer() {
     let node = Node::new();
     let mut bundle = node.script("files@1", "cat /etc/hosts; ls -ln /etc/hosts /deep/er/file");
-    let file =
-        |path: &str, content: &str| SeedFile { path: path.into(), content: content.into(), mode: 0o644 };
+    let file = |path: &str, content: &str| SeedFile {
+        path: path.into(),
+        content: SeedContent::Text(content.into()),
+    };
     bundle.files = vec![file("/etc/hosts", "10.88.0.1 me\n"), file("/deep/er/file", "x")];
     let (exit, log) = node.run(&bundle);
     assert_eq!((exit.code, log[0].as_str()), (0, "10.88.0.1 me"), "{log:#?}");
@@ -130,12 +134,23 @@ fn files_are_written_into_its_own_layer() {
     let upper = bundle.upper_dir().join("etc/hosts");
     let owner =
         std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(&upper).expect("in the upper directory"));
-    assert_eq!(owner, 0, "plain ids on disk");
+    assert_eq!(owner, 0, "IDs on disk must not be shifted");
     assert!(!node.image().join("etc/hosts").exists(), "the image is untouched");
 }
 
 #[test]
-fn the_nodes_own_user_namespace_is_possible() {
+fn image_cannot_redirect_a_seeded_executable() {
+    let node = Node::new();
+    std::os::unix::fs::symlink("/bin/sh", node.image().join("init")).expect("symlink");
+    let mut bundle = node.script("redirected@1", "true");
+    bundle.files =
+        vec![SeedFile { path: "/init".into(), content: SeedContent::Executable("/bin/true".into()) }];
+    let error = node.runtime.create(&bundle).map(drop).expect_err("the symlink must not be followed");
+    assert!(format!("{error:?}").contains("/init"), "{error:?}");
+}
+
+#[test]
+fn runs_in_host_user_namespace() {
     let node = Node::new();
     let mut bundle =
         node.script("host@1", "cat /proc/self/uid_map; echo x > /made; grep CapEff /proc/self/status");
@@ -146,7 +161,7 @@ fn the_nodes_own_user_namespace_is_possible() {
 }
 
 #[test]
-fn layers_lie_on_top_of_each_other() {
+fn layers_stack_in_order() {
     let node = Node::new();
     let mut bundle =
         node.script("layers@1", "cat /which; ls /etc/gone /etc/passwd; echo own > /which; cat /which");
@@ -171,11 +186,12 @@ fn layers_lie_on_top_of_each_other() {
 }
 
 #[test]
-fn a_missing_working_directory_is_made_and_a_directory_of_the_image_can_be_renamed() {
+fn creates_cwd_and_renames_image_directory() {
     let node = Node::new();
-    let overrides = Overrides { cwd: Some("/srv/app".into()), ..sh("pwd; busybox mv /etc here; ls here") };
+    let overrides =
+        SpecOverrides { cwd: Some("/srv/app".into()), ..sh("pwd; busybox mv /etc here; ls here") };
     let bundle = node.bundle("rename@1", &overrides);
     assert_eq!(node.run(&bundle).1, ["/srv/app", "group", "passwd"]);
-    // Where rename(2) fails, `mv` copies the files.
+    // If rename(2) had failed, `mv` would have copied the files into the upper directory.
     assert_eq!(std::fs::read_dir(bundle.upper_dir().join("srv/app/here")).expect("renamed").count(), 0);
 }

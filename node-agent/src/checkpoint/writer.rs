@@ -1,8 +1,10 @@
-//! Writes a checkpoint's file from what the source of a move sends.
+//! Writes a migration stream to a checkpoint file.
 
-use super::blocks::{Content, Known, Place, cut, hash, runs};
-use super::format::{BLOCKS_MAX, Header, Kind, Trailer, ZSTD_LEVEL, write_section, write_start};
-use super::reader::Chain;
+use super::blocks::{BlockIndex, BlockLocation, ContentType, encode_runs, hash, split_blocks};
+use super::format::{
+    BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SectionKind, ZSTD_LEVEL, write_preamble, write_section,
+};
+use super::reader::CheckpointChain;
 use super::store::create;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
@@ -13,18 +15,19 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-/// How many bytes of blocks go into one section. A block is never cut in two, so there may be a little more.
+/// Target size of a checkpoint file's section of data blocks, in bytes. Blocks are never split, so a section
+/// may be slightly larger.
 const BLOCKS_BYTES: usize = 1 << 20;
-/// How many bytes of the recipe go into one section.
+/// Target size of a checkpoint file's recipe section (the migration messages to replay), in bytes.
 const RECIPE_BYTES: usize = 256 << 10;
-/// How many blocks of the index go into one section. Their hashes are 1 MiB.
+/// Number of data blocks per index section of a checkpoint file. Their hashes take 1 MiB.
 pub(super) const INDEX_BLOCKS: usize = 64 << 10;
 
-/// A checkpoint's file that is being written.
+/// Writer of a checkpoint file.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub(crate) struct CheckpointWriter {
     file: std::io::BufWriter<File>,
-    known: Known,
+    index: BlockIndex,
     lengths: Vec<u32>,
     blocks: Vec<u8>,
     next: u32,
@@ -32,19 +35,24 @@ pub(crate) struct Writer {
     content_bytes: u64,
 }
 
-impl Writer {
-    /// Begins a file at a path where there is none. With a base, only blocks that the base hasn't are stored.
-    pub(crate) fn create(path: &Path, header: &Header, base: Option<&mut Chain>) -> Result<Writer> {
+impl CheckpointWriter {
+    /// Creates a checkpoint file at `path`, which must not exist. With a `base` checkpoint, the file is
+    /// incremental: only data blocks that the base lacks are stored.
+    pub(crate) fn create(
+        path: &Path,
+        header: &CheckpointHeader,
+        base: Option<&mut CheckpointChain>,
+    ) -> Result<CheckpointWriter> {
         let mut file = std::io::BufWriter::new(create(path)?);
-        write_start(&mut file)?;
-        write_section(&mut file, Kind::Header, &serde_json::to_vec(header)?)?;
-        let known = match base {
-            Some(base) => Known::of_base(base.index()?),
-            None => Known::default(),
+        write_preamble(&mut file)?;
+        write_section(&mut file, SectionKind::Header, &serde_json::to_vec(header)?)?;
+        let index = match base {
+            Some(base) => BlockIndex::from_base(base.index()?),
+            None => BlockIndex::default(),
         };
-        Ok(Writer {
+        Ok(CheckpointWriter {
             file,
-            known,
+            index,
             lengths: Vec::new(),
             blocks: Vec::new(),
             next: 0,
@@ -53,11 +61,15 @@ impl Writer {
         })
     }
 
-    /// Adds a message of the source. Its content must not be compressed.
+    /// Appends a message of the migration stream to the checkpoint. The payload must be uncompressed.
     pub(crate) fn put(&mut self, mut request: MigrateRequest) -> Result<()> {
         let blocks = match request.message.as_mut() {
-            Some(Message::Pages(pages)) => self.content(Content::Memory, pages.coding, &mut pages.data)?,
-            Some(Message::Chunk(chunk)) => self.content(Content::Archive, chunk.coding, &mut chunk.data)?,
+            Some(Message::Pages(pages)) => {
+                self.content(ContentType::Memory, pages.coding, &mut pages.data)?
+            }
+            Some(Message::Chunk(chunk)) => {
+                self.content(ContentType::Archive, chunk.coding, &mut chunk.data)?
+            }
             Some(
                 Message::Start(_)
                 | Message::End(_)
@@ -69,33 +81,36 @@ impl Writer {
                 | Message::Freezing(_)
                 | Message::Missing(_),
             ) => Vec::new(),
-            None => bail!("a message without content"),
+            None => bail!("empty migration message"),
         };
-        let entry = CheckpointEntry { request: Some(request), blocks: runs(blocks) };
+        let entry = CheckpointEntry { request: Some(request), blocks: encode_runs(blocks) };
         entry.encode_length_delimited(&mut self.recipe)?;
         if self.recipe.len() >= RECIPE_BYTES { self.flush_recipe() } else { Ok(()) }
     }
 
-    fn content(&mut self, content: Content, coding: i32, data: &mut Bytes) -> Result<Vec<Place>> {
+    fn content(&mut self, content: ContentType, coding: i32, data: &mut Bytes) -> Result<Vec<BlockLocation>> {
         if coding != i32::from(Coding::Raw) {
-            bail!("content that is compressed already");
+            bail!("checkpoint payload must be uncompressed");
         }
         let data = std::mem::take(data);
         self.content_bytes += data.len() as u64;
-        cut(content, &data).into_iter().map(|block| self.block(block)).collect()
+        split_blocks(content, &data).into_iter().map(|block| self.block(block)).collect()
     }
 
-    fn block(&mut self, block: &[u8]) -> Result<Place> {
+    fn block(&mut self, block: &[u8]) -> Result<BlockLocation> {
         let hash = hash(block);
-        if let Some(place) = self.known.find(&hash) {
+        if let Some(place) = self.index.find(&hash) {
             return Ok(place);
         }
-        let place = Place { depth: 0, number: self.next };
-        self.next = self.next.checked_add(1).context("too many blocks")?;
-        self.known.add(hash, place);
+        let place = BlockLocation { depth: 0, number: self.next };
+        self.next = self.next.checked_add(1).context("checkpoint has too many blocks")?;
+        self.index.add(hash, place);
         self.lengths.push(u32::try_from(block.len())?);
         self.blocks.extend_from_slice(block);
-        debug_assert!(self.blocks.len() <= BLOCKS_MAX, "a section of blocks is cut before");
+        debug_assert!(
+            self.blocks.len() <= BLOCKS_MAX,
+            "block section must be flushed before it exceeds the limit"
+        );
         if self.blocks.len() >= BLOCKS_BYTES {
             self.flush_blocks()?;
         }
@@ -108,48 +123,55 @@ impl Writer {
         }
         let mut content = u32::try_from(self.lengths.len())?.to_le_bytes().to_vec();
         content.extend(self.lengths.drain(..).flat_map(u32::to_le_bytes));
-        content.extend(zstd::bulk::compress(&self.blocks, ZSTD_LEVEL).context("compress")?);
+        content.extend(
+            zstd::bulk::compress(&self.blocks, ZSTD_LEVEL).context("failed to compress checkpoint blocks")?,
+        );
         self.blocks.clear();
-        write_section(&mut self.file, Kind::Blocks, &content)
+        write_section(&mut self.file, SectionKind::Blocks, &content)
     }
 
     fn flush_recipe(&mut self) -> Result<()> {
-        let content = zstd::bulk::compress(&self.recipe, ZSTD_LEVEL).context("compress")?;
+        let content = zstd::bulk::compress(&self.recipe, ZSTD_LEVEL)
+            .context("failed to compress the checkpoint's list of migration messages")?;
         self.recipe.clear();
-        write_section(&mut self.file, Kind::Recipe, &content)
+        write_section(&mut self.file, SectionKind::Recipe, &content)
     }
 
-    /// Brings everything so far to the disk, so that little is left to be done at the end.
+    /// Syncs the data written so far to disk, to shorten the final sync.
     pub(crate) fn sync(&mut self) -> Result<()> {
         self.file
             .flush()
             .and_then(|()| self.file.get_ref().sync_data())
-            .context("write the checkpoint's file")
+            .context("failed to sync the checkpoint file")
     }
 
-    /// How many bytes of content have been added.
+    /// Returns the number of payload bytes appended so far.
     pub(crate) fn content_bytes(&self) -> u64 {
         self.content_bytes
     }
 
-    /// Completes the file, and brings all of it to the disk.
-    pub(crate) fn finish(mut self, trailer: &Trailer) -> Result<()> {
+    /// Writes the checkpoint file's remaining sections and syncs it to disk.
+    pub(crate) fn finish(mut self, trailer: &CheckpointTrailer) -> Result<()> {
         self.flush_blocks()?;
         self.flush_recipe()?;
         self.write_index()?;
-        write_section(&mut self.file, Kind::Trailer, &serde_json::to_vec(trailer)?)?;
-        self.file.flush().and_then(|()| self.file.get_ref().sync_all()).context("write the checkpoint's file")
+        write_section(&mut self.file, SectionKind::Trailer, &serde_json::to_vec(trailer)?)?;
+        self.file
+            .flush()
+            .and_then(|()| self.file.get_ref().sync_all())
+            .context("failed to sync the checkpoint file")
     }
 
     fn write_index(&mut self) -> Result<()> {
-        let used: Vec<_> = self.known.used().iter().collect();
+        let used: Vec<_> = self.index.used().iter().collect();
         for some in used.chunks(INDEX_BLOCKS) {
             let index = CheckpointIndex {
                 hashes: some.iter().flat_map(|(hash, _)| **hash).collect(),
-                blocks: runs(some.iter().map(|(_, place)| **place)),
+                blocks: encode_runs(some.iter().map(|(_, place)| **place)),
             };
-            let content = zstd::bulk::compress(&index.encode_to_vec(), ZSTD_LEVEL).context("compress")?;
-            write_section(&mut self.file, Kind::Index, &content)?;
+            let content = zstd::bulk::compress(&index.encode_to_vec(), ZSTD_LEVEL)
+                .context("failed to compress the checkpoint index")?;
+            write_section(&mut self.file, SectionKind::Index, &content)?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! How far an image has come on its way to or from this node. Progress is never written to the cluster's log.
+//! Progress of container image downloads and uploads on this node. Progress is never written to the Raft log.
 
 use container_image::Digest;
 use dray_proto::v1::ImageProgress;
@@ -6,9 +6,9 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The progress of one image. Cheap to clone.
+/// Download or upload progress of one container image. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Progress(Arc<Mutex<Counts>>);
+pub(crate) struct ProgressTracker(Arc<Mutex<Counts>>);
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -17,33 +17,33 @@ struct Counts {
     notes: Vec<String>,
 }
 
-impl Progress {
-    /// The bytes that are through, and all that are expected.
-    pub(crate) fn now(&self) -> ImageProgress {
+impl ProgressTracker {
+    /// Returns the bytes transferred so far and the expected total.
+    pub(crate) fn snapshot(&self) -> ImageProgress {
         let counts = self.0.lock();
         ImageProgress { done_bytes: counts.blobs.values().sum(), total_bytes: counts.total_bytes }
     }
 
-    /// The notes since the last call.
+    /// Drains the messages about the image transfer that are queued for the user.
     pub(crate) fn take_notes(&self) -> Vec<String> {
         std::mem::take(&mut self.0.lock().notes)
     }
 
-    /// Begins to count up to so many bytes.
-    pub(super) fn expect(&self, total_bytes: u64) {
+    /// Resets the progress and sets the expected total.
+    pub(super) fn reset(&self, total_bytes: u64) {
         let mut counts = self.0.lock();
         counts.total_bytes = total_bytes;
         counts.blobs.clear();
     }
 
-    /// Sets how many bytes of a blob are through.
-    pub(super) fn count(&self, blob: &Digest, bytes: u64) {
+    /// Sets the number of bytes transferred so far for one blob.
+    pub(super) fn set_transferred(&self, blob: &Digest, bytes: u64) {
         self.0.lock().blobs.insert(blob.clone(), bytes);
     }
 
-    /// Tells the user something.
+    /// Logs a message about the transfer and queues it for the user.
     pub(super) fn note(&self, text: String) {
-        tracing::info!("copy an image: {text}");
+        tracing::info!("image transfer: {text}");
         self.0.lock().notes.push(text);
     }
 }

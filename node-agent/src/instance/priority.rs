@@ -1,10 +1,11 @@
-//! Gives a freeze priority over the node's other containers.
+//! Gives a task that is being dumped or restored CPU priority over the node's other containers.
 //!
-//! A freeze is hundreds of short steps by the agent, the shim, CRIU and the task's own processes. On a busy node each of them
-//! would queue for a CPU. So all other containers are in the idle scheduling class for as long as any freeze lasts. They still
-//! get all CPU time that the freeze leaves. Nothing is saved: their weights follow from the assignment.
+//! A freeze involves hundreds of short steps by the agent, the shim, CRIU and the task's own processes. On a
+//! busy node, each step would wait for a CPU. So all other containers run in the idle scheduling class while
+//! any freeze is in progress, and get whatever CPU time is left. Their weights are not saved, because they
+//! can be derived from the assignment.
 
-use super::{Member, runtime_id};
+use super::{InstanceContainer, runtime_id};
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
 use container_runtime::CpuClass;
@@ -14,23 +15,29 @@ use dray_model::spec::Resources;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long the priority outlasts its holder. The target's restore ends before the commit, and the freeze after it.
-const LINGER: Duration = Duration::from_millis(200);
+/// How long a migrating task keeps its CPU priority after the guard is dropped. On the target, the guard is
+/// dropped when the restore ends, but the task stays frozen until the migration is committed.
+const PRIORITY_LINGER: Duration = Duration::from_millis(200);
 
-/// The weight of a container without a CPU request, as if it had requested 10m: it gets what the others leave.
+/// CPU shares of a container without a CPU request. Equivalent to a request of 10m, so it gets what other
+/// containers leave unused.
 const UNRESERVED_SHARES: u64 = 10;
-/// The least weight of a container that has priority. Each idle container still weighs 3.
+/// Minimum CPU shares of a container that has priority while it is dumped or restored. It competes with the
+/// other containers, each of which still has a weight of 3 in the idle scheduling class.
 const FREEZING_SHARES: u64 = 1024;
 
-/// The instances that have priority now. One may be listed twice.
+/// The task instances that have CPU priority because they are being dumped or restored. May contain
+/// duplicates.
 static FREEZING: Mutex<Vec<InstanceId>> = Mutex::new(Vec::new());
 
-/// An instance has priority until this is dropped.
+/// Guard that gives a task being dumped or restored CPU priority over the node's other containers, until
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct FreezePriority(Machine, NodeHandle, InstanceId);
 
 impl FreezePriority {
-    /// Blocks for a few writes per container.
+    /// Gives the task instance CPU priority over the node's other containers. Blocks for a few cgroup writes
+    /// per container on the node.
     pub(crate) fn new(machine: &Machine, node: &NodeHandle, id: &InstanceId) -> FreezePriority {
         update(machine, node, |freezing| freezing.push(id.clone()));
         FreezePriority(machine.clone(), node.clone(), id.clone())
@@ -41,7 +48,7 @@ impl Drop for FreezePriority {
     fn drop(&mut self) {
         let (machine, node, id) = (self.0.clone(), self.1.clone(), self.2.clone());
         std::thread::spawn(move || {
-            std::thread::sleep(LINGER);
+            std::thread::sleep(PRIORITY_LINGER);
             update(&machine, &node, |freezing| {
                 drop(freezing.iter().position(|other| *other == id).map(|at| freezing.remove(at)))
             });
@@ -49,12 +56,12 @@ impl Drop for FreezePriority {
     }
 }
 
-/// Undoes what an agent has left behind that ended during a freeze.
+/// Resets CPU priorities left behind by an agent that exited during a freeze.
 pub(crate) fn reset_priorities(machine: &Machine, node: &NodeHandle) {
     update(machine, node, |_| ());
 }
 
-/// A container's weight against the others. One CPU is 1024 shares, and the kernel takes no fewer than two.
+/// A container's relative CPU weight. One CPU is 1024 shares, and the kernel's minimum is 2.
 pub(crate) fn cpu_shares(Resources { requests, limits }: Resources) -> u64 {
     let millis = [requests.cpu, limits.cpu].into_iter().flatten().find(|millis| millis.0 > 0);
     millis.map_or(UNRESERVED_SHARES, |millis| (millis.0 * 1024 / 1000).max(2))
@@ -67,7 +74,7 @@ fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<Ins
     let arriving = assignment.migrations.values().filter(|migration| migration.side == Side::Target);
     for task in assignment.tasks.values().chain(arriving.map(|migration| &migration.task)) {
         let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
-        for (member, container) in Member::containers(&id, task) {
+        for (member, container) in InstanceContainer::containers(&id, task) {
             let shares = cpu_shares(container.resources);
             let class = match (freezing.is_empty(), freezing.contains(&id)) {
                 (true, _) => CpuClass::Weighted(shares),

@@ -1,12 +1,13 @@
-//! Chooses the CRIU that this node uses. Dray's image validation and fix-ups follow CRIU's source, so an untested version is
-//! used only if the operator has allowed it by name.
+//! Chooses the CRIU binary that this node uses. Dray validates and patches CRIU's image files according to
+//! CRIU's source code, so an untested version is used only if the operator has allowed it by name.
 
 use anyhow::{Result, ensure};
 use container_checkpoint::criu::Criu;
 
 const TESTED: &str = include_str!("../../../deploy/host/criu-versions.txt");
 
-/// Finds a CRIU that works here and is tested or `allowed`, and returns it with its version. Without one, containers still run.
+/// Finds a working CRIU whose version is tested or `allowed`, and returns it with its version. Without CRIU,
+/// containers still run.
 pub(super) fn find(allowed: &[String]) -> Option<(Criu, String)> {
     let found = try_find(allowed);
     found
@@ -20,8 +21,8 @@ fn try_find(allowed: &[String]) -> Result<(Criu, String)> {
     let mut criu = Criu::find()?;
     let version = criu.describe()?.version.to_string();
     check_version(&version, allowed)?;
-    if let Err(error) = criu.warm() {
-        tracing::warn!("warm CRIU up, so that it starts faster: {:#}", anyhow::anyhow!(error));
+    if let Err(error) = criu.warm_cache() {
+        tracing::warn!("failed to warm up CRIU, so it will start more slowly: {:#}", anyhow::anyhow!(error));
     }
     Ok((criu, version))
 }
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_untested_version_is_refused_unless_it_is_allowed_by_name() {
+    fn rejects_untested_version_unless_allowed() {
         check_version("4.2.1", &[]).unwrap();
         let refused = check_version("9.1.0", &["9.0".into()]).unwrap_err().to_string();
         assert!(refused.contains("CRIU 9.1.0 is not") && refused.contains("tested: 4.2.1"), "{refused}");

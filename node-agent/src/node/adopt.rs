@@ -1,71 +1,74 @@
-//! Finds the containers that an earlier agent has left.
+//! Adopts the containers left by a previous agent process.
 //!
-//! This only looks: no container is touched, except companions that have outlived their main container, or that a pause has missed.
-//! What was half made counts as failed. Once a leader has said what this
-//! node may run, it is removed or made again.
+//! Adoption only inspects containers, with two exceptions: it kills sidecars that outlived their main
+//! container, and freezes those that an interrupted pause missed. Half-created instances count as failed, and
+//! are removed or recreated once a leader has sent an assignment.
 
-use super::Parts;
-use crate::clock::unix_ms;
-use crate::handle::Message;
-use crate::instance::{active, cause, find, instance_of, runtime_id};
-use crate::life::{kill_companions, lost, model_exit, recall_pause, see_containers, watch, watch_companions};
+use super::ActionContext;
+use crate::handle::NodeMessage;
+use crate::instance::{active_containers, exit_cause, find, instance_of, runtime_id};
+use crate::lifecycle::{
+    kill_sidecars, lost_exit, model_exit, observe_containers, recover_pause, watch, watch_sidecars,
+};
 use crate::machine::Machine;
-use crate::probe::standing;
+use crate::probe::task_health;
 use crate::receive::fetch;
 use crate::send::lift_throttle;
-use agent_core::observed::Part;
-use agent_core::{Instance, Observed, Pause, Stage};
+use agent_core::observed::LocalMigration;
+use agent_core::{Instance, InstanceStage, ObservedState, PauseState};
 use anyhow::{Context as _, Result};
-use container_runtime::{Adopted, Container, Hook, Phase, State};
+use container_runtime::{Adopted, Container, ContainerPhase, RestoreHook, ShimState};
+use dray_linux::clock::unix_ms;
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{Figures, Side};
+use dray_model::migration::{MigrationStats, Side};
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Why something failed that an earlier agent had begun.
-const AGENT_RESTARTED: &str = "the node's agent was restarted meanwhile";
+/// Failure message for operations that an agent restart interrupted.
+const AGENT_RESTARTED: &str = "interrupted by a restart of the node agent";
 
-/// How long a new agent waits for the answer of a shim.
-const SHIM_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before an instance is looked at again whose shim didn't say enough.
-const SILENT_PAUSE: Duration = Duration::from_secs(1);
+/// How long a restarted agent waits for a container's shim (parent process) to respond.
+const SHIM_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before inspecting a task's containers again when their state could not be determined.
+const REINSPECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Looks at every instance on this node.
-pub(crate) async fn adopt(parts: &Parts, assignment: &Assignment) -> Result<Observed> {
-    // Sidecars count too: an agent may have died while it replaced their main container.
+/// Inspects the containers of every task on this node and returns the observed state.
+pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Result<ObservedState> {
+    // Include sidecars: the previous agent may have died while replacing their main container.
     let mut ids = BTreeSet::new();
-    for name in parts.life.machine.runtime.list().context("list the containers")? {
+    for name in parts.lifecycle.machine.runtime.list().context("failed to list containers")? {
         match instance_of(name.as_str()) {
             Some(id) => ids.extend([id]),
-            None => tracing::warn!("leave the container {name} alone: its name is not that of an instance"),
+            None => tracing::warn!("ignoring container {name}: its name is not a valid instance ID"),
         }
     }
-    let instances = join_all(ids.iter().map(|id| look(parts, id, assignment))).await;
-    let observed = Observed { instances: ids.into_iter().zip(instances).collect() };
-    sweep_links(&parts.life.machine, &observed).await;
+    let instances = join_all(ids.iter().map(|id| inspect(parts, id, assignment))).await;
+    let observed = ObservedState { instances: ids.into_iter().zip(instances).collect() };
+    sweep_links(&parts.lifecycle.machine, &observed).await;
     Ok(observed)
 }
 
-/// Looks at one instance. If its shim doesn't say enough, the node task is told later to look again.
-pub(crate) async fn look(parts: &Parts, id: &InstanceId, assignment: &Assignment) -> Instance {
-    let machine = &parts.life.machine;
-    let found = async { anyhow::Ok((find(machine, id).await?, companions(machine, id).await?)) };
-    let mut instance = match timeout(SHIM_ANSWER_TIMEOUT, found).await {
+/// Determines a task instance's state from its containers' shims. If that is inconclusive, the agent's main
+/// loop is notified later to inspect it again.
+pub(crate) async fn inspect(parts: &ActionContext, id: &InstanceId, assignment: &Assignment) -> Instance {
+    let machine = &parts.lifecycle.machine;
+    let found = async { anyhow::Ok((find(machine, id).await?, sidecar_states(machine, id).await?)) };
+    let mut instance = match timeout(SHIM_REPLY_TIMEOUT, found).await {
         Ok(Ok((Adopted::Live(container, state), others))) => {
-            live(parts, id, &container, &as_one(*state, &others), assignment)
+            live(parts, id, &container, &merge_states(*state, &others), assignment)
         }
         Ok(Ok((Adopted::Dead(state), _))) => dead(state.as_deref()),
         Ok(Err(error)) => failed(format!("{error:#}")),
-        Err(_) => silent(parts, id),
+        Err(_) => unknown(parts, id),
     };
-    if matches!(instance.stage, Stage::Exited | Stage::Failed) {
-        kill_companions(machine, id);
-        if let Some(cause) = cause(machine, id) {
+    if matches!(instance.stage, InstanceStage::Exited | InstanceStage::Failed) {
+        kill_sidecars(machine, id);
+        if let Some(cause) = exit_cause(machine, id) {
             instance = Instance {
-                stage: Stage::Exited,
+                stage: InstanceStage::Exited,
                 last_exit: Some(cause.exit),
                 message: cause.to_string(),
                 has_run: true,
@@ -73,15 +76,16 @@ pub(crate) async fn look(parts: &Parts, id: &InstanceId, assignment: &Assignment
             };
         }
     }
-    see_containers(machine, id, &mut instance);
+    observe_containers(machine, id, &mut instance);
     tracing::info!(instance = %id, stage = ?instance.stage, "adopted");
     instance
 }
 
-/// The states of the companions that haven't finished. `None` for one whose shim is gone.
-async fn companions(machine: &Machine, id: &InstanceId) -> Result<Vec<Option<State>>> {
+/// The states of a task's unfinished sidecars and init containers. An entry is `None` if the container's shim
+/// has exited.
+async fn sidecar_states(machine: &Machine, id: &InstanceId) -> Result<Vec<Option<ShimState>>> {
     let mut states = Vec::new();
-    for member in active(machine, id)?.iter().skip(1) {
+    for member in active_containers(machine, id)?.iter().skip(1) {
         states.push(match find(machine, member).await? {
             Adopted::Live(_, state) => Some(*state),
             Adopted::Dead(_) => None,
@@ -90,124 +94,135 @@ async fn companions(machine: &Machine, id: &InstanceId) -> Result<Vec<Option<Sta
     Ok(states)
 }
 
-/// The state of a task as if it had one container. It is restored only when all of its containers are.
-fn as_one(mut main: State, companions: &[Option<State>]) -> State {
-    for companion in companions {
-        main.filling |= main.exit.is_none() && companion.as_ref().is_some_and(|state| state.filling);
-        if main.held == Some(Hook::PostRestore) {
-            main.held = match companion {
+/// Merges the states of a task's containers into one. The task counts as restored only when all its
+/// containers are.
+fn merge_states(mut main: ShimState, sidecars: &[Option<ShimState>]) -> ShimState {
+    for sidecar in sidecars {
+        main.loading_pages |=
+            main.exit.is_none() && sidecar.as_ref().is_some_and(|state| state.loading_pages);
+        if main.held == Some(RestoreHook::PostRestore) {
+            main.held = match sidecar {
                 Some(state) if state.started_at_ms.is_some() => main.held,
-                Some(state) if state.phase == Phase::Restoring => state.held,
-                // As a restore that was cut short.
-                Some(_) | None => Some(Hook::SetupNamespaces),
+                Some(state) if state.phase == ContainerPhase::Restoring => state.held,
+                // Treat this as an interrupted restore.
+                Some(_) | None => Some(RestoreHook::SetupNamespaces),
             };
         }
     }
     main
 }
 
-/// The state of an instance of which nobody knows whether it runs. Nothing may be done to it until that is known.
-fn silent(parts: &Parts, id: &InstanceId) -> Instance {
-    let (life, id) = (parts.life.clone(), id.clone());
+/// Marks a task instance's state as unknown and schedules another inspection. No action may be taken on the
+/// instance until then.
+fn unknown(parts: &ActionContext, id: &InstanceId) -> Instance {
+    let (lifecycle, id) = (parts.lifecycle.clone(), id.clone());
     tokio::spawn(async move {
-        tokio::time::sleep(SILENT_PAUSE).await;
-        // Whatever the answer is, the node task looks itself.
-        let _ = find(&life.machine, &id).await;
-        life.node.tell(Message::Found(id)).await;
+        tokio::time::sleep(REINSPECT_DELAY).await;
+        // Ignore the result: the node actor inspects the instance itself.
+        let _ = find(&lifecycle.machine, &id).await;
+        lifecycle.node.send(NodeMessage::ShimResolved(id)).await;
     });
-    Instance::new(Stage::Silent, unix_ms())
+    Instance::new(InstanceStage::Unresponsive, unix_ms())
 }
 
 fn live(
-    parts: &Parts,
+    parts: &ActionContext,
     id: &InstanceId,
     container: &Container,
-    state: &State,
+    state: &ShimState,
     assignment: &Assignment,
 ) -> Instance {
-    if state.phase == Phase::Restoring && state.held.is_none() {
-        // CRIU works on without the agent. In a moment it either waits in its last hook, or the container runs.
-        return silent(parts, id);
+    if state.phase == ContainerPhase::Restoring && state.held.is_none() {
+        // CRIU continues without the agent. Soon it will either wait in its last hook, or the container will
+        // be running.
+        return unknown(parts, id);
     }
-    if (state.phase == Phase::Running || state.held == Some(Hook::PostRestore))
-        && let Err(error) = watch_companions(&parts.life, id)
+    if (state.phase == ContainerPhase::Running || state.held == Some(RestoreHook::PostRestore))
+        && let Err(error) = watch_sidecars(&parts.lifecycle, id)
     {
         tracing::warn!(instance = %id, "{error:#}");
-        return silent(parts, id);
+        return unknown(parts, id);
     }
-    if state.phase != Phase::Exited
-        && let Err(error) = watch(parts.life.clone(), id.clone(), container)
+    if state.phase != ContainerPhase::Exited
+        && let Err(error) = watch(parts.lifecycle.clone(), id.clone(), container)
     {
         tracing::warn!(instance = %id, "{error:#}");
-        return silent(parts, id);
+        return unknown(parts, id);
     }
-    if let Err(error) = lift_throttle(&parts.life.machine, id) {
+    if let Err(error) = lift_throttle(&parts.lifecycle.machine, id) {
         tracing::warn!(instance = %id, "{error:#}");
     }
     let mut instance = match state.phase {
-        Phase::Running if recall_pause(&parts.life.machine, id, state.paused) => {
-            Instance { pause: Pause::On, ..Instance::new(Stage::Running, unix_ms()) }
+        ContainerPhase::Running if recover_pause(&parts.lifecycle.machine, id, state.paused) => {
+            Instance { pause: PauseState::On, ..Instance::new(InstanceStage::Running, unix_ms()) }
         }
-        // A move or a checkpoint has frozen the container. The leader's word decides what becomes of it.
-        Phase::Running if state.paused => Instance::new(Stage::Frozen, unix_ms()),
-        Phase::Running => Instance::new(Stage::Running, state.started_at_ms.unwrap_or_else(unix_ms)),
-        Phase::Restoring if state.held == Some(Hook::PostRestore) => {
-            target(Stage::Held, id, assignment, None)
+        // The container was frozen for a migration or checkpoint. The leader's next assignment decides
+        // whether it is thawed.
+        ContainerPhase::Running if state.paused => Instance::new(InstanceStage::Frozen, unix_ms()),
+        ContainerPhase::Running => {
+            Instance::new(InstanceStage::Running, state.started_at_ms.unwrap_or_else(unix_ms))
         }
-        Phase::Restoring | Phase::Prepared | Phase::Empty => {
-            target(Stage::Broken, id, assignment, Some(AGENT_RESTARTED))
+        ContainerPhase::Restoring if state.held == Some(RestoreHook::PostRestore) => {
+            target(InstanceStage::Held, id, assignment, None)
         }
-        Phase::Created => failed(AGENT_RESTARTED.into()),
-        Phase::Exited => dead(Some(state)),
+        ContainerPhase::Restoring | ContainerPhase::Prepared | ContainerPhase::Empty => {
+            target(InstanceStage::Broken, id, assignment, Some(AGENT_RESTARTED))
+        }
+        ContainerPhase::Created => failed(AGENT_RESTARTED.into()),
+        ContainerPhase::Exited => dead(Some(state)),
     };
-    instance.health = standing(&parts.life.machine, id);
-    instance.filling = state.filling;
-    instance.has_run |= state.phase == Phase::Running;
-    if state.filling {
+    instance.health = task_health(&parts.lifecycle.machine, id);
+    instance.filling = state.loading_pages;
+    instance.has_run |= state.phase == ContainerPhase::Running;
+    if state.loading_pages {
         fetch(&parts.target, id);
     }
     instance
 }
 
-/// The state of an instance that was to come here by a migration.
-fn target(stage: Stage, id: &InstanceId, assignment: &Assignment, failure: Option<&str>) -> Instance {
+/// The observed state of a task instance that was migrating to this node when the agent restarted.
+fn target(stage: InstanceStage, id: &InstanceId, assignment: &Assignment, failure: Option<&str>) -> Instance {
     let mut instance = Instance::new(stage, unix_ms());
     let migration = assignment.migrations.values().find(|m| m.side == Side::Target && m.task.task == id.task);
-    instance.part = migration.map(|m| Part {
+    instance.migration = migration.map(|m| LocalMigration {
         migration: m.migration,
         failure: failure.map(Into::into),
         converged: false,
-        figures: Figures::default(),
+        stats: MigrationStats::default(),
     });
     instance
 }
 
-/// The state of an instance whose shim or container is gone.
-fn dead(state: Option<&State>) -> Instance {
+/// The observed state of a task instance whose container, or its shim (parent process), has exited.
+fn dead(state: Option<&ShimState>) -> Instance {
     let Some(state) = state else { return failed(AGENT_RESTARTED.into()) };
-    let exit = state.exit.as_ref().map_or_else(lost, model_exit);
-    let mut instance = Instance::new(Stage::Exited, exit.at_ms);
+    let exit = state.exit.as_ref().map_or_else(lost_exit, model_exit);
+    let mut instance = Instance::new(InstanceStage::Exited, exit.at_ms);
     instance.last_exit = Some(exit);
     instance.message = state.exit.as_ref().and_then(|exit| exit.error.clone()).unwrap_or_default();
-    instance.ends_in_a_row = 1;
+    instance.consecutive_exits = 1;
     instance.has_run = state.started_at_ms.is_some();
     instance
 }
 
 fn failed(message: String) -> Instance {
-    let mut instance = Instance::new(Stage::Failed, unix_ms());
+    let mut instance = Instance::new(InstanceStage::Failed, unix_ms());
     instance.message = message;
     instance
 }
 
-/// Deletes the network links of instances that are gone.
-async fn sweep_links(machine: &Machine, observed: &Observed) {
+/// Deletes the veth interfaces of task instances that no longer exist.
+async fn sweep_links(machine: &Machine, observed: &ObservedState) {
     let Ok(network) = machine.network() else { return };
     let known: BTreeSet<String> = observed.instances.keys().map(|id| runtime_id(id).to_string()).collect();
     let ends = network.host_ends().await.unwrap_or_default();
     for end in ends.iter().filter(|end| end.instance.as_ref().is_none_or(|name| !known.contains(name))) {
         if let Err(error) = network.delete_host_end(end).await {
-            tracing::warn!(link = end.link, "delete the link: {:#}", anyhow::Error::from(error));
+            tracing::warn!(
+                link = end.link,
+                "failed to delete stale veth link: {:#}",
+                anyhow::Error::from(error)
+            );
         }
     }
 }

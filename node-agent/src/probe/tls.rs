@@ -1,5 +1,5 @@
-//! Encrypted connections to containers, whoever is at the other end. A probe asks whether a program works. Nothing secret is
-//! sent to it, and its certificate is for other names than its task's address.
+//! TLS for HTTPS probes, without certificate verification. A probe sends no secrets, and an application's
+//! certificate isn't issued for its task's IP address.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;
@@ -12,22 +12,22 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// Encrypts a connection.
+/// Performs a TLS handshake on `stream` without verifying the server's certificate.
 pub(super) async fn connect(stream: TcpStream, ip: IpAddr) -> io::Result<TlsStream<TcpStream>> {
     let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anybody))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCert))
         .with_no_client_auth();
     TlsConnector::from(Arc::new(config)).connect(ServerName::IpAddress(ip.into()), stream).await
 }
 
-/// Takes every certificate.
+/// A verifier that accepts every server certificate.
 #[derive(Debug)]
-struct Anybody;
+struct AcceptAnyCert;
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCert {
     fn verify_server_cert(
         &self,
         _certificate: &CertificateDer<'_>,

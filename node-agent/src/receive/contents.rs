@@ -1,7 +1,9 @@
-//! `verify: contents` on the target, for files and volumes. The shim compares the memory when the processes are restored.
+//! Implements `verify: contents` on a migration's target: compares the received files and volumes with the
+//! source's checksums. Memory is verified separately, by the container's shim after it has restored the
+//! processes.
 
-use super::unpack::Files;
-use crate::instance::{dump_dir, members, volumes};
+use super::unpack::ArchiveDestination;
+use crate::instance::{dump_dir, list_containers, volumes};
 use crate::machine::Machine;
 use crate::transfer::{Archive, TreeChecksums};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -10,42 +12,43 @@ use container_checkpoint::verify::has_contents;
 use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 
-/// Reads everything that has arrived, and compares it with the source's checksums. The volumes must not be mounted yet.
+/// Compares all received files and volumes with the source's checksums. The volumes must not be mounted yet.
 pub(super) fn verify(
     machine: &Machine,
     id: &InstanceId,
-    files: &BTreeMap<Archive, Files>,
+    files: &BTreeMap<Archive, ArchiveDestination>,
     expected: &TreeChecksums,
 ) -> Result<()> {
-    for member in members(machine, id)? {
-        let is_dumped = files.contains_key(&Archive::Checkpoint.of(member.companion()));
+    for member in list_containers(machine, id)? {
+        let is_dumped = files.contains_key(&Archive::Checkpoint.for_container(member.secondary_name()));
         let is_covered = !is_dumped || has_contents(&dump_dir(machine, &member));
         ensure!(
             is_covered,
             "content verification failed: the source sent no checksums of the memory of {member}"
         );
     }
-    if let Some(archive) = unlisted(files.keys(), expected) {
+    if let Some(archive) = find_without_checksums(files.keys(), expected) {
         bail!("content verification failed: the source sent no checksums of the {archive}");
     }
     let homes = volumes(machine, id)?;
     for (name, source) in expected {
         let archive: Archive = name.parse()?;
         let target = match (files.get(&archive), &archive) {
-            (Some(Files::Tree(tree)), _) => tree.checksums(&archive.label()),
-            (Some(Files::Blocks(_)), Archive::Blocks(volume)) if homes.contains_key(volume) => {
-                Checksums::of_image(&archive.label(), &homes[volume].arriving())
+            (Some(ArchiveDestination::Tree(tree)), _) => tree.checksums(&archive.label()),
+            (Some(ArchiveDestination::Blocks(_)), Archive::Blocks(volume)) if homes.contains_key(volume) => {
+                Checksums::of_image(&archive.label(), &homes[volume].incoming_image())
             }
-            // Everything is then reported as missing.
-            (Some(Files::Blocks(_)) | None, _) => Ok(Checksums::default()),
+            // With no checksums, every entry is reported as missing.
+            (Some(ArchiveDestination::Blocks(_)) | None, _) => Ok(Checksums::default()),
         };
-        source.compare(&target.with_context(|| format!("compute the checksums of the {archive}"))?)?;
+        source.compare(&target.with_context(|| format!("failed to compute checksums of the {archive}"))?)?;
     }
     Ok(())
 }
 
-/// An archive that has arrived and must be compared, but has no checksums.
-fn unlisted<'a>(
+/// Finds a received archive (a task's files or a volume) that must be verified, but for which the migration's
+/// source sent no checksums.
+fn find_without_checksums<'a>(
     mut arrived: impl Iterator<Item = &'a Archive>,
     expected: &TreeChecksums,
 ) -> Option<&'a Archive> {
@@ -60,10 +63,11 @@ mod tests {
     #[test]
     fn every_tree_and_volume_needs_checksums() {
         let volume = Archive::Blocks("data".into());
-        let arrived = [Archive::Checkpoint.of(Some("side")), Archive::Log, Archive::Files, volume.clone()];
+        let arrived =
+            [Archive::Checkpoint.for_container(Some("side")), Archive::Log, Archive::Files, volume.clone()];
         let mut expected = TreeChecksums::from([(Archive::Files.to_string(), Checksums::default())]);
-        assert_eq!(unlisted(arrived.iter(), &expected), Some(&volume));
+        assert_eq!(find_without_checksums(arrived.iter(), &expected), Some(&volume));
         expected.insert(volume.to_string(), Checksums::default());
-        assert_eq!(unlisted(arrived.iter(), &expected), None);
+        assert_eq!(find_without_checksums(arrived.iter(), &expected), None);
     }
 }

@@ -1,21 +1,23 @@
-//! Puts everything that arrives where the restore will look for it.
+//! Routes incoming migration data to the locations that the restore reads from.
 //!
 //! ```text
-//! chunk -> the thread of its archive        (several archives may be open)
-//! pages, drop, forget, carried -> the store's thread
+//! chunk -> the archive's writer thread      (several archives may be open)
+//! pages, drop, forget, carried -> the page store's thread
 //! ```
 //!
-//! Other threads do the writing. Each has a queue of limited length. A thread that fails closes its queue, and the
-//! next item for that queue brings the error out.
+//! Worker threads do the writing, each fed by a bounded queue. A worker that fails closes its queue, and the
+//! error surfaces on the next send to that queue.
 
-use super::store::{Storing, Word};
-use super::unpack::{Coming, Files, Taken, take};
-use super::{Target, contents};
-use crate::clock::Clock;
+use super::store::{PageWriter, StoreCommand};
+use super::unpack::{ArchiveDestination, IncomingTask, UnpackedArchive, unpack_round};
+use super::{MigrationTarget, contents};
+use crate::clock::Stopwatch;
 use crate::failpoint;
 use crate::instance::{trees, volumes};
 use crate::machine::Machine;
-use crate::transfer::{ARCHIVE_ITEMS, Archive, Note, Part, Reader, TreeChecksums, payload};
+use crate::transfer::{
+    ARCHIVE_QUEUE_CAPACITY, Archive, ArchivePart, ArchiveReader, TaskMetadata, TreeChecksums, payload,
+};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::files::sync;
 use container_checkpoint::pages::SealedStore;
@@ -25,176 +27,199 @@ use std::collections::BTreeMap;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// The most archives that a source may send at the same time.
+/// Maximum number of archives (file trees, volumes, CRIU images) that a migration's source may stream
+/// concurrently.
 const OPEN_ARCHIVES_MAX: usize = 64;
 
-/// Everything that has arrived of one task.
+/// The memory pages and files received so far for one task that is migrating to this node.
 pub(crate) struct Inbox {
-    target: Target,
-    coming: Coming,
+    target: MigrationTarget,
+    incoming: IncomingTask,
     bytes: u64,
-    open: BTreeMap<String, Unpacking>,
-    /// The archives whose last chunk has come.
-    ending: Vec<Unpacking>,
-    /// The files that wait for their next round.
-    files: BTreeMap<Archive, Files>,
-    note: Option<Note>,
+    open: BTreeMap<String, ArchiveWorker>,
+    /// Archives of the migrating task whose last chunk has been received, but may not be written to disk yet.
+    finishing: Vec<ArchiveWorker>,
+    /// Where each of the migrating task's file archives is written, kept from one pre-copy round to the next.
+    files: BTreeMap<Archive, ArchiveDestination>,
+    metadata: Option<TaskMetadata>,
     checksums: Option<TreeChecksums>,
-    storing: Option<Storing>,
-    /// The thread that brings files to the disk.
+    page_writer: Option<PageWriter>,
+    /// The thread that syncs received files to disk.
     flushing: Option<JoinHandle<()>>,
 }
 
-/// What the restore needs to know of a task after everything has arrived.
-pub(crate) struct Received {
-    pub(crate) note: Note,
-    /// The memory that was sent page by page, by the numbers of the containers. There is none if CRIU's images have all of it.
+/// The metadata and memory of a fully received migrating task, which are the input to the CRIU restore.
+pub(crate) struct ReceivedTask {
+    pub(crate) metadata: TaskMetadata,
+    /// The task's memory that was sent as separate pages, by container index. Empty if the CRIU images
+    /// contain all memory.
     pub(crate) memory: BTreeMap<u32, SealedStore>,
 }
 
 impl Inbox {
-    pub(crate) fn new(target: &Target, coming: Coming) -> Inbox {
+    pub(crate) fn new(target: &MigrationTarget, incoming: IncomingTask) -> Inbox {
         Inbox {
             target: target.clone(),
-            coming,
+            incoming,
             bytes: 0,
             open: BTreeMap::new(),
-            ending: Vec::new(),
+            finishing: Vec::new(),
             files: BTreeMap::new(),
-            note: None,
+            metadata: None,
             checksums: None,
-            storing: None,
+            page_writer: None,
             flushing: None,
         }
     }
 
-    /// Counts the bytes of a message, in the same way as the source.
+    /// Adds a migration message's payload to the count of received bytes, which must match the source's count
+    /// of sent bytes.
     pub(crate) fn count(&mut self, request: &MigrateRequest) {
         self.bytes += payload(request);
     }
 
-    /// Takes in a chunk of an archive.
+    /// Passes a received chunk of an archive (file tree, volume or CRIU images) to the thread that writes
+    /// that archive.
     pub(crate) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
         if !self.open.contains_key(&chunk.archive) {
-            // This is the next round of an archive whose last round may not be written yet.
-            if self.ending.iter().any(|ending| ending.archive.to_string() == chunk.archive) {
-                self.settle().await?;
+            // A new round of this archive must wait until the previous round is written.
+            if self.finishing.iter().any(|ending| ending.archive.to_string() == chunk.archive) {
+                self.drain().await?;
             }
             ensure!(
                 self.open.len() < OPEN_ARCHIVES_MAX,
-                "the source sends more than {OPEN_ARCHIVES_MAX} archives at once"
+                "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file archives"
             );
             let archive: Archive = chunk.archive.parse()?;
             let files = self.files.remove(&archive);
-            let begun = Unpacking::begin(&self.target, &self.coming, archive, files);
+            let begun = ArchiveWorker::spawn(&self.target, &self.incoming, archive, files);
             self.open.insert(chunk.archive.clone(), begun);
         }
         let Some(unpacking) = self.open.get(&chunk.archive) else { return Ok(()) };
-        let part = Part::Data { coding: chunk.coding, data: chunk.data };
+        let part = ArchivePart::Data { coding: chunk.coding, data: chunk.data };
         let fed = unpacking.feed(part, chunk.last).await;
         if (chunk.last || fed.is_err())
             && let Some(unpacking) = self.open.remove(&chunk.archive)
         {
-            self.ending.push(unpacking);
+            self.finishing.push(unpacking);
         }
-        if fed.is_err() { self.settle().await.map(drop) } else { Ok(()) }
+        if fed.is_err() { self.drain().await.map(drop) } else { Ok(()) }
     }
 
-    /// Takes in memory, or word of what has become of it.
-    pub(crate) async fn memory(&mut self, word: Word) -> Result<()> {
-        let storing = match self.storing.take() {
+    /// Passes received memory pages, or an update about them, to the thread that stores the migrating task's
+    /// memory.
+    pub(crate) async fn memory(&mut self, command: StoreCommand) -> Result<()> {
+        let storing = match self.page_writer.take() {
             Some(storing) => storing,
             None => {
                 failpoint::reach(&self.target.machine.config.name, "target-receiving-pages").await?;
-                Storing::begin(&self.target, &self.coming.id, self.coming.needs.memory_bytes)?
+                PageWriter::spawn(&self.target, &self.incoming.id, self.incoming.needs.memory_bytes)?
             }
         };
-        let taken = storing.put(word).await;
-        self.keep(storing, taken).await
+        let taken = storing.put(command).await;
+        self.retain_page_writer(storing, taken).await
     }
 
-    /// Keeps the store for what comes next. If its thread has ended, this returns the reason.
-    async fn keep(&mut self, storing: Storing, goes_on: bool) -> Result<()> {
-        if goes_on {
-            self.storing = Some(storing);
+    /// Keeps the handle of the thread that stores received memory pages for later messages, or returns the
+    /// thread's error if it has exited.
+    async fn retain_page_writer(&mut self, storing: PageWriter, is_running: bool) -> Result<()> {
+        if is_running {
+            self.page_writer = Some(storing);
             return Ok(());
         }
-        let ended = storing.end().await;
-        Err(ended.err().unwrap_or_else(|| anyhow!("storing memory ended too early")))
+        let ended = storing.finish().await;
+        Err(ended
+            .err()
+            .unwrap_or_else(|| anyhow!("the thread that stores received memory pages exited unexpectedly")))
     }
 
-    /// Waits until everything that has arrived is in its place. Returns how many bytes that are.
-    pub(crate) async fn settle(&mut self) -> Result<u64> {
-        if let Some(storing) = self.storing.take() {
-            let settled = storing.settle().await;
-            self.keep(storing, settled).await?;
+    /// Waits until all received data has been written. Returns the number of bytes received.
+    pub(crate) async fn drain(&mut self) -> Result<u64> {
+        if let Some(storing) = self.page_writer.take() {
+            let settled = storing.drain().await;
+            self.retain_page_writer(storing, settled).await?;
         }
-        for unpacking in std::mem::take(&mut self.ending) {
+        for unpacking in std::mem::take(&mut self.finishing) {
             let archive = unpacking.archive.clone();
-            match unpacking.end().await? {
-                Taken::Note(note) => self.note = Some(note),
-                Taken::Checksums(list) => self.checksums = Some(list),
-                Taken::Files(files) => drop(self.files.insert(archive, files)),
+            match unpacking.join().await? {
+                UnpackedArchive::Metadata(note) => self.metadata = Some(note),
+                UnpackedArchive::Checksums(list) => self.checksums = Some(list),
+                UnpackedArchive::Files(files) => drop(self.files.insert(archive, files)),
             }
         }
         Ok(self.bytes)
     }
 
-    /// Begins to bring the files of the last round to the disk, so that little is left to do when the task runs here.
-    /// Nobody waits for this.
+    /// Starts syncing the files of the last pre-copy round to disk in the background, to shorten the sync
+    /// after the task resumes.
     pub(crate) fn flush(&mut self) {
         if self.flushing.as_ref().is_some_and(|flushing| !flushing.is_finished()) {
             return;
         }
-        let (machine, id) = (self.target.machine.clone(), self.coming.id.clone());
+        let (machine, id) = (self.target.machine.clone(), self.incoming.id.clone());
         self.flushing = Some(tokio::task::spawn_blocking(move || {
             let flush = || {
-                // In the first round the directories don't exist yet.
+                // The directories don't exist yet in the first round.
                 let mut here = trees(&machine, &id)?.into_iter().filter(|(_, dir)| dir.exists());
                 here.try_for_each(|(_, dir)| anyhow::Ok(sync(&dir)?))
             };
             if let Err(error) = flush() {
-                tracing::warn!(instance = %id, "bring received files to the disk: {error:#}");
+                tracing::warn!(instance = %id, "failed to sync received files: {error:#}");
             }
         }));
     }
 
-    /// Completes the inbox after the last message. An error if something is missing.
-    pub(crate) async fn finish(mut self, sent_bytes: u64, clock: &mut Clock) -> Result<Received> {
-        self.settle().await?;
-        ensure!(self.open.is_empty(), "the source did not end what it began");
-        ensure!(self.bytes == sent_bytes, "{} bytes arrived, but {sent_bytes} were sent", self.bytes);
+    /// Completes the transfer of a migrating task after the source's last message. Fails if any data is
+    /// missing.
+    pub(crate) async fn finish(mut self, sent_bytes: u64, clock: &mut Stopwatch) -> Result<ReceivedTask> {
+        self.drain().await?;
+        ensure!(
+            self.open.is_empty(),
+            "the migration source ended the transfer with an incomplete file archive"
+        );
+        ensure!(self.bytes == sent_bytes, "received {} bytes, but the source sent {sent_bytes}", self.bytes);
         let mut files = std::mem::take(&mut self.files);
         let mut memory = BTreeMap::new();
-        if let Some(storing) = self.storing {
-            for (container, store) in storing.end().await? {
-                memory.insert(container, store.seal().context("close the memory's store")?);
+        if let Some(storing) = self.page_writer {
+            for (container, store) in storing.finish().await? {
+                memory.insert(
+                    container,
+                    store.seal().context("failed to finalize the received memory pages for the restore")?,
+                );
             }
         }
         clock.lap("receive");
-        // If they are required and missing, everything that has arrived is reported as unlisted.
-        let required = (self.coming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
+        // If checksums are required but were not sent, an empty list makes verification fail.
+        let required = (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
         if let Some(expected) = self.checksums.or(required) {
-            let id = self.coming.id.clone();
+            let id = self.incoming.id.clone();
             let verify =
                 move |machine: &Machine| contents::verify(machine, &id, &files, &expected).map(|()| files);
             files = self.target.machine.blocking(verify).await?;
             clock.lap("checksums");
         }
-        if !self.coming.volumes.is_empty() {
-            complete_volumes(&self.target.machine, self.coming.clone(), files).await?;
+        if !self.incoming.volumes.is_empty() {
+            complete_volumes(&self.target.machine, self.incoming.clone(), files).await?;
             clock.lap("volumes");
         }
         failpoint::reach(&self.target.machine.config.name, "target-sealed").await?;
-        Ok(Received { note: self.note.context("the source sent no note")?, memory })
+        Ok(ReceivedTask {
+            metadata: self.metadata.context("the migration source sent no task metadata")?,
+            memory,
+        })
     }
 }
 
-/// Brings the volumes of a task to the disk, and mounts them: what the task has synced must not depend on this node's memory.
-async fn complete_volumes(machine: &Machine, coming: Coming, files: BTreeMap<Archive, Files>) -> Result<()> {
+/// Syncs a migrating task's received volumes to disk and mounts them. Data that the task fsynced on the
+/// source node must not exist only in this node's page cache.
+async fn complete_volumes(
+    machine: &Machine,
+    coming: IncomingTask,
+    files: BTreeMap<Archive, ArchiveDestination>,
+) -> Result<()> {
     let complete = move |machine: &Machine| {
         for files in files.into_values() {
-            if let Files::Blocks(mut volume) = files {
+            if let ArchiveDestination::Blocks(mut volume) = files {
                 volume.finish()?;
             }
         }
@@ -203,47 +228,57 @@ async fn complete_volumes(machine: &Machine, coming: Coming, files: BTreeMap<Arc
     machine.blocking(complete).await
 }
 
-/// An error if one is missing.
-fn mount_volumes(machine: &Machine, coming: &Coming) -> Result<()> {
+/// Mounts the received volumes. Fails if a volume is missing.
+fn mount_volumes(machine: &Machine, coming: &IncomingTask) -> Result<()> {
     for (name, home) in volumes(machine, &coming.id)? {
-        if home.arriving().exists() {
-            std::fs::rename(home.arriving(), home.image())?;
+        if home.incoming_image().exists() {
+            std::fs::rename(home.incoming_image(), home.image())?;
         }
-        ensure!(home.image().exists(), "the source didn't send volume {name}");
-        home.mount().with_context(|| format!("mount volume {name}"))?;
+        ensure!(home.image().exists(), "the source did not send volume {name}");
+        home.mount().with_context(|| format!("failed to mount volume {name}"))?;
     }
     Ok(())
 }
 
-/// One round of an archive, which is written while it arrives.
-struct Unpacking {
+/// A worker thread that writes one pre-copy round of an archive (file tree, volume or CRIU images) as it
+/// arrives.
+struct ArchiveWorker {
     archive: Archive,
-    chunks: mpsc::Sender<Part>,
-    work: JoinHandle<Result<Taken>>,
+    chunks: mpsc::Sender<ArchivePart>,
+    work: JoinHandle<Result<UnpackedArchive>>,
 }
 
-/// The thread has ended before the archive did. The thread's result says why.
-struct Ended;
+/// The thread that writes a received archive exited before the archive's end. The thread's result has the
+/// cause.
+struct WorkerExited;
 
-impl Unpacking {
-    fn begin(target: &Target, coming: &Coming, archive: Archive, files: Option<Files>) -> Unpacking {
-        let (chunks, parts) = mpsc::channel(ARCHIVE_ITEMS);
+impl ArchiveWorker {
+    fn spawn(
+        target: &MigrationTarget,
+        coming: &IncomingTask,
+        archive: Archive,
+        files: Option<ArchiveDestination>,
+    ) -> ArchiveWorker {
+        let (chunks, parts) = mpsc::channel(ARCHIVE_QUEUE_CAPACITY);
         let (here, who, what) = (target.machine.clone(), coming.clone(), archive.clone());
-        let take = move || take(&here, &who, &what, files, Reader::new(parts));
-        let work = target.life.making.begin(&coming.id, take);
-        Unpacking { archive, chunks, work }
+        let take = move || unpack_round(&here, &who, &what, files, ArchiveReader::new(parts));
+        let work = target.lifecycle.workers.spawn(&coming.id, take);
+        ArchiveWorker { archive, chunks, work }
     }
 
-    async fn feed(&self, part: Part, last: bool) -> Result<(), Ended> {
-        self.chunks.send(part).await.map_err(|_| Ended)?;
+    async fn feed(&self, part: ArchivePart, last: bool) -> Result<(), WorkerExited> {
+        self.chunks.send(part).await.map_err(|_| WorkerExited)?;
         if last {
-            self.chunks.send(Part::Done).await.map_err(|_| Ended)?;
+            self.chunks.send(ArchivePart::Done).await.map_err(|_| WorkerExited)?;
         }
         Ok(())
     }
 
-    async fn end(self) -> Result<Taken> {
+    async fn join(self) -> Result<UnpackedArchive> {
         drop(self.chunks);
-        self.work.await.context("a worker panicked")?.with_context(|| format!("write the {}", self.archive))
+        self.work
+            .await
+            .context("worker thread panicked")?
+            .with_context(|| format!("failed to write the {}", self.archive))
     }
 }

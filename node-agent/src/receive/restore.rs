@@ -1,22 +1,26 @@
-//! Restores a task from what has arrived, and keeps it still.
+//! Restores a task from the received data and leaves it frozen.
 
-use super::Target;
+use super::MigrationTarget;
 use super::fetch::fetch;
-use super::inbox::Received;
-use crate::clock::Clock;
+use super::inbox::ReceivedTask;
+use crate::clock::Stopwatch;
 use crate::failpoint;
-use crate::instance::{FreezePriority, Member, active, live, members, runtime_id};
-use crate::life::{Packets, connect, give_back, init_of, let_ping, watch_companion, watch_when};
+use crate::instance::{
+    FreezePriority, InstanceContainer, active_containers, list_containers, live, runtime_id,
+};
+use crate::lifecycle::{
+    PacketBuffers, allow_ping, connect, init_of, return_packets, watch_after, watch_sidecar,
+};
 use crate::machine::Machine;
-use crate::probe::{remember, standing};
-use crate::transfer::Note;
-use agent_core::Event;
+use crate::probe::{save_health, task_health};
+use crate::transfer::TaskMetadata;
+use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use container_checkpoint::criu::QuickMoves;
+use container_checkpoint::criu::FastCgroupAttach;
 use container_checkpoint::sockets::wake_local_senders;
 use container_checkpoint::{Freezer, SealedStore, loopback};
-use container_network::{Incoming, NetNs, Outgoing, add_own_address};
-use container_runtime::{Adopted, Container, Event as ShimEvent, Hook, Process};
+use container_network::{IncomingBuffer, NetNs, OutgoingBuffer, add_loopback_address};
+use container_runtime::{Adopted, Container, ProcessHandle, RestoreHook, ShimEvent};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use futures::future::try_join_all;
@@ -28,243 +32,266 @@ use std::time::Duration;
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::timeout;
 
-/// How long CRIU may take from one hook to the next.
+/// Timeout for CRIU to get from one restore hook (a point where it waits for the agent) to the next.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a shim may take to say why a restore has failed.
-const REASON_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a container's shim (parent process) to report why a CRIU restore failed.
+const FAILURE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Everything that is made ready while the task still runs on the source, so that little is left to do once it is
-/// frozen.
-pub(crate) struct Ready {
-    target: Target,
+/// A CRIU restore that is prepared while the task still runs on the migration's source node, to keep the
+/// freeze time short.
+pub(crate) struct PreparedRestore {
+    target: MigrationTarget,
     id: InstanceId,
     ip: Ipv4Addr,
-    /// A second address, which only the task itself can use. A checkpoint of another task needs it: sockets may be
-    /// bound to that task's address.
-    pub(super) also: Option<Ipv4Addr>,
+    /// A secondary IP address, reachable only from within the task. Needed to restore another task's
+    /// checkpoint, whose sockets may be bound to that task's address.
+    pub(super) secondary_ip: Option<Ipv4Addr>,
     container: Container,
     events: broadcast::Receiver<Arc<ShimEvent>>,
-    /// The task's other containers, once it is known which of them run.
-    companions: Vec<Companion>,
-    /// Whether the containers share a pid namespace.
+    /// The task's sidecars, filled in once the migration's source reports which of them are running.
+    sidecars: Vec<Sidecar>,
+    /// Whether the containers share a PID namespace.
     share_processes: bool,
-    incoming: Option<Incoming>,
-    /// Whether packets for the task may be kept back by now.
-    holding: bool,
-    /// Lets the restored processes get into their cgroup without a wait.
-    moves: Option<QuickMoves>,
+    incoming: Option<IncomingBuffer>,
+    /// Whether buffering of the task's incoming packets may have started.
+    buffering: bool,
+    /// Lets the restored processes join their cgroup without delay.
+    fast_cgroup_attach: Option<FastCgroupAttach>,
     priority: Option<FreezePriority>,
 }
 
-/// A container beside the main one that is to be restored.
-struct Companion {
-    member: Member,
+/// A sidecar container to restore.
+struct Sidecar {
+    member: InstanceContainer,
     container: Container,
     events: broadcast::Receiver<Arc<ShimEvent>>,
 }
 
-impl Ready {
-    /// Finds the shim that waits for the task. The container's end is told only after `told` has come.
-    pub(crate) async fn make(
-        target: &Target,
+impl PreparedRestore {
+    /// Connects to the main container's shim, which is waiting to restore the task. The container's exit is
+    /// not reported until `registered` fires.
+    pub(crate) async fn new(
+        target: &MigrationTarget,
         id: &InstanceId,
         task: &TaskAssignment,
-        told: oneshot::Receiver<()>,
-    ) -> Result<Ready> {
+        registered: oneshot::Receiver<()>,
+    ) -> Result<PreparedRestore> {
         let ip = task.ip;
         let name = id.clone();
         let container = target
             .machine
             .blocking(move |machine| match machine.runtime.adopt(&runtime_id(&name))? {
                 Adopted::Live(container, _) => Ok(container),
-                Adopted::Dead(_) => bail!("the waiting shim is gone"),
+                Adopted::Dead(_) => bail!("the container's shim exited while waiting to restore it"),
             })
             .await?;
-        let events = watch_when(told, target.life.clone(), id.clone(), &container)?;
+        let events = watch_after(registered, target.lifecycle.clone(), id.clone(), &container)?;
         let incoming = Some(target.machine.network()?.prepare_incoming(ip)?);
-        Ok(Ready {
+        Ok(PreparedRestore {
             target: target.clone(),
             id: id.clone(),
             ip,
-            also: None,
+            secondary_ip: None,
             container,
             events,
             incoming,
-            companions: Vec::new(),
-            share_processes: task.template.share_processes,
-            holding: false,
-            moves: None,
+            sidecars: Vec::new(),
+            share_processes: task.template.share_process_namespace,
+            buffering: false,
+            fast_cgroup_attach: None,
             priority: None,
         })
     }
 
-    /// Does what must be done shortly before the freeze: it takes time, and must not last for long.
-    pub(crate) async fn poise(&mut self) {
-        if self.moves.is_some() {
+    /// Gives the incoming task CPU priority and speeds up moving its processes into their cgroup. Called just
+    /// before the source node freezes the task: the setup is too slow to do during the freeze, but must not
+    /// stay in effect for long.
+    pub(crate) async fn prepare_for_freeze(&mut self) {
+        if self.fast_cgroup_attach.is_some() {
             return;
         }
         let cgroup = self.target.machine.cgroups.instance(&runtime_id(&self.id));
         let Some(dir) = cgroup.dirs().next().map(Path::to_owned) else { return };
         let (target, id) = (self.target.clone(), self.id.clone());
         let poised = tokio::task::spawn_blocking(move || {
-            (FreezePriority::new(&target.machine, &target.node, &id), QuickMoves::begin(&[dir]).once_quick())
+            (
+                FreezePriority::new(&target.machine, &target.node, &id),
+                FastCgroupAttach::enable(&[dir]).wait_until_ready(),
+            )
         });
-        // If this fails, the restore only takes longer.
-        (self.priority, self.moves) = poised.await.ok().unzip();
+        // A failure only slows down the restore.
+        (self.priority, self.fast_cgroup_attach) = poised.await.ok().unzip();
     }
 
-    /// Keeps back what this node sends to the task, because the source has frozen it. This must not begin earlier:
-    /// the task would miss those packets.
-    pub(crate) async fn frozen(&mut self) -> Result<()> {
-        if let Some(incoming) = self.incoming.as_ref().filter(|_| !self.holding) {
-            // Noted first: the move may be called off while the kernel is being told, and the packets must be given
-            // back then, too.
-            self.holding = true;
-            self.target.machine.network()?.begin_incoming(incoming).await?;
+    /// Starts buffering the packets that this node sends to the task, once the migration's source has frozen
+    /// it. Starting earlier would hold back packets from the task while it still runs.
+    pub(crate) async fn on_source_frozen(&mut self) -> Result<()> {
+        if let Some(incoming) = self.incoming.as_ref().filter(|_| !self.buffering) {
+            // Set the flag first: if the migration is canceled during the kernel call, the packets must still
+            // be released.
+            self.buffering = true;
+            self.target.machine.network()?.start_buffering_incoming(incoming).await?;
             failpoint::reach(&self.target.machine.config.name, "target-holding").await?;
         }
         Ok(())
     }
 
-    /// Restores the task. When this returns, it is frozen, and nothing of it has run.
-    pub(crate) async fn restore(&mut self, mut received: Received, clock: &mut Clock) -> Result<()> {
-        self.frozen().await?;
-        self.find_companions(&received.note)?;
+    /// Restores the task. On return the task is frozen and has not executed any code.
+    pub(crate) async fn restore(&mut self, mut received: ReceivedTask, clock: &mut Stopwatch) -> Result<()> {
+        self.on_source_frozen().await?;
+        self.register_sidecars(&received.metadata)?;
         let (target, id) = (&self.target.clone(), &self.id.clone());
         if !received.memory.is_empty() {
-            target.node.happened(id, Event::Filling).await;
+            target.node.send_event(id, InstanceEvent::Filling).await;
         }
-        begin(&target.machine, &self.container, received.memory.remove(&0)).await?;
+        start_restore(&target.machine, &self.container, received.memory.remove(&0)).await?;
         fetch(target, id);
-        let pid = held(&mut self.events, Hook::SetupNamespaces).await?;
+        let pid = wait_for_hook(&mut self.events, RestoreHook::SetupNamespaces).await?;
         failpoint::reach(&target.machine.config.name, "target-joining").await?;
         let init = match init_of(&target.machine, &self.container).await {
             Ok(init) => init,
-            Err(error) => return Err(reason(&mut self.events).await.unwrap_or(error)),
+            Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
         };
         clock.lap("restore namespaces");
-        let joined = join(&target.machine, id, (self.ip, self.also), &init).await;
+        let joined = connect_namespace(&target.machine, id, (self.ip, self.secondary_ip), &init).await;
         clock.lap("connect");
         let answered = match joined {
-            Ok(outgoing) => {
-                answer(&target.machine, &self.container, Hook::SetupNamespaces).await.map(|()| outgoing)
-            }
+            Ok(outgoing) => continue_hook(&target.machine, &self.container, RestoreHook::SetupNamespaces)
+                .await
+                .map(|()| outgoing),
             Err(error) => Err(error),
         };
         let outgoing = match answered {
             Ok(outgoing) => outgoing,
-            Err(error) => return Err(reason(&mut self.events).await.unwrap_or(error)),
+            Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
         };
         if !self.share_processes {
-            for Companion { member, container, .. } in &self.companions {
-                begin(&target.machine, container, received.memory.remove(&member.number)).await?;
+            for Sidecar { member, container, .. } in &self.sidecars {
+                start_restore(&target.machine, container, received.memory.remove(&member.number)).await?;
             }
         }
-        // While CRIU makes the processes. Nothing of them has run.
+        // Runs while CRIU creates the processes, none of which has executed yet.
         let network = target.machine.network()?;
-        network.lead_back(&received.note.flows).await.context("lead its connections to the outside back")?;
-        let moves = self.moves.take();
-        // Dropping this waits for a thread.
+        network
+            .route_via_gateways(&received.metadata.flows)
+            .await
+            .context("failed to route the task's external connections through their original node")?;
+        let moves = self.fast_cgroup_attach.take();
+        // The drop joins a thread, so it blocks.
         tokio::task::spawn_blocking(move || drop(moves));
         self.await_processes(received.memory).await?;
         failpoint::reach(&target.machine.config.name, "target-restoring").await?;
-        let namespace = init.network().context("open its network namespace")?;
-        target.machine.blocking(move |_| loopback::open(namespace).context("open its loopback link")).await?;
+        let namespace = init.open_netns().context("failed to open the container's network namespace")?;
+        target
+            .machine
+            .blocking(move |_| {
+                loopback::unblock(namespace).context("failed to unblock the container's loopback interface")
+            })
+            .await?;
         clock.lap("restore processes");
-        find_peers(&target.machine, pid);
+        resolve_peers(&target.machine, pid);
         wake_senders(&target.machine, id);
         tokio::spawn({
             let machine = target.machine.clone();
-            async move { let_ping(&machine, init).await }
+            async move { allow_ping(&machine, init).await }
         });
-        if let Some(health) = received.note.health {
-            remember(&target.machine, id, &health);
-            let all =
-                if self.companions.is_empty() { health.standing } else { standing(&target.machine, id) };
-            target.node.happened(id, Event::Examined(all)).await;
+        if let Some(health) = received.metadata.health {
+            save_health(&target.machine, id, &health);
+            let all = if self.sidecars.is_empty() { health.status } else { task_health(&target.machine, id) };
+            target.node.send_event(id, InstanceEvent::HealthChanged(all)).await;
         }
-        let incoming = self.incoming.take().context("the task was restored already")?;
-        target.life.packets.put(id, Packets { incoming, outgoing, frozen_us: received.note.frozen_us });
+        let incoming = self.incoming.take().context("the task was already restored")?;
+        target
+            .lifecycle
+            .packets
+            .put(id, PacketBuffers { incoming, outgoing, frozen_us: received.metadata.frozen_us });
         Ok(())
     }
 
-    /// Takes in what the source says of the other containers, and begins to watch those that are to be restored.
-    fn find_companions(&mut self, note: &Note) -> Result<()> {
+    /// Applies the migration source's metadata about the task's sidecars and init containers, and starts
+    /// watching those that will be restored.
+    fn register_sidecars(&mut self, note: &TaskMetadata) -> Result<()> {
         let machine = &self.target.machine;
-        for member in members(machine, &self.id)?.into_iter().skip(1) {
-            let said = note
-                .companions
+        for member in list_containers(machine, &self.id)?.into_iter().skip(1) {
+            let reported = note
+                .secondary_containers
                 .get(&member.name)
-                .with_context(|| format!("the source has no container {}", member.name))?;
-            if let Some(finished) = &said.finished {
-                member.note_finished(machine, finished)?;
-                // Its CRIU needn't wait any longer. An init container has neither a shim nor a CRIU here.
+                .with_context(|| format!("the migration source has no container {}", member.name))?;
+            if let Some(finished) = &reported.finished {
+                member.record_finished(machine, finished)?;
+                // Release the waiting CRIU. An init container has neither a shim nor a CRIU process on the
+                // target.
                 let _none = live(machine, &member).map(|(container, _)| container.release());
                 continue;
             }
-            said.health.iter().for_each(|health| remember(machine, &member, health));
-            let (container, _) = live(machine, &member).map_err(|error| member.blame(error))?;
-            let events = watch_companion(&self.target.life, member.clone(), &container)?;
-            self.companions.push(Companion { member, container, events });
+            reported.health.iter().for_each(|health| save_health(machine, &member, health));
+            let (container, _) = live(machine, &member).map_err(|error| member.error_context(error))?;
+            let events = watch_sidecar(&self.target.lifecycle, member.clone(), &container)?;
+            self.sidecars.push(Sidecar { member, container, events });
         }
         Ok(())
     }
 
-    /// Waits until the processes of all containers are there. In a shared pid namespace the companions are only now restored, one
-    /// after the other: a helper of one CRIU could take a pid that another CRIU needs.
+    /// Waits until the processes of all containers are restored. In a shared PID namespace the sidecars are
+    /// restored only now, one at a time, because a helper process of one CRIU could take a PID that another
+    /// CRIU needs.
     async fn await_processes(&mut self, mut memory: BTreeMap<u32, SealedStore>) -> Result<()> {
-        let main = held(&mut self.events, Hook::PostRestore);
+        let main = wait_for_hook(&mut self.events, RestoreHook::PostRestore);
         if !self.share_processes {
-            let others = try_join_all(self.companions.iter_mut().map(Companion::restored));
+            let others = try_join_all(self.sidecars.iter_mut().map(Sidecar::restored));
             return futures::try_join!(others, main).map(drop);
         }
         main.await?;
-        for companion in &mut self.companions {
-            begin(&self.target.machine, &companion.container, memory.remove(&companion.member.number))
+        for sidecar in &mut self.sidecars {
+            start_restore(&self.target.machine, &sidecar.container, memory.remove(&sidecar.member.number))
                 .await?;
-            companion.restored().await?;
+            sidecar.restored().await?;
         }
         Ok(())
     }
 
-    /// An error if the restored task isn't held any more. This is the last check before the migration can commit,
-    /// so the shim is asked: its word may not have arrived here yet. Returns how many microseconds the verification took.
+    /// Checks that CRIU is still waiting in its last hook with the restored task frozen. This is the last
+    /// check before the migration commits, so it queries the container's shim directly instead of relying on
+    /// events that may not have arrived yet. Returns how long verifying the restored processes took, in
+    /// microseconds.
     pub(crate) async fn ensure_held(&mut self) -> Result<u64> {
-        for Companion { member, container, .. } in &self.companions {
+        for Sidecar { member, container, .. } in &self.sidecars {
             let container = container.clone();
             let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
             ensure!(
-                state.held == Some(Hook::PostRestore),
-                "the restore of container {} has ended",
+                state.held == Some(RestoreHook::PostRestore),
+                "CRIU's restore of container {} ended before the migration was committed",
                 member.name
             );
         }
         let container = self.container.clone();
         let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
-        if state.held == Some(Hook::PostRestore) {
+        if state.held == Some(RestoreHook::PostRestore) {
             return Ok(state.verified_us);
         }
-        Err(reason(&mut self.events)
+        Err(failure_reason(&mut self.events)
             .await
-            .unwrap_or_else(|| anyhow!("the restore has ended before the commit")))
+            .unwrap_or_else(|| anyhow!("CRIU's restore ended before the migration was committed")))
     }
 
-    /// Gives up, because the task doesn't come. The packets that were kept back go to the node that has it.
-    pub(crate) async fn give_up(mut self) {
-        let Some(incoming) = self.incoming.take().filter(|_| self.holding) else { return };
-        if let Err(error) = give_back(&self.target.machine, incoming).await {
-            tracing::warn!(instance = %self.id, "send on the packets that were kept back: {error:#}");
+    /// Abandons the restore and forwards the buffered packets to the node that still runs the task.
+    pub(crate) async fn abort(mut self) {
+        let Some(incoming) = self.incoming.take().filter(|_| self.buffering) else { return };
+        if let Err(error) = return_packets(&self.target.machine, incoming).await {
+            tracing::warn!(instance = %self.id, "failed to forward buffered packets: {error:#}");
         }
     }
 }
 
-impl Companion {
+impl Sidecar {
     async fn restored(&mut self) -> Result<i32> {
-        held(&mut self.events, Hook::PostRestore).await.map_err(|error| self.member.blame(error))
+        wait_for_hook(&mut self.events, RestoreHook::PostRestore)
+            .await
+            .map_err(|error| self.member.error_context(error))
     }
 }
 
-async fn begin(machine: &Machine, container: &Container, memory: Option<SealedStore>) -> Result<()> {
+async fn start_restore(machine: &Machine, container: &Container, memory: Option<SealedStore>) -> Result<()> {
     let container = container.clone();
     machine
         .blocking(move |_| {
@@ -277,72 +304,81 @@ async fn begin(machine: &Machine, container: &Container, memory: Option<SealedSt
         .await
 }
 
-/// Connects the restored network namespace. A shield lets no packet through yet, and the loopback link is closed.
-async fn join(
+/// Connects the restored network namespace, with external traffic and the loopback interface still blocked.
+async fn connect_namespace(
     machine: &Machine,
     id: &InstanceId,
     (ip, also): (Ipv4Addr, Option<Ipv4Addr>),
-    init: &Process,
-) -> Result<Outgoing> {
-    let namespace = init.network().context("open its network namespace")?;
-    machine.blocking(move |_| loopback::close(namespace).context("close its loopback link")).await?;
+    init: &ProcessHandle,
+) -> Result<OutgoingBuffer> {
+    let namespace = init.open_netns().context("failed to open the container's network namespace")?;
+    machine
+        .blocking(move |_| {
+            loopback::block(namespace).context("failed to block the container's loopback interface")
+        })
+        .await?;
     connect(machine, id, ip, init).await?;
     if let Some(also) = also {
-        let namespace = NetNs::from(init.network().context("open its network namespace")?);
-        add_own_address(&namespace, also)
+        let namespace =
+            NetNs::from(init.open_netns().context("failed to open the container's network namespace")?);
+        add_loopback_address(&namespace, also)
             .await
-            .with_context(|| format!("give the container {also} as a second address"))?;
+            .with_context(|| format!("failed to add secondary address {also} to the container"))?;
     }
-    Ok(machine.network()?.hold_outgoing(&id.to_string()).await?)
+    Ok(machine.network()?.buffer_outgoing(&id.to_string()).await?)
 }
 
-/// Finds out where those are to whom the restored processes have connections. Nobody waits for it: meanwhile the migration commits.
-fn find_peers(machine: &Machine, pid: i32) {
+/// Looks up which nodes host the TCP peers of a restored task, so that its first packets need not wait for
+/// that. Runs in the background while the migration commits.
+fn resolve_peers(machine: &Machine, pid: i32) {
     let machine = machine.clone();
     tokio::task::spawn_blocking(move || {
-        let asked = machine.network().and_then(|network| Ok(network.ask_for_peers_of(pid)?));
+        let asked = machine.network().and_then(|network| Ok(network.prefetch_peers(pid)?));
         if let Err(error) = asked {
             tracing::debug!(
                 pid,
-                "look for the peers of a restored task, whose first packets to them will wait: {error:#}"
+                "failed to resolve the peers of a restored task; its first packets will be delayed: {error:#}"
             );
         }
     });
 }
 
-/// Lets the data flow that waits in connections within the task. Nobody waits for this: TCP's timers would do it, too.
+/// Makes a restored task resume sending queued data on the TCP connections between its own processes. Runs in
+/// the background, since TCP timers would eventually do the same.
 fn wake_senders(machine: &Machine, id: &InstanceId) {
     let (machine, id) = (machine.clone(), id.clone());
     tokio::task::spawn_blocking(move || {
-        let wake = |member: &Member| {
+        let wake = |member: &InstanceContainer| {
             let cgroup = machine.cgroups.instance(&runtime_id(member));
             let freezer =
                 Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?)?;
             Ok(wake_local_senders(&freezer)?)
         };
-        if let Err(error) = active(&machine, &id).and_then(|members| members.iter().try_for_each(wake)) {
-            tracing::debug!(instance = %id, "wake the connections within a restored task: {error:#}");
+        if let Err(error) =
+            active_containers(&machine, &id).and_then(|members| members.iter().try_for_each(wake))
+        {
+            tracing::debug!(instance = %id, "failed to wake local connections of a restored task: {error:#}");
         }
     });
 }
 
-async fn answer(machine: &Machine, container: &Container, hook: Hook) -> Result<()> {
+async fn continue_hook(machine: &Machine, container: &Container, hook: RestoreHook) -> Result<()> {
     let container = container.clone();
     machine
         .blocking(move |_| {
-            container.answer(hook, true)?;
+            container.reply_to_hook(hook, true)?;
             Ok(())
         })
         .await
 }
 
-/// Asks the shim's events why the restore has failed.
-async fn reason(events: &mut broadcast::Receiver<Arc<ShimEvent>>) -> Option<anyhow::Error> {
-    timeout(REASON_TIMEOUT, held(events, Hook::PostRestore)).await.ok()?.err()
+/// Waits briefly for an event from the container's shim that explains why the CRIU restore failed.
+async fn failure_reason(events: &mut broadcast::Receiver<Arc<ShimEvent>>) -> Option<anyhow::Error> {
+    timeout(FAILURE_REASON_TIMEOUT, wait_for_hook(events, RestoreHook::PostRestore)).await.ok()?.err()
 }
 
-/// Waits until CRIU stops in a hook. Returns the process that CRIU names.
-async fn held(events: &mut broadcast::Receiver<Arc<ShimEvent>>, wanted: Hook) -> Result<i32> {
+/// Waits until CRIU stops in the given hook. Returns the PID that CRIU reports.
+async fn wait_for_hook(events: &mut broadcast::Receiver<Arc<ShimEvent>>, wanted: RestoreHook) -> Result<i32> {
     let wait = async {
         loop {
             let event = events.recv().await?;
@@ -352,19 +388,21 @@ async fn held(events: &mut broadcast::Receiver<Arc<ShimEvent>>, wanted: Hook) ->
             }
         }
     };
-    timeout(HOOK_TIMEOUT, wait).await.map_err(|_| anyhow!("CRIU takes too long to restore the container"))?
+    timeout(HOOK_TIMEOUT, wait)
+        .await
+        .map_err(|_| anyhow!("timed out waiting for CRIU to restore the container"))?
 }
 
-/// An error if a restore can't go on after an event of the shim.
+/// Fails if an event from the container's shim means that the CRIU restore cannot continue.
 fn check(event: &ShimEvent) -> Result<()> {
     match event {
-        ShimEvent::RestoreFailed { message } => bail!("restore: {message}"),
-        ShimEvent::Exited { exit } => bail!("the restored container ended with code {}", exit.code),
+        ShimEvent::RestoreFailed { message } => bail!("restore failed: {message}"),
+        ShimEvent::Exited { exit } => bail!("the restored container exited with code {}", exit.code),
         ShimEvent::State { .. }
         | ShimEvent::Fenced
         | ShimEvent::Unfenced
         | ShimEvent::Held { .. }
         | ShimEvent::Restored { .. }
-        | ShimEvent::Filled { .. } => Ok(()),
+        | ShimEvent::PagesLoaded { .. } => Ok(()),
     }
 }

@@ -1,12 +1,13 @@
-//! Stores a task's memory while it arrives, on a thread of its own.
+//! Writes an incoming task's memory to page stores (per-container buffers of received memory pages), on a
+//! dedicated thread.
 
-use super::Target;
-use super::budget::{Share, most_bytes};
-use crate::instance::members;
-use crate::transfer::{Pages, STORE_ITEMS, container_and_pid, decode, ranges};
+use super::MigrationTarget;
+use super::budget::{MemoryReservation, max_transfer_bytes};
+use crate::instance::list_containers;
+use crate::transfer::{Pages, STORE_QUEUE_CAPACITY, container_and_pid, decode, ranges};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::PAGE_BYTES;
-use container_checkpoint::pages::Store;
+use container_checkpoint::pages::PageStore;
 use dray_model::ids::InstanceId;
 use dray_proto::v1::{MigrateCarried, MigrateDrop, MigrateMissing, MigratePages};
 use std::collections::BTreeMap;
@@ -15,148 +16,165 @@ use std::path::PathBuf;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-/// Something for the store's thread to do.
-pub(crate) enum Word {
-    /// Store these pages.
+/// A command for the thread that stores a migrating task's received memory pages.
+pub(crate) enum StoreCommand {
+    /// Validate, decompress and store received memory pages.
     Pages(MigratePages),
-    /// Store these pages. They were checked and decompressed already.
-    Unpacked(Pages),
-    /// Drop these pages.
+    /// Store memory pages that are already validated and decompressed.
+    Decoded(Pages),
+    /// Discard memory pages that were received earlier in the migration.
     Drop(MigrateDrop),
-    /// Note that these pages will be fetched later.
+    /// Mark pages as missing, to be fetched by post-copy.
     Missing(MigrateMissing),
-    /// Forget everything of a process.
+    /// Discard all memory pages and other state received for a process.
     Forget(u32),
-    /// Note which mappings CRIU's images leave out.
+    /// Record which of a process's memory mappings are excluded from the CRIU images, because their pages are
+    /// transferred separately.
     Carried(MigrateCarried),
-    /// Answer. Everything before this in the queue is stored by then.
-    Settle(oneshot::Sender<()>),
-    /// End: nothing more comes.
-    Last,
+    /// Reply once all earlier commands have been applied.
+    Barrier(oneshot::Sender<()>),
+    /// Stop the thread that stores the received memory pages.
+    Stop,
 }
 
-/// The queues of all stores into which memory is arriving, by instance.
-pub(super) type Stores = watch::Sender<BTreeMap<InstanceId, mpsc::Sender<Word>>>;
+/// The command queues of the threads that store the received memory pages of incoming migrations, by task
+/// instance.
+pub(super) type ActiveStores = watch::Sender<BTreeMap<InstanceId, mpsc::Sender<StoreCommand>>>;
 
-/// A store that is being filled by its thread.
-pub(super) struct Storing {
-    words: mpsc::Sender<Word>,
-    work: JoinHandle<Result<BTreeMap<u32, Store>>>,
-    /// Kept until everything has arrived.
-    _share: Share,
-    _arriving: Arriving,
+/// Handle to the thread that stores a migrating task's received memory pages.
+pub(super) struct PageWriter {
+    commands: mpsc::Sender<StoreCommand>,
+    work: JoinHandle<Result<BTreeMap<u32, PageStore>>>,
+    /// The task's share of this node's memory, held until the transfer completes.
+    _reservation: MemoryReservation,
+    _registration: StoreRegistration,
 }
 
-/// Lets further connections find the store, until this is dropped.
-struct Arriving {
-    stores: Stores,
+/// Lets a migration's additional, parallel connections find the store for its received memory pages, until
+/// dropped.
+struct StoreRegistration {
+    stores: ActiveStores,
     id: InstanceId,
 }
 
-impl Drop for Arriving {
+impl Drop for StoreRegistration {
     fn drop(&mut self) {
         self.stores.send_modify(|stores| drop(stores.remove(&self.id)));
     }
 }
 
-impl Storing {
-    /// Begins a store for a task that says it needs so many bytes.
-    pub(super) fn begin(target: &Target, id: &InstanceId, needs_bytes: u64) -> Result<Storing> {
-        let share = target.budget.share(needs_bytes)?;
-        let containers = members(&target.machine, id)?.len() as u64;
-        // Nobody knows which container has the memory. Only a share that is too small for the task is divided.
+impl PageWriter {
+    /// Starts the thread that stores the received memory pages of a task with a declared size of
+    /// `needs_bytes`.
+    pub(super) fn spawn(target: &MigrationTarget, id: &InstanceId, needs_bytes: u64) -> Result<PageWriter> {
+        let share = target.budget.reserve(needs_bytes)?;
+        let containers = list_containers(&target.machine, id)?.len() as u64;
+        // The memory usage per container is unknown, so split the reservation only if it is too small for the
+        // whole task.
         let store_bytes = if share.bytes >= needs_bytes {
             share.bytes
         } else {
             share.bytes / containers / PAGE_BYTES * PAGE_BYTES
         };
-        let mut memory = Memory {
+        let mut memory = TaskStores {
             stores: BTreeMap::new(),
             dir: target.machine.config.data_dir.clone(),
             containers,
             store_bytes,
         };
-        // The main container always gets a pager, which says when the task has all of its memory.
+        // The main container always gets a pager, which reports when the task has all of its memory.
         memory.store(0)?;
-        let (words, mut inbox) = mpsc::channel(STORE_ITEMS);
+        let (commands, mut inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let work = tokio::task::spawn_blocking(move || {
-            while let Some(word) = inbox.blocking_recv().filter(|word| !matches!(word, Word::Last)) {
-                perform(&mut memory, word)?;
-                check(memory.stores.values(), needs_bytes)?;
+            while let Some(command) =
+                inbox.blocking_recv().filter(|command| !matches!(command, StoreCommand::Stop))
+            {
+                apply(&mut memory, command)?;
+                check_size_limit(memory.stores.values(), needs_bytes)?;
             }
             Ok(memory.stores)
         });
-        target.stores.send_modify(|stores| drop(stores.insert(id.clone(), words.clone())));
-        let arriving = Arriving { stores: target.stores.clone(), id: id.clone() };
-        Ok(Storing { words, work, _share: share, _arriving: arriving })
+        target.stores.send_modify(|stores| drop(stores.insert(id.clone(), commands.clone())));
+        let arriving = StoreRegistration { stores: target.stores.clone(), id: id.clone() };
+        Ok(PageWriter { commands, work, _reservation: share, _registration: arriving })
     }
 
-    /// Gives the thread something to do. Returns false if the thread has failed; [`Storing::end`] says why.
-    pub(super) async fn put(&self, word: Word) -> bool {
-        self.words.send(word).await.is_ok()
+    /// Queues a command for the thread that stores memory pages. Returns `false` if the thread has failed;
+    /// [`PageWriter::finish`] then returns the error.
+    pub(super) async fn put(&self, command: StoreCommand) -> bool {
+        self.commands.send(command).await.is_ok()
     }
 
-    /// Waits until everything before this is stored. Returns false if the thread has failed.
-    pub(super) async fn settle(&self) -> bool {
+    /// Waits until the thread that stores memory pages has applied all queued commands. Returns `false` if
+    /// the thread has failed.
+    pub(super) async fn drain(&self) -> bool {
         let (done, settled) = oneshot::channel();
-        self.put(Word::Settle(done)).await && settled.await.is_ok()
+        self.put(StoreCommand::Barrier(done)).await && settled.await.is_ok()
     }
 
-    /// Ends the thread. Returns the stores by the numbers of their containers, or why the thread has failed.
-    pub(super) async fn end(self) -> Result<BTreeMap<u32, Store>> {
-        // If the thread has ended already, its result says why.
-        let _ = self.words.send(Word::Last).await;
-        self.work.await.context("a worker panicked")?.context("store the memory")
+    /// Stops the thread that stores memory pages. Returns the received pages by container index, or the
+    /// thread's error.
+    pub(super) async fn finish(self) -> Result<BTreeMap<u32, PageStore>> {
+        // If the thread has already exited, its result has the cause.
+        let _ = self.commands.send(StoreCommand::Stop).await;
+        self.work.await.context("worker thread panicked")?.context("failed to store memory pages")
     }
 }
 
-/// The memory of a task: a store for each container.
-struct Memory {
-    stores: BTreeMap<u32, Store>,
+/// The stores for a migrating task's received memory pages, one per container.
+struct TaskStores {
+    stores: BTreeMap<u32, PageStore>,
     dir: PathBuf,
     containers: u64,
-    /// How many bytes each store may keep in this node's memory.
+    /// Maximum bytes of received pages that each container's page store may keep in RAM. The rest spills to
+    /// disk.
     store_bytes: u64,
 }
 
-impl Memory {
-    /// The store of a process's container, and the process's pid in that container.
-    fn store(&mut self, process: u32) -> Result<(&mut Store, u32)> {
+impl TaskStores {
+    /// Returns the store for the received memory pages of a process's container, and the process's PID within
+    /// that container.
+    fn store(&mut self, process: u32) -> Result<(&mut PageStore, u32)> {
         let (container, pid) = container_and_pid(process);
-        ensure!(u64::from(container) < self.containers, "the task has no container with process {process}");
+        ensure!(
+            u64::from(container) < self.containers,
+            "process {process} belongs to no container of the task"
+        );
         let store = match self.stores.entry(container) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(Store::create(&self.dir, self.store_bytes)?),
+            Entry::Vacant(new) => new.insert(PageStore::create(&self.dir, self.store_bytes)?),
         };
         Ok((store, pid))
     }
 }
 
-fn perform(memory: &mut Memory, word: Word) -> Result<()> {
-    match word {
-        Word::Pages(message) => write(memory, decode(message)?)?,
-        Word::Unpacked(pages) => write(memory, pages)?,
-        Word::Drop(message) => {
+fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
+    match command {
+        StoreCommand::Pages(message) => write(memory, decode(message)?)?,
+        StoreCommand::Decoded(pages) => write(memory, pages)?,
+        StoreCommand::Drop(message) => {
             let (store, pid) = memory.store(message.process)?;
             store.drop_pages(pid, &ranges(&message.runs)?);
         }
-        Word::Missing(message) => {
+        StoreCommand::Missing(message) => {
             let (store, pid) = memory.store(message.process)?;
-            store.miss(pid, &ranges(&message.runs)?)?;
+            store.mark_missing(pid, &ranges(&message.runs)?)?;
         }
-        Word::Forget(process) => memory.store(process).map(|(store, pid)| store.forget(pid))?,
-        Word::Carried(message) => {
+        StoreCommand::Forget(process) => {
+            memory.store(process).map(|(store, pid)| store.remove_process(pid))?
+        }
+        StoreCommand::Carried(message) => {
             let (store, pid) = memory.store(message.process)?;
-            store.set_carried(pid, ranges(&message.runs)?)?;
+            store.set_excluded(pid, ranges(&message.runs)?)?;
         }
-        // If nobody waits any more, nobody needs the answer.
-        Word::Settle(done) => drop(done.send(())),
-        Word::Last => {}
+        // The send fails only if the caller has stopped waiting.
+        StoreCommand::Barrier(done) => drop(done.send(())),
+        StoreCommand::Stop => {}
     }
     Ok(())
 }
 
-fn write(memory: &mut Memory, pages: Pages) -> Result<()> {
+fn write(memory: &mut TaskStores, pages: Pages) -> Result<()> {
     let (store, pid) = memory.store(pages.process)?;
     let mut rest = pages.data;
     for span in pages.ranges.iter() {
@@ -166,12 +184,14 @@ fn write(memory: &mut Memory, pages: Pages) -> Result<()> {
     Ok(())
 }
 
-/// An error if a source sends much more than it has announced. It could fill this node's disk.
-fn check<'a>(stores: impl IntoIterator<Item = &'a Store>, needs_bytes: u64) -> Result<()> {
-    let (bytes, most) = (stores.into_iter().map(Store::bytes).sum::<u64>(), most_bytes(needs_bytes));
+/// Fails if the migration's source has sent far more memory than it declared, which could fill this node's
+/// disk.
+fn check_size_limit<'a>(stores: impl IntoIterator<Item = &'a PageStore>, needs_bytes: u64) -> Result<()> {
+    let (bytes, most) =
+        (stores.into_iter().map(PageStore::bytes).sum::<u64>(), max_transfer_bytes(needs_bytes));
     ensure!(
         bytes <= most,
-        "the source sends more than {most} bytes of memory, after it had said that the task has {needs_bytes}"
+        "the source exceeded the limit of {most} bytes of memory for a task that declared {needs_bytes} bytes"
     );
     Ok(())
 }
@@ -182,13 +202,15 @@ mod tests {
     use container_checkpoint::{Ranges, Span};
 
     #[test]
-    fn a_source_that_sends_without_end_is_refused() {
-        let mut store = Store::create(&std::env::temp_dir(), 1 << 20).unwrap();
+    fn oversized_transfer_is_rejected() {
+        let mut store = PageStore::create(&std::env::temp_dir(), 1 << 20).unwrap();
         let page = 1 << 12;
-        store.miss(1, &Ranges::from_iter([Span { start: page, end: page + (1 << 30) + 4 * page }])).unwrap();
-        check([&store], page).unwrap();
+        store
+            .mark_missing(1, &Ranges::from_iter([Span { start: page, end: page + (1 << 30) + 4 * page }]))
+            .unwrap();
+        check_size_limit([&store], page).unwrap();
         store.write(1, 1 << 40, &[1; 4096]).unwrap();
-        let refused = check([&store], page).unwrap_err().to_string();
-        assert!(refused.contains("the source sends more than 1073758208 bytes"), "{refused}");
+        let refused = check_size_limit([&store], page).unwrap_err().to_string();
+        assert!(refused.contains("the source exceeded the limit of 1073758208 bytes"), "{refused}");
     }
 }

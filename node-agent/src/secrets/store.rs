@@ -1,21 +1,22 @@
-//! The values of this node's containers, on a tmpfs that only the node's root can enter.
+//! Stores containers' secret and config values on a tmpfs that only the node's root user can access.
 //!
 //! ```text
-//! INSTANCE/CONTAINER/N                entry N of `files`, if it is one key; the container sees it read-only
-//! directories/INSTANCE/CONTAINER/N    entry N of `files`, if it is all keys
-//! INSTANCE/CONTAINER/env              the variables, which the shim reads
-//! INSTANCE/CONTAINER/cache/PIN        what a scheduler has sent for a source; written last
+//! INSTANCE/CONTAINER/N                entry N of `files`, if it selects one key; mounted read-only
+//! directories/INSTANCE/CONTAINER/N    entry N of `files`, if it selects all keys
+//! INSTANCE/CONTAINER/env              environment variables, read by the shim
+//! INSTANCE/CONTAINER/cache/PIN        the scheduler's response for a source; written last
 //! ```
 //!
-//! `directories` is a second tmpfs. CRIU can't save an inotify watch of a mounted file if the container has a directory of the
-//! same tmpfs, too.
+//! `directories` is a second tmpfs, because CRIU can't dump an inotify watch on a bind-mounted file if the
+//! container also mounts a directory from the same tmpfs.
 
-use super::Fetched;
+use super::FetchedSecrets;
 use crate::machine::{is_mount_point, private_dir};
 use anyhow::{Context as _, Result, ensure};
-use container_runtime::{Mount, bind_shared, remove_tree, replace_file};
+use container_runtime::{Mount, bind_shared, remove_tree};
+use dray_linux::file::replace_file;
 use dray_model::ids::InstanceId;
-use dray_model::secret::{File, Source, fits_variable};
+use dray_model::secret::{SecretFile, SecretRef, fits_variable};
 use dray_model::spec::Container;
 use dray_proto::v1::SecretContent;
 use prost::Message as _;
@@ -27,50 +28,52 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The values of each source, in the clear.
-pub(super) type Contents = BTreeMap<Source, SecretContent>;
+/// The plaintext values of each secret or config that a container refers to.
+pub(super) type SecretValues = BTreeMap<SecretRef, SecretContent>;
 
-/// What a container's bundle gets of its secrets.
+/// The mounts and environment file through which a container receives its secrets.
 #[derive(Debug, Default)]
-pub(crate) struct Provided {
+pub(crate) struct SecretMounts {
     pub(crate) mounts: Vec<Mount>,
-    /// The file with the variables, if there are any.
+    /// The file with the secret environment variables, if there are any.
     pub(crate) env: Option<PathBuf>,
 }
 
 #[derive(Debug)]
-pub(super) struct Store {
+pub(super) struct SecretStore {
     root: PathBuf,
     directories: PathBuf,
 }
 
-impl Store {
-    pub(super) fn new(root: PathBuf) -> Store {
-        Store { directories: root.join("directories"), root }
+impl SecretStore {
+    pub(super) fn new(root: PathBuf) -> SecretStore {
+        SecretStore { directories: root.join("directories"), root }
     }
 
     pub(super) fn cached(
         &self,
         id: &InstanceId,
         container: &Container,
-        source: &Source,
+        source: &SecretRef,
     ) -> Option<SecretContent> {
         SecretContent::decode(fs::read(cache_file(&self.dir(id, container), source)).ok()?.as_slice()).ok()
     }
 
-    /// Whether a container has values here, but not those that it is pinned to.
+    /// Whether a container's stored secret and config values differ from the versions that its spec refers
+    /// to. False if nothing is stored.
     pub(super) fn is_outdated(&self, id: &InstanceId, container: &Container) -> bool {
         let dir = self.dir(id, container);
         dir.exists() && container.sources().any(|source| !cache_file(&dir, source).exists())
     }
 
-    /// Writes everything of a container. Files that have the right content aren't touched.
-    pub(super) fn write(&self, fetched: &Fetched) -> Result<Provided> {
-        let Fetched { instance, container, root_id, contents } = fetched;
+    /// Writes a container's secret files, environment file and cache. Secret files with unchanged content are
+    /// left untouched.
+    pub(super) fn write(&self, fetched: &FetchedSecrets) -> Result<SecretMounts> {
+        let FetchedSecrets { instance, container, root_id, contents } = fetched;
         ensure_tmpfs(&self.root)?;
         ensure_tmpfs(&self.directories)?;
         let dir = self.dir(instance, container);
-        // If this is interrupted, the empty cache says that the files must be written again.
+        // Clear the cache first, so that an interrupted write leaves the container marked as outdated.
         remove_tree(&dir.join("cache"))?;
         private_dir(&dir.join("cache"))?;
         let mut mounts = Vec::new();
@@ -78,8 +81,8 @@ impl Store {
             let tmpfs = if file.source.key.is_some() { &self.root } else { &self.directories };
             let path = tmpfs.join(format!("{instance}/{}/{number}", container.name));
             let writer = Writer { file, content: &contents[&file.source], root_id: *root_id };
-            writer.write(&path).with_context(|| format!("write {}", file.path))?;
-            // The runtime follows no symbolic link, and `run_dir` may have one.
+            writer.write(&path).with_context(|| format!("failed to write {}", file.path))?;
+            // The runtime doesn't follow symlinks, and `run_dir` may contain one.
             mounts.push(bind_shared(&path.canonicalize()?, file.path.as_ref(), true));
         }
         let variables = variables(container, contents)?;
@@ -87,7 +90,7 @@ impl Store {
         for (source, content) in contents {
             replace_file(&cache_file(&dir, source), &content.encode_to_vec())?;
         }
-        Ok(Provided { mounts, env: (!variables.is_empty()).then(|| dir.join("env")) })
+        Ok(SecretMounts { mounts, env: (!variables.is_empty()).then(|| dir.join("env")) })
     }
 
     pub(super) fn remove(&self, id: &InstanceId) -> io::Result<()> {
@@ -100,7 +103,8 @@ impl Store {
     }
 }
 
-/// `run_dir` itself may be on a disk, or forbid programs. Linux knows `noswap` since 6.4.
+/// Mounts a dedicated tmpfs at `dir`, because `run_dir` may be on disk or mounted `noexec`. The `noswap`
+/// option needs Linux 6.4.
 fn ensure_tmpfs(dir: &Path) -> Result<()> {
     private_dir(dir)?;
     if is_mount_point(dir)? {
@@ -108,22 +112,23 @@ fn ensure_tmpfs(dir: &Path) -> Result<()> {
     }
     let with = |options| mount("dray-secrets", dir, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options);
     let mounted = with(c"mode=700,noswap").or_else(|_| with(c"mode=700"));
-    mounted.with_context(|| format!("mount a tmpfs at {}", dir.display()))
+    mounted.with_context(|| format!("failed to mount a tmpfs at {}", dir.display()))
 }
 
-/// A pin covers the secret's name, its keys and their values, so it is enough to name the content.
-fn cache_file(dir: &Path, source: &Source) -> PathBuf {
+/// Returns the path at which a secret or config is cached. The file is named after the reference's `pin`, a
+/// hash of the secret's name, keys and values, so the path identifies the content.
+fn cache_file(dir: &Path, source: &SecretRef) -> PathBuf {
     dir.join("cache").join(format!("{:016x}", source.pin.unwrap_or_default()))
 }
 
-/// The content of [`container_runtime::Bundle::secret_env`].
-fn variables(container: &Container, contents: &Contents) -> Result<Vec<u8>> {
+/// Encodes a container's secret environment variables for [`container_runtime::Bundle::secret_env`].
+fn variables(container: &Container, contents: &SecretValues) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for variable in &container.env {
         for value in variable.source.iter().flat_map(|source| contents[source].entries.values()) {
             ensure!(
                 fits_variable(value),
-                "the value of {} is too long for a variable, or isn't text",
+                "the value of environment variable {} is too long or is not text",
                 variable.name
             );
             bytes.extend([variable.name.as_bytes(), b"=", value, b"\0"].concat());
@@ -132,9 +137,9 @@ fn variables(container: &Container, contents: &Contents) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes one entry of `files`.
+/// Writes one secret or config mount (an entry of a container's `files` list) to the tmpfs.
 struct Writer<'a> {
-    file: &'a File,
+    file: &'a SecretFile,
     content: &'a SecretContent,
     root_id: u32,
 }
@@ -143,16 +148,19 @@ impl Writer<'_> {
     fn write(&self, path: &Path) -> io::Result<()> {
         let Some(key) = &self.file.source.key else { return self.write_directory(path) };
         let value = self.content.entries.get(key).ok_or(io::ErrorKind::NotFound)?;
-        // A mount stays with its inode, so a single file can only be overwritten.
-        if has(path, value) { Ok(()) } else { self.overwrite(path, value) }
+        // A bind mount is tied to its inode, so a single file must be overwritten in place.
+        if has_content(path, value) { Ok(()) } else { self.overwrite(path, value) }
     }
 
-    /// Each file is replaced as a whole: a reader gets the old content or the new.
+    /// Writes one file per key of the secret or config. Each is replaced atomically, so a reader sees either
+    /// the old or the new content.
     fn write_directory(&self, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
-        self.own(dir, 0o755)?;
+        self.set_owner_and_mode(dir, 0o755)?;
         let new = dir.with_extension("new");
-        for (key, value) in self.content.entries.iter().filter(|(key, value)| !has(&dir.join(key), value)) {
+        for (key, value) in
+            self.content.entries.iter().filter(|(key, value)| !has_content(&dir.join(key), value))
+        {
             self.overwrite(&new, value)?;
             fs::rename(&new, dir.join(key))?;
         }
@@ -167,18 +175,18 @@ impl Writer<'_> {
 
     fn overwrite(&self, path: &Path, value: &[u8]) -> io::Result<()> {
         let mut open = fs::File::options().write(true).create(true).truncate(false).open(path)?;
-        self.own(path, self.file.mode)?;
+        self.set_owner_and_mode(path, self.file.mode)?;
         open.write_all(value)?;
         open.set_len(value.len() as u64)?;
         open.set_modified(UNIX_EPOCH + Duration::from_millis(self.content.changed_ms))
     }
 
-    fn own(&self, path: &Path, mode: u32) -> io::Result<()> {
+    fn set_owner_and_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
         chown(path, Some(self.root_id + self.file.uid), Some(self.root_id + self.file.gid))?;
         fs::set_permissions(path, Permissions::from_mode(mode))
     }
 }
 
-fn has(path: &Path, value: &[u8]) -> bool {
+fn has_content(path: &Path, value: &[u8]) -> bool {
     fs::read(path).is_ok_and(|present| present == value)
 }

@@ -1,27 +1,27 @@
-//! Freezes a container and has CRIU dump it, on a thread of its own.
+//! Freezes a container and dumps it with CRIU, on a dedicated thread.
 //!
 //! ```text
-//! CRIU starts --> [ frozen: packets held | what has changed? ] --> CRIU dumps         --> held --> (the log decides)
-//!     runs             both at once, stopped from here on         last pages and files
-//!                                                                 are sent meanwhile
+//! CRIU starts --> [ frozen: buffer packets | scan dirty pages ] --> CRIU dumps          --> held --> commit or abort
+//! (task runs)               (concurrently)                          (last pages and files
+//!                                                                   are sent meanwhile)
 //! ```
 
-use super::Source;
-use super::memory::{Memory, Scans};
-use super::stream::Stream;
-use super::subject::Subject;
+use super::MigrationSource;
+use super::memory::{MemorySender, Scans};
+use super::stream::MigrationStream;
+use super::task::DumpCandidate;
 use super::throttle::Throttle;
-use super::trees::{SentTrees, Trees};
-use crate::clock::unix_us;
+use super::trees::{FileSender, SentFiles};
 use crate::failpoint;
-use crate::instance::{FreezePriority, Registry, forget_dump, lift_io_limits};
-use agent_core::Event;
+use crate::instance::{FreezePriority, InstanceMap, lift_io_limits, remove_dump};
+use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, anyhow, ensure};
-use container_checkpoint::criu::Refused;
-use container_checkpoint::dump::Phases;
-use container_checkpoint::preflight::diag::{Handshakes, handshakes};
-use container_checkpoint::{Carried, DumpHooks, Fate, Outcome, dump_together};
-use container_network::Incoming;
+use container_checkpoint::criu::HookRefusal;
+use container_checkpoint::dump::DumpPhases;
+use container_checkpoint::preflight::diag::{PendingSockets, pending_sockets};
+use container_checkpoint::{DumpHooks, DumpOutcome, ExcludedMemory, PostDumpAction, dump_containers};
+use container_network::IncomingBuffer;
+use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -35,160 +35,168 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// After this time the leader is told of a freeze that still goes on, so that its deadline for frozen tasks counts. A
-/// shorter freeze is told when the dump is complete, because telling takes time.
-const TOLD_AFTER: Duration = Duration::from_millis(500);
-/// How often the log says that CRIU still holds a container of which nobody wants a dump any more.
-const REMINDER_PERIOD: Duration = Duration::from_secs(10);
+/// How long a container must have been frozen before the freeze is reported to the leader, which then starts
+/// its deadline for frozen tasks. A shorter freeze is reported only after the CRIU dump, because reporting
+/// takes time.
+const FREEZE_REPORT_DELAY: Duration = Duration::from_millis(500);
+/// Interval between warnings that CRIU still holds a container whose dump was canceled.
+const STUCK_DUMP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What the dump's thread says when the dump is complete.
-pub(super) struct Dumped {
-    pub(super) phases: Phases,
+/// What the thread that runs CRIU reports once the container's dump is complete.
+pub(super) struct CompletedDump {
+    pub(super) phases: DumpPhases,
     /// When the container was frozen, in Unix µs.
     pub(super) frozen_us: u64,
-    /// That moment by the clock that never jumps.
+    /// When the container was frozen, on the monotonic clock.
     frozen_at: Instant,
-    /// The size of CRIU's images in bytes.
+    /// Total size of the CRIU images.
     pub(super) image_bytes: u64,
-    /// Comes when the rest of the memory has been sent: how many bytes of memory the container has beside those images.
+    /// Resolves once the remaining memory is sent, with the size of the memory that is not in the CRIU
+    /// images.
     pub(super) memory: oneshot::Receiver<Result<u64>>,
-    /// How many bytes had been sent before the freeze.
+    /// Bytes sent to the migration's target before the container was frozen.
     pub(super) sent_before: u64,
-    /// The thread that sends the files meanwhile.
-    pub(super) trees: JoinHandle<Result<SentTrees>>,
-    packets: Option<Incoming>,
+    /// The thread that sends the container's remaining files while CRIU dumps it.
+    pub(super) trees: JoinHandle<Result<SentFiles>>,
+    packets: Option<IncomingBuffer>,
 }
 
-/// How to go about one attempt to freeze a container.
+/// Options for one attempt to freeze a container.
 #[derive(Debug, Clone)]
-pub(super) struct Attempt {
-    /// The task's address.
+pub(super) struct FreezeAttempt {
     pub(super) ip: Ipv4Addr,
-    /// How long before the freeze new packets are kept back, so that the container has accepted all connections by
-    /// then.
+    /// How long before the freeze to start buffering incoming packets, so that the container can accept all
+    /// pending connections.
     pub(super) settle: Duration,
-    /// Whether a datagram that the container hasn't read is a reason to try again.
-    pub(super) strict: bool,
-    /// Whether connections that the task has closed must have sent all their data. CRIU doesn't see them.
-    pub(super) delivers: bool,
-    /// Cancelled when nobody wants the dump any more. CRIU is told that when it asks next.
+    /// Whether to thaw the container and retry the freeze if a socket has an unread UDP datagram.
+    pub(super) wait_for_datagrams: bool,
+    /// Whether to retry the freeze if a socket that the task has closed still has unsent data. CRIU doesn't
+    /// see such sockets, so the data would be lost.
+    pub(super) wait_for_closed_sockets: bool,
+    /// Cancels the dump. CRIU is aborted the next time it calls back into the agent.
     pub(super) cancel: CancellationToken,
 }
 
-/// What is left to send when a container is frozen.
+/// The state that remains to be sent when a container is frozen.
 #[derive(Debug)]
-pub(super) struct Left {
-    /// The container's memory. `None` means that CRIU's images have all of it.
-    pub(super) memory: Option<Memory>,
-    /// Set if a post-copy is allowed: if more than so many bytes of memory are left, the target fetches them when the
-    /// task runs there.
-    pub(super) most_bytes: Option<u64>,
-    pub(super) trees: Trees,
+pub(super) struct RemainingState {
+    /// Sends the container's remaining memory. `None` if the CRIU images contain all of its memory.
+    pub(super) memory: Option<MemorySender>,
+    /// Set if post-copy is allowed. If more than this many bytes of memory remain, the target fetches them
+    /// after the task resumes.
+    pub(super) postcopy_threshold_bytes: Option<u64>,
+    pub(super) trees: FileSender,
 }
 
-/// How the dump's thread has ended.
-pub(crate) struct Ended {
-    pub(crate) result: Result<Outcome>,
+/// How the thread that freezes a container and dumps it with CRIU ended.
+pub(crate) struct DumpThreadResult {
+    pub(crate) result: Result<DumpOutcome>,
     /// Whether the container was left frozen.
     frozen: bool,
-    /// Whether the freeze only came at a bad moment, and can be tried again.
-    busy: bool,
-    packets: Option<Incoming>,
-    left: Option<Left>,
+    /// Whether the failure was transient, so that the freeze can be retried.
+    retryable: bool,
+    packets: Option<IncomingBuffer>,
+    remaining: Option<RemainingState>,
 }
 
-/// A frozen container, and what is kept for it.
-pub(super) struct Frozen {
-    /// The packets that were sent to it since.
-    pub(super) packets: Option<Incoming>,
-    /// The CRIU that still holds it, if there is one: how to tell it what becomes of the container, and its thread.
-    pub(super) dump: Option<(oneshot::Sender<Fate>, JoinHandle<Ended>)>,
-    /// What the freeze has cost so far.
+/// The resources held for a frozen container.
+pub(super) struct FrozenContainer {
+    /// Packets buffered for the container since the freeze.
+    pub(super) packets: Option<IncomingBuffer>,
+    /// Set while CRIU still holds the dumped container: the channel that tells CRIU what to do with it, and
+    /// the thread that runs CRIU.
+    pub(super) dump: Option<(oneshot::Sender<PostDumpAction>, JoinHandle<DumpThreadResult>)>,
+    /// When the container was frozen, and how long it has since waited for data to be sent.
     pub(super) cost: Option<FreezeCost>,
-    /// Its volumes. Dropping them lets everybody write to them again: nothing of the container can run or end before that.
-    pub(super) volumes: Vec<container_volume::Frozen>,
+    /// The container's frozen volumes. Dropping them thaws the filesystems; until then the container can
+    /// neither run nor exit.
+    pub(super) volumes: Vec<container_volume::VolumeFreezeGuard>,
 }
 
-/// What a freeze costs. The next estimate is made from it.
+/// Timing of a container's freeze during a migration, used to estimate the next one's freeze time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FreezeCost {
     pub(super) since: Instant,
-    /// How long everything else has waited for memory and files to be sent.
+    /// The part of the freeze time spent only waiting for memory and files to be sent.
     pub(super) waited: Duration,
 }
 
-impl Registry<Frozen> {
-    /// Notes how long everything else has waited for memory and files to be sent.
-    pub(super) fn waited(&self, id: &InstanceId, waited: Duration) {
+impl InstanceMap<FrozenContainer> {
+    /// Adds to the time that a freeze has spent waiting for memory and files to be sent.
+    pub(super) fn record_wait(&self, id: &InstanceId, waited: Duration) {
         if let Some(cost) = self.lock().get_mut(id).and_then(|frozen| frozen.cost.as_mut()) {
             cost.waited += waited;
         }
     }
 }
 
-impl std::fmt::Debug for Frozen {
+impl std::fmt::Debug for FrozenContainer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Frozen").field("packets", &self.packets).finish_non_exhaustive()
     }
 }
 
-/// Why there is no dump, and how the container was left.
-pub(super) struct NotDumped {
+/// Why a dump failed, and the state that the container was left in.
+pub(super) struct DumpFailure {
     pub(super) cause: anyhow::Error,
     pub(super) frozen: bool,
-    /// Set if the freeze can be tried again: the packets that were kept, and what is left to send.
-    pub(super) again: Option<(Option<Incoming>, Left)>,
+    /// Set if the freeze can be retried: the buffered packets and the state that remains to be sent.
+    pub(super) retry: Option<(Option<IncomingBuffer>, RemainingState)>,
 }
 
-/// A dump that is under way on a thread of its own.
-pub(super) struct Dumping {
+/// Handle to a CRIU dump that is running on a dedicated thread.
+pub(super) struct RunningDump {
     froze: oneshot::Receiver<()>,
     cancel: CancellationToken,
-    dumped: oneshot::Receiver<Dumped>,
-    decide: oneshot::Sender<Fate>,
-    thread: JoinHandle<Ended>,
+    dumped: oneshot::Receiver<CompletedDump>,
+    decide: oneshot::Sender<PostDumpAction>,
+    thread: JoinHandle<DumpThreadResult>,
 }
 
-impl Dumping {
-    pub(super) fn begin(
-        source: &Source,
-        subject: &Subject,
-        attempt: Attempt,
-        left: Left,
+impl RunningDump {
+    pub(super) fn start(
+        source: &MigrationSource,
+        subject: &DumpCandidate,
+        attempt: FreezeAttempt,
+        left: RemainingState,
         throttle: &Throttle,
-        stream: &Stream,
-    ) -> Result<Dumping> {
+        stream: &MigrationStream,
+    ) -> Result<RunningDump> {
         let packets = source.machine.network()?.prepare_incoming(attempt.ip)?;
-        let (tell, dumped) = oneshot::channel();
+        let (dumped_tx, dumped) = oneshot::channel();
         let (decide, fate) = oneshot::channel();
         let (freezes, froze) = oneshot::channel();
         let cancel = attempt.cancel.clone();
-        let thread = Thread {
+        let thread = DumpThread {
             source: source.clone(),
             subject: subject.clone(),
             throttle: throttle.clone(),
             attempt,
             runtime: Handle::current(),
         };
-        let poised = tokio::spawn(stream.clone().poise());
-        let talk = Talk { freezes, tell, fate };
-        let thread = tokio::task::spawn_blocking(move || thread.run(packets, left, poised, talk));
-        Ok(Dumping { froze, cancel, dumped, decide, thread })
+        let target_ready = tokio::spawn(stream.clone().announce_freeze());
+        let channels = DumpChannels { freezes, dumped_tx, fate };
+        let thread = tokio::task::spawn_blocking(move || thread.run(packets, left, target_ready, channels));
+        Ok(RunningDump { froze, cancel, dumped, decide, thread })
     }
 
-    /// Waits until the dump is complete. A container that is frozen is registered in the source, so that it can be
-    /// killed or thawed.
-    pub(super) async fn wait(mut self, source: &Source, id: &InstanceId) -> Result<Dumped, NotDumped> {
+    /// Waits until the CRIU dump is complete. A container that is left frozen is recorded in `source`, so
+    /// that it can later be killed or thawed.
+    pub(super) async fn wait(
+        mut self,
+        source: &MigrationSource,
+        id: &InstanceId,
+    ) -> Result<CompletedDump, DumpFailure> {
         let dumped = tokio::select! {
             biased;
             dumped = &mut self.dumped => dumped,
-            // This arm only tells others about the freeze. It never ends.
-            never = tell_on(self.froze, &self.cancel, source, id) => match never {},
+            // This arm only reports on the freeze and never completes.
+            never = report_slow_freeze(self.froze, &self.cancel, source, id) => match never {},
         };
         match dumped {
             Ok(mut dumped) => {
-                source.node.happened(id, Event::Froze).await;
-                let frozen = Frozen {
+                source.node.send_event(id, InstanceEvent::Froze).await;
+                let frozen = FrozenContainer {
                     packets: dumped.packets.take(),
                     dump: Some((self.decide, self.thread)),
                     cost: Some(FreezeCost { since: dumped.frozen_at, waited: Duration::ZERO }),
@@ -199,291 +207,320 @@ impl Dumping {
             }
             Err(_) => {
                 let ended = self.thread.await.ok();
-                // At once, because the next step may need the room.
-                forget_dump(&source.machine, id).await;
+                // Delete the images now, because the next step may need the space.
+                remove_dump(&source.machine, id).await;
                 Err(failed(source, id, ended))
             }
         }
     }
 }
 
-/// Tells the node task of a freeze that takes long. Once nobody wants the dump any more, it reminds the log of a CRIU
-/// that doesn't go on. CRIU isn't killed, because it holds the task. When it asks next, it is refused, and lets go.
-async fn tell_on(
+/// Notifies the node's event loop if a container has been frozen for long and its dump is still running.
+/// After the dump is canceled, logs periodic warnings while CRIU is stuck. CRIU is never killed, because it
+/// holds the task's processes; it is aborted at its next callback into the agent, and then releases them.
+async fn report_slow_freeze(
     froze: oneshot::Receiver<()>,
     cancel: &CancellationToken,
-    source: &Source,
+    source: &MigrationSource,
     id: &InstanceId,
 ) -> Infallible {
     if froze.await.is_ok() {
-        sleep(TOLD_AFTER).await;
-        source.node.happened(id, Event::Froze).await;
+        sleep(FREEZE_REPORT_DELAY).await;
+        source.node.send_event(id, InstanceEvent::Froze).await;
     }
     cancel.cancelled().await;
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        sleep(REMINDER_PERIOD).await;
-        let waited = began.elapsed().as_secs();
-        tracing::warn!(instance = %id, "CRIU still holds the container, though nobody wants the dump any more; it is refused when it asks next ({waited} s so far)");
+        sleep(STUCK_DUMP_WARNING_INTERVAL).await;
+        let waited = started.elapsed().as_secs();
+        tracing::warn!(instance = %id, "CRIU still holds the container {waited} s after the dump was canceled; CRIU will be aborted at its next hook");
     }
 }
 
-fn failed(source: &Source, id: &InstanceId, ended: Option<Ended>) -> NotDumped {
-    let Some(Ended { result, frozen, busy, packets, left }) = ended else {
-        return NotDumped { cause: anyhow!("the dump's thread panicked"), frozen: true, again: None };
+fn failed(source: &MigrationSource, id: &InstanceId, ended: Option<DumpThreadResult>) -> DumpFailure {
+    let Some(DumpThreadResult { result, frozen, retryable, packets, remaining }) = ended else {
+        return DumpFailure { cause: anyhow!("dump thread panicked"), frozen: true, retry: None };
     };
-    let cause = result.err().unwrap_or_else(|| anyhow!("the dump ended too early"));
-    if let Some(left) = left.filter(|_| busy) {
-        return NotDumped { cause, frozen, again: Some((packets, left)) };
+    let cause = result.err().unwrap_or_else(|| anyhow!("the dump ended unexpectedly"));
+    if let Some(remaining) = remaining.filter(|_| retryable) {
+        return DumpFailure { cause, frozen, retry: Some((packets, remaining)) };
     }
     if frozen {
-        source.frozen.put(id, Frozen { packets, dump: None, cost: None, volumes: Vec::new() });
+        source.frozen.put(id, FrozenContainer { packets, dump: None, cost: None, volumes: Vec::new() });
     }
-    NotDumped { cause, frozen, again: None }
+    DumpFailure { cause, frozen, retry: None }
 }
 
-/// The channels between the dump's thread and the task that waits for it.
-struct Talk {
+/// Channels between the thread that runs the CRIU dump and the async task that waits for it.
+struct DumpChannels {
     freezes: oneshot::Sender<()>,
-    tell: oneshot::Sender<Dumped>,
-    fate: oneshot::Receiver<Fate>,
+    dumped_tx: oneshot::Sender<CompletedDump>,
+    fate: oneshot::Receiver<PostDumpAction>,
 }
 
-/// What the dump's thread works with.
-struct Thread {
-    source: Source,
-    subject: Subject,
+/// The inputs of the thread that freezes a container and dumps it with CRIU.
+struct DumpThread {
+    source: MigrationSource,
+    subject: DumpCandidate,
     throttle: Throttle,
-    attempt: Attempt,
+    attempt: FreezeAttempt,
     runtime: Handle,
 }
 
-/// What the hooks of the dump leave for each other and for the end.
+/// State shared between the callbacks that run during a CRIU dump and the code that runs after it.
 #[derive(Default)]
-struct Notes {
+struct HookState {
     frozen_us: Cell<u64>,
     frozen_at: Cell<Option<Instant>>,
     sent_before: Cell<u64>,
-    busy: Cell<bool>,
-    /// Whether CRIU is to leave memory out.
-    withholds: Cell<bool>,
-    packets: RefCell<Option<Incoming>>,
-    left: RefCell<Option<Left>>,
+    retryable: Cell<bool>,
+    /// Whether CRIU is expected to skip the memory that the agent transfers.
+    skips_pages: Cell<bool>,
+    packets: RefCell<Option<IncomingBuffer>>,
+    remaining: RefCell<Option<RemainingState>>,
     memory: Cell<Option<oneshot::Receiver<Result<u64>>>>,
-    /// Dropped when this thread ends. Until then another thread keeps the memory.
+    /// Dropped when the dump thread exits. Until then, the memory sender thread keeps the dirty page trackers
+    /// alive.
     working: Cell<Option<mpsc::Sender<Infallible>>>,
-    trees: RefCell<Option<JoinHandle<Result<SentTrees>>>>,
-    /// Dropped when CRIU has dumped the container.
+    trees: RefCell<Option<JoinHandle<Result<SentFiles>>>>,
+    /// Dropped when CRIU has finished the dump, which notifies the thread that sends the container's files.
     dumping: Cell<Option<mpsc::Sender<Infallible>>>,
 }
 
-impl Thread {
-    fn run(&self, packets: Incoming, left: Left, poised: JoinHandle<Result<()>>, talk: Talk) -> Ended {
+impl DumpThread {
+    fn run(
+        &self,
+        packets: IncomingBuffer,
+        left: RemainingState,
+        target_ready: JoinHandle<Result<()>>,
+        channels: DumpChannels,
+    ) -> DumpThreadResult {
         let _priority =
             FreezePriority::new(&self.source.machine, &self.source.node, &self.subject.member.instance);
-        let notes = Notes {
+        let state = HookState {
             packets: RefCell::new(Some(packets)),
-            left: RefCell::new(Some(left)),
-            ..Notes::default()
+            remaining: RefCell::new(Some(left)),
+            ..HookState::default()
         };
-        let Talk { freezes, tell, fate } = talk;
-        let (mut freezes, mut talk) = (Some(freezes), Some((tell, fate)));
+        let DumpChannels { freezes, dumped_tx, fate } = channels;
+        let (mut freezes, mut channels) = (Some(freezes), Some((dumped_tx, fate)));
         let mut frozen = || {
-            notes.frozen_us.set(unix_us());
-            notes.frozen_at.set(Some(Instant::now()));
-            // If nobody listens any more, nobody needs to know.
+            state.frozen_us.set(unix_us());
+            state.frozen_at.set(Some(Instant::now()));
+            // The send fails only if the receiver has stopped waiting.
             freezes.take().map(|freezes| freezes.send(()));
-            refusable(self.frozen(&notes))
+            refusable(self.on_frozen(&state))
         };
-        let mut held = |phases: &Phases| {
-            // If nobody is left to decide, the container stays frozen until another agent does.
-            let Some(((tell, fate), dumped)) = talk.take().zip(self.dumped(&notes, *phases)) else {
-                return Fate::Keep;
+        let mut held = |phases: &DumpPhases| {
+            // If no one is left to decide, the container stays frozen until a restarted agent decides.
+            let Some(((dumped_tx, fate), dumped)) = channels.take().zip(self.dumped(&state, *phases)) else {
+                return PostDumpAction::Keep;
             };
-            let _ = tell.send(dumped);
-            fate.blocking_recv().unwrap_or(Fate::Keep)
+            let _ = dumped_tx.send(dumped);
+            fate.blocking_recv().unwrap_or(PostDumpAction::Keep)
         };
-        let mut poised = Some(poised);
-        // Another thread looks for new obstacles while CRIU starts.
+        let mut target_ready = Some(target_ready);
+        // Check for new blockers on another thread while CRIU starts.
         let subject = self.subject.clone();
-        let mut movable = self.runtime.spawn_blocking(move || subject.seems_movable());
-        let mut ready = || refusable(self.ready(&notes, poised.take(), &mut movable));
+        let mut movable = self.runtime.spawn_blocking(move || subject.seems_migratable());
+        let mut ready = || refusable(self.on_ready(&state, target_ready.take(), &mut movable));
         let result = self.dump(DumpHooks { ready: &mut ready, frozen: &mut frozen, held: &mut held });
-        let frozen = notes.frozen_us.get() > 0;
-        if !frozen && let Err(error) = self.undo(&notes) {
+        let frozen = state.frozen_us.get() > 0;
+        if !frozen && let Err(error) = self.undo(&state) {
             let instance = self.subject.container.instance();
-            tracing::warn!(%instance, "let the container go on: {error:#}");
+            tracing::warn!(%instance, "failed to resume container: {error:#}");
         }
-        let busy = notes.busy.get();
-        Ended { result, frozen, busy, packets: notes.packets.take(), left: notes.left.take() }
+        let retryable = state.retryable.get();
+        DumpThreadResult {
+            result,
+            frozen,
+            retryable,
+            packets: state.packets.take(),
+            remaining: state.remaining.take(),
+        }
     }
 
-    /// The first hook: CRIU is ready to freeze the container. This waits until the target is ready, too.
-    fn ready(
+    /// First callback of a dump, called when CRIU is ready to freeze the container. Waits until the
+    /// migration's target is ready too.
+    fn on_ready(
         &self,
-        notes: &Notes,
-        poised: Option<JoinHandle<Result<()>>>,
+        state: &HookState,
+        target_ready: Option<JoinHandle<Result<()>>>,
         movable: &mut JoinHandle<bool>,
     ) -> Result<()> {
-        poised.map_or(Ok(()), |poised| self.runtime.block_on(poised)?).context("the target")?;
+        target_ready
+            .map_or(Ok(()), |target_ready| self.runtime.block_on(target_ready)?)
+            .context("the target failed to prepare for the freeze")?;
         let seems_movable = self.runtime.block_on(movable)?;
-        self.ensure_wanted()?;
-        // A task that is slowed down by a quota would take longer to freeze.
+        self.ensure_not_canceled()?;
+        // A task that is throttled by a CPU quota would take longer to freeze.
         self.throttle.lift()?;
-        // An earlier attempt has put them back.
+        // A previous attempt may have restored the I/O limits.
         lift_io_limits(&self.source.machine, &self.subject.member.instance);
         if !seems_movable {
             self.subject.check_again()?;
         }
-        if let Some(packets) = notes.packets.borrow().as_ref()
+        if let Some(packets) = state.packets.borrow().as_ref()
             && !self.attempt.settle.is_zero()
         {
             let network = self.source.machine.network()?;
-            self.runtime.block_on(network.begin_incoming(packets))?;
+            self.runtime.block_on(network.start_buffering_incoming(packets))?;
             std::thread::sleep(self.attempt.settle);
         }
         Ok(())
     }
 
-    fn ensure_wanted(&self) -> Result<()> {
-        ensure!(!self.attempt.cancel.is_cancelled(), "no longer wanted");
+    fn ensure_not_canceled(&self) -> Result<()> {
+        ensure!(!self.attempt.cancel.is_cancelled(), "dump canceled");
         Ok(())
     }
 
-    /// Gives a container that wasn't frozen its freezer and its packets back.
-    fn undo(&self, notes: &Notes) -> Result<()> {
-        // A companion that has ended must not keep the others frozen.
+    /// Cleans up after a dump attempt that never froze the container: lets its cgroup be thawed again, and
+    /// delivers its buffered packets.
+    fn undo(&self, state: &HookState) -> Result<()> {
+        // Resume all containers before checking for errors: an exited sidecar must not keep the others
+        // frozen.
         let resumed: Vec<_> = self.subject.all().rev().map(|one| one.container.resume().map(drop)).collect();
         resumed.into_iter().collect::<Result<(), _>>()?;
-        let Some(packets) = notes.packets.take().filter(|_| !self.attempt.settle.is_zero()) else {
+        let Some(packets) = state.packets.take().filter(|_| !self.attempt.settle.is_zero()) else {
             return Ok(());
         };
         let (network, name) = (self.source.machine.network()?, self.subject.container.instance().as_str());
         self.runtime.block_on(async {
-            network.lower_shield(name, self.attempt.ip).await?;
+            network.unblock_ingress(name, self.attempt.ip).await?;
             network.release_to_instance(packets, name).await?;
             Ok(())
         })
     }
 
-    fn dump<'a>(&'a self, hooks: DumpHooks<'a>) -> Result<Outcome> {
+    fn dump<'a>(&'a self, hooks: DumpHooks<'a>) -> Result<DumpOutcome> {
         let criu = self.source.machine.criu.as_ref();
-        let criu = criu.context("this node has no CRIU that works; run deploy/setup-host.sh")?;
-        // From now on a new lease doesn't thaw the container.
+        let criu = criu.context("no working CRIU on this node; run deploy/setup-host.sh")?;
+        // From here on, a lease renewal doesn't thaw the container.
         self.subject.all().try_for_each(|one| one.container.hold().map(drop))?;
-        let others: Vec<_> = self.subject.companions.iter().map(|one| &one.spec).collect();
-        Ok(dump_together(criu, &self.subject.spec, &others, hooks)?)
+        let others: Vec<_> = self.subject.sidecars.iter().map(|one| &one.spec).collect();
+        Ok(dump_containers(criu, &self.subject.spec, &others, hooks)?)
     }
 
-    /// The second hook: the container has just been frozen. It is cut off from the network, and at the same time the
-    /// kernel says what has changed in its memory.
-    fn frozen(&self, notes: &Notes) -> Result<Carried> {
-        let mut left = notes.left.borrow_mut();
-        notes.sent_before.set(left.as_ref().map_or(0, |left| left.trees.sent_bytes()));
+    /// Second callback of a CRIU dump, called right after the container is frozen. Isolates the container
+    /// from the network and concurrently scans for dirty pages.
+    fn on_frozen(&self, state: &HookState) -> Result<ExcludedMemory> {
+        let mut left = state.remaining.borrow_mut();
+        state.sent_before.set(left.as_ref().map_or(0, |left| left.trees.sent_bytes()));
         let memory = left.as_mut().and_then(|left| left.memory.as_mut());
-        let packets = notes.packets.borrow();
+        let packets = state.packets.borrow();
         let packets = packets.as_ref();
         let (waiting, last) = std::thread::scope(|scope| {
-            // The new thread gets the memory, because it needs the processor all the time. This one mostly waits for
-            // the kernel.
-            let looking = scope.spawn(move || memory.map(Memory::last_look).transpose());
-            let waiting = self.cut_off(packets);
-            let last = looking.join().map_err(|_| anyhow!("a worker panicked"))?;
+            // Scan on the new thread, because the scan is CPU-bound. This thread mostly waits for the kernel.
+            let scanning = scope.spawn(move || memory.map(MemorySender::final_scan).transpose());
+            let waiting = self.isolate_network(packets);
+            let last = scanning.join().map_err(|_| anyhow!("worker thread panicked"))?;
             anyhow::Ok((waiting?, last?.unwrap_or_default()))
         })?;
         let busy = !waiting.is_empty()
-            || (self.attempt.strict && waiting.unread > 0)
-            || (self.attempt.delivers && waiting.unsent > 0);
-        notes.busy.set(busy);
+            || (self.attempt.wait_for_datagrams && waiting.unread > 0)
+            || (self.attempt.wait_for_closed_sockets && waiting.unsent > 0);
+        state.retryable.set(busy);
         ensure!(!busy, "{waiting}");
-        notes.busy.set(self.subject.is_connected_within()?);
-        ensure!(!notes.busy.get(), "a Unix socket connects two containers of the task: use TCP on localhost");
-        self.subject.check_frozen().inspect_err(|_| notes.busy.set(true))?;
-        if let Some(blocker) = self.subject.open_twice()? {
+        state.retryable.set(self.subject.has_cross_container_socket()?);
+        ensure!(
+            !state.retryable.get(),
+            "a Unix socket connects two containers of the task: use TCP on localhost"
+        );
+        self.subject.check_frozen().inspect_err(|_| state.retryable.set(true))?;
+        if let Some(blocker) = self.subject.shared_file_blocker()? {
             return Err(anyhow!("{blocker}"));
         }
         let node = &self.source.machine.config.name;
         self.runtime.block_on(failpoint::reach(node, "source-dumping"))?;
-        self.ensure_wanted()?;
-        let carried: Carried = last
+        self.ensure_not_canceled()?;
+        let carried: ExcludedMemory = last
             .iter()
             .flat_map(|scan| &scan.processes)
             .map(|found| (found.pid, found.mappings.clone()))
             .collect();
-        notes.withholds.set(!carried.is_empty());
+        state.skips_pages.set(!carried.is_empty());
         if let Some(mut left) = left.take() {
             self.inject_losses(&mut left)?;
-            let Left { trees, memory, most_bytes } = left;
-            self.send_memory(notes, memory, last, most_bytes);
+            let RemainingState { trees, memory, postcopy_threshold_bytes } = left;
+            self.send_memory(state, memory, last, postcopy_threshold_bytes);
             let (dumping, ended) = mpsc::channel();
-            notes.dumping.set(Some(dumping));
-            *notes.trees.borrow_mut() = Some(self.runtime.spawn_blocking(move || trees.finish(&ended)));
+            state.dumping.set(Some(dumping));
+            *state.trees.borrow_mut() = Some(self.runtime.spawn_blocking(move || trees.finish(&ended)));
         }
         Ok(carried)
     }
 
-    /// Lets tests lose data behind the trackers' backs, to show that `verify: contents` notices.
-    fn inject_losses(&self, left: &mut Left) -> Result<()> {
+    /// Lets tests omit a changed memory page or volume writes from a migration, to show that
+    /// `verify: contents` detects the loss.
+    fn inject_losses(&self, left: &mut RemainingState) -> Result<()> {
         let fails =
             |point| self.runtime.block_on(failpoint::reach(&self.source.machine.config.name, point)).is_err();
         left.memory.iter_mut().for_each(|memory| memory.loses_page = fails("source-tracking-pages"));
         if fails("source-tracking-volumes") { left.trees.lose_volume_writes() } else { Ok(()) }
     }
 
-    /// Has another thread send the rest of the memory.
-    fn send_memory(&self, notes: &Notes, memory: Option<Memory>, last: Scans, most_bytes: Option<u64>) {
-        let (tell, sent) = oneshot::channel();
+    /// Sends the frozen container's remaining dirty pages to the migration's target, on another thread.
+    fn send_memory(
+        &self,
+        state: &HookState,
+        memory: Option<MemorySender>,
+        last: Scans,
+        most_bytes: Option<u64>,
+    ) {
+        let (sent_tx, sent) = oneshot::channel();
         let (working, ended) = mpsc::channel::<Infallible>();
-        notes.memory.set(Some(sent));
-        notes.working.set(Some(working));
+        state.memory.set(Some(sent));
+        state.working.set(Some(working));
         self.runtime.spawn_blocking(move || {
-            let Some(mut memory) = memory else { return drop(tell.send(Ok(0))) };
+            let Some(mut memory) = memory else { return drop(sent_tx.send(Ok(0))) };
             let sent = memory.finish(last, most_bytes).map(|()| memory.bytes());
-            // If the dump has failed, nobody needs to know.
-            let _ = tell.send(sent);
-            // To let go of the memory takes long, because its pages lose their protection one by one, and nobody should wait
-            // for that.
+            // The send fails only if the dump has failed.
+            let _ = sent_tx.send(sent);
+            // Drop the trackers only after the dump thread exits: removing write protection page by page is
+            // slow, and must not delay anything.
             let _ended = ended.recv();
         });
     }
 
-    /// Cuts the container off from the network. Returns which connections were half made at that moment.
-    fn cut_off(&self, packets: Option<&Incoming>) -> Result<Handshakes> {
+    /// Isolates the container from the network. Returns the connection handshakes that were in progress at
+    /// that moment.
+    fn isolate_network(&self, packets: Option<&IncomingBuffer>) -> Result<PendingSockets> {
         let network = self.source.machine.network()?;
         self.runtime.block_on(async {
             if let Some(packets) = packets {
-                network.begin_incoming(packets).await?;
+                network.start_buffering_incoming(packets).await?;
             }
-            anyhow::Ok(network.raise_shield(self.subject.container.instance().as_str()).await?)
+            anyhow::Ok(network.block_ingress(self.subject.container.instance().as_str()).await?)
         })?;
-        handshakes(self.subject.spec.init).context("look for handshakes")
+        pending_sockets(self.subject.spec.init).context("failed to check for pending handshakes")
     }
 
-    fn dumped(&self, notes: &Notes, phases: Phases) -> Option<Dumped> {
-        drop(notes.dumping.take());
-        if notes.withholds.get() && !phases.withheld {
+    fn dumped(&self, state: &HookState, phases: DumpPhases) -> Option<CompletedDump> {
+        drop(state.dumping.take());
+        if state.skips_pages.get() && !phases.memory_excluded {
             let instance = self.subject.container.instance();
-            tracing::warn!(%instance, "CRIU has saved all memory once more, which takes long; has the kernel CONFIG_FANOTIFY_ACCESS_PERMISSIONS?");
+            tracing::warn!(%instance, "CRIU dumped all memory again, which lengthens the freeze; check that the kernel has CONFIG_FANOTIFY_ACCESS_PERMISSIONS");
         }
-        Some(Dumped {
+        Some(CompletedDump {
             phases,
-            frozen_us: notes.frozen_us.get(),
-            frozen_at: notes.frozen_at.get()?,
+            frozen_us: state.frozen_us.get(),
+            frozen_at: state.frozen_at.get()?,
             image_bytes: self.subject.all().map(|one| size(&one.spec.images)).sum(),
-            memory: notes.memory.take()?,
-            sent_before: notes.sent_before.get(),
-            trees: notes.trees.take()?,
-            packets: notes.packets.take(),
+            memory: state.memory.take()?,
+            sent_before: state.sent_before.get(),
+            trees: state.trees.take()?,
+            packets: state.packets.take(),
         })
     }
 }
 
-/// Turns a hook's result into its answer to CRIU.
-fn refusable<T>(result: Result<T>) -> Result<T, Refused> {
-    result.map_err(|error| Refused::because(format!("{error:#}")))
+/// Converts an error in a dump callback into a `HookRefusal`, which makes CRIU abort the dump.
+fn refusable<T>(result: Result<T>) -> Result<T, HookRefusal> {
+    result.map_err(|error| HookRefusal::because(format!("{error:#}")))
 }
 
-/// Adds up the sizes of the files in a directory.
+/// Returns the total size of the files in a directory.
 fn size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.metadata().ok()).map(|meta| meta.len()).sum()

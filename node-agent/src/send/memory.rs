@@ -1,57 +1,64 @@
-//! Sends a task's memory. The tracker finds what has changed since the last look, the books say what the target needs
-//! of it, and those pages are read and put into the outbox.
+//! Sends a migrating task's memory. The dirty page tracker finds the pages written since the last scan, the
+//! page accounting selects those that the target node needs, and the selected pages are read and queued for
+//! sending.
 
-use super::books::{Books, Seen, Word};
-use crate::transfer::{CHUNK_BYTES, Item, Outbox, Pages, container_and_pid, process_number};
+use super::accounting::{Invalidation, PageAccounting, ScannedProcess};
+use crate::transfer::{CHUNK_BYTES, Outbox, OutboxItem, Pages, container_and_pid, process_number};
 use anyhow::{Context as _, Result, anyhow, ensure};
-use container_checkpoint::dirty::{PageBatch, ReadError, Scan, Tracker, read_pages};
+use container_checkpoint::dirty::{DirtyPageTracker, MemoryScan, PageBatch, PageReadError, read_pages};
 use container_checkpoint::{PAGE_BYTES, Ranges, Span};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The most and the fewest bytes that are sent between two looks at the clock.
+/// Upper and lower bounds on the bytes of memory sent between two checks of the pre-copy deadline.
 const PART_BYTES_MAX: u64 = 16 << 20;
 const PART_BYTES_MIN: u64 = 256 << 10;
-/// How many runs of pages one message may name. They take less than 1 MiB of it, of the 8 MiB that a message may
-/// have.
+/// Maximum number of page runs (contiguous address ranges) per message. That many take less than 1 MiB of the
+/// 8 MiB message size limit.
 const RUNS_MAX: usize = 64 << 10;
 
-/// A scan of each container, in the order of the containers' numbers.
-pub(super) type Scans = Vec<Scan>;
+/// One dirty page scan for each container of a task, ordered by container index.
+pub(super) type Scans = Vec<MemoryScan>;
 
-/// The memory of one task.
+/// Tracks a migrating task's dirty memory pages and sends them to the target node.
 #[derive(Debug)]
-pub(super) struct Memory {
-    /// By the numbers of the containers.
-    trackers: BTreeMap<u32, Tracker>,
-    books: Books,
+pub(super) struct MemorySender {
+    /// Dirty page trackers, by container index.
+    trackers: BTreeMap<u32, DirtyPageTracker>,
+    accounting: PageAccounting,
     outbox: Outbox,
     compared_in: Duration,
-    /// For fault injection: one changed page isn't sent in the last round.
+    /// Fault injection: skip one dirty page when sending the frozen task's remaining memory.
     pub(super) loses_page: bool,
 }
 
-impl Memory {
-    pub(super) fn new(trackers: BTreeMap<u32, Tracker>, outbox: Outbox) -> Memory {
-        Memory { trackers, books: Books::default(), outbox, compared_in: Duration::ZERO, loses_page: false }
+impl MemorySender {
+    pub(super) fn new(trackers: BTreeMap<u32, DirtyPageTracker>, outbox: Outbox) -> MemorySender {
+        MemorySender {
+            trackers,
+            accounting: PageAccounting::default(),
+            outbox,
+            compared_in: Duration::ZERO,
+            loses_page: false,
+        }
     }
 
-    /// Finds what has changed. Returns how many bytes are to be sent.
+    /// Scans for dirty pages. Returns how many bytes of memory remain to be sent.
     pub(super) fn scan(&mut self) -> Result<u64> {
-        let scans: Result<Scans, _> = self.trackers.values_mut().map(Tracker::scan).collect();
-        let scans = scans.context("find what changed in its memory")?;
-        self.enter(&scans)
+        let scans: Result<Scans, _> = self.trackers.values_mut().map(DirtyPageTracker::scan).collect();
+        let scans = scans.context("failed to scan for dirty pages")?;
+        self.record_scans(&scans)
     }
 
-    /// Enters a scan into the books. Returns how many bytes are to be sent.
-    fn enter(&mut self, scans: &[Scan]) -> Result<u64> {
-        self.compared_in = scans.iter().map(|scan| scan.compared_in).sum();
+    /// Records the pages that dirty page scans found. Returns how many bytes of memory remain to be sent.
+    fn record_scans(&mut self, scans: &[MemoryScan]) -> Result<u64> {
+        self.compared_in = scans.iter().map(|scan| scan.compare_time).sum();
         let seen: Vec<_> = self
             .trackers
             .keys()
             .zip(scans)
             .flat_map(|(container, scan)| scan.processes.iter().map(move |process| (*container, process)))
-            .map(|(container, process)| Seen {
+            .map(|(container, process)| ScannedProcess {
                 process: process_number(container, process.process),
                 pid: process.pid,
                 fresh: process.fresh,
@@ -60,19 +67,19 @@ impl Memory {
                 carried: &process.mappings,
             })
             .collect();
-        for word in self.books.scanned(&seen) {
-            self.tell(word)?;
+        for invalidation in self.accounting.record_scan(&seen) {
+            self.send_invalidation(invalidation)?;
         }
-        Ok(self.books.pending_bytes())
+        Ok(self.accounting.pending_bytes())
     }
 
-    /// Sends what the last scan has found while the task runs. After each `part_bytes` it asks whether it `goes_on`.
-    /// A page that can't be read is gone by now, or the next scan finds it again.
-    pub(super) fn send_while(&mut self, part_bytes: u64, goes_on: &dyn Fn() -> bool) -> Result<()> {
+    /// Sends unsent dirty pages while the task runs, calling `should_continue` before every `part_bytes`.
+    /// Unreadable pages are skipped: they are either gone or found again by the next dirty page scan.
+    pub(super) fn send_while(&mut self, part_bytes: u64, should_continue: &dyn Fn() -> bool) -> Result<()> {
         let part_bytes = part_bytes.clamp(PART_BYTES_MIN, PART_BYTES_MAX) / PAGE_BYTES * PAGE_BYTES;
-        for (process, pid, pending) in self.books.pending() {
-            for part in parts(&pending, part_bytes) {
-                if !goes_on() {
+        for (process, pid, pending) in self.accounting.pending() {
+            for part in split_by_size(&pending, part_bytes) {
+                if !should_continue() {
                     return Ok(());
                 }
                 self.send_part(process, pid, &part, false)?;
@@ -81,16 +88,16 @@ impl Memory {
         Ok(())
     }
 
-    /// Sends what the last scan has found while the task is frozen. A page that can't be read is an error.
+    /// Sends all remaining dirty pages while the task is frozen. Fails if a page can't be read.
     fn send_frozen(&mut self) -> Result<()> {
-        for (process, pid, mut pending) in self.books.pending() {
+        for (process, pid, mut pending) in self.accounting.pending() {
             if std::mem::take(&mut self.loses_page)
                 && let Some(longest) = pending.iter().max_by_key(|span| span.bytes())
             {
                 let middle = longest.start + longest.bytes() / 2 / PAGE_BYTES * PAGE_BYTES;
                 pending.remove(Span::new(middle, middle + PAGE_BYTES));
             }
-            for part in parts(&pending, PART_BYTES_MAX) {
+            for part in split_by_size(&pending, PART_BYTES_MAX) {
                 self.send_part(process, pid, &part, true)?;
             }
         }
@@ -98,111 +105,114 @@ impl Memory {
     }
 
     fn send_part(&mut self, process: u32, pid: i32, part: &Ranges, frozen: bool) -> Result<()> {
-        let mut packing = Packing { outbox: &self.outbox, process, ranges: Ranges::new(), data: Vec::new() };
+        let mut packing =
+            PageBatcher { outbox: &self.outbox, process, ranges: Ranges::new(), data: Vec::new() };
         let tracker = tracker_of(&mut self.trackers, process)?;
         let files = tracker.files(pid);
         let mut send = |batch: PageBatch<'_>| {
-            tracker.sent(pid, batch);
+            tracker.record_sent(pid, batch);
             packing.add(batch)
         };
         let read = match read_pages(pid, part, &files, &mut send) {
             Ok(read) => read,
-            // The process has ended, and the next scan won't find it any more.
-            Err(ReadError::Process { .. }) if !frozen => return Ok(()),
-            Err(ReadError::Sink(error)) => return Err(error),
-            Err(error @ ReadError::Process { .. }) => {
-                return Err(anyhow!("read its memory: {error}"));
+            // The process has exited, and the next scan will no longer list it.
+            Err(PageReadError::Process { .. }) if !frozen => return Ok(()),
+            Err(PageReadError::Sink(error)) => return Err(error),
+            Err(error @ PageReadError::Process { .. }) => {
+                return Err(anyhow!("failed to read process memory: {error}"));
             }
         };
         packing.send()?;
-        tracker.sent_nothing(pid, &read.zero);
+        tracker.record_zero(pid, &read.zero);
         let lost = read.unread.bytes();
-        ensure!(!frozen || lost == 0, "{lost} bytes of process {process} can't be read");
+        ensure!(!frozen || lost == 0, "failed to read {lost} bytes of memory of process {process}");
         let tried = read.delivered.union(&read.zero);
-        if let Some(word) = self.books.sent(process, &tried, &read.delivered) {
-            self.tell(word)?;
+        if let Some(invalidation) = self.accounting.record_sent(process, &tried, &read.delivered) {
+            self.send_invalidation(invalidation)?;
         }
         Ok(())
     }
 
-    /// How long a freeze takes for memory that several processes share, however little is left to send: this node
-    /// compares all of it, and the target puts all of it in its place.
-    pub(super) fn sharing(&self) -> Duration {
+    /// Estimates how much the task's shared memory adds to the freeze time. This doesn't depend on how much
+    /// is dirty: the source node compares all of it to find changes, and the target node populates all of it.
+    pub(super) fn shared_memory_cost(&self) -> Duration {
         self.compared_in * 2
     }
 
-    /// How many bytes of memory the task has in the mappings that are sent here.
+    /// Returns the task's resident bytes in the memory mappings that the node agent transfers itself, instead
+    /// of CRIU.
     pub(super) fn bytes(&self) -> u64 {
-        self.books.present_bytes()
+        self.accounting.present_bytes()
     }
 
-    /// Looks for the last time, now that the task is frozen. If the freeze has come at a bad moment, the next look finds the same
-    /// and more.
-    pub(super) fn last_look(&mut self) -> Result<Scans> {
+    /// Runs the final dirty page scan on the frozen task. If the freeze is retried, the next scan reports the
+    /// same pages plus any new ones.
+    pub(super) fn final_scan(&mut self) -> Result<Scans> {
         self.trackers
             .values_mut()
-            .map(Tracker::look)
+            .map(DirtyPageTracker::scan_dirty_bits)
             .collect::<Result<_, _>>()
-            .context("find what changed in its memory")
+            .context("failed to scan for dirty pages")
     }
 
-    /// Sends the rest, while CRIU dumps the task. If `most_bytes` is set and more than that is left, the target fetches it
-    /// later.
-    pub(super) fn finish(&mut self, mut last: Scans, most_bytes: Option<u64>) -> Result<()> {
+    /// Sends the remaining memory while CRIU dumps the task. If `postcopy_threshold_bytes` is set and more
+    /// than that remains, leaves the memory for post-copy.
+    pub(super) fn finish(&mut self, mut last: Scans, postcopy_threshold_bytes: Option<u64>) -> Result<()> {
         for (tracker, scan) in self.trackers.values_mut().zip(&mut last) {
-            tracker.compare(scan).context("find what changed in its memory")?;
+            tracker.compare(scan).context("failed to scan for dirty pages")?;
         }
-        let left = self.enter(&last)?;
-        match most_bytes {
-            Some(most) if left > most => self.leave()?,
+        let left = self.record_scans(&last)?;
+        match postcopy_threshold_bytes {
+            Some(most) if left > most => self.defer_to_postcopy()?,
             Some(_) | None => self.send_frozen()?,
         }
-        for (process, ranges) in self.books.carried() {
-            self.outbox.put(Item::Carried { process, ranges: ranges.clone() })?;
+        for (process, ranges) in self.accounting.carried() {
+            self.outbox.put(OutboxItem::Carried { process, ranges: ranges.clone() })?;
         }
         Ok(())
     }
 
-    /// Tells the target which pages it has to fetch. Pages of files are sent: the task can't run without them.
-    fn leave(&mut self) -> Result<()> {
-        for (process, pid, pending) in self.books.pending() {
+    /// Sends the list of pages that the target must fetch by post-copy. File-backed pages are sent now,
+    /// because the task can't run without them.
+    fn defer_to_postcopy(&mut self) -> Result<()> {
+        for (process, pid, pending) in self.accounting.pending() {
             let files = tracker_of(&mut self.trackers, process)?.files(pid);
             self.send_part(process, pid, &pending.intersect(&files), true)?;
         }
-        for (process, pages) in self.books.leave() {
-            for ranges in parts(&pages, PART_BYTES_MAX) {
-                self.outbox.put(Item::Missing { process, ranges })?;
+        for (process, pages) in self.accounting.defer_pending() {
+            for ranges in split_by_size(&pages, PART_BYTES_MAX) {
+                self.outbox.put(OutboxItem::Missing { process, ranges })?;
             }
         }
         Ok(())
     }
 
-    fn tell(&self, word: Word) -> Result<()> {
-        match word {
-            Word::Forget(process) => self.outbox.put(Item::Forget { process }),
-            Word::Drop(process, ranges) => pieces(&ranges, RUNS_MAX)
+    fn send_invalidation(&self, invalidation: Invalidation) -> Result<()> {
+        match invalidation {
+            Invalidation::Forget(process) => self.outbox.put(OutboxItem::Forget { process }),
+            Invalidation::Drop(process, ranges) => split_by_runs(&ranges, RUNS_MAX)
                 .into_iter()
-                .try_for_each(|ranges| self.outbox.put(Item::Drop { process, ranges })),
+                .try_for_each(|ranges| self.outbox.put(OutboxItem::Drop { process, ranges })),
         }
     }
 }
 
-fn tracker_of(trackers: &mut BTreeMap<u32, Tracker>, process: u32) -> Result<&mut Tracker> {
+fn tracker_of(trackers: &mut BTreeMap<u32, DirtyPageTracker>, process: u32) -> Result<&mut DirtyPageTracker> {
     trackers
         .get_mut(&container_and_pid(process).0)
-        .with_context(|| format!("process {process} is in no container"))
+        .with_context(|| format!("process {process} belongs to no container"))
 }
 
-/// Collects pages of one process until they fill a message.
-struct Packing<'a> {
+/// Batches the memory pages of one process into messages for the migration's target.
+struct PageBatcher<'a> {
     outbox: &'a Outbox,
     process: u32,
     ranges: Ranges,
     data: Vec<u8>,
 }
 
-impl Packing<'_> {
-    /// Adds pages, and sends each message that is full.
+impl PageBatcher<'_> {
+    /// Adds memory pages to the current message, sending each message as it fills up.
     fn add(&mut self, batch: PageBatch<'_>) -> Result<()> {
         let (mut address, mut bytes) = (batch.address, batch.bytes);
         while !bytes.is_empty() {
@@ -225,22 +235,22 @@ impl Packing<'_> {
         }
         let ranges = std::mem::take(&mut self.ranges);
         let data = std::mem::replace(&mut self.data, Vec::with_capacity(CHUNK_BYTES)).into();
-        self.outbox.put(Item::Pages(Pages { process: self.process, ranges, data }))
+        self.outbox.put(OutboxItem::Pages(Pages { process: self.process, ranges, data }))
     }
 }
 
-/// Cuts ranges into parts that have so many bytes each.
-fn parts(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
-    let (mut parts, mut part, mut room) = (Vec::new(), Ranges::new(), bytes);
+/// Splits a set of address ranges into parts that cover at most `bytes` bytes each.
+fn split_by_size(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
+    let (mut parts, mut part, mut free) = (Vec::new(), Ranges::new(), bytes);
     for mut span in ranges.iter() {
         while !span.is_empty() {
-            let end = span.end.min(span.start + room);
+            let end = span.end.min(span.start + free);
             part.insert(Span { end, ..span });
-            room -= end - span.start;
+            free -= end - span.start;
             span.start = end;
-            if room == 0 {
+            if free == 0 {
                 parts.push(std::mem::take(&mut part));
-                room = bytes;
+                free = bytes;
             }
         }
     }
@@ -248,8 +258,8 @@ fn parts(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
     parts
 }
 
-/// Cuts ranges into parts that have so many runs each.
-fn pieces(ranges: &Ranges, runs: usize) -> Vec<Ranges> {
+/// Splits a set of address ranges into parts of at most `runs` contiguous ranges each.
+fn split_by_runs(ranges: &Ranges, runs: usize) -> Vec<Ranges> {
     let spans: Vec<Span> = ranges.iter().collect();
     spans.chunks(runs).map(|piece| piece.iter().copied().collect()).collect()
 }
@@ -259,23 +269,23 @@ mod tests {
     use super::*;
     use crate::transfer::runs;
 
-    /// Every other page of the heap is gone.
+    /// Every other page of the heap has been released.
     #[test]
-    fn a_torn_heap_fits_into_messages() {
+    fn fragmented_heap_fits_message_limit() {
         let page = |at: u64| Span { start: at * PAGE_BYTES, end: (at + 1) * PAGE_BYTES };
         let torn: Ranges = (0..600_000).step_by(2).map(page).collect();
-        let pieces = pieces(&torn, RUNS_MAX);
+        let pieces = split_by_runs(&torn, RUNS_MAX);
         assert_eq!(pieces.iter().map(Ranges::pages).sum::<u64>(), 300_000);
         assert_eq!(pieces.iter().fold(Ranges::new(), |whole, piece| whole.union(piece)), torn);
-        // Two lengths and tags, an address of six bytes, a count of five.
+        // Two lengths and tags, a 6-byte address and a 5-byte count.
         const RUN_BYTES: usize = 16;
         assert!(pieces.iter().all(|piece| runs(piece).len() * RUN_BYTES <= 1 << 20));
     }
 
     #[test]
-    fn parts_are_the_whole() {
+    fn split_by_size_preserves_ranges() {
         let ranges: Ranges = [Span::new(0, 5 * 4096), Span::new(8 * 4096, 9 * 4096)].into_iter().collect();
-        let parts = parts(&ranges, 2 * 4096);
+        let parts = split_by_size(&ranges, 2 * 4096);
         assert_eq!(parts.iter().map(Ranges::pages).collect::<Vec<_>>(), [2, 2, 2]);
         assert_eq!(parts.iter().fold(Ranges::new(), |whole, part| whole.union(part)), ranges);
     }

@@ -1,169 +1,181 @@
-//! Sends the files that a task takes along, tree by tree and round by round.
+//! Sends a migrating task's files to the target node, one pre-copy round at a time.
 
-use super::subject::Subject;
-use super::volumes::Volumes;
-use crate::clock::unix_us;
+use super::task::DumpCandidate;
+use super::volumes::VolumeSender;
 use crate::instance::{log_trees, trees as on_disk};
 use crate::transfer::{Archive, Outbox};
-use agent_core::converge::Files;
+use agent_core::converge::FileMeasurement;
 use anyhow::{Context as _, Result};
 use container_checkpoint::Freezer;
-use container_checkpoint::files::{Reading, Source, State};
-use container_runtime::{Backing, Container};
-use container_volume::Frozen;
+use container_checkpoint::files::{FileReadStats, TreeSender, TreeState};
+use container_runtime::{Container, MountBacking};
+use container_volume::VolumeFreezeGuard;
+use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// How long volumes stay frozen while CRIU dumps their task.
-const DUMP_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a task's volumes stay frozen (`FIFREEZE`) while waiting for CRIU to finish its dump. They are
+/// thawed after that, because CRIU may be blocked on one of them.
+const DUMP_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// All files that move with a container: what it has written to its root file system, its volumes, its tmpfs mounts, and its
-/// logs.
+/// Sends all files that migrate with a task: writable root filesystem layers, volumes, tmpfs mounts and logs.
 #[derive(Debug)]
-pub(super) struct Trees {
+pub(super) struct FileSender {
     containers: Vec<Container>,
-    trees: Vec<(Archive, Source)>,
-    volumes: Volumes,
+    trees: Vec<(Archive, TreeSender)>,
+    volumes: VolumeSender,
     freezers: Vec<Freezer>,
     outbox: Outbox,
-    /// How much had been read by the last look.
-    read: Reading,
+    /// Total bytes of files read and the time that took, as of the last scan for changed files.
+    read: FileReadStats,
 }
 
-impl Trees {
-    /// Opens all trees of a container. Nothing is sent yet.
+impl FileSender {
+    /// Opens all file trees of a task without sending anything.
     pub(super) fn open(
-        sender: &super::Source,
+        sender: &super::MigrationSource,
         id: &InstanceId,
-        subject: &Subject,
+        subject: &DumpCandidate,
         outbox: &Outbox,
-    ) -> Result<Trees> {
+    ) -> Result<FileSender> {
         let machine = &sender.machine;
         let on_disk = on_disk(machine, id)?.into_iter().chain(log_trees(machine, id)?);
         let mut trees: Vec<_> =
-            on_disk.map(|(archive, dir)| Ok((archive, Source::open(&dir)?))).collect::<Result<_>>()?;
+            on_disk.map(|(archive, dir)| Ok((archive, TreeSender::open(&dir)?))).collect::<Result<_>>()?;
         for subject in subject.all() {
-            for external in subject.state.externals.iter().filter(|e| e.backing == Backing::Tmpfs) {
+            for external in subject.state.externals.iter().filter(|e| e.backing == MountBacking::Tmpfs) {
                 let root = format!("/proc/{}/root", subject.spec.init);
-                let tmpfs = Source::open_tmpfs(Path::new(&root), &external.path)?;
-                trees.push((Archive::Tmpfs(external.path.clone()).of(subject.member.companion()), tmpfs));
+                let tmpfs = TreeSender::open_tmpfs(Path::new(&root), &external.path)?;
+                trees.push((
+                    Archive::Tmpfs(external.path.clone()).for_container(subject.member.secondary_name()),
+                    tmpfs,
+                ));
             }
         }
-        Ok(Trees {
+        Ok(FileSender {
             containers: subject.all().map(|one| one.container.clone()).collect(),
             trees,
-            volumes: Volumes::open(sender, id)?,
+            volumes: VolumeSender::open(sender, id)?,
             freezers: subject.all().map(|one| one.spec.freezer.clone()).collect(),
             outbox: outbox.clone(),
-            read: Reading::default(),
+            read: FileReadStats::default(),
         })
     }
 
-    /// Looks how much the next round would read and send. Only names, sizes and times are looked at. Also returns how
-    /// much was read since the last look.
-    pub(super) fn look(&mut self) -> Result<Files> {
-        let began = Instant::now();
-        let (mut files, mut read) = (Files::default(), Reading::default());
+    /// Estimates how much file data the next pre-copy round would read and send, from names, sizes and
+    /// timestamps only. Also returns how much was read since the last scan.
+    pub(super) fn scan(&mut self) -> Result<FileMeasurement> {
+        let started = Instant::now();
+        let (mut files, mut read) = (FileMeasurement::default(), FileReadStats::default());
         for (archive, tree) in &mut self.trees {
-            let pending = tree.pending().with_context(|| format!("look at the {archive}"))?;
-            // A file can claim any size, because it may consist of holes.
+            let pending = tree.pending().with_context(|| format!("failed to scan the {archive}"))?;
+            // Saturate, because a sparse file can have any apparent size.
             files.read_bytes = files.read_bytes.saturating_add(pending.read_bytes);
             files.send_bytes = files.send_bytes.saturating_add(pending.send_bytes);
-            read.bytes = read.bytes.saturating_add(tree.reading().bytes);
-            read.took += tree.reading().took;
+            read.bytes = read.bytes.saturating_add(tree.read_stats().bytes);
+            read.took += tree.read_stats().took;
         }
         files.send_bytes = files.send_bytes.saturating_add(self.volumes.pending()?);
         let before = std::mem::replace(&mut self.read, read);
-        files.was_read_bytes = read.bytes.saturating_sub(before.bytes);
-        files.was_read_in = read.took.saturating_sub(before.took);
-        Ok(Files { look: began.elapsed(), ..files })
+        files.last_read_bytes = read.bytes.saturating_sub(before.bytes);
+        files.last_read_time = read.took.saturating_sub(before.took);
+        Ok(FileMeasurement { scan_time: started.elapsed(), ..files })
     }
 
-    /// Sends what has changed, as long as `goes_on` says so. A tree that wasn't begun by then has its turn in the
-    /// next round.
-    pub(super) fn send_while(&mut self, goes_on: &dyn Fn() -> bool) -> Result<()> {
-        self.send_some(&|_| true, goes_on)?;
-        self.volumes.send_while(&self.outbox, goes_on)
+    /// Sends changed files and volume blocks while `should_continue` returns true. Directory trees not
+    /// started by then are left for the next pre-copy round.
+    pub(super) fn send_while(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        self.send_some(&|_| true, should_continue)?;
+        self.volumes.send_while(&self.outbox, should_continue)
     }
 
-    /// Sends what has changed in the logs, as long as `goes_on` says so.
-    pub(super) fn send_logs(&mut self, goes_on: &dyn Fn() -> bool) -> Result<()> {
-        self.send_some(&Archive::is_log, goes_on)
+    /// Sends changes to the containers' log files while `should_continue` returns true.
+    pub(super) fn send_logs(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        self.send_some(&Archive::is_log, should_continue)
     }
 
-    fn send_some(&mut self, which: &dyn Fn(&Archive) -> bool, goes_on: &dyn Fn() -> bool) -> Result<()> {
+    fn send_some(
+        &mut self,
+        which: &dyn Fn(&Archive) -> bool,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<()> {
         let tasks = self.pids()?;
         for (archive, tree) in self.trees.iter_mut().filter(|(archive, _)| which(archive)) {
-            if !goes_on() {
+            if !should_continue() {
                 return Ok(());
             }
             let mut writer = self.outbox.archive(archive.to_string());
-            let sent = tree.send_while(&mut writer, archive.writers(&tasks), goes_on);
-            sent.with_context(|| format!("send the {archive}"))?;
+            let sent = tree.send_while(&mut writer, archive.writers(&tasks), should_continue);
+            sent.with_context(|| format!("failed to send the {archive}"))?;
             writer.finish()?;
         }
         Ok(())
     }
 
-    /// The processes of all containers.
+    /// Returns the PIDs of the processes in all containers.
     fn pids(&self) -> Result<Vec<i32>> {
         Ok(self.freezers.iter().map(Freezer::pids).collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    /// How many bytes have been handed to the connections so far, of any kind.
+    /// Returns the total bytes (memory, files and all other data) handed so far to the connections to the
+    /// migration's target.
     pub(super) fn sent_bytes(&self) -> u64 {
         self.outbox.sent().total()
     }
 
-    /// Sends the rest, now that the task is frozen. The volumes are frozen, too, which takes the kernel a while: so this is done
-    /// while CRIU dumps the task. `dumping` ends with the dump.
-    pub(super) fn finish(mut self, dumping: &Receiver<Infallible>) -> Result<SentTrees> {
-        let (began_us, began) = (unix_us(), Instant::now());
-        // So that little is left when the volumes are frozen.
+    /// Sends the remaining files of the frozen task, and freezes its volumes. Freezing a filesystem is slow,
+    /// so this runs during the CRIU dump. `dumping` disconnects when the dump ends.
+    pub(super) fn finish(mut self, dumping: &Receiver<Infallible>) -> Result<SentFiles> {
+        let (began_us, started) = (unix_us(), Instant::now());
+        // Flush first, so that little remains once the volumes are frozen.
         self.volumes.pending()?;
         self.volumes.send_while(&self.outbox, &|| true)?;
         for container in &self.containers {
-            if let Err(error) = container.put_output_aside() {
-                // The disk may be full. Then the log loses lines without a move, too.
+            if let Err(error) = container.flush_output() {
+                // Not fatal: with a full disk, the log would lose lines without a migration too.
                 let (instance, error) = (container.instance(), anyhow::Error::from(error));
-                tracing::warn!(%instance, "complete the log: {error:#}");
+                tracing::warn!(%instance, "failed to flush container output to the log: {error:#}");
             }
         }
         self.send_frozen()?;
-        // CRIU can't read a watch while its file system is being frozen, so watched volumes are frozen after the dump.
+        // CRIU can't read an inotify watch while its filesystem is being frozen, so watched volumes are
+        // frozen after the dump.
         let is_watched = self.volumes.are_watched_by(&self.pids()?);
         let volumes = if is_watched { None } else { Some(self.finish_volumes()?) };
-        let took = began.elapsed();
-        // If the dump takes long, CRIU may be waiting to write to a volume: it gives files a name that have lost theirs.
-        let waits = dumping.recv_timeout(DUMP_PATIENCE) == Err(RecvTimeoutError::Timeout);
+        let took = started.elapsed();
+        // A slow dump may mean that CRIU is blocked on a frozen volume, where it creates links to deleted
+        // files.
+        let waits = dumping.recv_timeout(DUMP_WAIT_TIMEOUT) == Err(RecvTimeoutError::Timeout);
         let volumes = volumes.filter(|_| !waits);
-        Ok(SentTrees { trees: self, volumes, began_us, took })
+        Ok(SentFiles { trees: self, volumes, began_us, took })
     }
 
-    /// Sends what has changed before the freeze, and what CRIU has changed since.
+    /// Sends the frozen task's remaining file changes: those made before the freeze, and those that CRIU has
+    /// made since.
     pub(super) fn send_frozen(&mut self) -> Result<()> {
         let tasks = self.pids()?;
         self.trees.iter_mut().try_for_each(|(archive, tree)| send(&self.outbox, archive, tree, &tasks))
     }
 }
 
-impl Trees {
-    /// Sends the rest of the volumes. They stay frozen as long as what this returns is kept.
-    pub(super) fn finish_volumes(&mut self) -> Result<Vec<Frozen>> {
+impl FileSender {
+    /// Freezes the volumes and sends their remaining blocks. They stay frozen until the returned guards are
+    /// dropped.
+    pub(super) fn finish_volumes(&mut self) -> Result<Vec<VolumeFreezeGuard>> {
         self.volumes.finish(&self.outbox)
     }
 
-    /// Reads all files and volumes, and sends their checksums. Everything else must have been sent. Logs are left out.
-    pub(super) fn send_checksums(&mut self, frozen: &[Frozen]) -> Result<()> {
+    /// Sends checksums of all files and volumes except logs. All other data must have been sent already.
+    pub(super) fn send_checksums(&mut self, frozen: &[VolumeFreezeGuard]) -> Result<()> {
         let mut list = self.volumes.checksums(&self.outbox, frozen)?;
         for (archive, tree) in self.trees.iter().filter(|(archive, _)| !archive.is_log()) {
             let sums = tree.checksums(&archive.label());
             list.insert(
                 archive.to_string(),
-                sums.with_context(|| format!("compute the checksums of the {archive}"))?,
+                sums.with_context(|| format!("failed to compute checksums of the {archive}"))?,
             );
         }
         let mut writer = self.outbox.archive(Archive::Checksums.to_string());
@@ -171,27 +183,28 @@ impl Trees {
         writer.finish()
     }
 
-    /// For fault injection: the latest writes to the volumes are never sent, and no audit notices.
+    /// Fault injection: omits the latest volume writes from the migration, in a way that the block write
+    /// tracker's own consistency check doesn't detect.
     pub(super) fn lose_volume_writes(&mut self) -> Result<()> {
         self.volumes.lose_pending_writes()
     }
 }
 
-/// The trees after the rest was sent.
+/// The result of sending a frozen task's remaining files, with how long that took.
 #[derive(Debug)]
-pub(super) struct SentTrees {
-    pub(super) trees: Trees,
-    /// The frozen volumes; none if they are still to be frozen, or CRIU may have written to them since.
-    pub(super) volumes: Option<Vec<Frozen>>,
-    /// When sending the rest began, in Unix µs.
+pub(super) struct SentFiles {
+    pub(super) trees: FileSender,
+    /// The frozen volumes, or `None` if they are not frozen yet or CRIU may have written to them since.
+    pub(super) volumes: Option<Vec<VolumeFreezeGuard>>,
+    /// When sending the frozen task's remaining files started, in Unix µs.
     pub(super) began_us: u64,
     pub(super) took: Duration,
 }
 
-/// Sends a tree that nobody writes to any more.
-pub(super) fn send(outbox: &Outbox, archive: &Archive, tree: &mut Source, tasks: &[i32]) -> Result<()> {
+/// Sends a file tree that is no longer being written to.
+pub(super) fn send(outbox: &Outbox, archive: &Archive, tree: &mut TreeSender, tasks: &[i32]) -> Result<()> {
     let mut writer = outbox.archive(archive.to_string());
-    tree.send(&mut writer, State::Frozen, archive.writers(tasks))
-        .with_context(|| format!("send the {archive}"))?;
+    tree.send(&mut writer, TreeState::Frozen, archive.writers(tasks))
+        .with_context(|| format!("failed to send the {archive}"))?;
     writer.finish()
 }

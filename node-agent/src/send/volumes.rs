@@ -1,8 +1,8 @@
-//! Sends the volumes that are file systems of their own, by the blocks that were written since the last look.
+//! Sends a migrating task's volumes, which are disk images, as the blocks written since the last scan.
 //!
 //! ```text
-//! runs:    look (flush, count) -> send what was written -> look ...
-//! stopped: flush and send -> CRIU has written what it has to -> freeze the file system -> the rest
+//! running: scan (flush, count) -> send dirty blocks -> scan ...
+//! frozen:  flush and send -> CRIU finishes its writes -> freeze the filesystem -> send the rest
 //! ```
 
 use crate::instance::volumes;
@@ -10,112 +10,132 @@ use crate::transfer::{Archive, Outbox, TreeChecksums};
 use anyhow::{Context as _, Result, bail};
 use container_checkpoint::Checksums;
 use container_checkpoint::watches::watched_devices;
-use container_volume::{Frozen, Source, freeze};
+use container_volume::{BlockSender, VolumeFreezeGuard, freeze};
 use dray_model::ids::InstanceId;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// How long a frozen volume may go on discarding before its checksums are given up, and the pause between two attempts.
+/// How long to wait for a frozen volume's filesystem to stop discarding (trimming) blocks before checksumming
+/// its disk image fails, and the polling interval.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
-const DISCARD_PAUSE: Duration = Duration::from_millis(20);
+const DISCARD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The volumes of a container that is being sent.
+/// Sends the volumes of a task that is being migrated or checkpointed, block by block.
 #[derive(Debug)]
-pub(super) struct Volumes(Vec<Volume>);
+pub(super) struct VolumeSender(Vec<Volume>);
 
 #[derive(Debug)]
 struct Volume {
     archive: Archive,
-    source: Source,
+    source: BlockSender,
     image: PathBuf,
-    /// Where it is mounted.
-    files: PathBuf,
+    /// The volume's mount point.
+    mount_point: PathBuf,
 }
 
-impl Volumes {
-    /// Begins to listen for writes to the volumes. Nothing is sent yet.
-    pub(super) fn open(sender: &super::Source, id: &InstanceId) -> Result<Volumes> {
+impl VolumeSender {
+    /// Starts tracking writes to the volumes without sending anything.
+    pub(super) fn open(sender: &super::MigrationSource, id: &InstanceId) -> Result<VolumeSender> {
         let images = volumes(&sender.machine, id)?.into_iter().filter(|(_, home)| home.image().exists());
-        let open = |(name, home): (String, crate::instance::Home)| {
-            let source = home.track(&sender.node).with_context(|| format!("track volume {name}"))?;
-            Ok(Volume { archive: Archive::Blocks(name), source, image: home.image(), files: home.files() })
+        let open = |(name, home): (String, crate::instance::LocalVolume)| {
+            let source = home
+                .track(&sender.node)
+                .with_context(|| format!("failed to track writes to volume {name}"))?;
+            Ok(Volume {
+                archive: Archive::Blocks(name),
+                source,
+                image: home.image(),
+                mount_point: home.mount_point(),
+            })
         };
-        Ok(Volumes(images.map(open).collect::<Result<_>>()?))
+        Ok(VolumeSender(images.map(open).collect::<Result<_>>()?))
     }
 
-    /// How many bytes the next round would send.
+    /// Returns the bytes of volume blocks that the next pre-copy round would send.
     pub(super) fn pending(&mut self) -> Result<u64> {
         self.0.iter_mut().try_fold(0_u64, |sum, volume| {
             let pending =
-                volume.source.pending().with_context(|| format!("look at the {}", volume.archive))?;
+                volume.source.pending().with_context(|| format!("failed to scan the {}", volume.archive))?;
             Ok(sum.saturating_add(pending))
         })
     }
 
-    /// Sends what was written since the last round, as long as `goes_on` says so.
-    pub(super) fn send_while(&mut self, outbox: &Outbox, goes_on: &dyn Fn() -> bool) -> Result<()> {
-        for Volume { archive, source, .. } in self.0.iter_mut().take_while(|_| goes_on()) {
+    /// Sends the volume blocks written since the last pre-copy round, while `should_continue` returns true.
+    pub(super) fn send_while(&mut self, outbox: &Outbox, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        for Volume { archive, source, .. } in self.0.iter_mut().take_while(|_| should_continue()) {
             let mut writer = outbox.archive(archive.to_string());
-            source.send_while(&mut writer, goes_on).with_context(|| format!("send the {archive}"))?;
+            source
+                .send_while(&mut writer, should_continue)
+                .with_context(|| format!("failed to send the {archive}"))?;
             writer.finish()?;
         }
         Ok(())
     }
 
-    /// Whether one of these processes has an inotify watch in a volume.
+    /// Returns whether any of the given processes has an inotify watch in a volume.
     pub(super) fn are_watched_by(&self, pids: &[i32]) -> bool {
         if self.0.is_empty() {
             return false;
         }
         let watched = watched_devices(pids);
-        self.0.iter().any(|volume| volume.files.metadata().is_ok_and(|root| watched.contains(&root.dev())))
+        self.0
+            .iter()
+            .any(|volume| volume.mount_point.metadata().is_ok_and(|root| watched.contains(&root.dev())))
     }
 
-    /// Sends the rest of volumes to which nobody writes any more. They stay frozen as long as what this returns is kept.
-    pub(super) fn finish(&mut self, outbox: &Outbox) -> Result<Vec<Frozen>> {
+    /// Freezes the volumes, which must have no more writers, and sends their remaining blocks. They stay
+    /// frozen until the returned guards are dropped.
+    pub(super) fn finish(&mut self, outbox: &Outbox) -> Result<Vec<VolumeFreezeGuard>> {
         let finish = |volume: &mut Volume| {
-            let frozen = freeze(&volume.files)?;
+            let frozen = freeze(&volume.mount_point)?;
             volume.send_rest(outbox, &frozen).map(|()| frozen)
         };
         self.0.iter_mut().map(finish).collect()
     }
 
-    /// Computes the checksums of the images. `frozen` is what [`Volumes::finish`] has returned.
-    pub(super) fn checksums(&mut self, outbox: &Outbox, frozen: &[Frozen]) -> Result<TreeChecksums> {
+    /// Computes the checksums of the volumes' disk images. `frozen` is the result of
+    /// [`VolumeSender::finish`].
+    pub(super) fn checksums(
+        &mut self,
+        outbox: &Outbox,
+        frozen: &[VolumeFreezeGuard],
+    ) -> Result<TreeChecksums> {
         let of = |(volume, frozen): (&mut Volume, _)| {
             Ok((volume.archive.to_string(), volume.checksums(outbox, frozen)?))
         };
         self.0.iter_mut().zip(frozen).map(of).collect()
     }
 
-    /// For fault injection: see [`Source::lose_pending_writes`].
+    /// Fault injection: omits the latest volume writes from the migration. See
+    /// [`BlockSender::lose_pending_writes`].
     pub(super) fn lose_pending_writes(&mut self) -> Result<()> {
         Ok(self.0.iter_mut().try_for_each(|volume| volume.source.lose_pending_writes())?)
     }
 }
 
 impl Volume {
-    fn send_rest(&mut self, outbox: &Outbox, frozen: &Frozen) -> Result<()> {
+    fn send_rest(&mut self, outbox: &Outbox, frozen: &VolumeFreezeGuard) -> Result<()> {
         let mut writer = outbox.archive(self.archive.to_string());
-        let sent = self.source.send_rest(&mut writer, frozen);
-        sent.with_context(|| format!("send the rest of the {}", self.archive))?;
+        let sent = self.source.send_final(&mut writer, frozen);
+        sent.with_context(|| format!("failed to send the remaining blocks of the {}", self.archive))?;
         writer.finish()
     }
 
-    /// ext4 discards freed blocks even while it is frozen. Such discards are sent, too, until the image holds still.
-    fn checksums(&mut self, outbox: &Outbox, frozen: &Frozen) -> Result<Checksums> {
-        let (label, began) = (self.archive.label(), Instant::now());
+    /// Checksums the volume's disk image once it stops changing. ext4 discards freed blocks even while the
+    /// filesystem is frozen, so these discards are sent to the migration's target until they stop.
+    fn checksums(&mut self, outbox: &Outbox, frozen: &VolumeFreezeGuard) -> Result<Checksums> {
+        let (label, started) = (self.archive.label(), Instant::now());
         loop {
             if self.source.is_unchanged()? {
                 let sums = Checksums::of_image(&label, &self.image);
                 if self.source.is_unchanged()? {
-                    return sums.with_context(|| format!("compute the checksums of {label}"));
+                    return sums.with_context(|| format!("failed to compute checksums of {label}"));
                 }
-            } else if began.elapsed() > DISCARD_TIMEOUT {
-                bail!("{label} still changes {DISCARD_TIMEOUT:?} after it was frozen");
+            } else if started.elapsed() > DISCARD_TIMEOUT {
+                bail!("{label} is still changing {DISCARD_TIMEOUT:?} after it was frozen");
             }
-            std::thread::sleep(DISCARD_PAUSE);
+            std::thread::sleep(DISCARD_POLL_INTERVAL);
             self.send_rest(outbox, frozen)?;
         }
     }

@@ -1,13 +1,13 @@
-//! Archives: named streams of bytes, cut into chunks. A container takes everything along in them but its memory: a
-//! note, CRIU's images, its own files, its logs, its volumes and its tmpfs mounts.
+//! Archives: the named byte streams of a migration, split into chunks. They carry all of a container's state
+//! except its memory pages: metadata, CRIU images, writable layer, logs, volumes and tmpfs mounts.
 //!
-//! The contents of an archive have checksums of their own (see [`container_checkpoint::files`]). This module only
-//! makes sure that a stream that breaks is an error, and never looks like a short archive.
+//! Archive contents have their own checksums (see [`container_checkpoint::files`]). This module only ensures
+//! that a broken stream is an error and is never mistaken for a short archive.
 
-use super::coding::unpack;
-use super::{CHUNK_BYTES, Item, Outbox};
-use agent_core::health::Record;
-use agent_core::several::Finished;
+use super::coding::decompress;
+use super::{CHUNK_BYTES, Outbox, OutboxItem};
+use agent_core::health::HealthRecord;
+use agent_core::multi_container::ExitedContainer;
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use container_network::Flow;
@@ -18,94 +18,102 @@ use std::io::{Error, Read, Write};
 use std::path::PathBuf;
 use tokio::sync::mpsc;
 
-/// What the target must know beside the files.
+/// Task state that a migration's target needs in addition to memory and files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Note {
+pub(crate) struct TaskMetadata {
     /// When the source froze the container, in Unix µs.
     pub(crate) frozen_us: u64,
-    /// What the container's probes have said.
+    /// The main container's health probe state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) health: Option<Record>,
-    /// Its connections to and from the outside, and on which nodes they hang.
+    pub(crate) health: Option<HealthRecord>,
+    /// The task's connections to hosts outside the cluster, and the node that does NAT for each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) flows: Vec<Flow>,
-    /// The containers beside the main one, by their names.
+    /// The state of the task's sidecars and init containers, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) companions: BTreeMap<String, CompanionNote>,
+    pub(crate) secondary_containers: BTreeMap<String, SidecarMetadata>,
 }
 
-/// What the target must know of a container beside the main one.
+/// The health and exit state of a sidecar or init container, which a migration's target needs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct CompanionNote {
-    /// What the container's probes have said.
-    pub(crate) health: Option<Record>,
-    /// How the container has ended, if the task runs on without it. Then only its logs are sent.
-    pub(crate) finished: Option<Finished>,
+pub(crate) struct SidecarMetadata {
+    /// The container's health probe state.
+    pub(crate) health: Option<HealthRecord>,
+    /// Set if the container has exited and the task runs on without it. Only its logs are sent in that case.
+    pub(crate) finished: Option<ExitedContainer>,
 }
 
-/// The checksums of the trees and volumes, by the names of their archives.
+/// Checksums of a migrating task's file trees and volumes, keyed by the name of the archive that carries
+/// each.
 pub(crate) type TreeChecksums = BTreeMap<String, container_checkpoint::Checksums>;
 
-/// The name of the archive with the [`Note`]. Once the task is frozen it comes first, before all other archives.
-pub(crate) const NOTE: &str = "note";
+/// Name of the migration archive that holds the [`TaskMetadata`]. It is the first archive sent after the task
+/// is frozen.
+pub(crate) const METADATA_ARCHIVE: &str = "note";
 
-/// The name of the archive with CRIU's images.
-pub(super) const CHECKPOINT: &str = "checkpoint";
+/// Name of the archive that holds the CRIU images.
+pub(super) const CHECKPOINT_ARCHIVE: &str = "checkpoint";
 
-/// Which part of a container an archive has.
+/// Identifies one of a migration's archives (named byte streams) by the part of a container's state that it
+/// holds.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Archive {
-    /// The [`Note`], as JSON.
-    Note,
-    /// The [`TreeChecksums`], as JSON. They are sent only with `verify: contents`.
+    /// The [`TaskMetadata`] (such as health state and external connections), as JSON.
+    Metadata,
+    /// The checksums of the task's files and volumes ([`TreeChecksums`]), as JSON. Sent only with
+    /// `verify: contents`.
     Checksums,
-    /// CRIU's images.
+    /// The CRIU images.
     Checkpoint,
-    /// What the container has written to its root file system.
+    /// The writable layer of the container's root filesystem.
     Files,
-    /// What the container has printed.
+    /// The container's output log.
     Log,
-    /// What the container before the last restart has printed.
+    /// The container's output log from before its last restart.
     PreviousLog,
-    /// The content of the tmpfs that the container has at this path.
+    /// The contents of the tmpfs mounted at this path in the container.
     Tmpfs(PathBuf),
     /// The blocks of the task's volume with this name.
     Blocks(String),
-    /// A part of the companion with this name. All other archives belong to the main container, or to the whole task.
-    Of(String, Box<Archive>),
+    /// A part of the named sidecar's state. All other variants refer to the main container or to the whole
+    /// task.
+    Sidecar(String, Box<Archive>),
 }
 
 impl Archive {
-    /// This part of a companion, or of the main container if none is named.
-    pub(crate) fn of(self, companion: Option<&str>) -> Archive {
-        match companion {
-            Some(name) => Archive::Of(name.into(), Box::new(self)),
+    /// Returns the identifier of this same part of the state for the named sidecar, or for the main container
+    /// if `None`.
+    pub(crate) fn for_container(self, sidecar: Option<&str>) -> Archive {
+        match sidecar {
+            Some(name) => Archive::Sidecar(name.into(), Box::new(self)),
             None => self,
         }
     }
 
-    /// The reverse of [`Archive::of`].
+    /// Splits this archive identifier into the sidecar that it belongs to, if any, and the part of the
+    /// container's state that it names. Inverse of [`Archive::for_container`].
     pub(crate) fn split(&self) -> (Option<&str>, &Archive) {
-        if let Archive::Of(name, part) = self { (Some(name), part) } else { (None, self) }
+        if let Archive::Sidecar(name, part) = self { (Some(name), part) } else { (None, self) }
     }
 
-    /// How a message about a difference names a volume, or begins the path of a file.
+    /// Returns the volume name or file path prefix to use in checksum mismatch errors.
     pub(crate) fn label(&self) -> String {
         match self {
             Archive::Files => "file ".to_owned(),
             Archive::Tmpfs(path) => format!("file {}", path.display()),
             Archive::Blocks(name) => format!("volume {name}"),
-            Archive::Of(name, part) => format!("container {name}: {}", part.label()),
+            Archive::Sidecar(name, part) => format!("container {name}: {}", part.label()),
             other => other.to_string(),
         }
     }
 
-    /// Whether the archive has a log. Logs are written by the shim, not by the container.
+    /// Returns whether this archive holds a container's output log. Logs are written by the container's shim,
+    /// not by the container.
     pub(crate) fn is_log(&self) -> bool {
         matches!(self.split().1, Archive::Log | Archive::PreviousLog)
     }
 
-    /// Which of a container's processes may write to these files while they are read.
+    /// Returns the PIDs among `tasks` that may write to the archive's files while they are read.
     pub(crate) fn writers<'t>(&self, tasks: &'t [i32]) -> &'t [i32] {
         if self.is_log() { &[] } else { tasks }
     }
@@ -114,14 +122,14 @@ impl Archive {
 impl fmt::Display for Archive {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Archive::Note => f.write_str(NOTE),
+            Archive::Metadata => f.write_str(METADATA_ARCHIVE),
             Archive::Checksums => f.write_str("checksums"),
-            Archive::Checkpoint => f.write_str(CHECKPOINT),
+            Archive::Checkpoint => f.write_str(CHECKPOINT_ARCHIVE),
             Archive::Files => f.write_str("files"),
             Archive::Log => f.write_str("log"),
             Archive::PreviousLog => f.write_str("previous log"),
             Archive::Tmpfs(path) => write!(f, "tmpfs:{}", path.display()),
-            Archive::Of(name, part) => write!(f, "container:{name}:{part}"),
+            Archive::Sidecar(name, part) => write!(f, "container:{name}:{part}"),
             Archive::Blocks(name) => write!(f, "blocks:{name}"),
         }
     }
@@ -134,23 +142,26 @@ impl std::str::FromStr for Archive {
             Some(("tmpfs", path)) => Ok(Archive::Tmpfs(path.into())),
             Some(("blocks", name)) => Ok(Archive::Blocks(name.into())),
             Some(("container", rest)) => match rest.split_once(':') {
-                Some((companion, part)) if !part.starts_with("container:") => {
-                    Ok(part.parse::<Archive>()?.of(Some(companion)))
+                Some((sidecar, part)) if !part.starts_with("container:") => {
+                    Ok(part.parse::<Archive>()?.for_container(Some(sidecar)))
                 }
-                Some(_) | None => bail!("the source sends {name:?}, which is no part of a container"),
+                Some(_) | None => bail!("invalid container archive name {name:?}"),
             },
-            None if name == NOTE => Ok(Archive::Note),
-            None if name == CHECKPOINT => Ok(Archive::Checkpoint),
+            None if name == METADATA_ARCHIVE => Ok(Archive::Metadata),
+            None if name == CHECKPOINT_ARCHIVE => Ok(Archive::Checkpoint),
             None if name == "checksums" => Ok(Archive::Checksums),
             None if name == "files" => Ok(Archive::Files),
             None if name == "log" => Ok(Archive::Log),
             None if name == "previous log" => Ok(Archive::PreviousLog),
-            Some(_) | None => bail!("the source sends {name:?}, which this version doesn't know"),
+            Some(_) | None => {
+                bail!("the source sent archive {name:?}, which this agent version does not support")
+            }
         }
     }
 }
 
-/// Writes one archive. The archive is complete only after [`ArchiveWriter::finish`].
+/// Sends one archive (a named byte stream, such as a file tree) to a migration's target in chunks. The
+/// archive is complete only after [`ArchiveWriter::finish`].
 pub(crate) struct ArchiveWriter {
     outbox: Outbox,
     name: String,
@@ -162,21 +173,21 @@ impl ArchiveWriter {
         ArchiveWriter { outbox, name, buffer: Vec::new() }
     }
 
-    /// Completes the archive.
+    /// Sends the buffered data as the archive's last chunk.
     pub(crate) fn finish(mut self) -> Result<()> {
         self.send(true)
     }
 
     fn send(&mut self, last: bool) -> Result<()> {
         let data = std::mem::take(&mut self.buffer).into();
-        self.outbox.put(Item::Chunk { archive: self.name.clone(), data, last })
+        self.outbox.put(OutboxItem::Chunk { archive: self.name.clone(), data, last })
     }
 }
 
 impl Write for ArchiveWriter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        let room = CHUNK_BYTES - self.buffer.len();
-        let part = &bytes[..bytes.len().min(room)];
+        let free = CHUNK_BYTES - self.buffer.len();
+        let part = &bytes[..bytes.len().min(free)];
         self.buffer.extend_from_slice(part);
         if self.buffer.len() == CHUNK_BYTES {
             self.send(false).map_err(Error::other)?;
@@ -184,48 +195,47 @@ impl Write for ArchiveWriter {
         Ok(part.len())
     }
 
-    /// Does nothing: small writes are collected until they fill a chunk.
+    /// No-op: writes are buffered until they fill a chunk.
     fn flush(&mut self) -> std::io::Result<()> {
         Ok(())
     }
 }
 
-/// Reads one archive while its chunks arrive. The archive ends only with [`Part::Done`]; if the stream breaks before
-/// that, reading is an error.
-pub(crate) struct Reader {
-    chunks: mpsc::Receiver<Part>,
+/// Reads one archive (a named byte stream from a migration's source) as its chunks arrive. Only
+/// [`ArchivePart::Done`] ends the archive; a connection that breaks earlier causes a read error.
+pub(crate) struct ArchiveReader {
+    chunks: mpsc::Receiver<ArchivePart>,
     current: Bytes,
     done: bool,
 }
 
-/// What the reader of an archive is given.
-pub(crate) enum Part {
-    /// More bytes, as they have arrived.
+/// A chunk of an archive received from a migration's source, or its end, as passed to an [`ArchiveReader`].
+pub(crate) enum ArchivePart {
+    /// A chunk of the archive's data as received, so possibly still compressed.
     Data {
-        /// How the bytes are coded: a number of `Coding`.
+        /// How the data is compressed: the protobuf value of a `Coding` (raw or zstd).
         coding: i32,
-        /// The coded bytes.
         data: Bytes,
     },
     /// The archive is complete.
     Done,
 }
 
-impl Reader {
-    pub(crate) fn new(chunks: mpsc::Receiver<Part>) -> Reader {
-        Reader { chunks, current: Bytes::new(), done: false }
+impl ArchiveReader {
+    pub(crate) fn new(chunks: mpsc::Receiver<ArchivePart>) -> ArchiveReader {
+        ArchiveReader { chunks, current: Bytes::new(), done: false }
     }
 }
 
-impl Read for Reader {
+impl Read for ArchiveReader {
     fn read(&mut self, to: &mut [u8]) -> std::io::Result<usize> {
         while self.current.is_empty() && !self.done {
             match self.chunks.blocking_recv() {
-                Some(Part::Data { coding, data }) => {
-                    self.current = unpack(coding, data, CHUNK_BYTES).map_err(Error::other)?;
+                Some(ArchivePart::Data { coding, data }) => {
+                    self.current = decompress(coding, data, CHUNK_BYTES).map_err(Error::other)?;
                 }
-                Some(Part::Done) => self.done = true,
-                None => return Err(Error::other("the stream ended too early")),
+                Some(ArchivePart::Done) => self.done = true,
+                None => return Err(Error::other("the archive stream ended unexpectedly")),
             }
         }
         let count = to.len().min(self.current.len());
@@ -239,23 +249,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_archives_survive_the_wire() {
+    fn archive_names_round_trip() {
         let tmpfs = Archive::Tmpfs("/dev/shm".into());
         let trees = [Archive::Files, Archive::Log, Archive::PreviousLog, Archive::Blocks("data".into())];
-        for archive in trees.into_iter().chain([Archive::Note, Archive::Checkpoint, tmpfs]) {
+        for archive in trees.into_iter().chain([Archive::Metadata, Archive::Checkpoint, tmpfs]) {
             assert_eq!(archive.to_string().parse::<Archive>().unwrap(), archive);
         }
         assert!("pages".parse::<Archive>().is_err());
     }
 
     #[test]
-    fn a_broken_stream_is_not_a_short_archive() {
+    fn truncated_stream_is_an_error() {
         let (to, from) = mpsc::channel(4);
-        to.blocking_send(Part::Data { coding: 0, data: Bytes::from_static(b"abc") }).ok().unwrap();
+        to.blocking_send(ArchivePart::Data { coding: 0, data: Bytes::from_static(b"abc") }).ok().unwrap();
         drop(to);
-        assert!(Reader::new(from).read_to_end(&mut Vec::new()).is_err());
+        assert!(ArchiveReader::new(from).read_to_end(&mut Vec::new()).is_err());
         let (to, from) = mpsc::channel(4);
-        to.blocking_send(Part::Done).ok().unwrap();
-        assert_eq!(Reader::new(from).read_to_end(&mut Vec::new()).unwrap(), 0);
+        to.blocking_send(ArchivePart::Done).ok().unwrap();
+        assert_eq!(ArchiveReader::new(from).read_to_end(&mut Vec::new()).unwrap(), 0);
     }
 }

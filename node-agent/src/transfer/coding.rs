@@ -1,108 +1,94 @@
-//! Turns pages of memory into messages and back.
+//! Encodes memory pages as migration messages, and decodes them.
 //!
-//! Nothing in a message is trusted. Its runs must be addresses that a process can have, its data must fill them
-//! exactly, and the checksum must fit both.
+//! Messages are untrusted. The page runs (ranges of consecutive pages) must be valid user-space addresses,
+//! the data must fill them exactly, and the checksum must match both.
 
 use super::CHUNK_BYTES;
-use agent_core::compression::{Choice, Coding as How};
+use agent_core::compression::{AdaptiveCompression, ChunkEncoding};
 use bytes::Bytes;
 use container_checkpoint::{PAGE_BYTES, Ranges, Span};
 use dray_proto::v1::{Coding, MigratePages, PageRun};
 use std::time::Instant;
 
-/// The end of a process's addresses, on x86-64 without five-level page tables.
+/// End of the user address space on x86-64 without five-level paging.
 const ADDRESS_MAX: u64 = 1 << 47;
-/// The compression level of zstd: the fastest of the positive ones.
+/// The fastest positive zstd compression level.
 const ZSTD_LEVEL: i32 = 1;
-/// Data shorter than this isn't compressed.
-const PACKED_BYTES_MIN: usize = 4096;
+/// Minimum data size for compression, in bytes.
+const COMPRESS_BYTES_MIN: usize = 4096;
 
-/// Some of the memory of one process.
+/// A set of memory pages of one process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Pages {
-    /// The process's number within the container.
+    /// The process number: container index and PID within the container.
     pub(crate) process: u32,
-    /// The addresses of the pages.
+    /// The address ranges of the pages.
     pub(crate) ranges: Ranges,
-    /// The content of the pages, in the order of their addresses.
+    /// The page contents, in address order.
     pub(crate) data: Bytes,
 }
 
-/// Why a message can't be turned into pages.
+/// Why a migration message that carries memory pages can't be decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CodingError {
-    /// A run lies outside of every address space, is empty, or overlaps the run before it.
-    #[error("pages at {first:#x} + {count} are no addresses of a process")]
+    /// A range of memory pages is outside the user address space, is empty, or overlaps the previous range.
+    #[error("invalid page range: {count} pages at page number {first:#x}")]
     Address {
-        /// The number of the run's first page.
+        /// Page number (virtual address divided by the page size) at which the invalid range starts.
         first: u64,
-        /// How many pages the run has.
         count: u32,
     },
-    /// The message has more pages than any sender may put into one.
-    #[error("a message of {bytes} bytes of pages is too large")]
-    TooLarge {
-        /// The length of its pages.
-        bytes: u64,
-    },
-    /// There is more data than the runs have room for, or less.
-    #[error("{got} bytes came for pages of {wanted} bytes")]
-    Length {
-        /// How many bytes there are.
-        got: usize,
-        /// How many bytes the runs need.
-        wanted: u64,
-    },
-    /// This version doesn't know the coding.
-    #[error("pages are coded in a way ({0}) that this version of the agent doesn't know")]
+    /// A migration message has more memory pages than the protocol allows.
+    #[error("page message of {bytes} bytes is too large")]
+    TooLarge { bytes: u64 },
+    /// The length of a message's data doesn't match the size of the page ranges that it lists.
+    #[error("page data length mismatch: got {got} bytes, expected {wanted}")]
+    Length { got: usize, wanted: u64 },
+    #[error("unsupported page encoding ({0})")]
     Unknown(i32),
-    /// The data can't be decompressed.
-    #[error("decompress pages")]
+    #[error("failed to decompress pages")]
     Decompress(#[source] std::io::Error),
-    /// The data or the runs aren't those that were sent.
-    #[error("the checksum of pages of process {process} is wrong")]
-    Checksum {
-        /// The process that they are of.
-        process: u32,
-    },
+    /// The contents or the addresses of the memory pages were corrupted in transit.
+    #[error("checksum mismatch in pages of process {process}")]
+    Checksum { process: u32 },
 }
 
-/// Makes the message of some pages. Their data is compressed if that is faster.
-pub(crate) fn encode(pages: Pages, choice: &mut Choice) -> MigratePages {
+/// Encodes memory pages as a migration message, compressing the data if that speeds up the transfer.
+pub(crate) fn encode(pages: Pages, choice: &mut AdaptiveCompression) -> MigratePages {
     let runs = runs(&pages.ranges);
     let checksum = checksum(pages.process, &runs, &pages.data);
-    let (coding, data) = pack(pages.data, choice);
+    let (coding, data) = maybe_compress(pages.data, choice);
     MigratePages { process: pages.process, runs, data, coding: coding.into(), checksum }
 }
 
-/// Compresses data if that is faster. Short data is left as it is, because it says nothing about how well compression
-/// works.
-pub(super) fn pack(data: Bytes, choice: &mut Choice) -> (Coding, Bytes) {
-    if data.len() < PACKED_BYTES_MIN {
+/// Compresses data if that speeds up the transfer. Short data is left uncompressed, because it would be a
+/// poor sample of compression performance.
+pub(super) fn maybe_compress(data: Bytes, choice: &mut AdaptiveCompression) -> (Coding, Bytes) {
+    if data.len() < COMPRESS_BYTES_MIN {
         return (Coding::Raw, data);
     }
     let packed = match choice.choose() {
-        How::Raw => None,
-        How::Compressed => compress(&data, choice),
+        ChunkEncoding::Raw => None,
+        ChunkEncoding::Compressed => compress(&data, choice),
     };
     packed.map_or((Coding::Raw, data), |packed| (Coding::Zstd, packed))
 }
 
-/// Compresses data, unless that doesn't make it shorter.
-fn compress(data: &Bytes, choice: &mut Choice) -> Option<Bytes> {
-    let began = Instant::now();
+/// Compresses data. Returns `None` if the result is not smaller.
+fn compress(data: &Bytes, choice: &mut AdaptiveCompression) -> Option<Bytes> {
+    let started = Instant::now();
     let packed = zstd::bulk::compress(data, ZSTD_LEVEL).ok()?;
-    choice.compressed(data.len() as u64, packed.len() as u64, began.elapsed());
+    choice.record_compressed(data.len() as u64, packed.len() as u64, started.elapsed());
     (packed.len() < data.len()).then(|| packed.into())
 }
 
-/// Takes the pages out of a message, and checks them.
+/// Decodes and validates the memory pages in a migration message.
 pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
     let ranges = ranges(&message.runs)?;
     let wanted = ranges.bytes();
     let limit = usize::try_from(wanted).ok().filter(|bytes| *bytes <= CHUNK_BYTES);
     let limit = limit.ok_or(CodingError::TooLarge { bytes: wanted })?;
-    let data = unpack(message.coding, message.data, limit)?;
+    let data = decompress(message.coding, message.data, limit)?;
     if data.len() != limit {
         return Err(CodingError::Length { got: data.len(), wanted });
     }
@@ -112,8 +98,8 @@ pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
     Ok(Pages { process: message.process, ranges, data })
 }
 
-/// Undoes [`pack`]. An error if there are more than `most` bytes.
-pub(super) fn unpack(coding: i32, data: Bytes, most: usize) -> Result<Bytes, CodingError> {
+/// Reverses [`maybe_compress`]. Fails if the decompressed data exceeds `most` bytes.
+pub(super) fn decompress(coding: i32, data: Bytes, most: usize) -> Result<Bytes, CodingError> {
     match Coding::try_from(coding) {
         Ok(Coding::Raw) => Ok(data),
         Ok(Coding::Zstd) => Ok(zstd::bulk::decompress(&data, most).map_err(CodingError::Decompress)?.into()),
@@ -121,9 +107,10 @@ pub(super) fn unpack(coding: i32, data: Bytes, most: usize) -> Result<Bytes, Cod
     }
 }
 
-/// Writes ranges of addresses as runs of pages, for a message.
+/// Converts address ranges to the form used in migration messages: runs of consecutive pages, each with a
+/// first page number and a count.
 pub(crate) fn runs(ranges: &Ranges) -> Vec<PageRun> {
-    // The count of a run has 32 bits, which is 16 TiB of pages.
+    // A run's page count is 32 bits, which covers 16 TiB.
     let most = u64::from(u32::MAX);
     let parts = ranges.iter().flat_map(|span| {
         let (first, end) = (span.start / PAGE_BYTES, span.end / PAGE_BYTES);
@@ -135,7 +122,8 @@ pub(crate) fn runs(ranges: &Ranges) -> Vec<PageRun> {
     parts.collect()
 }
 
-/// Reads the runs of pages of a message, and checks that they are addresses of a process in ascending order.
+/// Converts a migration message's page runs (first page number and count) to address ranges, checking that
+/// they are valid user-space addresses in ascending order.
 pub(crate) fn ranges(runs: &[PageRun]) -> Result<Ranges, CodingError> {
     let mut ranges = Ranges::new();
     let mut from = 0;
@@ -174,18 +162,18 @@ mod tests {
         }
     }
 
-    /// A link so slow that everything is compressed.
-    fn slow() -> Choice {
-        let mut choice = Choice::default();
-        choice.sent(1000, Duration::from_secs(1));
+    /// Returns the compression policy for a link so slow that everything is compressed.
+    fn slow() -> AdaptiveCompression {
+        let mut choice = AdaptiveCompression::default();
+        choice.record_sent(1000, Duration::from_secs(1));
         choice
     }
 
     #[test]
-    fn pages_survive_either_coding() {
+    fn pages_round_trip_in_both_codings() {
         let noise = |i: usize| (i.wrapping_mul(2_654_435_761) >> 13).to_le_bytes()[0];
         for (pages, mut choice, coding) in [
-            (sample(|_| 1), Choice::default(), Coding::Raw),
+            (sample(|_| 1), AdaptiveCompression::default(), Coding::Raw),
             (sample(|_| 1), slow(), Coding::Zstd),
             (sample(noise), slow(), Coding::Zstd),
         ] {
@@ -196,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_shrink_is_sent_as_it_is() {
+    fn incompressible_data_is_sent_raw() {
         let mut state = 1_u64;
         let noise: Vec<u8> = std::iter::repeat_with(|| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -208,41 +196,41 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(spoil: impl FnOnce(&mut MigratePages), says: &str) {
-        let mut message = encode(sample(|i| i.to_le_bytes()[0]), &mut Choice::default());
-        spoil(&mut message);
+    fn check(corrupt: impl FnOnce(&mut MigratePages), expected: &str) {
+        let mut message = encode(sample(|i| i.to_le_bytes()[0]), &mut AdaptiveCompression::default());
+        corrupt(&mut message);
         let error = decode(message).unwrap_err().to_string();
-        assert!(error.contains(says), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 
     #[test]
-    fn what_is_damaged_or_forged_is_refused() {
-        check(|m| m.data = m.data.slice(1..), "12287 bytes came for pages of 12288");
+    fn corrupt_or_forged_message_is_rejected() {
+        check(|m| m.data = m.data.slice(1..), "got 12287 bytes, expected 12288");
         check(|m| m.data = m.data.iter().map(|byte| byte ^ 4).collect::<Vec<_>>().into(), "checksum");
         check(|m| m.runs[0].first = 9, "checksum");
         check(|m| m.process = 8, "checksum");
         check(|m| m.coding = 9, "(9)");
         check(|m| m.coding = Coding::Zstd.into(), "decompress");
-        check(|m| m.runs[1].first = u64::MAX, "no addresses");
-        check(|m| m.runs[1].first = 1 << 35, "no addresses");
-        check(|m| m.runs.swap(0, 1), "no addresses");
-        check(|m| m.runs[0].count = 0, "no addresses");
+        check(|m| m.runs[1].first = u64::MAX, "invalid page range");
+        check(|m| m.runs[1].first = 1 << 35, "invalid page range");
+        check(|m| m.runs.swap(0, 1), "invalid page range");
+        check(|m| m.runs[0].count = 0, "invalid page range");
         check(|m| m.runs[0].count = 257, "too large");
     }
 
     #[test]
-    fn a_bomb_is_not_unpacked() {
-        let mut message = encode(sample(|_| 1), &mut Choice::default());
+    fn decompression_bomb_is_rejected() {
+        let mut message = encode(sample(|_| 1), &mut AdaptiveCompression::default());
         message.data = zstd::bulk::compress(&vec![0; 64 << 20], 1).unwrap().into();
         message.coding = Coding::Zstd.into();
         assert!(decode(message).is_err());
     }
 
     #[test]
-    fn runs_and_ranges_are_the_same() {
+    fn page_runs_round_trip() {
         let some: Ranges = [Span::new(0x1000, 0x2000), Span::new(0x4000, 0x1_0000)].into_iter().collect();
         assert_eq!(ranges(&runs(&some)).unwrap(), some);
-        // More pages than a run can count.
+        // More pages than fit in one run's count.
         let whole: Ranges = [Span::new(0, ADDRESS_MAX)].into_iter().collect();
         assert_eq!(ranges(&runs(&whole)).unwrap(), whole);
         assert_eq!(runs(&whole).len(), 9);

@@ -1,14 +1,14 @@
-//! The source's outbox: everything that goes to the target is put in here, and goes in that order.
+//! The outbox of a migration's source: the ordered queue for all data sent to the target node.
 
 use super::archive::Archive;
 use super::coding::{self, Pages};
-use super::{ArchiveWriter, MESSAGES, QUEUE_ITEMS};
-use agent_core::compression::Choice;
-use agent_core::pace::Pace;
+use super::{ArchiveWriter, ENCODER_QUEUE_CAPACITY, STREAM_QUEUE_CAPACITY};
+use agent_core::compression::AdaptiveCompression;
+use agent_core::rate_limit::RateLimiter;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use container_checkpoint::Ranges;
-use dray_model::migration::Bytes as SentBytes;
+use dray_model::migration::TransferBytes as SentBytes;
 use dray_proto::v1::migrate_request::Message;
 use dray_proto::v1::{
     MigrateCarried, MigrateChunk, MigrateDrop, MigrateEnd, MigrateForget, MigrateFreezing, MigrateMissing,
@@ -23,60 +23,79 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-/// How many bytes must have been sent before the speed of the link can be told.
+/// Minimum number of bytes sent for one measurement of the bandwidth to a migration's target.
 const SAMPLE_BYTES: u64 = 4 << 20;
 
-/// One thing for the target.
+/// Data or a control message that is queued to be sent to a migration's target.
 #[derive(Debug)]
-pub(crate) enum Item {
-    /// Pages of memory.
+pub(crate) enum OutboxItem {
     Pages(Pages),
-    /// Pages that the process doesn't have any more.
-    Drop { process: u32, ranges: Ranges },
-    /// Mappings whose pages go through this outbox. CRIU's images have none of them.
-    Carried { process: u32, ranges: Ranges },
-    /// Pages that the target fetches later, when the task runs there.
-    Missing { process: u32, ranges: Ranges },
-    /// A process that has ended, or runs another program now: none of its old pages are of use.
-    Forget { process: u32 },
-    /// A part of an archive. `last` says that the archive is complete.
-    Chunk { archive: String, data: Bytes, last: bool },
-    /// The end of a round: the target says when it has stored everything up to here.
-    Round { number: u32 },
+    /// Memory pages that a process no longer has, so the migration's target must discard its copies.
+    Drop {
+        process: u32,
+        ranges: Ranges,
+    },
+    /// Memory mappings whose pages the node agent sends itself, and which are excluded from the CRIU images.
+    Carried {
+        process: u32,
+        ranges: Ranges,
+    },
+    /// Pages that the target fetches by post-copy after the task resumes.
+    Missing {
+        process: u32,
+        ranges: Ranges,
+    },
+    /// A process has exited or called `exec`, so the migration's target must discard all of its memory pages.
+    Forget {
+        process: u32,
+    },
+    /// A chunk of an archive (a named byte stream, such as a file tree). `last` marks the final chunk.
+    Chunk {
+        archive: String,
+        data: Bytes,
+        last: bool,
+    },
+    /// The end of a pre-copy round. The target acknowledges it after storing all earlier items.
+    Round {
+        number: u32,
+    },
     /// The task is about to be frozen.
     Freezing,
-    /// The end of the transfer. Nothing may follow.
+    /// All of the task's state has been sent. No further message may follow.
     End,
-    /// The transfer has failed, for this reason. Nothing may follow.
+    /// The migration or checkpoint failed for the given reason. No further message may follow.
     Failure(String),
 }
 
-impl Item {
-    /// How many bytes of memory, files or CRIU's images the item has.
+impl OutboxItem {
+    /// Returns the item's uncompressed payload size in bytes.
     fn content_bytes(&self) -> u64 {
         match self {
-            Item::Pages(pages) => pages.data.len() as u64,
-            Item::Chunk { data, .. } => data.len() as u64,
-            Item::Drop { .. }
-            | Item::Carried { .. }
-            | Item::Missing { .. }
-            | Item::Forget { .. }
-            | Item::Round { .. }
-            | Item::Freezing
-            | Item::End
-            | Item::Failure(_) => 0,
+            OutboxItem::Pages(pages) => pages.data.len() as u64,
+            OutboxItem::Chunk { data, .. } => data.len() as u64,
+            OutboxItem::Drop { .. }
+            | OutboxItem::Carried { .. }
+            | OutboxItem::Missing { .. }
+            | OutboxItem::Forget { .. }
+            | OutboxItem::Round { .. }
+            | OutboxItem::Freezing
+            | OutboxItem::End
+            | OutboxItem::Failure(_) => 0,
         }
     }
 }
 
-/// Takes items for the target from several threads. Cheap to clone.
+/// The send queue of a migration's source, into which multiple threads put data for the target node. Cheap to
+/// clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Outbox {
-    items: mpsc::Sender<Item>,
-    /// The queues of further connections. They take pages only.
-    lanes: Arc<Mutex<Vec<mpsc::Sender<Item>>>>,
-    /// Whether all pages must go over the first connection until the round ends, because a process has become
-    /// another.
+    items: mpsc::Sender<OutboxItem>,
+    /// Send queues of the additional parallel connections to the migration's target, which carry only memory
+    /// pages.
+    memory_streams: Arc<Mutex<Vec<mpsc::Sender<OutboxItem>>>>,
+    /// Whether all memory pages must use the main connection until the pre-copy round ends. Set once a
+    /// process has exited or been replaced, so that its new pages can't overtake the instruction to discard
+    /// the old ones.
     in_order: Arc<AtomicBool>,
     sent: Arc<Counters>,
     pacer: Pacer,
@@ -84,46 +103,47 @@ pub(crate) struct Outbox {
     runtime: Handle,
 }
 
-/// How many bytes have been handed to the connections, by kind.
+/// Bytes handed to the connections to a migration's target, by payload type (memory, files or CRIU images).
 #[derive(Debug, Default)]
 struct Counters {
     memory: AtomicU64,
     files: AtomicU64,
     checkpoint: AtomicU64,
-    /// All kinds together, before compression.
+    /// Total bytes of memory, files and CRIU images, before compression.
     content: AtomicU64,
 }
 
 impl Outbox {
-    /// Makes an outbox, and the stream of messages that comes out of it. `first` is the first message. Once `cancel`
-    /// is cancelled, the outbox takes nothing more. Must be called on the async runtime.
+    /// Creates a migration's send queue and its outgoing message stream, which starts with `first`. After
+    /// `cancel` fires, the queue rejects new items. Must be called on the async runtime.
     pub(crate) fn new(
         first: MigrateRequest,
         pacer: Pacer,
         cancel: &CancellationToken,
     ) -> (Outbox, impl Stream<Item = MigrateRequest> + use<>) {
-        Self::coded(first, pacer, cancel, Choice::default())
+        Self::with_compression(first, pacer, cancel, AdaptiveCompression::default())
     }
 
-    /// Makes an outbox whose messages stay on this node. It neither compresses them nor limits their rate.
-    pub(crate) fn here(
+    /// Creates a send queue for messages that stay on this node, as when taking a checkpoint. It neither
+    /// compresses nor rate-limits.
+    pub(crate) fn local(
         first: MigrateRequest,
         cancel: &CancellationToken,
     ) -> (Outbox, impl Stream<Item = MigrateRequest> + use<>) {
-        Self::coded(first, Pacer::of_node(None), cancel, Choice::never())
+        Self::with_compression(first, Pacer::for_node(None), cancel, AdaptiveCompression::disabled())
     }
 
-    fn coded(
+    fn with_compression(
         first: MigrateRequest,
         pacer: Pacer,
         cancel: &CancellationToken,
-        choice: Choice,
+        choice: AdaptiveCompression,
     ) -> (Outbox, impl Stream<Item = MigrateRequest> + use<>) {
         let sent = Arc::new(Counters::default());
-        let (items, stream) = encoded(first, sent.clone(), pacer.clone(), choice);
+        let (items, stream) = spawn_encoder(first, sent.clone(), pacer.clone(), choice);
         let outbox = Outbox {
             items,
-            lanes: Arc::default(),
+            memory_streams: Arc::default(),
             in_order: Arc::default(),
             sent,
             pacer,
@@ -133,61 +153,65 @@ impl Outbox {
         (outbox, stream)
     }
 
-    /// Makes the queue and the stream of messages of a further connection. It is used after [`Outbox::add_lane`].
-    pub(crate) fn lane(
+    /// Creates the queue and message stream for an additional connection that carries memory pages in
+    /// parallel. It stays unused until [`Outbox::add_memory_stream`] is called.
+    pub(crate) fn new_memory_stream(
         &self,
         first: MigrateRequest,
-    ) -> (mpsc::Sender<Item>, impl Stream<Item = MigrateRequest> + use<>) {
-        encoded(first, self.sent.clone(), self.pacer.clone(), Choice::default())
+    ) -> (mpsc::Sender<OutboxItem>, impl Stream<Item = MigrateRequest> + use<>) {
+        spawn_encoder(first, self.sent.clone(), self.pacer.clone(), AdaptiveCompression::default())
     }
 
-    /// Lets pages go over a further connection, too.
-    pub(crate) fn add_lane(&self, lane: mpsc::Sender<Item>) {
-        self.lock().push(lane);
+    /// Starts sending memory pages over an additional parallel connection.
+    pub(crate) fn add_memory_stream(&self, stream: mpsc::Sender<OutboxItem>) {
+        self.lock().push(stream);
     }
 
-    /// Lets everything go over the first connection again. The caller must have waited until the target has stored
-    /// what went over the others.
-    pub(crate) fn close_lanes(&self) {
+    /// Stops using the parallel connections, so that all data goes over the migration's main connection
+    /// again. The caller must first wait until the target node has stored everything sent on the parallel
+    /// ones.
+    pub(crate) fn close_memory_streams(&self) {
         self.lock().clear();
     }
 
-    /// Begins a round. Everything of the round before has arrived.
+    /// Starts a new pre-copy round, in which pages may use the parallel connections again. The migration's
+    /// target must have received all data of the previous round.
     pub(crate) fn begin_round(&self) {
         self.in_order.store(false, Ordering::Relaxed);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<mpsc::Sender<Item>>> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Vec<mpsc::Sender<OutboxItem>>> {
+        self.memory_streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Chooses the connection for an item. Pages go where the queue has the most room: within a round no page is sent
-    /// twice, and none is both dropped and sent, so their order doesn't matter. Everything else goes over the first
-    /// connection.
-    fn way(&self, item: &Item) -> mpsc::Sender<Item> {
+    /// Picks the connection to the migration's target that carries `item`. Memory pages go to the one whose
+    /// queue has the most free capacity. Their order doesn't matter, because within a pre-copy round no page
+    /// is sent twice, or both discarded and sent. All other items use the main connection.
+    fn queue_for(&self, item: &OutboxItem) -> mpsc::Sender<OutboxItem> {
         match item {
-            Item::Pages(_) if !self.in_order.load(Ordering::Relaxed) => {
-                let lanes = self.lock();
-                let all = std::iter::once(&self.items).chain(lanes.iter());
+            OutboxItem::Pages(_) if !self.in_order.load(Ordering::Relaxed) => {
+                let streams = self.lock();
+                let all = std::iter::once(&self.items).chain(streams.iter());
                 all.max_by_key(|way| way.capacity()).unwrap_or(&self.items).clone()
             }
-            Item::Forget { .. } => {
+            OutboxItem::Forget { .. } => {
                 self.in_order.store(true, Ordering::Relaxed);
                 self.items.clone()
             }
-            Item::Pages(_)
-            | Item::Drop { .. }
-            | Item::Carried { .. }
-            | Item::Missing { .. }
-            | Item::Chunk { .. }
-            | Item::Round { .. }
-            | Item::Freezing
-            | Item::End
-            | Item::Failure(_) => self.items.clone(),
+            OutboxItem::Pages(_)
+            | OutboxItem::Drop { .. }
+            | OutboxItem::Carried { .. }
+            | OutboxItem::Missing { .. }
+            | OutboxItem::Chunk { .. }
+            | OutboxItem::Round { .. }
+            | OutboxItem::Freezing
+            | OutboxItem::End
+            | OutboxItem::Failure(_) => self.items.clone(),
         }
     }
 
-    /// How many bytes have been handed to the connections so far, by kind.
+    /// Returns the bytes handed so far to the connections to the migration's target, by payload type (memory,
+    /// files or CRIU images).
     pub(crate) fn sent(&self) -> SentBytes {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SentBytes {
@@ -197,56 +221,60 @@ impl Outbox {
         }
     }
 
-    /// How many bytes have been encoded so far, before compression.
+    /// Returns the bytes of memory, files and CRIU images encoded for sending so far, measured before
+    /// compression.
     pub(crate) fn content(&self) -> u64 {
         self.sent.content.load(Ordering::Relaxed)
     }
 
-    /// Puts something in, and waits until there is room for it. For threads that may block.
-    pub(crate) fn put(&self, item: Item) -> Result<()> {
-        self.runtime.block_on(self.announce(item))
+    /// Queues an item for the migration's target, blocking the thread while the queue is full.
+    pub(crate) fn put(&self, item: OutboxItem) -> Result<()> {
+        self.runtime.block_on(self.put_async(item))
     }
 
-    /// Puts something in, and waits until there is room for it. For async tasks.
-    pub(crate) async fn announce(&self, item: Item) -> Result<()> {
-        let way = self.way(&item);
+    /// Queues an item for the migration's target, waiting asynchronously while the queue is full.
+    pub(crate) async fn put_async(&self, item: OutboxItem) -> Result<()> {
+        let queue = self.queue_for(&item);
         tokio::select! {
-            // After a cancelled migration nobody needs the item.
-            () = self.cancel.cancelled() => bail!("no longer wanted"),
-            sent = way.send(item) => sent.ok().context("the target closed the stream"),
+            // Cancel-safe: the item is not needed after a cancellation.
+            () = self.cancel.cancelled() => bail!("transfer canceled"),
+            sent = queue.send(item) => sent.ok().context("the target closed the stream"),
         }
     }
 
-    /// Lets everything go as fast as the link can, from now on: the task is frozen, or is to be frozen at once.
+    /// Removes the migration's bandwidth limit, because the task is frozen or must be frozen immediately, and
+    /// a limit would only add delay.
     pub(crate) fn lift_limit(&self) {
         self.pacer.lifted.store(true, Ordering::Relaxed);
     }
 
-    /// Tells the target why the transfer has failed.
+    /// Tells the migration's target why the migration failed.
     pub(crate) async fn fail(&self, reason: String) {
-        // If the target is gone, it needs no reason.
-        let _ = self.items.send(Item::Failure(reason)).await;
+        // The send fails only if the target has disconnected.
+        let _ = self.items.send(OutboxItem::Failure(reason)).await;
     }
 
-    /// Begins an archive. What is written to the result goes into it.
+    /// Starts sending an archive (a named byte stream, such as a file tree) to the migration's target, and
+    /// returns its writer.
     pub(crate) fn archive(&self, name: String) -> ArchiveWriter {
         ArchiveWriter::new(self.clone(), name)
     }
 }
 
-/// Makes a queue, and the stream of messages that comes out of it. `first` is the first message. The others are
-/// limited to the rate that `pacer` allows, and counted in `sent`.
-fn encoded(
+/// Spawns a thread that encodes queued data as migration messages. Returns its input queue and its message
+/// stream, which starts with `first`. Later messages are rate-limited by `pacer` and counted in `sent`.
+fn spawn_encoder(
     first: MigrateRequest,
     sent: Arc<Counters>,
     pacer: Pacer,
-    choice: Choice,
-) -> (mpsc::Sender<Item>, impl Stream<Item = MigrateRequest> + use<>) {
-    let (items, queue) = mpsc::channel(QUEUE_ITEMS);
-    let (messages, stream) = mpsc::channel(MESSAGES);
+    choice: AdaptiveCompression,
+) -> (mpsc::Sender<OutboxItem>, impl Stream<Item = MigrateRequest> + use<>) {
+    let (items, queue) = mpsc::channel(ENCODER_QUEUE_CAPACITY);
+    let (messages, stream) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let (memory, archives) = (choice.clone(), choice);
     let counters = sent.clone();
-    let encoder = Encoder { messages, counters, bytes: 0, memory, archives, window: Window::begin() };
+    let encoder =
+        Encoder { messages, counters, bytes: 0, memory, archives, window: BandwidthWindow::start() };
     tokio::task::spawn_blocking(move || encoder.run(queue));
     let paced = ReceiverStream::new(stream).then(move |message: MigrateRequest| {
         let wait = pacer.take(payload(&message));
@@ -266,26 +294,27 @@ impl Counters {
     fn count(&self, message: &MigrateRequest) {
         let Some((kind, bytes)) = content(message) else { return };
         let counter = match kind {
-            Kind::Memory => &self.memory,
-            Kind::Files => &self.files,
-            Kind::Checkpoint => &self.checkpoint,
+            PayloadKind::Memory => &self.memory,
+            PayloadKind::Files => &self.files,
+            PayloadKind::Checkpoint => &self.checkpoint,
         };
         counter.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
-/// Turns items into messages, on a thread of its own. The thread ends when the queue or the stream is closed.
+/// Compresses and encodes a migration's queued data into gRPC messages. Runs on a dedicated thread, which
+/// exits when its input queue or the gRPC stream is closed.
 struct Encoder {
     messages: mpsc::Sender<MigrateRequest>,
     counters: Arc<Counters>,
     bytes: u64,
-    memory: Choice,
-    archives: Choice,
-    window: Window,
+    memory: AdaptiveCompression,
+    archives: AdaptiveCompression,
+    window: BandwidthWindow,
 }
 
 impl Encoder {
-    fn run(mut self, mut queue: mpsc::Receiver<Item>) {
+    fn run(mut self, mut queue: mpsc::Receiver<OutboxItem>) {
         while let Some(item) = queue.blocking_recv() {
             let message = self.encode(item);
             if self.send(message).is_err() {
@@ -294,36 +323,36 @@ impl Encoder {
         }
     }
 
-    fn encode(&mut self, item: Item) -> MigrateRequest {
+    fn encode(&mut self, item: OutboxItem) -> MigrateRequest {
         self.counters.content.fetch_add(item.content_bytes(), Ordering::Relaxed);
         let message = match item {
-            Item::Pages(pages) => Message::Pages(coding::encode(pages, &mut self.memory)),
-            Item::Drop { process, ranges } => {
+            OutboxItem::Pages(pages) => Message::Pages(coding::encode(pages, &mut self.memory)),
+            OutboxItem::Drop { process, ranges } => {
                 Message::Drop(MigrateDrop { process, runs: coding::runs(&ranges) })
             }
-            Item::Carried { process, ranges } => {
+            OutboxItem::Carried { process, ranges } => {
                 Message::Carried(MigrateCarried { process, runs: coding::runs(&ranges) })
             }
-            Item::Missing { process, ranges } => {
+            OutboxItem::Missing { process, ranges } => {
                 Message::Missing(MigrateMissing { process, runs: coding::runs(&ranges) })
             }
-            Item::Forget { process } => Message::Forget(MigrateForget { process }),
-            Item::Chunk { archive, data, last } => {
-                let (coding, data) = coding::pack(data, &mut self.archives);
+            OutboxItem::Forget { process } => Message::Forget(MigrateForget { process }),
+            OutboxItem::Chunk { archive, data, last } => {
+                let (coding, data) = coding::maybe_compress(data, &mut self.archives);
                 Message::Chunk(MigrateChunk { archive, data, last, coding: coding.into() })
             }
-            Item::Round { number } => Message::Round(MigrateRound { number }),
-            Item::Freezing => Message::Freezing(MigrateFreezing {}),
-            Item::End => Message::End(MigrateEnd { bytes: self.bytes }),
-            Item::Failure(reason) => Message::Failure(reason),
+            OutboxItem::Round { number } => Message::Round(MigrateRound { number }),
+            OutboxItem::Freezing => Message::Freezing(MigrateFreezing {}),
+            OutboxItem::End => Message::End(MigrateEnd { bytes: self.bytes }),
+            OutboxItem::Failure(reason) => Message::Failure(reason),
         };
         let message = MigrateRequest { message: Some(message) };
         self.bytes += payload(&message);
         message
     }
 
-    /// Passes a message on to the stream. Measures how long that took, because a stream that is full waits for the
-    /// link.
+    /// Passes a message to the migration's gRPC stream. Time spent blocked on a full stream is time waiting
+    /// for the network, and feeds the bandwidth estimate.
     fn send(&mut self, message: MigrateRequest) -> Result<()> {
         let bytes = payload(&message);
         let waited = Instant::now();
@@ -331,28 +360,28 @@ impl Encoder {
         self.messages.blocking_send(message)?;
         let waited = if is_full { waited.elapsed() } else { Duration::ZERO };
         if let Some((bytes, took)) = self.window.add(bytes, waited) {
-            self.memory.sent(bytes, took);
-            self.archives.sent(bytes, took);
+            self.memory.record_sent(bytes, took);
+            self.archives.record_sent(bytes, took);
         }
         Ok(())
     }
 }
 
-/// Measures how fast the link is.
-struct Window {
+/// Measures the network bandwidth to a migration's target.
+struct BandwidthWindow {
     began: Instant,
     bytes: u64,
     waited: Duration,
 }
 
-impl Window {
-    fn begin() -> Window {
-        Window { began: Instant::now(), bytes: 0, waited: Duration::ZERO }
+impl BandwidthWindow {
+    fn start() -> BandwidthWindow {
+        BandwidthWindow { began: Instant::now(), bytes: 0, waited: Duration::ZERO }
     }
 
-    /// Adds a message. Returns how many bytes went over the link, and in what time, once there are enough of them.
-    /// Returns nothing if less than half of that time was spent on waiting for the link: then the link could have
-    /// been faster.
+    /// Adds a sent message to the current bandwidth sample. Once the sample is large enough, returns its
+    /// bytes and duration. Returns `None` if less than half of that time was spent waiting for the network,
+    /// because the network was then not the bottleneck.
     fn add(&mut self, bytes: u64, waited: Duration) -> Option<(u64, Duration)> {
         self.bytes += bytes;
         self.waited += waited;
@@ -360,32 +389,32 @@ impl Window {
             return None;
         }
         let (bytes, waited, took) = (self.bytes, self.waited, self.began.elapsed());
-        *self = Window::begin();
+        *self = BandwidthWindow::start();
         (waited > took / 2).then_some((bytes, took))
     }
 }
 
-/// What kind of content a message has.
+/// What a migration message carries: memory pages, files or CRIU images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum PayloadKind {
     Memory,
     Files,
     Checkpoint,
 }
 
-/// How many bytes of content a message has. The source and the target both count them, and compare the sums at the
-/// end.
+/// Returns a migration message's payload size in bytes. The migration's source and target both sum these and
+/// compare the totals at the end.
 pub(crate) fn payload(message: &MigrateRequest) -> u64 {
     content(message).map_or(0, |(_, bytes)| bytes)
 }
 
-fn content(message: &MigrateRequest) -> Option<(Kind, u64)> {
+fn content(message: &MigrateRequest) -> Option<(PayloadKind, u64)> {
     match message.message.as_ref()? {
-        Message::Pages(pages) => Some((Kind::Memory, pages.data.len() as u64)),
+        Message::Pages(pages) => Some((PayloadKind::Memory, pages.data.len() as u64)),
         Message::Chunk(chunk) => {
             let is_checkpoint =
                 chunk.archive.parse().is_ok_and(|archive: Archive| *archive.split().1 == Archive::Checkpoint);
-            let kind = if is_checkpoint { Kind::Checkpoint } else { Kind::Files };
+            let kind = if is_checkpoint { PayloadKind::Checkpoint } else { PayloadKind::Files };
             Some((kind, chunk.data.len() as u64))
         }
         Message::Start(_)
@@ -400,36 +429,40 @@ fn content(message: &MigrateRequest) -> Option<(Kind, u64)> {
     }
 }
 
-/// Limits the rate of one stream: by a limit of its own, and by one that all streams of this node share.
+/// Bandwidth limiter for one migration stream. Applies a per-stream limit and a limit shared by all of the
+/// node's outgoing migrations.
 #[derive(Debug, Clone)]
 pub(crate) struct Pacer {
-    own: Arc<Mutex<Pace>>,
-    node: Arc<Mutex<Pace>>,
+    own: Arc<Mutex<RateLimiter>>,
+    node: Arc<Mutex<RateLimiter>>,
     lifted: Arc<AtomicBool>,
     epoch: Instant,
 }
 
 impl Pacer {
-    /// The limit of the whole node, in bytes per second.
-    pub(crate) fn of_node(limit: Option<u64>) -> Pacer {
-        let pace = |limit| Arc::new(Mutex::new(Pace::new(limit)));
+    /// Creates the bandwidth limiter that all of the node's outgoing migrations share, with a limit in bytes
+    /// per second.
+    pub(crate) fn for_node(limit: Option<u64>) -> Pacer {
+        let pace = |limit| Arc::new(Mutex::new(RateLimiter::new(limit)));
         Pacer { own: pace(None), node: pace(limit), lifted: Arc::default(), epoch: Instant::now() }
     }
 
-    /// A pacer for one stream: the node's limit and one of its own, in bytes per second.
+    /// Derives a bandwidth limiter for one migration stream, which shares the node's limit and adds its own,
+    /// in bytes per second.
     pub(crate) fn limited(&self, limit: Option<u64>) -> Pacer {
-        let own = Arc::new(Mutex::new(Pace::new(limit)));
+        let own = Arc::new(Mutex::new(RateLimiter::new(limit)));
         Pacer { own, lifted: Arc::default(), ..self.clone() }
     }
 
-    /// Takes leave to send so many bytes. Returns how long to wait before that.
+    /// Reserves bandwidth for `bytes`. Returns how long to wait before sending them.
     pub(crate) fn take(&self, bytes: u64) -> Duration {
         if self.lifted.load(Ordering::Relaxed) {
             return Duration::ZERO;
         }
         let now_us = u64::try_from(self.epoch.elapsed().as_micros()).unwrap_or(u64::MAX);
-        let take =
-            |pace: &Mutex<Pace>| pace.lock().unwrap_or_else(PoisonError::into_inner).take(bytes, now_us);
+        let take = |pace: &Mutex<RateLimiter>| {
+            pace.lock().unwrap_or_else(PoisonError::into_inner).take(bytes, now_us)
+        };
         Duration::from_micros(take(&self.own).max(take(&self.node)))
     }
 }
@@ -437,13 +470,13 @@ impl Pacer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transfer::{CHUNK_BYTES, Part, Reader};
+    use crate::transfer::{ArchivePart, ArchiveReader, CHUNK_BYTES};
     use std::io::{Read, Write};
 
     #[tokio::test]
-    async fn archives_are_cut_into_chunks_and_counted() {
+    async fn archives_are_chunked_and_counted() {
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
-        let (outbox, stream) = Outbox::new(first.clone(), Pacer::of_node(None), &CancellationToken::new());
+        let (outbox, stream) = Outbox::new(first.clone(), Pacer::for_node(None), &CancellationToken::new());
         let counted = outbox.clone();
         let producer = tokio::task::spawn_blocking(move || {
             for (name, count) in [("a", CHUNK_BYTES + 5), ("b", 3), ("c", 0)] {
@@ -451,11 +484,11 @@ mod tests {
                 archive.write_all(&vec![7; count]).unwrap();
                 archive.finish().unwrap();
             }
-            outbox.put(Item::End).unwrap();
+            outbox.put(OutboxItem::End).unwrap();
         });
         let messages: Vec<_> = stream.take(6).collect().await;
         producer.await.unwrap();
-        let says: Vec<_> = messages[1..5]
+        let chunks: Vec<_> = messages[1..5]
             .iter()
             .map(|request| match &request.message {
                 Some(Message::Chunk(chunk)) => (chunk.archive.as_str(), chunk.data.len(), chunk.last),
@@ -463,73 +496,76 @@ mod tests {
             })
             .collect();
         assert_eq!(messages[0], first);
-        assert_eq!(says, [("a", CHUNK_BYTES, false), ("a", 5, true), ("b", 3, true), ("c", 0, true)]);
+        assert_eq!(chunks, [("a", CHUNK_BYTES, false), ("a", 5, true), ("b", 3, true), ("c", 0, true)]);
         let end = Some(Message::End(MigrateEnd { bytes: CHUNK_BYTES as u64 + 8 }));
         assert_eq!(messages[5].message, end);
         assert_eq!(counted.sent().total(), CHUNK_BYTES as u64 + 8);
     }
 
-    /// What the source compresses, the target's reader gets whole.
+    /// The target's reader recovers the data that the source compressed.
     #[tokio::test]
-    async fn over_a_slow_link_archives_are_compressed() {
-        let (messages, mut stream) = mpsc::channel(MESSAGES);
-        let slow = Choice::of_link(Some(1000));
+    async fn slow_link_compresses_archives() {
+        let (messages, mut stream) = mpsc::channel(STREAM_QUEUE_CAPACITY);
+        let slow = AdaptiveCompression::with_link_rate(Some(1000));
         let (memory, archives) = (slow.clone(), slow);
         let counters = Arc::new(Counters::default());
-        let mut encoder = Encoder { messages, counters, bytes: 0, memory, archives, window: Window::begin() };
+        let mut encoder =
+            Encoder { messages, counters, bytes: 0, memory, archives, window: BandwidthWindow::start() };
         let files: Bytes = b"something that is written often ".repeat(CHUNK_BYTES / 32).into();
-        let item = Item::Chunk { archive: "files".into(), data: files.clone(), last: true };
+        let item = OutboxItem::Chunk { archive: "files".into(), data: files.clone(), last: true };
         let message = encoder.encode(item);
         assert!(encoder.bytes == payload(&message) && encoder.bytes < CHUNK_BYTES as u64 / 10);
         assert_eq!(encoder.counters.content.load(Ordering::Relaxed), files.len() as u64);
         encoder.messages.send(message).await.unwrap();
-        let Some(Message::Chunk(chunk)) = stream.recv().await.unwrap().message else { panic!("a chunk") };
+        let Some(Message::Chunk(chunk)) = stream.recv().await.unwrap().message else {
+            panic!("expected a chunk")
+        };
         let (to, from) = mpsc::channel(2);
-        to.send(Part::Data { coding: chunk.coding, data: chunk.data }).await.ok().unwrap();
-        to.send(Part::Done).await.ok().unwrap();
+        to.send(ArchivePart::Data { coding: chunk.coding, data: chunk.data }).await.ok().unwrap();
+        to.send(ArchivePart::Done).await.ok().unwrap();
         let read = move || {
             let mut read = Vec::new();
-            Reader::new(from).read_to_end(&mut read).map(|_| read)
+            ArchiveReader::new(from).read_to_end(&mut read).map(|_| read)
         };
         assert!(tokio::task::spawn_blocking(read).await.unwrap().unwrap() == files);
     }
 
-    fn pages(process: u32) -> Item {
-        Item::Pages(Pages { process, ranges: Ranges::new(), data: Bytes::new() })
+    fn pages(process: u32) -> OutboxItem {
+        OutboxItem::Pages(Pages { process, ranges: Ranges::new(), data: Bytes::new() })
     }
 
     #[tokio::test]
-    async fn memory_takes_any_way_unless_a_process_has_become_another() {
+    async fn pages_use_any_stream_except_after_forget() {
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
-        let (outbox, _main) = Outbox::new(first.clone(), Pacer::of_node(None), &CancellationToken::new());
-        let (lane, _messages) = mpsc::channel(QUEUE_ITEMS + 1);
-        outbox.add_lane(lane.clone());
-        let takes_lane = |item: &Item| outbox.way(item).same_channel(&lane);
-        assert!(takes_lane(&pages(1)), "it has the most room");
-        assert!(!takes_lane(&Item::Drop { process: 1, ranges: Ranges::new() }));
-        assert!(!takes_lane(&Item::Forget { process: 1 }));
-        assert!(!takes_lane(&pages(1)), "it must come after the word about its process");
+        let (outbox, _main) = Outbox::new(first.clone(), Pacer::for_node(None), &CancellationToken::new());
+        let (parallel, _messages) = mpsc::channel(ENCODER_QUEUE_CAPACITY + 1);
+        outbox.add_memory_stream(parallel.clone());
+        let uses_parallel = |item: &OutboxItem| outbox.queue_for(item).same_channel(&parallel);
+        assert!(uses_parallel(&pages(1)), "pages should use the queue with the most capacity");
+        assert!(!uses_parallel(&OutboxItem::Drop { process: 1, ranges: Ranges::new() }));
+        assert!(!uses_parallel(&OutboxItem::Forget { process: 1 }));
+        assert!(!uses_parallel(&pages(1)), "pages must stay ordered after the process's Forget message");
         outbox.begin_round();
-        assert!(takes_lane(&pages(1)));
-        outbox.close_lanes();
-        assert!(!takes_lane(&pages(1)));
+        assert!(uses_parallel(&pages(1)));
+        outbox.close_memory_streams();
+        assert!(!uses_parallel(&pages(1)));
     }
 
     #[test]
-    fn the_tighter_of_two_limits_holds() {
-        let node = Pacer::of_node(Some(1_000_000));
+    fn stricter_limit_applies() {
+        let node = Pacer::for_node(Some(1_000_000));
         let free = node.limited(None);
         assert_eq!(free.take(1_000_000), Duration::ZERO);
         assert!(
             node.limited(Some(1_000_000_000)).take(1) > Duration::from_millis(900),
             "the node's limit is shared"
         );
-        assert!(Pacer::of_node(None).limited(Some(1000)).take(1) == Duration::ZERO);
+        assert!(Pacer::for_node(None).limited(Some(1000)).take(1) == Duration::ZERO);
     }
 
     #[tokio::test]
-    async fn a_lifted_limit_binds_this_stream_no_more_and_others_still() {
-        let node = Pacer::of_node(Some(1_000_000));
+    async fn lifting_limit_affects_only_own_stream() {
+        let node = Pacer::for_node(Some(1_000_000));
         let (pacer, other) = (node.limited(Some(1000)), node.limited(None));
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
         let (outbox, _messages) = Outbox::new(first, pacer.clone(), &CancellationToken::new());

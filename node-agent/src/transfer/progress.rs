@@ -1,58 +1,65 @@
-//! How far moves have come. The leader shows it to users.
+//! Progress of running migrations, which the leader shows to users.
 
 use super::Outbox;
 use dray_model::ids::MigrationId;
-use dray_model::migration::Progress;
+use dray_model::migration::TransferStatus;
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
-/// The moves from and to this node that are under way. Cheap to clone.
+/// Progress of all migrations to and from this node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Transfers(watch::Sender<BTreeMap<MigrationId, Watched>>);
+pub(crate) struct Transfers(watch::Sender<BTreeMap<MigrationId, LiveProgress>>);
 
 impl Transfers {
-    /// Says how a move goes. This replaces what was said of it before.
-    pub(crate) fn show(&self, migration: MigrationId, watched: Watched) {
-        self.0.send_modify(|all| drop(all.insert(migration, watched)));
+    /// Publishes a migration's progress, replacing the previous value.
+    pub(crate) fn publish(&self, migration: MigrationId, progress: LiveProgress) {
+        self.0.send_modify(|all| drop(all.insert(migration, progress)));
     }
 
-    /// Removes a move that is over.
-    pub(crate) fn forget(&self, migration: MigrationId) {
+    /// Removes a finished migration.
+    pub(crate) fn remove(&self, migration: MigrationId) {
         self.0.send_modify(|all| drop(all.remove(&migration)));
     }
 
-    /// A receiver that wakes when a move changes, begins or ends.
-    pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<MigrationId, Watched>> {
+    /// Subscribes to migrations starting, progressing and ending.
+    pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<MigrationId, LiveProgress>> {
         self.0.subscribe()
     }
 }
 
-/// The progress of one move, which can be asked for at any moment.
+/// The progress of one migration, which can be sampled at any time.
 #[derive(Debug, Clone)]
-pub(crate) struct Watched {
-    /// The progress when the last round was decided on.
-    decided: Progress,
-    /// The outbox that counts what has been sent since. There is none when this node fetches memory after a
-    /// post-copy.
+pub(crate) struct LiveProgress {
+    /// The migration's progress as last computed between pre-copy rounds.
+    baseline: TransferStatus,
+    /// The migration's send queue, whose counters give the bytes sent since `baseline`. `None` when this node
+    /// is a target that fetches memory by post-copy.
     outbox: Option<Outbox>,
 }
 
-impl Watched {
-    /// A move that this node sends through an outbox.
-    pub(crate) fn sending(decided: Progress, outbox: &Outbox) -> Watched {
-        Watched { decided, outbox: Some(outbox.clone()) }
+impl LiveProgress {
+    /// Creates the progress record of an outgoing migration.
+    pub(crate) fn sending(baseline: TransferStatus, outbox: &Outbox) -> LiveProgress {
+        LiveProgress { baseline, outbox: Some(outbox.clone()) }
     }
 
-    /// Memory that this node fetches after a post-copy.
-    pub(crate) fn fetching(remaining_bytes: u64) -> Watched {
-        Watched { decided: Progress { remaining_bytes, ..Progress::default() }, outbox: None }
+    /// Creates the progress record of a migration whose target is fetching the remaining memory by post-copy.
+    pub(crate) fn fetching(remaining_bytes: u64) -> LiveProgress {
+        LiveProgress {
+            baseline: TransferStatus { remaining_bytes, ..TransferStatus::default() },
+            outbox: None,
+        }
     }
 
-    /// The progress now.
-    pub(crate) fn now(&self) -> Progress {
-        let Some(outbox) = &self.outbox else { return self.decided };
+    /// Returns the migration's current progress.
+    pub(crate) fn current(&self) -> TransferStatus {
+        let Some(outbox) = &self.outbox else { return self.baseline };
         let sent = outbox.sent();
-        let since = sent.total().saturating_sub(self.decided.sent.total());
-        Progress { sent, remaining_bytes: self.decided.remaining_bytes.saturating_sub(since), ..self.decided }
+        let since = sent.total().saturating_sub(self.baseline.sent.total());
+        TransferStatus {
+            sent,
+            remaining_bytes: self.baseline.remaining_bytes.saturating_sub(since),
+            ..self.baseline
+        }
     }
 }

@@ -1,25 +1,26 @@
-//! Sends snapshots of this node's consistency groups to the nodes that keep their replicas, and reports why that fails.
+//! Sends snapshots of this node's volumes to the nodes that store their replicas, and reports failures. All
+//! volumes of a task (a consistency group) are snapshotted together.
 //!
 //! ```text
-//! connect -> what the replica has -> snapshot -> committed -> pause -> snapshot -> ...
+//! connect -> replica's checksums -> snapshot -> committed -> wait -> snapshot -> ...
 //! ```
 //!
-//! When the task stops, the order changes, and a new connection sends one last snapshot.
+//! When the task stops, its replication assignment changes, and a new connection sends one final snapshot.
 
 use super::chunks::chunk_writer;
 use super::snapshot::Snapshotter;
-use super::{Volumes, is_moving, snapshot_input};
+use super::{VolumeService, is_volume_in_transfer, snapshot_input};
 use crate::instance::volume_home;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, bail};
-use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeDuty};
+use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
 use dray_model::{NodeName, VolumeDir};
-use dray_proto::connect::Whom;
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::Peer;
-use dray_proto::v1::copy_volume_request::Message;
-use dray_proto::v1::copy_volume_response::Message as Answer;
 use dray_proto::v1::peer_client::PeerClient;
-use dray_proto::v1::{CopyVolumeRequest, CopyVolumeResponse, ReplicaGroup, ReplicaMember};
+use dray_proto::v1::replicate_volume_request::Message;
+use dray_proto::v1::replicate_volume_response::Message as ResponseMessage;
+use dray_proto::v1::{ReplicaGroup, ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,40 +33,43 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
-/// The pause after a failure, times the number of failures in a row, up to [`RETRY_STEPS_MAX`].
+/// Linear backoff step: the retry delay is this times the number of consecutive failures, up to
+/// [`RETRY_STEPS_MAX`] steps.
 const RETRY_STEP: Duration = Duration::from_secs(1);
 const RETRY_STEPS_MAX: u32 = 5;
-/// How many attempts in a row must fail before users are told. The other node may not have heard of its replica yet.
+/// Number of consecutive volume replication failures before the error is reported to users. The first ones
+/// may only mean that the scheduler hasn't yet told the other node to store the replica.
 const FAILURES_TO_REPORT: u32 = 3;
-/// How often a volume is looked at while nothing is sent: whether it is wanted, and still there.
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+/// How often to check, while waiting for the next volume snapshot, that replication is still assigned and the
+/// volume is still available.
+const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The replica of a group that is kept up to date.
+/// Where and how often to replicate one consistency group (all volumes of a task).
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Order {
+struct ReplicationSpec {
     node: NodeName,
     to: SocketAddr,
-    every: Duration,
-    /// Whether no task can write, so that one snapshot is enough.
+    interval: Duration,
+    /// Whether no task can write to the volumes, so that one snapshot is enough.
     idle: bool,
-    members: Vec<OrderMember>,
+    members: Vec<ReplicatedVolume>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct OrderMember {
+struct ReplicatedVolume {
     dir: VolumeDir,
     replica: VolumeDir,
     generation: u64,
 }
 
-/// Keeps all second copies up to date that the assignment names.
-pub(super) async fn keep(volumes: &Volumes) {
+/// Keeps the remote replicas of this node's volumes up to date, as assigned.
+pub(super) async fn run(volumes: &VolumeService) {
     let mut assignment = volumes.node.watch_assignment();
-    let mut sending: BTreeMap<VolumeDir, (Order, CancellationToken)> = BTreeMap::new();
+    let mut sending: BTreeMap<VolumeDir, (ReplicationSpec, CancellationToken)> = BTreeMap::new();
     let mut tasks = JoinSet::new();
     loop {
         let assigned = assignment.borrow_and_update().clone();
-        let wanted = orders(&assigned);
+        let wanted = replication_specs(&assigned);
         sending.retain(|group, (order, cancel)| {
             let stays = wanted.get(group) == Some(order);
             if !stays {
@@ -76,9 +80,9 @@ pub(super) async fn keep(volumes: &Volumes) {
         let is_sent = |dir: &VolumeDir| {
             sending.values().flat_map(|(order, _)| &order.members).any(|one| one.replica == *dir)
         };
-        volumes.copied.send_modify(|outcomes| {
+        volumes.replicated.send_modify(|outcomes| {
             outcomes.retain(|dir, _| {
-                is_sent(dir) || matches!(assigned.volumes.get(dir), Some(VolumeDuty::Keep { .. }))
+                is_sent(dir) || matches!(assigned.volumes.get(dir), Some(VolumeAction::Keep { .. }))
             });
         });
         for (group, order) in wanted {
@@ -88,7 +92,7 @@ pub(super) async fn keep(volumes: &Volumes) {
                 tasks.spawn(
                     Replicator {
                         volumes: volumes.clone(),
-                        order: order.clone(),
+                        spec: order.clone(),
                         cancel: cancel.clone(),
                         failures,
                     }
@@ -98,33 +102,40 @@ pub(super) async fn keep(volumes: &Volumes) {
             });
         }
         tokio::select! {
-            // A task that has ended was cancelled before.
+            // A replicator exits only after it was canceled, so there is nothing to handle.
             changed = assignment.changed() => if changed.is_err() { return },
             Some(_) = tasks.join_next() => {}
         }
     }
 }
 
-/// The orders of an assignment, by group.
-fn orders(assignment: &Assignment) -> BTreeMap<VolumeDir, Order> {
+/// Collects the volume replications that the scheduler has assigned to this node, by consistency group (all
+/// volumes of a task).
+fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, ReplicationSpec> {
     let mut orders = BTreeMap::new();
-    for (dir, duty) in &assignment.volumes {
-        let VolumeDuty::Send { node, to, copy, every_ms, group, generation, idle } = duty else { continue };
-        let every = Duration::from_millis(*every_ms);
-        let order = Order { node: node.clone(), to: *to, every, idle: *idle, members: Vec::new() };
-        let member = OrderMember { dir: dir.clone(), replica: copy.clone(), generation: *generation };
+    for (dir, volume_assignment) in &assignment.volumes {
+        let VolumeAction::Send { node, to, replica_dir, interval_ms, group, generation, idle } =
+            volume_assignment
+        else {
+            continue;
+        };
+        let interval = Duration::from_millis(*interval_ms);
+        let order =
+            ReplicationSpec { node: node.clone(), to: *to, interval, idle: *idle, members: Vec::new() };
+        let member =
+            ReplicatedVolume { dir: dir.clone(), replica: replica_dir.clone(), generation: *generation };
         orders.entry(group.clone()).or_insert(order).members.push(member);
     }
     orders
 }
 
-/// Carries out one order until it is cancelled.
+/// Replicates one consistency group (all volumes of a task) to another node until canceled.
 #[derive(Clone)]
 struct Replicator {
-    volumes: Volumes,
-    order: Order,
+    volumes: VolumeService,
+    spec: ReplicationSpec,
     cancel: CancellationToken,
-    /// How many attempts have failed since the last snapshot was committed.
+    /// Number of failed replication attempts since the other node last committed a volume snapshot.
     failures: Arc<AtomicU32>,
 }
 
@@ -134,122 +145,127 @@ impl Replicator {
             let pause = match self.connect().await {
                 Ok(pause) => pause,
                 Err(_) if self.cancel.is_cancelled() => return,
-                Err(error) => RETRY_STEP * self.note_failure(&error).min(RETRY_STEPS_MAX),
+                Err(error) => RETRY_STEP * self.record_failure(&error).min(RETRY_STEPS_MAX),
             };
             self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
         }
     }
 
-    /// Returns the number of failures in a row.
-    fn note_failure(&self, error: &anyhow::Error) -> u32 {
+    /// Records a failed volume replication attempt and returns the number of consecutive failures.
+    fn record_failure(&self, error: &anyhow::Error) -> u32 {
         let failures = self.failures.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         let (volume, reason) =
-            (&self.order.members[0].dir, format!("failed to replicate to {}: {error:#}", self.order.node));
+            (&self.spec.members[0].dir, format!("failed to replicate to {}: {error:#}", self.spec.node));
         match failures {
             FAILURES_TO_REPORT => tracing::warn!(%volume, "{reason}"),
             _ => tracing::debug!(%volume, "{reason}"),
         }
         if failures >= FAILURES_TO_REPORT {
-            let failed = |one: &OrderMember| {
+            let failed = |one: &ReplicatedVolume| {
                 (one.replica.clone(), ReplicationOutcome::Failed { reason: reason.clone() })
             };
             self.volumes
-                .copied
-                .send_modify(|outcomes| outcomes.extend(self.order.members.iter().map(failed)));
+                .replicated
+                .send_modify(|outcomes| outcomes.extend(self.spec.members.iter().map(failed)));
         }
         failures
     }
 
-    fn note_success(&self) {
+    fn record_success(&self) {
         if self.failures.swap(0, Ordering::Relaxed) >= FAILURES_TO_REPORT {
-            let is_mine = |dir: &VolumeDir| self.order.members.iter().any(|one| one.replica == *dir);
-            self.volumes.copied.send_modify(|outcomes| outcomes.retain(|dir, _| !is_mine(dir)));
+            let is_mine = |dir: &VolumeDir| self.spec.members.iter().any(|one| one.replica == *dir);
+            self.volumes.replicated.send_modify(|outcomes| outcomes.retain(|dir, _| !is_mine(dir)));
         }
     }
 
-    /// Whether the task is between two states in which a snapshot can be taken: it is starting, stopping or migrating.
+    /// Returns whether a volume snapshot has to wait because the volume's task is starting, stopping,
+    /// migrating or being checkpointed.
     fn must_wait(&self, machine: &Machine) -> bool {
-        let is_mounted = self.order.members.iter().any(|one| volume_home(machine, &one.dir).is_mounted());
-        !self.order.idle && (!is_mounted || is_moving(&self.volumes, &self.order.members[0].dir))
+        let is_mounted = self.spec.members.iter().any(|one| volume_home(machine, &one.dir).is_mounted());
+        !self.spec.idle && (!is_mounted || is_volume_in_transfer(&self.volumes, &self.spec.members[0].dir))
     }
 
-    /// Sends snapshots over one connection, as long as it lasts. Returns the pause before the next connection.
+    /// Connects to the volume replica's node and sends it volume snapshots for as long as possible. Returns
+    /// the delay before the next connection.
     async fn connect(&self) -> Result<Duration> {
-        let (machine, order, this) = (&self.volumes.machine, &self.order, self.clone());
+        let (machine, order, this) = (&self.volumes.machine, &self.spec, self.clone());
         if machine.blocking(move |machine| Ok(this.must_wait(machine))).await? {
-            return Ok(LOOK_PAUSE);
+            return Ok(VOLUME_POLL_INTERVAL);
         }
-        let whom = Whom::Exactly(Peer::Node(order.node.clone()));
-        let mut peer = PeerClient::new(machine.credentials.channel_to(&order.to.to_string(), whom)?);
-        let member = |one: &OrderMember| ReplicaMember {
+        let expected_peer = ExpectedPeer::Exactly(Peer::Node(order.node.clone()));
+        let mut peer = PeerClient::new(machine.credentials.channel_to(&order.to.to_string(), expected_peer)?);
+        let member = |one: &ReplicatedVolume| ReplicaMember {
             dir: one.replica.to_string(),
             idle_generation: order.idle.then_some(one.generation),
         };
         let (to, messages) = mpsc::channel(4);
         let group = ReplicaGroup { members: order.members.iter().map(member).collect() };
-        to.send(request(Message::Group(group))).await.context("begin")?;
-        let answers = peer.copy_volume(ReceiverStream::new(messages)).await;
+        to.send(request(Message::Group(group))).await.context("failed to start the replication stream")?;
+        let answers = peer.replicate_volume(ReceiverStream::new(messages)).await;
         let mut answers = answers.map_err(|status| anyhow!("{}", status.message()))?.into_inner();
         let this = self.clone();
         machine.blocking(move |machine| this.send_all(machine, &to, &mut answers)).await?;
-        Ok(if order.idle { order.every } else { RETRY_STEP })
+        Ok(if order.idle { order.interval } else { RETRY_STEP })
     }
 
-    /// Works on a thread of its own.
+    /// Sends a volume snapshot at each replication interval over an open gRPC stream. Blocks, so it must run
+    /// on a worker thread.
     fn send_all(
         &self,
         machine: &Machine,
-        to: &mpsc::Sender<CopyVolumeRequest>,
-        answers: &mut Streaming<CopyVolumeResponse>,
+        to: &mpsc::Sender<ReplicateVolumeRequest>,
+        responses: &mut Streaming<ReplicateVolumeResponse>,
     ) -> Result<()> {
-        let input = |member: &OrderMember| {
-            let Answer::Sums(replica) = self.hear(answers)? else {
-                bail!("the replica's node didn't say what it has")
+        let input = |member: &ReplicatedVolume| {
+            let ResponseMessage::Sums(replica) = self.next_response(responses)? else {
+                bail!("the replica's node did not send its checksums")
             };
             snapshot_input(&self.volumes, &member.dir, replica.sums)
         };
-        let inputs = self.order.members.iter().map(input).collect::<Result<_>>()?;
-        let mut snapshotter = Snapshotter::open(inputs, &machine.bounds.reserve)?
-            .lifting_io_limits(machine, self.order.members.first().map(|member| &member.dir));
+        let inputs = self.spec.members.iter().map(input).collect::<Result<_>>()?;
+        let mut snapshotter = Snapshotter::open(inputs, &machine.limits.reserve)?
+            .lifting_io_limits(machine, self.spec.members.first().map(|member| &member.dir));
         let mut out = chunk_writer(to.clone(), |chunk| request(Message::Chunk(chunk)));
         loop {
-            let began = Instant::now();
+            let started = Instant::now();
             let sent = snapshotter.send(&mut out, &|| !self.cancel.is_cancelled());
-            // If the other node has closed the stream, its answer says why.
+            // If the other node closed the stream, its response has the reason.
             if sent.is_ok() || to.is_closed() {
-                let Answer::Stored(_) = self.hear(answers)? else {
-                    bail!("the replica's node answers out of turn")
+                let ResponseMessage::Stored(_) = self.next_response(responses)? else {
+                    bail!("unexpected response from the replica's node")
                 };
             }
             sent?;
-            self.note_success();
-            if self.order.idle || !self.wait_for_next(machine, began) || !snapshotter.is_incremental() {
+            self.record_success();
+            if self.spec.idle || !self.wait_for_next(machine, started) || !snapshotter.is_incremental() {
                 return Ok(());
             }
         }
     }
 
-    /// Waits until the next snapshot is due. Returns false if this connection can't send it.
-    fn wait_for_next(&self, machine: &Machine, began: Instant) -> bool {
+    /// Waits until the next volume snapshot is due. Returns `false` if replication is canceled meanwhile, or
+    /// has to pause and reconnect later.
+    fn wait_for_next(&self, machine: &Machine, started: Instant) -> bool {
         loop {
             if self.cancel.is_cancelled() || self.must_wait(machine) {
                 return false;
             }
-            if began.elapsed() >= self.order.every {
+            if started.elapsed() >= self.spec.interval {
                 return true;
             }
-            std::thread::sleep(LOOK_PAUSE);
+            std::thread::sleep(VOLUME_POLL_INTERVAL);
         }
     }
 
-    fn hear(&self, answers: &mut Streaming<CopyVolumeResponse>) -> Result<Answer> {
-        // After a cancellation nobody asks for another answer.
-        let answer = Handle::current().block_on(self.cancel.run_until_cancelled(answers.message()));
-        let answer = answer.context("no longer wanted")?.map_err(|status| anyhow!("{}", status.message()))?;
-        answer.and_then(|answer| answer.message).context("the connection is closed")
+    fn next_response(&self, responses: &mut Streaming<ReplicateVolumeResponse>) -> Result<ResponseMessage> {
+        // Cancel-safe: no further response is read after a cancellation.
+        let answer = Handle::current().block_on(self.cancel.run_until_cancelled(responses.message()));
+        let answer =
+            answer.context("replication canceled")?.map_err(|status| anyhow!("{}", status.message()))?;
+        answer.and_then(|answer| answer.message).context("connection closed by the volume replica's node")
     }
 }
 
-fn request(message: Message) -> CopyVolumeRequest {
-    CopyVolumeRequest { message: Some(message) }
+fn request(message: Message) -> ReplicateVolumeRequest {
+    ReplicateVolumeRequest { message: Some(message) }
 }

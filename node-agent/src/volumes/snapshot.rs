@@ -1,23 +1,24 @@
-//! Snapshots of a consistency group: all of its volumes as they are at one moment, while the task runs. Replicas, exports and backups
-//! are made of them.
+//! Point-in-time snapshots of all volumes of a task (a consistency group), taken while the task runs. Volume
+//! replicas, exports and backups are built from them.
 //!
 //! ```text
-//! pre-copy rounds, each at most half of the one before -> freeze all -> spool the rest -> thaw all -> send the spool
+//! pre-copy rounds (each at most half the last) -> freeze all -> spool the rest -> thaw all -> send the spool
 //! ```
 //!
-//! The task can't write while its volumes are frozen, so nothing waits for the reader then: the rest goes to a spool, which moves from
-//! memory to a temporary file when it becomes large. However slow the reader is, a snapshot takes at most [`SPOOL_MEMORY_BYTES`] of
-//! memory for that, and is at most about four times as long as the volumes.
+//! The task can't write while its volumes are frozen, so the freeze never waits for the reader: the remaining
+//! blocks go to a spool, which spills from memory to a temporary file when it grows large. However slow the
+//! reader is, the spool uses at most [`SPOOL_MEMORY_BYTES`] of memory, and a snapshot is at most about four
+//! times the size of the volumes.
 //!
-//! The format (little-endian): any number of rounds (`container_volume`), each after its volume's index as 4 bytes; then
-//! [`END`], and the snapshot's time in Unix milliseconds as 8 bytes.
+//! Format (little-endian): any number of rounds (see `container_volume`), each preceded by its volume's index
+//! (4 bytes); then [`END_MARKER`] and the snapshot time in Unix milliseconds (8 bytes).
 
-use crate::clock::unix_ms;
-use crate::instance::{Home, UnlimitedIo, volume_home};
+use crate::instance::{LocalVolume, UnlimitedIo, volume_home};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
-use container_image::Reserve;
-use container_volume::{self as volume, Frozen, Source};
+use container_image::DiskReserve;
+use container_volume::{self as volume, BlockSender, VolumeFreezeGuard};
+use dray_linux::clock::unix_ms;
 use dray_model::VolumeDir;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::CommandExt;
@@ -26,40 +27,46 @@ use std::process::{Child, Command, Stdio};
 use std::time::SystemTime;
 use tempfile::SpooledTempFile;
 
-/// Pre-copy ends when no more than this is left.
-const REST_BYTES: u64 = 16 << 20;
-/// How much of the rest is kept in memory.
+/// A volume snapshot stops copying blocks in advance, and freezes the volumes, when at most this many dirty
+/// bytes remain.
+const PRECOPY_THRESHOLD_BYTES: u64 = 16 << 20;
+/// Maximum bytes of frozen volumes' blocks to buffer in memory. Beyond that, the buffer spills to a temporary
+/// file.
 const SPOOL_MEMORY_BYTES: usize = 32 << 20;
-/// Stands in place of an index after the last round.
-const END: u32 = u32::MAX;
+/// Ends a volume snapshot stream. It is written after the last round of blocks, where the next volume index
+/// would be.
+const END_MARKER: u32 = u32::MAX;
 
-/// Takes snapshots of some volumes. Each snapshot after the first has only what has changed.
+/// Takes snapshots of a group of volumes. Every snapshot after the first is incremental.
 pub(super) struct Snapshotter {
     members: Vec<Member>,
-    /// The disk for a large spool.
-    disk: Reserve,
-    /// One of the volumes, whose task's I/O limits are lifted while the volumes are frozen.
-    limited: Option<(Machine, Home)>,
+    /// The disk that the frozen volumes' buffered blocks spill to if they outgrow the memory buffer.
+    disk: DiskReserve,
+    /// Any one of the snapshotted volumes. It identifies the task whose I/O limits are lifted while the
+    /// volumes are frozen.
+    limited: Option<(Machine, LocalVolume)>,
 }
 
-/// One volume of a group, and what the receiver already has of it.
+/// One volume to snapshot, and the checksums of what the receiver already has.
 pub(super) struct SnapshotInput {
     pub(super) image: PathBuf,
-    /// Where the volume is mounted while a task uses it.
+    /// The volume's mount point while a task uses it.
     pub(super) files: PathBuf,
-    /// From `SecondCopy::begin`; empty for a full snapshot.
+    /// Checksums of the data that the receiver already has, from `LocalReplica::start_resync`. Empty to send
+    /// the whole volume.
     pub(super) sums: Vec<u64>,
     /// Tracks the volume's writes. `None` if the volume isn't mounted.
-    pub(super) source: Option<Box<Source>>,
+    pub(super) source: Option<Box<BlockSender>>,
 }
 
 enum Member {
     Mounted {
-        source: Box<Source>,
+        source: Box<BlockSender>,
         input: SnapshotInput,
         size_bytes: u64,
     },
-    /// Nothing tracks its writes, so it must stay untouched, and is good for one snapshot only.
+    /// An unmounted volume. Its writes are not tracked, so it must stay unmodified and supports only one
+    /// snapshot.
     AtRest {
         input: SnapshotInput,
         modified: SystemTime,
@@ -67,17 +74,19 @@ enum Member {
 }
 
 impl Snapshotter {
-    pub(super) fn open(inputs: Vec<SnapshotInput>, disk: &Reserve) -> Result<Snapshotter> {
+    pub(super) fn open(inputs: Vec<SnapshotInput>, disk: &DiskReserve) -> Result<Snapshotter> {
         let members = inputs.into_iter().map(Member::open).collect::<Result<_>>()?;
         Ok(Snapshotter { members, disk: disk.clone(), limited: None })
     }
 
-    /// Lifts the I/O limits of this volume's task for each freeze. Otherwise all writers would wait for a flush at the limited rate.
+    /// Lifts the I/O limits of the volume's task whenever a snapshot freezes its filesystems. Otherwise all
+    /// writers would wait for a rate-limited flush.
     pub(super) fn lifting_io_limits(self, machine: &Machine, volume: Option<&VolumeDir>) -> Snapshotter {
         Snapshotter { limited: volume.map(|dir| (machine.clone(), volume_home(machine, dir))), ..self }
     }
 
-    /// Whether [`Snapshotter::send`] may be called again. A volume that has grown may have been unmounted for that, untracked.
+    /// Returns whether [`Snapshotter::send`] may be called again to send an incremental snapshot. False if a
+    /// volume is unmounted, or was resized and so may have been modified without write tracking.
     pub(super) fn is_incremental(&self) -> bool {
         self.members.iter().all(|member| match member {
             Member::Mounted { input, size_bytes, .. } => {
@@ -87,7 +96,7 @@ impl Snapshotter {
         })
     }
 
-    /// Writes one snapshot. After an error, this value is of no use.
+    /// Writes one snapshot of the volumes to `out`. After an error, the snapshotter must not be used again.
     pub(super) fn send(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         for (index, member) in (0_u32..).zip(&self.members) {
             if let Member::AtRest { input, .. } = member {
@@ -96,22 +105,23 @@ impl Snapshotter {
             }
         }
         self.precopy(out, is_wanted)?;
-        ensure!(is_wanted(), "no longer wanted");
+        ensure!(is_wanted(), "snapshot canceled");
         let (mut rest, at_ms) = self.spool_rest()?;
         self.members.iter().try_for_each(Member::check_untouched)?;
         rest.rewind()?;
         io::copy(&mut rest, out)?;
-        out.write_all(&END.to_le_bytes())?;
+        out.write_all(&END_MARKER.to_le_bytes())?;
         out.write_all(&at_ms.to_le_bytes())?;
         Ok(out.flush()?)
     }
 
-    /// Sends rounds while the task writes, as long as they converge.
+    /// Sends the volumes' dirty blocks in rounds while the task keeps writing, for as long as each round is
+    /// at most half the size of the last.
     fn precopy(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         let mut limit_bytes = u64::MAX;
         loop {
             let pending = self.mounted().map(|(_, source, _)| source.pending()).sum::<Result<u64, _>>()?;
-            if pending <= REST_BYTES || pending > limit_bytes || !is_wanted() {
+            if pending <= PRECOPY_THRESHOLD_BYTES || pending > limit_bytes || !is_wanted() {
                 return Ok(());
             }
             let mut sent_bytes = 0;
@@ -123,30 +133,38 @@ impl Snapshotter {
         }
     }
 
-    /// Freezes all volumes, and reads what is left. Returns that, and the snapshot's time.
+    /// Freezes all volumes and copies their remaining dirty blocks to a buffer (the spool). Returns the
+    /// buffer and the snapshot time in Unix ms.
     ///
-    /// The volumes are frozen one after the other. That is still one moment: a write to a frozen volume doesn't return, so nothing
-    /// that depends on it can reach another volume.
+    /// Freezing the volumes one by one still yields a consistent snapshot: a write to a frozen volume blocks,
+    /// so no write that depends on it can reach another volume.
     fn spool_rest(&mut self) -> Result<(SpooledTempFile, u64)> {
         let dirs: Vec<PathBuf> = self.mounted().map(|(_, _, files)| files.clone()).collect();
         let disk = self.disk.clone();
         let mut spool = Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
-        let _unlimited =
-            self.limited.as_ref().map(|(machine, home)| UnlimitedIo::of(machine, home)).transpose()?;
+        let _unlimited = self
+            .limited
+            .as_ref()
+            .map(|(machine, home)| UnlimitedIo::for_volume(machine, home))
+            .transpose()?;
         // Declared first, so that it is dropped after the thaw.
-        let _guard =
-            ThawGuard::start(&dirs).context("start the process that thaws volumes if the agent dies")?;
-        let frozen = dirs.iter().map(|dir| volume::freeze(dir)).collect::<Result<Vec<Frozen>, _>>()?;
+        let _guard = ThawGuard::start(&dirs)
+            .context("failed to start the watchdog that thaws volumes if the agent dies")?;
+        let frozen =
+            dirs.iter().map(|dir| volume::freeze(dir)).collect::<Result<Vec<VolumeFreezeGuard>, _>>()?;
         let at_ms = unix_ms();
         for ((index, source, _), frozen) in self.mounted().zip(&frozen) {
             spool.write_all(&index.to_le_bytes())?;
-            source.send_rest(&mut spool, frozen)?;
+            source.send_final(&mut spool, frozen)?;
         }
-        ensure!(frozen.iter().all(Frozen::has_held), "a volume was unmounted during the snapshot");
+        ensure!(
+            frozen.iter().all(VolumeFreezeGuard::is_still_frozen),
+            "a volume was unmounted during the snapshot"
+        );
         Ok((spool.file, at_ms))
     }
 
-    fn mounted(&mut self) -> impl Iterator<Item = (u32, &mut Source, &PathBuf)> {
+    fn mounted(&mut self) -> impl Iterator<Item = (u32, &mut BlockSender, &PathBuf)> {
         (0..).zip(&mut self.members).filter_map(|(index, member)| match member {
             Member::Mounted { source, input, .. } => Some((index, &mut **source, &input.files)),
             Member::AtRest { .. } => None,
@@ -154,8 +172,8 @@ impl Snapshotter {
     }
 }
 
-/// Reads one snapshot of `count` volumes, and nothing beyond it. `take_round` reads one round of the volume with the given index.
-/// Returns the snapshot's time.
+/// Reads exactly one snapshot of `count` volumes and returns the snapshot time. `take_round` reads one round
+/// of blocks for the volume with the given index.
 pub(super) fn read_snapshot<R: Read>(
     stream: &mut R,
     count: usize,
@@ -163,20 +181,17 @@ pub(super) fn read_snapshot<R: Read>(
 ) -> Result<u64> {
     loop {
         let index = u32::from_le_bytes(read_array(stream)?);
-        if index == END {
+        if index == END_MARKER {
             return Ok(u64::from_le_bytes(read_array(stream)?));
         }
         let index = usize::try_from(index).ok().filter(|index| *index < count);
-        take_round(
-            index.context("the snapshot is damaged: it names a volume that isn't in its group")?,
-            stream,
-        )?;
+        take_round(index.context("snapshot is corrupt: volume index out of range")?, stream)?;
     }
 }
 
 pub(super) fn read_array<const N: usize>(stream: &mut impl Read) -> Result<[u8; N]> {
     let mut bytes = [0; N];
-    stream.read_exact(&mut bytes).context("read the snapshot")?;
+    stream.read_exact(&mut bytes).context("failed to read the snapshot")?;
     Ok(bytes)
 }
 
@@ -187,9 +202,7 @@ impl SnapshotInput {
 
     fn modified(&self) -> Result<SystemTime> {
         let modified = self.image.metadata().and_then(|image| image.modified());
-        modified.with_context(|| {
-            format!("the volume's contents aren't on this node's disk: {}", self.image.display())
-        })
+        modified.with_context(|| format!("volume image not found on this node: {}", self.image.display()))
     }
 }
 
@@ -198,23 +211,23 @@ impl Member {
         let Some(mut source) = input.source.take() else {
             return Ok(Member::AtRest { modified: input.modified()?, input });
         };
-        source.skip(&input.sums)?;
+        source.resync(&input.sums)?;
         Ok(Member::Mounted { source, size_bytes: input.image.metadata()?.len(), input })
     }
 
     fn check_untouched(&self) -> Result<()> {
         if let Member::AtRest { input, modified } = self {
             let is_untouched = !input.is_mounted() && input.modified()? == *modified;
-            ensure!(is_untouched, "a task has begun to use the volume during the snapshot");
+            ensure!(is_untouched, "a task started using the volume during the snapshot");
         }
         Ok(())
     }
 }
 
-/// Takes the rest of frozen volumes, without filling the node's disk.
+/// Buffers the remaining blocks of frozen volumes, and fails rather than fill the node's disk.
 struct Spool {
     file: SpooledTempFile,
-    disk: Reserve,
+    disk: DiskReserve,
 }
 
 impl Write for Spool {
@@ -230,27 +243,30 @@ impl Write for Spool {
     }
 }
 
-/// A process that thaws volumes if the agent dies while they are frozen. The kernel would leave them frozen, and the task blocked.
+/// A watchdog process that thaws volumes if the agent dies while they are frozen. The kernel would otherwise
+/// leave them frozen and the task blocked.
 struct ThawGuard(Child);
 
 impl ThawGuard {
     fn start(dirs: &[PathBuf]) -> Result<ThawGuard> {
-        // The input ends when the last thread of the agent has ended, so also after a freeze that was under way.
+        // stdin reaches EOF only after the agent's last thread has exited, so any in-flight freeze has
+        // completed by then.
         const SCRIPT: &str =
             r#"command -v fsfreeze || exit; read -r _; for dir; do fsfreeze -u "$dir"; done"#;
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT, "dray-thaw-guard"]).args(dirs).process_group(0);
         let mut guard =
             ThawGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
-        let ready = guard.0.stdout.as_mut().context("no pipe")?.read_exact(&mut [0]);
-        ready.context("this node has no fsfreeze; install util-linux")?;
+        let ready =
+            guard.0.stdout.as_mut().context("the thaw watchdog has no stdout pipe")?.read_exact(&mut [0]);
+        ready.context("fsfreeze not found on this node; install util-linux")?;
         Ok(guard)
     }
 }
 
 impl Drop for ThawGuard {
     fn drop(&mut self) {
-        // Both fail only if the process has ended already.
+        // Both calls fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

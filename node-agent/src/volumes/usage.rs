@@ -1,9 +1,9 @@
-//! How full this node's volumes and its disk are.
+//! Measures volume usage and disk pressure on this node.
 //!
-//! A migration writes a little on its source: CRIU's log, and the journal of a volume that is frozen. So the agent keeps a ballast
-//! file, and empties it when a task is to leave a full disk.
+//! A migration writes a little on the source: the CRIU log, and the journal of each volume that it freezes.
+//! The agent therefore keeps a ballast file, which it truncates when a task has to migrate off a full disk.
 
-use super::Volumes;
+use super::VolumeService;
 use crate::instance::volume_home;
 use crate::machine::Machine;
 use agent_core::disk::{ballast_bytes, is_under_pressure};
@@ -17,14 +17,15 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// The pause between two checks of the disk's free space.
+/// Interval between checks of the disk's free space.
 const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The usage of the volumes in these directories. A volume that can't be read is left out.
+/// Measures the usage of the volumes in the given directories, skipping any that can't be read.
 pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesResponse {
     let measure = |dir: String| {
         let home = volume_home(machine, &dir.parse().ok()?);
-        let found = usage(&home.image(), &home.files()).or_else(|_| usage_at_rest(&home.image())).ok()?;
+        let found =
+            usage(&home.image(), &home.mount_point()).or_else(|_| usage_at_rest(&home.image())).ok()?;
         let usage = VolumeUsage {
             size_bytes: home.image().metadata().ok()?.len(),
             used_bytes: found.used_bytes,
@@ -37,8 +38,9 @@ pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesRes
     MeasureVolumesResponse { usage: dirs.into_iter().filter_map(measure).collect() }
 }
 
-/// Publishes whether the disk is nearly full, and keeps the ballast, as long as the agent runs.
-pub(super) async fn watch_pressure(Volumes { machine, node, disk_pressure, .. }: &Volumes) {
+/// Publishes whether the node is under disk pressure, and maintains the ballast file, which reserves the disk
+/// space needed to migrate a task off a full disk. Runs until the agent exits.
+pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure, .. }: &VolumeService) {
     let mut assignment = node.watch_assignment();
     loop {
         let is_task_leaving =
@@ -57,7 +59,8 @@ pub(super) async fn watch_pressure(Volumes { machine, node, disk_pressure, .. }:
             Ok(_) => {}
             Err(error) => tracing::debug!("failed to measure the disk's free space: {error:#}"),
         }
-        // A source hears of its migration before the target has prepared, so the ballast is gone when the source first writes.
+        // The source learns of a migration before the target is prepared, so the ballast is freed before the
+        // source's first write.
         if let Ok(Err(_)) = tokio::time::timeout(PRESSURE_CHECK_INTERVAL, assignment.changed()).await {
             return;
         }
@@ -66,7 +69,7 @@ pub(super) async fn watch_pressure(Volumes { machine, node, disk_pressure, .. }:
 
 /// Returns whether the disk is under pressure.
 fn check_disk(machine: &Machine, was_under_pressure: bool, is_task_leaving: bool) -> anyhow::Result<bool> {
-    let reserve = &machine.bounds.reserve;
+    let reserve = &machine.limits.reserve;
     let free_bytes = reserve.free_bytes()?;
     if let Some(bytes) = ballast_bytes(is_task_leaving, free_bytes, reserve.bytes)
         && let Err(error) = resize_ballast(&machine.config.data_dir.join("ballast"), bytes)

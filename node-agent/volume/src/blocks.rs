@@ -1,30 +1,30 @@
-//! A set of an image's blocks: one bit for each, so 32 MiB for an image of 1 TiB.
+//! A bitmap of the blocks of a volume's disk image. With one bit per block, a 1 TiB image takes 32 MiB.
 
 use std::ops::Range;
 
-/// What ext4 reads and writes at once. An image consists of whole blocks.
+/// The ext4 block size. The size of a volume's disk image is always a multiple of it.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
 const WORD_BITS: u64 = 64;
 
-/// Blocks of an image. Ranges are in bytes.
+/// A set of blocks of a volume's disk image. All ranges in the API are in bytes.
 #[derive(Debug, Default)]
-pub(crate) struct Blocks {
+pub(crate) struct BlockSet {
     words: Vec<u64>,
 }
 
-impl Blocks {
-    /// Adds every block that has one of these bytes.
+impl BlockSet {
+    /// Adds every block that overlaps the byte range.
     pub(crate) fn insert(&mut self, bytes: Range<u64>) {
         let blocks = blocks_of(&bytes);
-        let words = in_memory(blocks.end.div_ceil(WORD_BITS));
+        let words = to_usize(blocks.end.div_ceil(WORD_BITS));
         if !bytes.is_empty() && self.words.len() < words {
             self.words.resize(words, 0);
         }
         self.change(blocks, |word, bits| *word |= bits);
     }
 
-    /// Removes every block that has one of these bytes.
+    /// Removes every block that overlaps the byte range.
     pub(crate) fn remove(&mut self, bytes: Range<u64>) {
         self.change(blocks_of(&bytes), |word, bits| *word &= !bits);
     }
@@ -37,7 +37,7 @@ impl Blocks {
         self.words.iter_mut().zip(&other.words).for_each(|(word, bits)| *word |= bits);
     }
 
-    /// The set as it is kept in a file.
+    /// Serializes the bitmap as little-endian words, its on-disk format.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         self.words.iter().flat_map(|word| word.to_le_bytes()).collect()
     }
@@ -47,16 +47,17 @@ impl Blocks {
         Self { words: words.iter().map(|word| u64::from_le_bytes(*word)).collect() }
     }
 
-    /// The first blocks in a row that begin at this byte or after it.
+    /// Returns the byte range of the first run of consecutive blocks in the set at or after the offset
+    /// `from`.
     pub(crate) fn next_run(&self, from: u64) -> Option<Range<u64>> {
         let start = self.find(from / BLOCK_BYTES, true)?;
         let end = self.find(start, false).unwrap_or(self.words.len() as u64 * WORD_BITS);
         Some(start * BLOCK_BYTES..end * BLOCK_BYTES)
     }
 
-    /// The first block from `from` on that is in the set, or that isn't.
+    /// Returns the first block at or after `from` whose membership in the set equals `included`.
     fn find(&self, from: u64, included: bool) -> Option<u64> {
-        let first = in_memory(from / WORD_BITS);
+        let first = to_usize(from / WORD_BITS);
         let flip = if included { 0 } else { u64::MAX };
         let mut wanted = u64::MAX << (from % WORD_BITS);
         for (at, word) in self.words.iter().enumerate().skip(first) {
@@ -69,13 +70,13 @@ impl Blocks {
         None
     }
 
-    /// Calls `change` with each word that has some of these blocks, and their bits in it.
+    /// Calls `change` with each bitmap word that overlaps `blocks`, and the mask of those blocks in the word.
     fn change(&mut self, blocks: Range<u64>, change: impl Fn(&mut u64, u64)) {
         let mut at = blocks.start;
         while at < blocks.end {
             let end = blocks.end.min((at / WORD_BITS + 1) * WORD_BITS);
             let bits = (u64::MAX >> (WORD_BITS - (end - at))) << (at % WORD_BITS);
-            let Some(word) = self.words.get_mut(in_memory(at / WORD_BITS)) else { return };
+            let Some(word) = self.words.get_mut(to_usize(at / WORD_BITS)) else { return };
             change(word, bits);
             at = end;
         }
@@ -86,8 +87,8 @@ fn blocks_of(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES)
 }
 
-/// A number of bytes or words in memory; that has no more than `usize` can say.
-pub(crate) fn in_memory(number: u64) -> usize {
+/// Converts an in-memory size or index to `usize`, saturating on overflow.
+pub(crate) fn to_usize(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
@@ -100,14 +101,14 @@ mod tests {
 
     use super::*;
 
-    fn runs(blocks: &Blocks) -> Vec<Range<u64>> {
+    fn runs(blocks: &BlockSet) -> Vec<Range<u64>> {
         let after = |run: &Range<u64>| blocks.next_run(run.end);
         std::iter::successors(blocks.next_run(0), after).collect()
     }
 
     #[test]
-    fn bytes_become_whole_blocks() {
-        let mut blocks = Blocks::default();
+    fn byte_ranges_round_to_whole_blocks() {
+        let mut blocks = BlockSet::default();
         for (bytes, expected) in [
             (5000..5000, vec![]),
             (4095..4097, vec![0..8192]),
@@ -122,8 +123,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(changes in prop::collection::vec((any::<bool>(), 0..300_u64, 0..200_u64), 0..20)) {
-            let (mut blocks, mut model) = (Blocks::default(), BTreeSet::new());
+        fn matches_btreeset_model(changes in prop::collection::vec((any::<bool>(), 0..300_u64, 0..200_u64), 0..20)) {
+            let (mut blocks, mut model) = (BlockSet::default(), BTreeSet::new());
             for (adds, start, length) in changes {
                 let bytes = start * BLOCK_BYTES..(start + length) * BLOCK_BYTES;
                 if adds {
@@ -134,8 +135,8 @@ mod tests {
                     model.retain(|block| !(start..start + length).contains(block));
                 }
             }
-            let mut merged = Blocks::default();
-            merged.merge(&Blocks::from_bytes(&blocks.to_bytes()));
+            let mut merged = BlockSet::default();
+            merged.merge(&BlockSet::from_bytes(&blocks.to_bytes()));
             let found: Vec<u64> =
                 runs(&merged).into_iter().flat_map(|run| run.start / BLOCK_BYTES..run.end / BLOCK_BYTES).collect();
             prop_assert_eq!(found, model.into_iter().collect::<Vec<_>>());

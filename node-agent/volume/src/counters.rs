@@ -1,4 +1,5 @@
-//! A block device's own count of the sectors written to it (the kernel's block/stat.rst). Tracking is audited against it.
+//! A block device's I/O counters (the kernel's block/stat.rst). They are compared with a volume's tracked
+//! writes to detect any that were missed.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,7 +8,7 @@ use std::os::unix::fs::FileExt;
 
 use rustix::fs::{major, minor};
 
-/// Numbers of 512-byte sectors. They are signed, because they are also used for differences.
+/// Counts of 512-byte sectors. Signed, because the type is also used for differences.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sectors {
     /// Sectors of writes and of write-zeroes requests.
@@ -16,20 +17,20 @@ pub struct Sectors {
     pub discarded: i64,
 }
 
-/// One reading of a device's counters.
+/// One reading of a block device's I/O counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Reading {
+pub(crate) struct CounterReading {
     pub(crate) sectors: Sectors,
-    /// Whether no request was in flight.
+    /// Whether the block device had no I/O request in flight.
     pub(crate) is_idle: bool,
 }
 
-/// The open `stat` file of a device.
+/// The open sysfs `stat` file of a block device.
 #[derive(Debug)]
-pub(crate) struct Counters(File);
+pub(crate) struct DeviceCounters(File);
 
-impl Counters {
-    /// Opens the counters, and switches them on if a udev rule has switched them off.
+impl DeviceCounters {
+    /// Opens a block device's I/O counters in sysfs, and enables `iostats` if a udev rule has disabled it.
     pub(crate) fn open(device: u64) -> io::Result<Self> {
         let dir = format!("/sys/dev/block/{}:{}", major(device), minor(device));
         let switch = format!("{dir}/queue/iostats");
@@ -39,7 +40,7 @@ impl Counters {
         File::open(format!("{dir}/stat")).map(Self)
     }
 
-    pub(crate) fn read(&self) -> io::Result<Reading> {
+    pub(crate) fn read(&self) -> io::Result<CounterReading> {
         let mut bytes = [0; 512];
         let length = self.0.read_at(&mut bytes, 0)?;
         let text = String::from_utf8_lossy(&bytes[..length]);
@@ -47,9 +48,12 @@ impl Counters {
     }
 }
 
-fn parse(stat: &str) -> Option<Reading> {
+fn parse(stat: &str) -> Option<CounterReading> {
     let field = |index: usize| stat.split_ascii_whitespace().nth(index)?.parse::<i64>().ok();
-    Some(Reading { sectors: Sectors { written: field(6)?, discarded: field(13)? }, is_idle: field(8)? == 0 })
+    Some(CounterReading {
+        sectors: Sectors { written: field(6)?, discarded: field(13)? },
+        is_idle: field(8)? == 0,
+    })
 }
 
 impl Add for Sectors {

@@ -1,6 +1,6 @@
-//! Reads the blocks of an image as records, from its beginning to its end.
+//! Reads the blocks of a volume's disk image sequentially, as data and hole records to send to another node.
 //!
-//! The disk reads ahead, and little of what was read stays in the page cache.
+//! The reader uses readahead and keeps its page cache footprint small.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -10,66 +10,70 @@ use std::path::Path;
 
 use rustix::fs::{Advice, fadvise};
 
-use crate::blocks::{Blocks, in_memory};
-use crate::failure::{Failure, failed};
-use crate::pieces::{Piece, Pieces};
-use crate::stream::{DATA_BYTES_MAX, Record};
+use crate::blocks::{BlockSet, to_usize};
+use crate::error::{VolumeIoError, failed};
+use crate::extents::{Extent, Extents};
+use crate::stream::{DATA_BYTES_MAX, StreamRecord};
 
-/// How many pieces the disk reads at once, ahead of what is used. Alone, each of a thousand small ones would take its time.
-const PIECES_AHEAD: usize = 64;
+/// Number of extents to read ahead. Without readahead, many small extents would each wait for the disk in
+/// turn.
+const READAHEAD_EXTENTS: usize = 64;
 
-/// How much of what was read may stay in the page cache.
+/// Maximum bytes of a disk image that may stay in the page cache after they have been read.
 const CACHED_BYTES_MAX: u64 = 16 << 20;
 
-/// Goes once through an image, which may change meanwhile.
+/// Reads a volume's disk image in one sequential pass. The image may be written to concurrently.
 pub(crate) struct ImageReader<'a> {
     image: &'a File,
     path: &'a Path,
-    pieces: Pieces<'a>,
-    ahead: VecDeque<Piece>,
-    /// Everything before this byte has been read.
-    at: u64,
+    extents: Extents<'a>,
+    ahead: VecDeque<Extent>,
+    /// Offset up to which the volume's disk image has been read.
+    offset: u64,
     cached: u64,
     buffer: Vec<u8>,
 }
 
 impl<'a> ImageReader<'a> {
     pub(crate) fn new(image: &'a File, path: &'a Path, size_bytes: u64) -> Self {
-        let (pieces, ahead) = (Pieces::new(image, size_bytes), VecDeque::new());
-        Self { image, path, pieces, ahead, at: 0, cached: 0, buffer: vec![0; in_memory(DATA_BYTES_MAX)] }
+        let (extents, ahead) = (Extents::new(image, size_bytes), VecDeque::new());
+        Self { image, path, extents, ahead, offset: 0, cached: 0, buffer: vec![0; to_usize(DATA_BYTES_MAX)] }
     }
 
-    /// Where the record ends that was read last.
-    pub(crate) fn at(&self) -> u64 {
-        self.at
+    /// Returns the offset up to which the volume's disk image has been read.
+    pub(crate) fn offset(&self) -> u64 {
+        self.offset
     }
 
-    /// The next blocks of a set: content or a hole. The set may have changed since the last call only before [`Self::at`].
-    pub(crate) fn next(&mut self, blocks: &Blocks) -> Result<Option<Record<'_>>, Failure> {
+    /// Reads the disk image's next consecutive blocks that are in `blocks`, as a data or hole record. Between
+    /// calls, `blocks` may change only at offsets below [`Self::offset`].
+    pub(crate) fn next(&mut self, blocks: &BlockSet) -> Result<Option<StreamRecord<'_>>, VolumeIoError> {
         if self.cached > CACHED_BYTES_MAX {
-            forget_cached(self.image, self.path, NonZeroU64::new(self.at))?;
+            drop_page_cache(self.image, self.path, NonZeroU64::new(self.offset))?;
             self.cached = 0;
         }
         self.read_ahead(blocks)?;
         let Some(piece) = self.ahead.pop_front() else { return Ok(None) };
         let range = piece.range();
-        self.at = range.end;
+        self.offset = range.end;
         self.cached += piece.data_bytes();
         match piece {
-            Piece::Data(_) => {
-                let data = &mut self.buffer[..in_memory(piece.data_bytes())];
+            Extent::Data(_) => {
+                let data = &mut self.buffer[..to_usize(piece.data_bytes())];
                 self.image.read_exact_at(data, range.start).map_err(failed("read", self.path))?;
-                Ok(Some(Record::Data { offset: range.start, data }))
+                Ok(Some(StreamRecord::Data { offset: range.start, data }))
             }
-            Piece::Hole(_) => Ok(Some(Record::Hole { offset: range.start, bytes: range.end - range.start })),
+            Extent::Hole(_) => {
+                Ok(Some(StreamRecord::Hole { offset: range.start, bytes: range.end - range.start }))
+            }
         }
     }
 
-    fn read_ahead(&mut self, blocks: &Blocks) -> Result<(), Failure> {
-        while self.ahead.len() < PIECES_AHEAD
-            && let Some(piece) = self.pieces.next(blocks).map_err(failed("find the holes of", self.path))?
+    fn read_ahead(&mut self, blocks: &BlockSet) -> Result<(), VolumeIoError> {
+        while self.ahead.len() < READAHEAD_EXTENTS
+            && let Some(piece) = self.extents.next(blocks).map_err(failed("find holes in", self.path))?
         {
-            // Without a length this would mean the rest of the file.
+            // To fadvise, a length of zero would mean the rest of the file.
             if let Some(length) = NonZeroU64::new(piece.data_bytes()) {
                 fadvise(self.image, piece.range().start, Some(length), Advice::WillNeed)
                     .map_err(failed("read", self.path))?;
@@ -80,8 +84,12 @@ impl<'a> ImageReader<'a> {
     }
 }
 
-/// Empties the page cache of an image up to an offset, or of all of it. What isn't on the disk yet stays, and the kernel
-/// begins to write it.
-pub(crate) fn forget_cached(image: &File, path: &Path, end: Option<NonZeroU64>) -> Result<(), Failure> {
-    fadvise(image, 0, end, Advice::DontNeed).map_err(failed("empty the page cache of", path))
+/// Drops a disk image's pages from the page cache, up to the offset `end` or entirely. Dirty pages stay, and
+/// the kernel starts writing them back.
+pub(crate) fn drop_page_cache(
+    image: &File,
+    path: &Path,
+    end: Option<NonZeroU64>,
+) -> Result<(), VolumeIoError> {
+    fadvise(image, 0, end, Advice::DontNeed).map_err(failed("drop the page cache of", path))
 }

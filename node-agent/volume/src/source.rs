@@ -1,14 +1,16 @@
-//! Source: a volume goes out in rounds while it is written to.
+//! The sending side of a volume transfer: sends a volume in rounds while it is being written to.
 //!
-//! A block that changes while it is read arrives torn or old. That does no harm: its write is done after the read, is heard
-//! of then, and so the block goes again with the next round. In the last round nobody writes.
+//! A block that changes while it is read arrives torn or stale. That is harmless: the write completes after
+//! the read and is tracked then, so the next round sends the block again. During the final round the volume
+//! is frozen.
 //!
-//! If the tracker fails its audit, the image is compared with the checksums of what was sent, and whatever differs is sent.
+//! If the tracked writes don't match the loop device's I/O counters, the volume's disk image is compared with
+//! the checksums of what was sent, and whatever differs is sent.
 //!
-//! The image is read through the page cache of the file system below, while the loop device writes to it past that cache
-//! (direct I/O). What is read is right all the same: each round takes the list of written blocks first, then empties the
-//! cache of this file, and only then reads; so it gets from the disk what was there when the list was taken, or something
-//! newer. Where the device has no direct I/O it uses the same cache as we do, and what isn't on the disk yet stays in there.
+//! The image is read through the page cache of the underlying file system, which the loop device bypasses
+//! (direct I/O). Reads are still correct, because each round first takes the list of written blocks, then
+//! drops the file's cached pages, and only then reads. It thus gets data at least as new as the list. Without
+//! direct I/O the device shares the page cache with the reader, and dirty pages stay cached.
 
 use std::fmt;
 use std::fs::File;
@@ -17,100 +19,93 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::Summary;
-use crate::blocks::Blocks;
+use crate::VolumeRoundStats;
+use crate::blocks::BlockSet;
+use crate::checksums::{SentChecksums, matching_ranges};
 use crate::counters::Sectors;
-use crate::failure::{Failure, failed};
-use crate::image_reader::{ImageReader, forget_cached};
+use crate::error::{VolumeIoError, failed};
+use crate::extents::Extents;
+use crate::image_reader::{ImageReader, drop_page_cache};
 use crate::loop_device::LoopDevice;
-use crate::mount::{Frozen, MountError, open_volume, sync};
-use crate::pieces::Pieces;
-use crate::stream::{Record, RecordWriter};
-use crate::sums::{SentSums, find_same};
-use crate::tracker::{Activity, BUFFER_KIB, TrackError, Tracker, TrackingGap};
+use crate::mount::{MountError, VolumeFreezeGuard, open_volume, sync};
+use crate::stream::{RecordWriter, StreamRecord};
+use crate::tracker::{Activity, TRACE_BUFFER_KIB, TrackError, TrackingGap, WriteTracker};
 
-/// A volume can't be sent.
+/// An error while sending a volume.
 #[derive(Debug, Error)]
 pub enum SendError {
-    /// It can't be worked with.
+    /// The mounted volume could not be opened or synced.
     #[error(transparent)]
     Mount(#[from] MountError),
-    /// Another volume is there.
-    #[error("{image} is not the volume that is mounted at {dir}, or not any more")]
-    OtherVolume {
-        /// What should be there.
-        image: PathBuf,
-        /// Where it should be mounted.
-        dir: PathBuf,
-    },
-    /// Somebody could write while the rest is sent.
+    /// The volume mounted at `dir` is not backed by the disk image `image`.
+    #[error("the volume mounted at {dir} is not, or is no longer, backed by {image}")]
+    OtherVolume { image: PathBuf, dir: PathBuf },
+    /// [`BlockSender::send_final`] was called with the freeze guard of a different volume.
     #[error("the volume at {dir} is not frozen")]
-    NotFrozen {
-        /// Where it is mounted.
-        dir: PathBuf,
-    },
-    /// It isn't known which blocks are written.
-    #[error("track the writes to a volume")]
+    NotFrozen { dir: PathBuf },
+    #[error("failed to track writes to the volume")]
     Track(#[from] TrackError),
-    /// The image can't be read.
+    /// The volume's disk image could not be read.
     #[error(transparent)]
-    Failed(#[from] Failure),
-    /// The stream failed.
-    #[error("send a volume")]
+    Failed(#[from] VolumeIoError),
+    /// Writing the volume's blocks to the output stream failed.
+    #[error("failed to send the volume")]
     Send(#[source] io::Error),
-    /// Nobody knows which of its blocks are old.
-    #[error("{image} was written to while it was sent")]
-    Written {
-        /// The volume.
-        image: PathBuf,
-    },
-    /// An earlier round has failed: nobody knows what the target has.
-    #[error("an earlier round of this volume has failed; begin the copy anew")]
-    Spent,
+    /// The volume's disk image was modified while it had to stay unchanged, so the receiver's copy may be
+    /// inconsistent.
+    #[error("volume image {image} was modified while it was being sent")]
+    Modified { image: PathBuf },
+    /// An earlier round of sending the volume's blocks failed, so the state of the receiver's copy is
+    /// unknown.
+    #[error("an earlier round of this volume transfer failed; restart the transfer")]
+    Poisoned,
 }
 
-/// Sends a volume that isn't mounted as one round, without what a copy with these `sums` has already (see [`Source::skip`]).
+/// Sends an unmounted volume in a single round, skipping the chunks that match the receiver's checksums
+/// `sums` (see [`BlockSender::resync`]).
 ///
 /// # Errors
-/// When the image can't be read or was written to meanwhile, for instance because it was mounted, or when `out` fails.
-pub fn send_at_rest(path: &Path, sums: &[u64], out: &mut impl Write) -> Result<Summary, SendError> {
+/// Fails if the image can't be read or is modified meanwhile (for example by mounting it), or if writing to
+/// `out` fails.
+pub fn send_at_rest(path: &Path, sums: &[u64], out: &mut impl Write) -> Result<VolumeRoundStats, SendError> {
     let image = File::open(path).map_err(failed("open", path))?;
-    let written = || image.metadata().and_then(|image| image.modified()).map_err(failed("look at", path));
+    let written = || image.metadata().and_then(|image| image.modified()).map_err(failed("stat", path));
     let before = written()?;
-    let size_bytes = image.metadata().map_err(failed("look at", path))?.len();
-    let mut all = Blocks::default();
+    let size_bytes = image.metadata().map_err(failed("stat", path))?.len();
+    let mut all = BlockSet::default();
     all.insert(0..size_bytes);
-    find_same(&image, path, size_bytes, sums)?.into_iter().for_each(|part| all.remove(part));
+    matching_ranges(&image, path, size_bytes, sums)?.into_iter().for_each(|part| all.remove(part));
     let mut out = RecordWriter::new(out);
-    out.write(Record::Start { round: 0, size_bytes }).map_err(SendError::Send)?;
+    out.write(StreamRecord::Start { round: 0, size_bytes }).map_err(SendError::Send)?;
     let mut reader = ImageReader::new(&image, path, size_bytes);
     while let Some(record) = reader.next(&all)? {
         out.write(record).map_err(SendError::Send)?;
     }
     if written()? != before {
-        return Err(SendError::Written { image: path.to_owned() });
+        return Err(SendError::Modified { image: path.to_owned() });
     }
     out.finish(true).map_err(SendError::Send)
 }
 
-/// A volume that is sent in rounds. After an error in one it is of no use until [`Source::skip`]. It doesn't keep the volume
-/// from being unmounted.
+/// Sends a mounted volume's blocks in rounds, each with the blocks written since the previous one. After a
+/// failed round it is unusable until [`BlockSender::resync`] is called. It doesn't keep the volume from being
+/// unmounted.
 #[derive(Debug)]
-pub struct Source {
+pub struct BlockSender {
     path: PathBuf,
     dir: PathBuf,
     image: File,
-    /// The loop device that we listen to.
-    number: u64,
-    tracker: Tracker,
+    /// Device number of the tracked loop device.
+    device_number: u64,
+    tracker: WriteTracker,
     on_gap: GapHandler,
-    /// The device's counters when its changes were last collected.
+    /// The loop device's I/O counters when its written blocks were last collected.
     collected_at: Sectors,
-    sent: SentSums,
-    /// Which blocks the target doesn't have as they are.
-    left: Blocks,
+    sent: SentChecksums,
+    /// Blocks that are missing or outdated in the receiver's copy of the volume.
+    dirty: BlockSet,
     rounds: u64,
-    spent: bool,
+    poisoned: bool,
 }
 
 struct GapHandler(Box<dyn Fn(TrackingGap) + Send>);
@@ -121,196 +116,202 @@ impl fmt::Debug for GapHandler {
     }
 }
 
-impl Source {
-    /// Begins to listen which blocks of a mounted volume are written. Nothing has been read of it.
+impl BlockSender {
+    /// Starts tracking writes to the volume `image`, which is mounted at `dir`. Reads no data yet.
     ///
     /// # Errors
-    /// When this volume isn't mounted there, or the kernel doesn't say which blocks are written.
+    /// Fails if `image` isn't mounted at `dir`, or the kernel doesn't support write tracking.
     pub fn open(image: &Path, dir: &Path) -> Result<Self, SendError> {
-        Self::open_with_buffer(image, dir, BUFFER_KIB)
+        Self::open_with_buffer(image, dir, TRACE_BUFFER_KIB)
     }
 
     fn open_with_buffer(path: &Path, dir: &Path, buffer_kib: u32) -> Result<Self, SendError> {
-        let (_, number) = open_volume(dir)?;
-        if LoopDevice::find(path)?.is_none_or(|device| device.number != number) {
+        let (_, device_number) = open_volume(dir)?;
+        if LoopDevice::find(path)?.is_none_or(|device| device.number != device_number) {
             return Err(SendError::OtherVolume { image: path.to_owned(), dir: dir.to_owned() });
         }
         let image = File::open(path).map_err(failed("open", path))?;
-        let tracker = Tracker::start(number, buffer_kib)?;
-        let mut left = Blocks::default();
-        left.insert(0..image.metadata().map_err(failed("look at", path))?.len());
+        let tracker = WriteTracker::start(device_number, buffer_kib)?;
+        let mut dirty = BlockSet::default();
+        dirty.insert(0..image.metadata().map_err(failed("stat", path))?.len());
         Ok(Self {
             path: path.to_owned(),
             dir: dir.to_owned(),
             image,
-            number,
+            device_number,
             tracker,
             on_gap: GapHandler(Box::new(drop)),
             collected_at: Sectors::default(),
-            sent: SentSums::default(),
-            left,
+            sent: SentChecksums::default(),
+            dirty,
             rounds: 0,
-            spent: false,
+            poisoned: false,
         })
     }
 
-    /// Sets who is told when the tracked writes don't match the device's counters. The copy is still correct then, but the
-    /// whole image has to be read, possibly while the volume is frozen.
+    /// Sets a callback for when the volume's tracked writes don't match the loop device's I/O counters, so
+    /// that some may have been missed. The receiver's copy is still correct then, but the whole disk image
+    /// has to be read to find the differences, possibly while the volume is frozen.
     #[must_use]
     pub fn on_gap(self, handler: impl Fn(TrackingGap) + Send + 'static) -> Self {
         Self { on_gap: GapHandler(Box::new(handler)), ..self }
     }
 
-    /// Begins anew, with a copy that has these sums already (of [`SecondCopy::begin`]): the next round has number 0, and sends
-    /// only what differs. What is written from now on is sent in any case.
+    /// Restarts the transfer against a volume replica that has the checksums `sums` (from
+    /// [`LocalReplica::start_resync`]). The next round of blocks is number 0 and has only the chunks that
+    /// differ, plus any blocks written from now on.
     ///
     /// # Errors
-    /// When the image can't be read.
+    /// Fails if the image can't be read.
     ///
-    /// [`SecondCopy::begin`]: crate::SecondCopy::begin
-    pub fn skip(&mut self, sums: &[u64]) -> Result<(), SendError> {
-        self.spent = true;
-        // As in a round: the list of written blocks is taken first, and then the image is read from the disk.
+    /// [`LocalReplica::start_resync`]: crate::LocalReplica::start_resync
+    pub fn resync(&mut self, sums: &[u64]) -> Result<(), SendError> {
+        self.poisoned = true;
+        // As in a round, take the list of written blocks first and only then read the image from disk.
         let (size_bytes, _) = self.take_changes(Activity::Live)?;
-        self.sent = SentSums::of_list(sums);
+        self.sent = SentChecksums::from_list(sums);
         self.compare(size_bytes)?;
-        (self.rounds, self.spent) = (0, false);
+        (self.rounds, self.poisoned) = (0, false);
         Ok(())
     }
 
-    /// How much content the next round would send. What programs have written goes to the image first.
+    /// Syncs the volume and returns the bytes of block data that remain to be sent.
     ///
     /// # Errors
-    /// When the volume isn't mounted any more, or the disk fails.
+    /// Fails if the volume is no longer mounted, or on I/O errors.
     pub fn pending(&mut self) -> Result<u64, SendError> {
         sync(&self.dir)?;
         let size_bytes = self.collect(Activity::Live)?;
-        let (mut pieces, mut bytes) = (Pieces::new(&self.image, size_bytes), 0);
-        while let Some(piece) = pieces.next(&self.left).map_err(failed("find the holes of", &self.path))? {
+        let (mut pieces, mut bytes) = (Extents::new(&self.image, size_bytes), 0);
+        while let Some(piece) = pieces.next(&self.dirty).map_err(failed("find holes in", &self.path))? {
             bytes += piece.data_bytes();
         }
         Ok(bytes)
     }
 
-    /// Sends a round, as long as `goes_on` says so; it is asked before each piece of at most 1 MiB. What is left out is left to
-    /// the next round. What programs have written goes with it if it has reached the image: call [`Source::pending`] before.
+    /// Sends one round of the volume's changed blocks, stopping early when `should_continue` returns false;
+    /// it is called before each record of at most 1 MiB. Unsent blocks carry over to the next round. Only
+    /// writes that have reached the disk image are included, so call [`BlockSender::pending`] first.
     ///
     /// # Errors
-    /// When the image can't be read, or `out` fails.
+    /// Fails if the image can't be read, or writing to `out` fails.
     pub fn send_while(
         &mut self,
         out: &mut impl Write,
-        goes_on: &dyn Fn() -> bool,
-    ) -> Result<Summary, SendError> {
-        self.round(out, goes_on, Activity::Live)
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<VolumeRoundStats, SendError> {
+        self.round(out, should_continue, Activity::Live)
     }
 
-    /// Sends everything that is left of a frozen volume. Then the target has exactly the same files. (Of blocks that are free
-    /// it may have old content: ext4 may discard them later.)
+    /// Sends the last changed blocks of a frozen volume, after which the receiver has exactly the same files.
+    /// Free blocks may still differ, because ext4 can discard them later.
     ///
     /// # Errors
-    /// As those of [`Source::send_while`], when another volume is frozen, and when somebody has thawed this one.
-    pub fn send_rest(&mut self, out: &mut impl Write, frozen: &Frozen) -> Result<Summary, SendError> {
+    /// As for [`BlockSender::send_while`], and if `frozen` belongs to another volume or this volume was thawed and
+    /// written to.
+    pub fn send_final(
+        &mut self,
+        out: &mut impl Write,
+        frozen: &VolumeFreezeGuard,
+    ) -> Result<VolumeRoundStats, SendError> {
         if frozen.dir != self.dir {
             return Err(SendError::NotFrozen { dir: self.dir.clone() });
         }
         self.round(out, &|| true, Activity::Frozen)
     }
 
-    /// Whether the image is exactly what [`Source::send_rest`] has sent, free blocks included. This is decided by the device's
-    /// counters alone.
-    ///
-    /// # Errors
-    /// When the counters can't be read.
+    /// Whether the volume's disk image is still exactly what [`BlockSender::send_final`] sent, including free
+    /// blocks, judging by the loop device's I/O counters alone.
     pub fn is_unchanged(&self) -> Result<bool, SendError> {
         let now = self.tracker.counters()?;
         Ok(now.is_idle && now.sectors == self.collected_at)
     }
 
-    /// For fault injection: forgets the writes that haven't been sent yet, in a way that no audit notices.
-    ///
-    /// # Errors
-    /// As those of [`Source::pending`].
+    /// For fault injection: forgets the volume writes that haven't been sent yet, in a way that the check
+    /// against the device's I/O counters doesn't detect.
     pub fn lose_pending_writes(&mut self) -> Result<(), SendError> {
         self.pending()?;
-        self.left = Blocks::default();
+        self.dirty = BlockSet::default();
         Ok(())
     }
 
     fn round(
         &mut self,
         out: &mut impl Write,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
         activity: Activity,
-    ) -> Result<Summary, SendError> {
-        if self.spent {
-            return Err(SendError::Spent);
+    ) -> Result<VolumeRoundStats, SendError> {
+        if self.poisoned {
+            return Err(SendError::Poisoned);
         }
         let size_bytes = self.collect(activity)?;
-        self.spent = true;
-        forget_cached(&self.image, &self.path, None)?;
-        let (mut out, start) = (RecordWriter::new(out), Record::Start { round: self.rounds, size_bytes });
-        self.sent.note(start);
+        self.poisoned = true;
+        drop_page_cache(&self.image, &self.path, None)?;
+        let (mut out, start) =
+            (RecordWriter::new(out), StreamRecord::Start { round: self.rounds, size_bytes });
+        self.sent.update(start);
         out.write(start).map_err(SendError::Send)?;
-        self.send_pieces(size_bytes, &mut out, goes_on)?;
+        self.send_extents(size_bytes, &mut out, should_continue)?;
         let complete = activity == Activity::Frozen;
         // Any process can thaw a file system, and the copy would then be torn.
         if complete && self.tracker.counters()?.sectors.written != self.collected_at.written {
-            return Err(SendError::Written { image: self.path.clone() });
+            return Err(SendError::Modified { image: self.path.clone() });
         }
         let summary = out.finish(complete).map_err(SendError::Send)?;
         self.rounds += 1;
-        self.spent = false;
+        self.poisoned = false;
         Ok(summary)
     }
 
-    /// Adds what was written to what is left, and returns the size of the image.
+    /// Adds the newly written blocks to the set of blocks to send, and returns the size of the volume's disk
+    /// image.
     fn collect(&mut self, activity: Activity) -> Result<u64, SendError> {
         // The tracker reports each change only once, so an error here loses changes.
-        let was_spent = std::mem::replace(&mut self.spent, true);
+        let was_spent = std::mem::replace(&mut self.poisoned, true);
         let (size_bytes, gap) = self.take_changes(activity)?;
         if let Some(gap) = gap {
             (self.on_gap.0)(gap);
             self.compare(size_bytes)?;
         }
-        self.spent = was_spent;
+        self.poisoned = was_spent;
         Ok(size_bytes)
     }
 
-    /// If the volume has been unmounted and mounted again, it may be on another device, which isn't tracked.
+    /// Marks the blocks written since the last call for sending. Returns the disk image's size, and any gap
+    /// in write tracking. Fails if the volume was remounted on a different loop device, which isn't tracked.
     fn take_changes(&mut self, activity: Activity) -> Result<(u64, Option<TrackingGap>), SendError> {
-        if open_volume(&self.dir)?.1 != self.number {
+        if open_volume(&self.dir)?.1 != self.device_number {
             return Err(SendError::OtherVolume { image: self.path.clone(), dir: self.dir.clone() });
         }
         let changes = self.tracker.take(activity)?;
-        self.left.merge(&changes.blocks);
+        self.dirty.merge(&changes.blocks);
         self.collected_at = changes.counters;
-        // After that: if it has grown since, what was written there is heard of later.
-        Ok((self.image.metadata().map_err(failed("look at", &self.path))?.len(), changes.gap))
+        // Read the size last: if the image has grown since, writes to the new part are reported later.
+        Ok((self.image.metadata().map_err(failed("stat", &self.path))?.len(), changes.gap))
     }
 
-    /// Finds out by checksums what the target lacks. This reads the whole image.
+    /// Recomputes from checksums which blocks of the volume the receiver lacks. Reads the whole disk image.
     fn compare(&mut self, size_bytes: u64) -> Result<(), SendError> {
-        let same = find_same(&self.image, &self.path, size_bytes, &self.sent.list())?;
-        self.left.insert(0..size_bytes);
-        same.into_iter().for_each(|part| self.left.remove(part));
+        let same = matching_ranges(&self.image, &self.path, size_bytes, &self.sent.list())?;
+        self.dirty.insert(0..size_bytes);
+        same.into_iter().for_each(|part| self.dirty.remove(part));
         Ok(())
     }
 
-    fn send_pieces(
+    fn send_extents(
         &mut self,
         size_bytes: u64,
         out: &mut RecordWriter<impl Write>,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<(), SendError> {
         let mut reader = ImageReader::new(&self.image, &self.path, size_bytes);
-        while goes_on()
-            && let Some(record) = reader.next(&self.left)?
+        while should_continue()
+            && let Some(record) = reader.next(&self.dirty)?
         {
-            self.sent.note(record);
+            self.sent.update(record);
             out.write(record).map_err(SendError::Send)?;
         }
-        self.left.remove(0..reader.at());
+        self.dirty.remove(0..reader.offset());
         Ok(())
     }
 }

@@ -1,15 +1,17 @@
-//! The stream of one round: records, each with a header of four numbers (little-endian), and then its data.
+//! The wire format of one round of a volume transfer: a sequence of records, each a header of four
+//! little-endian `u64`s followed by its data.
 //!
 //! ```text
 //! kind, first, second, checksum                kind    first     second
 //!                                              START   round     size of the image
-//!                                              DATA    offset    length, then so many bytes
+//!                                              DATA    offset    length of the data that follows
 //!                                              HOLE    offset    length
 //!                                              END     1 if the copy is complete, else 0
 //! ```
 //!
-//! The checksum of the last record covers those of all others. So a record that is missing, repeated or in the wrong place is
-//! noticed in the end, and a damaged one at once. This guards against accidents; against attackers there is mutual TLS below.
+//! The last record's checksum covers those of all others. A corrupt record is detected immediately, and a
+//! missing, repeated or reordered one at the end. This protects against accidents only; the transport's
+//! mutual TLS protects against attackers.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -17,67 +19,66 @@ use std::ops::Range;
 use thiserror::Error;
 use twox_hash::XxHash3_64;
 
-use crate::Summary;
-use crate::blocks::in_memory;
+use crate::VolumeRoundStats;
+use crate::blocks::to_usize;
 
-/// The most data a record has.
+/// Maximum data length of one record in a volume stream.
 pub(crate) const DATA_BYTES_MAX: u64 = 1 << 20;
 
 const HEADER_BYTES: usize = 32;
 
-/// Says that a volume begins, and in which format.
+/// The `kind` field of a volume stream's first record, which doubles as magic number and format version.
 const START: u64 = u64::from_le_bytes(*b"volume 1");
 const DATA: u64 = 1;
 const HOLE: u64 = 2;
 const END: u64 = 3;
 
-/// A stream is broken.
+/// An error while reading or decoding a volume stream.
 #[derive(Debug, Error)]
 pub enum StreamError {
-    /// Nothing more can be read.
-    #[error("read the stream of a volume")]
+    #[error("failed to read the volume stream")]
     Read(#[from] io::Error),
-    /// It ended before its last record.
-    #[error("the stream of a volume ended early, after {bytes} bytes")]
+    /// The volume stream ended before its last record.
+    #[error("volume stream is truncated after {bytes} bytes")]
     Truncated {
-        /// How far it came.
+        /// Offset of the incomplete record in the volume stream.
         bytes: u64,
     },
-    /// A record has an unknown kind.
-    #[error("the stream has no volume in the format of this version, or is damaged, after {bytes} bytes")]
+    /// A record in the volume stream has an unknown kind.
+    #[error(
+        "unknown record at byte {bytes} of the volume stream: the stream is corrupt or has an unsupported format version"
+    )]
     Unknown {
-        /// Where the record begins.
+        /// Offset of the unknown record in the volume stream.
         bytes: u64,
     },
-    /// A record is damaged, missing, repeated or in the wrong place.
-    #[error("a checksum in the stream of a volume does not match, after {bytes} bytes")]
+    /// A record in the volume stream is corrupt, missing, repeated or out of order.
+    #[error("checksum mismatch at byte {bytes} of the volume stream")]
     Checksum {
-        /// Where the record begins.
+        /// Offset in the volume stream of the record whose checksum doesn't match.
         bytes: u64,
     },
-    /// A record has too much data.
-    #[error("a record has {data_bytes} bytes of data, the longest may have {DATA_BYTES_MAX}")]
-    TooLong {
-        /// Its length.
-        data_bytes: u64,
-    },
+    #[error("volume stream record of {data_bytes} bytes exceeds the maximum of {DATA_BYTES_MAX} bytes")]
+    TooLong { data_bytes: u64 },
 }
 
-/// One step of a round.
+/// One record of a volume stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Record<'a> {
-    /// The round begins. The image has this size from now on.
+pub(crate) enum StreamRecord<'a> {
+    /// Starts a round of changed blocks, and sets the size of the volume's disk image.
     Start { round: u64, size_bytes: u64 },
-    /// Content.
+    /// Block data at an offset in the volume's disk image.
     Data { offset: u64, data: &'a [u8] },
-    /// There is nothing here, or no more.
+    /// A range of the volume's disk image that was never written or has been discarded.
     Hole { offset: u64, bytes: u64 },
-    /// The round ends. `complete` says that the copy is now the same as the source, in which nobody can write.
+    /// Ends a round of changed blocks. `complete` means that the source volume was frozen and the receiver's
+    /// copy is now identical to it.
     End { complete: bool },
 }
 
-impl<'a> Record<'a> {
-    /// Which bytes of the image it is about. There are none if it begins or ends a round, or if no file can have them.
+impl<'a> StreamRecord<'a> {
+    /// Returns the byte range of the volume's disk image that the record covers, or `None` for start and end
+    /// records and for ranges that overflow.
     pub(crate) fn range(self) -> Option<Range<u64>> {
         let (offset, bytes) = match self {
             Self::Data { offset, data } => (offset, data.len() as u64),
@@ -107,19 +108,19 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Writes the records of one round.
+/// Writes the records of one round of a volume transfer.
 pub(crate) struct RecordWriter<W> {
     out: W,
     sums: Checksums,
-    summary: Summary,
+    summary: VolumeRoundStats,
 }
 
 impl<W: Write> RecordWriter<W> {
     pub(crate) fn new(out: W) -> Self {
-        Self { out, sums: Checksums::default(), summary: Summary::default() }
+        Self { out, sums: Checksums::default(), summary: VolumeRoundStats::default() }
     }
 
-    pub(crate) fn write(&mut self, record: Record<'_>) -> io::Result<()> {
+    pub(crate) fn write(&mut self, record: StreamRecord<'_>) -> io::Result<()> {
         let (numbers, data) = record.encode();
         let mut header = encode_numbers(numbers);
         let checksum = self.sums.of(&header, data);
@@ -130,21 +131,21 @@ impl<W: Write> RecordWriter<W> {
         Ok(())
     }
 
-    /// Ends the stream.
-    pub(crate) fn finish(mut self, complete: bool) -> io::Result<Summary> {
-        self.write(Record::End { complete })?;
+    /// Writes the record that ends this round of the volume transfer, and flushes the stream.
+    pub(crate) fn finish(mut self, complete: bool) -> io::Result<VolumeRoundStats> {
+        self.write(StreamRecord::End { complete })?;
         self.out.flush()?;
         Ok(self.summary)
     }
 }
 
-/// Reads the records of one round, and nothing beyond them.
+/// Reads the records of one round of a volume transfer, without reading past its end.
 pub(crate) struct RecordReader<R> {
     source: R,
     sums: Checksums,
-    /// Room for the data of the longest record.
+    /// Buffer large enough for the data of the longest record.
     buffer: Vec<u8>,
-    pub(crate) summary: Summary,
+    pub(crate) summary: VolumeRoundStats,
 }
 
 impl<R: Read> RecordReader<R> {
@@ -152,12 +153,12 @@ impl<R: Read> RecordReader<R> {
         Self {
             source,
             sums: Checksums::default(),
-            buffer: vec![0; in_memory(DATA_BYTES_MAX)],
-            summary: Summary::default(),
+            buffer: vec![0; to_usize(DATA_BYTES_MAX)],
+            summary: VolumeRoundStats::default(),
         }
     }
 
-    pub(crate) fn next(&mut self) -> Result<Record<'_>, StreamError> {
+    pub(crate) fn next(&mut self) -> Result<StreamRecord<'_>, StreamError> {
         let bytes = self.summary.stream_bytes;
         let mut header = [0; HEADER_BYTES];
         fill(&mut self.source, &mut header, bytes)?;
@@ -166,7 +167,7 @@ impl<R: Read> RecordReader<R> {
         let data = &mut self.buffer[..length];
         fill(&mut self.source, data, bytes)?;
         let computed = self.sums.of(&header, data);
-        let record = Record::decode(numbers, data).ok_or(StreamError::Unknown { bytes })?;
+        let record = StreamRecord::decode(numbers, data).ok_or(StreamError::Unknown { bytes })?;
         if computed != sent {
             return Err(StreamError::Checksum { bytes });
         }
@@ -175,17 +176,17 @@ impl<R: Read> RecordReader<R> {
     }
 }
 
-impl Summary {
-    fn count(&mut self, record: Record<'_>) {
+impl VolumeRoundStats {
+    fn count(&mut self, record: StreamRecord<'_>) {
         self.stream_bytes += HEADER_BYTES as u64;
         match record {
-            Record::Data { data, .. } => {
+            StreamRecord::Data { data, .. } => {
                 self.data_bytes += data.len() as u64;
                 self.stream_bytes += data.len() as u64;
             }
-            // A hostile stream may say anything.
-            Record::Hole { bytes, .. } => self.hole_bytes = self.hole_bytes.saturating_add(bytes),
-            Record::Start { .. } | Record::End { .. } => {}
+            // Hole lengths are untrusted and could overflow.
+            StreamRecord::Hole { bytes, .. } => self.hole_bytes = self.hole_bytes.saturating_add(bytes),
+            StreamRecord::Start { .. } | StreamRecord::End { .. } => {}
         }
     }
 }
@@ -194,7 +195,7 @@ fn data_length(data_bytes: u64) -> Result<usize, StreamError> {
     if data_bytes > DATA_BYTES_MAX {
         Err(StreamError::TooLong { data_bytes })
     } else {
-        Ok(in_memory(data_bytes))
+        Ok(to_usize(data_bytes))
     }
 }
 
@@ -205,17 +206,18 @@ fn fill(source: &mut impl Read, buffer: &mut [u8], bytes: u64) -> Result<(), Str
     })
 }
 
-/// The checksums of a round's records, one after the other.
+/// Computes, in sequence, the checksums of the records in one round of a volume transfer.
 ///
-/// That of the last record covers all others, so a record that is missing or comes twice is noticed. The others each cover their own
-/// record alone: the same content makes the same stream, of which a backup stores only what is new.
+/// The last record's checksum covers all others, which detects missing or repeated records. Every other
+/// checksum covers only its own record, so identical content yields identical bytes, which backups can
+/// deduplicate.
 #[derive(Debug, Default)]
 struct Checksums {
     all: u64,
 }
 
 impl Checksums {
-    /// The checksum of the next record, of which the header's last eight bytes are left out.
+    /// Returns the checksum of the next record, excluding the header's last eight bytes (the checksum field).
     fn of(&mut self, header: &[u8; HEADER_BYTES], data: &[u8]) -> u64 {
         let is_last = header[..8] == END.to_le_bytes();
         let seed = XxHash3_64::oneshot_with_seed(if is_last { self.all } else { 0 }, &header[..24]);
@@ -225,7 +227,7 @@ impl Checksums {
     }
 }
 
-/// A header without its checksum.
+/// Encodes a record header, leaving its checksum field zero.
 fn encode_numbers(numbers: [u64; 3]) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header
@@ -249,16 +251,16 @@ mod tests {
 
     use super::*;
 
-    const RECORDS: [Record<'static>; 5] = [
-        Record::Start { round: 3, size_bytes: 1 << 30 },
-        Record::Data { offset: 4096, data: b"one" },
-        Record::Data { offset: 8192, data: b"two" },
-        Record::Hole { offset: 0, bytes: 4096 },
-        Record::End { complete: true },
+    const RECORDS: [StreamRecord<'static>; 5] = [
+        StreamRecord::Start { round: 3, size_bytes: 1 << 30 },
+        StreamRecord::Data { offset: 4096, data: b"one" },
+        StreamRecord::Data { offset: 8192, data: b"two" },
+        StreamRecord::Hole { offset: 0, bytes: 4096 },
+        StreamRecord::End { complete: true },
     ];
 
-    /// The stream of some records, each by itself.
-    fn written(records: &[Record<'_>]) -> Vec<Vec<u8>> {
+    /// Encodes records as one stream and returns the bytes of each record separately.
+    fn encode_records(records: &[StreamRecord<'_>]) -> Vec<Vec<u8>> {
         let mut out = Vec::new();
         let mut writer = RecordWriter::new(&mut out);
         let mut ends = vec![0];
@@ -269,7 +271,7 @@ mod tests {
         ends.windows(2).map(|ends| out[ends[0]..ends[1]].to_vec()).collect()
     }
 
-    /// Reads as many records as [`RECORDS`] has, and says whether they are those.
+    /// Returns whether the stream decodes to [`RECORDS`].
     fn is_accepted(stream: &[u8]) -> Result<bool, StreamError> {
         let mut reader = RecordReader::new(stream);
         for expected in RECORDS {
@@ -280,29 +282,31 @@ mod tests {
         Ok(true)
     }
 
-    /// Reads a whole round, whatever it is about.
+    /// Reads a whole round, ignoring its content.
     fn read_all(stream: &[u8]) -> Result<(), StreamError> {
         let mut reader = RecordReader::new(stream);
-        while !matches!(reader.next()?, Record::End { .. }) {}
+        while !matches!(reader.next()?, StreamRecord::End { .. }) {}
         Ok(())
     }
 
     #[test]
-    fn the_same_content_makes_the_same_stream() {
-        let other =
-            [Record::Start { round: 4, size_bytes: 1 << 30 }, Record::Hole { offset: 4096, bytes: 4096 }];
-        let (one, other) = (written(&RECORDS), written(&[&other[..], &RECORDS[2..]].concat()));
+    fn identical_records_encode_identically() {
+        let other = [
+            StreamRecord::Start { round: 4, size_bytes: 1 << 30 },
+            StreamRecord::Hole { offset: 4096, bytes: 4096 },
+        ];
+        let (one, other) = (encode_records(&RECORDS), encode_records(&[&other[..], &RECORDS[2..]].concat()));
         assert!(one[2] == other[2] && one[3] == other[3] && one[4] != other[4]);
     }
 
     #[test]
-    fn what_is_written_is_read() {
-        assert!(is_accepted(&written(&RECORDS).concat()).unwrap());
+    fn records_round_trip() {
+        assert!(is_accepted(&encode_records(&RECORDS).concat()).unwrap());
     }
 
     #[test]
-    fn missing_repeated_and_reordered_records_are_noticed() {
-        let good = written(&RECORDS);
+    fn detects_missing_repeated_and_reordered_records() {
+        let good = encode_records(&RECORDS);
         for order in [&[0, 2, 3, 4][..], &[0, 1, 1, 2, 3, 4], &[0, 2, 1, 3, 4], &[1, 2, 3, 4], &[0, 1, 2, 4]]
         {
             let stream: Vec<u8> = order.iter().flat_map(|at| good[*at].clone()).collect();
@@ -311,23 +315,23 @@ mod tests {
     }
 
     #[test]
-    fn a_giant_record_is_refused_before_memory_is_taken() {
+    fn oversized_record_is_rejected_before_allocation() {
         let header = encode_numbers([DATA, 0, u64::MAX]);
         assert!(matches!(RecordReader::new(&header[..]).next(), Err(StreamError::TooLong { .. })));
     }
 
     proptest! {
         #[test]
-        fn every_changed_bit_is_noticed(at: prop::sample::Index, bit in 0..8_u32) {
-            let mut stream = written(&RECORDS).concat();
+        fn detects_any_bit_flip(at: prop::sample::Index, bit in 0..8_u32) {
+            let mut stream = encode_records(&RECORDS).concat();
             let at = at.index(stream.len());
             stream[at] ^= 1_u8 << bit;
             prop_assert!(is_accepted(&stream).is_err());
         }
 
         #[test]
-        fn every_cut_is_noticed(at: prop::sample::Index) {
-            let stream = written(&RECORDS).concat();
+        fn detects_any_truncation(at: prop::sample::Index) {
+            let stream = encode_records(&RECORDS).concat();
             let truncated = matches!(is_accepted(&stream[..at.index(stream.len())]), Err(StreamError::Truncated { .. }));
             prop_assert!(truncated);
         }

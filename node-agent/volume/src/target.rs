@@ -1,130 +1,117 @@
-//! Target: makes the copy of a volume that a source sends, round by round.
+//! The receiving side of a volume transfer: builds a copy of the volume, round by round.
 //!
-//! Nothing that comes is trusted: the image becomes no larger than it may, and nothing is written beyond its end. Nobody may
-//! mount it before it is finished.
+//! The stream is untrusted: the volume's disk image never exceeds its size limit, and nothing is written
+//! beyond its end. The image must not be mounted before the transfer is finished.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::Summary;
-use crate::blocks::{BLOCK_BYTES, Blocks};
-use crate::failure::Failure;
+use crate::VolumeRoundStats;
+use crate::blocks::{BLOCK_BYTES, BlockSet};
+use crate::error::VolumeIoError;
 use crate::image::sync_parent;
 use crate::image_writer::ImageWriter;
-use crate::stream::{Record, RecordReader, StreamError};
+use crate::stream::{RecordReader, StreamError, StreamRecord};
 
-/// A round could not be taken. The copy is of no use then; delete it.
+/// An error while applying a round of changed blocks to the local copy of a volume. The copy is unusable
+/// afterwards and must be deleted.
 #[derive(Debug, Error)]
 pub enum ApplyError {
-    /// The stream failed or is damaged.
+    /// The stream of volume blocks could not be read or is corrupt.
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// The records make no sense.
-    #[error("the stream of a volume is not in order: {reason}")]
-    Disorder {
-        /// In which way.
-        reason: &'static str,
-    },
-    /// A round is missing or comes again.
-    #[error("round {found} of a volume comes, when it is time for round {expected}")]
-    Round {
-        /// Which comes.
-        found: u64,
-        /// Which should.
-        expected: u64,
-    },
-    /// The volume is too large.
-    #[error("a volume of {size_bytes} bytes comes, where {most_bytes} are allowed")]
-    TooLarge {
-        /// Its size.
-        size_bytes: u64,
-        /// The largest size it may have.
-        most_bytes: u64,
-    },
-    /// The source hasn't sent everything.
-    #[error("{image} is not complete; the source has not sent the rest of the frozen volume")]
-    Incomplete {
-        /// The copy.
-        image: PathBuf,
-    },
-    /// The copy can't be written.
+    /// The received records violate the volume stream's protocol.
+    #[error("invalid volume stream: {reason}")]
+    InvalidStream { reason: &'static str },
+    /// A round of changed volume blocks is missing or repeated.
+    #[error("unexpected round {found} in the volume stream, expected round {expected}")]
+    Round { found: u64, expected: u64 },
+    #[error("volume size of {size_bytes} bytes exceeds the limit of {max_bytes} bytes")]
+    TooLarge { size_bytes: u64, max_bytes: u64 },
+    /// The volume's last changed blocks, which the sender sends while the volume is frozen, have not been
+    /// received.
+    #[error("volume image {image} is incomplete: the source has not sent the final round")]
+    Incomplete { image: PathBuf },
+    /// The local copy of the volume could not be written.
     #[error(transparent)]
-    Failed(#[from] Failure),
-    /// An earlier round has failed.
-    #[error("an earlier round of this volume has failed; begin the copy anew")]
-    Spent,
+    Failed(#[from] VolumeIoError),
+    /// An earlier round of the volume transfer failed, so the state of the local copy is unknown.
+    #[error("an earlier round of this volume transfer failed; restart the transfer")]
+    Poisoned,
 }
 
-/// A copy of a volume that is being made.
+/// Receives a volume from another node, in rounds of changed blocks, and writes it to a disk image file.
 #[derive(Debug)]
-pub struct Target {
+pub struct BlockReceiver {
     image: ImageWriter,
-    /// Which blocks have come, as content or as holes.
-    arrived: Blocks,
-    most_bytes: u64,
+    /// Blocks received so far, as data or as holes.
+    received: BlockSet,
+    max_bytes: u64,
     rounds: u64,
     complete: bool,
-    spent: bool,
+    poisoned: bool,
 }
 
-impl Target {
-    /// Begins a copy in a new file. The volume may have a size of `most_bytes`. The file is no volume until
-    /// [`Target::finish`] has returned: delete it when the copying has failed, or after a crash.
+impl BlockReceiver {
+    /// Starts receiving a volume of at most `max_bytes` into a new file. The file is not a valid volume
+    /// until [`BlockReceiver::finish`] returns, so delete it after a failure or a crash.
     ///
     /// # Errors
-    /// When the file exists, or can't be made.
-    pub fn open(image: &Path, most_bytes: u64) -> Result<Self, ApplyError> {
-        Self::open_between(image, most_bytes, 0, 0)
+    /// Fails if the file already exists or can't be created.
+    pub fn open(image: &Path, max_bytes: u64) -> Result<Self, ApplyError> {
+        Self::open_at_round(image, max_bytes, 0, 0)
     }
 
-    /// Takes up a source's rounds at number `rounds`, when the volume has `size_bytes` already. The new file gets only what
-    /// comes from now on.
-    pub(crate) fn open_between(
+    /// Starts receiving in the middle of an ongoing volume transfer, at round number `rounds`, for a volume
+    /// of `size_bytes`. The new file contains only the blocks received from then on.
+    pub(crate) fn open_at_round(
         image: &Path,
-        most_bytes: u64,
+        max_bytes: u64,
         size_bytes: u64,
         rounds: u64,
     ) -> Result<Self, ApplyError> {
         let mut writer = ImageWriter::create(image)?;
-        writer.lengthen(size_bytes)?;
-        // Now, and not while a container stands still.
+        writer.set_len(size_bytes)?;
+        // Sync the directory now rather than while the container is frozen.
         sync_parent(image)?;
-        let (image, arrived) = (writer, Blocks::default());
-        Ok(Self { image, arrived, most_bytes, rounds, complete: false, spent: false })
+        let (image, received) = (writer, BlockSet::default());
+        Ok(Self { image, received, max_bytes, rounds, complete: false, poisoned: false })
     }
 
-    /// Takes one round, and reads nothing beyond it.
+    /// Writes one round of changed blocks to the volume's disk image, without reading past the round's end.
     ///
     /// # Errors
-    /// When the stream is damaged, hostile or can't be written. The copy is of no use then.
-    pub fn apply(&mut self, round: impl Read) -> Result<Summary, ApplyError> {
-        if std::mem::replace(&mut self.spent, true) {
-            return Err(ApplyError::Spent);
+    /// Fails if the stream is corrupt or invalid, or the image can't be written. The copy is then unusable.
+    pub fn apply(&mut self, round: impl Read) -> Result<VolumeRoundStats, ApplyError> {
+        if std::mem::replace(&mut self.poisoned, true) {
+            return Err(ApplyError::Poisoned);
         }
         let mut records = RecordReader::new(round);
         self.start(records.next()?)?;
         self.complete = loop {
             match records.next()? {
-                Record::Start { .. } => return disorder("it begins twice"),
-                Record::End { complete } => break complete,
-                record @ (Record::Data { .. } | Record::Hole { .. }) => match self.image.write(record)? {
-                    Some(range) => self.arrived.insert(range),
-                    None => return disorder("it has blocks that no volume has"),
-                },
+                StreamRecord::Start { .. } => return invalid_stream("duplicate start record"),
+                StreamRecord::End { complete } => break complete,
+                record @ (StreamRecord::Data { .. } | StreamRecord::Hole { .. }) => {
+                    match self.image.write(record)? {
+                        Some(range) => self.received.insert(range),
+                        None => return invalid_stream("block range is empty, unaligned or out of bounds"),
+                    }
+                }
             }
         };
-        self.settle()?;
+        self.sync_precopy_round()?;
         self.rounds += 1;
-        self.spent = false;
+        self.poisoned = false;
         Ok(records.summary)
     }
 
-    /// Brings the copy to the disk. Then it can be mounted.
+    /// Syncs the received copy of the volume to disk, after which it can be mounted.
     ///
     /// # Errors
-    /// When the source hasn't sent the rest of the frozen volume, or the disk fails.
+    /// Fails if the final round hasn't been received, or on I/O errors.
     pub fn finish(&mut self) -> Result<(), ApplyError> {
         if !self.is_complete() {
             return Err(ApplyError::Incomplete { image: self.image.path().to_owned() });
@@ -132,34 +119,37 @@ impl Target {
         Ok(self.image.sync()?)
     }
 
-    /// Whether the last round was the rest of a frozen volume.
+    /// Whether the last round of blocks applied was the final one, sent while the volume was frozen, so that
+    /// the copy is complete.
     pub(crate) fn is_complete(&self) -> bool {
-        self.complete && !self.spent
+        self.complete && !self.poisoned
     }
 
-    /// Which blocks have come, as content or as holes.
-    pub(crate) fn arrived(&self) -> &Blocks {
-        &self.arrived
+    /// Returns the blocks received so far, as data or as holes.
+    pub(crate) fn received(&self) -> &BlockSet {
+        &self.received
     }
 
-    fn start(&mut self, record: Record<'_>) -> Result<(), ApplyError> {
-        let Record::Start { round, size_bytes } = record else { return disorder("it has no beginning") };
-        let (expected, most_bytes) = (self.rounds, self.most_bytes);
+    fn start(&mut self, record: StreamRecord<'_>) -> Result<(), ApplyError> {
+        let StreamRecord::Start { round, size_bytes } = record else {
+            return invalid_stream("missing start record");
+        };
+        let (expected, max_bytes) = (self.rounds, self.max_bytes);
         if round != expected {
             return Err(ApplyError::Round { found: round, expected });
         }
-        if size_bytes > most_bytes {
-            return Err(ApplyError::TooLarge { size_bytes, most_bytes });
+        if size_bytes > max_bytes {
+            return Err(ApplyError::TooLarge { size_bytes, max_bytes });
         }
         if size_bytes < self.image.size_bytes() || !size_bytes.is_multiple_of(BLOCK_BYTES) {
-            return disorder("no volume can have this size");
+            return invalid_stream("volume size is unaligned or has shrunk");
         }
-        Ok(self.image.lengthen(size_bytes)?)
+        Ok(self.image.set_len(size_bytes)?)
     }
 
-    /// After all rounds but the last: brings to the disk what came, so that little is left to do while the container stands
-    /// still.
-    fn settle(&mut self) -> Result<(), Failure> {
+    /// Syncs the received volume blocks to disk after every pre-copy round but the final one, so that little
+    /// is left to sync while the container is frozen.
+    fn sync_precopy_round(&mut self) -> Result<(), VolumeIoError> {
         if self.complete {
             return Ok(());
         }
@@ -168,8 +158,8 @@ impl Target {
     }
 }
 
-fn disorder<T>(reason: &'static str) -> Result<T, ApplyError> {
-    Err(ApplyError::Disorder { reason })
+fn invalid_stream<T>(reason: &'static str) -> Result<T, ApplyError> {
+    Err(ApplyError::InvalidStream { reason })
 }
 
 #[cfg(test)]
@@ -178,14 +168,14 @@ mod tests {
     use crate::stream::RecordWriter;
 
     const SIZE: u64 = 1 << 20;
-    const START: Record<'static> = Record::Start { round: 0, size_bytes: SIZE };
+    const START: StreamRecord<'static> = StreamRecord::Start { round: 0, size_bytes: SIZE };
     const BLOCK: &[u8] = &[1; 4096];
 
-    /// Sends records to a new target, which takes at most 2 MiB, and says what it answers and how long the copy is.
-    fn answer(records: &[Record<'_>]) -> (Result<Summary, ApplyError>, u64) {
+    /// Applies records to a new receiver with a 2 MiB limit. Returns the result and the copy's length.
+    fn apply_records(records: &[StreamRecord<'_>]) -> (Result<VolumeRoundStats, ApplyError>, u64) {
         let place = tempfile::tempdir().unwrap();
         let path = place.path().join("copy");
-        let mut target = Target::open(&path, 2 * SIZE).unwrap();
+        let mut target = BlockReceiver::open(&path, 2 * SIZE).unwrap();
         let mut stream = Vec::new();
         let mut writer = RecordWriter::new(&mut stream);
         records.iter().for_each(|record| writer.write(*record).unwrap());
@@ -194,35 +184,35 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_order_is_taken() {
-        let data = Record::Data { offset: SIZE - 4096, data: BLOCK };
-        let (summary, length) = answer(&[START, data, Record::Hole { offset: 0, bytes: SIZE }]);
+    fn valid_records_are_applied() {
+        let data = StreamRecord::Data { offset: SIZE - 4096, data: BLOCK };
+        let (summary, length) = apply_records(&[START, data, StreamRecord::Hole { offset: 0, bytes: SIZE }]);
         let summary = summary.unwrap();
         assert_eq!((summary.data_bytes, summary.hole_bytes, length), (4096, SIZE, SIZE));
     }
 
     #[test]
-    fn hostile_records_are_refused() {
-        let start = |round, size_bytes| vec![Record::Start { round, size_bytes }];
-        let data = |offset, data| vec![START, Record::Data { offset, data }];
-        let hole = |offset, bytes| vec![START, Record::Hole { offset, bytes }];
+    fn invalid_records_are_rejected() {
+        let start = |round, size_bytes| vec![StreamRecord::Start { round, size_bytes }];
+        let data = |offset, data| vec![START, StreamRecord::Data { offset, data }];
+        let hole = |offset, bytes| vec![START, StreamRecord::Hole { offset, bytes }];
         for (records, expected) in [
-            (vec![], "no beginning"),
-            (vec![START, START], "begins twice"),
+            (vec![], "missing start record"),
+            (vec![START, START], "duplicate start record"),
             (start(1, SIZE), "round 1"),
-            (start(0, 4 * SIZE), "are allowed"),
-            (start(0, u64::MAX), "are allowed"),
-            (start(0, 5000), "this size"),
-            (data(SIZE, BLOCK), "no volume has"),
-            (data(u64::MAX - 4095, BLOCK), "no volume has"),
-            (data(1, BLOCK), "no volume has"),
-            (data(0, &BLOCK[1..]), "no volume has"),
-            (data(0, &[]), "no volume has"),
-            (hole(SIZE - 4096, 8192), "no volume has"),
-            (hole(4096, u64::MAX - 4095), "no volume has"),
-            (hole(0, 0), "no volume has"),
+            (start(0, 4 * SIZE), "exceeds the limit"),
+            (start(0, u64::MAX), "exceeds the limit"),
+            (start(0, 5000), "volume size is unaligned"),
+            (data(SIZE, BLOCK), "block range"),
+            (data(u64::MAX - 4095, BLOCK), "block range"),
+            (data(1, BLOCK), "block range"),
+            (data(0, &BLOCK[1..]), "block range"),
+            (data(0, &[]), "block range"),
+            (hole(SIZE - 4096, 8192), "block range"),
+            (hole(4096, u64::MAX - 4095), "block range"),
+            (hole(0, 0), "block range"),
         ] {
-            let (result, length) = answer(&records);
+            let (result, length) = apply_records(&records);
             let message = result.unwrap_err().to_string();
             assert!(message.contains(expected), "{records:?}: {message}");
             assert!(length <= SIZE, "{records:?}: the copy has {length} bytes");
@@ -230,20 +220,20 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_finished_after_the_rest_only() {
+    fn finish_requires_final_round() {
         let place = tempfile::tempdir().unwrap();
-        let mut target = Target::open(&place.path().join("copy"), SIZE).unwrap();
+        let mut target = BlockReceiver::open(&place.path().join("copy"), SIZE).unwrap();
         for complete in [false, true] {
             assert!(matches!(target.finish(), Err(ApplyError::Incomplete { .. })));
             let mut stream = Vec::new();
             let mut writer = RecordWriter::new(&mut stream);
-            writer.write(Record::Start { round: u64::from(complete), size_bytes: SIZE }).unwrap();
+            writer.write(StreamRecord::Start { round: u64::from(complete), size_bytes: SIZE }).unwrap();
             writer.finish(complete).unwrap();
             target.apply(&stream[..]).unwrap();
         }
         target.finish().unwrap();
         assert!(matches!(target.apply(&[][..]), Err(ApplyError::Stream(_))));
-        assert!(matches!(target.apply(&[][..]), Err(ApplyError::Spent)));
+        assert!(matches!(target.apply(&[][..]), Err(ApplyError::Poisoned)));
         assert!(matches!(target.finish(), Err(ApplyError::Incomplete { .. })));
     }
 }

@@ -25,25 +25,29 @@ use crate::mount::detached;
 const INSTANCE_PREFIX: &str = "dray-volume-";
 const EVENT: &str = "events/block/block_rq_complete";
 
-/// The unit of the tracepoint and of the device's counters, whatever the device's block size.
+/// Sector size in bytes: the unit of the block tracepoint and of a block device's I/O counters, whatever the
+/// device's block size.
 pub(crate) const SECTOR_BYTES: u64 = 512;
 
-/// A completed request that changed the device's content.
+/// A completed I/O request that changed a block device's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Request {
+pub(crate) struct BlockRequest {
     pub(crate) sectors: Range<u64>,
-    /// Everything else counts as a write, as it does in the device's counters. That includes write-zeroes.
+    /// Whether the block I/O request is a discard. All others, including write-zeroes, count as writes, as in
+    /// the device's I/O counters.
     pub(crate) is_discard: bool,
 }
 
-/// Records until it is dropped. Dropping it waits for RCU grace periods, which takes tens of milliseconds.
+/// Records a block device's completed I/O requests with ftrace until dropped. Dropping it waits for RCU grace
+/// periods, which takes tens of milliseconds.
 #[derive(Debug)]
-pub(crate) struct Trace {
+pub(crate) struct BlockTrace {
     pipe: File,
-    /// The start of a line whose end hasn't been read yet.
+    /// The start of a line from `trace_pipe` whose end hasn't been read yet.
     unparsed: Vec<u8>,
     _free_buffer: File,
-    /// Declared last: the files above must be closed before the instance can be removed.
+    /// The ftrace instance. Declared last so that it is dropped last: the kernel removes it only once its
+    /// files are closed.
     #[cfg_attr(not(test), expect(dead_code, reason = "it is kept for its destructor"))]
     instance: Instance,
 }
@@ -54,10 +58,11 @@ struct Instance {
     path: String,
 }
 
-/// Removes the trace instances that killed processes have left behind. Instances in use are left alone.
+/// Removes the ftrace instances that killed agent processes have left behind. Instances in use are left
+/// alone.
 ///
 /// # Errors
-/// When tracefs can't be mounted or listed.
+/// Fails if tracefs can't be mounted or listed.
 pub fn remove_stale_traces() -> io::Result<()> {
     let instances = lock_instances(&detached("tracefs", None, &[])?, FlockOperation::LockExclusive)?;
     for entry in Dir::read_from(&instances)? {
@@ -73,28 +78,30 @@ pub fn remove_stale_traces() -> io::Result<()> {
     Ok(())
 }
 
-/// The lock keeps [`remove_stale_traces`] from removing an instance between its creation and the first open file.
+/// Locks tracefs's `instances` directory. The lock keeps [`remove_stale_traces`] from removing a new ftrace
+/// instance before its creator has opened a file in it.
 fn lock_instances(tracefs: &OwnedFd, operation: FlockOperation) -> io::Result<OwnedFd> {
     let instances = openat(tracefs, "instances", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     rustix::io::retry_on_intr(|| flock(&instances, operation))?;
     Ok(instances)
 }
 
-impl Trace {
-    /// Starts recording all requests of a device except reads, into a ring buffer of `buffer_kib` per CPU.
+impl BlockTrace {
+    /// Starts tracing all I/O requests of a block device except reads, into a ring buffer of `buffer_kib` per
+    /// CPU.
     pub(crate) fn start(device: u64, buffer_kib: u32) -> io::Result<Self> {
         remove_stale_traces()?;
         let tracefs = detached("tracefs", None, &[])?;
         let lock = lock_instances(&tracefs, FlockOperation::LockShared)?;
         let instance = Instance::create(tracefs)?;
         let free_buffer = instance.open("free_buffer", OFlags::WRONLY);
-        // Before any return: dropping the instance takes the lock, too.
+        // Release the lock before any early return, because dropping the instance also takes it.
         drop(lock);
         let free_buffer = free_buffer?;
         instance.set("options/disable_on_free", "1")?;
         instance.set("options/context-info", "0")?;
         instance.set("buffer_size_kb", &buffer_kib.to_string())?;
-        // The kernel's own form of a device number, not that of stat(2).
+        // The filter uses the kernel's internal device number encoding, not that of stat(2).
         let number = major(device) << 20 | minor(device);
         instance.set(&format!("{EVENT}/filter"), &format!("dev == {number} && !(rwbs ~ \"R*\")"))?;
         let pipe = instance.open("trace_pipe", OFlags::RDONLY | OFlags::NONBLOCK)?;
@@ -102,9 +109,10 @@ impl Trace {
         Ok(Self { pipe, unparsed: Vec::new(), _free_buffer: free_buffer, instance })
     }
 
-    /// Passes on the requests recorded since the last call. Other lines, such as the notice of an overrun, are skipped: the
-    /// device's counters reveal every loss, announced or not.
-    pub(crate) fn drain(&mut self, each: impl FnMut(Request)) -> io::Result<()> {
+    /// Calls `each` for every block I/O request traced since the last call. Other trace lines, such as buffer
+    /// overrun notices, are skipped, because comparing with the device's I/O counters reveals every loss
+    /// anyway.
+    pub(crate) fn drain(&mut self, each: impl FnMut(BlockRequest)) -> io::Result<()> {
         match self.pipe.read_to_end(&mut self.unparsed) {
             Err(cause) if cause.kind() != io::ErrorKind::WouldBlock => return Err(cause),
             Ok(_) | Err(_) => {}
@@ -115,7 +123,7 @@ impl Trace {
         Ok(())
     }
 
-    /// Switches recording off or on. The kernel gives no notice of what happens while it is off.
+    /// Turns ftrace recording off or on. The kernel doesn't report events missed while it is off.
     #[cfg(test)]
     pub(crate) fn set_recording(&self, is_on: bool) {
         self.instance.set("tracing_on", if is_on { "1" } else { "0" }).unwrap();
@@ -123,7 +131,8 @@ impl Trace {
 }
 
 impl Instance {
-    /// Takes the first free name. Process ids wouldn't do: agents in different pid namespaces share one tracefs.
+    /// Creates an ftrace instance under the first free numbered name. Naming it after the PID wouldn't be
+    /// unique: agents in different PID namespaces share one tracefs.
     fn create(tracefs: OwnedFd) -> io::Result<Self> {
         let mut number = 0_u32;
         loop {
@@ -139,12 +148,16 @@ impl Instance {
     fn open(&self, name: &str, flags: OFlags) -> io::Result<File> {
         let path = format!("{}/{name}", self.path);
         let opened = openat(&self.tracefs, &path, flags | OFlags::CLOEXEC, Mode::empty());
-        opened.map(File::from).map_err(|cause| io::Error::new(cause.kind(), format!("open {path}: {cause}")))
+        opened
+            .map(File::from)
+            .map_err(|cause| io::Error::new(cause.kind(), format!("failed to open {path}: {cause}")))
     }
 
     fn set(&self, name: &str, value: &str) -> io::Result<()> {
         let written = self.open(name, OFlags::WRONLY)?.write_all(value.as_bytes());
-        written.map_err(|cause| io::Error::new(cause.kind(), format!("set {name} to {value}: {cause}")))
+        written.map_err(|cause| {
+            io::Error::new(cause.kind(), format!("failed to set {name} to {value}: {cause}"))
+        })
     }
 }
 
@@ -158,14 +171,15 @@ impl Drop for Instance {
     }
 }
 
-/// Parses `block_rq_complete: 7,0 WS () 2048 + 8 be,0,4 [0]`. A flush has no sectors, and yields nothing.
-fn parse(line: &str) -> Option<Request> {
+/// Parses an ftrace line such as `block_rq_complete: 7,0 WS () 2048 + 8 be,0,4 [0]`. A flush has no sectors,
+/// and yields `None`.
+fn parse(line: &str) -> Option<BlockRequest> {
     let (head, tail) = line.split_once(" () ")?;
     let (first, rest) = tail.split_once(" + ")?;
     let (first, count): (u64, u32) = (first.parse().ok()?, rest.split(' ').next()?.parse().ok()?);
     let end =
         first.checked_add(count.into()).filter(|end| *end > first && *end <= u64::MAX / SECTOR_BYTES)?;
-    Some(Request { sectors: first..end, is_discard: head.rsplit(' ').next()?.contains('D') })
+    Some(BlockRequest { sectors: first..end, is_discard: head.rsplit(' ').next()?.contains('D') })
 }
 
 #[cfg(test)]
@@ -173,8 +187,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_old_and_new_kernels_are_parsed() {
-        let request = |sectors, is_discard| Some(Request { sectors, is_discard });
+    fn parses_old_and_new_kernel_formats() {
+        let request = |sectors, is_discard| Some(BlockRequest { sectors, is_discard });
         for (line, expected) in [
             ("block_rq_complete: 7,0 WS () 2048 + 8 be,0,4 [0]", request(2048..2056, false)),
             ("block_rq_complete: 7,0 FWFSM () 16 + 8 [0]", request(16..24, false)),
@@ -191,7 +205,7 @@ mod tests {
 
     #[test]
     fn only_abandoned_instances_are_removed() {
-        let live = Trace::start(0, 4).unwrap();
+        let live = BlockTrace::start(0, 4).unwrap();
         // Not a name that `create` hands out, so that no other process can reuse it meanwhile.
         let abandoned = format!("instances/{INSTANCE_PREFIX}abandoned-{}", std::process::id());
         let tracefs = &live.instance.tracefs;

@@ -1,4 +1,5 @@
-//! Tracks which blocks of a device are written, and audits that against the device's counters.
+//! Tracks which blocks of a block device are written, using ftrace, and audits that against the device's I/O
+//! counters to detect missed writes.
 //!
 //! ```text
 //! request completes -> trace record -> device counter -> the writer is woken        (the kernel's order)
@@ -11,8 +12,8 @@
 //! can hide such a loss for a moment. While its file system is frozen nothing is written, so the numbers must be equal, and
 //! equality proves that every write was seen.
 //!
-//! ext4 goes on discarding free blocks while it is frozen. Discards must match exactly whenever the device is idle; otherwise
-//! all that were counted before the drain must be tracked.
+//! ext4 keeps discarding free blocks while it is frozen. Discards must match exactly whenever the device is
+//! idle; otherwise all that were counted before the drain must be tracked.
 
 use std::fmt;
 use std::io;
@@ -22,91 +23,98 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use crate::blocks::Blocks;
-use crate::counters::{Counters, Reading, Sectors};
-use crate::trace::{SECTOR_BYTES, Trace};
+use crate::blocks::BlockSet;
+use crate::counters::{CounterReading, DeviceCounters, Sectors};
+use crate::trace::{BlockTrace, SECTOR_BYTES};
 
-/// The ring buffer of each CPU. It holds about 9,000 records.
-pub(crate) const BUFFER_KIB: u32 = 512;
+/// Size of the per-CPU trace ring buffer, which holds about 9,000 records.
+pub(crate) const TRACE_BUFFER_KIB: u32 = 512;
 
-/// How often the trace is drained in the background, because a round may take minutes.
+/// How often the ftrace buffer of block writes is read in the background. It could otherwise overflow,
+/// because a pre-copy round may take minutes.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often an audit is tried, and the pause in between. A record is invisible for a moment if it was written by an interrupt
-/// that came while another record was being written.
+/// Number of attempts to match the traced block writes with the device's I/O counters, and the delay between
+/// them. Retries are needed because an ftrace record is briefly invisible if an interrupt wrote it while
+/// another record was being written.
 const AUDIT_ATTEMPTS: usize = 3;
 const AUDIT_PAUSE: Duration = Duration::from_millis(1);
 
-/// How often to look for a moment in which no request completes. An attempt takes some microseconds.
+/// Maximum number of attempts to read a block device's I/O counters at a moment when no request completes, to
+/// get an exact baseline. Each takes a few microseconds.
 const BASELINE_ATTEMPTS: usize = 1000;
 
-/// The writes to a device can't be tracked.
+/// An error while tracking the writes to a block device.
 #[derive(Debug, Error)]
 pub enum TrackError {
-    /// The trace instance can't be created or read.
-    #[error("trace block:block_rq_complete; this needs CAP_SYS_ADMIN, tracefs and CONFIG_EVENT_TRACING")]
+    /// The ftrace instance that records block writes can't be created or read.
+    #[error(
+        "failed to trace block:block_rq_complete (requires CAP_SYS_ADMIN, tracefs and CONFIG_EVENT_TRACING)"
+    )]
     Trace(#[source] io::Error),
-    /// The device's statistics can't be read.
-    #[error("read the I/O counters of the volume's loop device")]
+    /// The block device's I/O counters can't be read.
+    #[error("failed to read the I/O counters of the volume's loop device")]
     Counters(#[source] io::Error),
-    /// The thread can't be started.
-    #[error("start the thread that tracks a volume's writes")]
+    #[error("failed to spawn the volume write tracker thread")]
     Thread(#[source] io::Error),
 }
 
-/// A failed audit: the trace and the device disagree on how much was written since the last failed audit, or since the start.
+/// Evidence that block writes may have been missed: ftrace and the device's I/O counters disagree on how much
+/// was written since tracking started, or since the last such mismatch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackingGap {
-    /// What the trace has reported.
+    /// Sectors written and discarded according to ftrace.
     pub tracked: Sectors,
-    /// What the device has counted.
+    /// Sectors written and discarded according to the block device's I/O counters.
     pub counted: Sectors,
 }
 
-/// Whether the file system on the device can be written to.
+/// Whether the file system on a tracked block device is writable or frozen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Activity {
     Live,
     Frozen,
 }
 
-/// What has changed on a device.
+/// The blocks of a device that changed since the last [`WriteTracker::take`].
 #[derive(Debug)]
-pub(crate) struct Changes {
-    pub(crate) blocks: Blocks,
-    /// If this is set, any other block may have changed, too.
+pub(crate) struct TrackedChanges {
+    pub(crate) blocks: BlockSet,
+    /// Set if the traced writes don't match the device's I/O counters, in which case any other block may have
+    /// changed too.
     pub(crate) gap: Option<TrackingGap>,
-    /// The device's counters. `blocks` covers at least the requests that they include.
+    /// The block device's I/O counters at that time. `blocks` covers at least the requests that they include.
     pub(crate) counters: Sectors,
 }
 
-/// Tracks a device until it is dropped.
+/// Tracks the writes to a block device until dropped.
 #[derive(Debug)]
-pub(crate) struct Tracker(Arc<Mutex<State>>);
+pub(crate) struct WriteTracker(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
-    trace: Trace,
-    counters: Counters,
-    blocks: Blocks,
+    trace: BlockTrace,
+    counters: DeviceCounters,
+    blocks: BlockSet,
     /// The device's counters when `tracked` was zero.
     baseline: Sectors,
     tracked: Sectors,
 }
 
-/// The sectors since the baseline: as counted before a drain, as tracked by it, and as counted after it.
+/// The sectors written and discarded since the baseline, from three readings in this order: the block
+/// device's I/O counters, the ftrace records, and the counters again.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     before: Sectors,
     tracked: Sectors,
-    after: Reading,
+    after: CounterReading,
 }
 
-impl Tracker {
-    /// Starts tracking a device. Whatever is written after this call is reported.
+impl WriteTracker {
+    /// Starts tracking the writes to a block device. Every write after this call is reported.
     pub(crate) fn start(device: u64, buffer_kib: u32) -> Result<Self, TrackError> {
-        let counters = Counters::open(device).map_err(TrackError::Counters)?;
-        let trace = Trace::start(device, buffer_kib).map_err(TrackError::Trace)?;
+        let counters = DeviceCounters::open(device).map_err(TrackError::Counters)?;
+        let trace = BlockTrace::start(device, buffer_kib).map_err(TrackError::Trace)?;
         let (blocks, baseline, tracked) = Default::default();
         let mut state = State { trace, counters, blocks, baseline, tracked };
         state.reset_baseline()?;
@@ -116,27 +124,33 @@ impl Tracker {
         Ok(Self(state))
     }
 
-    /// Returns what has changed since the last call, and audits it.
-    pub(crate) fn take(&self, activity: Activity) -> Result<Changes, TrackError> {
+    /// Returns the blocks that changed since the last call, and checks against the device's I/O counters that
+    /// no write was missed.
+    pub(crate) fn take(&self, activity: Activity) -> Result<TrackedChanges, TrackError> {
         let mut state = lock(&self.0);
         let (sample, baseline) = (state.audit(activity)?, state.baseline);
         let gap = sample.gap(activity);
         if gap.is_some() {
             state.reset_baseline()?;
         }
-        Ok(Changes { blocks: std::mem::take(&mut state.blocks), gap, counters: baseline + sample.before })
+        Ok(TrackedChanges {
+            blocks: std::mem::take(&mut state.blocks),
+            gap,
+            counters: baseline + sample.before,
+        })
     }
 
-    /// Reads the device's counters.
-    pub(crate) fn counters(&self) -> Result<Reading, TrackError> {
+    /// Reads the tracked block device's I/O counters.
+    pub(crate) fn counters(&self) -> Result<CounterReading, TrackError> {
         lock(&self.0).counters.read().map_err(TrackError::Counters)
     }
 }
 
-/// The background thread. It outlives the [`Tracker`], so that a frozen task never waits for the trace to be torn down.
+/// Keeps reading block write events from ftrace on a background thread. The thread outlives the
+/// [`WriteTracker`], so that a frozen task never waits for the slow teardown of the ftrace instance.
 fn keep_draining(state: &Arc<Mutex<State>>) {
     while Arc::strong_count(state) > 1 {
-        // The next `take` reports a lasting error, and its audit finds whatever was lost.
+        // The next `take` reports a persistent error, and its audit detects any lost records.
         let _ = lock(state).drain();
         thread::sleep(DRAIN_INTERVAL);
     }
@@ -161,11 +175,12 @@ impl State {
         let before = self.counters.read().map_err(TrackError::Counters)?.sectors - self.baseline;
         self.drain()?;
         let after = self.counters.read().map_err(TrackError::Counters)?;
-        let after = Reading { sectors: after.sectors - self.baseline, ..after };
+        let after = CounterReading { sectors: after.sectors - self.baseline, ..after };
         Ok(Sample { before, tracked: self.tracked, after })
     }
 
-    /// Returns the first sample without a gap, or else the last one.
+    /// Compares the traced writes with the block device's I/O counters, retrying a few times. Returns the
+    /// first sample in which they agree, or else the last one.
     fn audit(&mut self, activity: Activity) -> Result<Sample, TrackError> {
         let mut sample = self.sample()?;
         for _ in 1..AUDIT_ATTEMPTS {
@@ -178,8 +193,9 @@ impl State {
         Ok(sample)
     }
 
-    /// Starts counting from zero, at a moment when no request completes. Without such a moment the baseline is too low. That
-    /// fails a later audit needlessly, but can't hide a loss.
+    /// Restarts the comparison of traced writes with the device's I/O counters from the current counter
+    /// values, at a moment when no request completes. If there is no such moment, this baseline is too low,
+    /// which causes a needless mismatch later but can't hide a missed write.
     fn reset_baseline(&mut self) -> Result<(), TrackError> {
         let mut sample = self.sample()?;
         for _ in 1..BASELINE_ATTEMPTS {
@@ -216,14 +232,14 @@ impl fmt::Display for TrackingGap {
 }
 
 #[cfg(test)]
-impl Tracker {
-    /// Runs `action` while nobody drains the trace, so that a small buffer overruns.
+impl WriteTracker {
+    /// Runs `action` while the ftrace buffer isn't being read, so that a small buffer overruns.
     pub(crate) fn without_draining(&self, action: impl FnOnce()) {
         let _state = lock(&self.0);
         action();
     }
 
-    /// Runs `action` while the kernel records nothing, and gives no notice of that.
+    /// Runs `action` with ftrace recording turned off, so that its block writes are silently missed.
     pub(crate) fn without_recording(&self, action: impl FnOnce()) {
         lock(&self.0).trace.set_recording(false);
         action();
@@ -237,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn audits_pass_only_if_everything_counted_was_tracked() {
+    fn audit_requires_all_counted_sectors() {
         let sectors = |(written, discarded)| Sectors { written, discarded };
         for (activity, before, tracked, after, is_idle, passes, why) in [
             (Frozen, (80, 16), (80, 16), (80, 16), true, true, "equal"),
@@ -247,11 +263,11 @@ mod tests {
             (Frozen, (0, 0), (80, 0), (0, 0), true, false, "the counters are off"),
             (Frozen, (80, 16), (80, 24), (80, 16), true, false, "more discards than counted"),
             (Frozen, (80, 16), (80, 24), (80, 32), false, true, "ext4 is discarding"),
-            (Frozen, (80, 16), (80, 16), (88, 16), true, false, "somebody writes"),
+            (Frozen, (80, 16), (80, 16), (88, 16), true, false, "a write during the freeze"),
             (Live, (80, 16), (88, 16), (96, 16), false, true, "busy"),
             (Live, (80, 16), (72, 16), (96, 16), false, false, "busy, and a write was lost"),
         ] {
-            let after = Reading { sectors: sectors(after), is_idle };
+            let after = CounterReading { sectors: sectors(after), is_idle };
             let sample = Sample { before: sectors(before), tracked: sectors(tracked), after };
             assert_eq!(sample.gap(activity).is_none(), passes, "{why}");
         }

@@ -1,23 +1,22 @@
-//! The cluster's flat address range and what follows from a task's address:
-//! its MAC and its private range of user ids. All of it is the same on every
-//! node, so that a moved container finds what it left.
+//! The cluster's flat address range, and the MAC address and UID range that are derived from a task's IP.
+//! Both are the same on every node, so they survive a migration.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::Ipv4Addr;
 
-/// How many user ids one container may have.
+/// Size of each container's UID range.
 pub const ID_RANGE: u32 = 1 << 16;
 
-/// The cluster's address range: an IPv4 network of at least 16 hosts and at
-/// most 65,536, because a host's index numbers its id range, too.
+/// The cluster's address range: an IPv4 network of 16 to 65,536 addresses. The upper bound exists because
+/// each address also gets its own range of 65,536 host UIDs, and UIDs have 32 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "ipnet::Ipv4Net", into = "ipnet::Ipv4Net")]
 pub struct ClusterCidr(ipnet::Ipv4Net);
 
-/// The range is too small or too large.
+/// The cluster CIDR is too small or too large.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0} can't be the cluster's address range: use an IPv4 prefix of /16 to /28")]
+#[error("invalid cluster CIDR {0}: must be an IPv4 prefix from /16 to /28")]
 pub struct CidrError(ipnet::Ipv4Net);
 
 impl TryFrom<ipnet::Ipv4Net> for ClusterCidr {
@@ -53,14 +52,14 @@ impl ClusterCidr {
         self.0.prefix_len()
     }
 
-    /// The address at which the agent of each node answers questions for names: the first host's, which no task and no node has. So
-    /// what a container knows of it stays true when the container moves.
+    /// The IP of the DNS server that every agent runs: the first host address, which is never assigned to a
+    /// task or a node. It is the same on every node, so it stays valid after a migration.
     pub fn resolver(self) -> Ipv4Addr {
         Ipv4Addr::from(u32::from(self.0.network()) + 1)
     }
 
-    /// The range of service addresses: the neighbour of this range that forms a larger one with it, as 10.89.0.0/16 does with
-    /// 10.88.0.0/16.
+    /// The service IP range: the sibling of the cluster CIDR within their common supernet, such as
+    /// 10.89.0.0/16 for 10.88.0.0/16.
     #[must_use]
     pub fn services(self) -> ClusterCidr {
         let length = self.0.prefix_len();
@@ -68,24 +67,25 @@ impl ClusterCidr {
         ClusterCidr(ipnet::Ipv4Net::new_assert(Ipv4Addr::from(network), length))
     }
 
-    /// How many host addresses there are (without network and broadcast).
+    /// Number of host addresses, excluding the network and broadcast addresses.
     pub fn hosts(self) -> u32 {
         (1 << (32 - u32::from(self.0.prefix_len()))) - 2
     }
 
-    /// The address with a host index of 1 to [`ClusterCidr::hosts`].
+    /// The address at offset `index` in the cluster CIDR, if `index` is from 1 to [`ClusterCidr::hosts`].
     pub fn host(self, index: u32) -> Option<Ipv4Addr> {
         let valid = (1..=self.hosts()).contains(&index);
         valid.then(|| Ipv4Addr::from(u32::from(self.0.network()) + index))
     }
 
-    /// The host index of an address in the range.
+    /// The offset of `ip` from the start of the cluster CIDR, or `None` if it is not one of its host
+    /// addresses.
     pub fn index(self, ip: Ipv4Addr) -> Option<u32> {
         let index = u32::from(ip).checked_sub(u32::from(self.0.network()))?;
         (1..=self.hosts()).contains(&index).then_some(index)
     }
 
-    /// First host user id of the private range that belongs to an address.
+    /// The first host UID of the private UID range that belongs to a task IP.
     pub fn id_base(self, ip: Ipv4Addr) -> Option<u32> {
         self.index(ip).map(|index| index * ID_RANGE)
     }
@@ -96,7 +96,7 @@ impl ClusterCidr {
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// The locally administered address that belongs to a task's IP.
+    /// The locally administered MAC address that is derived from a task's IP.
     pub fn of(ip: Ipv4Addr) -> Mac {
         let [a, b, c, d] = ip.octets();
         Mac([0x02, 0xd7, a, b, c, d])
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_tells_mac_and_id_range() {
+    fn ip_determines_mac_and_id_range() {
         let cidr: ClusterCidr = "10.88.0.0/16".parse().unwrap();
         let ip = cidr.host(300).unwrap();
         assert_eq!(ip, Ipv4Addr::new(10, 88, 1, 44));
@@ -125,14 +125,14 @@ mod tests {
     }
 
     #[test]
-    fn the_last_id_range_stays_below_the_invalid_id() {
+    fn last_id_range_does_not_overflow() {
         let cidr: ClusterCidr = "10.88.0.0/16".parse().unwrap();
         let last = cidr.id_base(cidr.host(cidr.hosts()).unwrap()).unwrap();
         assert!(last.checked_add(ID_RANGE).is_some());
     }
 
     #[test]
-    fn services_have_the_range_beside() {
+    fn service_range_is_sibling_cidr() {
         for (tasks, services) in [
             ("10.88.0.0/16", "10.89.0.0/16"),
             ("10.89.0.0/16", "10.88.0.0/16"),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn edges_are_not_hosts() {
+    fn network_and_broadcast_are_not_hosts() {
         let cidr: ClusterCidr = "10.0.0.0/28".parse().unwrap();
         assert_eq!((cidr.host(0), cidr.host(15)), (None, None));
         assert_eq!(cidr.index(Ipv4Addr::new(10, 0, 0, 15)), None);

@@ -1,274 +1,263 @@
-//! What one node must run and know. A pure function of the replicated state;
-//! sent as a full set first and then as diffs chained by generation.
+//! Assignments, the desired state of one node, and the reports that the node sends back. An assignment is a
+//! pure function of the replicated state. It is sent in full first, then as diffs chained by generation.
 
-use crate::checkpoint::{CheckpointFigures, CheckpointFile, Subject};
+use crate::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use crate::cluster::LogPosition;
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
-use crate::migration::{Figures, Freeze, MigrationPhase, Milestone, Side, Terms};
-use crate::several::ContainerStatus;
+use crate::migration::{FreezeTrigger, MigrationParams, MigrationPhase, MigrationStats, Milestone, Side};
 use crate::spec::{NetworkPolicy, NodeLossPolicy, Template};
-use crate::task::{Desired, Exit, Motion, TaskPhase};
+use crate::task::{ContainerStatus, DesiredState, Exit, TaskPhase, TransferPhase};
 use crate::volume::VolumeDir;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-/// Everything one node must run and know.
+/// The complete desired state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
-    /// Grows with every change that concerns the node.
+    /// The assignment's version. Increases with every change that affects the node.
     pub generation: u64,
-    /// The position of the log that it was computed from. `None` on a node that has never joined a cluster.
+    /// The Raft log position that the assignment was computed from. `None` on a node that has never joined a
+    /// cluster.
     pub position: Option<LogPosition>,
-    /// What it owns. The right to run, and the only one.
+    /// The tasks that the node owns. Nothing else gives a node the right to run a task.
     pub tasks: BTreeMap<TaskId, TaskAssignment>,
-    /// Its part in migrations that aren't over.
+    /// The unfinished migrations in which this node is the source or the target.
     pub migrations: BTreeMap<MigrationId, MigrationAssignment>,
-    /// Which node's underlay address frames for a task's address go to. Holds
-    /// all placed tasks of the cluster but those on this node.
+    /// Maps a task's IP to the underlay IP of the node that runs it. Lists only tasks that are migrating to
+    /// or from this node and currently belong to another; all other tasks are looked up on demand.
     pub routes: BTreeMap<Ipv4Addr, Ipv4Addr>,
-    /// Every other node of the cluster.
+    /// The witness nodes. While there is no leader, this node queries them before it renews the leases that
+    /// let its tasks keep running.
     pub peers: BTreeMap<NodeName, PeerNode>,
-    /// Images it should hold, or drop, by reference.
+    /// Container images that the node must store or delete, by reference.
     pub images: BTreeMap<String, ImageAssignment>,
-    /// Checkpoints it should take or keep.
+    /// Checkpoints that the node must take or store.
     pub checkpoints: BTreeMap<CheckpointName, CheckpointAssignment>,
-    /// Volumes on its disk for which it has to do something beside running their tasks.
-    pub volumes: BTreeMap<VolumeDir, VolumeDuty>,
+    /// Volumes on the node's disk that it must replicate, store as a replica, or delete.
+    pub volumes: BTreeMap<VolumeDir, VolumeAction>,
 }
 
-/// The right to run one task at one epoch.
+/// A task that a node must run, and its right to do so at one fencing epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskAssignment {
-    /// The task.
     pub task: TaskId,
-    /// Fencing number.
+    /// The task's fencing epoch (fencing token), which changes whenever a node is given the right to run the
+    /// task.
     pub epoch: Epoch,
-    /// The template's revision.
+    /// The workload revision that the task's template belongs to.
     pub revision: u64,
-    /// What to run.
     pub template: Arc<Template>,
-    /// The task's address.
     pub ip: Ipv4Addr,
-    /// Run or stop.
-    pub desired: Desired,
-    /// The image, if the cluster knows it.
+    pub desired: DesiredState,
+    /// The main container's image, if the cluster knows it.
     pub image: Option<ImageAssignment>,
-    /// The images of the containers beside the main one, by the containers' names.
+    /// Container images of all containers except the main one, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub companion_images: BTreeMap<String, ImageAssignment>,
-    /// Whether it may be restarted elsewhere: then it runs under a lease.
+    pub secondary_images: BTreeMap<String, ImageAssignment>,
+    /// What happens to the task if its node is lost. A task that may restart elsewhere runs under a lease: it
+    /// is frozen if its node can't renew the lease, so that two copies never run at once.
     pub on_node_loss: NodeLossPolicy,
-    /// Restarts counted before, so that back-off survives a move.
+    /// Restart count so far, so that the restart back-off survives a migration.
     pub restarts: u32,
-    /// What its container is made from instead of the image, until it has run.
+    /// The checkpoint to restore the container from, instead of starting it from its container image. Cleared
+    /// once the task has run.
     pub restore: Option<CheckpointName>,
-    /// All volumes of its slot, also those that its template doesn't use: they move with it.
+    /// All volumes of the task's slot (like a StatefulSet ordinal). Those that the task's template does not
+    /// mount also migrate with the task.
     pub volumes: Vec<VolumeAssignment>,
-    /// Whether it has ended for good: it is never started again at this epoch, whatever is left of it here.
-    pub ended: bool,
-    /// Whether a user wants its container frozen. This holds only for the run that `restarts` counts.
+    /// Whether the task has terminated permanently. It is never restarted at this fencing epoch, whatever
+    /// remains of it on the node.
+    pub finished: bool,
+    /// Whether a user has paused the task. The pause doesn't survive a container restart: it applies only at
+    /// the restart count in `restarts`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// Who reaches it, and whom it reaches.
     pub network: NetworkPolicy,
 }
 
 /// A volume that belongs to a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeAssignment {
-    /// Its name in the template.
+    /// The volume's name in the task's template.
     pub name: String,
-    /// Where it is on the node's disk.
+    /// The volume's directory on the node.
     pub dir: VolumeDir,
-    /// The size that its file system should have.
+    /// The desired size of the volume's file system.
     pub size_bytes: u64,
-    /// Whether the node must have it already. If the node can't find it, its contents are lost, and nothing is made in
-    /// its place.
+    /// Whether the volume must already exist on the node. If it is missing, its data is lost, and the node
+    /// does not create an empty replacement.
     pub used: bool,
 }
 
-/// What a node does with a volume on its disk.
+/// What a node must do with a volume on its disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VolumeDuty {
-    /// Removes it. Nothing else ever lets a node remove a volume.
+pub enum VolumeAction {
+    /// Delete the volume. A node never deletes a volume for any other reason.
     Discard,
-    /// Sends its changes to the node that keeps the second copy.
+    /// Send the volume's changes to the node that stores its replica.
     Send {
-        /// That node.
+        /// The node that stores the volume's replica.
         node: NodeName,
-        /// Where its agent serves.
+        /// Agent address of the node that stores the volume's replica.
         to: SocketAddr,
-        /// The copy's directory there.
-        copy: VolumeDir,
-        /// How long after one state the next is sent, in milliseconds.
-        every_ms: u64,
-        /// Volumes with the same value are one consistency group, and are sent as one snapshot.
+        /// The volume replica's directory on the node that stores it.
+        replica_dir: VolumeDir,
+        /// Interval between the volume snapshots sent to the replica, in milliseconds.
+        interval_ms: u64,
+        /// Identifies the consistency group: all volumes of a task, which are sent together as one volume
+        /// snapshot.
         group: VolumeDir,
-        /// As in [`crate::volume::Volume`].
+        /// The volume's generation, a counter that is incremented before a task can write to an idle volume
+        /// again; see [`crate::volume::Volume`].
         generation: u64,
-        /// Whether no task can write to the volume until `generation` rises. One more snapshot is then enough.
+        /// Whether the volume is idle: no task can write to it until the leader increments `generation`. One
+        /// more snapshot then brings its replica up to date.
         idle: bool,
     },
-    /// Keeps a second copy, and takes its changes.
+    /// Store a replica of the volume, and accept its changes.
     Keep {
-        /// The node that has the volume.
+        /// The node that has the primary volume.
         from: NodeName,
-        /// How large the volume may be.
+        /// Maximum size of the volume.
         size_bytes: u64,
     },
 }
 
-/// What a node reports about the replica of one volume. The reports for a consistency group are sent together.
+/// What a node reports about the replica of one volume. The reports for all volumes of a task are sent
+/// together.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyReport {
-    /// The copy.
+pub struct ReplicaReport {
+    /// The volume replica's directory.
     pub dir: VolumeDir,
-    /// How the last attempt to update the replica ended.
     pub outcome: ReplicationOutcome,
 }
 
-/// How an attempt to update a replica ended.
+/// The result of an attempt to update a volume replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationOutcome {
-    /// The replica's node has committed a snapshot.
+    /// The node that stores the volume replica has committed a new snapshot of the volume.
     Stored {
-        /// As in [`crate::volume::VolumeCopy`].
+        /// When the volume snapshot was taken, in Unix milliseconds; see [`crate::volume::VolumeReplica`].
         at_ms: u64,
-        /// The volume's generation, if the volume was idle when the snapshot began.
+        /// Set if no task could write to the volume when the snapshot started: its generation at that time, a
+        /// counter that is incremented before a task can write to it again.
         idle_generation: Option<u64>,
     },
-    /// The volume's node can't deliver a snapshot.
-    Failed {
-        /// The error message.
-        reason: String,
-    },
+    /// The volume's node failed to send a snapshot to the volume's replica.
+    Failed { reason: String },
 }
 
-/// One side's part in a migration.
+/// What a node must do in a migration, as its source or its target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationAssignment {
-    /// The migration.
     pub migration: MigrationId,
-    /// Which side this node is.
+    /// Whether this node is the migration's source or target.
     pub side: Side,
-    /// What the log says.
+    /// The migration's phase, as recorded in the Raft log.
     pub phase: MigrationPhase,
-    /// As it is to run on the target: at the source's epoch plus one.
+    /// The task as it will run on the migration's target. Its fencing epoch is one higher than on the source.
     pub task: TaskAssignment,
-    /// The other side.
+    /// The node on the other side of the migration.
     pub peer: NodeName,
-    /// Where the other side's agent serves.
+    /// Address of the agent on the other side of the migration.
     pub peer_address: SocketAddr,
-    /// How it is done.
-    pub terms: Terms,
-    /// When the source may freeze the task.
-    pub freeze: Freeze,
-    /// Whether the other side is given up for lost.
+    pub params: MigrationParams,
+    /// When the migration's source node may freeze the task.
+    pub freeze: FreezeTrigger,
+    /// Whether the other node in the migration has been declared lost.
     pub peer_lost: bool,
-    /// By when the next decision must have been made, in Unix ms by the
-    /// leader's clock; then the log ends the move, or has it forced.
+    /// When the leader aborts or forces the migration, in Unix milliseconds on the leader's clock.
     pub deadline_ms: Option<u64>,
 }
 
 /// Another node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerNode {
-    /// Where its agent serves other agents.
+    /// The address at which the node's agent serves other agents.
     pub peer_address: SocketAddr,
-    /// Where tunnelled frames for it go.
+    /// The node's VXLAN tunnel endpoint.
     pub underlay_ip: Ipv4Addr,
-    /// Its own address in the cluster's range.
+    /// The node's own IP in the cluster CIDR.
     pub overlay_ip: Ipv4Addr,
 }
 
-/// An image and who has it.
+/// A container image, and the nodes that it can be fetched from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageAssignment {
-    /// What the cluster calls it.
+    /// The container image's name in the cluster.
     pub reference: String,
-    /// `sha256:<hex>` of its manifest.
+    /// `sha256:<hex>` of the container image's manifest.
     pub digest: String,
-    /// Peer addresses of nodes that have it.
+    /// Agent addresses of the nodes that have the container image.
     pub holders: Vec<SocketAddr>,
-    /// Nothing needs it any more: the node drops it.
-    pub surplus: bool,
+    /// The container image is no longer needed, so the node deletes it.
+    pub unused: bool,
 }
 
-/// A checkpoint that a node takes or keeps.
+/// A checkpoint that a node must take or store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointAssignment {
-    /// The checkpoint.
     pub checkpoint: CheckpointName,
-    /// What it is of.
-    pub subject: Subject,
-    /// Take it, or keep its file.
-    pub duty: Duty,
-    /// Peer addresses of nodes that have its file.
+    pub subject: CheckpointSubject,
+    pub action: CheckpointAction,
+    /// Agent addresses of the nodes that have the checkpoint file.
     pub holders: Vec<SocketAddr>,
-    /// The nodes that may have its file.
+    /// The nodes that are allowed to fetch the checkpoint file.
     pub readers: BTreeSet<NodeName>,
 }
 
-/// What a node does for a checkpoint.
+/// What a node must do for a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Duty {
-    /// Takes it of the task that runs here.
+pub enum CheckpointAction {
+    /// Take the checkpoint of a task that runs on this node.
     Take {
-        /// The task's epoch.
+        /// The fencing epoch of the task to checkpoint.
         epoch: Epoch,
-        /// Whether the task goes on after it. If not it is left frozen.
+        /// Whether the task keeps running after the checkpoint. If false, it stays frozen.
         leave_running: bool,
-        /// How its memory is copied beforehand.
-        terms: Terms,
-        /// By when, in Unix milliseconds by the leader's clock.
+        /// Parameters for the pre-copy of the task's memory.
+        params: MigrationParams,
+        /// Deadline for taking the checkpoint, in Unix milliseconds on the leader's clock.
         deadline_ms: u64,
     },
-    /// Keeps its file; fetches it if it isn't here.
-    Keep {
-        /// The file.
-        file: CheckpointFile,
-    },
+    /// Store the checkpoint file, and fetch it if it is missing.
+    Keep { file: CheckpointFile },
 }
 
-/// The changes from one assignment to the next.
+/// The changes from one assignment (a node's desired state) to the next. In each map, a `None` value means
+/// that the entry was removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignmentDiff {
-    /// The generation it applies to.
+    /// The generation (version) of the node's assignment that the diff applies to.
     pub base: u64,
-    /// The generation it makes.
+    /// The generation (version) of the node's assignment after the diff is applied.
     pub generation: u64,
-    /// The position of the assignment that it makes.
+    /// The Raft log position of the node's assignment after the diff is applied.
     pub position: Option<LogPosition>,
-    /// `None`: removed.
     pub tasks: BTreeMap<TaskId, Option<TaskAssignment>>,
-    /// `None`: removed.
     pub migrations: BTreeMap<MigrationId, Option<MigrationAssignment>>,
-    /// `None`: removed.
     pub routes: BTreeMap<Ipv4Addr, Option<Ipv4Addr>>,
-    /// `None`: removed.
     pub peers: BTreeMap<NodeName, Option<PeerNode>>,
-    /// `None`: removed.
     pub images: BTreeMap<String, Option<ImageAssignment>>,
-    /// `None`: removed.
     pub checkpoints: BTreeMap<CheckpointName, Option<CheckpointAssignment>>,
-    /// `None`: removed.
-    pub volumes: BTreeMap<VolumeDir, Option<VolumeDuty>>,
+    pub volumes: BTreeMap<VolumeDir, Option<VolumeAction>>,
 }
 
-/// A diff that doesn't apply to the assignment at hand.
+/// A diff to a node's assignment (desired state) is based on a different generation (version) than the one
+/// that the node has.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the diff applies to generation {base}, but this is generation {generation}")]
-pub struct WrongBase {
-    /// What the diff applies to.
+#[error("assignment diff is based on generation {base}, but the current generation is {generation}")]
+pub struct GenerationMismatch {
+    /// The generation (version) of the node's assignment that the diff applies to.
     pub base: u64,
-    /// What there is.
+    /// The generation (version) of the assignment that the node currently has.
     pub generation: u64,
 }
 
 impl Assignment {
-    /// The changes that make `next` of `self`.
+    /// Returns the diff that turns `self` into `next`.
     pub fn diff(&self, next: &Assignment) -> AssignmentDiff {
         AssignmentDiff {
             base: self.generation,
@@ -284,13 +273,13 @@ impl Assignment {
         }
     }
 
-    /// Makes the next assignment of this one.
+    /// Applies a diff to this assignment.
     ///
     /// # Errors
-    /// The diff belongs to another generation; nothing has changed then.
-    pub fn apply(&mut self, diff: AssignmentDiff) -> Result<(), WrongBase> {
+    /// Fails, leaving the assignment unchanged, if the diff is based on another generation.
+    pub fn apply(&mut self, diff: AssignmentDiff) -> Result<(), GenerationMismatch> {
         if diff.base != self.generation {
-            return Err(WrongBase { base: diff.base, generation: self.generation });
+            return Err(GenerationMismatch { base: diff.base, generation: self.generation });
         }
         self.generation = diff.generation;
         self.position = diff.position;
@@ -306,7 +295,7 @@ impl Assignment {
 }
 
 impl AssignmentDiff {
-    /// Whether it changes nothing.
+    /// Whether the diff adds, changes and removes no entries.
     pub fn is_empty(&self) -> bool {
         let AssignmentDiff { base, generation, position, .. } = *self;
         *self == AssignmentDiff { base, generation, position, ..AssignmentDiff::default() }
@@ -331,42 +320,41 @@ fn apply_map<K: Ord, V>(map: &mut BTreeMap<K, V>, diff: BTreeMap<K, Option<V>>) 
     }
 }
 
-/// What a node says of one of its tasks.
+/// A node's status report for one of its tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskReport {
-    /// The task.
     pub task: TaskId,
-    /// The epoch it is about; reports about others are ignored.
+    /// The task's fencing epoch that this report applies to. Reports for any but the current epoch are
+    /// ignored.
     pub epoch: Epoch,
-    /// Where it stands.
     pub phase: TaskPhase,
-    /// Why it isn't running or can't serve, for a person.
+    /// Human-readable reason why the task is not running or not ready.
     pub message: String,
-    /// Restarts on this placement.
+    /// Number of restarts since the task was placed.
     pub restarts: u32,
-    /// How its container last ended.
+    /// How the task's container last exited.
     pub last_exit: Option<Exit>,
-    /// Since when, in Unix milliseconds.
+    /// When the task entered its phase, in Unix milliseconds.
     pub since_ms: u64,
-    /// Whether it runs and can't serve. Not written if it can, as before anybody asked it.
+    /// Whether the task is running but not ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unready: bool,
-    /// Each container, if the task has several.
+    /// Per-container status, for multi-container tasks only.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<ContainerStatus>,
-    /// Whether it is frozen because a user wants that.
+    /// Whether the task is frozen because a user paused it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// What a move or a checkpoint does to the task at the moment.
+    /// How a migration or a checkpoint currently affects the task.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub motion: Motion,
-    /// When the task is started again, in Unix milliseconds. Zero: it doesn't wait for that.
+    pub transfer_phase: TransferPhase,
+    /// When the task will be restarted, in Unix milliseconds. Zero if no restart is pending.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub retry_ms: u64,
 }
 
 impl TaskReport {
-    /// A report of a phase, with nothing else to say.
+    /// Creates a task report with only a phase; all other fields have their defaults.
     pub fn new(task: TaskId, epoch: Epoch, phase: TaskPhase, since_ms: u64) -> TaskReport {
         TaskReport {
             task,
@@ -379,68 +367,60 @@ impl TaskReport {
             unready: false,
             containers: Vec::new(),
             paused: false,
-            motion: Motion::default(),
+            transfer_phase: TransferPhase::default(),
             retry_ms: 0,
         }
     }
 }
 
-/// What one side says of its part in a migration.
+/// A report from a migration's source or target node on its progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationReport {
-    /// The migration.
     pub migration: MigrationId,
-    /// Who says so.
+    /// Whether the migration's source or its target sent this report.
     pub side: Side,
-    /// What was reached.
     pub milestone: Milestone,
-    /// What this side measured so far.
-    pub figures: Figures,
+    /// The migration statistics that the reporting node has collected so far.
+    pub stats: MigrationStats,
 }
 
-/// What a node says of an image.
+/// A node's report that it has stored or removed a container image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageReport {
-    /// The name that workloads use.
+    /// The name by which workloads refer to the container image.
     pub reference: String,
-    /// `sha256:<hex>` of its manifest.
+    /// `sha256:<hex>` of the container image's manifest.
     pub digest: String,
-    /// Bytes of all its blobs.
+    /// Total size of the container image's blobs.
     pub size_bytes: u64,
-    /// Whether the node no longer has it.
+    /// Whether the node no longer has the container image.
     pub removed: bool,
 }
 
-/// What a node says of a checkpoint.
+/// A node's report about a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointReport {
-    /// The checkpoint.
     pub checkpoint: CheckpointName,
-    /// What there is to say.
-    pub news: CheckpointNews,
+    pub event: CheckpointEvent,
 }
 
-/// What a node may say of a checkpoint.
+/// A change in a checkpoint's state on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CheckpointNews {
-    /// It was taken, and its file is on this node's disk. A task that doesn't go on is frozen until the log has it.
-    Taken {
-        /// The file.
-        file: CheckpointFile,
-        /// What was measured.
-        figures: CheckpointFigures,
-    },
-    /// It can't be taken. The task runs on.
+pub enum CheckpointEvent {
+    /// The checkpoint was taken, and its file is on this node's disk. A task that is to stop afterwards stays
+    /// frozen until the Raft log records this event.
+    Taken { file: CheckpointFile, stats: CheckpointStats },
+    /// Taking the checkpoint failed. The task keeps running.
     Failed {
-        /// Why, for a person.
+        /// Why taking the checkpoint failed.
         failure: String,
     },
-    /// The file with this digest is on this node's disk.
+    /// The checkpoint file with this digest is on this node's disk.
     Held {
-        /// As in [`CheckpointFile`].
+        /// The checkpoint file's digest, `sha256:<hex>`.
         digest: String,
     },
-    /// The file isn't here any more.
+    /// The checkpoint file is no longer on this node.
     Dropped,
 }
 
@@ -449,7 +429,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_diff_makes_the_next_assignment() {
+    fn diff_applies_only_to_its_base() {
         let mut old = Assignment { generation: 4, ..Default::default() };
         old.routes.insert(Ipv4Addr::new(10, 88, 0, 1), Ipv4Addr::new(10, 77, 0, 1));
         old.routes.insert(Ipv4Addr::new(10, 88, 0, 2), Ipv4Addr::new(10, 77, 0, 1));
@@ -459,11 +439,11 @@ mod tests {
         assert_eq!(diff.routes.len(), 2);
         old.apply(diff.clone()).unwrap();
         assert_eq!(old, new);
-        assert_eq!(old.apply(diff), Err(WrongBase { base: 4, generation: 5 }));
+        assert_eq!(old.apply(diff), Err(GenerationMismatch { base: 4, generation: 5 }));
     }
 
     #[test]
-    fn a_node_that_joins_is_news_by_itself() {
+    fn new_peer_makes_diff_non_empty() {
         let ip = Ipv4Addr::new(10, 77, 0, 2);
         let peer = PeerNode { peer_address: (ip, 7100).into(), underlay_ip: ip, overlay_ip: ip };
         let old = Assignment::default();

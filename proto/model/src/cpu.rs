@@ -1,22 +1,22 @@
-//! What a program may have come to rely on of a processor, and whether another processor has it too.
+//! CPU feature compatibility between the source and the target of a migration.
 //!
-//! A program looks once, when it starts, and from then on uses what it found; a task can only move to a node whose
-//! processor has all of it. Only what instructions and registers a program can use counts: flags that tell of speed,
-//! of the kernel's own features or of mended defects differ between machines that are equally good.
+//! A process detects CPU features once, at startup, and relies on them afterwards, so a task can only migrate
+//! to a node whose CPU has them all. Only instructions and registers that user space can use are compared.
+//! Flags for performance, kernel features or bug mitigations differ between compatible machines.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What a node's processor has. Without flags: unknown, which is taken to be enough.
+/// The features of a node's CPU. If there are no flags, the CPU is unknown and assumed to be compatible.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuFeatures {
-    /// As `/proc/cpuinfo` calls them.
+    /// CPU flags, as named in `/proc/cpuinfo`.
     pub flags: BTreeSet<String>,
-    /// The size of the area that registers are saved in, in bytes; 0 if unknown.
+    /// Size of the XSAVE area in bytes, or 0 if unknown.
     pub xsave_bytes: u32,
 }
 
-/// Flags of x86 that stand for instructions or registers a program can use, apart from whole families.
+/// The x86 flags for instructions or registers that user space can use, other than those in `FAMILIES`.
 const INSTRUCTIONS: &[&str] = &[
     "fpu",
     "tsc",
@@ -98,27 +98,29 @@ const INSTRUCTIONS: &[&str] = &[
     "sha512",
     "rao_int",
 ];
-/// Families of them, by how their names begin.
+/// Name prefixes of families of x86 CPU flags whose instructions user space can use.
 const FAMILIES: &[&str] = &["avx", "amx"];
 
 impl CpuFeatures {
-    /// What a program that started here may use and wouldn't find there, in order. Empty: it can move.
+    /// The features that a process started on this CPU may use and that `target` lacks, sorted. Empty if the
+    /// process can migrate.
     #[must_use]
     pub fn missing_on(&self, target: &CpuFeatures) -> Vec<String> {
         if self.flags.is_empty() || target.flags.is_empty() {
             return Vec::new();
         }
-        let gone = self.flags.difference(&target.flags).filter(|flag| self.counts(flag));
+        let gone = self.flags.difference(&target.flags).filter(|flag| self.is_user_visible(flag));
         let mut missing: Vec<String> = gone.cloned().collect();
-        // More room is harmless; with less the kernel can't load the registers.
+        // A larger XSAVE area is harmless; with a smaller one the kernel can't restore the registers.
         if self.xsave_bytes > target.xsave_bytes && target.xsave_bytes > 0 {
             missing.push(format!("{} bytes of saved registers", self.xsave_bytes));
         }
         missing
     }
 
-    /// Whether a program can tell the flag's absence. Elsewhere than on x86 every flag is an instruction set.
-    fn counts(&self, flag: &str) -> bool {
+    /// Whether user space can depend on a CPU flag. On architectures other than x86, every flag is an
+    /// instruction set.
+    fn is_user_visible(&self, flag: &str) -> bool {
         let x86 = self.flags.contains("fpu");
         !x86 || INSTRUCTIONS.contains(&flag) || FAMILIES.iter().any(|family| flag.starts_with(family))
     }
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_may_move_where_all_is_that_it_can_use() {
+    fn target_needs_all_source_features() {
         let old = cpu("fpu sse2 avx2", 832);
         let new = cpu("fpu sse2 avx2 avx512f amx_tile", 2432);
         check(&old, &old, &[]);
@@ -147,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn what_no_program_can_tell_does_not_count() {
+    fn kernel_only_flags_are_ignored() {
         let with = cpu("fpu sse2 md_clear ibrs constant_tsc erms smep arat", 832);
         check(&with, &cpu("fpu sse2", 832), &[]);
     }
 
     #[test]
-    fn what_is_unknown_is_enough() {
+    fn unknown_cpu_is_compatible() {
         let known = cpu("fpu sse2", 832);
         check(&CpuFeatures::default(), &known, &[]);
         check(&known, &CpuFeatures::default(), &[]);
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn on_other_machines_every_flag_counts() {
+    fn all_flags_count_on_non_x86() {
         check(&cpu("fp asimd sve", 0), &cpu("fp asimd", 0), &["sve"]);
     }
 }

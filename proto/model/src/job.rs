@@ -1,95 +1,96 @@
-//! Jobs: work that ends. A `job` workload runs once; a `cron` workload runs again at each time of its schedule.
+//! Jobs: workloads that run to completion. A `job` workload runs once; a `cron` workload runs on a schedule.
 //!
-//! Each run has a revision of its own, so the tasks of one run are never taken for those of another.
+//! Each run has its own revision, so tasks of different runs are never confused.
 
 use crate::duration;
-use crate::update::Failure;
+use crate::update::TaskFailure;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How many runs of a workload are remembered.
+/// Number of runs kept in a job's history.
 pub const RUNS_KEPT: usize = 10;
 
-/// How a job is done.
+/// Settings for a job's runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct JobPolicy {
     /// How many tasks must succeed.
     pub completions: u32,
-    /// How many of them run at a time.
+    /// How many tasks run at a time.
     pub parallelism: u32,
-    /// How long a run may take. Then it has failed.
+    /// Maximum duration of one run of the job. A run that exceeds it fails.
     #[serde(with = "optional", skip_serializing_if = "Option::is_none")]
-    pub deadline: Option<Duration>,
-    /// How long after its end a job is deleted. Not set: it stays until a user deletes it.
+    pub active_deadline: Option<Duration>,
+    /// How long after it finishes the job is deleted. If unset, it stays until a user deletes it.
     #[serde(with = "optional", skip_serializing_if = "Option::is_none")]
-    pub keep_for: Option<Duration>,
+    pub ttl_after_finished: Option<Duration>,
 }
 
 impl Default for JobPolicy {
     fn default() -> Self {
-        JobPolicy { completions: 1, parallelism: 1, deadline: None, keep_for: None }
+        JobPolicy { completions: 1, parallelism: 1, active_deadline: None, ttl_after_finished: None }
     }
 }
 
-/// When a job runs again and again.
+/// The schedule of a `cron` workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CronPolicy {
-    /// The times, as in crontab(5): minute, hour, day of the month, month, day of the week.
+    /// A crontab(5) expression: minute, hour, day of month, month, day of week.
     pub schedule: String,
-    /// Where these times are meant, as in the IANA time zone database.
+    /// The IANA time zone in which the schedule is interpreted.
     #[serde(default = "CronPolicy::default_time_zone")]
     pub time_zone: String,
-    /// What happens when a run is due and the last one hasn't ended.
+    /// What happens when a cron run is due while the previous one is still active.
     #[serde(default)]
-    pub if_running: IfRunning,
-    /// How late a run may still begin, after there was no leader at its time.
-    #[serde(default = "CronPolicy::default_start_within", with = "duration")]
-    pub start_within: Duration,
-    /// No run begins.
+    pub concurrency_policy: ConcurrencyPolicy,
+    /// How late a cron run may still start if it was missed because the cluster had no leader at its
+    /// scheduled time.
+    #[serde(default = "CronPolicy::default_starting_deadline", with = "duration")]
+    pub starting_deadline: Duration,
+    /// While true, no new runs of the cron job start.
     #[serde(default)]
     pub suspended: bool,
 }
 
 impl CronPolicy {
-    /// The time zone if the user doesn't choose one.
+    /// The default time zone of a schedule.
     pub fn default_time_zone() -> String {
         "UTC".into()
     }
 
-    /// How late a run may begin if the user doesn't choose a time.
-    pub fn default_start_within() -> Duration {
+    /// The default deadline for starting a missed cron run.
+    pub fn default_starting_deadline() -> Duration {
         Duration::from_secs(3600)
     }
 }
 
-/// What happens when a run is due and the last one hasn't ended.
+/// What happens when a cron run is due while the previous one is still active.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum IfRunning {
-    /// The one that is due is left out.
+pub enum ConcurrencyPolicy {
+    /// The new cron run is skipped while the previous one is active.
     #[default]
-    Skip,
-    /// The last one is stopped.
+    Forbid,
+    /// The previous cron run is stopped and replaced by the new one.
     Replace,
 }
 
 /// One run of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Run {
-    /// When it began, in Unix milliseconds.
-    pub began_ms: u64,
-    /// When it ended. `None`: it goes on.
+pub struct JobRun {
+    /// When the job's run started, in Unix milliseconds.
+    pub started_ms: u64,
+    /// When the job's run finished, in Unix milliseconds. `None` while it is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,
-    /// Why it has failed.
+    /// Why the job's run failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failure: Option<Failure>,
+    pub failure: Option<TaskFailure>,
 }
 
-/// For `#[serde(with = ...)]` on durations that may be left out.
+/// Serde support for optional durations, for use with `#[serde(with = ...)]`.
 pub mod optional {
     use super::duration;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -97,21 +98,15 @@ pub mod optional {
 
     #[derive(Serialize, Deserialize)]
     #[serde(transparent)]
-    struct Item(#[serde(with = "duration")] Duration);
+    struct DurationString(#[serde(with = "duration")] Duration);
 
-    /// Writes a duration as text.
-    ///
-    /// # Errors
-    /// Only the serializer's own.
+    /// Serializes an optional duration as a string such as `1m 30s`.
     pub fn serialize<S: Serializer>(value: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
-        value.map(Item).serialize(to)
+        value.map(DurationString).serialize(to)
     }
 
-    /// Reads a duration from text.
-    ///
-    /// # Errors
-    /// The text isn't a duration.
+    /// Deserializes an optional duration from a string such as `1m 30s`.
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
-        Ok(Option::<Item>::deserialize(from)?.map(|item| item.0))
+        Ok(Option::<DurationString>::deserialize(from)?.map(|item| item.0))
     }
 }

@@ -1,5 +1,5 @@
-//! The words of Dray as types: ids, specs, resources, and the states of
-//! tasks, nodes and migrations with their legal transitions.
+//! Dray's domain model: ids, specs, resources, and the states of tasks, nodes and migrations with their legal
+//! transitions.
 //!
 //! This crate does no I/O and reads no clock; every other crate may use it.
 
@@ -13,22 +13,22 @@ pub mod checkpoint;
 pub mod cluster;
 pub mod cpu;
 pub mod duration;
+pub mod endpoints;
 pub mod event;
 pub mod health;
 pub mod ids;
 pub mod image;
 pub mod job;
 pub mod migration;
+pub mod multi_container;
 pub mod node;
 pub mod placement;
-pub mod places;
 pub mod replication;
 pub mod resources;
 pub mod sandbox;
 pub mod schedule;
 pub mod secret;
 pub mod selector;
-pub mod several;
 pub mod signal;
 pub mod spec;
 pub mod task;
@@ -48,11 +48,11 @@ pub use migration::{Migration, MigrationPhase};
 pub use node::{Liveness, Node};
 pub use resources::{CpuMillis, MemoryBytes, Quantities};
 pub use spec::{Template, WorkloadSpec};
-pub use task::{Desired, Observed, Task, TaskPhase};
-pub use volume::{Volume, VolumeCopy, VolumeDir, VolumeId};
+pub use task::{DesiredState, Task, TaskPhase, TaskStatus};
+pub use volume::{Volume, VolumeDir, VolumeId, VolumeReplica};
 pub use workload::Workload;
 
-/// Whether a field has its default value, so that serde needn't write it.
+/// Whether a value equals its default. For serde's `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

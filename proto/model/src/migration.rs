@@ -1,4 +1,4 @@
-//! Migrations: the replicated record that moves one task between two nodes.
+//! Live migrations: the replicated record of a task's migration between two nodes.
 //!
 //! ```text
 //! Requested -> Reserved -> Prepared -> PreCopy -> Converged -> Frozen -> Restored -> Committed -> Resumed -> (Filled) -> Cleaned
@@ -6,56 +6,48 @@
 //!     +-----------+-----------+-----------+-----------+-----------+----------+-> Aborted
 //! ```
 //!
-//! `Committed` and `Aborted` exclude each other: whichever entry comes first
-//! in the log wins, and nothing leaves either. The members of a group are
-//! committed by one entry or aborted by one entry, all of them.
+//! `Committed` and `Aborted` are mutually exclusive: the first such entry in the Raft log wins, and cannot be
+//! reversed. All members of a migration group are committed or aborted by a single entry.
 
-mod figures;
-mod terms;
+mod params;
+mod stats;
 
-pub use figures::{Bytes, Figures, Progress, Round, Step};
-pub use terms::{Engine, Freeze, Terms};
+pub use params::{FreezeTrigger, MigrationParams, TrackingEngine};
+pub use stats::{MigrationStats, MigrationStep, PreCopyRound, TransferBytes, TransferStatus};
 
 use crate::ids::{Epoch, GroupId, MigrationId, NodeName, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// One move of a task.
+/// One live migration of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migration {
-    /// Numbered by the cluster.
     pub id: MigrationId,
-    /// The migrations that are frozen and committed together with it.
+    /// The migration group, whose members are frozen and committed together.
     pub group: Option<GroupId>,
-    /// What moves.
     pub task: TaskId,
-    /// From here.
     pub source: NodeName,
-    /// To here.
     pub target: NodeName,
-    /// The task's epoch on the source. On the target it is the next.
+    /// The task's fencing epoch on the migration's source. Its epoch on the target is one higher.
     pub epoch: Epoch,
-    /// How it moves.
-    pub terms: Terms,
-    /// Where it stands.
+    pub params: MigrationParams,
     pub phase: MigrationPhase,
-    /// Whether its time for converging has run out and it is frozen all the
-    /// same.
+    /// Whether pre-copy timed out before converging, and the task is frozen anyway.
     pub forced: bool,
-    /// Why it was begun.
+    /// Why the migration was started.
     pub reason: String,
-    /// Why it was aborted. What follows the first line is the end of a log.
+    /// Why the migration was aborted. Any lines after the first are the tail of a log.
     pub failure: Option<String>,
-    /// When each phase was entered, on the leader's clock.
+    /// When the migration entered each phase, on the leader's clock.
     pub history: Vec<PhaseTime>,
-    /// What both sides measured.
-    pub figures: Figures,
-    /// When the leader decides what becomes of it, in Unix milliseconds; not
-    /// set while it waits for its turn.
+    /// Statistics merged from the reports of the migration's source and target.
+    pub stats: MigrationStats,
+    /// When the leader aborts or forces the migration, in Unix milliseconds. `None` while the migration is
+    /// queued.
     pub deadline_ms: Option<u64>,
 }
 
 impl Migration {
-    /// Enters a phase if that is a step forward. Says whether it was.
+    /// Advances the migration to phase `to` if the transition is legal. Returns whether it was.
     pub fn advance(&mut self, to: MigrationPhase, now_ms: u64) -> bool {
         let legal = self.phase.may_become(to);
         if legal {
@@ -65,62 +57,63 @@ impl Migration {
         legal
     }
 
-    /// Whether the task is fenced by it: its owner may still change.
+    /// Whether the migration is neither committed nor aborted, so the task's owner may still change.
     pub fn is_undecided(&self) -> bool {
         self.phase < MigrationPhase::Committed
     }
 
-    /// Whether nodes work on it and a task's pages may be on their way.
-    pub fn is_under_way(&self) -> bool {
+    /// Whether the nodes are working on the migration, and memory pages may be in transit.
+    pub fn is_in_progress(&self) -> bool {
         let working = MigrationPhase::Requested < self.phase && self.phase < MigrationPhase::Resumed;
-        working || self.lends()
+        working || self.is_postcopy_pending()
     }
 
-    /// Whether memory may be on its way to the target.
+    /// Whether the task's memory may be in transit to the migration's target, so there is progress to report.
     pub fn has_progress(&self) -> bool {
-        self.phase.is_transfer() || self.lends()
+        self.phase.is_transfer() || self.is_postcopy_pending()
     }
 
-    /// Whether the task is the target's, and some of its memory may still be
-    /// at the source only.
-    pub fn lends(&self) -> bool {
-        self.terms.is_postcopy() && self.phase.is_between_commit_and_filled()
+    /// Whether post-copy may be unfinished: the migration's target owns the task while some of its memory may
+    /// still exist only on the source.
+    pub fn is_postcopy_pending(&self) -> bool {
+        self.params.is_postcopy() && self.phase.is_between_commit_and_filled()
     }
 }
 
-/// Where a migration stands, in order.
+/// The phases of a migration, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MigrationPhase {
-    /// Room on the target is set aside; it waits for its turn. The task runs.
+    /// The migration is queued, and capacity is reserved on the target. The task is running.
     Requested,
-    /// The target prepares. The task runs.
+    /// The migration's target node is preparing to receive the task, which is still running.
     Reserved,
-    /// The target waits for it. The task runs.
+    /// The migration's target node is ready to receive the task, which is still running.
     Prepared,
-    /// Rounds of memory and files go over. The task runs.
+    /// The migration's source node is copying memory and files in rounds while the task runs.
     PreCopy,
-    /// What is left fits the downtime budget. The task runs.
+    /// Pre-copy has converged: the data left to send fits the migration's downtime budget. The task is still
+    /// running.
     Converged,
-    /// The source says that it froze the task.
+    /// The migration's source node has reported that the task is frozen.
     Frozen,
-    /// It is complete on the target and held there.
+    /// The task is restored on the target node, where it stays frozen until the migration is committed.
     Restored,
-    /// The target owns the task.
+    /// The migration is committed in the Raft log, so the target node owns the task.
     Committed,
-    /// It runs on the target.
+    /// The task is running on the migration's target node.
     Resumed,
-    /// Only after a post-copy: nobody needs the source's memory any more.
+    /// Post-copy only: the migration's target has all of the task's memory, so the source's copy is no longer
+    /// needed.
     Filled,
-    /// The source has nothing left of it.
+    /// The migration's source node has removed everything that belonged to the task.
     Cleaned,
-    /// The source owns the task as before.
+    /// The migration was aborted, and the source still owns the task.
     Aborted,
 }
 
 impl MigrationPhase {
-    /// Whether one phase may follow another. What the source reports may be
-    /// skipped, because reports can be lost; none is ever entered twice or
-    /// left backwards.
+    /// Whether a migration may go from this phase to phase `to`. Phases that the source node reports may be
+    /// skipped, because reports can be lost. No phase is entered twice, and no transition goes backward.
     pub fn may_become(self, to: MigrationPhase) -> bool {
         use MigrationPhase::{
             Aborted, Cleaned, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested, Reserved,
@@ -141,65 +134,65 @@ impl MigrationPhase {
         }
     }
 
-    /// Whether nothing more will happen.
+    /// Whether the migration has ended in this phase (`Cleaned` or `Aborted`).
     pub fn is_final(self) -> bool {
         matches!(self, MigrationPhase::Cleaned | MigrationPhase::Aborted)
     }
 
-    /// Whether the target owns the task, and may not have all of its memory.
+    /// Whether the migration's target owns the task, but may not have all of its memory yet.
     pub fn is_between_commit_and_filled(self) -> bool {
         matches!(self, MigrationPhase::Committed | MigrationPhase::Resumed)
     }
 
-    /// Whether the source may be sending: from the target's word that it is
-    /// ready until the decision.
+    /// Whether the migration's source may be sending data: from `Prepared` until the commit or abort.
     pub fn is_transfer(self) -> bool {
         MigrationPhase::Prepared <= self && self < MigrationPhase::Committed
     }
 }
 
-/// When a phase was entered.
+/// When a migration entered a phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PhaseTime {
-    /// The phase.
     pub phase: MigrationPhase,
-    /// Unix milliseconds.
+    /// When the migration entered the phase, in Unix milliseconds.
     pub at_ms: u64,
 }
 
 /// One of the two nodes of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Side {
-    /// The node it leaves.
+    /// The node that the task migrates from.
     Source,
-    /// The node it goes to.
+    /// The node that the task migrates to.
     Target,
 }
 
-/// What one side says of its part. Written by the agents.
+/// A point in a migration that the source's or the target's agent reports having reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Milestone {
-    /// Target: everything is ready to receive.
+    /// The migration's target is ready to receive the task.
     Prepared,
-    /// Source: rounds go over while the task runs.
+    /// The migration's source is running pre-copy rounds while the task runs.
     PreCopy,
-    /// Source: what is left fits the budget, or there is nothing to copy
-    /// beforehand. Says so before it freezes only if it has to wait.
+    /// Pre-copy has converged: the data that the source node has left to send fits the downtime budget, or
+    /// there is nothing to pre-copy. Reported before the freeze only if the source has to wait before
+    /// freezing the task.
     Converged,
-    /// Source: the task is frozen and being dumped.
+    /// The migration's source has frozen the task and is dumping it.
     Frozen,
-    /// Target: restored and held. This asks for the commit.
+    /// The migration's target has restored the task, which is still frozen. Asks the leader to commit the
+    /// migration.
     Restored,
-    /// Target: the task runs.
+    /// The task is running on the migration's target.
     Resumed,
-    /// Target: it needs nothing more from the source.
+    /// The migration's target needs no more memory from the source.
     Filled,
-    /// Nothing of it is left on this side but what the log grants it.
+    /// The migration's source or target has finished cleaning up, and has only what the Raft log assigns to
+    /// it.
     Cleaned,
-    /// This side can't go on. This asks for the abort.
+    /// The migration's source or target cannot continue. Asks the leader to abort the migration.
     Failed {
-        /// Why, for a person. What follows the first line is the end of the
-        /// log of what failed.
+        /// Why the migration failed. Any lines after the first are the log tail of the component that failed.
         failure: String,
     },
 }
@@ -214,7 +207,7 @@ mod tests {
     ];
 
     #[test]
-    fn commit_and_abort_exclude_each_other() {
+    fn commit_and_abort_are_exclusive() {
         for later in ALL {
             assert!(!Aborted.may_become(later));
             assert!(!(Committed <= later && later.may_become(Aborted)));
@@ -223,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn states_only_advance() {
+    fn phases_only_advance() {
         for from in ALL {
             for to in ALL {
                 assert!(!from.may_become(to) || to > from, "{from:?} -> {to:?}");
@@ -232,13 +225,13 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_restored_is_committed() {
+    fn commit_requires_restored() {
         let before: Vec<_> = ALL.into_iter().filter(|from| from.may_become(Committed)).collect();
         assert_eq!(before, [Restored]);
     }
 
     #[test]
-    fn nothing_is_sent_before_the_target_was_prepared() {
+    fn transfer_requires_prepared() {
         for sending in [PreCopy, Converged, Frozen, Restored] {
             assert!(!Requested.may_become(sending) && !Reserved.may_become(sending), "{sending:?}");
         }

@@ -1,11 +1,10 @@
-//! Amounts of processor, memory and processes. Users, configuration files and the schedulers' log write them in the same
-//! way.
+//! Quantities of CPU, memory and PIDs. Manifests, config files and the Raft log all use the same notation.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Thousandths of a processor. Written `250m`, `1` or `1.5`.
+/// A CPU quantity in millicores. Written `250m`, `1` or `1.5`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Scalar", into = "String")]
 pub struct CpuMillis(pub u64);
@@ -15,18 +14,16 @@ pub struct CpuMillis(pub u64);
 #[serde(try_from = "Scalar", into = "String")]
 pub struct MemoryBytes(pub u64);
 
-/// Why a text is not an amount.
+/// Why a string is not a valid resource quantity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
-    /// Not an amount of processor.
-    #[error("{0:?} is not an amount of cpu: write 250m, 1 or 1.5")]
+    #[error("invalid CPU quantity {0:?}: use a value such as 250m, 1 or 1.5")]
     Cpu(String),
-    /// Not an amount of memory.
-    #[error("{0:?} is not an amount of memory: write 64Mi, 1Gi, 500M or plain bytes")]
+    #[error("invalid memory quantity {0:?}: use a value such as 64Mi, 1Gi, 500M or plain bytes")]
     Memory(String),
 }
 
-/// An amount in a file: a number or a text.
+/// A serialized quantity: a number or a string.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Scalar {
@@ -131,38 +128,34 @@ macro_rules! scalar {
 scalar!(CpuMillis, Cpu);
 scalar!(MemoryBytes, Memory);
 
-/// Amounts of each resource; absent means: not asked for, or not limited.
+/// Resource requests or limits. An unset field means no request or no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quantities {
-    /// Processor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<CpuMillis>,
-    /// Memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryBytes>,
-    /// Processes and threads.
+    /// Number of processes and threads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pids: Option<u64>,
 }
 
-/// Plain amounts to add, subtract and compare: what a node has, or what is
-/// taken of it.
+/// Resource amounts that can be added, subtracted and compared, such as a node's capacity or its
+/// reservations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Amounts {
-    /// Thousandths of a processor.
+pub struct ResourceAmounts {
     pub cpu_millis: u64,
-    /// Bytes.
     pub memory_bytes: u64,
-    /// Processes and threads.
+    /// Number of processes and threads.
     pub pids: u64,
-    /// Bytes on the disk that volumes may take.
+    /// Disk space for volumes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub disk_bytes: u64,
 }
 
-impl From<Quantities> for Amounts {
-    fn from(q: Quantities) -> Amounts {
-        Amounts {
+impl From<Quantities> for ResourceAmounts {
+    fn from(q: Quantities) -> ResourceAmounts {
+        ResourceAmounts {
             cpu_millis: q.cpu.unwrap_or_default().0,
             memory_bytes: q.memory.unwrap_or_default().0,
             pids: q.pids.unwrap_or_default(),
@@ -171,11 +164,11 @@ impl From<Quantities> for Amounts {
     }
 }
 
-impl Amounts {
-    /// Sum, saturating.
+impl ResourceAmounts {
+    /// Adds `other` to each amount, saturating.
     #[must_use]
-    pub fn plus(self, other: Amounts) -> Amounts {
-        Amounts {
+    pub fn plus(self, other: ResourceAmounts) -> ResourceAmounts {
+        ResourceAmounts {
             cpu_millis: self.cpu_millis.saturating_add(other.cpu_millis),
             memory_bytes: self.memory_bytes.saturating_add(other.memory_bytes),
             pids: self.pids.saturating_add(other.pids),
@@ -183,10 +176,10 @@ impl Amounts {
         }
     }
 
-    /// What is left after taking `other`, never below zero.
+    /// Subtracts `other` from each amount, saturating at zero.
     #[must_use]
-    pub fn minus(self, other: Amounts) -> Amounts {
-        Amounts {
+    pub fn minus(self, other: ResourceAmounts) -> ResourceAmounts {
+        ResourceAmounts {
             cpu_millis: self.cpu_millis.saturating_sub(other.cpu_millis),
             memory_bytes: self.memory_bytes.saturating_sub(other.memory_bytes),
             pids: self.pids.saturating_sub(other.pids),
@@ -194,12 +187,12 @@ impl Amounts {
         }
     }
 
-    /// Whether every amount is at most the other's.
-    pub fn fits(self, room: Amounts) -> bool {
-        self.cpu_millis <= room.cpu_millis
-            && self.memory_bytes <= room.memory_bytes
-            && self.pids <= room.pids
-            && self.disk_bytes <= room.disk_bytes
+    /// Whether every amount fits into the given capacity.
+    pub fn fits(self, capacity: ResourceAmounts) -> bool {
+        self.cpu_millis <= capacity.cpu_millis
+            && self.memory_bytes <= capacity.memory_bytes
+            && self.pids <= capacity.pids
+            && self.disk_bytes <= capacity.disk_bytes
     }
 }
 
@@ -208,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu() {
+    fn parses_cpu_quantities() {
         for (text, millis) in [("250m", 250), ("1", 1000), ("1.5", 1500), ("0.001", 1), ("0", 0)] {
             assert_eq!(text.parse::<CpuMillis>().unwrap().0, millis, "{text}");
         }
@@ -218,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn memory() {
+    fn parses_memory_quantities() {
         for (text, bytes) in [("64Mi", 64 << 20), ("1.5Gi", 3 << 29), ("500M", 500_000_000), ("7", 7)] {
             assert_eq!(text.parse::<MemoryBytes>().unwrap().0, bytes, "{text}");
         }
@@ -228,9 +221,10 @@ mod tests {
         assert_eq!(MemoryBytes(3 << 29).to_string(), "1536Mi");
     }
 
-    /// An amount that is written and can't be read back would stop every scheduler, again and again.
+    /// A quantity that is written to the log but can't be parsed back would put every scheduler into a crash
+    /// loop.
     #[test]
-    fn every_amount_can_be_read_back() {
+    fn quantities_round_trip() {
         for amount in [0, 1, 999, 1000, 20_000_001_000_000_000, u64::MAX / 1000 + 1, u64::MAX - 1, u64::MAX] {
             assert_eq!(MemoryBytes(amount).to_string().parse(), Ok(MemoryBytes(amount)));
             assert_eq!(CpuMillis(amount).to_string().parse(), Ok(CpuMillis(amount)));

@@ -1,7 +1,7 @@
 //! The times at which a `cron` workload runs.
 //!
-//! Only whoever proposes a command reads schedules. What a time zone means changes with its database, so schedulers of
-//! different versions could disagree; the log has the times that came of it.
+//! Schedules are evaluated only by the scheduler that proposes a command, and the Raft log stores the
+//! resulting times. Otherwise schedulers with different time zone databases could disagree.
 
 use crate::job::CronPolicy;
 use chrono::{DateTime, TimeZone, Utc};
@@ -9,35 +9,28 @@ use chrono_tz::Tz;
 use croner::Cron;
 use std::str::FromStr;
 
-/// A schedule can't be used.
+/// Why a cron schedule is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    /// It isn't one.
+    /// The cron expression can't be parsed.
     #[error(
-        "{text:?} is not a schedule: write minute, hour, day of the month, month and day of the week, for instance \
-         \"30 3 * * *\", or @daily ({why})"
+        "invalid schedule {text:?}: expected minute, hour, day of month, month and day of week, such as \
+        \"30 3 * * *\", or @daily ({why})"
     )]
     Pattern {
-        /// What was given.
         text: String,
-        /// What is wrong.
+        /// The cron parser's error message.
         why: String,
     },
-    /// There is no such day.
-    #[error("{text:?} never comes")]
-    Never {
-        /// What was given.
-        text: String,
-    },
-    /// There is no such time zone.
-    #[error("{text:?} is not a time zone: write a name like \"Europe/Berlin\" or \"UTC\"")]
-    TimeZone {
-        /// What was given.
-        text: String,
-    },
+    /// The cron expression matches no date, such as February 30.
+    #[error("schedule {text:?} never matches any date")]
+    Never { text: String },
+    /// The time zone is not in the IANA database.
+    #[error("unknown time zone {text:?}: use a name such as \"Europe/Berlin\" or \"UTC\"")]
+    TimeZone { text: String },
 }
 
-/// Times that come again and again.
+/// A parsed cron expression with its time zone.
 #[derive(Debug, Clone)]
 pub struct Schedule {
     cron: Cron,
@@ -45,10 +38,10 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Reads the schedule of a workload.
+    /// Parses the schedule of a `cron` workload.
     ///
     /// # Errors
-    /// When it makes no sense.
+    /// Fails if the expression or the time zone is invalid, or if the schedule never matches.
     pub fn of(policy: &CronPolicy) -> Result<Schedule, ScheduleError> {
         let text = &policy.schedule;
         let pattern = |why: String| ScheduleError::Pattern { text: text.clone(), why };
@@ -56,18 +49,19 @@ impl Schedule {
         let zone = Tz::from_str(&policy.time_zone)
             .map_err(|_| ScheduleError::TimeZone { text: policy.time_zone.clone() })?;
         let schedule = Schedule { cron, zone };
-        // Any time will do: what comes at all comes again within the years that are looked at.
+        // Any start time works: a schedule that matches at all recurs within the years that the search
+        // covers.
         schedule.next(0).ok_or_else(|| ScheduleError::Never { text: text.clone() })?;
         Ok(schedule)
     }
 
-    /// The first time after this one, in Unix milliseconds.
+    /// The first scheduled time after `after_ms`, in Unix milliseconds.
     pub fn next(&self, after_ms: u64) -> Option<u64> {
         let found = self.cron.find_next_occurrence(&self.at(after_ms)?, false).ok()?;
         u64::try_from(found.timestamp_millis()).ok()
     }
 
-    /// The last time until this one, in Unix milliseconds.
+    /// The last scheduled time at or before `until_ms`, in Unix milliseconds.
     pub fn last(&self, until_ms: u64) -> Option<u64> {
         let found = self.cron.find_previous_occurrence(&self.at(until_ms)?, true).ok()?;
         u64::try_from(found.timestamp_millis()).ok()
@@ -87,8 +81,8 @@ mod tests {
         let policy = CronPolicy {
             schedule: schedule.into(),
             time_zone: zone.into(),
-            if_running: crate::job::IfRunning::Skip,
-            start_within: CronPolicy::default_start_within(),
+            concurrency_policy: crate::job::ConcurrencyPolicy::Forbid,
+            starting_deadline: CronPolicy::default_starting_deadline(),
             suspended: false,
         };
         Schedule::of(&policy).map_err(|error| error.to_string())
@@ -100,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_those_of_the_time_zone() {
+    fn schedule_uses_time_zone() {
         let nightly = schedule("30 3 * * *", "Europe/Berlin").unwrap();
         let winter = ms("2026-12-21T08:00:00Z");
         assert_eq!(nightly.next(winter), Some(ms("2026-12-22T02:30:00Z")));
@@ -110,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_its_own_last_one_but_not_its_next() {
+    fn last_is_inclusive_and_next_is_exclusive() {
         let hourly = schedule("@hourly", "UTC").unwrap();
         let at = ms("2026-12-21T08:00:00Z");
         assert_eq!((hourly.last(at), hourly.next(at)), (Some(at), Some(at + 3_600_000)));
@@ -118,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_that_the_clocks_skip_or_repeat_has_one_nightly_run() {
+    fn dst_change_yields_one_run() {
         let nightly = schedule("30 2 * * *", "Europe/Berlin").unwrap();
         for (from, until) in [
             ("2026-03-28T12:00:00Z", "2026-03-29T12:00:00Z"),
@@ -130,12 +124,12 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_schedules_are_rejected() {
         for (text, zone, problem) in [
-            ("every night", "UTC", "is not a schedule"),
-            ("61 * * * *", "UTC", "is not a schedule"),
-            ("0 0 30 2 *", "UTC", "never comes"),
-            ("0 0 * * *", "Europe/Atlantis", "is not a time zone"),
+            ("every night", "UTC", "invalid schedule"),
+            ("61 * * * *", "UTC", "invalid schedule"),
+            ("0 0 30 2 *", "UTC", "never matches"),
+            ("0 0 * * *", "Europe/Atlantis", "unknown time zone"),
         ] {
             let error = schedule(text, zone).unwrap_err();
             assert!(error.contains(problem), "{text}: {error}");

@@ -1,134 +1,141 @@
 //! What a workload runs, and how. [`crate::validate`] checks the values.
 //!
-//! The schedulers' log and snapshots hold these types as JSON. The names that users write are in `ctl/src/manifest`.
+//! The Raft log and its snapshots store these types as JSON. The field names that users write are defined in
+//! `ctl/src/manifest`.
 
 use crate::duration;
 use crate::health::{Health, Probe};
 use crate::ids::WorkloadName;
 use crate::image::PullPolicy;
 use crate::job::{CronPolicy, JobPolicy};
-use crate::placement::{Affinity, Autoscaling, Counted, TopologySpread};
+use crate::placement::{Affinity, Autoscaling, CountedResources, TopologySpread};
 use crate::resources::{MemoryBytes, Quantities};
-use crate::sandbox::{Limits, Security, Tmpfs};
-use crate::secret::{File, Source};
+use crate::sandbox::{IoLimits, SecurityContext, Tmpfs, Ulimits};
+use crate::secret::{OnChange, SecretFile, SecretRef};
 use crate::update::UpdatePolicy;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Labels of a workload or a node.
-pub type Labels = BTreeMap<String, String>;
+pub use crate::selector::Labels;
 
-/// What a user wants to run, and how.
+/// The desired state of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadSpec {
-    /// How the workload's life goes.
     pub kind: WorkloadKind,
-    /// How many tasks. A job has as many as it has completions; a daemon has one on each node that fits.
+    /// The desired number of tasks. For a job this equals its required number of completions; a daemon
+    /// instead has one task on each eligible node.
     pub replicas: u32,
     /// What each task runs.
     pub template: Template,
-    /// Whether and how its tasks move.
+    /// Whether and how the workload's tasks migrate.
     #[serde(default)]
     pub migration: MigrationPolicy,
-    /// What happens to a task whose node is lost, if the user has chosen it: see [`WorkloadSpec::node_loss`].
+    /// What happens to a task whose node is lost. See [`WorkloadSpec::node_loss`] for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_node_loss: Option<NodeLossPolicy>,
-    /// Checkpoints that are taken of its tasks by themselves.
+    /// Settings for automatic periodic checkpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<CheckpointPolicy>,
-    /// How its tasks are replaced by those of a new revision.
+    /// Rolling update settings.
     #[serde(default, skip_serializing_if = "UpdatePolicy::is_default")]
     pub update: UpdatePolicy,
-    /// How many tasks may be missing at a time because of something that can wait: drains, updates and rebalancing. `None`: any
-    /// number.
+    /// The disruption budget: how many tasks may be unavailable at once because of drains, updates and
+    /// rebalancing. `None` means no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub may_be_missing: Option<u32>,
-    /// How a job is done. Set for all jobs, and for nothing else.
+    pub max_unavailable: Option<u32>,
+    /// Job settings. Set for `job` and `cron` workloads, and for no others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobPolicy>,
-    /// When a job runs again and again.
+    /// The schedule of a `cron` workload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cron: Option<CronPolicy>,
-    /// The workloads whose tasks may connect to its tasks. `None`: everybody may. See [`NetworkPolicy::NODES`].
+    /// The workloads whose tasks may connect to this workload. `None` allows all. See
+    /// [`NetworkPolicy::NODES`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<BTreeSet<WorkloadName>>,
-    /// Whom its tasks reach outside of the cluster.
+    /// Whether the tasks may connect to hosts outside the cluster.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub egress: Egress,
-    /// How a client's connections are shared out among its tasks.
+    /// How a client's connections are distributed over the tasks.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub session_affinity: SessionAffinity,
-    /// Whether connections go to its running tasks while none is ready. Otherwise they are refused.
+    /// Whether connections to the workload go to running but unready tasks while no task is ready. Otherwise
+    /// they are refused.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub unready_fallback: bool,
-    /// Names that only its own tasks know. Each means a workload, a task or an IPv4 address.
+    /// Host aliases that only the workload's own tasks can resolve. Each maps to a workload, a task or an
+    /// IPv4 address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub hosts: BTreeMap<String, String>,
-    /// Higher priorities are placed first, and preempt lower ones if no migration makes capacity.
+    pub host_aliases: BTreeMap<String, String>,
+    /// Tasks with a higher priority are placed first, and preempt lower ones if no migration can free
+    /// capacity.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub priority: i32,
-    /// Lets CPU usage decide `replicas`.
+    /// Scales `replicas` by CPU usage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaling: Option<Autoscaling>,
 }
 
-/// Who reaches a task, and whom it reaches. It can change while the task runs.
+/// A task's ingress and egress rules and host aliases. They can change while the task runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkPolicy {
-    /// As in [`WorkloadSpec`].
+    /// The workloads whose tasks may connect. `None` allows all.
     pub allow_from: Option<BTreeSet<WorkloadName>>,
-    /// As in [`WorkloadSpec`].
     pub egress: Egress,
-    /// As in [`WorkloadSpec`].
+    /// Extra host names that the task can resolve. Each maps to a workload, a task or an IPv4 address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub hosts: BTreeMap<String, String>,
+    pub host_aliases: BTreeMap<String, String>,
 }
 
 impl NetworkPolicy {
-    /// Stands for what runs on the nodes beside Dray, and for no workload.
+    /// The name in `allowFrom` that means host processes on the nodes, rather than a workload.
     pub const NODES: &str = "node";
 
-    /// Whether only a node with a packet filter can keep this policy.
-    pub fn needs_filter(&self) -> bool {
+    /// Whether enforcing this policy requires a node with a firewall.
+    pub fn needs_firewall(&self) -> bool {
         self.allow_from.is_some() || self.egress != Egress::All
     }
 }
 
-/// Whom tasks reach outside of the cluster.
+/// Which hosts outside the cluster a task may connect to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Egress {
-    /// Whom their node reaches.
+    /// Allow every destination that the node can reach.
     #[default]
     All,
-    /// Nobody.
+    /// Block all traffic that leaves the cluster.
     None,
 }
 
-/// How the connections of a client are shared out among the tasks of a workload.
+/// How a client's connections are distributed over the tasks of a workload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SessionAffinity {
-    /// By chance.
+    /// Each connection goes to a random task.
     #[default]
     None,
-    /// All go to the same task, as long as that one is ready.
+    /// All connections from one client go to the same task, as long as that task is ready.
     #[serde(rename = "clientIP")]
     ClientIp,
 }
 
 impl WorkloadSpec {
-    /// Who reaches its tasks, and whom they reach.
+    /// The network policy of the workload's tasks.
     pub fn network(&self) -> NetworkPolicy {
-        NetworkPolicy { allow_from: self.allow_from.clone(), egress: self.egress, hosts: self.hosts.clone() }
+        NetworkPolicy {
+            allow_from: self.allow_from.clone(),
+            egress: self.egress,
+            host_aliases: self.host_aliases.clone(),
+        }
     }
 
-    /// The spec with the defaults that depend on its kind.
+    /// Fills in the defaults that depend on the workload's type.
     #[must_use]
-    pub fn completed(mut self) -> WorkloadSpec {
-        if !self.kind.ends() {
+    pub fn with_defaults(mut self) -> WorkloadSpec {
+        if !self.kind.is_job() {
             return self;
         }
         let job = self.job.get_or_insert_default();
@@ -138,13 +145,13 @@ impl WorkloadSpec {
             restart.mode = RestartMode::OnFailure;
         }
         if restart.mode == RestartMode::OnFailure {
-            restart.retries.get_or_insert(RestartPolicy::RETRIES_OF_JOBS);
+            restart.retries.get_or_insert(RestartPolicy::DEFAULT_JOB_RETRIES);
         }
         self
     }
 
-    /// What happens to a task whose node is lost. Unless the user has chosen something else, a task waits for its node if its
-    /// data is only there; any other is started elsewhere, with the second copy of its volumes if it has any.
+    /// The effective node loss policy. By default, a task with unreplicated volumes waits for its node. Any
+    /// other task restarts elsewhere, on its volume replicas if it has any.
     pub fn node_loss(&self) -> NodeLossPolicy {
         if self.kind == WorkloadKind::Daemon {
             return NodeLossPolicy::Wait;
@@ -155,23 +162,23 @@ impl WorkloadSpec {
     }
 }
 
-/// How a workload's life goes.
+/// The type of a workload, which determines its lifecycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WorkloadKind {
     /// Runs until deleted.
     Service,
-    /// Runs on each node that fits, until deleted. Its tasks don't move.
+    /// Runs one task on each eligible node until deleted. The tasks never migrate.
     Daemon,
-    /// Runs until it is done.
+    /// Runs to completion.
     Job,
-    /// A job that runs at the times of its schedule.
+    /// A job that runs on a schedule.
     Cron,
 }
 
 impl WorkloadKind {
-    /// Whether its tasks have an end.
-    pub fn ends(self) -> bool {
+    /// Whether the workload's tasks run to completion.
+    pub fn is_job(self) -> bool {
         match self {
             WorkloadKind::Job | WorkloadKind::Cron => true,
             WorkloadKind::Service | WorkloadKind::Daemon => false,
@@ -179,49 +186,48 @@ impl WorkloadKind {
     }
 }
 
-/// What each task of a workload runs. A change of it makes a new revision.
+/// What each task of a workload runs. Changing the template creates a new revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Template {
-    /// The containers of each task. See [`crate::several`] for what several of them share.
+    /// The containers of each task. See [`crate::multi_container`] for what they share.
     pub containers: Vec<Container>,
-    /// When a container that ended is started again.
     #[serde(default)]
     pub restart: RestartPolicy,
-    /// The signal that asks the container to end; the image's, or SIGTERM.
+    /// The signal that stops the container. Defaults to the image's stop signal, or SIGTERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<String>,
     /// How long after the stop signal the container is killed.
-    #[serde(default = "Template::default_stop_grace", with = "duration")]
-    pub stop_grace: Duration,
+    #[serde(default = "Template::default_termination_grace_period", with = "duration")]
+    pub termination_grace_period: Duration,
     /// Labels a node must carry.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub node_selector: Labels,
-    /// Which nodes, and which other workloads, the tasks are to run with.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub affinity: Affinity,
     /// The node labels over whose values the tasks are spread evenly.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topology_spread: Vec<TopologySpread>,
-    /// The taints that don't keep the tasks off a node.
+    /// The node taints that the tasks tolerate.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub tolerations: BTreeSet<String>,
-    /// What each task takes of its node's counted resources.
-    #[serde(default, skip_serializing_if = "Counted::is_empty")]
-    pub counted_resources: Counted,
-    /// Whether the containers see each other's processes.
+    /// Counted node resources that each task reserves, such as `gpu`.
+    #[serde(default, skip_serializing_if = "CountedResources::is_empty")]
+    pub counted_resources: CountedResources,
+    /// Whether the containers share a PID namespace.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub share_processes: bool,
+    pub share_process_namespace: bool,
 }
 
 impl Template {
-    /// Whether tasks of this template can keep running under another one: only limits and policies differ, or nothing.
-    pub fn goes_on_as(&self, new: &Template) -> bool {
-        self.adjusted(new) == *new
+    /// Whether tasks of this template can switch to the template `new` without a restart, which is the case
+    /// if only limits and policies differ.
+    pub fn can_update_in_place(&self, new: &Template) -> bool {
+        self.updated_in_place(new) == *new
     }
 
-    /// The time between the stop signal and SIGKILL if the user doesn't choose one.
-    pub fn default_stop_grace() -> Duration {
+    /// The default termination grace period between the stop signal and SIGKILL.
+    pub fn default_termination_grace_period() -> Duration {
         Duration::from_secs(10)
     }
 
@@ -230,15 +236,15 @@ impl Template {
         self.containers.iter().any(|container| !container.volumes.is_empty())
     }
 
-    /// This template with those values of another one that can change while a task runs: the limits, the placement rules, how large its volumes are,
-    /// which ports lead to it, and what counts only when the task ends. Whether there are second copies is decided when a task begins: its node has to know
-    /// what becomes of the task when the node is lost.
+    /// Returns this template with those values from `to` that can change while a task runs: resources,
+    /// placement rules, volume sizes, ports, and the stop and restart settings. A volume's replica count is
+    /// fixed when the task starts, because the node must know what happens to the task on node loss.
     #[must_use]
-    pub fn adjusted(&self, to: &Template) -> Template {
+    pub fn updated_in_place(&self, to: &Template) -> Template {
         let mut template = Template {
             restart: to.restart.clone(),
             stop_signal: to.stop_signal.clone(),
-            stop_grace: to.stop_grace,
+            termination_grace_period: to.termination_grace_period,
             affinity: to.affinity.clone(),
             topology_spread: to.topology_spread.clone(),
             tolerations: to.tolerations.clone(),
@@ -252,16 +258,16 @@ impl Template {
                     |to: &&VolumeMount| (&to.name, &to.mount_path) == (&volume.name, &volume.mount_path);
                 if let Some(to) = to.volumes.iter().find(is_same) {
                     *volume =
-                        VolumeMount { copies: volume.copies, read_only: volume.read_only, ..to.clone() };
+                        VolumeMount { replicas: volume.replicas, read_only: volume.read_only, ..to.clone() };
                 }
             }
         }
         template
     }
 
-    /// The main container: the first one that is no init container. Validation made sure that there is one.
+    /// The main container: the first one that is not an init container. Validation ensures that one exists.
     pub fn container(&self) -> &Container {
-        self.containers.iter().find(|container| !container.init).unwrap_or(&self.containers[0])
+        self.containers.iter().find(|container| !container.is_init).unwrap_or(&self.containers[0])
     }
 }
 
@@ -269,100 +275,114 @@ impl Template {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Container {
-    /// Names the container within the task.
+    /// The container's name, unique within the task.
     pub name: String,
-    /// An image's reference.
+    /// The container image reference.
     pub image: String,
-    /// Replaces the image's entrypoint.
+    /// Replaces the container image's entrypoint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
-    /// Replaces the image's arguments.
+    /// Replaces the container image's default arguments.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub args: Vec<String>,
-    /// Added to the image's environment.
+    /// Environment variables added to those of the container image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<EnvVar>,
-    /// What it listens on.
+    /// The ports that the container listens on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
-    /// Replaces the image's.
+    /// Overrides the image's working directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_dir: Option<String>,
-    /// `uid`, `uid:gid` or a user name of the image.
+    /// The user to run as: `uid`, `uid:gid` or a user name defined in the container image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// What it needs and what it may take.
     #[serde(default)]
     pub resources: Resources,
-    /// File systems of the task's own. They outlive the task, and move with it: see [`crate::volume`].
+    /// Persistent volumes, which outlive the task and migrate with it; see [`crate::volume`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeMount>,
-    /// Directories of the node that it sees.
+    /// Host directories that are mounted into the container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_paths: Vec<HostPath>,
-    /// Whether it can serve. `None`: the image's own HEALTHCHECK says it, if there is one.
+    /// The probe for both readiness and liveness. Defaults to the image's HEALTHCHECK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub health: Option<Health>,
-    /// Whether it has to be started anew. `None`: `health` says that, too.
+    pub healthcheck: Option<Health>,
+    /// The probe that decides whether the container gets traffic, in place of `healthcheck`. Its failure
+    /// never restarts the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub live: Option<Probe>,
-    /// Whether the container runs to its end before the others start.
+    pub readiness_probe: Option<Probe>,
+    /// The probe that decides whether the container is restarted, in place of `healthcheck`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub liveness_probe: Option<Probe>,
+    /// Whether this is an init container, which runs to completion before the others start.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub is_init: bool,
+    /// Whether PID 1 is an init process that forwards signals and reaps orphans, as with `docker run --init`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub init: bool,
-    /// Whether the container must be ready before the next one starts.
-    #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub awaited: bool,
+    /// The sidecars that must be ready before this container starts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub depends_on: Vec<String>,
     /// When the image is pulled from its registry.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub pull_policy: PullPolicy,
-    /// Whether the program's input stays open, for `attach`.
+    pub image_pull_policy: PullPolicy,
+    /// Whether the container's stdin stays open, for `attach`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub stdin: bool,
-    /// Whether the program has a terminal.
+    /// Whether the container gets a terminal.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub tty: bool,
-    /// Limits of open files and of shared memory.
+    /// Per-process resource limits.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub limits: Limits,
-    /// File systems in memory.
+    pub ulimits: Ulimits,
+    /// The size of `/dev/shm`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shm_size: Option<MemoryBytes>,
+    /// Block I/O limits, applied to each of the container's volumes.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub io_limits: IoLimits,
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub tmpfs: Vec<Tmpfs>,
-    /// The privileges of the processes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub security: Security,
-    /// Secrets and configurations as files.
+    pub security_context: SecurityContext,
+    /// Secrets and configs that are mounted as files.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub files: Vec<File>,
+    pub files: Vec<SecretFile>,
 }
 
-/// What a container wants of a volume. [`crate::Volume`] is the volume itself.
+/// A container's request to mount a volume. [`crate::Volume`] is the volume itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeMount {
-    /// Names the volume within the task.
+    /// Identifies the volume within the task.
     pub name: String,
-    /// Where the container sees it.
     pub mount_path: String,
-    /// The size of its file system. A volume can grow, but not shrink.
+    /// The size of the volume's file system. A volume can grow, but not shrink.
     #[serde(default = "VolumeMount::default_size", skip_serializing_if = "VolumeMount::is_default_size")]
     pub size: MemoryBytes,
-    /// On how many nodes it is. The second copy is a little behind.
-    #[serde(default = "VolumeMount::default_copies", skip_serializing_if = "VolumeMount::is_default_copies")]
-    pub copies: u32,
-    /// How long after one state the second copy gets the next.
+    /// Number of nodes that store the volume. Replication is asynchronous, so the replica lags slightly.
     #[serde(
-        default = "VolumeMount::default_copy_every",
-        skip_serializing_if = "VolumeMount::is_default_copy_every",
+        default = "VolumeMount::default_replicas",
+        skip_serializing_if = "VolumeMount::is_default_replicas"
+    )]
+    pub replicas: u32,
+    /// Interval between the volume snapshots that are sent to the node that holds the volume's replica.
+    #[serde(
+        default = "VolumeMount::default_replication_interval",
+        skip_serializing_if = "VolumeMount::is_default_replication_interval",
         with = "duration"
     )]
-    pub copy_every: Duration,
-    /// The most recent writes that an automatic failover may lose. See [`crate::replication::ReplicationPolicy`] for the default.
+    pub replication_interval: Duration,
+    /// Maximum replication lag at which failover to the volume's replica is automatic. See
+    /// [`crate::replication::ReplicationPolicy`] for the default.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::job::optional")]
     pub max_lag: Option<Duration>,
-    /// How much of a node's disk capacity is set aside for the volume. Not set: its whole size.
+    /// How much of a node's disk capacity the volume reserves. Defaults to its full size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reserve: Option<MemoryBytes>,
-    /// Whether an empty volume gets what the image has at its path, before the container starts.
+    /// Whether an empty volume is populated with the container image's files at the mount path before the
+    /// container starts.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub from_image: bool,
     /// Whether this container may only read the volume.
@@ -371,22 +391,22 @@ pub struct VolumeMount {
 }
 
 impl VolumeMount {
-    /// The size of a volume if the user doesn't choose one. It takes only what is written to it from the disk.
+    /// The default volume size. Volumes are sparse, so only written data uses disk space.
     pub fn default_size() -> MemoryBytes {
         MemoryBytes(10 << 30)
     }
 
-    /// On how many nodes a volume is if the user doesn't choose a number.
-    pub fn default_copies() -> u32 {
+    /// The default number of nodes that store a volume.
+    pub fn default_replicas() -> u32 {
         1
     }
 
-    /// How often the second copy gets a new state if the user doesn't choose a time.
-    pub fn default_copy_every() -> Duration {
+    /// The default replication interval.
+    pub fn default_replication_interval() -> Duration {
         Duration::from_secs(60)
     }
 
-    /// What the volume counts for in a node's disk capacity, in bytes.
+    /// How much of a node's disk capacity the volume reserves, in bytes.
     pub fn reserved_bytes(&self) -> u64 {
         self.reserve.unwrap_or(self.size).0
     }
@@ -396,24 +416,23 @@ impl VolumeMount {
     }
 
     #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if gives a reference")]
-    fn is_default_copies(copies: &u32) -> bool {
-        *copies == VolumeMount::default_copies()
+    fn is_default_replicas(copies: &u32) -> bool {
+        *copies == VolumeMount::default_replicas()
     }
 
-    fn is_default_copy_every(every: &Duration) -> bool {
-        *every == VolumeMount::default_copy_every()
+    fn is_default_replication_interval(every: &Duration) -> bool {
+        *every == VolumeMount::default_replication_interval()
     }
 }
 
-/// A directory of the node that a container sees. An administrator has to offer it.
+/// A host directory that is mounted into a container. An administrator must allow it on the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HostPath {
     /// The directory on the node.
     pub path: String,
-    /// Where the container sees it.
+    /// The mount point in the container.
     pub mount_path: String,
-    /// Whether the container may only read it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
 }
@@ -421,28 +440,26 @@ pub struct HostPath {
 /// An environment variable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvVar {
-    /// Its name.
     pub name: String,
-    /// Its value.
     #[serde(default)]
     pub value: String,
-    /// The secret or configuration that has the value instead.
+    /// The secret or config that provides the value, instead of `value`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub source: Option<Source>,
+    pub source: Option<SecretRef>,
 }
 
 /// A port that a container listens on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
-    /// Names the port within the container.
+    /// The port's name within the container.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// 1 to 65535.
+    /// The port number, 1 to 65535.
     pub port: u16,
-    /// TCP unless said otherwise.
+    /// The port's transport protocol. Defaults to TCP.
     #[serde(default)]
     pub protocol: Protocol,
-    /// The port of every node that leads to it.
+    /// The node port that forwards to this port on every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub publish: Option<u16>,
 }
@@ -451,44 +468,41 @@ pub struct Port {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
-    /// TCP.
     #[default]
     Tcp,
-    /// UDP.
     Udp,
 }
 
-/// What a container needs to be placed, and what it may take at most.
+/// A container's resource requests and limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
-    /// Counted when placing; a limit without a request counts as the request.
+    /// Resources that the scheduler reserves for placement. A missing request defaults to the limit.
     #[serde(default)]
     pub requests: Quantities,
-    /// Enforced by the kernel.
+    /// Limits that the kernel enforces.
     #[serde(default)]
     pub limits: Quantities,
 }
 
-/// When a container that ended is started again, and how soon.
+/// When an exited container is restarted, and with what back-off.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct RestartPolicy {
-    /// When.
     pub mode: RestartMode,
-    /// The first wait; each further one is twice as long.
+    /// The delay before a container's first restart. It doubles with each further restart.
     #[serde(with = "duration")]
     pub backoff: Duration,
-    /// The longest wait.
+    /// The maximum delay between restarts.
     #[serde(with = "duration")]
     pub backoff_max: Duration,
-    /// How often it is started again at most, on one node. `None`: as often as it ends.
+    /// Maximum number of restarts on one node. `None` means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retries: Option<u32>,
 }
 
 impl RestartPolicy {
-    /// How often a job's container is started again if the user doesn't choose a number.
-    pub const RETRIES_OF_JOBS: u32 = 3;
+    /// The default restart limit for a job's container.
+    pub const DEFAULT_JOB_RETRIES: u32 = 3;
 }
 
 impl Default for RestartPolicy {
@@ -502,42 +516,42 @@ impl Default for RestartPolicy {
     }
 }
 
-/// When a container that ended is started again.
+/// When an exited container is restarted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RestartMode {
-    /// However it ended.
+    /// Restart regardless of the exit code.
     #[default]
     Always,
-    /// When it ended with an error.
+    /// Restart only if the container failed.
     OnFailure,
-    /// Never.
     Never,
 }
 
-/// Whether and how a workload's tasks move.
+/// Whether and how a workload's tasks migrate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct MigrationPolicy {
-    /// How.
     pub mode: MigrationMode,
-    /// How long a task may be frozen: it is frozen once less than that is
-    /// expected.
+    /// Desired maximum freeze time of a migration. Pre-copy ends, and the task is frozen, once the estimated
+    /// freeze time is below this budget.
     #[serde(with = "duration")]
     pub downtime_budget: Duration,
-    /// How long a migration may take, from its turn until the task is frozen.
+    /// Maximum time from when a migration leaves the queue until the task is frozen.
     #[serde(with = "duration")]
     pub timeout: Duration,
-    /// What happens when it takes longer.
+    /// What happens to a migration whose pre-copy has not converged when `timeout` expires.
     pub on_timeout: OnTimeout,
-    /// Most bytes a second to send while the task runs; all there is if not
-    /// set.
+    /// Bandwidth limit for migration traffic while the task is running, in bytes per second. `None` means
+    /// unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<MemoryBytes>,
-    /// What is compared before a migration commits, or a restored checkpoint runs.
+    /// How thoroughly restored processes are compared with the originals before a migration commits or a
+    /// restored checkpoint runs.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub verify: Verification,
-    /// Whether the balancer may migrate the tasks. Drains and `migrate` do in any case.
+    /// Whether the scheduler may migrate the tasks on its own to balance load. Does not affect drains and
+    /// `migrate`.
     pub automatic: bool,
 }
 
@@ -546,8 +560,8 @@ impl Default for MigrationPolicy {
         MigrationPolicy {
             mode: MigrationMode::default(),
             downtime_budget: Duration::from_millis(100),
-            // The task runs meanwhile, so time costs little. One minute would be too short for what is worth moving: at
-            // 1 Gbit/s, ten minutes carry 64 GiB.
+            // The task keeps running during pre-copy, so a long timeout is cheap. One minute would be too
+            // short for large tasks: at 1 Gbit/s, 64 GiB take ten minutes.
             timeout: Duration::from_secs(600),
             on_timeout: OnTimeout::default(),
             bandwidth: None,
@@ -557,26 +571,26 @@ impl Default for MigrationPolicy {
     }
 }
 
-/// What one request to move a task wants otherwise than its workload's policy.
+/// Per-request overrides of a workload's migration policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationOverrides {
-    /// How.
     pub mode: Option<MigrationMode>,
-    /// See [`MigrationPolicy::downtime_budget`].
+    /// Overrides the desired maximum freeze time; see [`MigrationPolicy::downtime_budget`].
     pub downtime_budget: Option<Duration>,
-    /// See [`MigrationPolicy::timeout`].
+    /// Overrides how long a migration may take until the task is frozen; see [`MigrationPolicy::timeout`].
     pub timeout: Option<Duration>,
-    /// See [`MigrationPolicy::on_timeout`].
+    /// Overrides what happens when a migration times out; see [`MigrationPolicy::on_timeout`].
     pub on_timeout: Option<OnTimeout>,
-    /// See [`MigrationPolicy::bandwidth`].
+    /// Overrides the migration's bandwidth limit; see [`MigrationPolicy::bandwidth`].
     pub bandwidth: Option<MemoryBytes>,
-    /// See [`MigrationPolicy::verify`].
+    /// Overrides how thoroughly the restored processes are verified; see [`MigrationPolicy::verify`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<Verification>,
 }
 
 impl MigrationPolicy {
-    /// The policy with what one request wants otherwise. `never` stays.
+    /// Applies a migration request's overrides to the workload's policy. The mode `never` cannot be
+    /// overridden.
     #[must_use]
     pub fn with(&self, overrides: &MigrationOverrides) -> MigrationPolicy {
         let mode = match self.mode {
@@ -595,28 +609,28 @@ impl MigrationPolicy {
     }
 }
 
-/// How a task's state is carried over.
+/// How a migration transfers a task's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MigrationMode {
-    /// The best that both nodes can do.
+    /// Use the best migration mode that both the source and the target node support.
     #[default]
     Auto,
-    /// Copy while it runs, freeze for the rest; not at all where the nodes
-    /// can't do that.
+    /// Copy memory and files while the task runs, then freeze it to copy the remainder. Fails if the nodes
+    /// don't support pre-copy.
     PreCopy,
-    /// Freeze, copy everything, resume.
+    /// Freeze the task, copy everything, then resume it on the target.
     StopCopy,
-    /// Copy once while it runs, move it, and fetch the rest when it runs there.
-    /// A source that is lost before that takes the task's memory along.
+    /// Copy once while the task runs, resume it on the target, then fetch the remaining memory. If the source
+    /// is lost before that completes, the task's memory is lost.
     PostCopy,
-    /// Its tasks don't move; a drain leaves them on their node, and says so.
+    /// Never migrate the tasks. A drain leaves them on their node and reports them.
     Never,
 }
 
 impl MigrationMode {
-    /// Whether a task is copied while it runs.
-    pub fn has_rounds(self) -> bool {
+    /// Whether the mode copies memory while the task is still running.
+    pub fn has_precopy(self) -> bool {
         match self {
             MigrationMode::Auto | MigrationMode::PreCopy | MigrationMode::PostCopy => true,
             MigrationMode::StopCopy | MigrationMode::Never => false,
@@ -624,14 +638,17 @@ impl MigrationMode {
     }
 }
 
-/// What is compared between source and target while the task is frozen. A difference aborts the migration.
+/// What is compared between a migration's source and target while the task is frozen. A difference aborts the
+/// migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verification {
-    /// The kernel's state of the processes: credentials, mappings, descriptors, sockets and so on.
+    /// Compare the kernel's state of the processes: credentials, memory mappings, file descriptors, sockets
+    /// and so on.
     #[default]
     State,
-    /// That state, and checksums of all memory, files and volumes. The freeze time grows with their size.
+    /// Compare the process state, plus checksums of all memory, files and volumes. The migration's freeze
+    /// time grows with their size.
     Contents,
 }
 
@@ -639,29 +656,29 @@ pub enum Verification {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnTimeout {
-    /// It is called off; the task goes on where it is.
+    /// Abort the migration. The task keeps running on the source.
     #[default]
     Cancel,
-    /// The task is frozen all the same, for as long as the rest takes.
+    /// Freeze the task anyway, for as long as the remaining transfer takes.
     Force,
-    /// The task moves, and the rest is fetched when it runs there: see
+    /// Resume the task on the target, and fetch the remaining memory afterwards; see
     /// [`MigrationMode::PostCopy`].
     PostCopy,
 }
 
-/// Checkpoints that are taken by themselves.
+/// Settings for automatic periodic checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CheckpointPolicy {
-    /// How long after one the next is taken, for each task.
+    /// Interval between checkpoints of each task.
     #[serde(with = "duration")]
-    pub every: Duration,
-    /// How many are kept of each task, the newest.
+    pub interval: Duration,
+    /// Number of most recent checkpoints to keep per task.
     pub keep: u32,
 }
 
 impl CheckpointPolicy {
-    /// How many checkpoints of each task are kept if the user doesn't choose a number.
+    /// The default number of checkpoints to keep per task.
     pub fn default_keep() -> u32 {
         3
     }
@@ -671,21 +688,60 @@ impl CheckpointPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeLossPolicy {
-    /// It is started anew on another node, with empty volumes.
+    /// Restart the task on another node, with its volume replicas or else with empty volumes.
     Restart,
-    /// It waits for its node to come back.
+    /// Wait for the task's node to come back.
     Wait,
-    /// It goes on from its last checkpoint on another node; it is started anew if there is none.
+    /// Restore the task from its last checkpoint on another node, or restart it if there is none.
     Restore,
 }
 
 impl NodeLossPolicy {
-    /// Whether the task may run elsewhere once its node is lost: then it runs under a lease.
+    /// Whether the task may be restarted elsewhere once its node is lost. Such a task runs under a lease, so
+    /// that it can't run on two nodes at once.
     pub fn is_leased(self) -> bool {
         match self {
             NodeLossPolicy::Restart | NodeLossPolicy::Restore => true,
             NodeLossPolicy::Wait => false,
         }
+    }
+}
+
+impl Container {
+    /// The secret references in the container's environment variables and files.
+    pub fn sources(&self) -> impl Iterator<Item = &SecretRef> {
+        let variables = self.env.iter().filter_map(|variable| variable.source.as_ref());
+        variables.chain(self.files.iter().map(|file| &file.source))
+    }
+}
+
+impl Template {
+    /// The secret references in the environment variables and files of all containers.
+    pub fn sources(&self) -> impl Iterator<Item = &SecretRef> {
+        self.containers.iter().flat_map(Container::sources)
+    }
+
+    /// Returns a copy of the template in which each secret reference is pinned to the secret version
+    /// (fingerprint) that `pin` returns for it.
+    #[must_use]
+    pub fn with_pins(&self, pin: impl Fn(&SecretRef, OnChange) -> Option<u64>) -> Template {
+        let mut template = self.clone();
+        for container in &mut template.containers {
+            for source in container.env.iter_mut().filter_map(|variable| variable.source.as_mut()) {
+                source.pin = pin(source, OnChange::Restart);
+            }
+            for file in &mut container.files {
+                file.source.pin = pin(&file.source, file.on_change);
+            }
+        }
+        template
+    }
+
+    /// Returns a copy of the template whose secret references are not pinned to versions, as a user writes
+    /// it. It refers to the secrets' current values.
+    #[must_use]
+    pub fn without_pins(&self) -> Template {
+        self.with_pins(|_, _| None)
     }
 }
 
@@ -697,7 +753,7 @@ mod tests {
     #[test]
     fn unknown_fields_are_ignored() {
         let known = json!({
-            "kind": "service", "replicas": 1, "migration": {}, "checkpoint": {"every": "10s", "keep": 3},
+            "kind": "service", "replicas": 1, "migration": {}, "checkpoint": {"interval": "10s", "keep": 3},
             "template": {"restart": {}, "containers": [{
                 "name": "main", "image": "redis:7", "env": [{"name": "A"}], "ports": [{"port": 1}],
                 "volumes": [{"name": "data", "mountPath": "/data"}], "resources": {"requests": {}, "limits": {}},

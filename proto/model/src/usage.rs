@@ -1,64 +1,69 @@
-//! What tasks use, as agents measure it, and three hours of history for each. Usage never enters the log.
+//! Resource usage of tasks as agents measure it, with three hours of history per task. Usage is never written
+//! to the Raft log.
 //!
-//! The leader and each agent keep the same [`History`] of a task, so that a new leader can get it back.
+//! The leader and the agent both keep a task's [`UsageHistory`], so that a new leader can recover it from the
+//! agent.
 
 use crate::ids::TaskId;
-use crate::resources::Amounts;
+use crate::resources::ResourceAmounts;
 use std::collections::BTreeMap;
 
-/// How often an agent reports usage, in milliseconds. It reports more often while memory is short.
+/// Interval between an agent's usage reports, in milliseconds. Agents report more often while memory is low.
 pub const REPORT_INTERVAL_MS: u64 = 10_000;
 
-/// One minute, and the slot that is running.
+/// Number of ten-second buckets in a task's CPU usage history: one minute, plus the current bucket.
 const FINE_SLOTS: usize = 7;
 const FINE_SLOT_MS: u64 = REPORT_INTERVAL_MS;
 const COARSE_SLOTS: usize = 36;
 const COARSE_SLOT_MS: u64 = 300_000;
 const HISTORY_MS: u64 = COARSE_SLOTS as u64 * COARSE_SLOT_MS;
 
-/// The number of samples in a [`Series`].
+/// The number of samples in a [`DemandSeries`].
 pub const SAMPLES: usize = 2 + COARSE_SLOTS;
 
-/// CPU demand over time in cores, newest first: two half minutes, then three hours in steps of five minutes.
-pub type Series = [f32; SAMPLES];
+/// A task's CPU demand over time in cores, newest first: two 30-second samples, then three hours in steps of
+/// five minutes.
+pub type DemandSeries = [f32; SAMPLES];
 
-/// From this share of its CPUs on, a node is saturated: its tasks may want more than they get.
-pub const SATURATED: f32 = 0.95;
-/// From this pressure on, a task waits for a CPU.
+/// The CPU utilization at which a node counts as saturated, so its tasks may demand more than they get.
+pub const SATURATION_THRESHOLD: f32 = 0.95;
+/// The CPU pressure (PSI), in per mille, at which a task counts as waiting for CPU.
 const WAITING_PERMILLE: u32 = 100;
-/// A task that waits on a saturated node wants more than it gets. Nothing tells how much. A larger guess makes noise
-/// around the knee cause migrations.
-pub const UNMET_DEMAND: f32 = 1.05;
+/// Estimated ratio of demand to usage for a task that waits for CPU on a saturated node. The real demand
+/// can't be measured. With a larger factor, noise near saturation would trigger migrations.
+pub const UNMET_DEMAND_FACTOR: f32 = 1.05;
 
-/// What one task has used since its node's last report.
+/// One task's resource usage since its node's last report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TaskUsage {
-    /// Thousandths of a CPU.
+    /// CPU usage in millicores.
     pub cpu_millis: u64,
-    /// The share of the time in which it waited for a CPU (PSI "some"). `None`: the kernel doesn't tell.
+    /// Share of time in which the task was stalled on CPU (PSI "some"). `None` if the kernel does not report
+    /// it.
     pub cpu_pressure_permille: Option<u32>,
-    /// The share of the time in which it waited for memory.
+    /// Share of time in which the task was stalled on memory.
     pub memory_pressure_permille: Option<u32>,
-    /// Whether it runs at its own CPU limit. No other node would give it more.
+    /// Whether the task runs at its own CPU limit, so that migrating it to another node would not give it
+    /// more CPU.
     pub is_at_limit: bool,
-    /// Memory without inactive page cache, as `kubectl top` shows it.
+    /// Memory usage excluding inactive page cache, as `kubectl top` shows it.
     pub working_set_bytes: u64,
-    /// Memory without any page cache: what the kernel can only free by killing.
+    /// Memory usage excluding all page cache. The kernel can free this memory only by killing processes.
     pub unreclaimable_bytes: u64,
 }
 
-/// What a node's tasks, and everything else on it, have used since its last report.
+/// Resource usage of a node's tasks and other processes since its last report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeUsage {
-    /// The tasks that have run for the whole interval.
+    /// The usage of each task that has run for the whole reporting interval.
     pub tasks: BTreeMap<TaskId, TaskUsage>,
-    /// What other processes take of the capacity that the node offers.
+    /// How much of the node's capacity is used by processes outside of tasks.
     pub other: TaskUsage,
 }
 
 impl NodeUsage {
-    /// Scales down what is more than the node has.
-    pub fn clamp(&mut self, capacity: Amounts) {
+    /// Scales the usage down proportionally where its total exceeds the node's capacity.
+    pub fn clamp(&mut self, capacity: ResourceAmounts) {
         self.clamp_field(capacity.cpu_millis, |usage| &mut usage.cpu_millis);
         self.clamp_field(capacity.memory_bytes, |usage| &mut usage.working_set_bytes);
         self.clamp_field(capacity.memory_bytes, |usage| &mut usage.unreclaimable_bytes);
@@ -72,7 +77,7 @@ impl NodeUsage {
         }
     }
 
-    /// The CPU and the memory of everything on the node.
+    /// Total CPU and memory usage of the node.
     pub fn total(&self) -> TaskUsage {
         let sum = |of: fn(&TaskUsage) -> u64| {
             self.tasks.values().map(of).fold(of(&self.other), u64::saturating_add)
@@ -87,22 +92,21 @@ impl NodeUsage {
     }
 
     /// Whether the node's CPUs are fully used.
-    pub fn is_saturated(&self, capacity: Amounts) -> bool {
-        self.total().cpu_millis as f32 >= SATURATED * capacity.cpu_millis as f32
+    pub fn is_saturated(&self, capacity: ResourceAmounts) -> bool {
+        self.total().cpu_millis as f32 >= SATURATION_THRESHOLD * capacity.cpu_millis as f32
     }
 }
 
-/// The histories of one node's tasks, and of everything else on it.
+/// The usage histories of one node's tasks and of its other processes.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UsageHistories {
-    /// By task.
-    pub tasks: BTreeMap<TaskId, History>,
-    /// The history of [`NodeUsage::other`].
-    pub other: Option<History>,
+    pub tasks: BTreeMap<TaskId, UsageHistory>,
+    /// The usage history of the node's processes outside of tasks ([`NodeUsage::other`]).
+    pub other: Option<UsageHistory>,
 }
 
 impl UsageHistories {
-    /// The last samples, as a report.
+    /// The latest sample of each task's usage history, as a node usage report.
     pub fn last(&self) -> NodeUsage {
         let tasks = self.tasks.iter().map(|(task, history)| (task.clone(), history.last));
         NodeUsage {
@@ -111,46 +115,48 @@ impl UsageHistories {
         }
     }
 
-    /// Adds a node's report.
-    pub fn record(&mut self, usage: &NodeUsage, capacity: Amounts, now_ms: u64) {
+    /// Adds a node's usage report to the per-task usage histories.
+    pub fn record(&mut self, usage: &NodeUsage, capacity: ResourceAmounts, now_ms: u64) {
         let is_saturated = usage.is_saturated(capacity);
         for (task, used) in &usage.tasks {
-            let history = self.tasks.entry(task.clone()).or_insert_with(|| History::before(now_ms));
+            let history = self.tasks.entry(task.clone()).or_insert_with(|| UsageHistory::before(now_ms));
             history.record(*used, is_saturated, now_ms);
         }
-        self.other.get_or_insert_with(|| History::before(now_ms)).record(usage.other, false, now_ms);
+        self.other.get_or_insert_with(|| UsageHistory::before(now_ms)).record(usage.other, false, now_ms);
     }
 }
 
-/// One task's usage over the last three hours.
+/// One task's CPU and memory usage over the last three hours.
 #[derive(Debug, Clone, PartialEq)]
-pub struct History {
-    /// Demand in cores, newest first. Slots are aligned to the wall clock, so that tasks' slots can be added.
+pub struct UsageHistory {
+    /// The task's CPU demand in cores per ten-second bucket, newest first. Buckets are aligned to the wall
+    /// clock, so that those of different tasks can be summed.
     fine: [f32; FINE_SLOTS],
     coarse: [f32; COARSE_SLOTS],
-    /// The time of the last sample, in Unix milliseconds.
+    /// The time of the last usage sample, in Unix milliseconds.
     at_ms: u64,
-    /// How much time the history covers.
+    /// How much time the usage history covers, in milliseconds.
     pub span_ms: u64,
-    /// The last sample.
+    /// The most recent usage sample.
     pub last: TaskUsage,
-    /// How fast `unreclaimable_bytes` grew before the last sample.
+    /// How fast the task's unreclaimable memory grew between the last two usage samples.
     pub growth_bytes_per_s: u64,
-    /// The largest working set of about the last three hours.
+    /// The task's largest memory working set in about the last three hours.
     pub peak_bytes: u64,
     peak_at_ms: u64,
 }
 
-impl History {
-    /// An empty history, for a first sample at this time.
-    pub fn before(now_ms: u64) -> History {
-        History::from_slots(&[], 0, 0, now_ms.saturating_sub(REPORT_INTERVAL_MS))
+impl UsageHistory {
+    /// Creates an empty usage history whose first sample will be recorded at `now_ms`.
+    pub fn before(now_ms: u64) -> UsageHistory {
+        UsageHistory::from_slots(&[], 0, 0, now_ms.saturating_sub(REPORT_INTERVAL_MS))
     }
 
-    /// A history that another daemon has kept, as [`History::slots`] gives it. Missing slots are zero.
-    pub fn from_slots(cpu_millis: &[u32], span_ms: u64, peak_bytes: u64, at_ms: u64) -> History {
+    /// Rebuilds a task's usage history from the CPU demand buckets that another daemon exported with
+    /// [`UsageHistory::slots`]. Missing buckets are zero.
+    pub fn from_slots(cpu_millis: &[u32], span_ms: u64, peak_bytes: u64, at_ms: u64) -> UsageHistory {
         let cores = |at: usize| cpu_millis.get(at).map_or(0.0, |millis| *millis as f32 / 1000.0);
-        History {
+        UsageHistory {
             fine: std::array::from_fn(cores),
             coarse: std::array::from_fn(|at| cores(FINE_SLOTS + at)),
             at_ms,
@@ -162,23 +168,24 @@ impl History {
         }
     }
 
-    /// All slots, in thousandths of a CPU.
+    /// The CPU demand in all time buckets of the usage history, in millicores.
     pub fn slots(&self) -> Vec<u32> {
         let millis = |cores: &f32| u32::try_from(millis(*cores)).unwrap_or(u32::MAX);
         self.fine.iter().chain(&self.coarse).map(millis).collect()
     }
 
-    /// Cuts down what a task can't have wanted on a node of this size.
-    pub fn clamp(&mut self, capacity: Amounts) {
-        let most = UNMET_DEMAND * capacity.cpu_millis as f32 / 1000.0;
+    /// Caps the usage history at what a task can plausibly demand on a node with this capacity.
+    pub fn clamp(&mut self, capacity: ResourceAmounts) {
+        let most = UNMET_DEMAND_FACTOR * capacity.cpu_millis as f32 / 1000.0;
         self.fine.iter_mut().chain(&mut self.coarse).for_each(|cores| *cores = cores.min(most));
         self.peak_bytes = self.peak_bytes.min(capacity.memory_bytes);
     }
 
-    /// Adds what the task has used since the last sample. `is_saturated` is [`NodeUsage::is_saturated`].
+    /// Records the task's usage since the last sample. `is_saturated` says whether the node's CPUs are fully
+    /// used ([`NodeUsage::is_saturated`]).
     pub fn record(&mut self, usage: TaskUsage, is_saturated: bool, now_ms: u64) {
         let waits = usage.cpu_pressure_permille.is_none_or(|pressure| pressure >= WAITING_PERMILLE);
-        let factor = if is_saturated && waits && !usage.is_at_limit { UNMET_DEMAND } else { 1.0 };
+        let factor = if is_saturated && waits && !usage.is_at_limit { UNMET_DEMAND_FACTOR } else { 1.0 };
         let cores = factor * usage.cpu_millis as f32 / 1000.0;
         fill(&mut self.fine, FINE_SLOT_MS, self.at_ms..now_ms, cores);
         fill(&mut self.coarse, COARSE_SLOT_MS, self.at_ms..now_ms, cores);
@@ -193,8 +200,9 @@ impl History {
         (self.at_ms, self.span_ms, self.last) = (now_ms, (self.span_ms + elapsed_ms).min(HISTORY_MS), usage);
     }
 
-    /// Demand over time, as of now. The time before the history's start is taken to be like its mean.
-    pub fn series(&self, now_ms: u64) -> Series {
+    /// The task's CPU demand over time, as of `now_ms`. Samples from before the usage history starts are
+    /// filled with the mean.
+    pub fn series(&self, now_ms: u64) -> DemandSeries {
         let known = self.known_slots();
         let (mean_cores, missed) = (mean(known), slots_between(self.at_ms.saturating_sub(1), now_ms));
         let (mut series, count) = ([mean_cores; SAMPLES], known.len().min(COARSE_SLOTS - missed));
@@ -204,18 +212,19 @@ impl History {
         series
     }
 
-    /// The mean of the last half minute before the last sample, or of the one before that.
+    /// Mean CPU demand in the half minute before the last sample (`nth` = 0), or in the half minute before
+    /// that (`nth` = 1).
     fn half_minute(&self, nth: usize) -> f32 {
-        // The part of the running slot that is still to come is filled in from the slot before; see `fill`.
+        // The remainder of the current bucket is filled in from the previous bucket; see `fill`.
         let ahead = (self.at_ms.next_multiple_of(FINE_SLOT_MS) - self.at_ms) as f32 / FINE_SLOT_MS as f32;
         let (slots, overlap) = (&self.fine[3 * nth..], self.fine[if nth == 0 { 1 } else { 3 }]);
         ((slots[0] + slots[1] + slots[2] + ahead * (slots[3] - overlap)) / 3.0).max(0.0)
     }
 
-    /// The demand that nine tenths of all five-minute periods stayed within, in thousandths of a CPU.
-    pub fn usual_peak_millis(&self) -> u64 {
+    /// The 90th percentile of CPU demand over the five-minute buckets, in millicores.
+    pub fn p90_cpu_millis(&self) -> u64 {
         let mut known = self.known_slots().to_vec();
-        // The oldest slot is incomplete.
+        // The oldest bucket is incomplete.
         known.truncate(known.len().max(2) - 1);
         known.sort_by(f32::total_cmp);
         millis(known[known.len() * 9 / 10])
@@ -227,13 +236,13 @@ impl History {
     }
 }
 
-/// Cores as thousandths of a CPU.
+/// Converts cores to millicores.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 pub fn millis(cores: f32) -> u64 {
     (cores * 1000.0).round() as u64
 }
 
-/// How many coarse slots start after `from_ms` and before `to_ms`.
+/// Number of five-minute buckets that start after `from_ms` and before `to_ms`.
 fn slots_between(from_ms: u64, to_ms: u64) -> usize {
     let count = (to_ms.saturating_sub(1) / COARSE_SLOT_MS).saturating_sub(from_ms / COARSE_SLOT_MS);
     usize::try_from(count).unwrap_or(usize::MAX).min(COARSE_SLOTS)
@@ -243,8 +252,9 @@ fn mean(values: &[f32]) -> f32 {
     values.iter().sum::<f32>() / values.len() as f32
 }
 
-/// Records a value for a period. A new slot starts out like the one before it, and is the exact mean when its time is over. So a
-/// short spike at the start of a slot weighs no more than one at its end.
+/// Records `value` in the time buckets of a usage history that `period` covers. A new bucket starts as a copy
+/// of the previous one, and holds the exact mean once it is complete. A short spike therefore weighs the same
+/// at the start of a bucket as at its end.
 fn fill(slots: &mut [f32], slot_ms: u64, period: std::ops::Range<u64>, value: f32) {
     let mut at_ms = period.start.max(period.end.saturating_sub(slot_ms * (slots.len() as u64 + 1)));
     while at_ms < period.end {
@@ -265,31 +275,31 @@ mod tests {
         TaskUsage { cpu_millis, cpu_pressure_permille: Some(0), ..TaskUsage::default() }
     }
 
-    fn newest(history: &History, now_ms: u64) -> Vec<u64> {
+    fn newest(history: &UsageHistory, now_ms: u64) -> Vec<u64> {
         history.series(now_ms)[..5].iter().copied().map(millis).collect()
     }
 
     #[test]
-    fn slots_hold_means_whatever_the_interval_of_the_samples() {
+    fn means_are_independent_of_sample_interval() {
         for interval_ms in [2_000, 10_000, 300_000] {
-            let mut history = History::before(0);
+            let mut history = UsageHistory::before(0);
             for now_ms in (1..=600_000 / interval_ms).map(|nth| nth * interval_ms) {
                 history.record(using(if now_ms <= 300_000 { 1000 } else { 3000 }), false, now_ms);
             }
             assert_eq!(newest(&history, 600_000), [3000, 3000, 3000, 1000, 2000]);
             assert_eq!(newest(&history, 600_001), [3000, 3000, 3000, 3000, 1000]);
-            let copy = History::from_slots(&history.slots(), history.span_ms, 0, 600_000);
+            let copy = UsageHistory::from_slots(&history.slots(), history.span_ms, 0, 600_000);
             assert_eq!(newest(&copy, 600_000), newest(&history, 600_000));
         }
     }
 
     #[test]
-    fn a_short_spike_weighs_little() {
-        let mut history = History::before(0);
+    fn short_spike_is_averaged_out() {
+        let mut history = UsageHistory::before(0);
         history.record(using(0), false, 300_000);
         history.record(using(3000), false, 310_000);
         assert_eq!(newest(&history, 310_000), [1000, 0, 100, 0, 50]);
-        // Samples aren't aligned with the slots.
+        // Samples aren't aligned with the buckets.
         for (now_ms, cpu_millis) in [(401_000, 0), (411_000, 3000)] {
             history.record(using(cpu_millis), false, now_ms);
         }
@@ -297,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn only_waiting_on_a_saturated_node_raises_demand() {
+    fn pressure_raises_demand_only_when_saturated() {
         let waiting = TaskUsage { cpu_pressure_permille: Some(500), ..using(1000) };
         for (usage, is_saturated, demand) in [
             (waiting, true, 1050),
@@ -305,17 +315,17 @@ mod tests {
             (using(1000), true, 1000),
             (TaskUsage { is_at_limit: true, ..waiting }, true, 1000),
         ] {
-            let mut history = History::before(0);
+            let mut history = UsageHistory::before(0);
             history.record(usage, is_saturated, 300_000);
             assert_eq!(newest(&history, 300_000)[0], demand, "{usage:?}");
         }
     }
 
     #[test]
-    fn absurd_usage_is_scaled_down_to_the_capacity() {
+    fn usage_is_clamped_to_capacity() {
         let tasks = ["a-0", "b-0"].map(|task| (task.parse().unwrap(), using(u64::MAX)));
         let mut usage = NodeUsage { tasks: tasks.into(), other: using(0) };
-        usage.clamp(Amounts { cpu_millis: 4000, ..Amounts::default() });
+        usage.clamp(ResourceAmounts { cpu_millis: 4000, ..ResourceAmounts::default() });
         assert!(usage.tasks.values().all(|task| task.cpu_millis == 2000));
     }
 }

@@ -1,40 +1,41 @@
-//! Workload specs. A field that is unset or zero on the wire takes its default.
+//! Conversions for workload specs. A field that is unset or zero on the wire takes its default.
 
-use super::{Invalid, required};
+use super::{ValidationError, required};
 use crate::v1 as wire;
 use dray_model::ids::WorkloadName;
-use dray_model::image::{PullPolicy, normalised};
+use dray_model::image::{PullPolicy, normalized};
 use dray_model::resources::{CpuMillis, MemoryBytes, Quantities};
-use dray_model::sandbox::Limits;
+use dray_model::sandbox::Ulimits;
 use dray_model::spec::{self, Labels, MigrationOverrides, Template, WorkloadSpec};
 use dray_model::validate::{schedule_violations, violations};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A spec from the wire whose every field was checked, together with the
-/// workload's name and labels. Its images are called as the cluster calls them, and it has the defaults of its kind.
+/// Converts a workload spec from the wire, and validates it together with the workload's name and labels.
+/// Also normalizes image references, and fills in the defaults of the workload's type.
 ///
 /// # Errors
-/// Names each field that is wrong.
+/// Returns a violation for each invalid field.
 pub fn checked_workload(
     name: &str,
     labels: &Labels,
     spec: Option<wire::WorkloadSpec>,
-) -> Result<WorkloadSpec, Invalid> {
+) -> Result<WorkloadSpec, ValidationError> {
     let mut spec = WorkloadSpec::try_from(required(spec, "spec")?)?;
     let mut violations = violations(name, labels, &spec);
     violations.extend(schedule_violations(&spec));
     if !violations.is_empty() {
-        return Err(Invalid { violations });
+        return Err(ValidationError { violations });
     }
     for container in &mut spec.template.containers {
-        container.image = normalised(&container.image);
+        container.image = normalized(&container.image);
     }
     spec.template = spec.template.without_pins();
-    Ok(spec.completed())
+    Ok(spec.with_defaults())
 }
 
-/// Wire enumerations whose zero means the model's default.
+/// Implements the conversions for a protobuf enum whose `UNSPECIFIED` value maps to `$zero`, usually the
+/// model's default.
 macro_rules! enumeration {
     ($model:ty, $wire:ident, $zero:expr, { $($variant:ident),+ }) => {
         impl From<$model> for wire::$wire {
@@ -44,8 +45,8 @@ macro_rules! enumeration {
         }
 
         impl TryFrom<wire::$wire> for $model {
-            type Error = Invalid;
-            fn try_from(value: wire::$wire) -> Result<Self, Invalid> {
+            type Error = ValidationError;
+            fn try_from(value: wire::$wire) -> Result<Self, ValidationError> {
                 match value {
                     wire::$wire::Unspecified => $zero,
                     $(wire::$wire::$variant => Ok(<$model>::$variant)),+
@@ -57,30 +58,30 @@ macro_rules! enumeration {
 
 pub(super) use enumeration as defaulting;
 
-enumeration!(spec::WorkloadKind, WorkloadKind, Err(Invalid::field("spec.kind", "is missing")), { Service, Daemon, Job, Cron });
-enumeration!(PullPolicy, PullPolicy, Ok(Self::default()), { IfMissing, Always, Never });
+enumeration!(spec::WorkloadKind, WorkloadKind, Err(ValidationError::field("spec.type", "is required")), { Service, Daemon, Job, Cron });
+enumeration!(PullPolicy, PullPolicy, Ok(Self::default()), { IfNotPresent, Always, Never });
 enumeration!(spec::Protocol, Protocol, Ok(Self::default()), { Tcp, Udp });
 enumeration!(spec::RestartMode, RestartMode, Ok(Self::default()), { Always, OnFailure, Never });
 enumeration!(spec::MigrationMode, MigrationMode, Ok(Self::default()), { Auto, PreCopy, StopCopy, PostCopy, Never });
 enumeration!(spec::OnTimeout, OnTimeout, Ok(Self::default()), { Cancel, Force, PostCopy });
 enumeration!(spec::Verification, Verification, Ok(Self::default()), { State, Contents });
-enumeration!(spec::NodeLossPolicy, NodeLossPolicy, Err(Invalid::field("spec.onNodeLoss", "is missing")), { Restart, Wait, Restore });
+enumeration!(spec::NodeLossPolicy, NodeLossPolicy, Err(ValidationError::field("spec.onNodeLoss", "is required")), { Restart, Wait, Restore });
 
-pub(super) fn enumerated<W, M>(number: i32, field: &str) -> Result<M, Invalid>
+pub(super) fn enumerated<W, M>(number: i32, field: &str) -> Result<M, ValidationError>
 where
     W: TryFrom<i32>,
-    M: TryFrom<W, Error = Invalid>,
+    M: TryFrom<W, Error = ValidationError>,
 {
-    let unknown = |_| Invalid::field(field, format!("{number} is not a known value"));
+    let unknown = |_| ValidationError::field(field, format!("unsupported value {number}"));
     M::try_from(W::try_from(number).map_err(unknown)?)
 }
 
-/// A duration from the wire, where zero means the default.
+/// Converts milliseconds from the wire to a duration. Zero means `default`.
 pub(super) fn duration(ms: u64, default: Duration) -> Duration {
     if ms == 0 { default } else { Duration::from_millis(ms) }
 }
 
-/// Milliseconds for the wire.
+/// Converts a duration to milliseconds for the wire, saturating.
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -96,7 +97,7 @@ impl From<WorkloadSpec> for wire::WorkloadSpec {
             on_node_loss: spec.on_node_loss.map_or(0, |policy| wire::NodeLossPolicy::from(policy).into()),
             checkpoint: spec.checkpoint.map(Into::into),
             update: Some(spec.update.into()),
-            may_be_missing: spec.may_be_missing,
+            max_unavailable: spec.max_unavailable,
             job: spec.job.map(Into::into),
             cron: spec.cron.map(Into::into),
             network: Some(network.into()),
@@ -114,21 +115,21 @@ impl From<spec::NetworkPolicy> for wire::NetworkPolicy {
         wire::NetworkPolicy {
             allow_from: policy.allow_from.map(|from| wire::AllowFrom { workloads: names(from) }),
             no_egress: policy.egress == spec::Egress::None,
-            hosts: policy.hosts,
+            host_aliases: policy.host_aliases,
         }
     }
 }
 
 impl TryFrom<wire::NetworkPolicy> for spec::NetworkPolicy {
-    type Error = Invalid;
-    fn try_from(policy: wire::NetworkPolicy) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(policy: wire::NetworkPolicy) -> Result<Self, ValidationError> {
         let names = |from: wire::AllowFrom| {
             from.workloads.iter().map(|name| super::parsed(name, "spec.allowFrom")).collect::<Result<_, _>>()
         };
         Ok(spec::NetworkPolicy {
             allow_from: policy.allow_from.map(names).transpose()?,
             egress: if policy.no_egress { spec::Egress::None } else { spec::Egress::All },
-            hosts: policy.hosts,
+            host_aliases: policy.host_aliases,
         })
     }
 }
@@ -138,13 +139,13 @@ pub(super) fn session_affinity(of_client: bool) -> spec::SessionAffinity {
 }
 
 impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
-    type Error = Invalid;
-    fn try_from(spec: wire::WorkloadSpec) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(spec: wire::WorkloadSpec) -> Result<Self, ValidationError> {
         let automatic = spec.migration.and_then(|policy| policy.automatic).unwrap_or(true);
         let migration = overrides_from_wire(spec.migration.unwrap_or_default(), "spec.migration.")?;
         let network = spec::NetworkPolicy::try_from(spec.network.unwrap_or_default())?;
         Ok(WorkloadSpec {
-            kind: enumerated::<wire::WorkloadKind, _>(spec.kind, "spec.kind")?,
+            kind: enumerated::<wire::WorkloadKind, _>(spec.kind, "spec.type")?,
             replicas: spec.replicas,
             template: template_from_wire(required(spec.template, "spec.template")?)?,
             migration: spec::MigrationPolicy { automatic, ..Default::default() }.with(&migration),
@@ -154,12 +155,12 @@ impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
             },
             checkpoint: spec.checkpoint.map(Into::into),
             update: spec.update.map(TryInto::try_into).transpose()?.unwrap_or_default(),
-            may_be_missing: spec.may_be_missing,
+            max_unavailable: spec.max_unavailable,
             job: spec.job.map(Into::into),
             cron: spec.cron.map(TryInto::try_into).transpose()?,
             allow_from: network.allow_from,
             egress: network.egress,
-            hosts: network.hosts,
+            host_aliases: network.host_aliases,
             session_affinity: session_affinity(spec.client_affinity),
             priority: spec.priority,
             autoscaling: spec.autoscaling.map(Into::into),
@@ -170,14 +171,14 @@ impl TryFrom<wire::WorkloadSpec> for WorkloadSpec {
 
 impl From<spec::CheckpointPolicy> for wire::CheckpointPolicy {
     fn from(policy: spec::CheckpointPolicy) -> Self {
-        wire::CheckpointPolicy { every_ms: millis(policy.every), keep: policy.keep }
+        wire::CheckpointPolicy { interval_ms: millis(policy.interval), keep: policy.keep }
     }
 }
 
 impl From<wire::CheckpointPolicy> for spec::CheckpointPolicy {
     fn from(policy: wire::CheckpointPolicy) -> Self {
         spec::CheckpointPolicy {
-            every: Duration::from_millis(policy.every_ms),
+            interval: Duration::from_millis(policy.interval_ms),
             keep: if policy.keep == 0 { spec::CheckpointPolicy::default_keep() } else { policy.keep },
         }
     }
@@ -197,14 +198,15 @@ impl From<spec::MigrationPolicy> for wire::MigrationPolicy {
     }
 }
 
-/// What is set of a policy; `prefix` is put before the names of the fields.
+/// Converts the fields that are set in a migration policy to overrides. `prefix` is prepended to field names
+/// in errors.
 ///
 /// # Errors
-/// Names the field that is wrong.
+/// Returns a violation for the first invalid field.
 pub fn overrides_from_wire(
     policy: wire::MigrationPolicy,
     prefix: &str,
-) -> Result<MigrationOverrides, Invalid> {
+) -> Result<MigrationOverrides, ValidationError> {
     let time = |ms: u64| Some(ms).filter(|ms| *ms > 0).map(Duration::from_millis);
     let mode = enumerated::<wire::MigrationMode, _>(policy.mode, &format!("{prefix}mode"))?;
     let on_timeout = enumerated::<wire::OnTimeout, _>(policy.on_timeout, &format!("{prefix}onTimeout"))?;
@@ -230,22 +232,22 @@ impl From<Template> for wire::Template {
                 retries: template.restart.retries,
             }),
             stop_signal: template.stop_signal.unwrap_or_default(),
-            stop_grace_ms: Some(millis(template.stop_grace)),
+            termination_grace_period_ms: Some(millis(template.termination_grace_period)),
             node_selector: template.node_selector,
             affinity: (!dray_model::is_default(&template.affinity)).then(|| template.affinity.into()),
             topology_spread: template.topology_spread.into_iter().map(Into::into).collect(),
             tolerations: template.tolerations.into_iter().collect(),
             counted_resources: template.counted_resources,
-            share_processes: template.share_processes,
+            share_process_namespace: template.share_process_namespace,
         }
     }
 }
 
-/// A template from the wire.
+/// Converts a task template from the wire.
 ///
 /// # Errors
-/// Names each field that is wrong.
-pub fn template_from_wire(template: wire::Template) -> Result<Template, Invalid> {
+/// Returns a violation for the first field that can't be converted.
+pub fn template_from_wire(template: wire::Template) -> Result<Template, ValidationError> {
     let restart = template.restart.unwrap_or_default();
     let policy = spec::RestartPolicy::default();
     Ok(Template {
@@ -256,19 +258,21 @@ pub fn template_from_wire(template: wire::Template) -> Result<Template, Invalid>
             backoff_max: duration(restart.backoff_max_ms, policy.backoff_max),
             retries: restart.retries,
         },
-        stop_signal: filled(template.stop_signal),
-        stop_grace: template.stop_grace_ms.map_or_else(Template::default_stop_grace, Duration::from_millis),
+        stop_signal: non_empty(template.stop_signal),
+        termination_grace_period: template
+            .termination_grace_period_ms
+            .map_or_else(Template::default_termination_grace_period, Duration::from_millis),
         affinity: template.affinity.unwrap_or_default().try_into()?,
         topology_spread: template.topology_spread.into_iter().map(Into::into).collect(),
         tolerations: template.tolerations.into_iter().collect(),
         counted_resources: template.counted_resources,
         node_selector: template.node_selector,
-        share_processes: template.share_processes,
+        share_process_namespace: template.share_process_namespace,
     })
 }
 
-/// An empty text on the wire means: not set.
-fn filled(text: String) -> Option<String> {
+/// Maps an empty string, which means unset on the wire, to `None`.
+fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
@@ -288,18 +292,20 @@ impl From<spec::Container> for wire::Container {
                 limits: Some(c.resources.limits.into()),
             }),
             volumes: c.volumes.into_iter().map(Into::into).collect(),
-            health: c.health.map(Into::into),
-            live: c.live.map(Into::into),
+            healthcheck: c.healthcheck.map(Into::into),
+            readiness_probe: c.readiness_probe.map(Into::into),
+            liveness_probe: c.liveness_probe.map(Into::into),
+            is_init: c.is_init,
             init: c.init,
-            awaited: c.awaited,
+            depends_on: c.depends_on,
             stdin: c.stdin,
             tty: c.tty,
             tmpfs: c.tmpfs.into_iter().map(Into::into).collect(),
-            pull_policy: wire::PullPolicy::from(c.pull_policy).into(),
-            open_files: c.limits.open_files,
-            shared_memory_bytes: c.limits.shared_memory.map(|size| size.0),
-            io_limits: Some(c.limits.io.into()),
-            security: Some(c.security.into()),
+            image_pull_policy: wire::PullPolicy::from(c.image_pull_policy).into(),
+            nofile: c.ulimits.nofile,
+            shm_size_bytes: c.shm_size.map(|size| size.0),
+            io_limits: Some(c.io_limits.into()),
+            security_context: Some(c.security_context.into()),
             files: c.files.into_iter().map(Into::into).collect(),
             host_paths: c.host_paths.into_iter().map(Into::into).collect(),
         }
@@ -307,8 +313,8 @@ impl From<spec::Container> for wire::Container {
 }
 
 impl TryFrom<wire::Container> for spec::Container {
-    type Error = Invalid;
-    fn try_from(c: wire::Container) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(c: wire::Container) -> Result<Self, ValidationError> {
         let resources = c.resources.unwrap_or_default();
         Ok(spec::Container {
             name: c.name,
@@ -317,27 +323,27 @@ impl TryFrom<wire::Container> for spec::Container {
             args: c.args,
             env: super::each(c.env)?,
             ports: super::each(c.ports)?,
-            working_dir: filled(c.working_dir),
-            user: filled(c.user),
+            working_dir: non_empty(c.working_dir),
+            user: non_empty(c.user),
             resources: spec::Resources {
                 requests: resources.requests.unwrap_or_default().into(),
                 limits: resources.limits.unwrap_or_default().into(),
             },
             volumes: c.volumes.into_iter().map(Into::into).collect(),
-            health: c.health.map(TryInto::try_into).transpose()?,
-            live: c.live.map(TryInto::try_into).transpose()?,
+            healthcheck: c.healthcheck.map(TryInto::try_into).transpose()?,
+            readiness_probe: c.readiness_probe.map(TryInto::try_into).transpose()?,
+            liveness_probe: c.liveness_probe.map(TryInto::try_into).transpose()?,
+            is_init: c.is_init,
             init: c.init,
-            awaited: c.awaited,
+            depends_on: c.depends_on,
             stdin: c.stdin,
             tty: c.tty,
             tmpfs: c.tmpfs.into_iter().map(Into::into).collect(),
-            pull_policy: enumerated::<wire::PullPolicy, _>(c.pull_policy, "pullPolicy")?,
-            limits: Limits {
-                open_files: c.open_files,
-                shared_memory: c.shared_memory_bytes.map(MemoryBytes),
-                io: c.io_limits.unwrap_or_default().into(),
-            },
-            security: c.security.unwrap_or_default().into(),
+            image_pull_policy: enumerated::<wire::PullPolicy, _>(c.image_pull_policy, "imagePullPolicy")?,
+            ulimits: Ulimits { nofile: c.nofile },
+            shm_size: c.shm_size_bytes.map(MemoryBytes),
+            io_limits: c.io_limits.unwrap_or_default().into(),
+            security_context: c.security_context.unwrap_or_default().into(),
             files: super::each(c.files)?,
             host_paths: c.host_paths.into_iter().map(Into::into).collect(),
         })
@@ -364,8 +370,8 @@ impl From<spec::VolumeMount> for wire::VolumeMount {
             from_image: volume.from_image,
             read_only: volume.read_only,
             size_bytes: volume.size.0,
-            copies: volume.copies,
-            copy_every_ms: millis(volume.copy_every),
+            replicas: volume.replicas,
+            replication_interval_ms: millis(volume.replication_interval),
             max_lag_ms: volume.max_lag.map(millis),
             reserve_bytes: volume.reserve.map(|reserve| reserve.0),
         }
@@ -384,8 +390,15 @@ impl From<wire::VolumeMount> for spec::VolumeMount {
             from_image: volume.from_image,
             read_only: volume.read_only,
             size,
-            copies: if volume.copies == 0 { spec::VolumeMount::default_copies() } else { volume.copies },
-            copy_every: duration(volume.copy_every_ms, spec::VolumeMount::default_copy_every()),
+            replicas: if volume.replicas == 0 {
+                spec::VolumeMount::default_replicas()
+            } else {
+                volume.replicas
+            },
+            replication_interval: duration(
+                volume.replication_interval_ms,
+                spec::VolumeMount::default_replication_interval(),
+            ),
             max_lag: volume.max_lag_ms.map(Duration::from_millis),
             reserve: volume.reserve_bytes.map(MemoryBytes),
         }
@@ -404,11 +417,12 @@ impl From<spec::Port> for wire::Port {
 }
 
 impl TryFrom<wire::Port> for spec::Port {
-    type Error = Invalid;
-    fn try_from(port: wire::Port) -> Result<Self, Invalid> {
+    type Error = ValidationError;
+    fn try_from(port: wire::Port) -> Result<Self, ValidationError> {
         let field = "spec.template.containers[0].ports";
-        let number =
-            |port| u16::try_from(port).map_err(|_| Invalid::field(field, format!("{port} is not a port")));
+        let number = |port| {
+            u16::try_from(port).map_err(|_| ValidationError::field(field, format!("invalid port {port}")))
+        };
         Ok(spec::Port {
             name: port.name,
             port: number(port.port)?,
@@ -442,23 +456,23 @@ mod tests {
     fn sample() -> WorkloadSpec {
         serde_json::from_value(serde_json::json!({
             "kind": "service", "replicas": 0, "onNodeLoss": "wait",
-            "mayBeMissing": 1,
+            "maxUnavailable": 1,
             "allowFrom": ["web", "node"], "egress": "none", "sessionAffinity": "clientIP", "unreadyFallback": true,
-            "hosts": {"db": "shop-db"},
-            "update": {"atOnce": 2, "minReady": "0s", "deadline": "5s", "onFailure": "pause"},
+            "hostAliases": {"db": "shop-db"},
+            "update": {"parallelism": 2, "minReady": "0s", "progressDeadline": "5s", "onFailure": "pause"},
             "migration": {"mode": "precopy", "timeout": "5s", "downtimeBudget": "250ms", "onTimeout": "force", "verify": "contents",
                 "bandwidth": "50Mi"},
             "template": {
-                "stopGrace": "0s", "stopSignal": "INT", "nodeSelector": {"disk": "ssd"},
+                "terminationGracePeriod": "0s", "stopSignal": "INT", "nodeSelector": {"disk": "ssd"},
                 "restart": {"mode": "onFailure", "backoff": "2s", "retries": 5},
                 "containers": [{"name": "main", "image": "redis:7", "user": "1:2", "workingDir": "/x",
                     "env": [{"name": "A", "value": ""}], "ports": [{"port": 53, "protocol": "udp", "publish": 5353}],
-                    "volumes": [{"name": "data", "mountPath": "/data", "size": "1Gi", "copies": 2, "copyEvery": "10s"}],
+                    "volumes": [{"name": "data", "mountPath": "/data", "size": "1Gi", "replicas": 2, "replicationInterval": "10s"}],
                     "hostPaths": [{"path": "/srv/x", "mountPath": "/x", "readOnly": true}],
-                    "health": {"probe": {"check": {"http": {"port": 80, "path": "/x", "scheme": "https"}},
-                        "every": "5s", "timeout": "1s", "failures": 5, "starting": "0s"}},
-                    "live": {"check": {"exec": {"command": ["true"]}}, "every": "10s", "timeout": "2s", "failures": 3,
-                        "starting": "1m"},
+                    "healthcheck": {"probe": {"check": {"http": {"port": 80, "path": "/x", "scheme": "https"}},
+                        "interval": "5s", "timeout": "1s", "failureThreshold": 5, "startPeriod": "0s"}},
+                    "livenessProbe": {"check": {"exec": {"command": ["true"]}}, "interval": "10s", "timeout": "2s", "failureThreshold": 3,
+                        "startPeriod": "1m"},
                     "resources": {"requests": {"cpu": "100m"}, "limits": {"memory": "64Mi", "pids": 5}}}],
             },
         }))
@@ -466,19 +480,19 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_survives_the_wire() {
+    fn spec_round_trips() {
         let spec = sample();
         let wire = wire::WorkloadSpec::from(spec.clone());
         assert_eq!(checked_workload("redis", &Labels::new(), Some(wire)), Ok(spec));
     }
 
     #[test]
-    fn a_job_has_the_defaults_of_its_kind() {
+    fn job_defaults_are_applied() {
         let kind = wire::WorkloadKind::Cron.into();
         let template = wire::WorkloadSpec::from(sample())
             .template
             .map(|template| wire::Template { restart: None, ..template });
-        let job = Some(wire::JobPolicy { completions: 3, deadline_ms: 5000, ..Default::default() });
+        let job = Some(wire::JobPolicy { completions: 3, active_deadline_ms: 5000, ..Default::default() });
         let cron = Some(wire::CronPolicy { schedule: "@daily".into(), ..Default::default() });
         let wire = wire::WorkloadSpec { kind, replicas: 1, template, job, cron, ..Default::default() };
         let spec = checked_workload("nightly", &Labels::new(), Some(wire)).unwrap();
@@ -492,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_has_the_name_that_the_cluster_knows() {
+    fn image_reference_is_normalized() {
         let mut wire = wire::WorkloadSpec::from(sample());
         wire.template.as_mut().unwrap().containers[0].image = "redis".into();
         let spec = checked_workload("redis", &Labels::new(), Some(wire)).unwrap();
@@ -500,11 +514,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_field() {
         let mut wire = wire::WorkloadSpec::from(sample());
         wire.kind = 9;
         let error = checked_workload("redis", &Labels::new(), Some(wire)).unwrap_err();
-        assert_eq!(error.to_string(), "spec.kind: 9 is not a known value");
-        assert_eq!(checked_workload("x", &Labels::new(), None).unwrap_err().to_string(), "spec: is missing");
+        assert_eq!(error.to_string(), "spec.type: unsupported value 9");
+        assert_eq!(checked_workload("x", &Labels::new(), None).unwrap_err().to_string(), "spec: is required");
     }
 }

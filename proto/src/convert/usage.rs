@@ -1,8 +1,9 @@
-//! Measured usage. Nothing here is refused: an entry whose name is no task's is left out, and the receiver clamps the numbers.
+//! Protobuf conversions for agents' resource usage reports. They never fail: entries with an invalid task id
+//! are skipped, and the receiver caps the values at the node's capacity.
 
 use crate::v1 as wire;
 use dray_model::TaskId;
-use dray_model::usage::{History, NodeUsage, TaskUsage, UsageHistories};
+use dray_model::usage::{NodeUsage, TaskUsage, UsageHistories, UsageHistory};
 
 impl From<TaskUsage> for wire::TaskUsage {
     fn from(usage: TaskUsage) -> Self {
@@ -45,9 +46,9 @@ impl From<&wire::UsageReport> for NodeUsage {
     }
 }
 
-/// Histories as a message.
+/// Converts usage histories to their protobuf message.
 pub fn histories_to_wire(histories: &UsageHistories) -> wire::UsageHistories {
-    let one = |history: &History| wire::UsageHistory {
+    let one = |history: &UsageHistory| wire::UsageHistory {
         cpu_millis: history.slots(),
         span_ms: history.span_ms,
         peak_bytes: history.peak_bytes,
@@ -57,10 +58,10 @@ pub fn histories_to_wire(histories: &UsageHistories) -> wire::UsageHistories {
     wire::UsageHistories { tasks: tasks.collect(), other: histories.other.as_ref().map(one) }
 }
 
-/// Histories from a message that arrives at `now_ms`.
+/// Converts usage histories from a protobuf message that was received at `now_ms`.
 pub fn histories_from_wire(histories: &wire::UsageHistories, now_ms: u64) -> UsageHistories {
     let one = |one: &wire::UsageHistory| {
-        let mut history = History::from_slots(&one.cpu_millis, one.span_ms, one.peak_bytes, now_ms);
+        let mut history = UsageHistory::from_slots(&one.cpu_millis, one.span_ms, one.peak_bytes, now_ms);
         history.growth_bytes_per_s = one.growth_bytes_per_s;
         history
     };
@@ -71,12 +72,13 @@ pub fn histories_from_wire(histories: &wire::UsageHistories, now_ms: u64) -> Usa
     }
 }
 
-/// A report with the histories that led up to it.
+/// Builds a node's resource usage report from each task's latest sample, with the full usage histories
+/// attached.
 pub fn report_with_histories(histories: &UsageHistories) -> wire::UsageReport {
     wire::UsageReport { histories: Some(histories_to_wire(histories)), ..(&histories.last()).into() }
 }
 
-/// A report that arrives at `now_ms`, and its histories.
+/// Splits a usage report that was received at `now_ms` into the current usage and the attached histories.
 pub fn report_from_wire(report: &wire::UsageReport, now_ms: u64) -> (NodeUsage, UsageHistories) {
     (report.into(), report.histories.as_ref().map(|all| histories_from_wire(all, now_ms)).unwrap_or_default())
 }

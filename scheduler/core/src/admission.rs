@@ -1,8 +1,10 @@
-//! When a leader may start giving orders to agents.
+//! Decides when a newly elected Raft leader may start sending assignments (the tasks to run) to node agents.
 //!
-//! Schedulers whose data was restored from old copies can't tell that by themselves. Their log assigns migrated tasks to their
-//! former nodes and lacks newer tasks, so obeying it would run some tasks twice and stop others. Only agents know better: each
-//! shows the latest log position that it has acted on.
+//! Schedulers restored from an old backup can't detect that on their own. Their Raft log assigns migrated
+//! tasks to their former nodes and lacks newer tasks, so following it would run some tasks twice and stop
+//! others. Only the agents can detect it: each reports the latest log position it has acted on. After an
+//! outage, the leader waits for these reports (the *roll call*). If one is ahead of the log, it blocks all
+//! changes until an operator intervenes (the *hold*).
 //!
 //! ```text
 //! elected --after an outage--> roll call --all ready nodes answered, or a lease has passed--> open
@@ -11,20 +13,24 @@
 //!                                  '--a node is ahead of the log--> on hold <-------------------'
 //! ```
 //!
-//! During a roll call and a hold the leader plans nothing, sends no assignment and renews no lease. To the agents that is an
-//! outage of all schedulers, which containers don't notice. The hold is in the log; the rest is in one scheduler's memory.
+//! During a roll call or a hold, the leader plans nothing, sends no assignments and renews no leases. Agents
+//! see this as an outage of all schedulers, which doesn't affect containers. The hold is replicated in the
+//! log; the roll call is only in the leader's memory.
 
 use crate::state::State;
 use dray_model::{Liveness, NodeName};
 use std::collections::BTreeSet;
 
-/// Decides whether a leader serves agents. Times are of the scheduler's monotonic clock, in milliseconds.
+/// Decides whether a Raft leader may serve agents, or must first check that its log is not older than what
+/// they have acted on. Times are milliseconds on the scheduler's monotonic clock.
 #[derive(Debug, Clone)]
 pub struct Admission {
     lease_ms: u64,
-    /// Since when, and until when, this process has known some leader without a long gap.
-    led_ms: Option<(u64, u64)>,
-    /// Whether the log is known to be the one that agents have been following.
+    /// Start and end of the latest period in which this scheduler process knew of a Raft leader, ignoring
+    /// short gaps.
+    leader_known_ms: Option<(u64, u64)>,
+    /// Whether this scheduler's Raft log is known to be the one that agents have been following, and not an
+    /// old backup.
     is_trusted: bool,
     roll_call: RollCall,
 }
@@ -32,48 +38,53 @@ pub struct Admission {
 #[derive(Debug, Clone, Default)]
 struct RollCall {
     term: u64,
-    answered: BTreeSet<NodeName>,
+    responded: BTreeSet<NodeName>,
     is_over: bool,
 }
 
 impl Admission {
-    /// For a process that has just started.
+    /// Creates the admission state of a newly started scheduler, which can't yet rule out that its Raft log
+    /// was restored from an old backup.
     pub fn new(lease_ms: u64) -> Admission {
-        Admission { lease_ms, led_ms: None, is_trusted: false, roll_call: RollCall::default() }
+        Admission { lease_ms, leader_known_ms: None, is_trusted: false, roll_call: RollCall::default() }
     }
 
-    /// Notes whether this scheduler knows a leader, be it itself. Call it several times per lease, on followers too.
+    /// Records whether this scheduler knows of a Raft leader (possibly itself). Call several times per lease
+    /// duration, on followers too.
     pub fn observe(&mut self, state: &State, has_leader: bool, now_ms: u64) {
-        // Nobody restores a backup within half a lease.
-        if self.led_ms.take_if(|(_, until_ms)| now_ms - *until_ms > self.lease_ms / 2).is_some() {
+        // A gap of up to half a lease is too short for a restore from backup.
+        if self.leader_known_ms.take_if(|(_, until_ms)| now_ms - *until_ms > self.lease_ms / 2).is_some() {
             self.is_trusted = false;
         }
         if has_leader {
-            let since_ms = self.led_ms.map_or(now_ms, |(since_ms, _)| since_ms);
-            self.led_ms = Some((since_ms, now_ms));
+            let since_ms = self.leader_known_ms.map_or(now_ms, |(since_ms, _)| since_ms);
+            self.leader_known_ms = Some((since_ms, now_ms));
             self.is_trusted |= now_ms - since_ms >= self.lease_ms;
         }
         // A process that sees its cluster being bootstrapped has missed nothing.
         self.is_trusted |= state.identity().cluster().is_none();
     }
 
-    /// Whether this node has answered in this term. Such a node can't honestly be ahead, so a hostile one can't put the cluster
-    /// on hold again and again.
-    pub fn has_answered(&mut self, term: u64, node: &NodeName) -> bool {
-        self.roll_call_of(term).answered.contains(node)
+    /// Whether the node has reported its Raft log position to the leader of this term (the roll call). From
+    /// then on it can't legitimately be ahead of the log, so such claims are ignored, and a malicious node
+    /// can't halt the cluster repeatedly.
+    pub fn has_responded(&mut self, term: u64, node: &NodeName) -> bool {
+        self.roll_call_of(term).responded.contains(node)
     }
 
-    /// Notes that the log contains a node's position, or that the hold which this node caused is in the log.
-    pub fn note_answer(&mut self, term: u64, node: &NodeName) {
-        self.roll_call_of(term).answered.insert(node.clone());
+    /// Records that a node has reported its Raft log position to the new leader. Call once the log contains
+    /// either that position, or the cluster hold (a stop of all changes) that the node caused by being ahead.
+    pub fn record_response(&mut self, term: u64, node: &NodeName) {
+        self.roll_call_of(term).responded.insert(node.clone());
     }
 
-    /// Whether the leader of this term may plan and serve agents.
+    /// Whether the leader of this Raft term may plan and serve agents: it no longer waits for the nodes' log
+    /// positions, and the cluster is not on hold.
     pub fn is_open(&mut self, state: &State, term: u64) -> bool {
         let is_trusted = self.is_trusted;
         let roll_call = self.roll_call_of(term);
         let mut ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-        if !roll_call.is_over && (is_trusted || ready.all(|node| roll_call.answered.contains(&node.name))) {
+        if !roll_call.is_over && (is_trusted || ready.all(|node| roll_call.responded.contains(&node.name))) {
             roll_call.is_over = true;
             self.is_trusted = true;
         }
@@ -91,7 +102,7 @@ impl Admission {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Identity;
+    use crate::state::ClusterIdentity;
     use crate::testing::cluster;
     use dray_model::ClusterId;
 
@@ -99,7 +110,7 @@ mod tests {
 
     fn two_nodes() -> State {
         let mut state = cluster(2);
-        *state.identity_mut() = Identity::new(ClusterId(1));
+        *state.identity_mut() = ClusterIdentity::new(ClusterId(1));
         state
     }
 
@@ -109,18 +120,18 @@ mod tests {
     }
 
     #[test]
-    fn after_an_outage_all_ready_nodes_must_answer() {
+    fn roll_call_waits_for_all_ready_nodes() {
         let (state, mut admission) = (two_nodes(), Admission::new(LEASE_MS));
         observe(&mut admission, true, 0..200);
-        admission.note_answer(2, &"node-1".parse().unwrap());
-        admission.note_answer(3, &"node-2".parse().unwrap());
-        assert!(!admission.is_open(&state, 3), "node-1 has answered in another term");
-        admission.note_answer(3, &"node-1".parse().unwrap());
+        admission.record_response(2, &"node-1".parse().unwrap());
+        admission.record_response(3, &"node-2".parse().unwrap());
+        assert!(!admission.is_open(&state, 3), "node-1 responded in an earlier term");
+        admission.record_response(3, &"node-1".parse().unwrap());
         assert!(admission.is_open(&state, 3));
     }
 
     #[test]
-    fn a_roll_call_ends_after_a_lease_and_a_failover_needs_none() {
+    fn roll_call_expires_and_is_skipped_on_failover() {
         let (state, mut admission) = (two_nodes(), Admission::new(LEASE_MS));
         observe(&mut admission, true, 0..1_000);
         assert!(!admission.is_open(&state, 2));

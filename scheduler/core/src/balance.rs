@@ -1,16 +1,18 @@
-//! The load balancer: which tasks to migrate, and why. [`balance`] is pure; the leader, `rebalance`, its dry run and `why` all call it.
+//! The load balancer: decides which tasks to migrate, and why. [`balance`] is pure; the leader,
+//! `clusterctl rebalance` (including dry runs) and `clusterctl why` all call it.
 //!
-//! A plan is made in the order of urgency, each part on top of the ones before:
+//! A plan is built in passes, most urgent first. Each pass sees the results of the earlier ones:
 //!
 //! ```text
-//! capacity     a pending task fits once others have migrated, or else once lower priorities are stopped
-//! rules        a task's node no longer meets its hard rules
-//! relief       a migration lowers the cost of the load by more than its own price
-//! rules        a preferred node, or a better spread, has become possible
-//! consolidate  a node is taken into use, or emptied
+//! capacity     fit a pending task by migrating others, or else by preempting lower priorities
+//! rules        migrate a task whose node violates its hard placement rules
+//! relief       migrate a task if that lowers the contention cost by more than the migration's price
+//! rules        migrate a task to a preferred node, or to improve spread
+//! consolidate  bring an empty node into use, or empty a node
 //! ```
 //!
-//! No later part undoes an earlier one, and a task's price doubles with each recent migration. So a fixed load comes to rest.
+//! No pass undoes an earlier one, and a task's migration price doubles with each recent migration, so the
+//! balancer converges under constant load.
 
 mod autoscale;
 mod capacity;
@@ -21,44 +23,50 @@ mod relief;
 mod rounds;
 mod rules;
 
-pub use crate::command::Trigger;
+pub use crate::command::RebalanceTrigger;
 pub use explain::{Explanation, explain_node, explain_task, recommended_requests};
 pub use planner::expected_freeze_ms;
 pub use rounds::Balancer;
 
 use crate::command::{PlannedMigration, Preemption};
-use crate::load::{Loads, NodeLoad};
-use crate::outcome::Blocked;
+use crate::load::{ClusterLoad, NodeLoad};
+use crate::outcome::BlockedTask;
 use crate::state::State;
 use dray_model::NodeName;
 use dray_model::balancer::BalancerMode;
 use planner::Planner;
 use std::collections::BTreeMap;
 
-/// The most migrations of one plan, and the most that the balancer keeps under way.
+/// Maximum number of migrations in one plan, and of concurrent migrations started by the balancer.
 pub const MIGRATIONS_MAX: u32 = 100;
 
-/// What the balancer would do now.
+/// The migrations and preemptions that the load balancer proposes in one planning round.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct BalancePlan {
-    /// The most urgent first.
+    /// Planned migrations, most urgent first.
     pub migrations: Vec<PlannedMigration>,
-    /// For pending tasks that no migration helps.
+    /// Preemptions for pending tasks for which no migration can free enough capacity.
     pub preemptions: Vec<Preemption>,
-    /// Some tasks that would be better off elsewhere, and why they stay. Only for a user.
-    pub blocked: Vec<Blocked>,
-    /// The loads that the plan changes, as they will be.
+    /// A sample of tasks that would benefit from a migration but can't be migrated. Only filled for
+    /// user-triggered plans.
+    pub blocked: Vec<BlockedTask>,
+    /// Projected load of each node that the balancing plan affects.
     pub loads: BTreeMap<NodeName, NodeLoad>,
 }
 
-/// Plans one round of balancing.
-pub fn balance(state: &State, loads: &Loads, now_ms: u64, trigger: Trigger) -> BalancePlan {
-    planned(state, loads, now_ms, trigger).finish()
+/// Plans one round of load balancing: which tasks to migrate or preempt.
+pub fn balance(state: &State, loads: &ClusterLoad, now_ms: u64, trigger: RebalanceTrigger) -> BalancePlan {
+    run_passes(state, loads, now_ms, trigger).finish()
 }
 
-fn planned<'a>(state: &'a State, loads: &'a Loads, now_ms: u64, trigger: Trigger) -> Planner<'a> {
+fn run_passes<'a>(
+    state: &'a State,
+    loads: &'a ClusterLoad,
+    now_ms: u64,
+    trigger: RebalanceTrigger,
+) -> Planner<'a> {
     let mut planner = Planner::new(state, loads, now_ms, trigger);
-    planner.run(capacity::make_capacity);
+    planner.run(capacity::free_capacity);
     planner.run(rules::restore_hard_rules);
     planner.run(relief::relieve);
     if !planner.is_quiet {

@@ -1,33 +1,37 @@
-//! What checkpoints there are of a task, which can be restored, and whether another can be taken.
+//! Queries about checkpoints: where their files belong, which can be restored, and whether a new one can be
+//! taken.
 //!
-//! A checkpoint whose file builds on another's is of use only with all of that chain.
+//! An incremental checkpoint can be restored only together with the whole chain of base checkpoints that it
+//! builds on.
 
-use crate::place::checkpoint_terms;
-use crate::refusal::{Obstacle, Refusal};
+use crate::refusal::Refusal;
 use crate::state::State;
-use crate::waiting::reason;
-use dray_model::checkpoint::{CHAIN_MAX, Origin};
+use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
-use dray_model::migration::Terms;
 use dray_model::node::Capabilities;
 use dray_model::spec::NodeLossPolicy;
-use dray_model::{Checkpoint, CheckpointPhase, Desired, Liveness, Task, TaskPhase, Workload};
+use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Task, TaskPhase, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A checkpoint with those that it builds on, itself first.
+/// Iterates over a checkpoint and then, if it is incremental, the chain of base checkpoints that it builds
+/// on.
 pub fn chain<'a>(state: &'a State, first: &'a Checkpoint) -> impl Iterator<Item = &'a Checkpoint> {
     let base = |one: &&'a Checkpoint| state.checkpoint(one.subject.base.as_ref()?);
     std::iter::successors(Some(first), base)
 }
 
-/// The one that is being taken of a task.
-pub(crate) fn taking<'a>(state: &'a State, task: &TaskId) -> Option<&'a Checkpoint> {
+/// The task's in-progress checkpoint, if any.
+pub(crate) fn in_progress<'a>(state: &'a State, task: &TaskId) -> Option<&'a Checkpoint> {
     state.checkpoints().values().find(|c| c.phase == CheckpointPhase::Taking && c.subject.task == *task)
 }
 
-/// Who is to have what: its share of all, what its tasks are restored from, and what any of that builds on.
-pub(crate) fn wanted(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
-    let shares = state.checkpoints().values().map(|checkpoint| (checkpoint, state.share(&checkpoint.name)));
+/// The nodes that should hold each checkpoint file: those chosen to keep a copy, and those restoring a task
+/// from it. Each also needs the base checkpoints that it builds on.
+pub(crate) fn desired_holders(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
+    let shares = state
+        .checkpoints()
+        .values()
+        .map(|checkpoint| (checkpoint, state.checkpoint_keepers(&checkpoint.name)));
     let restored = state.restoring().filter_map(|(task, checkpoint)| {
         Some((state.checkpoint(checkpoint)?, std::slice::from_ref(task.node.as_ref()?)))
     });
@@ -40,10 +44,11 @@ pub(crate) fn wanted(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeN
     wanted
 }
 
-/// The files that more nodes have than are to, each with those that are to. Not as long as one of these lacks it: a node
-/// that is let go deletes its file, and it may have been the last one.
-pub(crate) fn surplus(state: &State) -> BTreeMap<CheckpointName, BTreeSet<NodeName>> {
-    let surplus = wanted(state).into_iter().filter(|(name, nodes)| {
+/// The checkpoint files that are on more nodes than needed, each with the nodes that should keep it. A file
+/// is omitted until all of those have it, because the other nodes then delete their copies, which might be
+/// the last.
+pub(crate) fn over_replicated(state: &State) -> BTreeMap<CheckpointName, BTreeSet<NodeName>> {
+    let surplus = desired_holders(state).into_iter().filter(|(name, nodes)| {
         let holders = state.checkpoint(name).map(|checkpoint| &checkpoint.holders);
         let all_have_it = |holders: &BTreeSet<NodeName>| nodes.iter().all(|node| holders.contains(*node));
         !nodes.is_empty() && holders.is_some_and(|all| all.len() > nodes.len() && all_have_it(all))
@@ -51,20 +56,21 @@ pub(crate) fn surplus(state: &State) -> BTreeMap<CheckpointName, BTreeSet<NodeNa
     surplus.map(|(name, nodes)| (name.clone(), nodes.into_iter().cloned().collect())).collect()
 }
 
-/// Whether a node is there that has its file.
+/// Whether a ready node holds the checkpoint's file.
 fn has_holder(state: &State, checkpoint: &Checkpoint) -> bool {
     checkpoint.holders.iter().any(|name| state.is_ready(name))
 }
 
-/// Whether everything that restoring it needs is on some node that is there.
-pub(crate) fn is_at_hand(state: &State, checkpoint: &Checkpoint) -> bool {
+/// Whether the files of the checkpoint, and of all base checkpoints that it builds on, are each on a ready
+/// node.
+pub(crate) fn is_available(state: &State, checkpoint: &Checkpoint) -> bool {
     chain(state, checkpoint).all(|one| has_holder(state, one))
 }
 
-/// A checkpoint that a task can be made of now.
+/// Returns the named checkpoint if it can be restored now.
 ///
 /// # Errors
-/// There is none of that name, it isn't ready, or nobody has it.
+/// The checkpoint doesn't exist, isn't ready, or has a file in its chain that no ready node holds.
 pub fn restorable<'a>(state: &'a State, name: &CheckpointName) -> Result<&'a Checkpoint, Refusal> {
     let unknown = || Refusal::UnknownCheckpoint { name: name.clone() };
     let checkpoint = state.checkpoint(name).filter(|c| !c.deleted).ok_or_else(unknown)?;
@@ -72,7 +78,7 @@ pub fn restorable<'a>(state: &'a State, name: &CheckpointName) -> Result<&'a Che
         return Err(Refusal::CheckpointNotReady { name: name.clone(), why: why_not_ready(checkpoint) });
     }
     match chain(state, checkpoint).find(|one| !has_holder(state, one)) {
-        Some(missing) => Err(Refusal::NobodyHas { name: name.clone(), nodes: holders(missing) }),
+        Some(missing) => Err(Refusal::CheckpointUnavailable { name: name.clone(), nodes: holders(missing) }),
         None => Ok(checkpoint),
     }
 }
@@ -80,158 +86,93 @@ pub fn restorable<'a>(state: &'a State, name: &CheckpointName) -> Result<&'a Che
 fn why_not_ready(checkpoint: &Checkpoint) -> String {
     match (&checkpoint.failure, checkpoint.phase) {
         (Some(failure), _) => format!("it failed: {}", failure.lines().next().unwrap_or_default()),
-        (None, CheckpointPhase::Taking) => "it is being taken".into(),
-        (None, CheckpointPhase::Ready | CheckpointPhase::Failed) => "there is no file".into(),
+        (None, CheckpointPhase::Taking) => "it is still in progress".into(),
+        (None, CheckpointPhase::Ready | CheckpointPhase::Failed) => "it has no file".into(),
     }
 }
 
 fn holders(checkpoint: &Checkpoint) -> String {
     let names: Vec<&str> = checkpoint.holders.iter().map(NodeName::as_str).collect();
-    if names.is_empty() { "no node has its file".into() } else { format!("{} had it", names.join(", ")) }
+    if names.is_empty() {
+        "no node holds the file".into()
+    } else {
+        format!("last held by {}", names.join(", "))
+    }
 }
 
-/// A checkpoint that can begin now.
+/// What a task is started from when it is placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Begin {
-    /// Where the task runs.
-    pub(crate) node: NodeName,
-    /// How it is done.
-    pub(crate) terms: Terms,
+pub(crate) enum StartSource<'a> {
+    /// Start the task from its container image.
+    Image,
+    /// Start the task from its container image, because the desired checkpoint can't be used.
+    ImageFallback {
+        why: String,
+    },
+    Checkpoint(&'a Checkpoint),
 }
 
-/// Whether a checkpoint of a task can be taken now, on top of another one or by itself.
-///
-/// # Errors
-/// The first thing that is in the way.
-pub(crate) fn check(state: &State, id: &TaskId, base: Option<&CheckpointName>) -> Result<Begin, Refusal> {
-    let unknown = || Refusal::UnknownTask { task: id.clone() };
-    let task = state.task(id).ok_or_else(unknown)?;
-    let workload = state.workload(&id.workload).ok_or_else(unknown)?;
-    let node = check_task(state, task)?;
-    let capabilities = check_node(state, id, node)?;
-    if let Some(base) = base {
-        check_base(state, id, base)?;
-    }
-    let terms = checkpoint_terms(&workload.spec.migration, capabilities);
-    Ok(Begin { node: node.clone(), terms })
-}
-
-/// Whether the task can be looked at: it runs, and nothing else is about to happen to it.
-pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeName, Refusal> {
-    let id = || task.id.clone();
-    let Some(node) = &task.node else {
-        return Err(Refusal::NotPlaced { task: id(), why: reason(state, task) });
-    };
-    if task.desired == Desired::Stop {
-        return Err(Refusal::Stopping { task: id() });
-    }
-    if task.paused {
-        return Err(Refusal::Paused { task: id() });
-    }
-    if let Some(migration) = task.migration.or_else(|| lent(state, &task.id)) {
-        return Err(Refusal::AlreadyMoving { task: id(), migration });
-    }
-    if let Some(taking) = taking(state, &task.id) {
-        return Err(Refusal::BeingCheckpointed { task: id(), checkpoint: taking.name.clone() });
-    }
-    if task.observed.phase != TaskPhase::Running && state.is_ready(node) {
-        return Err(Refusal::NothingToCheckpoint { task: id(), phase: task.observed.phase });
-    }
-    Ok(node)
-}
-
-/// The migration by which some of a task's memory is still on another node.
-fn lent(state: &State, task: &TaskId) -> Option<dray_model::MigrationId> {
-    state.migrations().values().find(|m| m.task == *task && m.lends()).map(|m| m.id)
-}
-
-fn check_node<'a>(state: &'a State, task: &TaskId, name: &NodeName) -> Result<&'a Capabilities, Refusal> {
-    let node = state.node(name).ok_or_else(|| Refusal::UnknownNode { node: name.clone() })?;
-    let obstacle = match node.liveness {
-        Liveness::Lost => Obstacle::Lost,
-        Liveness::Ready if node.about.capabilities.criu.is_empty() => Obstacle::NoCriu,
-        Liveness::Ready => return Ok(&node.about.capabilities),
-    };
-    Err(Refusal::CannotCheckpoint { task: task.clone(), node: name.clone(), obstacle })
-}
-
-fn check_base(state: &State, task: &TaskId, name: &CheckpointName) -> Result<(), Refusal> {
-    let base = restorable(state, name)?;
-    if base.subject.task != *task {
-        let of = base.subject.task.clone();
-        return Err(Refusal::ForeignBase { base: name.clone(), of, task: task.clone() });
-    }
-    if chain(state, base).count() >= CHAIN_MAX {
-        return Err(Refusal::LongChain { base: name.clone() });
-    }
-    Ok(())
-}
-
-/// What a task will be made of when it is placed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Start<'a> {
-    /// Its image.
-    Afresh,
-    /// Its image, although a checkpoint was wanted.
-    Instead { why: String },
-    /// A checkpoint.
-    From(&'a Checkpoint),
-}
-
-/// What a vacant task is made of: what a user chose; or its newest checkpoint, if its owner was lost and its workload says so.
-pub(crate) fn start<'a>(state: &'a State, task: &Task, workload: &Workload) -> Start<'a> {
+/// Chooses what a task that is being placed starts from: the checkpoint that a user requested, its newest
+/// checkpoint if its node was lost and `onNodeLoss` is `restore`, or else its container image.
+pub(crate) fn start_source<'a>(state: &'a State, task: &Task, workload: &Workload) -> StartSource<'a> {
     if let Some(name) = &task.restore {
         let template = state.template(&workload.name, workload.revision);
         return match state.checkpoint(name) {
-            Some(chosen) if template.is_some_and(|now| chosen.subject.spec.template.goes_on_as(now)) => {
-                Start::From(chosen)
+            Some(chosen)
+                if template.is_some_and(|now| chosen.subject.spec.template.can_update_in_place(now)) =>
+            {
+                StartSource::Checkpoint(chosen)
             }
-            Some(_) => Start::Instead { why: format!("checkpoint {name} is of another template") },
-            None => Start::Instead { why: format!("checkpoint {name} is gone") },
+            Some(_) => StartSource::ImageFallback {
+                why: format!("checkpoint {name} was taken with a different template"),
+            },
+            None => StartSource::ImageFallback { why: format!("checkpoint {name} no longer exists") },
         };
     }
     let lost = task.node.is_some() && task.observed.phase != TaskPhase::Stopped;
     match workload.spec.node_loss() {
-        NodeLossPolicy::Restore if lost && task.desired == Desired::Run => newest(state, task, workload),
-        NodeLossPolicy::Restore | NodeLossPolicy::Restart | NodeLossPolicy::Wait => Start::Afresh,
+        NodeLossPolicy::Restore if lost && task.desired == DesiredState::Run => newest(state, task, workload),
+        NodeLossPolicy::Restore | NodeLossPolicy::Restart | NodeLossPolicy::Wait => StartSource::Image,
     }
 }
 
-/// The newest checkpoint of a task from which it could go on now.
-fn newest<'a>(state: &'a State, task: &Task, workload: &Workload) -> Start<'a> {
+/// The newest checkpoint that the task could be restored from now.
+fn newest<'a>(state: &'a State, task: &Task, workload: &Workload) -> StartSource<'a> {
     let found = state.checkpoints().values().filter(|c| {
-        // Not of an earlier revision with the same template: who restarts a workload wants to be rid of what it had.
+        // Ignore earlier revisions, even with the same template: restarting a workload is meant to discard
+        // its state.
         let same = c.subject.task == task.id && c.subject.revision == workload.revision;
-        // Not of an earlier task of that name, nor of one in another cluster.
-        let own = c.created_ms >= task.created_ms && c.reason != Origin::Import;
-        same && own && c.is_ready() && is_at_hand(state, c)
+        // Ignore checkpoints of an earlier task with the same name, and imported ones.
+        let own = c.created_ms >= task.created_ms && c.reason != CheckpointOrigin::Import;
+        same && own && c.is_ready() && is_available(state, c)
     });
     match found.max_by_key(|c| (c.file.as_ref().map(|file| file.at_ms), &c.name)) {
-        Some(newest) => Start::From(newest),
-        None => Start::Instead { why: "there is no checkpoint of it that could be restored".into() },
+        Some(newest) => StartSource::Checkpoint(newest),
+        None => StartSource::ImageFallback { why: "the task has no restorable checkpoint".into() },
     }
 }
 
-/// From what a task goes on whose node was started anew, if not from its image: as after the node's loss. But one with
-/// volumes has them still, and what is in them is newer than any checkpoint.
-pub(crate) fn after_boot<'a>(state: &'a State, task: &Task) -> Option<&'a Checkpoint> {
+/// The checkpoint to restore a task from after its node rebooted, chosen as after a node loss. Tasks with
+/// volumes get none, because the volumes survive a reboot and are newer than any checkpoint.
+pub(crate) fn after_reboot<'a>(state: &'a State, task: &Task) -> Option<&'a Checkpoint> {
     let workload = state.workload(&task.id.workload).filter(|workload| !workload.deleting)?;
     let template = &workload.spec.template;
     let has_ended = matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped);
-    // A restore that was cut short is begun again by the node itself.
-    let was_cut_off = task.desired == Desired::Run && !has_ended && task.restore.is_none();
+    // The node retries an interrupted restore on its own.
+    let was_cut_off = task.desired == DesiredState::Run && !has_ended && task.restore.is_none();
     let goes_back = workload.spec.node_loss() == NodeLossPolicy::Restore && !template.has_volumes();
     if !was_cut_off || !goes_back || state.is_fenced(task) {
         return None;
     }
     match newest(state, task, workload) {
-        Start::From(checkpoint) => Some(checkpoint),
-        Start::Afresh | Start::Instead { .. } => None,
+        StartSource::Checkpoint(checkpoint) => Some(checkpoint),
+        StartSource::Image | StartSource::ImageFallback { .. } => None,
     }
 }
 
-/// What a node must be able to do to go on with a checkpoint: what the one can that took it, as far as that is known.
-pub(crate) fn needed(state: &State, checkpoint: &Checkpoint) -> Capabilities {
-    let taker = || state.node(&checkpoint.node).map(|node| &node.about.capabilities);
+/// The capabilities that a node needs to restore a checkpoint: those of the node that took it, as far as they
+/// are known.
+pub(crate) fn required_capabilities(state: &State, checkpoint: &Checkpoint) -> Capabilities {
+    let taker = || state.node(&checkpoint.node).map(|node| &node.info.capabilities);
     checkpoint.needs.as_deref().or_else(taker).cloned().unwrap_or_default()
 }

@@ -1,12 +1,10 @@
-//! The scheduler's decisions: what may be asked ([`command`]), what is
-//! replicated ([`state`]), how a request changes it ([`apply()`]), what to do
-//! next ([`plan()`]), which tasks to migrate ([`balance`]), what a node is told ([`assignment()`]), whom the leader
-//! hears from ([`liveness`]), and one voter of the Raft group ([`replica`]).
-//! Schedulers of different versions agree by a [`level`].
+//! The scheduler's decision logic: commands ([`command`]), the replicated state ([`state`]), the state
+//! machine ([`apply()`]), the planner ([`plan()`]), load balancing ([`balance`]), node assignments
+//! ([`assignment()`]), failure detection ([`liveness`]), and a Raft voter ([`replica`]). Schedulers of
+//! different releases agree on a cluster version ([`version`]).
 //!
-//! Nothing here does I/O or reads a clock: time, seeds and bytes are
-//! arguments, results are values. The same commands in the same order make
-//! the same state on every replica.
+//! This crate does no I/O and reads no clock: time, seeds and bytes are arguments, and results are values.
+//! The same commands in the same order produce the same state on every scheduler.
 
 #![forbid(unsafe_code)]
 #![warn(clippy::wildcard_enum_match_arm)]
@@ -19,30 +17,30 @@ pub mod checkpoints;
 pub mod clock;
 pub mod codec;
 pub mod command;
-pub mod council;
-pub mod level;
+mod disruption_budget;
+pub mod hash;
 pub mod liveness;
 pub mod load;
-mod moves;
+mod migration_group;
 pub mod outcome;
 pub mod place;
 pub mod plan;
 pub mod refusal;
 pub mod replica;
 pub mod replication;
-mod spares;
 pub mod state;
 #[cfg(test)]
 mod testing;
-pub mod waiting;
+pub mod version;
+pub mod witness;
 
 pub use apply::apply;
-pub use assignment::{assignment, news};
+pub use assignment::{assignment, diff_to_send};
 pub use clock::Clock;
 pub use command::{Command, Op};
-pub use level::Level;
-pub use outcome::{Blocked, Change, Concerned, Outcome, Reply, WorkloadChange};
+pub use outcome::{AffectedNodes, BlockedTask, Change, Outcome, Reply, WorkloadChange};
 pub use plan::plan;
-pub use refusal::{Obstacle, Refusal};
+pub use refusal::{PlacementBlocker, Refusal};
 pub use replica::Replica;
 pub use state::State;
+pub use version::ClusterVersion;

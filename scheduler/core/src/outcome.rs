@@ -1,5 +1,4 @@
-//! What came of a command: an answer for who asked, and the list of what
-//! changed for who watches.
+//! The outcome of a command: the reply for the caller, and the list of changed objects for watchers.
 
 use crate::refusal::Refusal;
 use dray_model::VolumeId;
@@ -8,134 +7,118 @@ use dray_model::spec::WorkloadSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What applying one command did. The same on every replica.
+/// The result and effects of applying one command. Identical on every scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
-    /// The answer. A refusal has changed nothing.
+    /// The reply to the caller. A refused command has changed nothing.
     pub result: Result<Reply, Refusal>,
-    /// Which objects were written or removed, each once, in order. An object
-    /// that the state no longer has was removed.
+    /// The cluster objects (workloads, tasks, nodes and so on) that the command wrote or removed, in order
+    /// and without duplicates. One that is missing from the replicated state was removed.
     pub changes: Vec<Change>,
-    /// Which nodes have to be told something.
-    pub concerned: Concerned,
+    /// The nodes whose assignments (what they must run and know) may have changed.
+    pub affected: AffectedNodes,
 }
 
-/// The nodes whose assignment may be another one after an entry. All others have the same one as before, but for its
-/// generation and for who has the images that it names.
+/// The nodes whose assignments (what they must run and know) a Raft log entry may have changed. For all other
+/// nodes, only the assignment's generation and its lists of nodes to fetch container images from can differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Concerned {
-    /// Every node there is.
-    pub everyone: bool,
-    /// These.
+pub struct AffectedNodes {
+    /// Whether every node's assignment may have changed.
+    pub all: bool,
+    /// The individual nodes whose assignments may have changed.
     pub nodes: BTreeSet<NodeName>,
-    /// And those whose files of checkpoints are others now: see [`crate::assignment::Duties`].
-    pub duties: bool,
+    /// Whether the checkpoints that nodes must take or keep may have changed; see
+    /// [`crate::assignment::CheckpointAssignments`] for the affected nodes.
+    pub checkpoints: bool,
 }
 
-impl Concerned {
-    /// All nodes.
-    pub fn everyone() -> Concerned {
-        Concerned { everyone: true, nodes: BTreeSet::new(), duties: true }
+impl AffectedNodes {
+    /// Marks every node's assignment as possibly changed.
+    pub fn all() -> AffectedNodes {
+        AffectedNodes { all: true, nodes: BTreeSet::new(), checkpoints: true }
     }
 
-    /// Adds whom another entry concerns.
-    pub fn merge(&mut self, other: Concerned) {
-        self.everyone |= other.everyone;
-        self.duties |= other.duties;
+    /// Adds the nodes whose assignments another Raft log entry may have changed.
+    pub fn merge(&mut self, other: AffectedNodes) {
+        self.all |= other.all;
+        self.checkpoints |= other.checkpoints;
         self.nodes.extend(other.nodes);
     }
 
-    /// Whether no node has to be told anything.
-    pub fn is_nobody(&self) -> bool {
-        *self == Concerned::default()
+    /// Whether no node's assignment can have changed.
+    pub fn is_empty(&self) -> bool {
+        *self == AffectedNodes::default()
     }
 }
 
-/// An answer.
+/// The reply to a command that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// It is done; the state tells the rest.
+    /// Success, with nothing to return.
     Done,
     /// A workload was applied, scaled or deleted.
     Workload {
-        /// What that did.
         change: WorkloadChange,
-        /// The spec it replaced.
+        /// The workload's previous spec.
         previous: Option<Box<WorkloadSpec>>,
-        /// What the user should know, one sentence each.
+        /// Warnings for the user, one sentence each.
         warnings: Vec<String>,
     },
     /// A secret was stored.
     Secret {
-        /// Whether the secret is new, or has other values.
+        /// Whether the secret was created, updated or unchanged.
         change: WorkloadChange,
-        /// What becomes of the workloads that use the secret, one sentence each.
+        /// The effects on the workloads that use the secret, one sentence each.
         effects: Vec<String>,
     },
-    /// A session began.
+    /// A node agent's session with the leader was started.
     Session {
-        /// Its number; reports carry it.
+        /// The session number, which the agent includes in its reports.
         session: u64,
     },
-    /// Tasks are to move.
+    /// Migrations were requested.
     Migrations {
-        /// The migrations' numbers, in the order of the tasks' names.
+        /// The migration ids, ordered by task name.
         ids: Vec<MigrationId>,
     },
-    /// The steps of a plan are done.
-    Steps {
-        /// How many of them changed something.
+    /// A batch of operations was applied.
+    Batch {
+        /// Number of operations in the batch that weren't refused.
         done: u32,
     },
-    /// A checkpoint was begun or imported.
-    Checkpoint {
-        /// Its name.
-        name: CheckpointName,
-    },
-    /// A task goes back to a checkpoint.
-    Task {
-        /// The task.
-        task: TaskId,
-    },
+    /// A checkpoint was started or imported.
+    Checkpoint { name: CheckpointName },
+    /// A task is being restored from a checkpoint.
+    Task { task: TaskId },
 }
 
-/// What applying a workload did.
+/// The effect of applying a workload or secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkloadChange {
-    /// There was none of that name.
     Created,
-    /// It differs from what was there.
     Updated,
-    /// It is what was there.
     Unchanged,
 }
 
-/// A task that can't be moved, and why.
+/// A task that can't be migrated, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Blocked {
-    /// The task.
+pub struct BlockedTask {
     pub task: TaskId,
-    /// Why, for people.
+    /// Human-readable reason why the task can't be migrated.
     pub reason: String,
 }
 
-/// An object that a command wrote or removed.
+/// A cluster object, such as a workload or a node, that a command wrote or removed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Change {
-    /// A workload.
     Workload(WorkloadName),
-    /// A task.
     Task(TaskId),
-    /// A node.
     Node(NodeName),
-    /// A migration.
     Migration(MigrationId),
-    /// An image, by reference.
+    /// A container image, by reference.
     Image(String),
-    /// A checkpoint.
     Checkpoint(CheckpointName),
-    /// A volume.
     Volume(VolumeId),
-    /// An event, by its position in all events there ever were.
+    /// A cluster event, by its sequence number.
     Event(u64),
 }

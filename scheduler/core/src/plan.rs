@@ -1,128 +1,130 @@
-//! What to do next: the distance between what is wanted and what is.
+//! The reconciliation planner: computes the commands that bring the actual state closer to the desired state.
 //!
-//! [`plan`] is pure. The leader proposes its steps in order and calls it
-//! again once they are applied, until nothing is left to do; a step that the
-//! state has overtaken is refused by `apply` and does no harm.
+//! [`plan`] is pure. The leader proposes the steps to Raft in order and plans again once they are applied,
+//! until the plan is empty. The state machine's `apply` rejects a step that has become stale, which is
+//! harmless.
 
 mod checkpoints;
-mod copies;
 mod deadlines;
 mod drain;
 mod jobs;
 mod placement;
 mod queue;
 mod replicas;
+mod replication;
 mod rollout;
 
-pub(crate) use placement::{by_priority, due, why_waits};
+pub(crate) use placement::{by_priority, tasks_to_place};
 
 use crate::command::Op;
-use crate::load::Loads;
-use crate::moves::Site;
-use crate::place::Room;
-use crate::spares::Spares;
+use crate::disruption_budget::DisruptionBudgets;
+use crate::load::ClusterLoad;
+use crate::migration_group::LimitScope;
+use crate::place::ClusterSnapshot;
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// How eagerly to plan.
+/// Settings of the reconciliation planner: limits, and inputs that only the Raft leader has, such as measured
+/// load.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Config {
-    /// Most steps of one plan.
+pub struct PlannerConfig {
+    /// Maximum number of commands that one reconciliation pass may produce.
     pub steps_max: usize,
-    /// Most migrations that draining one node keeps under way.
-    pub moves_per_drain: usize,
-    /// Most migrations that all drains together keep under way.
-    pub moves_max: usize,
-    /// Most moves that a node takes part in at a time, as source or target;
-    /// the others wait for their turn.
-    pub moves_per_node: u32,
-    /// Nodes for which that is another number.
-    pub moves_of_node: BTreeMap<NodeName, u32>,
-    /// Most moves between the same two nodes at a time, either way; none: as
-    /// many as these nodes take part in.
-    pub moves_per_link: Option<u32>,
-    /// How long a drain waits after a failed migration of a task before it
-    /// tries that task again.
+    /// Maximum number of concurrent migrations for one node's drain.
+    pub migrations_per_drain: usize,
+    /// Maximum number of concurrent migrations across all drains.
+    pub drain_migrations_max: usize,
+    /// Maximum number of concurrent migrations per node, as source or target. Further migrations are queued.
+    pub migrations_per_node: u32,
+    /// Per-node overrides of `migrations_per_node`.
+    pub node_migration_limits: BTreeMap<NodeName, u32>,
+    /// Maximum number of concurrent migrations between the same two nodes, in either direction. If `None`,
+    /// only the per-node limits apply.
+    pub migrations_per_link: Option<u32>,
+    /// How long a drain waits before retrying a task whose migration failed.
     pub retry_ms: u64,
-    /// Nodes that the leader doesn't hear from at the moment. A new task whose
-    /// best node is among them waits.
+    /// Nodes whose heartbeats the leader is currently missing. A new task waits if its best node is one of
+    /// them.
     pub silent: BTreeSet<NodeName>,
-    /// The load as of the last balancing round.
-    pub loads: Arc<Loads>,
-    /// How long a lost node may take to come back before the second copies of its volumes are used, and others are made.
-    pub give_up_ms: u64,
+    /// Measured node and task load, as of the load balancer's last run.
+    pub loads: Arc<ClusterLoad>,
+    /// How long a node may be lost before its volumes fail over to their replicas and the replicas it holds
+    /// are recreated elsewhere.
+    pub failover_delay_ms: u64,
 }
 
-impl Default for Config {
-    fn default() -> Config {
-        Config {
+impl Default for PlannerConfig {
+    fn default() -> PlannerConfig {
+        PlannerConfig {
             steps_max: 1000,
-            moves_per_drain: 1,
-            moves_max: 4,
-            moves_per_node: 2,
-            moves_of_node: BTreeMap::new(),
-            moves_per_link: None,
+            migrations_per_drain: 1,
+            drain_migrations_max: 4,
+            migrations_per_node: 2,
+            node_migration_limits: BTreeMap::new(),
+            migrations_per_link: None,
             retry_ms: 10_000,
             silent: BTreeSet::new(),
             loads: Arc::default(),
-            give_up_ms: 300_000,
+            failover_delay_ms: 300_000,
         }
     }
 }
 
-impl Config {
-    /// How many moves have a place at a site at a time.
-    fn limit(&self, site: Site<'_>) -> u32 {
+impl PlannerConfig {
+    /// Returns the limit on concurrent migrations for a node or a pair of nodes.
+    fn limit(&self, site: LimitScope<'_>) -> u32 {
         match site {
-            Site::Node(node) => self.moves_of_node.get(node).copied().unwrap_or(self.moves_per_node),
-            Site::Link(..) => self.moves_per_link.unwrap_or(u32::MAX),
+            LimitScope::Node(node) => {
+                self.node_migration_limits.get(node).copied().unwrap_or(self.migrations_per_node)
+            }
+            LimitScope::Link(..) => self.migrations_per_link.unwrap_or(u32::MAX),
         }
     }
 }
 
-/// Ordered commands and why.
+/// The result of a reconciliation pass: an ordered list of commands to propose to Raft, each with its reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// To be proposed in this order.
-    pub steps: Vec<Step>,
-    /// The tasks that the steps are about.
+    /// The planned commands, in the order in which they must be proposed to Raft.
+    pub steps: Vec<PlanStep>,
+    /// Tasks for which this reconciliation pass has already planned a command.
     tasks: BTreeSet<TaskId>,
-    /// The workloads whose update the plan fails. A rollback changes the template that later steps would be based on.
+    /// Workloads whose rolling update this plan marks as failed. Their tasks get no further steps in this
+    /// plan, because a rollback changes the template that those steps would be based on.
     failed_updates: BTreeSet<WorkloadName>,
     steps_max: usize,
 }
 
-/// One command and why.
+/// A command that the reconciliation planner wants to propose to Raft, and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
-    /// What to propose.
+pub struct PlanStep {
     pub op: Op,
-    /// Why, for logs and people.
+    /// Human-readable reason for the command, used in logs.
     pub reason: String,
 }
 
 impl Plan {
-    /// Whether there is nothing to do.
+    /// Whether the reconciliation plan has no steps.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// Whether it has as many steps as it may have. The rest follows in the
-    /// next plan, so that none takes long.
+    /// Whether the plan has reached its step limit, which bounds planning time. Remaining work goes into the
+    /// next plan.
     fn is_full(&self) -> bool {
         self.steps.len() >= self.steps_max
     }
 
     fn push(&mut self, op: Op, reason: impl Into<String>) {
         if !self.is_full() {
-            self.steps.push(Step { op, reason: reason.into() });
+            self.steps.push(PlanStep { op, reason: reason.into() });
         }
     }
 
-    /// Adds a step about a task, unless there is one already: the first
-    /// planner to decide about a task is the only one in this plan.
+    /// Adds a step for a task, unless the plan already has one for it: the first planning stage to decide
+    /// about a task wins.
     fn push_for(&mut self, task: &TaskId, op: Op, reason: impl Into<String>) {
         if !self.failed_updates.contains(&task.workload) && self.tasks.insert(task.clone()) {
             self.push(op, reason);
@@ -130,29 +132,29 @@ impl Plan {
     }
 }
 
-/// What to do next. A plan has at most one step about any task, so that its
-/// steps don't contradict each other.
-pub fn plan(state: &State, now_ms: u64, config: &Config) -> Plan {
+/// Plans the next reconciliation steps. A plan has at most one step per task, so that its steps don't
+/// conflict.
+pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     let mut plan = Plan { steps_max: config.steps_max, ..Plan::default() };
-    deadlines::plan_ends(state, now_ms, &mut plan);
-    checkpoints::plan_ends(state, now_ms, &mut plan);
-    // Before their workload is removed, by which some are forgotten.
-    checkpoints::plan_surplus(state, &mut plan);
+    deadlines::plan_timeouts(state, now_ms, &mut plan);
+    checkpoints::plan_timeouts(state, now_ms, &mut plan);
+    // Runs before workloads are removed, because removal drops some checkpoint records.
+    checkpoints::plan_pruning(state, &mut plan);
     checkpoints::plan_releases(state, &mut plan);
     drain::plan_removals(state, &mut plan);
-    queue::plan_turns(state, config, &mut plan);
-    // Before placing: a task is placed where its volumes are.
-    copies::plan_failovers(state, now_ms, config, &mut plan);
+    queue::plan_admissions(state, config, &mut plan);
+    // Runs before placement, because a task is placed where its volumes are.
+    replication::plan_failovers(state, now_ms, config, &mut plan);
     jobs::plan_runs(state, now_ms, &mut plan);
     replicas::plan_slots(state, &mut plan);
-    let mut spares = Spares::new(state);
-    rollout::plan_updates(state, &mut spares, now_ms, &mut plan);
-    let mut room = Room::with_loads(state, &config.loads).with_silent(&config.silent);
-    placement::plan_placements(&mut room, &mut plan);
-    drain::plan_moves(&mut room, &mut spares, now_ms, config, &mut plan);
-    // After placing and moving: tasks come first for disk capacity.
-    copies::plan_copies(&mut room, now_ms, config, &mut plan);
-    // After the moves: neither keeps the other from ever happening.
+    let mut budgets = DisruptionBudgets::new(state);
+    rollout::plan_updates(state, &mut budgets, now_ms, &mut plan);
+    let mut snapshot = ClusterSnapshot::with_loads(state, &config.loads).with_silent(&config.silent);
+    placement::plan_placements(&mut snapshot, &mut plan);
+    drain::plan_drains(&mut snapshot, &mut budgets, now_ms, config, &mut plan);
+    // Runs after placement and drains, so that tasks get disk space before volume replicas.
+    replication::plan_replication(&mut snapshot, now_ms, config, &mut plan);
+    // Runs after drains, so that checkpoints and migrations don't starve each other.
     checkpoints::plan_due(state, now_ms, &mut plan);
     plan
 }

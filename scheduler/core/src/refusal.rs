@@ -1,5 +1,5 @@
-//! Why a command changes nothing. Refusals are decided by `apply`, are the
-//! same on every replica, and say what is wrong and what to do about it.
+//! Reasons why the Raft state machine refuses a command. `apply` decides them identically on every scheduler.
+//! Their messages are shown to users, and their variant names are the API's error reasons.
 
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
@@ -10,494 +10,269 @@ use dray_model::task::TaskPhase;
 use dray_model::validate::Violation;
 use serde::{Deserialize, Serialize};
 
-/// Why a command changes nothing.
+/// The reason why the Raft state machine refused a command. A refused command doesn't change the cluster
+/// state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// No workload of that name.
-    #[error("there is no workload {name}")]
-    UnknownWorkload {
-        /// The name.
-        name: WorkloadName,
-    },
-    /// The log has lost entries, and no operator has decided yet.
+    #[error("workload {name} not found")]
+    UnknownWorkload { name: WorkloadName },
+    /// Changes are blocked because the Raft log has lost entries, and no operator has resumed the cluster
+    /// yet.
     #[error(
-        "the cluster is on hold, because nodes have seen a newer log than the schedulers have: nothing is changed, and \
-         tasks keep running; `clusterctl cluster status` says what to do"
+        "the cluster is on hold because nodes have seen a newer log than the schedulers have: changes are refused, but \
+         tasks keep running; run `clusterctl cluster status` for recovery steps"
     )]
     ClusterOnHold,
-    /// There is no hold to end.
     #[error("the cluster is not on hold")]
     ClusterNotOnHold,
-    /// No such task.
-    #[error("there is no task {task}")]
-    UnknownTask {
-        /// The task.
-        task: TaskId,
-    },
-    /// No node of that name.
-    #[error("there is no node {node}")]
-    UnknownNode {
-        /// The name.
-        node: NodeName,
-    },
-    /// No such migration, or it ended too long ago.
-    #[error("there is no migration {id}")]
-    UnknownMigration {
-        /// Its number.
-        id: MigrationId,
-    },
-    /// No secret of that kind and name.
-    #[error("there is no {} {}", .id.kind, .id.name)]
-    UnknownSecret {
-        /// The kind and the name.
-        id: SecretId,
-    },
-    /// A secret that was to be new exists.
-    #[error("{id} exists; `clusterctl {} set` changes its values", .id.kind)]
-    SecretExists {
-        /// The kind and the name.
-        id: SecretId,
-    },
-    /// A secret can't be deleted.
-    #[error("{id} is used by {users}; change or delete that first")]
+    #[error("task {task} not found")]
+    UnknownTask { task: TaskId },
+    #[error("node {node} not found")]
+    UnknownNode { node: NodeName },
+    /// The migration never existed, or its record has been pruned.
+    #[error("migration {id} not found")]
+    UnknownMigration { id: MigrationId },
+    #[error("{} {} not found", .id.kind, .id.name)]
+    UnknownSecret { id: SecretId },
+    #[error("{id} already exists; use `clusterctl {} set` to change its values", .id.kind)]
+    SecretExists { id: SecretId },
+    /// A secret can't be deleted while workloads or checkpoints use it.
+    #[error("{id} is in use by {users}; update or delete them first")]
     SecretInUse {
-        /// The kind and the name.
         id: SecretId,
-        /// The workloads and checkpoints that use the secret.
+        /// The workloads and checkpoints that use the secret, separated by commas.
         users: String,
     },
-    /// Fields that can't be used.
+    /// One or more fields failed validation.
     #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-    Invalid {
-        /// Every one of them.
-        violations: Vec<Violation>,
-    },
-    /// Somebody else wrote the workload in between.
-    #[error("workload {name} has changed: its etag is {current:?}, not {given:?}; read it again and repeat")]
-    EtagMismatch {
-        /// The workload.
-        name: WorkloadName,
-        /// What the caller has read.
-        given: String,
-        /// What there is.
-        current: String,
-    },
-    /// None of the earlier revisions was another and has worked.
+    Invalid { violations: Vec<Violation> },
+    /// The workload was modified after the caller read it.
     #[error(
-        "workload {name} has no earlier revision to go back to that was another and hasn't failed; see `clusterctl rollout \
-         history {name}`"
+        "workload {name} has been modified: its etag is {current:?}, not {given:?}; get the latest version and retry"
     )]
-    NothingToUndo {
-        /// The workload.
-        name: WorkloadName,
-    },
-    /// A failed update was undone already, by the scheduler.
+    EtagMismatch { name: WorkloadName, given: String, current: String },
+    /// A rollback is impossible: every earlier revision of the workload either failed or has the same
+    /// template as the current one.
     #[error(
-        "the last update of workload {name} has failed, and revision {to} is back already; `clusterctl rollout undo {name} --to \
-         REVISION` goes back further"
+        "workload {name} has no earlier revision to roll back to: each one failed or equals the current one; see \
+         `clusterctl rollout history {name}`"
     )]
-    IsBack {
-        /// The workload.
-        name: WorkloadName,
-        /// The revision that came back.
-        to: u64,
-    },
-    /// The revision is the present one, or isn't remembered.
-    #[error("workload {name} can't go back to revision {to}; see `clusterctl rollout history {name}`")]
-    NoSuchRevision {
-        /// The workload.
-        name: WorkloadName,
-        /// The revision.
-        to: u64,
-    },
-    /// All of its tasks run the newest revision.
-    #[error("workload {name} is not being updated")]
-    NoUpdate {
-        /// The workload.
-        name: WorkloadName,
-    },
-    /// The workload is on its way out.
-    #[error("workload {name} is being deleted; wait until it is gone")]
-    BeingDeleted {
-        /// The workload.
-        name: WorkloadName,
-    },
-    /// No node is large enough, even when empty.
-    #[error("no node is large enough, not even {largest} when it is empty: {lack}")]
+    NothingToUndo { name: WorkloadName },
+    /// The scheduler has already rolled back the workload's failed rolling update.
+    #[error(
+        "the last update of workload {name} failed and was already rolled back to revision {to}; use \
+         `clusterctl rollout undo {name} --to REVISION` to roll back further"
+    )]
+    AlreadyRolledBack { name: WorkloadName, to: u64 },
+    /// The rollback target is the current revision, or is not in the revision history.
+    #[error(
+        "can't roll back workload {name} to revision {to}: no such earlier revision; see `clusterctl rollout history {name}`"
+    )]
+    NoSuchRevision { name: WorkloadName, to: u64 },
+    #[error("workload {name} has no rolling update in progress")]
+    NoUpdate { name: WorkloadName },
+    #[error("workload {name} is being deleted; wait for the deletion to finish")]
+    BeingDeleted { name: WorkloadName },
+    /// The task's resource requests exceed the capacity of every node.
+    #[error("the task doesn't fit on any node, not even on {largest} when empty: {lack}")]
     TooLarge {
-        /// The node that comes nearest.
+        /// The node that comes closest to fitting the task.
         largest: NodeName,
-        /// What it lacks.
-        lack: Obstacle,
+        lack: PlacementBlocker,
     },
-    /// The cluster's address range is used up.
-    #[error("no address is left in {cidr}; delete something")]
-    NoAddress {
-        /// The range.
-        cidr: String,
-    },
-    /// The same request id came with another request.
-    #[error("request id {id:?} was used for another request; use a new one")]
-    RequestIdReused {
-        /// The id.
-        id: String,
-    },
-    /// The task isn't on any node.
-    #[error("task {task} is not placed: {why}")]
-    NotPlaced {
-        /// The task.
-        task: TaskId,
-        /// Why it isn't.
-        why: String,
-    },
-    /// Only a running task can move.
-    #[error("task {task} is not running but {phase:?}; only a running task can move")]
-    NotRunning {
-        /// The task.
-        task: TaskId,
-        /// Where it stands.
-        phase: TaskPhase,
-    },
-    /// A paused task can't be moved or saved.
+    /// The cluster's IP address range is exhausted.
+    #[error("no free IP address in {cidr}; scale down or delete a workload")]
+    NoAddress { cidr: String },
+    #[error("request id {id:?} was already used for a different request; use a new id")]
+    RequestIdReused { id: String },
+    #[error("task {task} is not scheduled on a node: {why}")]
+    NotPlaced { task: TaskId, why: String },
+    #[error("task {task} is {phase:?}; only a running task can be migrated")]
+    NotRunning { task: TaskId, phase: TaskPhase },
+    /// A paused task can't be migrated or checkpointed.
     #[error("task {task} is paused; run `clusterctl unpause {task}` first")]
-    Paused {
-        /// The task.
-        task: TaskId,
-    },
-    /// Only a running task can be paused.
-    #[error("task {task} is not running but {phase:?}; only a running task can be paused")]
-    NothingToPause {
-        /// The task.
-        task: TaskId,
-        /// Where it stands.
-        phase: TaskPhase,
-    },
-    /// The task is to end.
+    Paused { task: TaskId },
+    #[error("task {task} is {phase:?}; only a running task can be paused")]
+    NothingToPause { task: TaskId, phase: TaskPhase },
     #[error("task {task} is being stopped")]
-    Stopping {
-        /// The task.
-        task: TaskId,
-    },
-    /// The user said so.
-    #[error("task {task} never moves: its workload is a daemon, or says `migration: {{mode: never}}`")]
-    NeverMoves {
-        /// The task.
-        task: TaskId,
-    },
-    /// A drain has tried it often enough.
+    Stopping { task: TaskId },
+    #[error("task {task} can't be migrated: its workload is a daemon or sets `migration: {{mode: never}}`")]
+    NotMigratable { task: TaskId },
+    /// A drain has used up its attempts to migrate the task.
     #[error(
-        "{tries} moves have failed, the last one because of: {failure}; `clusterctl migrate {task}` tries again, and so does \
-         a new drain after `clusterctl uncordon {node}`"
+        "gave up after {tries} failed migrations (last error: {failure}); retry with `clusterctl migrate {task}`, or run \
+         `clusterctl uncordon {node}` and drain again"
     )]
-    GivenUp {
-        /// The task.
-        task: TaskId,
-        /// Its node.
-        node: NodeName,
-        /// How often it was tried.
-        tries: usize,
-        /// Why the last move has failed.
-        failure: String,
-    },
-    /// The user said so.
+    DrainRetriesExhausted { task: TaskId, node: NodeName, tries: usize, failure: String },
+    /// An automatic migration would violate the workload's disruption budget.
     #[error(
-        "task {task} isn't moved by itself: its workload says `mayBeMissing: {may_be_missing}`{}; `clusterctl migrate` moves it \
-         all the same",
+        "automatic migration of task {task} would violate `disruptionBudget.maxUnavailable: {max_unavailable}`{}; use \
+         `clusterctl migrate` to migrate it anyway",
         if *missing == 0 { String::new() } else { format!(" (not ready now: {missing})") }
     )]
-    MustServe {
-        /// The task.
+    DisruptionBudgetExceeded {
         task: TaskId,
-        /// How many tasks of its workload may be missing.
-        may_be_missing: u32,
-        /// How many are.
+        max_unavailable: u32,
+        /// Number of the workload's tasks that are currently unavailable.
         missing: u32,
     },
-    /// It is where it is to go.
-    #[error("task {task} is on {node} already")]
-    AlreadyThere {
-        /// The task.
-        task: TaskId,
-        /// Its node.
-        node: NodeName,
-    },
-    /// One at a time.
-    #[error("task {task} is being moved already, by {migration}")]
-    AlreadyMoving {
-        /// The task.
-        task: TaskId,
-        /// By what.
-        migration: MigrationId,
-    },
-    /// The task's node can't take part.
-    #[error("task {task} can't leave {node}: {obstacle}")]
-    SourceUnfit {
-        /// The task.
-        task: TaskId,
-        /// Its node.
-        node: NodeName,
-        /// Why.
-        obstacle: Obstacle,
-    },
-    /// The chosen node can't take the task.
-    #[error("{node} can't take {task}: {obstacle}")]
-    TargetUnfit {
-        /// The task.
-        task: TaskId,
-        /// The node.
-        node: NodeName,
-        /// Why.
-        obstacle: Obstacle,
-    },
-    /// No node can take the task.
-    #[error("no other node can take {task}: {tally}")]
+    #[error("task {task} is already on {node}")]
+    AlreadyOnNode { task: TaskId, node: NodeName },
+    #[error("task {task} is already being migrated by {migration}")]
+    AlreadyMigrating { task: TaskId, migration: MigrationId },
+    /// The task's current node can't act as a migration source.
+    #[error("can't migrate task {task} from {node}: {problem}")]
+    SourceUnfit { task: TaskId, node: NodeName, problem: PlacementBlocker },
+    /// The chosen node can't run the task.
+    #[error("can't place task {task} on {node}: {problem}")]
+    TargetUnfit { task: TaskId, node: NodeName, problem: PlacementBlocker },
+    /// No node qualifies as the target of a migration.
+    #[error("no target node is available for task {task}: {tally}")]
     NoTarget {
-        /// The task.
         task: TaskId,
-        /// Every node's reason, counted.
+        /// The number of nodes that were ruled out as migration targets for each reason, as text.
         tally: String,
     },
-    /// Too late: the log has decided.
-    #[error("{id} can't be called off any more: it is {}", word(*phase))]
-    Decided {
-        /// The migration.
-        id: MigrationId,
-        /// How.
-        phase: MigrationPhase,
-    },
-    /// No checkpoint of that name.
-    #[error("there is no checkpoint {name}")]
-    UnknownCheckpoint {
-        /// The name.
-        name: CheckpointName,
-    },
-    /// Names are unique.
-    #[error("there is a checkpoint {name} already; choose another name, or delete it")]
-    CheckpointExists {
-        /// The name.
-        name: CheckpointName,
-    },
-    /// Names are unique.
-    #[error("there is a workload {name} already; choose another name")]
-    WorkloadExists {
-        /// The name.
-        name: WorkloadName,
-    },
-    /// Only a running task has something to keep.
-    #[error("task {task} is not running but {phase:?}; only of a running task a checkpoint can be taken")]
-    NothingToCheckpoint {
-        /// The task.
-        task: TaskId,
-        /// Where it stands.
-        phase: TaskPhase,
-    },
-    /// One at a time.
-    #[error("checkpoint {checkpoint} of task {task} is being taken; wait until it is ready, or delete it")]
-    BeingCheckpointed {
-        /// The task.
-        task: TaskId,
-        /// Which.
-        checkpoint: CheckpointName,
-    },
-    /// The task's node can't take one.
-    #[error("no checkpoint of task {task} can be taken on {node}: {obstacle}")]
-    CannotCheckpoint {
-        /// The task.
-        task: TaskId,
-        /// Its node.
-        node: NodeName,
-        /// Why.
-        obstacle: Obstacle,
-    },
-    /// A checkpoint builds on one of its own task.
-    #[error("checkpoint {base} is of task {of}; one of task {task} can't build on it")]
+    /// The migration is already committed or aborted.
+    #[error("migration {id} can no longer be canceled: it is already {}", word(*phase))]
+    MigrationDecided { id: MigrationId, phase: MigrationPhase },
+    #[error("checkpoint {name} not found")]
+    UnknownCheckpoint { name: CheckpointName },
+    #[error("checkpoint {name} already exists; choose another name or delete it")]
+    CheckpointExists { name: CheckpointName },
+    #[error("workload {name} already exists; choose another name")]
+    WorkloadExists { name: WorkloadName },
+    #[error("task {task} is {phase:?}; only a running task can be checkpointed")]
+    NothingToCheckpoint { task: TaskId, phase: TaskPhase },
+    #[error("checkpoint {checkpoint} of task {task} is in progress; wait until it is ready, or delete it")]
+    BeingCheckpointed { task: TaskId, checkpoint: CheckpointName },
+    /// The task's node is lost or has no working CRIU.
+    #[error("can't checkpoint task {task} on {node}: {problem}")]
+    CannotCheckpoint { task: TaskId, node: NodeName, problem: PlacementBlocker },
+    /// The checkpoint that an incremental checkpoint builds on must belong to the same task.
+    #[error(
+        "checkpoint {base} belongs to task {of}, so it can't be the base for a checkpoint of task {task}"
+    )]
     ForeignBase {
-        /// The base.
         base: CheckpointName,
-        /// What it is of.
+        /// The task that the base checkpoint belongs to.
         of: TaskId,
-        /// What was to be kept.
         task: TaskId,
     },
-    /// A checkpoint on top of it could never be restored.
-    #[error("checkpoint {base} builds on as many others as one may; take one that needs no other")]
-    LongChain {
-        /// The base.
-        base: CheckpointName,
-    },
-    /// There is nothing to restore.
+    /// The chain of incremental checkpoints is at its limit; a longer one couldn't be restored.
+    #[error("checkpoint {base} is at the maximum chain length; take a full checkpoint (omit --base)")]
+    ChainTooLong { base: CheckpointName },
+    /// The checkpoint is still in progress or has failed.
     #[error("checkpoint {name} is not ready: {why}")]
-    CheckpointNotReady {
-        /// The checkpoint.
+    CheckpointNotReady { name: CheckpointName, why: String },
+    /// No ready node holds the file of the checkpoint, or of an earlier checkpoint that it builds on.
+    #[error("checkpoint {name} or one of its bases is not available on any ready node: {nodes}")]
+    CheckpointUnavailable {
         name: CheckpointName,
-        /// Why.
-        why: String,
-    },
-    /// All nodes that have its file, or the file of one that it builds on, are gone.
-    #[error("no node that is ready has all of checkpoint {name}: {nodes}")]
-    NobodyHas {
-        /// The checkpoint.
-        name: CheckpointName,
-        /// Who had it.
+        /// Text that names the nodes that held the missing checkpoint file.
         nodes: String,
     },
-    /// The task isn't there, or isn't the same, any more.
-    #[error("task {task} can't go back to checkpoint {name}: {why}; or use `--as NAME` for a new workload")]
-    NoPlace {
-        /// The checkpoint.
-        name: CheckpointName,
-        /// The task.
-        task: TaskId,
-        /// Why.
-        why: String,
-    },
-    /// No node has an image of that name.
-    #[error("there is no image {reference}")]
-    UnknownImage {
-        /// The name.
-        reference: String,
-    },
-    /// Something names it, or was made from it.
+    /// The checkpoint's original task no longer exists, or its template has changed.
+    #[error(
+        "can't restore checkpoint {name} into task {task}: {why}; or use `--as NAME` to restore it as a new workload"
+    )]
+    CannotRestoreInPlace { name: CheckpointName, task: TaskId, why: String },
+    #[error("image {reference} not found")]
+    UnknownImage { reference: String },
+    /// The container image can't be deleted: a workload, revision or checkpoint still needs it.
     #[error("image {reference} is in use by {user}")]
     ImageInUse {
-        /// The image.
         reference: String,
-        /// The first that does, for instance `workload/redis`.
+        /// The first API object that uses the container image, such as `workload/redis`.
         user: String,
     },
-    /// A task is about to be made of it.
-    #[error("task {task} is being restored from checkpoint {name}; wait until it runs")]
-    CheckpointInUse {
-        /// The checkpoint.
-        name: CheckpointName,
-        /// The task.
-        task: TaskId,
-    },
-    /// No volume of that name.
-    #[error("there is no volume {id}; `clusterctl get volumes` lists them")]
-    UnknownVolume {
-        /// The name.
-        id: VolumeId,
-    },
-    /// What is in it is out of reach.
-    #[error("volume {id} is on {node}, which is lost; repeat this when the node is back")]
-    VolumeAway {
-        /// The volume.
-        id: VolumeId,
-        /// Its node.
-        node: NodeName,
-    },
-    /// A user's failover isn't possible.
-    #[error("{task} can't fail over: {why}")]
-    NoFailover {
-        /// The task.
-        task: TaskId,
-        /// What is in the way.
-        why: String,
-    },
-    /// A volume can't be attached or moved as asked.
+    /// A checkpoint can't be deleted while a task is being restored from it.
+    #[error("task {task} is being restored from checkpoint {name}; wait until the task is running")]
+    CheckpointInUse { name: CheckpointName, task: TaskId },
+    #[error("volume {id} not found; run `clusterctl get volumes` to list volumes")]
+    UnknownVolume { id: VolumeId },
+    #[error("volume {id} is on lost node {node}; retry when the node is ready again")]
+    VolumeNodeLost { id: VolumeId, node: NodeName },
+    /// A failover to a task's volume replicas, which a user requested, isn't possible.
+    #[error("can't fail over task {task}: {why}")]
+    NoFailover { task: TaskId, why: String },
+    /// A volume can't be attached or moved as requested.
     #[error("volume {id} {why}")]
     VolumeUnavailable {
-        /// The volume.
         id: VolumeId,
-        /// What is in the way, and what to do.
+        /// The rest of the message after the volume's name: the problem and its remedy.
         why: String,
     },
-    /// Its task may write to it.
+    /// A task may still write to the volume.
+    #[error("volume {id} is in use by task {task}; scale its workload down or delete the workload first")]
+    VolumeInUse { id: VolumeId, task: TaskId },
+    /// A volume can be attached only under the name of a task's volume, such as `db-0/data`, not under the
+    /// name of a detached volume.
     #[error(
-        "task {task} uses volume {id}; scale its workload down first (`--wait` until the task has ended), or delete the workload"
+        "can't attach a volume as {id}; the target must be the name of a task's volume, such as db-0/data"
     )]
-    VolumeInUse {
-        /// The volume.
-        id: VolumeId,
-        /// The task.
-        task: TaskId,
-    },
-    /// A volume is given to a slot, not to a name that another volume was left behind with.
-    #[error("a volume can't be attached as {id}; choose the name of a task's volume, for instance db-0/data")]
-    NoSlot {
-        /// The name.
-        id: VolumeId,
-    },
-    /// A task can only run where all of its volumes are.
+    InvalidAttachTarget { id: VolumeId },
+    /// All volumes of a task must be on the same node.
     #[error(
-        "volume {id} is on {node}, but {other} of the same task is on {there}; `clusterctl volume move {id} --to {there}` brings them together"
+        "volume {id} is on {node}, but volume {other} of the same task is on {there}; run `clusterctl volume move {id} --to {there}` first"
     )]
-    VolumesApart {
-        /// The volume.
+    VolumesOnDifferentNodes {
         id: VolumeId,
-        /// The node that has it.
         node: NodeName,
-        /// Another one of the slot.
         other: Box<VolumeId>,
-        /// The node that has the other one.
+        /// The node that holds the same task's `other` volume.
         there: NodeName,
     },
-    /// It may only be silent for a moment.
+    /// A ready node can't be deleted without `--force`, because its machine may still be running.
     #[error(
-        "{node} is ready: end its agent, and wait until it is lost; or use `--force` if its machine is off"
+        "node {node} is still ready; stop its agent and wait until it is lost, or use `--force` if the machine is off"
     )]
-    NodeReady {
-        /// The node.
-        node: NodeName,
-    },
-    /// Its tasks would start elsewhere, with empty volumes.
+    NodeReady { node: NodeName },
+    /// Deleting the node would restart its tasks elsewhere, with empty volumes.
     #[error(
-        "tasks wait for {node} to come back: {}; `--force` gives up what they had there and starts them elsewhere",
+        "tasks are waiting for node {node} to come back: {}; use `--force` to abandon their data and reschedule them",
         tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
-    NodeAwaited {
-        /// The node.
+    NodeHasTasks {
         node: NodeName,
-        /// Its tasks that nobody else may run.
+        /// The node's tasks that can't be rescheduled while the node might come back.
         tasks: Vec<TaskId>,
     },
-    /// What is in them would be out of reach.
+    /// Deleting the node would make the data in its volumes unreachable.
     #[error(
-        "{node} has volumes: {}; move their tasks away or delete them, or give them up with `--force`",
+        "node {node} still has volumes: {}; migrate their tasks, delete the volumes, or use `--force` to abandon them",
         volumes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
-    NodeHasVolumes {
-        /// The node.
-        node: NodeName,
-        /// All volumes that it has.
-        volumes: Vec<VolumeId>,
-    },
-    /// It belongs to a session that was declared lost, or to one that the
-    /// node has since replaced.
-    #[error("session {session} of {node} is over; it has to register again")]
-    SessionOver {
-        /// The node.
-        node: NodeName,
-        /// The session.
-        session: u64,
-    },
-    /// A planner's command that the state has overtaken.
-    #[error("overtaken: {what}")]
-    Overtaken {
-        /// What is no longer so.
+    NodeHasVolumes { node: NodeName, volumes: Vec<VolumeId> },
+    /// The command belongs to an agent session that was declared lost or replaced by a newer one.
+    #[error("session {session} of node {node} has expired; the agent must register again")]
+    SessionExpired { node: NodeName, session: u64 },
+    /// The cluster state changed between planning the command and applying it from the Raft log.
+    #[error("stale command, its precondition no longer holds: {what}")]
+    Stale {
+        /// The precondition that held when the command was planned.
         what: String,
     },
 }
 
-/// What kind of answer a refusal is; chooses the code on the wire.
+/// The category of a [`Refusal`], which determines the gRPC status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// A field is wrong whatever the state: `INVALID_ARGUMENT`.
+pub enum RefusalKind {
+    /// The request is invalid regardless of the cluster state: gRPC `INVALID_ARGUMENT`.
     Invalid,
-    /// There is no such thing: `NOT_FOUND`.
+    /// The workload, task or other API object doesn't exist: gRPC `NOT_FOUND`.
     NotFound,
-    /// The state has to change first: `FAILED_PRECONDITION`.
+    /// The request can't succeed until the cluster state changes: gRPC `FAILED_PRECONDITION`.
     Precondition,
-    /// Read again and repeat: `ABORTED`.
+    /// The request conflicts with a concurrent change, so the caller should re-read and retry: gRPC
+    /// `ABORTED`.
     Conflict,
-    /// Nothing is left to give: `RESOURCE_EXHAUSTED`.
+    /// A resource, such as IP addresses, is used up: gRPC `RESOURCE_EXHAUSTED`.
     Exhausted,
 }
 
 impl Refusal {
-    /// What kind of answer this is.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> RefusalKind {
         match self {
             Refusal::UnknownWorkload { .. }
             | Refusal::UnknownTask { .. }
@@ -506,17 +281,17 @@ impl Refusal {
             | Refusal::UnknownCheckpoint { .. }
             | Refusal::UnknownSecret { .. }
             | Refusal::UnknownVolume { .. }
-            | Refusal::UnknownImage { .. } => Kind::NotFound,
-            Refusal::Invalid { .. } | Refusal::RequestIdReused { .. } | Refusal::NoSlot { .. } => {
-                Kind::Invalid
-            }
-            Refusal::EtagMismatch { .. } | Refusal::Overtaken { .. } => Kind::Conflict,
-            Refusal::NoAddress { .. } => Kind::Exhausted,
+            | Refusal::UnknownImage { .. } => RefusalKind::NotFound,
+            Refusal::Invalid { .. }
+            | Refusal::RequestIdReused { .. }
+            | Refusal::InvalidAttachTarget { .. } => RefusalKind::Invalid,
+            Refusal::EtagMismatch { .. } | Refusal::Stale { .. } => RefusalKind::Conflict,
+            Refusal::NoAddress { .. } => RefusalKind::Exhausted,
             Refusal::BeingDeleted { .. }
             | Refusal::ClusterOnHold
             | Refusal::ClusterNotOnHold
             | Refusal::NothingToUndo { .. }
-            | Refusal::IsBack { .. }
+            | Refusal::AlreadyRolledBack { .. }
             | Refusal::NoSuchRevision { .. }
             | Refusal::NoUpdate { .. }
             | Refusal::TooLarge { .. }
@@ -525,249 +300,181 @@ impl Refusal {
             | Refusal::Stopping { .. }
             | Refusal::Paused { .. }
             | Refusal::NothingToPause { .. }
-            | Refusal::NeverMoves { .. }
-            | Refusal::MustServe { .. }
-            | Refusal::GivenUp { .. }
-            | Refusal::AlreadyThere { .. }
-            | Refusal::AlreadyMoving { .. }
+            | Refusal::NotMigratable { .. }
+            | Refusal::DisruptionBudgetExceeded { .. }
+            | Refusal::DrainRetriesExhausted { .. }
+            | Refusal::AlreadyOnNode { .. }
+            | Refusal::AlreadyMigrating { .. }
             | Refusal::SourceUnfit { .. }
             | Refusal::TargetUnfit { .. }
             | Refusal::NoTarget { .. }
-            | Refusal::Decided { .. }
+            | Refusal::MigrationDecided { .. }
             | Refusal::CheckpointExists { .. }
             | Refusal::WorkloadExists { .. }
             | Refusal::NothingToCheckpoint { .. }
             | Refusal::BeingCheckpointed { .. }
             | Refusal::CannotCheckpoint { .. }
             | Refusal::ForeignBase { .. }
-            | Refusal::LongChain { .. }
+            | Refusal::ChainTooLong { .. }
             | Refusal::CheckpointNotReady { .. }
-            | Refusal::NobodyHas { .. }
-            | Refusal::NoPlace { .. }
+            | Refusal::CheckpointUnavailable { .. }
+            | Refusal::CannotRestoreInPlace { .. }
             | Refusal::CheckpointInUse { .. }
             | Refusal::ImageInUse { .. }
             | Refusal::SecretExists { .. }
             | Refusal::SecretInUse { .. }
             | Refusal::VolumeInUse { .. }
-            | Refusal::VolumeAway { .. }
+            | Refusal::VolumeNodeLost { .. }
             | Refusal::NoFailover { .. }
             | Refusal::VolumeUnavailable { .. }
-            | Refusal::VolumesApart { .. }
+            | Refusal::VolumesOnDifferentNodes { .. }
             | Refusal::NodeHasVolumes { .. }
             | Refusal::NodeReady { .. }
-            | Refusal::NodeAwaited { .. }
-            | Refusal::SessionOver { .. } => Kind::Precondition,
+            | Refusal::NodeHasTasks { .. }
+            | Refusal::SessionExpired { .. } => RefusalKind::Precondition,
         }
     }
 }
 
-/// A phase within a sentence.
+/// A migration phase in lowercase, for use in a message.
 fn word(phase: MigrationPhase) -> String {
     format!("{phase:?}").to_lowercase()
 }
 
-/// Why one node can't take, or let go of, one task.
+/// The reason why a node can't run a task, or can't be the target or source of its migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Obstacle {
-    /// The leader doesn't hear from it.
-    #[error("it is lost")]
+pub enum PlacementBlocker {
+    /// The leader has declared the node lost.
+    #[error("node is lost")]
     Lost,
-    /// The leader misses its heartbeats.
-    #[error("it is silent")]
+    /// The node is missing heartbeats, but isn't lost yet.
+    #[error("node is missing heartbeats")]
     Silent,
-    /// It doesn't meet a required node affinity.
-    #[error("its labels don't match `{selector}`")]
-    Selector {
-        /// The rule.
-        selector: String,
-    },
-    /// It has a taint that the task doesn't tolerate.
-    #[error("it has the taint {taint}")]
-    Taint {
-        /// The first such taint.
-        taint: String,
-    },
-    /// It lacks a workload that the task must run with.
-    #[error("it runs no task of {workload} (`affinity.with`)")]
-    Affinity {
-        /// That workload.
-        workload: WorkloadName,
-    },
-    /// It runs a workload that the task must stay away from.
-    #[error("it runs a task of {workload} (`affinity.awayFrom`)")]
-    AntiAffinity {
-        /// That workload.
-        workload: WorkloadName,
-    },
-    /// A strict topology spread wants the task in another domain.
-    #[error("its {key} has more of the workload's tasks than another (`topologySpread`)")]
+    /// The node doesn't meet a required node affinity.
+    #[error("node labels don't match `{selector}`")]
+    Selector { selector: String },
+    #[error("node has untolerated taint {taint}")]
+    Taint { taint: String },
+    /// The node lacks a workload that the task must be co-located with.
+    #[error("node runs no task of {workload} (`affinity.with`)")]
+    Affinity { workload: WorkloadName },
+    /// The node runs a workload that the task must not be co-located with.
+    #[error("node runs a task of {workload} (`affinity.awayFrom`)")]
+    AntiAffinity { workload: WorkloadName },
+    /// A strict topology spread constraint requires the task to go to another domain.
+    #[error("node's {key} already has more of the workload's tasks than another {key} (`topologySpread`)")]
     Skew {
-        /// The label.
+        /// The node label that defines the topology domains.
         key: String,
     },
-    /// Too little of a counted resource.
+    /// The node has too little of a counted (extended) resource.
     #[error("insufficient {resource} (needs {needs}, {free} free)")]
-    Counted {
-        /// The resource's name.
-        resource: String,
-        /// What the task needs.
-        needs: u64,
-        /// What is free.
-        free: u64,
-    },
-    /// Its memory is in use, whatever is reserved.
-    #[error("too little unused memory (the task uses {needs}, {free} left)")]
+    Counted { resource: String, needs: u64, free: u64 },
+    /// The node's actual memory usage, regardless of reservations, leaves too little for the task.
+    #[error("insufficient unused memory (the task uses {needs}, {free} left)")]
     MemoryInUse {
-        /// What the task uses.
+        /// The task's current memory usage.
         needs: MemoryBytes,
-        /// What a migration may still bring.
+        /// The amount of memory that migrations may still bring to the node.
         free: MemoryBytes,
     },
-    /// An operator keeps new tasks away.
-    #[error("it is cordoned")]
+    #[error("node is cordoned")]
     Cordoned,
-    /// An operator is emptying it.
-    #[error("it is being drained")]
+    #[error("node is being drained")]
     Draining,
-    /// Its agent reports too little free disk space.
-    #[error("its disk is nearly full")]
+    /// The node's agent reports too little free disk space.
+    #[error("node's disk is nearly full")]
     DiskPressure,
-    /// It lacks a label of the node selector.
-    #[error("it has no label {label}")]
+    /// The node lacks a label of the task's node selector.
+    #[error("node doesn't have label {label}")]
     Label {
-        /// `key=value`.
+        /// The missing label, as `key=value`.
         label: String,
     },
-    /// Something of an earlier stay is left there.
-    #[error("{migration} has not been cleaned up there yet")]
-    Leftover {
-        /// The migration that left it.
-        migration: MigrationId,
-    },
-    /// It has the task's volumes, and the leader doesn't hear from it.
-    #[error("it is lost, and it has volume {volume}")]
-    VolumeLost {
-        /// The first of them.
-        volume: Box<VolumeId>,
-        /// Its name.
-        node: NodeName,
-    },
-    /// The task is a daemon's, and belongs to another node.
-    #[error("the task belongs to {node}")]
-    Foreign {
-        /// That node.
-        node: NodeName,
-    },
-    /// The node doesn't let containers use a directory that the task needs.
-    #[error("it doesn't offer its directory {path} (`host_paths` in its configuration)")]
-    HostPath {
-        /// The directory.
-        path: String,
-    },
-    /// Tasks with `allowFrom` or `egress` can't run there.
-    #[error("it has no packet filter, which `allowFrom` and `egress` need")]
-    NoPacketFilter,
-    /// The other node may have other files.
+    /// The node hasn't finished cleaning up after an earlier migration of the same task.
+    #[error("node has not finished cleaning up migration {migration}")]
+    Leftover { migration: MigrationId },
+    /// The node holds the task's volumes, but is lost.
+    #[error("node holds volume {volume} but is lost")]
+    VolumeLost { volume: Box<VolumeId>, node: NodeName },
+    /// The task belongs to a daemon workload (like a DaemonSet) and is bound to another node.
+    #[error("the daemon task is bound to {node}")]
+    BoundToOtherNode { node: NodeName },
+    /// The node doesn't allow containers to mount a host path that the task needs.
+    #[error("node doesn't allow host path {path} (see `host_paths` in the agent's configuration)")]
+    HostPath { path: String },
+    /// The node can't enforce network policies.
+    #[error("node has no firewall, which `allowFrom` and `egress` require")]
+    NoFirewall,
+    /// The task mounts a host path whose contents may differ between the migration's source and target nodes.
     #[error(
-        "the task uses {path}, which isn't the same on both nodes (`shared_paths` in their configuration)"
+        "the task mounts host path {path}, which is not shared by both nodes (see `shared_paths` in the agents' configuration)"
     )]
-    NotShared {
-        /// The directory.
-        path: String,
-    },
+    NotShared { path: String },
     /// The task's volumes are on another node.
     #[error("volume {volume} is on {node}")]
-    Elsewhere {
-        /// The first of them.
-        volume: Box<VolumeId>,
-        /// The node that has it.
-        node: NodeName,
-    },
-    /// It has no CRIU that works.
-    #[error("it has no working CRIU")]
+    VolumeOnOtherNode { volume: Box<VolumeId>, node: NodeName },
+    #[error("node has no working CRIU")]
     NoCriu,
-    /// Images of a newer CRIU may mean nothing to its own.
-    #[error("its CRIU {has} is older than the source's {needs}")]
-    OlderCriu {
-        /// Its version.
-        has: String,
-        /// The source's.
-        needs: String,
-    },
-    /// A program may have found them when it started.
-    #[error("its processors lack {lacks}, which the source's have")]
+    /// The target node's CRIU may not understand the CRIU images written by the source node's newer CRIU.
+    #[error("node's CRIU {has} is older than the source's {needs}")]
+    OlderCriu { has: String, needs: String },
+    /// The target node lacks CPU features of the migration's source node, which the application may have
+    /// detected at startup.
+    #[error("node lacks CPU features of the source: {lacks}")]
     CpuFeatures {
-        /// The first of them.
+        /// The first few CPU features that the node lacks, separated by commas.
         lacks: String,
     },
-    /// Copying while the task runs was asked for.
-    #[error("it and the source can't find changed pages in the same way, which `mode: precopy` needs")]
-    NoEngine,
-    /// Too little processor.
+    /// Pre-copy migration was requested, but the source and target nodes share no dirty page tracking
+    /// mechanism.
+    #[error("node and source have no dirty page tracking method in common, which `mode: precopy` requires")]
+    NoDirtyTracking,
     #[error("insufficient cpu (needs {needs}, {free} free)")]
-    Cpu {
-        /// What the task needs.
-        needs: CpuMillis,
-        /// What is free.
-        free: CpuMillis,
-    },
-    /// Too little memory.
+    Cpu { needs: CpuMillis, free: CpuMillis },
     #[error("insufficient memory (needs {needs}, {free} free)")]
-    Memory {
-        /// What the task needs.
-        needs: MemoryBytes,
-        /// What is free.
-        free: MemoryBytes,
-    },
-    /// Too little room for volumes.
-    #[error("insufficient disk for volumes (needs {needs}, {free} left; a smaller `size` may do)")]
+    Memory { needs: MemoryBytes, free: MemoryBytes },
+    #[error("insufficient disk for volumes (needs {needs}, {free} left; try a smaller `size`)")]
     Disk {
-        /// What the task's volumes need.
         needs: MemoryBytes,
-        /// What no other volume may take.
+        /// Disk capacity that isn't reserved by other volumes.
         free: MemoryBytes,
     },
-    /// Too few processes.
     #[error("insufficient pids (needs {needs}, {free} free)")]
-    Pids {
-        /// What the task needs.
-        needs: u64,
-        /// What is free.
-        free: u64,
-    },
+    Pids { needs: u64, free: u64 },
 }
 
-impl Obstacle {
-    /// How much there is of what is short; zero where nothing is counted.
+impl PlacementBlocker {
+    /// If the node was rejected for lack of a resource, returns how much of it is free. Otherwise zero.
     pub fn free(&self) -> u64 {
         match self {
-            Obstacle::Cpu { free, .. } => free.0,
-            Obstacle::Memory { free, .. }
-            | Obstacle::Disk { free, .. }
-            | Obstacle::MemoryInUse { free, .. } => free.0,
-            Obstacle::Pids { free, .. } | Obstacle::Counted { free, .. } => *free,
-            Obstacle::Lost
-            | Obstacle::Silent
-            | Obstacle::Selector { .. }
-            | Obstacle::Taint { .. }
-            | Obstacle::Affinity { .. }
-            | Obstacle::AntiAffinity { .. }
-            | Obstacle::Skew { .. }
-            | Obstacle::Cordoned
-            | Obstacle::Draining
-            | Obstacle::DiskPressure
-            | Obstacle::Label { .. }
-            | Obstacle::NoCriu
-            | Obstacle::OlderCriu { .. }
-            | Obstacle::CpuFeatures { .. }
-            | Obstacle::NoEngine
-            | Obstacle::VolumeLost { .. }
-            | Obstacle::Elsewhere { .. }
-            | Obstacle::Foreign { .. }
-            | Obstacle::HostPath { .. }
-            | Obstacle::NoPacketFilter
-            | Obstacle::NotShared { .. }
-            | Obstacle::Leftover { .. } => 0,
+            PlacementBlocker::Cpu { free, .. } => free.0,
+            PlacementBlocker::Memory { free, .. }
+            | PlacementBlocker::Disk { free, .. }
+            | PlacementBlocker::MemoryInUse { free, .. } => free.0,
+            PlacementBlocker::Pids { free, .. } | PlacementBlocker::Counted { free, .. } => *free,
+            PlacementBlocker::Lost
+            | PlacementBlocker::Silent
+            | PlacementBlocker::Selector { .. }
+            | PlacementBlocker::Taint { .. }
+            | PlacementBlocker::Affinity { .. }
+            | PlacementBlocker::AntiAffinity { .. }
+            | PlacementBlocker::Skew { .. }
+            | PlacementBlocker::Cordoned
+            | PlacementBlocker::Draining
+            | PlacementBlocker::DiskPressure
+            | PlacementBlocker::Label { .. }
+            | PlacementBlocker::NoCriu
+            | PlacementBlocker::OlderCriu { .. }
+            | PlacementBlocker::CpuFeatures { .. }
+            | PlacementBlocker::NoDirtyTracking
+            | PlacementBlocker::VolumeLost { .. }
+            | PlacementBlocker::VolumeOnOtherNode { .. }
+            | PlacementBlocker::BoundToOtherNode { .. }
+            | PlacementBlocker::HostPath { .. }
+            | PlacementBlocker::NoFirewall
+            | PlacementBlocker::NotShared { .. }
+            | PlacementBlocker::Leftover { .. } => 0,
         }
     }
 }

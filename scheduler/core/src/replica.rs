@@ -1,16 +1,14 @@
-//! One voter: a raft node and the state that its log makes.
+//! A Raft voter: the Raft node and the state machine that its log drives.
 //!
-//! Sans-io. Inputs are [`Replica::tick`], [`Replica::step`],
-//! [`Replica::propose`] and [`Replica::read_index`]; after any number of them
-//! the host calls [`Replica::ready`] until it returns nothing, and performs
-//! each [`Effects`] in its order: **persist, then send, then answer**; only
-//! what a leader may send early goes before. The replica's state already
-//! holds what the effects describe; nobody looks at it until the host has
-//! persisted.
+//! Sans-I/O: the caller (the host) does all disk and network I/O. The inputs are [`Replica::tick`],
+//! [`Replica::step`], [`Replica::propose`] and [`Replica::read_index`]. After any number of them, the host
+//! calls [`Replica::ready`] until it returns `None`, and performs each [`Effects`] in order: **persist, then
+//! send, then respond**. Only a leader's early messages may be sent before persisting. The replica's state
+//! already includes the effects, so it must not be read until the host has persisted them.
 //!
-//! Membership is fixed, and in the log: [`Replica::found`] persists a first
-//! snapshot that names the cluster and all voters. Until then a replica neither
-//! campaigns nor answers, so one that has lost its data never votes again.
+//! Membership is fixed and stored in the log: [`Replica::bootstrap`] persists an initial snapshot with the
+//! cluster id and all voters. Until then a replica neither campaigns nor responds, so one that has lost its
+//! data never votes again.
 
 mod continuity;
 mod draft;
@@ -20,20 +18,21 @@ mod log;
 mod setup;
 mod timeouts;
 
-pub use draft::{Draft, Finished};
+pub use draft::{EncodedSnapshot, SnapshotDraft};
 pub use effects::{
-    Answer, Applied, Done, Effects, Envelope, LogEntry, Persist, ReadAnswer, Recovered, Ticket, Unanswered,
+    AppliedEntry, AppliedProposal, Effects, Envelope, LeadershipLost, LogEntry, Persist, ProposalResponse,
+    ReadResponse, Recovered, Ticket,
 };
 
-pub use errors::{Fatal, NotTaken, StartError, StepError, TooOld};
-pub use setup::{Config, Founding};
+pub use errors::{FatalError, StartError, StepError, SubmitError, UnsupportedClusterVersion};
+pub use setup::{BootstrapMembers, ReplicaConfig};
 
-use crate::apply::{apply, apply_nothing};
+use crate::apply::{apply, apply_noop};
 use crate::codec;
 use crate::command::{Command, Op};
-use crate::level::Level;
-use crate::outcome::Concerned;
+use crate::outcome::AffectedNodes;
 use crate::state::State;
+use crate::version::ClusterVersion;
 use continuity::{Header, OwnLog, Verdict};
 use dray_model::{ClusterId, LogMismatch, LogPosition};
 use log::MemoryLog;
@@ -44,49 +43,55 @@ use setup::{check_config, decode, first_snapshot, raft_config};
 use std::collections::BTreeMap;
 use timeouts::{enforce_timeout, mix};
 
-/// One voter.
+/// One member of the schedulers' Raft group, with its copy of the replicated state.
 pub struct Replica {
     raw: RawNode<MemoryLog>,
     state: State,
-    config: Config,
+    config: ReplicaConfig,
     tickets: u64,
-    /// Proposals under way, by index: the term and ticket of each.
+    /// The Raft term and the caller's request handle of each pending proposal, by log index.
     proposals: BTreeMap<u64, (u64, Ticket)>,
-    /// Reads that raft has confirmed for an index not applied yet.
+    /// Linearizable reads that Raft has confirmed, each waiting for its log index to be applied.
     confirmed: Vec<(Ticket, u64)>,
-    /// Reads that raft has not confirmed.
+    /// Linearizable read requests that haven't been answered yet.
     reads: Vec<Ticket>,
-    /// Index and fingerprint of the last snapshot that this replica has taken.
+    /// Log index and state hash of this scheduler's latest Raft snapshot.
     digest: Option<(u64, u64)>,
-    /// Whether the other voters have yet to compare their snapshot with it.
+    /// Whether the leader has yet to propose that all schedulers compare the state hash of the latest Raft
+    /// snapshot.
     compare: bool,
-    /// What the leader says of its snapshot, if this replica's isn't written yet.
+    /// Log index and state hash of the leader's Raft snapshot, to check for divergence once this scheduler's
+    /// own snapshot is serialized.
     expected: Option<(u64, u64)>,
-    /// Whether a snapshot is being written down.
+    /// Whether a Raft snapshot is being serialized in the background.
     drafting: bool,
-    /// What a finished snapshot has the host persist.
+    /// A serialized Raft snapshot that has yet to be handed to the caller for writing to disk.
     compacted: Option<Persist>,
-    /// Ticks since the first entry was applied that no comparison covers; `None` if there is no such entry.
+    /// Raft ticks since the oldest log entry that was applied after the schedulers last compared their state
+    /// hashes, or `None` if there is no such entry.
     uncompared_ticks: Option<usize>,
-    /// Positions that other voters have sent, and that this log lacks.
+    /// Raft log positions that other voters reported but this voter's log doesn't contain, which means that
+    /// the logs have forked. By voter id.
     disputed: BTreeMap<u64, LogPosition>,
-    /// What a message has revealed. The next [`Replica::ready`] returns it.
-    fatal: Option<Fatal>,
+    /// A fatal error detected while checking an incoming Raft message. The next [`Replica::ready`] returns
+    /// it.
+    fatal: Option<FatalError>,
     logger: slog::Logger,
 }
 
 impl Replica {
-    /// Begins, with what was persisted before, if anything was.
-    ///
-    /// # Errors
-    /// What was stored can't be used.
-    pub fn new(config: Config, stored: Recovered, logger: &slog::Logger) -> Result<Replica, StartError> {
+    /// Creates a Raft replica from its persisted data, which is empty on the first start.
+    pub fn new(
+        config: ReplicaConfig,
+        stored: Recovered,
+        logger: &slog::Logger,
+    ) -> Result<Replica, StartError> {
         let snapshot = match &stored.snapshot {
             Some(bytes) => decode("snapshot", bytes)?,
             None => first_snapshot(&config, None)?,
         };
         let state = codec::decode_state(&snapshot.data)?;
-        check_level(&config, state.level())?;
+        check_version(&config, state.cluster_version())?;
         check_config(&config, &state, snapshot.get_metadata().get_conf_state())?;
         let entries: Result<Vec<Entry>, _> = stored.entries.iter().map(|e| decode("entry", e)).collect();
         let hard_state = stored.hard_state.as_deref().map(|bytes| decode("hard state", bytes)).transpose()?;
@@ -117,18 +122,20 @@ impl Replica {
         })
     }
 
-    /// Makes an empty replica a voter of a new cluster. Idempotent. It is durable with the next effects.
+    /// Bootstraps an empty Raft replica as a voter of a new cluster. Idempotent. The change is persisted with
+    /// the next [`Effects`] that [`Replica::ready`] returns.
     ///
     /// # Errors
-    /// The replica has another cluster, or the founding doesn't name this process; nothing has changed.
-    pub fn found(&mut self, founding: &Founding) -> Result<(), StartError> {
-        let cluster = founding.cluster();
+    /// The replica already belongs to another cluster, or `members` doesn't list this process and its voters.
+    /// Nothing is changed.
+    pub fn bootstrap(&mut self, members: &BootstrapMembers) -> Result<(), StartError> {
+        let cluster = members.cluster();
         if let Some(own) = self.cluster() {
-            return if own == cluster { Ok(()) } else { Err(StartError::AlreadyFounded(own)) };
+            return if own == cluster { Ok(()) } else { Err(StartError::AlreadyBootstrapped(own)) };
         }
-        let is_named = founding.0.get(&self.config.id) == Some(&self.config.nonce);
-        if !is_named || !founding.0.keys().eq(&self.config.voters) {
-            return Err(StartError::NotAFounder);
+        let is_named = members.0.get(&self.config.id) == Some(&self.config.nonce);
+        if !is_named || !members.0.keys().eq(&self.config.voters) {
+            return Err(StartError::NotABootstrapMember);
         }
         let snapshot = first_snapshot(&self.config, Some(cluster))?.encode_to_vec();
         let stored = Recovered { snapshot: Some(snapshot.clone()), ..Recovered::default() };
@@ -137,12 +144,11 @@ impl Replica {
         Ok(())
     }
 
-    /// How this replica was set up.
-    pub fn config(&self) -> &Config {
+    pub fn config(&self) -> &ReplicaConfig {
         &self.config
     }
 
-    /// The term and index of the last entry in the log. Of two logs, Raft takes the one with the larger pair.
+    /// The term and index of the last log entry. Raft considers the log with the larger pair more up to date.
     pub fn last_entry(&self) -> (u64, u64) {
         (self.raw.raft.raft_log.last_term(), self.raw.raft.raft_log.last_index())
     }
@@ -151,50 +157,50 @@ impl Replica {
         self.state.identity().cluster()
     }
 
-    /// The replicated state as of the last entry that was applied here.
+    /// The replicated cluster state as of the last locally applied Raft log entry.
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// This voter.
+    /// This voter's Raft id.
     pub fn id(&self) -> u64 {
         self.config.id
     }
 
-    /// The present term.
+    /// The current Raft term.
     pub fn term(&self) -> u64 {
         self.raw.raft.term
     }
 
-    /// Who leads, as far as this voter knows.
+    /// The Raft leader's id, if this voter knows it.
     pub fn leader(&self) -> Option<u64> {
         Some(self.raw.raft.leader_id).filter(|id| *id != raft::INVALID_ID)
     }
 
-    /// Whether this voter leads and has applied all that its predecessors
-    /// committed: only then may it plan and answer.
-    pub fn leads(&self) -> bool {
+    /// Whether this voter is the Raft leader and has applied all log entries committed in earlier terms. Only
+    /// then may it make scheduling decisions and serve requests.
+    pub fn is_active_leader(&self) -> bool {
         let applied = self.raw.store().term_of(self.state.applied());
         self.raw.raft.state == StateRole::Leader && applied == Some(self.raw.raft.term)
     }
 
-    /// One tick of the clock has passed.
+    /// Advances Raft's logical clock by one tick.
     pub fn tick(&mut self) {
         self.raw.tick();
         self.uncompared_ticks = self.uncompared_ticks.map(|ticks| ticks + 1);
-        if self.leads()
+        if self.is_active_leader()
             && self.uncompared_ticks.take_if(|ticks| *ticks >= self.config.compare_ticks).is_some()
         {
-            // Refused only when too much is under way; then the next entry starts the count again.
+            // Fails only if too many proposals are pending; the next entry then restarts the count.
             drop(self.append(&Command::new(self.state.clock_ms(), Op::TakeSnapshot)));
         }
         enforce_timeout(&mut self.raw, self.config.seed);
     }
 
-    /// A message from another voter has arrived.
+    /// Processes a Raft message from another voter.
     ///
     /// # Errors
-    /// It can't be used; nothing has changed.
+    /// The message is malformed, misdirected or rejected by Raft. Nothing is changed.
     pub fn step(&mut self, bytes: &[u8]) -> Result<(), StepError> {
         let (header, bytes) = Header::decode(bytes).ok_or(StepError::NoHeader)?;
         let theirs = header.sender.cluster;
@@ -205,7 +211,7 @@ impl Replica {
         if message.to != self.config.id {
             return Err(StepError::Misdirected { to: message.to });
         }
-        // A proposal or a read that a follower passed on would have no answer.
+        // Reject proposals and reads forwarded by a follower, because they would never get a response.
         if matches!(message.get_msg_type(), MessageType::MsgPropose | MessageType::MsgReadIndex) {
             return Err(StepError::Raft(raft::Error::ProposalDropped));
         }
@@ -217,11 +223,12 @@ impl Replica {
         Ok(stepped?)
     }
 
-    /// Whether Raft may see a message.
+    /// Checks the sender's log position in a Raft message against the local log, to detect forked or lost
+    /// history. Returns whether to pass the message to Raft.
     fn is_continuous(&mut self, header: &Header, message: &Message) -> bool {
         let own =
             OwnLog { identity: self.state.identity(), term: self.term(), last_index: self.last_entry().1 };
-        match continuity::judge(own, header, message) {
+        match continuity::check_message(own, header, message) {
             Verdict::Step => return self.fatal.is_none(),
             Verdict::Ignore => {}
             Verdict::Dispute => drop(self.disputed.insert(message.from, header.sender)),
@@ -230,15 +237,16 @@ impl Replica {
         false
     }
 
-    /// Puts a command into the log. Its answer comes with some later effects.
+    /// Proposes a command for the Raft log. Returns a ticket, which identifies the command's result in a
+    /// later [`Effects`].
     ///
     /// # Errors
-    /// It was not taken up; nothing has changed.
-    pub fn propose(&mut self, command: &Command) -> Result<Ticket, NotTaken> {
-        self.check_leads()?;
-        let (needs, level) = (command.op.needs(), self.state.level());
+    /// The proposal was rejected. Nothing is changed.
+    pub fn propose(&mut self, command: &Command) -> Result<Ticket, SubmitError> {
+        self.check_leader()?;
+        let (needs, level) = (command.op.min_version(), self.state.cluster_version());
         if needs > level {
-            return Err(NotTaken::Early { needs, level });
+            return Err(SubmitError::VersionTooLow { needs, level });
         }
         let before = self.raw.raft.raft_log.last_index();
         self.append(command)?;
@@ -249,48 +257,47 @@ impl Replica {
         Ok(ticket)
     }
 
-    /// The entry's context names this leadership: see [`LogPosition::leadership`].
-    fn append(&mut self, command: &Command) -> Result<(), NotTaken> {
+    /// Proposes a command to Raft, tagging the log entry with an id that is unique to this leader and term
+    /// (see [`LogPosition::leadership`]).
+    fn append(&mut self, command: &Command) -> Result<(), SubmitError> {
         let leadership = mix(self.config.nonce ^ mix(self.term()));
         let bytes = codec::encode_command(command)?;
-        self.raw.propose(leadership.to_be_bytes().to_vec(), bytes).map_err(|_| NotTaken::Busy)
+        self.raw.propose(leadership.to_be_bytes().to_vec(), bytes).map_err(|_| SubmitError::Busy)
     }
 
-    /// Asks whether this voter still leads, so that what it has applied by
-    /// then may be read.
-    ///
-    /// # Errors
-    /// It was not taken up.
-    pub fn read_index(&mut self) -> Result<Ticket, NotTaken> {
-        self.check_leads()?;
+    /// Starts a linearizable read (Raft ReadIndex). The state may be read once later [`Effects`] confirm that
+    /// this voter is still the leader.
+    pub fn read_index(&mut self) -> Result<Ticket, SubmitError> {
+        self.check_leader()?;
         let ticket = self.ticket();
         self.raw.read_index(ticket.0.to_be_bytes().to_vec());
         self.reads.push(ticket);
         Ok(ticket)
     }
 
-    /// Hands the leadership to another voter, before a planned stop.
+    /// Transfers leadership to another voter, such as before a planned shutdown.
     pub fn transfer_leader(&mut self, to: u64) {
         self.raw.transfer_leader(to);
     }
 
-    /// A message to a voter could not be sent.
+    /// Tells Raft that a message to voter `id` couldn't be sent.
     pub fn unreachable(&mut self, id: u64) {
         self.raw.report_unreachable(id);
     }
 
-    /// Says how the sending of a snapshot went. Without this raft sends that
-    /// voter nothing more.
+    /// Tells Raft whether a Raft snapshot was delivered to voter `to`. Until this is called, Raft sends that
+    /// voter no more log entries.
     pub fn snapshot_sent(&mut self, to: u64, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(to, status);
     }
 
-    /// What the host must do now; `None` when there is nothing.
+    /// Returns the Raft work that the caller must perform now (disk writes, messages and responses), or
+    /// `None` if there is none.
     ///
     /// # Errors
-    /// The process must stop.
-    pub fn ready(&mut self) -> Result<Option<Effects>, Fatal> {
+    /// Any error is fatal: the process must stop.
+    pub fn ready(&mut self) -> Result<Option<Effects>, FatalError> {
         if let Some(fatal) = self.fatal.take() {
             return Err(fatal);
         }
@@ -298,13 +305,13 @@ impl Replica {
         let mut effects = Effects { persist, ..Effects::default() };
         self.fail_if_deposed(&mut effects);
         if self.raw.has_ready() {
-            self.turn(&mut effects)?;
+            self.process_ready(&mut effects)?;
         }
         self.serve_reads(&mut effects);
         let idle = effects.persist.is_empty()
             && effects.early.is_empty()
             && effects.messages.is_empty()
-            && effects.answers.is_empty()
+            && effects.responses.is_empty()
             && effects.reads.is_empty()
             && effects.applied.is_empty()
             && effects.draft.is_none()
@@ -312,9 +319,9 @@ impl Replica {
         Ok(if idle { None } else { Some(effects) })
     }
 
-    /// One round of raft's own cycle. What it calls persisted here, the host
-    /// persists before anything of these effects is seen outside.
-    fn turn(&mut self, effects: &mut Effects) -> Result<(), Fatal> {
+    /// Processes one raft-rs `Ready`. Log entries are reported to Raft as persisted before they are on disk.
+    /// That is safe because the caller writes them before it makes any other result of this call visible.
+    fn process_ready(&mut self, effects: &mut Effects) -> Result<(), FatalError> {
         let mut ready = self.raw.ready();
         effects.early = self.envelopes(&ready.take_messages());
         if !ready.snapshot().is_empty() {
@@ -326,7 +333,7 @@ impl Replica {
         if let Some(hard_state) = ready.hs() {
             self.raw.mut_store().set_hard_state(hard_state.clone());
         }
-        // A commit index alone is not worth a sync: a restart finds it again.
+        // A new commit index alone isn't worth an fsync: it is learned again after a restart.
         if ready.must_sync() {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
         }
@@ -348,62 +355,72 @@ impl Replica {
         Ok(())
     }
 
-    fn apply_entries(&mut self, entries: Vec<Entry>, effects: &mut Effects) -> Result<(), Fatal> {
+    fn apply_entries(&mut self, entries: Vec<Entry>, effects: &mut Effects) -> Result<(), FatalError> {
         entries.into_iter().try_for_each(|entry| self.apply_entry(&entry, effects))
     }
 
-    fn apply_entry(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), Fatal> {
+    fn apply_entry(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), FatalError> {
         let index = entry.index;
         if entry.get_entry_type() != EntryType::EntryNormal {
-            return Err(Fatal::Membership { index });
+            return Err(FatalError::Membership { index });
         }
         let mut wants_snapshot = index.is_multiple_of(self.snapshot_every());
         if entry.data.is_empty() {
             self.uncompared_ticks.get_or_insert(0);
-            apply_nothing(&mut self.state, index);
-            effects.applied.push(Applied { index, changes: Vec::new(), concerned: Concerned::default() });
+            apply_noop(&mut self.state, index);
+            effects.applied.push(AppliedEntry {
+                index,
+                changes: Vec::new(),
+                affected: AffectedNodes::default(),
+            });
         } else {
             let command = codec::decode_command(&entry.data);
-            let command = command.map_err(|cause| Fatal::Entry { index, cause })?;
+            let command = command.map_err(|cause| FatalError::Entry { index, cause })?;
             self.compare_with(&command.op)?;
             wants_snapshot |= command.op == Op::TakeSnapshot;
             let leadership = entry.context.first_chunk().copied().map_or(0, u64::from_be_bytes);
             self.state.identity_mut().record(leadership, index);
-            if let Op::RaiseLevel { to } = command.op {
-                check_level(&self.config, to)?;
+            if let Op::RaiseClusterVersion { to } = command.op {
+                check_version(&self.config, to)?;
             }
             let outcome = apply(&mut self.state, index, &command);
-            let (changes, concerned) = (outcome.changes, outcome.concerned);
-            effects.applied.push(Applied { index, changes, concerned });
-            self.answer(entry, outcome.result, effects);
+            let (changes, affected) = (outcome.changes, outcome.affected);
+            effects.applied.push(AppliedEntry { index, changes, affected });
+            self.respond(entry, outcome.result, effects);
         }
         if wants_snapshot && !self.drafting {
             self.drafting = true;
             let voters = self.raw.store().voters().clone();
-            effects.draft = Some(Draft { tables: self.state.tables().clone(), term: entry.term, voters });
+            effects.draft =
+                Some(SnapshotDraft { tables: self.state.tables().clone(), term: entry.term, voters });
         }
         Ok(())
     }
 
-    /// Answers the proposal that had this index, if it was made here.
-    fn answer(&mut self, entry: &Entry, result: Result<crate::Reply, crate::Refusal>, effects: &mut Effects) {
+    /// Responds to the proposal that this scheduler made at this Raft log entry's index, if there is one.
+    fn respond(
+        &mut self,
+        entry: &Entry,
+        result: Result<crate::Reply, crate::Refusal>,
+        effects: &mut Effects,
+    ) {
         if let Some((term, ticket)) = self.proposals.remove(&entry.index) {
-            let done = Done { index: entry.index, result };
-            let result = if term == entry.term { Ok(done) } else { Err(Unanswered::Dropped) };
-            effects.answers.push(Answer { ticket, result });
+            let done = AppliedProposal { index: entry.index, result };
+            let result = if term == entry.term { Ok(done) } else { Err(LeadershipLost::Dropped) };
+            effects.responses.push(ProposalResponse { ticket, result });
         }
     }
 
-    /// Takes a leader's snapshot in place of all that is here.
-    fn restore(&mut self, snapshot: Snapshot, effects: &mut Effects) -> Result<(), Fatal> {
+    /// Replaces the local cluster state and Raft log with a Raft snapshot from the leader.
+    fn restore(&mut self, snapshot: Snapshot, effects: &mut Effects) -> Result<(), FatalError> {
         let state = codec::decode_state(&snapshot.data)?;
         if let Err(LogMismatch::Behind { seen }) =
             state.identity().check_contains(self.state.identity().position().as_ref())
         {
-            return Err(Fatal::Forked { leader: self.raw.raft.leader_id, index: seen.index });
+            return Err(FatalError::Forked { leader: self.raw.raft.leader_id, index: seen.index });
         }
         self.state = state;
-        check_level(&self.config, self.state.level())?;
+        check_version(&self.config, self.state.cluster_version())?;
         effects.persist.snapshot = Some(snapshot.encode_to_vec().into());
         effects.persist.clear_entries = true;
         effects.restored = true;
@@ -412,23 +429,25 @@ impl Replica {
         Ok(())
     }
 
-    /// Entries between two snapshots: the same on all replicas, so that they can compare theirs. A large state is written
-    /// down less often, or that would take more than all else.
+    /// The number of log entries between Raft snapshots. It is the same on all schedulers so that they can
+    /// compare snapshots, and grows with the task count so that serializing snapshots doesn't dominate their
+    /// work.
     fn snapshot_every(&self) -> u64 {
         let every = self.config.snapshot_every;
         every * (self.state.tasks().len() as u64 / every).max(1).next_power_of_two()
     }
 
-    /// A [`Draft`] has been written down: old entries can be forgotten. Call [`Replica::ready`] next.
+    /// Installs a Raft snapshot serialized from a [`SnapshotDraft`], and compacts the Raft log. Call
+    /// [`Replica::ready`] next.
     ///
     /// # Errors
-    /// It differs from the leader's: the process must stop.
-    pub fn finish_snapshot(&mut self, finished: Finished) -> Result<(), Fatal> {
+    /// The snapshot differs from the leader's: the process must stop.
+    pub fn finish_snapshot(&mut self, finished: EncodedSnapshot) -> Result<(), FatalError> {
         self.drafting = false;
-        let Finished { snapshot, bytes, fingerprint } = finished;
+        let EncodedSnapshot { snapshot, bytes, fingerprint } = finished;
         let index = snapshot.get_metadata().index;
         if index <= self.raw.store().snapshot_index() {
-            // A leader's snapshot has taken its place.
+            // A snapshot from the leader has superseded this one.
             return Ok(());
         }
         self.raw.mut_store().compact(snapshot, self.config.entries_kept);
@@ -439,21 +458,21 @@ impl Replica {
         self.check_expected()
     }
 
-    /// The leader has every replica compare snapshots once per snapshot. If
-    /// the proposal is lost, the next snapshot's will do.
+    /// On the leader, proposes that all schedulers compare the state hash of the latest Raft snapshot, to
+    /// detect divergence. A lost proposal isn't retried, because the next snapshot is compared anyway.
     fn propose_comparison(&mut self) {
         if std::mem::take(&mut self.compare)
-            && self.leads()
+            && self.is_active_leader()
             && let Some((index, digest)) = self.digest
         {
             let op = Op::Compare { release: codec::RELEASE.into(), index, digest };
             let command = Command::new(self.state.clock_ms(), op);
-            // Refused only when too much is under way.
+            // Fails only if too many proposals are pending.
             drop(self.append(&command));
         }
     }
 
-    fn compare_with(&mut self, op: &Op) -> Result<(), Fatal> {
+    fn compare_with(&mut self, op: &Op) -> Result<(), FatalError> {
         if let Op::Compare { release, index, digest } = op {
             self.expected = (release == codec::RELEASE).then_some((*index, *digest));
         } else if *op == Op::TakeSnapshot {
@@ -464,27 +483,30 @@ impl Replica {
         self.check_expected()
     }
 
-    /// Compares the last snapshot with the leader's, once both are there.
-    fn check_expected(&self) -> Result<(), Fatal> {
+    /// Checks that the latest local Raft snapshot has the same state hash as the leader's, once both hashes
+    /// are known.
+    fn check_expected(&self) -> Result<(), FatalError> {
         match (self.expected, self.digest) {
             (Some((index, leaders)), Some((own_index, own))) if index == own_index && leaders != own => {
-                Err(Fatal::Diverged { index, own, leaders })
+                Err(FatalError::Diverged { index, own, leaders })
             }
             (Some(_) | None, _) => Ok(()),
         }
     }
 
-    /// Once the leadership is lost, nobody here will hear of the rest.
+    /// Fails all pending proposals and reads after leadership is lost, because their outcome is unknown here.
     fn fail_if_deposed(&mut self, effects: &mut Effects) {
         if self.raw.raft.state == StateRole::Leader {
             return;
         }
-        let unknown = Unanswered::Unknown;
+        let unknown = LeadershipLost::Unknown;
         let proposals = std::mem::take(&mut self.proposals).into_values();
-        effects.answers.extend(proposals.map(|(_, ticket)| Answer { ticket, result: Err(unknown) }));
+        effects
+            .responses
+            .extend(proposals.map(|(_, ticket)| ProposalResponse { ticket, result: Err(unknown) }));
         self.confirmed.clear();
         let reads = std::mem::take(&mut self.reads).into_iter();
-        effects.reads.extend(reads.map(|ticket| ReadAnswer { ticket, index: Err(unknown) }));
+        effects.reads.extend(reads.map(|ticket| ReadResponse { ticket, index: Err(unknown) }));
     }
 
     fn serve_reads(&mut self, effects: &mut Effects) {
@@ -492,16 +514,16 @@ impl Replica {
         let served = self.confirmed.extract_if(.., |(_, index)| *index <= applied);
         for (ticket, index) in served {
             self.reads.retain(|waiting| *waiting != ticket);
-            effects.reads.push(ReadAnswer { ticket, index: Ok(index) });
+            effects.reads.push(ReadResponse { ticket, index: Ok(index) });
         }
     }
 
-    fn check_leads(&self) -> Result<(), NotTaken> {
+    fn check_leader(&self) -> Result<(), SubmitError> {
         match self.raw.raft.state {
-            StateRole::Leader if self.leads() => Ok(()),
-            StateRole::Leader => Err(NotTaken::NotReady),
+            StateRole::Leader if self.is_active_leader() => Ok(()),
+            StateRole::Leader => Err(SubmitError::NotReady),
             StateRole::Follower | StateRole::Candidate | StateRole::PreCandidate => {
-                Err(NotTaken::NotLeader { leader: self.leader() })
+                Err(SubmitError::NotLeader { leader: self.leader() })
             }
         }
     }
@@ -523,10 +545,10 @@ impl Replica {
     }
 }
 
-/// Whether this program can go along with a cluster.
-fn check_level(config: &Config, level: Level) -> Result<(), TooOld> {
-    let knows = config.knows;
-    if level > knows { Err(TooOld { level, knows }) } else { Ok(()) }
+/// Checks that this scheduler supports the given cluster version.
+fn check_version(config: &ReplicaConfig, version: ClusterVersion) -> Result<(), UnsupportedClusterVersion> {
+    let knows = config.max_version;
+    if version > knows { Err(UnsupportedClusterVersion { level: version, knows }) } else { Ok(()) }
 }
 
 fn log_entry(entry: &Entry) -> LogEntry {

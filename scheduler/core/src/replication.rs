@@ -1,53 +1,53 @@
-//! Consistency groups of volumes, and what can be said about their replicas. Queries only: `plan/copies.rs` decides, and
-//! `apply/copies.rs` changes the state.
+//! Read-only queries about consistency groups of volumes and their replicas. The planner makes the
+//! replication decisions, and `apply` changes the state.
 //!
-//! The volumes of a slot are one group. So are volumes that were left behind together. A group is snapshotted at one moment,
-//! replicated to one node, failed over and moved as a whole.
+//! The volumes of a slot (a task name such as `db-0`) form one group, as do volumes that were detached
+//! together. A group is snapshotted atomically, replicated to one node, and failed over or moved as a whole.
 //!
 //! ```text
 //! no replica -> being created -> complete, lagging <-> in sync (no task writes) -> becomes the primary (drain, move)
 //!                    ^                  |  '-> becomes the primary (failover, within maxLag or by a user)
-//!                    '------------------'  another node is chosen: the complete replica is retired, and kept until then
+//!                    '------------------'  new node chosen: the old replica is kept until the new one is complete
 //! ```
 
-use crate::place::{Needs, check_suits};
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::replication::ReplicationPolicy;
 use dray_model::spec::{WorkloadKind, WorkloadSpec};
-use dray_model::{Liveness, Node, TaskPhase, Volume, VolumeCopy};
+use dray_model::{Liveness, Node, TaskPhase, Volume, VolumeReplica};
 use std::fmt;
 use std::time::Duration;
 
-/// Volumes that are replicated, failed over and moved together. There is at least one, and all are on one node.
+/// A consistency group: volumes that are replicated, failed over and moved together. It is never empty, and
+/// all its volumes are on one node.
 #[derive(Debug, Clone)]
 pub struct VolumeGroup<'a> {
     state: &'a State,
     volumes: Vec<&'a Volume>,
 }
 
-/// Why a slot whose node is lost doesn't continue from a replica by itself.
+/// Why a task can't automatically fail over to the replica of its volumes on another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverBlocker {
-    /// The node with the volumes isn't lost.
+    /// The node that holds the volumes' primary copy isn't lost.
     PrimaryReady(NodeName),
-    /// No node has one snapshot of all volumes.
+    /// No node has replicas of all of the task's volumes from the same point in time.
     NoCompleteReplica,
-    /// The replica's node is lost, too.
+    /// The node that holds the volume replica is lost, like the primary's node.
     ReplicaLost(NodeName),
-    /// A failover would lose more than the workload allows.
+    /// The replication lag exceeds the workload's `maxLag`.
     TooFarBehind {
-        /// The replica's node.
+        /// The node that holds the lagging volume replica.
         node: NodeName,
-        /// How much would be lost.
+        /// The period of writes that a failover would lose.
         lag: Duration,
-        /// The workload's limit.
         max_lag: Duration,
     },
 }
 
 impl<'a> VolumeGroup<'a> {
-    /// The group of a volume that is in the state.
+    /// The volume group (the volumes that are replicated and moved together) of `volume`, which must exist in
+    /// `state`.
     pub fn of(state: &'a State, volume: &'a Volume) -> VolumeGroup<'a> {
         let is_member =
             |other: &&Volume| other.id.number() == volume.id.number() && other.node == volume.node;
@@ -57,17 +57,17 @@ impl<'a> VolumeGroup<'a> {
         }
     }
 
-    /// The group that a slot's task uses, if the slot has volumes.
+    /// The group of volumes that the task named `slot` uses, if it has volumes.
     pub fn of_slot(state: &'a State, slot: &TaskId) -> Option<VolumeGroup<'a>> {
         state.volumes().of_slot(slot).next().map(|volume| VolumeGroup::of(state, volume))
     }
 
-    /// Every group in the cluster.
+    /// Every volume group (volumes that are replicated and moved together) in the cluster.
     pub fn all(state: &'a State) -> impl Iterator<Item = VolumeGroup<'a>> {
         VolumeGroup::among(state, state.volumes().records().values())
     }
 
-    /// The groups whose primary is on a node.
+    /// The volume groups whose primary copy is on `node`.
     pub fn on_node(state: &'a State, node: &NodeName) -> impl Iterator<Item = VolumeGroup<'a>> + use<'a> {
         VolumeGroup::among(state, state.volumes().on_node(node))
     }
@@ -81,115 +81,115 @@ impl<'a> VolumeGroup<'a> {
         })
     }
 
-    /// The members, ordered by name.
+    /// The volumes in this volume group, ordered by name.
     pub fn volumes(&self) -> impl Iterator<Item = &'a Volume> + '_ {
         self.volumes.iter().copied()
     }
 
-    /// The member that stands for the group in commands.
+    /// The volume group's first volume, whose id stands for the whole group in Raft commands.
     pub fn first(&self) -> &'a Volume {
         self.volumes[0]
     }
 
-    /// Copies of the members, for changing the state.
+    /// Clones the volume group's records, so that the caller can modify the cluster state without borrowing
+    /// it.
     pub(crate) fn to_vec(&self) -> Vec<Volume> {
         self.volumes().cloned().collect()
     }
 
-    /// The node that receives snapshots of all members.
+    /// The node that all of the group's volumes are replicated to, if there is one.
     pub fn replica_node(&self) -> Option<&'a NodeName> {
-        let node = &self.first().copy.as_ref()?.node;
+        let node = &self.first().replica.as_ref()?.node;
         self.volumes()
-            .all(|volume| volume.copy.as_ref().is_some_and(|copy| copy.node == *node))
+            .all(|volume| volume.replica.as_ref().is_some_and(|copy| copy.node == *node))
             .then_some(node)
     }
 
-    /// Whether any member has a replica, complete or not.
+    /// Whether any volume in the group has a replica, complete or not.
     pub fn has_replicas(&self) -> bool {
         self.volumes().any(|volume| volume.replicas().next().is_some())
     }
 
-    /// The first member's part of a replica that has one snapshot of all members.
-    pub fn complete_replica(&self) -> Option<&'a VolumeCopy> {
-        let is_complete = |replica: &&VolumeCopy| {
+    /// Finds a complete replica of the volume group: one node has copies of all its volumes from the same
+    /// point in time. Returns the first volume's copy.
+    pub fn complete_replica(&self) -> Option<&'a VolumeReplica> {
+        let is_complete = |replica: &&VolumeReplica| {
             replica.at_ms.is_some() && self.volumes().all(|volume| counterpart(volume, replica).is_some())
         };
         self.first().replicas().find(is_complete)
     }
 
-    /// Whether the node that receives snapshots has every write to every member.
+    /// Whether every volume in the volume group has a replica, on the same node, that lacks no writes.
     pub fn is_in_sync(&self) -> bool {
-        let in_sync = |volume: &Volume| volume.copy.as_ref().is_some_and(|copy| copy.in_sync);
+        let in_sync = |volume: &Volume| volume.replica.as_ref().is_some_and(|copy| copy.in_sync);
         self.replica_node().is_some() && self.volumes().all(in_sync)
     }
 
-    /// Whether no task can write to the volumes before one is placed again.
+    /// Whether no task can currently write to the volume group, so that its data stays unchanged until a task
+    /// is placed again.
     pub fn is_idle(&self) -> bool {
         let (state, slot) = (self.state, &self.first().id.task);
-        let is_carried = !self.first().id.is_left_behind() && state.carried_volumes(slot).next().is_some();
+        let is_carried = !self.first().id.is_detached() && state.carried_volumes(slot).next().is_some();
         state.task(slot).filter(|_| is_carried).is_none_or(|task| {
-            let has_stopped = task.observed.phase == TaskPhase::Stopped || state.has_ended(task);
+            let has_stopped = task.observed.phase == TaskPhase::Stopped || state.has_exited(task);
             (task.node.is_none() || has_stopped) && !state.is_fenced(task)
         })
     }
 
-    /// The replication that the group's workload asks for.
+    /// The volume replication policy of the workload that uses this volume group.
     pub fn policy(&self) -> Option<ReplicationPolicy> {
         self.spec()?.template.replication()
     }
 
-    /// The spec of the workload that uses the group.
-    fn spec(&self) -> Option<&'a WorkloadSpec> {
+    /// The spec of the workload that uses this volume group.
+    pub(crate) fn spec(&self) -> Option<&'a WorkloadSpec> {
         let id = &self.first().id;
-        self.state.workload(&id.task.workload).filter(|_| !id.is_left_behind()).map(|workload| &workload.spec)
+        self.state.workload(&id.task.workload).filter(|_| !id.is_detached()).map(|workload| &workload.spec)
     }
 
-    /// The node that a user wants the group on.
+    /// The node that a user has asked to move this volume group to.
     pub fn destination(&self) -> Option<&'a NodeName> {
         self.volumes().find_map(|volume| volume.destination.as_ref())
     }
 
-    /// Whether the group has to leave its node. A daemon's volumes stay with their task.
+    /// Whether the volume group has to leave its node, because of a drain or a user's request. A drain
+    /// doesn't move a daemon workload's volumes.
     pub fn must_leave(&self) -> bool {
         let is_drained = self.state.node(&self.first().node).is_some_and(|node| node.draining);
-        let is_seated = self.spec().is_some_and(|spec| spec.kind == WorkloadKind::Daemon);
-        (is_drained && !is_seated) || self.destination().is_some()
+        let is_daemon = self.spec().is_some_and(|spec| spec.kind == WorkloadKind::Daemon);
+        (is_drained && !is_daemon) || self.destination().is_some()
     }
 
-    /// Whether the group's task could run on a node, as far as the node's labels and directories go.
-    pub(crate) fn suits(&self, node: &Node) -> bool {
-        self.spec().is_none_or(|spec| check_suits(&Needs::of_spec(spec), node).is_ok())
-    }
-
-    /// The disk capacity that a replica on a node needs beyond what the node already holds of one.
+    /// The additional disk capacity that a node needs to hold a replica of this volume group, beyond the
+    /// volume replicas it already holds.
     pub(crate) fn bytes_needed_on(&self, node: &NodeName) -> u64 {
         let missing = self.volumes().filter(|volume| volume.replicas().all(|replica| replica.node != *node));
         missing.map(|volume| volume.reserved_bytes).fold(0, u64::saturating_add)
     }
 
-    /// Whether a node has the disk capacity for a replica. False for the replica's own node if the volumes have outgrown it.
+    /// Whether a node has the disk capacity for a replica of this volume group. False even for the node that
+    /// already holds the replica, if the volumes have outgrown its disk.
     pub(crate) fn fits(&self, node: &Node) -> bool {
         let needed = self.state.used(&node.name).disk_bytes.saturating_add(self.bytes_needed_on(&node.name));
-        needed <= node.about.room().disk_bytes
+        needed <= node.info.allocatable().disk_bytes
     }
 
-    /// Whether the group may be moved to a node.
+    /// Whether this volume group may be moved to `node`.
     pub(crate) fn may_move_to(&self, node: &Node) -> bool {
         let is_wanted = self.destination().map_or_else(|| self.suits(node), |wanted| *wanted == node.name);
-        is_wanted && node.is_open() && node.name != self.first().node && self.fits(node)
+        is_wanted && node.is_schedulable() && node.name != self.first().node && self.fits(node)
     }
 
-    /// How many of the latest writes a replica lacks, if the task could write until `until_ms`.
-    pub fn lag(replica: &VolumeCopy, until_ms: u64) -> Duration {
+    /// The replication lag: the period of writes that a volume replica lacks, assuming that the task wrote to
+    /// the primary until `until_ms`.
+    pub fn lag(replica: &VolumeReplica, until_ms: u64) -> Duration {
         let lag_ms = if replica.in_sync { 0 } else { until_ms.saturating_sub(replica.at_ms.unwrap_or(0)) };
         Duration::from_secs(lag_ms.div_ceil(1000))
     }
 
-    /// The replica from which the group's task continues without asking the user.
-    ///
-    /// # Errors
-    /// Why there is none.
-    pub fn failover(&self) -> Result<&'a VolumeCopy, FailoverBlocker> {
+    /// Returns the volume replica that this volume group's task can fail over to automatically, or the reason
+    /// why there is none.
+    pub fn failover(&self) -> Result<&'a VolumeReplica, FailoverBlocker> {
         let primary = &self.first().node;
         let lost = self.state.node(primary).filter(|node| node.liveness == Liveness::Lost);
         let lost = lost.ok_or_else(|| FailoverBlocker::PrimaryReady(primary.clone()))?;
@@ -198,27 +198,36 @@ impl<'a> VolumeGroup<'a> {
         if !self.state.is_ready(&node) {
             return Err(FailoverBlocker::ReplicaLost(node));
         }
-        // The node has stopped the task by itself by the time it is declared lost.
+        // By the time a node is declared lost, it has already stopped the task on its own.
         let (lag, max_lag) = (Self::lag(replica, lost.since_ms), self.policy().unwrap_or_default().max_lag);
         if lag > max_lag { Err(FailoverBlocker::TooFarBehind { node, lag, max_lag }) } else { Ok(replica) }
     }
 }
 
-/// A volume's part of the same snapshot on the same node as another member's replica.
-pub(crate) fn counterpart<'v>(volume: &'v Volume, other: &VolumeCopy) -> Option<&'v VolumeCopy> {
+/// A volume's replica that is on the same node and from the same point in time as `other`, a replica of
+/// another volume in its group.
+pub(crate) fn counterpart<'v>(volume: &'v Volume, other: &VolumeReplica) -> Option<&'v VolumeReplica> {
     volume.replicas().find(|replica| replica.node == other.node && replica.at_ms == other.at_ms)
 }
 
 impl fmt::Display for FailoverBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::PrimaryReady(node) => write!(f, "its volumes are on {node}, which isn't lost"),
-            Self::NoCompleteReplica => write!(f, "there is no complete replica"),
+            Self::PrimaryReady(node) => write!(f, "the task's volumes are on {node}, which is not lost"),
+            Self::NoCompleteReplica => write!(f, "no complete volume replica exists"),
             Self::ReplicaLost(node) => write!(f, "the replica is on {node}, which is lost too"),
             Self::TooFarBehind { node, lag, max_lag } => {
                 let [lag, max_lag] = [lag, max_lag].map(|time| humantime::format_duration(*time));
-                write!(f, "the replica on {node} is {lag} behind, more than maxLag ({max_lag})")
+                write!(f, "the replica on {node} is {lag} behind, which exceeds maxLag ({max_lag})")
             }
         }
+    }
+}
+
+impl State {
+    /// Whether a task whose volumes are on a lost node can fail over, because another node has a recent
+    /// replica of all of them.
+    pub(crate) fn can_fail_over(&self, slot: &TaskId) -> bool {
+        VolumeGroup::of_slot(self, slot).is_some_and(|group| group.failover().is_ok())
     }
 }

@@ -1,144 +1,143 @@
-//! Everything that is replicated, and indexes derived from it.
+//! The replicated cluster state, and the indexes derived from it.
 //!
-//! Only [`crate::apply()`] writes here. Every write goes through a method that
-//! keeps the indexes true and notes the change for those who watch; a
-//! snapshot holds the [`Tables`] alone, and the indexes are made anew.
+//! Only [`crate::apply()`] modifies the state. Every write goes through a method that keeps the indexes
+//! consistent and records the change for watchers. A Raft snapshot contains only the [`StateTables`]; the
+//! indexes are rebuilt on load.
 
 mod addresses;
+mod comparable;
+mod epochs;
 mod events;
-mod grants;
 mod identity;
 mod images;
+mod keepers;
 mod migrations;
 mod progress;
 mod requests;
 mod revisions;
 mod secrets;
-mod shares;
 mod usage;
 mod volumes;
-mod words;
 mod write;
 
-pub use addresses::Addresses;
-pub use events::Events;
-pub use grants::{Grant, Grants};
-pub use identity::{Hold, Identity};
-pub use migrations::{FINISHED_KEPT, Migrations};
-pub(crate) use requests::Known;
-pub use requests::{REQUESTS_KEPT, Requests};
-pub use shares::{CHECKPOINT_COPIES, IMAGE_COPIES};
-pub(crate) use usage::{Claim, disk, has_stopped, needs};
-pub use usage::{NodeUse, Taken};
+pub use addresses::AddressPool;
+pub use epochs::{EpochGrant, EpochGrants};
+pub use events::EventLog;
+pub use identity::{ClusterHold, ClusterIdentity};
+pub use keepers::{CHECKPOINT_COPIES, IMAGE_COPIES};
+pub use migrations::{FINISHED_MIGRATIONS_KEPT, Migrations};
+pub(crate) use requests::RequestLookup;
+pub use requests::{REQUESTS_KEPT, ReplyCache};
+pub use usage::{NodeAllocation, Reservation};
+pub(crate) use usage::{ResourceClaim, disk, effective_requests, has_stopped};
 pub use volumes::Volumes;
 
-use crate::council::Councils;
-use crate::level::Level;
-use crate::outcome::{Change, Concerned};
-use crate::replication::VolumeGroup;
+use crate::outcome::{AffectedNodes, Change};
+use crate::version::ClusterVersion;
+use crate::witness::WitnessSets;
 use dray_model::address::ClusterCidr;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
-use dray_model::resources::Amounts;
+use dray_model::resources::ResourceAmounts;
 use dray_model::secret::Secret;
 use dray_model::spec::{Template, WorkloadKind};
 use dray_model::{Checkpoint, Liveness, Migration, Node, Task, TaskPhase, Volume, VolumeId, Workload};
-use progress::Progress;
+use keepers::KeeperIndex;
+use progress::ReconcileIndex;
 use serde::{Deserialize, Serialize};
-use shares::Shares;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use usage::Usage;
+use usage::AllocationIndex;
 
-/// What a snapshot holds.
+/// The persistent part of the cluster state, which is stored in a Raft snapshot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Tables {
-    pub(crate) level: Level,
+pub struct StateTables {
+    pub(crate) level: ClusterVersion,
     pub(crate) applied: u64,
     pub(crate) clock_ms: u64,
-    pub(crate) identity: Identity,
-    pub(crate) addresses: Addresses,
+    pub(crate) identity: ClusterIdentity,
+    pub(crate) addresses: AddressPool,
     pub(crate) workloads: BTreeMap<WorkloadName, Workload>,
-    /// Every revision's template that a task still runs, that is remembered, and the present one; pinned to one content of its
-    /// image.
+    /// Each workload's task templates by revision: the current one, those that tasks still run, and the
+    /// revision history. Container images are pinned by digest.
     pub(crate) templates: BTreeMap<WorkloadName, BTreeMap<u64, Arc<Template>>>,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
-    pub(crate) grants: Grants,
+    pub(crate) grants: EpochGrants,
     pub(crate) nodes: BTreeMap<NodeName, Node>,
-    /// The index at which each node last registered: its session's number.
+    /// Each node's session ID: the Raft log index of its agent's latest registration.
     pub(crate) sessions: BTreeMap<NodeName, u64>,
     pub(crate) migrations: Migrations,
     pub(crate) images: BTreeMap<String, Image>,
     pub(crate) checkpoints: BTreeMap<CheckpointName, Checkpoint>,
-    pub(crate) councils: Councils,
+    pub(crate) witness_sets: WitnessSets,
     #[serde(default)]
     pub(crate) balancer: BalancerSettings,
     pub(crate) volumes: Volumes,
-    pub(crate) service_addresses: Addresses,
-    /// Secrets of all kinds, by `KIND/NAME`.
+    pub(crate) service_addresses: AddressPool,
+    /// Secrets of all kinds (including configs), keyed by `KIND/NAME`.
     pub(crate) secrets: BTreeMap<String, Secret>,
-    pub(crate) events: Events,
-    pub(crate) requests: Requests,
+    pub(crate) events: EventLog,
+    pub(crate) requests: ReplyCache,
 }
 
 /// The replicated state of the cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub struct State {
-    tables: Tables,
-    usage: Usage,
-    shares: Shares,
-    progress: Progress,
-    /// The tasks that are to be restored from a checkpoint.
+    tables: StateTables,
+    usage: AllocationIndex,
+    keepers: KeeperIndex,
+    progress: ReconcileIndex,
+    /// Tasks that will be restored from a checkpoint.
     restoring: BTreeSet<TaskId>,
-    /// The workloads that have a `with` or an `awayFrom` rule.
-    neighborly: BTreeSet<WorkloadName>,
+    /// Workloads that have an `affinity.with` or `affinity.awayFrom` rule.
+    with_affinity: BTreeSet<WorkloadName>,
     changes: Vec<Change>,
-    concerned: Concerned,
+    concerned: AffectedNodes,
     /// The user whose command is being applied.
     user: Option<String>,
 }
 
 impl State {
-    /// An empty cluster. All voters begin with the same one.
+    /// Creates the state of an empty cluster. All Raft voters start from the same state.
     pub fn new(cidr: ClusterCidr) -> State {
-        State::from_tables(Tables {
-            level: Level::FIRST,
+        State::from_tables(StateTables {
+            level: ClusterVersion::FIRST,
             applied: 0,
             clock_ms: 0,
-            identity: Identity::default(),
-            addresses: Addresses::new(cidr),
+            identity: ClusterIdentity::default(),
+            addresses: AddressPool::new(cidr),
             workloads: BTreeMap::new(),
             templates: BTreeMap::new(),
             tasks: BTreeMap::new(),
-            grants: Grants::default(),
+            grants: EpochGrants::default(),
             nodes: BTreeMap::new(),
             sessions: BTreeMap::new(),
             migrations: Migrations::default(),
             images: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
-            councils: Councils::default(),
+            witness_sets: WitnessSets::default(),
             balancer: BalancerSettings::default(),
             volumes: Volumes::default(),
-            service_addresses: Addresses::new(cidr.services()),
+            service_addresses: AddressPool::new(cidr.services()),
             secrets: BTreeMap::new(),
-            events: Events::default(),
-            requests: Requests::default(),
+            events: EventLog::default(),
+            requests: ReplyCache::default(),
         })
     }
 
-    pub(crate) fn from_tables(tables: Tables) -> State {
+    pub(crate) fn from_tables(tables: StateTables) -> State {
         State {
-            usage: Usage::of(&tables),
-            shares: Shares::of(&tables),
-            progress: Progress::of(&tables),
+            usage: AllocationIndex::of(&tables),
+            keepers: KeeperIndex::of(&tables),
+            progress: ReconcileIndex::of(&tables),
             restoring: tables
                 .tasks
                 .values()
                 .filter(|task| task.restore.is_some())
                 .map(|t| t.id.clone())
                 .collect(),
-            neighborly: tables
+            with_affinity: tables
                 .workloads
                 .values()
                 .filter(|w| w.spec.template.affinity.names_workloads())
@@ -146,305 +145,296 @@ impl State {
                 .collect(),
             tables,
             changes: Vec::new(),
-            concerned: Concerned::default(),
+            concerned: AffectedNodes::default(),
             user: None,
         }
     }
 
-    pub(crate) fn tables(&self) -> &Tables {
+    pub(crate) fn tables(&self) -> &StateTables {
         &self.tables
     }
 
-    /// The index of the last entry that was applied.
+    /// Returns the index of the last applied Raft log entry.
     pub fn applied(&self) -> u64 {
         self.tables.applied
     }
 
-    /// The rules that the cluster goes by.
-    pub fn level(&self) -> Level {
+    /// Returns the cluster version: the version of the rules by which all schedulers apply Raft commands.
+    pub fn cluster_version(&self) -> ClusterVersion {
         self.tables.level
     }
 
-    /// How load is balanced.
+    /// Returns the load balancer's settings.
     pub fn balancer(&self) -> &BalancerSettings {
         &self.tables.balancer
     }
 
-    /// The workloads that have a `with` or an `awayFrom` rule.
-    pub(crate) fn with_neighbor_rules(&self) -> impl Iterator<Item = &Workload> {
-        self.neighborly.iter().filter_map(|name| self.workload(name))
+    /// Returns the workloads that have an `affinity.with` or `affinity.awayFrom` rule.
+    pub(crate) fn workloads_with_affinity(&self) -> impl Iterator<Item = &Workload> {
+        self.with_affinity.iter().filter_map(|name| self.workload(name))
     }
 
-    /// The nodes that answer for all when there is no leader.
-    pub fn councils(&self) -> &Councils {
-        &self.tables.councils
+    /// Returns the witness nodes, which a node agent asks before it renews its own tasks' leases while there
+    /// is no Raft leader.
+    pub fn witnesses(&self) -> &WitnessSets {
+        &self.tables.witness_sets
     }
 
-    /// The latest leader's time that any command carried, in Unix
-    /// milliseconds. Never goes back.
+    /// Returns the state machine's clock: the latest timestamp that a leader put on any applied Raft command,
+    /// in Unix milliseconds. Never decreases.
     pub fn clock_ms(&self) -> u64 {
         self.tables.clock_ms
     }
 
-    /// Which cluster this is, and whether it is on hold.
-    pub fn identity(&self) -> &Identity {
+    /// Returns the cluster's ID and Raft log history, including whether changes are on hold because the log
+    /// has lost entries.
+    pub fn identity(&self) -> &ClusterIdentity {
         &self.tables.identity
     }
 
-    /// The cluster's address range.
+    /// Returns the cluster's IP address range.
     pub fn cidr(&self) -> ClusterCidr {
         self.tables.addresses.cidr()
     }
 
-    /// All workloads.
     pub fn workloads(&self) -> &BTreeMap<WorkloadName, Workload> {
         &self.tables.workloads
     }
 
-    /// One workload.
     pub fn workload(&self, name: &WorkloadName) -> Option<&Workload> {
         self.tables.workloads.get(name)
     }
 
-    /// The template of a revision that is present or still run.
+    /// Returns the template of a workload revision, if it is still stored.
     pub fn template(&self, name: &WorkloadName, revision: u64) -> Option<&Arc<Template>> {
         self.tables.templates.get(name)?.get(&revision)
     }
 
-    /// All tasks.
     pub fn tasks(&self) -> &BTreeMap<TaskId, Task> {
         &self.tables.tasks
     }
 
-    /// One task.
     pub fn task(&self, id: &TaskId) -> Option<&Task> {
         self.tables.tasks.get(id)
     }
 
-    /// A workload's tasks, by slot.
+    /// Returns a workload's tasks, ordered by slot (replica ordinal).
     pub fn tasks_of(&self, name: &WorkloadName) -> impl DoubleEndedIterator<Item = &Task> + use<'_> {
         let from = TaskId { workload: name.clone(), slot: 0 };
         let to = TaskId { workload: name.clone(), slot: u32::MAX };
         self.tables.tasks.range(from..=to).map(|(_, task)| task)
     }
 
-    /// The tasks that a node owns, ended ones included.
+    /// Returns the tasks that a node owns, including exited ones.
     pub fn tasks_on(&self, node: &NodeName) -> impl Iterator<Item = &Task> + use<'_> {
         let ids = self.usage.of_node(node).tasks.iter();
         ids.filter_map(|id| self.tables.tasks.get(id))
     }
 
-    /// The tasks that are to be restored from a checkpoint, each with the checkpoint's name.
+    /// Returns the tasks that will be restored from a checkpoint, each with the checkpoint's name.
     pub(crate) fn restoring(&self) -> impl Iterator<Item = (&Task, &CheckpointName)> {
         let tasks = self.restoring.iter().filter_map(|id| self.task(id));
         tasks.filter_map(|task| Some((task, task.restore.as_ref()?)))
     }
 
-    /// Whether a migration may still change the task's owner.
+    /// Whether the task has a migration that is neither committed nor aborted yet, and so may still change
+    /// which node owns the task.
     pub fn is_fenced(&self, task: &Task) -> bool {
         task.migration.and_then(|id| self.migration(id)).is_some_and(Migration::is_undecided)
     }
 
-    /// Whether no node may run the task, so that it can be given to one: it
-    /// was never placed, or its owner said that nothing is left of it, or its
-    /// owner is lost and ran it under a lease that has run out. A fenced task
-    /// is never vacant: its target may be about to own it.
+    /// Whether no node has the right to run the task, so that it can be placed. That is the case if the task
+    /// was never placed, its node reported it stopped, or its node is lost and its lease has expired. It is
+    /// never the case while the task's migration is neither committed nor aborted, because the target node
+    /// may be about to own it.
     pub fn is_vacant(&self, task: &Task) -> bool {
         let Some(owner) = &task.node else { return true };
         let ended = task.observed.phase == TaskPhase::Stopped;
-        let leased = self.grants().on_node_loss(&task.id).is_leased();
+        let leased = self.epoch_grants().on_node_loss(&task.id).is_leased();
         let lost = self.node(owner).is_none_or(|node| node.liveness == Liveness::Lost);
         (ended || (lost && leased)) && !self.is_fenced(task)
     }
 
-    /// Whether a task has ended for good: its container isn't started again, also if its node is lost.
-    pub fn has_ended(&self, task: &Task) -> bool {
+    /// Whether a task has exited permanently. Its container won't be restarted, even if its node is lost.
+    pub fn has_exited(&self, task: &Task) -> bool {
         task.observed.phase == TaskPhase::Exited && task.restore.is_none()
     }
 
-    /// Whether nothing more runs in a task's slot at this revision.
+    /// Whether a task has exited permanently at its workload's current revision.
     pub fn is_done(&self, task: &Task) -> bool {
         let current = self.workload(&task.id.workload).is_some_and(|w| w.revision == task.revision);
-        current && self.has_ended(task)
+        current && self.has_exited(task)
     }
 
-    /// Whether a task belongs to its node: its workload is a daemon.
-    pub fn is_seated(&self, task: &Task) -> bool {
+    /// Whether a task belongs to a daemon workload and is therefore pinned to its node.
+    pub fn is_daemon_task(&self, task: &Task) -> bool {
         self.workload(&task.id.workload).is_some_and(|workload| workload.spec.kind == WorkloadKind::Daemon)
     }
 
-    /// Whether a workload wants a task in this slot.
+    /// Whether the task's workload wants a task with this slot (replica ordinal), meaning that it isn't
+    /// surplus.
     pub(crate) fn is_wanted(&self, slot: &TaskId) -> bool {
         self.workload(&slot.workload).is_some_and(|workload| workload.wants(slot.slot))
     }
 
-    /// Whether a task waits for a node: its workload wants it, and nobody may run it.
+    /// Whether a task is pending: its workload wants it to run, but no node has the right to run it yet.
     pub fn is_waiting(&self, task: &Task) -> bool {
         self.is_wanted(&task.id) && self.is_vacant(task) && !self.is_done(task)
     }
 
-    /// Whether a node was deleted and can be forgotten: nothing that may come of what it did is still open.
-    pub(crate) fn has_left(&self, node: &Node) -> bool {
+    /// Whether a deleted node's record can be removed: the node is lost and no migration still depends on it.
+    pub(crate) fn is_removable(&self, node: &Node) -> bool {
         let open = |m: &Migration| match m.is_undecided() {
             true => m.source == node.name || m.target == node.name,
-            // The target is about to say that the memory is lost.
-            false => m.source == node.name && m.lends(),
+            // The post-copy target has yet to report that the remaining memory is lost.
+            false => m.source == node.name && m.is_postcopy_pending(),
         };
         node.deleting && node.liveness == Liveness::Lost && !self.migrations().values().any(open)
     }
 
-    /// What was said and promised along with the right to run a task.
-    pub fn grants(&self) -> &Grants {
+    /// Returns each task's fencing epoch (a token that changes whenever a node gets the right to run the
+    /// task) and node loss policy.
+    pub fn epoch_grants(&self) -> &EpochGrants {
         &self.tables.grants
     }
 
-    /// All nodes.
     pub fn nodes(&self) -> &BTreeMap<NodeName, Node> {
         &self.tables.nodes
     }
 
-    /// One node.
     pub fn node(&self, name: &NodeName) -> Option<&Node> {
         self.tables.nodes.get(name)
     }
 
-    /// The number of a node's last session.
+    /// Returns the ID of a node agent's latest session: the Raft log index of its registration.
     pub fn session(&self, name: &NodeName) -> Option<u64> {
         self.tables.sessions.get(name).copied()
     }
 
-    /// What is taken of a node: by the tasks it owns and by migrations that
-    /// may come to it.
-    pub fn used(&self, node: &NodeName) -> Amounts {
-        self.usage.of_node(node).taken.amounts
+    /// Returns the resources reserved on a node by its tasks and by incoming migrations.
+    pub fn used(&self, node: &NodeName) -> ResourceAmounts {
+        self.usage.of_node(node).reserved.amounts
     }
 
-    /// What a task takes.
-    pub fn needs(&self, task: &TaskId) -> Amounts {
+    /// Returns the resources that a task requests.
+    pub fn needs(&self, task: &TaskId) -> ResourceAmounts {
         usage::needs_of(&self.tables, task)
     }
 
-    /// What a task reserves of its node.
-    pub(crate) fn claim<'a>(&'a self, task: &'a Task) -> Claim<'a> {
-        Claim::of(&self.tables, task)
+    /// Returns the resources that a task reserves on its node.
+    pub(crate) fn claim<'a>(&'a self, task: &'a Task) -> ResourceClaim<'a> {
+        ResourceClaim::of(&self.tables, task)
     }
 
-    /// What is taken of a node, and by which tasks.
-    pub fn usage(&self, node: &NodeName) -> &NodeUse {
+    /// Returns a node's reservations and the tasks that hold them.
+    pub fn usage(&self, node: &NodeName) -> &NodeAllocation {
         self.usage.of_node(node)
     }
 
-    /// What is free on a node.
-    pub fn free(&self, node: &Node) -> Amounts {
-        node.about.room().minus(self.used(&node.name))
+    /// Returns a node's unreserved resources.
+    pub fn free(&self, node: &Node) -> ResourceAmounts {
+        node.info.allocatable().minus(self.used(&node.name))
     }
 
-    /// All migrations that are under way, and the last that ended.
+    /// Returns all in-progress migrations and the most recently finished ones.
     pub fn migrations(&self) -> &BTreeMap<MigrationId, Migration> {
         self.tables.migrations.records()
     }
 
-    /// One migration.
     pub fn migration(&self, id: MigrationId) -> Option<&Migration> {
         self.tables.migrations.records().get(&id)
     }
 
-    /// The members of a group, in the order of their numbers.
+    /// Returns the members of a migration group (migrations that commit or abort together), ordered by ID.
     pub fn group(&self, group: GroupId) -> impl Iterator<Item = &Migration> {
         self.migrations().values().filter(move |migration| migration.group == Some(group))
     }
 
-    /// Whether a migration's source has nothing left of the task, though its
-    /// target has not resumed it yet.
+    /// Whether a migration's source has already cleaned up, although the target hasn't resumed the task yet.
     pub fn is_cleaned(&self, id: MigrationId) -> bool {
         self.tables.migrations.is_cleaned(id)
     }
 
-    /// The images the cluster has, by reference.
+    /// Returns the cluster's container images, keyed by reference.
     pub fn images(&self) -> &BTreeMap<String, Image> {
         &self.tables.images
     }
 
-    /// All checkpoints, those included that were deleted while others build
-    /// on them.
+    /// Returns all checkpoints, including deleted ones that incremental checkpoints still build on.
     pub fn checkpoints(&self) -> &BTreeMap<CheckpointName, Checkpoint> {
         &self.tables.checkpoints
     }
 
-    /// One checkpoint.
     pub fn checkpoint(&self, name: &CheckpointName) -> Option<&Checkpoint> {
         self.tables.checkpoints.get(name)
     }
 
-    /// All volumes, and what nodes still have to remove of them.
+    /// Returns all volumes, and the volume data that nodes have yet to remove.
     pub fn volumes(&self) -> &Volumes {
         &self.tables.volumes
     }
 
-    /// One volume.
     pub fn volume(&self, id: &VolumeId) -> Option<&Volume> {
         self.tables.volumes.records().get(id)
     }
 
-    /// The volumes that go wherever a task goes: all of its slot, if its template has any.
+    /// Returns the volumes that migrate with a task: all volumes under the task's name, if its template
+    /// declares any.
     pub(crate) fn carried_volumes(&self, id: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         self.tables.carried_volumes(id)
     }
 
-    /// Whether a slot can go on although the node with its volumes is lost: another node has a recent replica of all of them.
-    pub(crate) fn has_heir(&self, slot: &TaskId) -> bool {
-        VolumeGroup::of_slot(self, slot).is_some_and(|group| group.failover().is_ok())
-    }
-
-    /// Whether a node is in the cluster and isn't lost.
+    /// Whether a node exists and isn't lost.
     pub(crate) fn is_ready(&self, node: &NodeName) -> bool {
         self.node(node).is_some_and(|node| node.liveness == Liveness::Ready)
     }
 
-    /// The task that uses a volume: that of its slot, as long as some node may run it or its workload wants it. A task that waits
-    /// for a node counts on its data, too.
+    /// Returns the task that uses a volume: the task that the volume is named after, as long as its workload
+    /// wants that task or a node may still run it. A pending task counts too, because it relies on the data.
     pub fn user_of_volume<'v>(&self, volume: &'v Volume) -> Option<&'v TaskId> {
         let slot = &volume.id.task;
         let wanted = self.is_wanted(slot);
         let runs = || self.task(slot).is_some_and(|task| !self.is_vacant(task));
-        Some(slot).filter(|_| !volume.id.is_left_behind() && (wanted || runs()))
+        Some(slot).filter(|_| !volume.id.is_detached() && (wanted || runs()))
     }
 
-    /// The nodes that are to have a checkpoint for its own sake.
-    pub(crate) fn share(&self, checkpoint: &CheckpointName) -> &[NodeName] {
-        self.shares.of_checkpoint(checkpoint)
+    /// Returns the nodes designated to store a checkpoint for redundancy, whether or not their tasks need it.
+    pub(crate) fn checkpoint_keepers(&self, checkpoint: &CheckpointName) -> &[NodeName] {
+        self.keepers.of_checkpoint(checkpoint)
     }
 
-    /// The nodes that are to have an image for its own sake.
-    pub(crate) fn keepers(&self, image: &Image) -> &[NodeName] {
-        self.shares.of_image(&image.reference)
+    /// Returns the nodes designated to store a container image for redundancy, whether or not their tasks
+    /// need it.
+    pub(crate) fn image_keepers(&self, image: &Image) -> &[NodeName] {
+        self.keepers.of_image(&image.reference)
     }
 
-    /// The workloads that may need something: all others have what they want.
+    /// Returns the workloads that may need reconciliation. All others are in their desired state.
     pub(crate) fn unsettled(&self) -> impl Iterator<Item = &Workload> {
         self.progress.unsettled().iter().filter_map(|name| self.workload(name))
     }
 
-    /// The tasks that nobody may run and that are wanted: those that wait for a node.
+    /// Returns all pending tasks: those that are desired but that no node may run yet.
     pub fn waiting(&self) -> impl Iterator<Item = &Task> {
         self.unsettled().flat_map(|workload| self.waiting_of(workload))
     }
 
-    /// The tasks of a workload that wait for a node.
+    /// Returns a workload's pending tasks.
     pub(crate) fn waiting_of<'a>(&'a self, workload: &'a Workload) -> impl Iterator<Item = &'a Task> {
-        self.wanted_of(workload).filter(|task| self.is_vacant(task) && !self.is_done(task))
+        self.desired_tasks_of(workload).filter(|task| self.is_vacant(task) && !self.is_done(task))
     }
 
-    /// The tasks that a workload has and wants. Those that are surplus are left out.
-    pub(crate) fn wanted_of<'a>(
+    /// Returns the tasks that a workload wants to keep, excluding surplus tasks such as those left by a
+    /// scale-down.
+    pub(crate) fn desired_tasks_of<'a>(
         &'a self,
         workload: &'a Workload,
     ) -> impl DoubleEndedIterator<Item = &'a Task> {
         self.tasks_of(&workload.name).filter(|task| workload.wants(task.id.slot))
     }
 
-    /// What happened lately.
-    pub fn events(&self) -> &Events {
+    /// Returns the cluster's recent events.
+    pub fn events(&self) -> &EventLog {
         &self.tables.events
     }
 }

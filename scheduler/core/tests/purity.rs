@@ -1,31 +1,31 @@
-//! This crate can't do I/O: whatever it depends on is listed here.
+//! Checks that this crate can't do I/O, by allowing only the dependencies listed here.
 
-/// Each with the reason why it may be here.
-const ALLOWED: [&str; 8] = [
-    "dray-model", // the words
-    "serde",      // commands and state become bytes
-    "serde_json", // which bytes
+/// Allowed dependencies, each with the reason why it is needed.
+const ALLOWED_DEPENDENCIES: [&str; 8] = [
+    "dray-model", // shared data types
+    "serde",      // serialization of commands and state
+    "serde_json", // the serialization format
     "thiserror",  // errors
     "raft",       // the algorithm, without transport or storage
-    "prost-raft", // raft's messages become bytes
-    "slog",       // raft's logger is an argument
-    "humantime",  // durations, as people write them
+    "prost-raft", // serialization of Raft messages
+    "slog",       // the raft crate takes a logger argument
+    "humantime",  // human-readable durations
 ];
 
 #[test]
-fn nothing_that_does_io_is_a_dependency() {
+fn has_no_io_dependencies() {
     let manifest = include_str!("../Cargo.toml");
     let section = manifest.split("[dependencies]").nth(1).unwrap();
     let section = section.split("\n[").next().unwrap();
     let lines = section.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let names = lines.map(|line| line.split(['.', ' ', '=']).next().unwrap());
     for name in names {
-        assert!(ALLOWED.contains(&name), "{name} is not on the list");
+        assert!(ALLOWED_DEPENDENCIES.contains(&name), "{name} is not an allowed dependency");
     }
 }
 
 #[test]
-fn the_crate_forbids_unsafe_code_and_guards_its_matches() {
+fn forbids_unsafe_and_wildcard_matches() {
     let root = include_str!("../src/lib.rs");
     assert!(root.contains("#![forbid(unsafe_code)]"));
     assert!(root.contains("clippy::wildcard_enum_match_arm"));

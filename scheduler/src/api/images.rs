@@ -1,12 +1,12 @@
-//! The service `Images`. An archive goes through to one node; the cluster
-//! learns of the image from the proposal that follows.
+//! The `Images` gRPC service, for container images. An imported image archive is streamed to one node, and
+//! the image is then recorded in the Raft log.
 
-use super::error::{missing, of_refusal, relayed};
+use super::error::{missing, refusal_status, relayed};
 use super::{Api, WriteOptions, stream};
-use crate::clock::now_ms;
+use dray_linux::clock::unix_ms;
 use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;
-use dray_model::image::{PullPolicy, normalised};
+use dray_model::image::{PullPolicy, normalized};
 use dray_model::spec::Template;
 use dray_model::{Liveness, Node};
 use dray_proto::status::with_reason;
@@ -20,18 +20,18 @@ use wire::images_server::Images;
 use wire::import_image_request::Message::Start;
 use wire::node_images_client::NodeImagesClient;
 
-/// How many names one archive may give.
+/// Maximum number of container image names in one imported image archive.
 const IMPORTED_NAMES_MAX: usize = 1000;
 
-/// How many nodes try to reach a registry before it counts as unreachable.
+/// Maximum number of nodes that try to reach a container registry before it is considered unreachable.
 const NODES_TRIED_MAX: usize = 5;
 
-/// A node, and a client for its images.
+/// A node's name, and a gRPC client for its agent's container image service (`NodeImages`).
 pub(super) type ImageAgent = (NodeName, NodeImagesClient<Channel>);
 
 #[tonic::async_trait]
 impl Images for Api {
-    type ExportStream = stream::Boxed<wire::ImageChunk>;
+    type ExportStream = stream::ResponseStream<wire::ImageChunk>;
 
     async fn import(
         &self,
@@ -42,17 +42,21 @@ impl Images for Api {
         let Some(Start(start)) = first.message.clone() else { return Err(missing("start")) };
         let receiver = self.read(receiver).await?;
         let (node, address) = receiver.ok_or_else(|| {
-            with_reason(Code::Unavailable, "NoNode", "no node is ready to take the image; start an agent")
+            with_reason(
+                Code::Unavailable,
+                "NoNode",
+                "no node is ready to import the image; start a node agent",
+            )
         })?;
-        let (messages, broken) = stream::until_broken(first, archive, |_| Ok(()));
-        let answer = self.agents.of(&node, address)?.import_image(messages).await;
+        let (messages, broken) = stream::forward_until_error(first, archive, |_| Ok(()));
+        let answer = self.agents.peer_client(&node, address)?.import_image(messages).await;
         if let Some(status) = broken.take() {
             return Err(status);
         }
         let answer = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        self.read(|state| check_names(state, &start, &answer.images))
-            .await?
-            .map_err(|problem| Status::failed_precondition(format!("{node} has answered with {problem}")))?;
+        self.read(|state| check_names(state, &start, &answer.images)).await?.map_err(|problem| {
+            Status::failed_precondition(format!("failed to import the archive: {node} returned {problem}"))
+        })?;
         let mut images = Vec::new();
         for image in answer.images {
             images.push(self.announce(node.clone(), image).await?);
@@ -74,8 +78,8 @@ impl Images for Api {
     async fn tag(&self, request: Request<wire::CopyImageRequest>) -> Result<Response<wire::Image>, Status> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().source).await?;
         let answer =
-            agent.tag(wire::Image { reference: normalised(&request.get_ref().target), ..image }).await;
-        let tagged = answer.map_err(|status| unable(&status, &node))?.into_inner();
+            agent.tag(wire::Image { reference: normalized(&request.get_ref().target), ..image }).await;
+        let tagged = answer.map_err(|status| agent_error(&status, &node))?.into_inner();
         self.announce_as(&request.get_ref().target, node, tagged).await.map(Response::new)
     }
 
@@ -84,7 +88,9 @@ impl Images for Api {
         request: Request<wire::GetRequest>,
     ) -> Result<Response<wire::ImageDocuments>, Status> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
-        Ok(Response::new(agent.inspect(image).await.map_err(|status| unable(&status, &node))?.into_inner()))
+        Ok(Response::new(
+            agent.inspect(image).await.map_err(|status| agent_error(&status, &node))?.into_inner(),
+        ))
     }
 
     async fn export(
@@ -92,7 +98,7 @@ impl Images for Api {
         request: Request<wire::GetRequest>,
     ) -> Result<Response<Self::ExportStream>, Status> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
-        let chunks = agent.export(image).await.map_err(|status| unable(&status, &node))?.into_inner();
+        let chunks = agent.export(image).await.map_err(|status| agent_error(&status, &node))?.into_inner();
         Ok(Response::new(stream::relay(chunks, node.to_string())))
     }
 
@@ -101,29 +107,29 @@ impl Images for Api {
         request: Request<wire::DeleteImageRequest>,
     ) -> Result<Response<wire::Image>, Status> {
         let request = request.into_inner();
-        let reference = normalised(&request.reference);
+        let reference = normalized(&request.reference);
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        // It can't be read afterwards.
+        // Read the image first: it can't be read after the deletion.
         let before = self.read(|state| state.images().get(&reference).cloned()).await?;
         self.write(Op::DeleteImage { reference: reference.clone() }, options, |_, _| ()).await?;
-        // Asked again, it is gone already.
+        // On a retried request, the image is already deleted.
         let gone = || wire::Image { reference, ..Default::default() };
         Ok(Response::new(before.map_or_else(gone, Into::into)))
     }
 }
 
 impl Api {
-    /// An image, and a ready node that has it.
+    /// Looks up a container image and one ready node that holds it.
     async fn holder(&self, reference: &str) -> Result<(wire::Image, ImageAgent), Status> {
         let (image, mut agents) = self.holders(reference).await?;
         Ok((image, agents.swap_remove(0)))
     }
 
-    /// An image, and at least one of the ready nodes that have it.
+    /// Looks up a container image and the ready nodes that hold it. Fails if there is no such node.
     pub(super) async fn holders(&self, reference: &str) -> Result<(wire::Image, Vec<ImageAgent>), Status> {
-        let reference = normalised(reference);
+        let reference = normalized(reference);
         let find = |state: &State| {
-            let unknown = || of_refusal(Refusal::UnknownImage { reference: reference.clone() });
+            let unknown = || refusal_status(Refusal::UnknownImage { reference: reference.clone() });
             let image = state.image(&reference).ok_or_else(unknown)?;
             let holders = image.holders.iter().filter_map(|name| state.node(name));
             let agents = self.image_agents(holders.filter(|node| node.liveness == Liveness::Ready))?;
@@ -131,7 +137,7 @@ impl Api {
                 return Err(with_reason(
                     Code::Unavailable,
                     "NoNode",
-                    format!("no node that has {reference} is ready"),
+                    format!("no ready node has image {reference}"),
                 ));
             }
             Ok((image.clone().into(), agents))
@@ -139,36 +145,37 @@ impl Api {
         self.read(find).await?
     }
 
-    /// Clients for the first few of these nodes.
+    /// Returns gRPC clients for the container image service of the first `NODES_TRIED_MAX` of `nodes`.
     pub(super) fn image_agents<'a>(
         &self,
         nodes: impl IntoIterator<Item = &'a Node>,
     ) -> Result<Vec<ImageAgent>, Status> {
         let agent = |node: &Node| {
-            Ok((node.name.clone(), self.agents.images_of(&node.name, node.about.peer_address)?))
+            Ok((node.name.clone(), self.agents.images_client(&node.name, node.info.peer_address)?))
         };
         nodes.into_iter().take(NODES_TRIED_MAX).map(agent).collect()
     }
 
-    /// Announces an image whose name a user has chosen. A node that answers with another name could replace any image.
+    /// Records in the Raft log a container image that `node` created, under the name the user requested.
+    /// Rejects any other name, because the node could otherwise overwrite arbitrary images.
     pub(super) async fn announce_as(
         &self,
         wanted: &str,
         node: NodeName,
         image: wire::Image,
     ) -> Result<wire::Image, Status> {
-        if image.reference != normalised(wanted) {
+        if image.reference != normalized(wanted) {
             return Err(Status::internal(format!(
-                "{node} has answered with {:?} instead of {wanted}",
+                "{node} returned image {:?} instead of {wanted}",
                 image.reference
             )));
         }
         self.announce(node, image).await
     }
 
-    /// Tells the cluster that a node has the image that a user imported.
+    /// Records in the Raft log that `node` holds a container image that a user imported.
     pub(super) async fn announce(&self, node: NodeName, image: wire::Image) -> Result<wire::Image, Status> {
-        // An answer is checked as a report is.
+        // Validate the node's response like an image report.
         let (reference, digest) = (image.reference.clone(), image.digest.clone());
         ImageReport::try_from(wire::ImageReport { reference, digest, ..Default::default() })?;
         let op = Op::ImportImage {
@@ -183,64 +190,70 @@ impl Api {
     }
 }
 
-/// Refuses names that the user hasn't asked for: with them, the node that reads an archive could replace any image.
-fn check_names(state: &State, asked: &wire::ImportStart, images: &[wire::Image]) -> Result<(), String> {
+/// Checks the container image names that a node found in an imported archive, and rejects those that the user
+/// didn't request. Otherwise the node could overwrite arbitrary images.
+fn check_names(state: &State, start: &wire::ImportStart, images: &[wire::Image]) -> Result<(), String> {
     if images.len() > IMPORTED_NAMES_MAX {
         return Err(format!("more than {IMPORTED_NAMES_MAX} images"));
     }
     let names =
-        if asked.reference.is_empty() { &asked.names[..] } else { std::slice::from_ref(&asked.reference) };
+        if start.reference.is_empty() { &start.names[..] } else { std::slice::from_ref(&start.reference) };
     let is_allowed = |image: &&wire::Image| match names {
         [] => state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest),
-        names => names.iter().any(|name| normalised(name) == image.reference),
+        names => names.iter().any(|name| normalized(name) == image.reference),
     };
     match images.iter().find(|image| !is_allowed(image)) {
         Some(other) => {
-            Err(format!("the name {:?}, which wasn't asked for; name the image with --name", other.reference))
+            Err(format!("the unexpected image name {:?}; specify the name with --name", other.reference))
         }
         None => Ok(()),
     }
 }
 
-/// An agent's error as our own.
-pub(super) fn unable(status: &Status, node: &NodeName) -> Status {
+/// Converts a node agent's gRPC error for the API client, turning `Unimplemented` into advice to upgrade the
+/// agent.
+pub(super) fn agent_error(status: &Status, node: &NodeName) -> Status {
     let old = || {
-        Status::failed_precondition(format!("the agent of {node} is too old for this: upgrade Dray there"))
+        Status::failed_precondition(format!(
+            "the agent on {node} does not support this operation; upgrade Dray on that node"
+        ))
     };
     if status.code() == Code::Unimplemented { old() } else { relayed(status, node.as_str()) }
 }
 
-/// Has a copy of the state believe in the images that `apply` would pull, because a dry run pulls nothing. Returns a warning for
-/// each of them.
+/// For a dry run, adds the container images that `clusterctl apply` would pull to a copy of the cluster
+/// state. Returns one warning per image.
 pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some((node, _)) = receiver(state) else { return warnings };
-    for container in template.containers.iter().filter(|container| container.pull_policy != PullPolicy::Never)
+    for container in
+        template.containers.iter().filter(|container| container.image_pull_policy != PullPolicy::Never)
     {
         let reference = container.image.clone();
         if state.image(&reference).is_none() {
             warnings
-                .push(format!("image {reference} would be pulled; a dry run doesn't ask whether it exists"));
+                .push(format!("image {reference} would be pulled; a dry run does not check that it exists"));
             let digest = reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
             let op = Op::ImportImage { node: node.clone(), reference, digest, size_bytes: 0 };
-            apply(state, state.applied() + 1, &Command::new(now_ms(), op));
+            apply(state, state.applied() + 1, &Command::new(unix_ms(), op));
         }
     }
     warnings
 }
 
-/// The best node to take a new image.
+/// Returns the best node to receive a new container image or an imported checkpoint.
 pub(super) fn receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
-    receivers(state).first().map(|node| (node.name.clone(), node.about.peer_address))
+    receivers(state).first().map(|node| (node.name.clone(), node.info.peer_address))
 }
 
-/// The ready nodes, those with the most free memory first. A cordoned node may have a full disk, and comes after
-/// the others. Hollow nodes have no kernel, and come last.
+/// Returns the ready nodes as candidates for storing a new container image, most free memory first. Cordoned
+/// nodes may have a full disk and sort after the others. Hollow nodes (simulated, for scalability tests) sort
+/// last.
 pub(super) fn receivers(state: &State) -> Vec<&Node> {
     let mut ready: Vec<&Node> =
         state.nodes().values().filter(|node| node.liveness == Liveness::Ready).collect();
     ready.sort_by_cached_key(|node| {
-        (node.about.capabilities.kernel.is_empty(), node.cordoned, Reverse(state.free(node).memory_bytes))
+        (node.info.capabilities.kernel.is_empty(), node.cordoned, Reverse(state.free(node).memory_bytes))
     });
     ready
 }

@@ -1,4 +1,4 @@
-//! Streams of answers, and what ends them.
+//! Helpers for proxying gRPC streams between API clients and node agents.
 
 use super::error::relayed;
 use futures::{Stream, StreamExt, stream};
@@ -6,15 +6,15 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::{Status, Streaming};
 
-/// A stream of answers.
-pub(super) type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+/// A boxed gRPC response stream.
+pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Why a user's stream broke off.
+/// Holds the error that terminated a client's request stream.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Broken(Arc<Mutex<Option<Status>>>);
+pub(super) struct StreamErrorSlot(Arc<Mutex<Option<Status>>>);
 
-impl Broken {
-    /// The error, if there was one.
+impl StreamErrorSlot {
+    /// Takes the error that terminated the client's request stream, if any.
     pub(super) fn take(&self) -> Option<Status> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -24,14 +24,14 @@ impl Broken {
     }
 }
 
-/// A user's messages as a stream to an agent. It ends where the user's broke
-/// off or `check` refused one, and the second value knows whether that was so.
-pub(super) fn until_broken<T: Send + 'static>(
+/// Forwards a client's request stream to an agent until the stream fails or `check` rejects a message. The
+/// returned [`StreamErrorSlot`] receives that error.
+pub(super) fn forward_until_error<T: Send + 'static>(
     first: T,
     rest: impl Stream<Item = Result<T, Status>> + Send + 'static,
     mut check: impl FnMut(&T) -> Result<(), Status> + Send + 'static,
-) -> (impl Stream<Item = T> + Send + 'static, Broken) {
-    let broken = Broken::default();
+) -> (impl Stream<Item = T> + Send + 'static, StreamErrorSlot) {
+    let broken = StreamErrorSlot::default();
     let noted = broken.clone();
     let rest = rest.scan(noted, move |noted, message| {
         let message = message.and_then(|message| check(&message).map(|()| message));
@@ -41,19 +41,19 @@ pub(super) fn until_broken<T: Send + 'static>(
     (stream::iter([first]).chain(rest), broken)
 }
 
-/// A user's first message and the others as one stream to an agent. If the user's stream breaks, the agent's ends as if the user
-/// had closed it.
-pub(super) fn joined<T: Send + 'static>(
+/// Chains a client's first message and remaining stream into one stream for an agent. If the client's stream
+/// fails, the agent sees a normal end of stream.
+pub(super) fn prepend<T: Send + 'static>(
     first: T,
     rest: Streaming<T>,
 ) -> impl Stream<Item = T> + Send + 'static {
-    until_broken(first, rest, |_| Ok(())).0
+    forward_until_error(first, rest, |_| Ok(())).0
 }
 
-/// An agent's answers as our own, with its name at every error.
+/// Forwards a node agent's gRPC response stream, prefixing every error with the node name `from`.
 pub(super) fn relay<T: Send + 'static>(
-    answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     from: String,
-) -> Boxed<T> {
-    Box::pin(answers.map(move |answer| answer.map_err(|status| relayed(&status, &from))))
+) -> ResponseStream<T> {
+    Box::pin(responses.map(move |answer| answer.map_err(|status| relayed(&status, &from))))
 }

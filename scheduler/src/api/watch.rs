@@ -1,24 +1,23 @@
-//! Watches: everything first, then changes, each object as it is when it is
-//! sent. Works on any scheduler, because every one applies the same log.
+//! API watches, as in Kubernetes. A watch sends all current objects and then changes, each with the object's
+//! state at send time. Any scheduler can serve a watch, because all apply the same Raft log.
 //!
-//! A response's `index` says up to where everything has been sent, so only
-//! the last response of a round carries the new index: a watch that breaks
-//! off in the middle of a round repeats it.
+//! A response's `index` is the log index up to which all changes have been sent. Only the last response of a
+//! batch carries the new index, so a watch that is interrupted mid-batch repeats the batch when it resumes.
 //!
-//! What is special to a kind of objects stands in the file of that kind, which implements [`Watched`].
+//! Each object kind implements [`WatchSource`] in its own file.
 
 use super::Api;
-use super::error::parsed;
-use super::stream::Boxed;
-use crate::raft::host::Handle;
+use super::error::parse_field;
+use super::stream::ResponseStream;
+use crate::raft::host::RaftHandle;
 use crate::raft::ring::Compacted;
 use dray_model::selector::Selector;
 use dray_model::spec::Labels;
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use prost::Message;
-use scheduler_core::codec::digest;
-use scheduler_core::waiting::Reasons;
+use scheduler_core::hash::digest;
+use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -28,38 +27,42 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status};
 use wire::watch_response::Object;
 
-/// Responses that may wait for a slow watcher; then it gets fewer, later ones.
-const QUEUE: usize = 64;
+/// Maximum number of responses queued for a slow watcher. Beyond this, changes are coalesced.
+const WATCH_QUEUE_LEN: usize = 64;
 
-/// A kind of objects that users can watch.
-pub(super) trait Watched: Send + Sync + 'static {
-    /// What tells two objects of this kind apart.
+/// A kind of API object, such as tasks or nodes, that users can watch for changes.
+pub(super) trait WatchSource: Send + Sync + 'static {
+    /// The ID type of the watched API objects, such as a task ID or node name.
     type Id: Ord + Clone + Send + Sync;
 
-    /// Whether an object can change or be removed. Of a kind that never does, a watch needs to remember nothing.
-    const CHANGES: bool = true;
+    /// Whether the watched API objects can change or be removed. If not, as with events, a watch doesn't
+    /// track what it has sent.
+    const MUTABLE: bool = true;
 
-    /// All objects.
+    /// Returns the IDs of all API objects of the watched kind, such as all tasks.
     fn all(&self, state: &State) -> Vec<Self::Id>;
 
-    /// The objects that look different after these changes of the state, or may.
-    fn touched(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<Self::Id>;
+    /// Returns the IDs of the watched objects whose API representation may be affected by `changes` to the
+    /// cluster state.
+    fn affected(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<Self::Id>;
 
-    /// Waits until objects look different although the state hasn't changed. Nothing is lost by cancelling it.
-    fn stirred(&mut self) -> impl Future<Output = ()> + Send {
+    /// Waits until watched objects change for a reason outside the Raft-replicated state, such as a
+    /// migration's transfer progress. Cancel safe.
+    fn external_change(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
-    /// An object as users see it, with the labels by which it is selected.
+    /// Looks up a watched object, and returns its API message with the labels that label selectors match
+    /// against.
     fn find<'a>(
         &self,
         state: &'a State,
         id: &Self::Id,
-        reasons: &mut Reasons<'a>,
+        reasons: &mut PendingReasons<'a>,
     ) -> Option<(Object, Labels)>;
 
-    /// What users are sent of an object that is gone: its name.
-    fn absent(&self, id: &Self::Id) -> Object;
+    /// Returns the message that a watch sends for a deleted API object, which carries only its name.
+    fn tombstone(&self, id: &Self::Id) -> Object;
 }
 
 impl From<Compacted> for Status {
@@ -69,15 +72,15 @@ impl From<Compacted> for Status {
 }
 
 impl Api {
-    /// Begins a watch.
-    pub(super) async fn watch_objects<W: Watched>(
+    /// Starts a watch on one kind of API object, and returns its gRPC response stream.
+    pub(super) async fn watch_objects<W: WatchSource>(
         &self,
         watched: W,
         request: wire::WatchRequest,
-    ) -> Result<Response<Boxed<wire::WatchResponse>>, Status> {
-        let selector = parsed::<Selector>(&request.label_selector, "label_selector")?;
-        self.cluster.settle().await?;
-        let (queue, responses) = mpsc::channel(QUEUE);
+    ) -> Result<Response<ResponseStream<wire::WatchResponse>>, Status> {
+        let selector = parse_field::<Selector>(&request.label_selector, "label_selector")?;
+        self.cluster.read_barrier().await?;
+        let (queue, responses) = mpsc::channel(WATCH_QUEUE_LEN);
         let resumed = request.after_index > 0;
         let watch = Watch {
             handle: self.cluster.handle().clone(),
@@ -93,67 +96,69 @@ impl Api {
     }
 }
 
-struct Watch<W: Watched> {
-    handle: Handle,
+struct Watch<W: WatchSource> {
+    handle: RaftHandle,
     watched: W,
     selector: Selector,
-    /// Everything up to here has been sent.
+    /// Raft log index up to which all changes have been sent to the watching client.
     index: u64,
-    /// What the watcher has of each object, by its digest.
+    /// Hash of the version of each API object that was last sent to the watching client, to avoid sending it
+    /// twice.
     sent: BTreeMap<W::Id, u64>,
-    /// Whether the watcher may have objects that `sent` doesn't know of.
+    /// Whether this watch continues an earlier, interrupted one, so that the client may have objects that
+    /// this watch hasn't sent.
     resumed: bool,
     queue: mpsc::Sender<Result<wire::WatchResponse, Status>>,
 }
 
-/// What a watcher has to be told, and up to which index that goes.
-struct Round<Id> {
+/// A batch of object updates for a watching client, covering the Raft log up to index `applied`.
+struct UpdateBatch<Id> {
     applied: u64,
-    news: Vec<Found<Id>>,
+    updates: Vec<ObjectUpdate<Id>>,
 }
 
-/// One object, or its absence.
-struct Found<Id> {
+/// A watched API object's current state, or its removal.
+struct ObjectUpdate<Id> {
     id: Id,
     object: Object,
     present: bool,
 }
 
-impl<W: Watched> Watch<W> {
+impl<W: WatchSource> Watch<W> {
     async fn run(mut self) {
         let mut applied = self.handle.subscribe_applied();
         if self.resumed {
-            // This scheduler may be behind the one that the watch was on before.
+            // This scheduler may lag behind the one that served the watch before.
             self.handle.wait_applied(self.index).await;
-        } else if self.send_everything().await.is_err() {
+        } else if self.send_snapshot().await.is_err() {
             return;
         }
         loop {
-            let began = Instant::now();
-            let round = self.collect();
-            // The state was locked for so long; leave it alone for as long.
-            tokio::time::sleep(began.elapsed()).await;
-            let ended = round.is_err();
-            if self.send_round(round).await.is_err() || ended {
+            let started = Instant::now();
+            let batch = self.collect();
+            // Sleep for as long as the state lock was held, so that a watch doesn't starve others.
+            tokio::time::sleep(started.elapsed()).await;
+            let ended = batch.is_err();
+            if self.send_batch(batch).await.is_err() || ended {
                 return;
             }
-            // Changes while sending are seen at once; a watcher that is gone
-            // ends this although nothing changes.
+            // Changes made while sending wake this immediately. A disconnected watcher ends the loop even if
+            // nothing changes.
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() { return },
-                () = self.watched.stirred() => {}
+                () = self.watched.external_change() => {}
                 () = self.queue.closed() => return,
             }
         }
     }
 
-    async fn send_everything(&mut self) -> Result<(), Gone> {
+    async fn send_snapshot(&mut self) -> Result<(), Disconnected> {
         let (index, all) = self.handle.view(|state| {
             let found = self.find(state, self.watched.all(state));
             (state.applied(), found.into_iter().filter(|found| found.present).collect::<Vec<_>>())
         });
         for found in all {
-            self.is_news(&found);
+            self.mark_if_new(&found);
             self.send(Ok(response(0, found))).await?;
         }
         self.index = index;
@@ -161,27 +166,32 @@ impl<W: Watched> Watch<W> {
         self.send(Ok(synced)).await
     }
 
-    fn collect(&mut self) -> Result<Round<W::Id>, Status> {
+    fn collect(&mut self) -> Result<UpdateBatch<W::Id>, Status> {
         let (applied, found) = self.handle.view_with_ring(|state, ring| {
-            let touched = self.watched.touched(state, &ring.after(self.index)?);
+            let touched = self.watched.affected(state, &ring.after(self.index)?);
             Ok::<_, Compacted>((state.applied(), self.find(state, touched)))
         })?;
-        Ok(Round { applied, news: found.into_iter().filter(|found| self.is_news(found)).collect() })
+        Ok(UpdateBatch {
+            applied,
+            updates: found.into_iter().filter(|found| self.mark_if_new(found)).collect(),
+        })
     }
 
-    /// Objects as the state has them. One that the selector doesn't select is absent for this watcher.
-    fn find(&self, state: &State, ids: impl IntoIterator<Item = W::Id>) -> Vec<Found<W::Id>> {
-        let mut reasons = Reasons::new(state);
+    /// Builds the watch update for each API object in `ids`. An object that doesn't match the watch's label
+    /// selector counts as removed.
+    fn find(&self, state: &State, ids: impl IntoIterator<Item = W::Id>) -> Vec<ObjectUpdate<W::Id>> {
+        let mut reasons = PendingReasons::new(state);
         let found = ids.into_iter().map(|id| match self.watched.find(state, &id, &mut reasons) {
-            Some((object, labels)) => Found { id, object, present: self.selector.selects(&labels) },
-            None => Found { object: self.watched.absent(&id), id, present: false },
+            Some((object, labels)) => ObjectUpdate { id, object, present: self.selector.selects(&labels) },
+            None => ObjectUpdate { object: self.watched.tombstone(&id), id, present: false },
         });
         found.collect()
     }
 
-    /// Whether the watcher doesn't know it yet.
-    fn is_news(&mut self, found: &Found<W::Id>) -> bool {
-        if !W::CHANGES {
+    /// Returns whether the watching client lacks this version of the API object, and marks the version as
+    /// sent.
+    fn mark_if_new(&mut self, found: &ObjectUpdate<W::Id>) -> bool {
+        if !W::MUTABLE {
             return found.present;
         }
         if !found.present {
@@ -191,13 +201,13 @@ impl<W: Watched> Watch<W> {
         self.sent.insert(found.id.clone(), digest) != Some(digest)
     }
 
-    async fn send_round(&mut self, round: Result<Round<W::Id>, Status>) -> Result<(), Gone> {
-        let Round { applied, mut news } = match round {
-            Ok(round) => round,
+    async fn send_batch(&mut self, batch: Result<UpdateBatch<W::Id>, Status>) -> Result<(), Disconnected> {
+        let UpdateBatch { applied, mut updates } = match batch {
+            Ok(batch) => batch,
             Err(status) => return self.send(Err(status)).await,
         };
-        let last = news.pop();
-        for found in news {
+        let last = updates.pop();
+        for found in updates {
             let response = response(self.index, found);
             self.send(Ok(response)).await?;
         }
@@ -208,15 +218,15 @@ impl<W: Watched> Watch<W> {
         }
     }
 
-    async fn send(&self, message: Result<wire::WatchResponse, Status>) -> Result<(), Gone> {
-        self.queue.send(message).await.map_err(|_| Gone)
+    async fn send(&self, message: Result<wire::WatchResponse, Status>) -> Result<(), Disconnected> {
+        self.queue.send(message).await.map_err(|_| Disconnected)
     }
 }
 
-/// Nobody watches any more.
-struct Gone;
+/// The client of an API watch has disconnected.
+struct Disconnected;
 
-fn response<Id>(index: u64, found: Found<Id>) -> wire::WatchResponse {
+fn response<Id>(index: u64, found: ObjectUpdate<Id>) -> wire::WatchResponse {
     wire::WatchResponse { index, removed: !found.present, object: Some(found.object) }
 }
 

@@ -1,24 +1,26 @@
-//! The one thread that owns a replica, its log and its clock.
+//! The Raft host: the thread that drives this scheduler's Raft replica, and owns its on-disk log and its
+//! clock.
 //!
 //! ```text
-//! inbox, links, clock --> replica --> effects: send early, persist, send, answer
+//! inbox, links, clock --> replica --> effects: send early, persist, send, respond
 //! ```
 //!
-//! A round takes everything that waits, so that one sync makes many commands
-//! durable. The replica is behind a lock only so that others can look at its
-//! state; a round that has to persist holds it until that is done, so that
-//! nobody ever sees what a crash could take back.
+//! Each iteration takes a batch of queued inputs, so that one fsync persists many commands. The replica is
+//! behind a lock only so that other threads can read its state. An iteration holds the lock until its writes
+//! are durable, so readers never see state that a crash could roll back.
 
-use super::log::{Log, LogError};
-use super::ring::Ring;
-use super::snapshot_file::Staged;
-use super::transport::{LinkEvent, Outgoing, Transport};
-use crate::clock::now_ms;
+use super::log::{LogError, RaftLog};
+use super::ring::ChangeRing;
+use super::snapshot_file::StagedSnapshot;
+use super::transport::{LinkEvent, OutgoingMessage, Transport};
+use dray_linux::clock::unix_ms;
 use dray_model::ClusterId;
 use parking_lot::{Mutex, RwLock};
-use scheduler_core::replica::{self, Draft, Effects, Envelope, Fatal, Finished, Founding, NotTaken};
-use scheduler_core::replica::{StartError, StepError, Ticket, Unanswered};
-use scheduler_core::{Clock, Command, Concerned, Level, Refusal, Replica, Reply, State};
+use scheduler_core::replica::{
+    self, BootstrapMembers, Effects, EncodedSnapshot, Envelope, FatalError, LeadershipLost, SnapshotDraft,
+    StartError, StepError, SubmitError, Ticket,
+};
+use scheduler_core::{AffectedNodes, Clock, ClusterVersion, Command, Refusal, Replica, Reply, State};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,141 +28,145 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::MissedTickBehavior;
 
-/// Inputs that may wait.
-const INBOX: usize = 8192;
-/// Inputs that one round takes at most.
-const ROUND: usize = 1024;
+/// Capacity of the Raft thread's input queue (proposals, reads and messages from peers).
+const INBOX_LEN: usize = 8192;
+/// Maximum number of queued inputs (proposals, reads and messages from peers) processed per iteration of the
+/// Raft thread's loop.
+const INPUT_BATCH_MAX: usize = 1024;
 
-/// A command that was applied.
+/// The outcome of a command that was committed through Raft and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
-    /// What came of it.
+pub struct AppliedCommand {
+    /// The Raft state machine's reply to the command, or its reason for rejecting it.
     pub result: Result<Reply, Refusal>,
-    /// Where in the log it is.
+    /// The command's index in the Raft log.
     pub index: u64,
 }
 
-/// Why a replica didn't serve a request.
+/// The reason why a Raft replica didn't serve a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotServed {
-    /// It doesn't lead, or not yet: certainly not done.
+pub enum RaftRequestError {
+    /// This scheduler is not the Raft leader, or not ready to lead yet. The request had no effect.
     #[error("not the leader")]
     NotLeader,
-    /// It lost the leadership: perhaps done.
-    #[error("the leadership was lost before there was an answer")]
+    /// This scheduler lost Raft leadership. The request may or may not have taken effect.
+    #[error("leadership was lost before the request completed")]
     Unknown,
-    /// Too much is under way: certainly not done.
-    #[error("too much is under way")]
+    /// Too many Raft proposals are in flight. The request had no effect.
+    #[error("too many Raft proposals in flight")]
     Overloaded,
-    /// The cluster isn't at the level that this needs: certainly not done.
-    #[error("this needs level {needs}, and the cluster is at level {level}")]
-    Early {
-        /// What it needs.
-        needs: Level,
-        /// The cluster's.
-        level: Level,
+    /// The request needs a newer cluster version, and had no effect.
+    #[error("requires cluster version {needs}, but the cluster is at version {level}")]
+    ClusterVersionTooOld {
+        /// The cluster version that the request requires.
+        needs: ClusterVersion,
+        /// The current cluster version.
+        level: ClusterVersion,
     },
-    /// A defect.
+    /// The command couldn't be encoded for the Raft log, which is a bug.
     #[error("{0}")]
     Malformed(String),
 }
 
-/// Where a replica stands.
+/// This scheduler's view of the Raft leadership and term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Standing {
-    /// Who leads, as far as it knows.
+pub struct RaftStatus {
+    /// The ID of the last known Raft leader.
     pub leader: Option<u64>,
-    /// Whether it leads and has applied all that was committed before.
-    pub leads: bool,
-    /// Its term.
+    /// Whether this scheduler is the Raft leader and has applied all previously committed log entries.
+    pub is_leader: bool,
+    /// The current Raft term.
     pub term: u64,
 }
 
-/// Why the host, and with it the process, must stop.
+/// A fatal error that stops the Raft thread and the scheduler process.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    /// The replica can't go on.
+    /// This scheduler's Raft replica hit a fatal error.
     #[error(transparent)]
-    Replica(#[from] Fatal),
-    /// The disk can't be trusted.
-    #[error("make the log durable")]
+    Replica(#[from] FatalError),
+    /// Writing the Raft log or a Raft snapshot to disk failed.
+    #[error("failed to persist the Raft log")]
     Log(#[from] LogError),
-    /// The replica's data can't be trusted any more.
+    /// This scheduler's Raft data can no longer be trusted, and was marked as quarantined so that a restart
+    /// refuses it.
     #[error(transparent)]
     Quarantined(LogError),
-    /// The thread can't be set up.
-    #[error("start the replica's thread")]
+    /// A thread or async runtime for the Raft replica failed to start.
+    #[error("failed to start the Raft replica thread")]
     Start(#[source] std::io::Error),
 }
 
 enum Input {
-    Propose(Box<Command>, oneshot::Sender<Result<Applied, NotServed>>),
-    Read(oneshot::Sender<Result<u64, NotServed>>),
+    Propose(Box<Command>, oneshot::Sender<Result<AppliedCommand, RaftRequestError>>),
+    Read(oneshot::Sender<Result<u64, RaftRequestError>>),
     Step(Vec<u8>),
     Transfer(u64),
-    Found(Founding, oneshot::Sender<Result<(), StartError>>),
+    Bootstrap(BootstrapMembers, oneshot::Sender<Result<(), StartError>>),
 }
 
-/// What others may look at.
+/// State shared between the Raft thread and every [`RaftHandle`].
 struct Shared {
-    replica: RwLock<(Replica, Ring)>,
+    replica: RwLock<(Replica, ChangeRing)>,
     clock: Mutex<Clock>,
     started: Instant,
-    standing: watch::Sender<Standing>,
+    status: watch::Sender<RaftStatus>,
     applied: watch::Sender<u64>,
-    /// Whom the entries concern that were applied since somebody asked.
-    concerned: Mutex<Concerned>,
+    /// The nodes whose assignments may have changed through the Raft log entries applied since the last
+    /// [`RaftHandle::take_affected`].
+    affected: Mutex<AffectedNodes>,
 }
 
 impl Shared {
     fn now_ms(&self, state: &State) -> u64 {
         let run_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.clock.lock().now_ms(now_ms(), run_ms, state.clock_ms())
+        self.clock.lock().now_ms(unix_ms(), run_ms, state.clock_ms())
     }
 }
 
-/// For asking a host. Cheap to clone.
+/// A handle for sending requests to the thread that runs Raft, and for reading the local cluster state. Cheap
+/// to clone.
 #[derive(Clone)]
-pub struct Handle {
+pub struct RaftHandle {
     inbox: mpsc::Sender<Input>,
     shared: Arc<Shared>,
 }
 
-impl std::fmt::Debug for Handle {
+impl std::fmt::Debug for RaftHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Handle").field("standing", &self.standing()).finish_non_exhaustive()
+        f.debug_struct("RaftHandle").field("status", &self.status()).finish_non_exhaustive()
     }
 }
 
-/// What a host works with.
-pub struct Parts {
-    /// The replica, begun with what the log held.
+/// The components needed to start the thread that runs Raft.
+pub struct HostParts {
+    /// This scheduler's Raft replica, initialized from the Raft log on disk.
     pub replica: Replica,
-    /// The log.
-    pub log: Log,
-    /// The links to the others.
+    /// The durable Raft log.
+    pub log: RaftLog,
+    /// The transport for Raft messages to the other schedulers.
     pub transport: Transport,
-    /// What becomes of those.
+    /// Reports from the Raft transport: a peer was unreachable, or a Raft snapshot was sent or lost.
     pub links: mpsc::UnboundedReceiver<LinkEvent>,
-    /// The length of a tick.
+    /// The Raft tick interval.
     pub tick: Duration,
 }
 
-/// Starts a host in a thread of its own. The receiver hears why it ended;
-/// nothing is heard when the last handle was dropped.
+/// Starts the thread that runs this scheduler's Raft replica. The returned receiver gets the thread's fatal
+/// error, or nothing if it stops because the last handle was dropped.
 ///
 /// # Errors
-/// There is no thread to be had.
-pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), HostError> {
+/// Fails if the thread or its runtime can't be created.
+pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostError>), HostError> {
     let applied = parts.replica.state().applied();
-    let (inbox, inputs) = mpsc::channel(INBOX);
+    let (inbox, inputs) = mpsc::channel(INBOX_LEN);
     let shared = Arc::new(Shared {
-        replica: RwLock::new((parts.replica, Ring::new(applied))),
+        replica: RwLock::new((parts.replica, ChangeRing::new(applied))),
         clock: Mutex::default(),
         started: Instant::now(),
-        standing: watch::Sender::new(Standing::default()),
+        status: watch::Sender::new(RaftStatus::default()),
         applied: watch::Sender::new(applied),
-        concerned: Mutex::default(),
+        affected: Mutex::default(),
     });
     let (drafts, drafted) = mpsc::channel(1);
     let mut host = Host {
@@ -170,7 +176,7 @@ pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), Hos
         transport: parts.transport,
         proposals: HashMap::new(),
         reads: HashMap::new(),
-        founded: Vec::new(),
+        bootstrap_waiters: Vec::new(),
         other_cluster: None,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
@@ -178,102 +184,107 @@ pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), Hos
     let (failed, failure) = oneshot::channel();
     let run = move || {
         if let Err(error) = runtime.block_on(host.run(inputs, parts.links, drafted, parts.tick)) {
-            // Whoever started it may be gone; then nobody has to know.
+            // Ignore a dropped receiver: nobody is left to report to.
             let _ = failed.send(host.quarantine_for(error));
         }
     };
     std::thread::Builder::new().name("replica".into()).spawn(run).map_err(HostError::Start)?;
-    Ok((Handle { inbox, shared }, failure))
+    Ok((RaftHandle { inbox, shared }, failure))
 }
 
-impl Handle {
-    /// Puts a command into the log, stamped with a leader's time, and waits for
-    /// what comes of it.
+impl RaftHandle {
+    /// Proposes a command to Raft, stamped with the leader's clock, and waits until the command is applied.
     ///
     /// # Errors
-    /// Says whether it was certainly not done.
-    pub async fn propose(&self, command: Command) -> Result<Applied, NotServed> {
-        let (answer, answered) = oneshot::channel();
-        self.inbox.send(Input::Propose(command.into(), answer)).await.map_err(|_| NotServed::NotLeader)?;
-        answered.await.unwrap_or(Err(NotServed::Unknown))
+    /// [`RaftRequestError::Unknown`] means that the command may have been applied.
+    pub async fn propose(&self, command: Command) -> Result<AppliedCommand, RaftRequestError> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox
+            .send(Input::Propose(command.into(), reply_tx))
+            .await
+            .map_err(|_| RaftRequestError::NotLeader)?;
+        reply_rx.await.unwrap_or(Err(RaftRequestError::Unknown))
     }
 
-    /// Confirms that this replica leads, at some time after this was called.
-    /// Whoever has applied the index sees all that was acknowledged before.
+    /// Confirms this scheduler's Raft leadership with a quorum and returns the Raft read index. A reader that
+    /// has applied the log up to that index sees all writes acknowledged before the call.
     ///
     /// # Errors
-    /// It doesn't.
-    pub async fn read_index(&self) -> Result<u64, NotServed> {
-        let (answer, answered) = oneshot::channel();
-        self.inbox.send(Input::Read(answer)).await.map_err(|_| NotServed::NotLeader)?;
-        answered.await.unwrap_or(Err(NotServed::Unknown))
+    /// Fails if this replica is not the leader.
+    pub async fn read_index(&self) -> Result<u64, RaftRequestError> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.send(Input::Read(reply_tx)).await.map_err(|_| RaftRequestError::NotLeader)?;
+        reply_rx.await.unwrap_or(Err(RaftRequestError::Unknown))
     }
 
-    /// Hands a message from another voter over.
+    /// Delivers a Raft message from another voter to this scheduler's Raft replica.
     pub async fn step(&self, message: Vec<u8>) {
-        // A host that has ended needs no messages.
+        // Drop the message if the host has stopped.
         let _ = self.inbox.send(Input::Step(message)).await;
     }
 
-    /// Makes an empty replica a voter of a new cluster, durably. `None`: the host has ended.
-    pub async fn found(&self, founding: Founding) -> Option<Result<(), StartError>> {
-        let (answer, answered) = oneshot::channel();
-        self.inbox.send(Input::Found(founding, answer)).await.ok()?;
-        answered.await.ok()
+    /// Durably initializes this scheduler's empty Raft replica as a voter of a new cluster. Returns `None` if
+    /// the Raft thread has stopped.
+    pub async fn bootstrap(&self, founding: BootstrapMembers) -> Option<Result<(), StartError>> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.inbox.send(Input::Bootstrap(founding, reply_tx)).await.ok()?;
+        reply_rx.await.ok()
     }
 
-    /// How the replica was set up.
-    pub fn config(&self) -> replica::Config {
+    /// Returns the configuration of this scheduler's Raft replica.
+    pub fn config(&self) -> replica::ReplicaConfig {
         self.shared.replica.read().0.config().clone()
     }
 
-    /// The cluster that this scheduler belongs to; `None` if its data directory is empty.
+    /// Returns the ID of this scheduler's cluster, or `None` if its data directory is empty.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.view(|state| state.identity().cluster())
     }
 
-    /// Asks for the leadership to go to another voter.
+    /// Requests a transfer of Raft leadership to another voter.
     pub async fn transfer_leader(&self, to: u64) {
         let _ = self.inbox.send(Input::Transfer(to)).await;
     }
 
-    /// A leader's time, of which `state` is a part.
+    /// Returns the time in Unix milliseconds that this scheduler, as Raft leader, puts on commands. It is
+    /// never earlier than the latest timestamp in `state`.
     pub fn now_ms(&self, state: &State) -> u64 {
         self.shared.now_ms(state)
     }
 
-    /// Looks at the state. Keep it short: it holds up the log.
-    pub fn view<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(self.shared.replica.read().0.state())
+    /// Reads the local cluster state under a lock. Keep `read` short: it blocks the Raft thread.
+    pub fn view<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(self.shared.replica.read().0.state())
     }
 
-    /// Looks at the state and the last changes.
-    pub fn view_with_ring<T>(&self, look: impl FnOnce(&State, &Ring) -> T) -> T {
+    /// Reads the local cluster state, and the ring buffer of recent changes to it, under one lock.
+    pub fn view_with_ring<T>(&self, read: impl FnOnce(&State, &ChangeRing) -> T) -> T {
         let shared = self.shared.replica.read();
-        look(shared.0.state(), &shared.1)
+        read(shared.0.state(), &shared.1)
     }
 
-    /// Where the replica stands.
-    pub fn standing(&self) -> Standing {
-        *self.shared.standing.borrow()
+    /// Returns this scheduler's current view of the Raft leader and term.
+    pub fn status(&self) -> RaftStatus {
+        *self.shared.status.borrow()
     }
 
-    /// Hears of every change of where the replica stands.
-    pub fn subscribe_standing(&self) -> watch::Receiver<Standing> {
-        self.shared.standing.subscribe()
+    /// Subscribes to changes in this scheduler's view of the Raft leader and term.
+    pub fn subscribe_status(&self) -> watch::Receiver<RaftStatus> {
+        self.shared.status.subscribe()
     }
 
-    /// Hears of every entry that is applied.
+    /// Subscribes to the index of the last applied Raft log entry.
     pub fn subscribe_applied(&self) -> watch::Receiver<u64> {
         self.shared.applied.subscribe()
     }
 
-    /// Whom the entries concern that were applied since the last call.
-    pub fn take_concerned(&self) -> Concerned {
-        std::mem::take(&mut *self.shared.concerned.lock())
+    /// Takes the set of nodes whose assignments may have changed through the Raft log entries applied since
+    /// the last call.
+    pub fn take_affected(&self) -> AffectedNodes {
+        std::mem::take(&mut *self.shared.affected.lock())
     }
 
-    /// Returns once an entry has been applied here.
+    /// Waits until this scheduler has applied the Raft log entry at `index`.
     pub async fn wait_applied(&self, index: u64) {
         let mut applied = self.shared.applied.subscribe();
         // The sender lives as long as this handle.
@@ -281,19 +292,20 @@ impl Handle {
     }
 }
 
-/// A snapshot that was written down in another thread.
-type Drafted = Result<(Finished, Staged), HostError>;
+/// The result of serializing a Raft snapshot and writing it to a temporary file, on a background thread.
+type SnapshotWriteResult = Result<(EncodedSnapshot, StagedSnapshot), HostError>;
 
 struct Host {
     shared: Arc<Shared>,
-    drafts: mpsc::Sender<Drafted>,
-    log: Log,
+    drafts: mpsc::Sender<SnapshotWriteResult>,
+    log: RaftLog,
     transport: Transport,
-    proposals: HashMap<Ticket, oneshot::Sender<Result<Applied, NotServed>>>,
-    reads: HashMap<Ticket, Vec<oneshot::Sender<Result<u64, NotServed>>>>,
-    /// Callers of [`Handle::found`] who wait until it is durable.
-    founded: Vec<oneshot::Sender<Result<(), StartError>>>,
-    /// The last foreign cluster that the log has warned of.
+    proposals: HashMap<Ticket, oneshot::Sender<Result<AppliedCommand, RaftRequestError>>>,
+    reads: HashMap<Ticket, Vec<oneshot::Sender<Result<u64, RaftRequestError>>>>,
+    /// Callers of [`RaftHandle::bootstrap`] that are waiting for the bootstrap to be persisted.
+    bootstrap_waiters: Vec<oneshot::Sender<Result<(), StartError>>>,
+    /// The ID of the last other cluster whose Raft messages caused a warning, so that the warning isn't
+    /// repeated.
     other_cluster: Option<ClusterId>,
 }
 
@@ -302,40 +314,42 @@ impl Host {
         &mut self,
         mut inputs: mpsc::Receiver<Input>,
         mut links: mpsc::UnboundedReceiver<LinkEvent>,
-        mut drafted: mpsc::Receiver<Drafted>,
+        mut drafted: mpsc::Receiver<SnapshotWriteResult>,
         tick: Duration,
     ) -> Result<(), HostError> {
         let mut clock = tokio::time::interval(tick);
-        // Ticks missed in a pause say nothing about the others: no election for them.
+        // Don't catch up on missed ticks: a local stall says nothing about the peers and must not trigger an
+        // election.
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut round = Vec::with_capacity(ROUND);
+        let mut batch = Vec::with_capacity(INPUT_BATCH_MAX);
         let mut has_more = false;
         loop {
-            // Each arm only waits, or takes all it returns: cancelling loses nothing.
+            // Cancel safe: each arm either only waits, or returns everything that it takes.
             tokio::select! {
-                taken = inputs.recv_many(&mut round, ROUND) => match taken {
+                taken = inputs.recv_many(&mut batch, INPUT_BATCH_MAX) => match taken {
                     0 => return Ok(()),
-                    _ => self.take(round.drain(..)),
+                    _ => self.handle_inputs(batch.drain(..)),
                 },
                 Some(draft) = drafted.recv() => self.finish_snapshot(draft?)?,
-                Some(event) = links.recv() => note(&mut self.shared.replica.write().0, event),
+                Some(event) = links.recv() => report_link_event(&mut self.shared.replica.write().0, event),
                 _ = clock.tick() => self.shared.replica.write().0.tick(),
-                // The clock and the others' messages are looked at between two turns, or they would miss a busy leader's heartbeats.
+                // Yield between turns to process ticks and peer messages. Otherwise followers would miss a
+                // busy leader's heartbeats.
                 () = yield_now(), if has_more => {}
             }
-            let effects = self.turn()?;
-            self.founded.drain(..).for_each(|answer| drop(answer.send(Ok(()))));
+            let effects = self.process_ready()?;
+            self.bootstrap_waiters.drain(..).for_each(|answer| drop(answer.send(Ok(()))));
             has_more = effects.is_some();
-            effects.into_iter().for_each(|effects| self.answer(effects));
+            effects.into_iter().for_each(|effects| self.respond(effects));
             self.publish();
         }
     }
 
-    fn take(&mut self, round: impl Iterator<Item = Input>) {
+    fn handle_inputs(&mut self, batch: impl Iterator<Item = Input>) {
         let shared = self.shared.clone();
         let replica = &mut shared.replica.write().0;
         let mut readers = Vec::new();
-        for input in round {
+        for input in batch {
             match input {
                 Input::Propose(command, answer) => {
                     let now_ms = shared.now_ms(replica.state());
@@ -344,8 +358,8 @@ impl Host {
                 Input::Read(answer) => readers.push(answer),
                 Input::Transfer(to) => replica.transfer_leader(to),
                 Input::Step(message) => self.step(replica, &message),
-                Input::Found(founding, answer) => match replica.found(&founding) {
-                    Ok(()) => self.founded.push(answer),
+                Input::Bootstrap(founding, answer) => match replica.bootstrap(&founding) {
+                    Ok(()) => self.bootstrap_waiters.push(answer),
                     Err(error) => drop(answer.send(Err(error))),
                 },
             }
@@ -362,7 +376,7 @@ impl Host {
                 self.other_cluster = Some(theirs);
                 tracing::warn!("{error}; see docs/recovery.md");
             }
-            Err(error) => tracing::debug!(%error, "a message from another scheduler is of no use"),
+            Err(error) => tracing::debug!(%error, "ignoring Raft message from another scheduler"),
         }
     }
 
@@ -379,19 +393,19 @@ impl Host {
         &mut self,
         replica: &mut Replica,
         command: &Command,
-        answer: oneshot::Sender<Result<Applied, NotServed>>,
+        answer: oneshot::Sender<Result<AppliedCommand, RaftRequestError>>,
     ) {
         match replica.propose(command) {
             Ok(ticket) => {
                 self.proposals.insert(ticket, answer);
             }
-            // Nobody may be waiting any more, here and below; that is fine.
+            // Here and below, the caller may have stopped waiting, which is harmless.
             Err(refused) => drop(answer.send(Err(not_served(refused)))),
         }
     }
 
-    /// One round to the others confirms the leadership for all readers.
-    fn read(&mut self, replica: &mut Replica, readers: Vec<oneshot::Sender<Result<u64, NotServed>>>) {
+    /// Requests one Raft read index for all `readers`, so that they share one quorum round trip.
+    fn read(&mut self, replica: &mut Replica, readers: Vec<oneshot::Sender<Result<u64, RaftRequestError>>>) {
         match replica.read_index() {
             Ok(ticket) => {
                 self.reads.insert(ticket, readers);
@@ -405,9 +419,9 @@ impl Host {
         }
     }
 
-    /// Lets the replica work, makes durable what has to be, and sends. Until
-    /// then nobody sees the state that follows from it.
-    fn turn(&mut self) -> Result<Option<Effects>, HostError> {
+    /// Performs the Raft replica's pending I/O: writes to disk and sends messages. Holds the lock on the
+    /// cluster state throughout, so readers never see unpersisted state.
+    fn process_ready(&mut self) -> Result<Option<Effects>, HostError> {
         let parts = self.shared.clone();
         let shared = &mut *parts.replica.write();
         let Some(mut effects) = shared.0.ready()? else { return Ok(None) };
@@ -415,56 +429,60 @@ impl Host {
         if !effects.persist.is_empty() {
             self.log.save(std::mem::take(&mut effects.persist))?;
         }
-        // After the save, which may remove all other snapshot files.
+        // This must follow the save, which may remove all other snapshot files.
         if let Some(draft) = effects.draft.take() {
-            self.write_down(draft)?;
+            self.spawn_snapshot_write(draft)?;
         }
         if effects.restored {
-            shared.1 = Ring::new(shared.0.state().applied());
-            parts.concerned.lock().merge(Concerned::everyone());
+            shared.1 = ChangeRing::new(shared.0.state().applied());
+            parts.affected.lock().merge(AffectedNodes::all());
         }
         for applied in std::mem::take(&mut effects.applied) {
             shared.1.push(applied.index, applied.changes);
-            parts.concerned.lock().merge(applied.concerned);
+            parts.affected.lock().merge(applied.affected);
         }
         self.send(std::mem::take(&mut effects.messages), &mut shared.0);
         Ok(Some(effects))
     }
 
-    /// Has another thread write a snapshot: meanwhile the log goes on, and nobody misses a heartbeat.
-    fn write_down(&self, draft: Draft) -> Result<(), HostError> {
+    /// Writes a Raft snapshot on a separate thread, so that log appends and heartbeats continue meanwhile.
+    fn spawn_snapshot_write(&self, draft: SnapshotDraft) -> Result<(), HostError> {
         let (directory, drafts) = (self.log.directory().to_owned(), self.drafts.clone());
         let write = move || {
             let written = || {
-                let finished = draft.finish().map_err(Fatal::from)?;
-                let staged = Staged::write(&directory, &finished.bytes).map_err(LogError::from)?;
+                let finished = draft.finish().map_err(FatalError::from)?;
+                let staged = StagedSnapshot::write(&directory, &finished.bytes).map_err(LogError::from)?;
                 Ok((finished, staged))
             };
-            // A host that has ended needs no snapshot.
+            // Drop the snapshot if the host has stopped.
             let _ = drafts.blocking_send(written());
         };
         std::thread::Builder::new().name("snapshot".into()).spawn(write).map_err(HostError::Start)?;
         Ok(())
     }
 
-    fn finish_snapshot(&mut self, (finished, staged): (Finished, Staged)) -> Result<(), HostError> {
-        self.log.take_staged(staged);
+    fn finish_snapshot(
+        &mut self,
+        (finished, staged): (EncodedSnapshot, StagedSnapshot),
+    ) -> Result<(), HostError> {
+        self.log.set_staged(staged);
         Ok(self.shared.replica.write().0.finish_snapshot(finished)?)
     }
 
     fn send(&self, messages: Vec<Envelope>, replica: &mut Replica) {
         for message in messages {
-            let message = Outgoing { to: message.to, bytes: message.bytes, is_snapshot: message.snapshot };
+            let message =
+                OutgoingMessage { to: message.to, bytes: message.bytes, is_snapshot: message.snapshot };
             if let Some(lost) = self.transport.send(message) {
-                note(replica, lost);
+                report_link_event(replica, lost);
             }
         }
     }
 
-    fn answer(&mut self, effects: Effects) {
-        for answer in effects.answers {
+    fn respond(&mut self, effects: Effects) {
+        for answer in effects.responses {
             let Some(waiting) = self.proposals.remove(&answer.ticket) else { continue };
-            let result = answer.result.map(|done| Applied { result: done.result, index: done.index });
+            let result = answer.result.map(|done| AppliedCommand { result: done.result, index: done.index });
             let _ = waiting.send(result.map_err(unanswered));
         }
         for read in effects.reads {
@@ -475,18 +493,21 @@ impl Host {
     }
 
     fn publish(&self) {
-        let (standing, applied) = {
+        let (status, applied) = {
             let replica = &self.shared.replica.read().0;
-            let standing =
-                Standing { leader: replica.leader(), leads: replica.leads(), term: replica.term() };
-            (standing, replica.state().applied())
+            let status = RaftStatus {
+                leader: replica.leader(),
+                is_leader: replica.is_active_leader(),
+                term: replica.term(),
+            };
+            (status, replica.state().applied())
         };
         self.shared.applied.send_if_modified(|published| std::mem::replace(published, applied) != applied);
-        self.shared.standing.send_if_modified(|published| std::mem::replace(published, standing) != standing);
+        self.shared.status.send_if_modified(|published| std::mem::replace(published, status) != status);
     }
 }
 
-fn note(replica: &mut Replica, event: LinkEvent) {
+fn report_link_event(replica: &mut Replica, event: LinkEvent) {
     match event {
         LinkEvent::Unreachable(id) => replica.unreachable(id),
         LinkEvent::SnapshotSent(id) => replica.snapshot_sent(id, true),
@@ -494,18 +515,20 @@ fn note(replica: &mut Replica, event: LinkEvent) {
     }
 }
 
-fn not_served(refused: NotTaken) -> NotServed {
+fn not_served(refused: SubmitError) -> RaftRequestError {
     match refused {
-        NotTaken::NotLeader { .. } | NotTaken::NotReady => NotServed::NotLeader,
-        NotTaken::Busy => NotServed::Overloaded,
-        NotTaken::Early { needs, level } => NotServed::Early { needs, level },
-        NotTaken::Encode(error) => NotServed::Malformed(error.to_string()),
+        SubmitError::NotLeader { .. } | SubmitError::NotReady => RaftRequestError::NotLeader,
+        SubmitError::Busy => RaftRequestError::Overloaded,
+        SubmitError::VersionTooLow { needs, level } => {
+            RaftRequestError::ClusterVersionTooOld { needs, level }
+        }
+        SubmitError::Encode(error) => RaftRequestError::Malformed(error.to_string()),
     }
 }
 
-fn unanswered(reason: Unanswered) -> NotServed {
+fn unanswered(reason: LeadershipLost) -> RaftRequestError {
     match reason {
-        Unanswered::Dropped => NotServed::NotLeader,
-        Unanswered::Unknown => NotServed::Unknown,
+        LeadershipLost::Dropped => RaftRequestError::NotLeader,
+        LeadershipLost::Unknown => RaftRequestError::Unknown,
     }
 }

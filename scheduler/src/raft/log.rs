@@ -1,5 +1,4 @@
-//! What a replica must not forget: entries, the hard state and a snapshot, all
-//! of them opaque here.
+//! Durable Raft storage: log entries, the hard state and a snapshot, all treated as opaque bytes.
 //!
 //! ```text
 //! DIR/lock             held while the directory is open
@@ -8,12 +7,12 @@
 //! DIR/quarantine       why this log must not be used; only an operator removes it
 //! ```
 //!
-//! Order of compaction: the new snapshot is on the disk, then a new `raft.log`
-//! that names it takes the old one's place, then the old snapshot goes. A
-//! crash in between leaves a file too many, which the next opening removes.
+//! Compaction persists the new snapshot, atomically replaces `raft.log` with one that references that
+//! snapshot, and then deletes the old snapshot. A crash in between leaves an extra file, which the next open
+//! removes.
 
-use super::snapshot_file::{self, SnapshotError, Staged};
-use super::wal::{Opened, Wal, WalError, io_error, sync_directory_of};
+use super::snapshot_file::{self, SnapshotError, StagedSnapshot};
+use super::wal::{OpenedWal, Wal, WalError, io_error, sync_directory_of};
 use prost::Message;
 use scheduler_core::replica::{LogEntry, Persist, Recovered};
 use std::collections::VecDeque;
@@ -23,83 +22,78 @@ use std::sync::Arc;
 
 const QUARANTINE_FILE: &str = "quarantine";
 
-/// An open directory.
+/// The durable Raft log in an open, locked data directory.
 #[derive(Debug)]
-pub struct Log {
+pub struct RaftLog {
     directory: PathBuf,
     wal: Wal,
-    kept: Kept,
-    /// A snapshot that was written beforehand.
-    staged: Option<Staged>,
-    /// Held, not read.
+    contents: LogContents,
+    /// A Raft snapshot that was already written to a temporary file.
+    staged: Option<StagedSnapshot>,
+    /// Holds the lock on the data directory while the Raft log is open.
     _lock: File,
 }
 
-/// What the files hold, for the next compaction.
+/// An in-memory copy of the Raft log's contents, used to rewrite the write-ahead log (WAL) during compaction.
 #[derive(Debug, Default)]
-struct Kept {
-    /// The number of the snapshot's file; zero before the first.
+struct LogContents {
+    /// The Raft snapshot file's sequence number, or zero if there is no snapshot yet.
     snapshot: u64,
     hard_state: Option<Vec<u8>>,
     entries: VecDeque<LogEntry>,
 }
 
-/// Why the log can't be opened or written. The process has to end then: what
-/// it told others may not be on its disk.
+/// An error opening or writing the Raft log. Always fatal, because data already acknowledged to peers may not
+/// be on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The file of entries.
+    /// An error in the write-ahead log file.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// The snapshot.
+    /// An error reading or writing a Raft snapshot file.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// Two schedulers with one directory.
+    /// Another scheduler process holds the lock on the data directory.
     #[error("{path} is in use by another process")]
-    InUse {
-        /// The lock.
-        path: PathBuf,
-    },
-    /// A part of the data directory was removed, or a copy of it was interrupted.
+    InUse { path: PathBuf },
+    /// A Raft snapshot exists without `raft.log`: the data directory was partly deleted or incompletely
+    /// copied.
     #[error("{path} is missing, although {snapshot} exists. Nothing was changed; see docs/recovery.md")]
     Incomplete {
-        /// The file of entries.
+        /// Path of the missing WAL file.
         path: PathBuf,
-        /// A snapshot.
         snapshot: PathBuf,
     },
-    /// An earlier process found that this log can't be trusted.
+    /// An earlier scheduler process found that this Raft log can't be trusted.
     #[error(
         "this scheduler is quarantined ({path}): {reason}. Containers keep running; see \"Replace a scheduler's data\" in \
          docs/recovery.md"
     )]
     Quarantined {
-        /// The file with the reason.
+        /// Path of the quarantine marker file, which contains the reason.
         path: PathBuf,
-        /// Its contents.
         reason: String,
     },
-    /// An intact record that makes no sense; a defect, or another version.
+    /// A record in the write-ahead log has a valid checksum but invalid contents, due to a bug or a different
+    /// release.
     #[error("record {record} of {path} {problem}")]
-    Record {
-        /// The file.
+    InvalidRecord {
         path: PathBuf,
-        /// Its number.
+        /// Zero-based position of the record in the WAL.
         record: usize,
-        /// What is wrong with it.
         problem: String,
     },
 }
 
-/// One durable write.
+/// One atomic write to the Raft write-ahead log (WAL).
 #[derive(Clone, PartialEq, prost::Message)]
-struct Record {
-    /// First record only: the number of the snapshot's file, or zero.
+struct WalRecord {
+    /// The Raft snapshot file's sequence number, or zero. Only set in the write-ahead log's first record.
     #[prost(uint64, tag = "1")]
     snapshot: u64,
     #[prost(bytes = "vec", optional, tag = "2")]
     hard_state: Option<Vec<u8>>,
-    /// Replace those of the same and higher indices.
+    /// Raft log entries that overwrite any existing entries with the same or a higher index.
     #[prost(message, repeated, tag = "3")]
     entries: Vec<EntryRecord>,
 }
@@ -112,20 +106,19 @@ struct EntryRecord {
     bytes: Vec<u8>,
 }
 
-impl Log {
-    /// Opens a directory, which exists, and reads what it holds; nothing at
-    /// first.
+impl RaftLog {
+    /// Opens the Raft log in an existing directory and recovers its contents, which are empty on first start.
     ///
     /// # Errors
-    /// The directory is in use, or holds something that can't be trusted.
-    pub fn open(directory: &Path) -> Result<(Log, Recovered), LogError> {
+    /// Fails if the directory is locked, quarantined, incomplete or corrupt.
+    pub fn open(directory: &Path) -> Result<(RaftLog, Recovered), LogError> {
         let lock = lock(directory)?;
         check_quarantine(directory)?;
         let path = directory.join("raft.log");
-        let (wal, kept) = if path.exists() {
-            let Opened { wal, payloads, torn } = Wal::open(&path)?;
+        let (wal, contents) = if path.exists() {
+            let OpenedWal { wal, payloads, torn } = Wal::open(&path)?;
             if torn {
-                tracing::warn!(path = %path.display(), "cut off an interrupted write at the end of the log");
+                tracing::warn!(path = %path.display(), "truncated a torn write at the end of the Raft log");
             }
             (wal, replay(&path, &payloads)?)
         } else if let Some(snapshot) =
@@ -133,20 +126,21 @@ impl Log {
         {
             return Err(LogError::Incomplete { path, snapshot });
         } else {
-            (Wal::create(&path, &encode(0, None, &[]))?, Kept::default())
+            (Wal::create(&path, &encode(0, None, &[]))?, LogContents::default())
         };
-        let snapshot = (kept.snapshot > 0).then(|| snapshot_file::read(directory, kept.snapshot));
+        let snapshot = (contents.snapshot > 0).then(|| snapshot_file::read(directory, contents.snapshot));
         let recovered = Recovered {
             snapshot: snapshot.transpose()?,
-            entries: kept.entries.iter().map(|entry| entry.bytes.clone()).collect(),
-            hard_state: kept.hard_state.clone(),
+            entries: contents.entries.iter().map(|entry| entry.bytes.clone()).collect(),
+            hard_state: contents.hard_state.clone(),
         };
-        // Only now is it certain that they aren't needed.
-        snapshot_file::remove_others(directory, kept.snapshot)?;
-        Ok((Log { directory: directory.into(), wal, kept, staged: None, _lock: lock }, recovered))
+        // Remove other snapshots only after the referenced one was read successfully.
+        snapshot_file::remove_others(directory, contents.snapshot)?;
+        Ok((RaftLog { directory: directory.into(), wal, contents, staged: None, _lock: lock }, recovered))
     }
 
-    /// Keeps later processes from using this log. Returns the error with which they refuse.
+    /// Writes a quarantine marker file, so that later scheduler processes refuse to open this Raft log.
+    /// Returns the error that they will report.
     pub fn quarantine(&self, reason: String) -> LogError {
         let path = self.directory.join(QUARANTINE_FILE);
         let written = std::fs::write(&path, &reason).and_then(|()| File::open(&path)?.sync_all());
@@ -160,62 +154,63 @@ impl Log {
         LogError::Quarantined { path, reason }
     }
 
-    /// Where snapshots are written beforehand.
+    /// Returns the scheduler's data directory, where temporary Raft snapshot files are also written.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Takes a snapshot that was written beforehand: if it is the next to be stored, that is done quickly.
-    pub fn take_staged(&mut self, staged: Staged) {
+    /// Registers a Raft snapshot that is already in a temporary file, so that saving the same snapshot later
+    /// needs only a rename.
+    pub fn set_staged(&mut self, staged: StagedSnapshot) {
         self.staged = Some(staged);
     }
 
-    /// Stores; all of it is on the disk when this returns, or after a crash
-    /// all of it or none.
+    /// Atomically writes changes to the Raft log entries, hard state and snapshot. They are durable when this
+    /// returns.
     ///
     /// # Errors
-    /// Nothing is known of what was to be written.
+    /// After an error, the changes may or may not be on disk.
     pub fn save(&mut self, persist: Persist) -> Result<(), LogError> {
         if persist.clear_entries {
-            self.kept.entries.clear();
+            self.contents.entries.clear();
         }
         if let Some(first) = persist.first_kept {
-            let older = self.kept.entries.iter().take_while(|entry| entry.index < first).count();
-            self.kept.entries.drain(..older);
+            let older = self.contents.entries.iter().take_while(|entry| entry.index < first).count();
+            self.contents.entries.drain(..older);
         }
         let hard_state = persist.hard_state;
         if hard_state.is_some() {
-            self.kept.hard_state.clone_from(&hard_state);
+            self.contents.hard_state.clone_from(&hard_state);
         }
         let rewrite = persist.clear_entries || persist.first_kept.is_some() || persist.snapshot.is_some();
         if rewrite {
-            self.kept.extend(persist.entries);
+            self.contents.extend(persist.entries);
             self.rewrite(persist.snapshot)
         } else {
             self.wal.append(&encode(0, hard_state, &persist.entries))?;
-            self.kept.extend(persist.entries);
+            self.contents.extend(persist.entries);
             Ok(())
         }
     }
 
     fn rewrite(&mut self, snapshot: Option<Arc<Vec<u8>>>) -> Result<(), LogError> {
         if let Some(snapshot) = snapshot {
-            self.kept.snapshot += 1;
+            self.contents.snapshot += 1;
             let staged = match self.staged.take().filter(|staged| staged.is_of(&snapshot)) {
                 Some(staged) => staged,
-                None => Staged::write(&self.directory, &snapshot)?,
+                None => StagedSnapshot::write(&self.directory, &snapshot)?,
             };
-            staged.name(&self.directory, self.kept.snapshot)?;
+            staged.commit(&self.directory, self.contents.snapshot)?;
         }
-        let kept = &mut self.kept;
+        let kept = &mut self.contents;
         let first = encode(kept.snapshot, kept.hard_state.clone(), kept.entries.make_contiguous());
         self.wal = Wal::create(&self.directory.join("raft.log"), &first)?;
-        Ok(snapshot_file::remove_others(&self.directory, self.kept.snapshot)?)
+        Ok(snapshot_file::remove_others(&self.directory, self.contents.snapshot)?)
     }
 }
 
-impl Kept {
-    /// Adds entries in place of those of the same and higher indices.
+impl LogContents {
+    /// Appends Raft log entries, replacing existing entries with the same or a higher index.
     fn extend(&mut self, entries: Vec<LogEntry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         let kept = self.entries.partition_point(|entry| entry.index < first);
@@ -227,9 +222,9 @@ impl Kept {
 fn encode(snapshot: u64, hard_state: Option<Vec<u8>>, entries: &[LogEntry]) -> Vec<u8> {
     let entries = entries.iter();
     let entries = entries.map(|e| EntryRecord { index: e.index, bytes: e.bytes.clone() }).collect();
-    let mut bytes = Record { snapshot, hard_state, entries }.encode_to_vec();
+    let mut bytes = WalRecord { snapshot, hard_state, entries }.encode_to_vec();
     if bytes.is_empty() {
-        // A frame is never empty: field 1 with its default value, spelt out.
+        // A WAL frame must not be empty, so encode field 1 explicitly with its default value.
         bytes.extend([0x08, 0x00]);
     }
     bytes
@@ -254,11 +249,11 @@ fn check_quarantine(directory: &Path) -> Result<(), LogError> {
     }
 }
 
-fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<Kept, LogError> {
-    let bad = |record, problem: String| LogError::Record { path: path.into(), record, problem };
-    let mut kept = Kept::default();
+fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
+    let bad = |record, problem: String| LogError::InvalidRecord { path: path.into(), record, problem };
+    let mut kept = LogContents::default();
     for (number, payload) in payloads.iter().enumerate() {
-        let record = Record::decode(payload.as_slice()).map_err(|e| bad(number, e.to_string()))?;
+        let record = WalRecord::decode(payload.as_slice()).map_err(|e| bad(number, e.to_string()))?;
         if number == 0 {
             kept.snapshot = record.snapshot;
         }
@@ -268,7 +263,7 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<Kept, LogError> {
         let entries = record.entries.into_iter();
         kept.extend(entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect());
         if let Some((before, after)) = gap(&kept.entries) {
-            return Err(bad(number, format!("has entry {after}, but the one before it is {before}")));
+            return Err(bad(number, format!("has a gap: entry {after} follows entry {before}")));
         }
     }
     if payloads.is_empty() {
@@ -294,15 +289,15 @@ mod tests {
         Persist { entries, hard_state: hard_state.map(<[u8]>::to_vec), ..Persist::default() }
     }
 
-    fn reopened(log: Log, directory: &Path) -> (Log, Recovered) {
+    fn reopened(log: RaftLog, directory: &Path) -> (RaftLog, Recovered) {
         drop(log);
-        Log::open(directory).unwrap()
+        RaftLog::open(directory).unwrap()
     }
 
     #[test]
-    fn everything_is_found_again() {
+    fn reopen_recovers_entries_and_hard_state() {
         let directory = tempfile::tempdir().unwrap();
-        let (log, nothing) = Log::open(directory.path()).unwrap();
+        let (log, nothing) = RaftLog::open(directory.path()).unwrap();
         assert!(nothing.snapshot.is_none() && nothing.entries.is_empty() && nothing.hard_state.is_none());
         let (mut log, _) = reopened(log, directory.path());
         log.save(append(entries(2..=4, 1), None)).unwrap();
@@ -313,9 +308,9 @@ mod tests {
     }
 
     #[test]
-    fn compaction_keeps_the_vote_and_the_tail() {
+    fn compaction_keeps_vote_and_tail() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut log, _) = Log::open(directory.path()).unwrap();
+        let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(append(entries(2..=9, 1), Some(b"vote"))).unwrap();
         let snapshot = Some(b"state".to_vec().into());
         log.save(Persist { snapshot, first_kept: Some(8), ..Persist::default() }).unwrap();
@@ -331,57 +326,57 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_named_and_left_untouched() {
+    fn unsupported_format_is_reported_and_untouched() {
         let directory = tempfile::tempdir().unwrap();
         let files = ["raft.log", "snapshot-3"].map(|name| directory.path().join(name));
         files.iter().for_each(|file| std::fs::write(file, "DRAYWAL1 and more").unwrap());
-        let error = Log::open(directory.path()).unwrap_err().to_string();
+        let error = RaftLog::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("DRAYWAL1") && error.contains("DRAYWAL2"), "{error}");
         assert!(files.iter().all(|file| std::fs::read(file).unwrap() == b"DRAYWAL1 and more"));
     }
 
     #[test]
-    fn an_incomplete_directory_keeps_its_snapshot() {
+    fn incomplete_directory_keeps_snapshot() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name| directory.path().join(name);
-        let (mut log, _) = Log::open(directory.path()).unwrap();
+        let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(Persist { snapshot: Some(vec![1].into()), ..Persist::default() }).unwrap();
         drop(log);
         std::fs::rename(path("snapshot-1"), path("snapshot-2")).unwrap();
-        assert!(matches!(Log::open(directory.path()), Err(LogError::Snapshot(_))));
+        assert!(matches!(RaftLog::open(directory.path()), Err(LogError::Snapshot(_))));
         std::fs::remove_file(path("raft.log")).unwrap();
-        assert!(matches!(Log::open(directory.path()), Err(LogError::Incomplete { .. })));
+        assert!(matches!(RaftLog::open(directory.path()), Err(LogError::Incomplete { .. })));
         assert!(path("snapshot-2").exists() && !path("raft.log").exists());
     }
 
     #[test]
-    fn one_process_at_a_time() {
+    fn directory_is_locked_exclusively() {
         let directory = tempfile::tempdir().unwrap();
-        let _log = Log::open(directory.path()).unwrap();
-        assert!(matches!(Log::open(directory.path()), Err(LogError::InUse { .. })));
+        let _log = RaftLog::open(directory.path()).unwrap();
+        assert!(matches!(RaftLog::open(directory.path()), Err(LogError::InUse { .. })));
     }
 
     #[test]
-    fn a_damaged_snapshot_is_an_error_that_names_it() {
+    fn corrupt_snapshot_error_names_file() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut log, _) = Log::open(directory.path()).unwrap();
+        let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(Persist { snapshot: Some(vec![1; 5000].into()), ..Persist::default() }).unwrap();
         drop(log);
         let path = directory.path().join("snapshot-1");
         let mut bytes = std::fs::read(&path).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(&path, bytes).unwrap();
-        let error = Log::open(directory.path()).unwrap_err().to_string();
-        assert!(error.contains("snapshot-1 is damaged"), "{error}");
+        let error = RaftLog::open(directory.path()).unwrap_err().to_string();
+        assert!(error.contains("snapshot-1 is corrupt"), "{error}");
     }
 
     #[test]
-    fn a_gap_is_an_error() {
+    fn index_gap_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut log, _) = Log::open(directory.path()).unwrap();
+        let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(append(entries([2, 5], 1), None)).unwrap();
         drop(log);
-        let error = Log::open(directory.path()).unwrap_err().to_string();
+        let error = RaftLog::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("record 1"), "{error}");
     }
 }

@@ -1,47 +1,48 @@
-//! The last changes, so that a watch can go on where it was.
+//! A ring buffer of recent cluster state changes, so that an API watch can resume from a Raft log index.
 
 use scheduler_core::Change;
 use std::collections::{BTreeSet, VecDeque};
 
-/// Most changes that are kept.
-const KEPT: usize = 100_000;
+/// Maximum number of recent cluster state changes retained, so that API watches can resume.
+const RING_CAPACITY: usize = 100_000;
 
-/// Which objects changed at which index, oldest first.
+/// A ring buffer of which API objects changed at which Raft log index, oldest first, so that watches can
+/// resume.
 #[derive(Debug, Default)]
-pub struct Ring {
-    /// Nothing is known of changes up to and including this index.
+pub struct ChangeRing {
+    /// Cluster state changes up to and including this Raft log index are no longer available.
     floor: u64,
     changes: VecDeque<(u64, Change)>,
 }
 
-/// A watch asks for changes that are no longer known.
+/// An API watch tried to resume from a Raft log index whose changes are no longer retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("changes before index {floor} are no longer known; list everything again and watch from there")]
+#[error("changes before index {floor} have been compacted; list again and watch from the returned index")]
 pub struct Compacted {
-    /// The first index from which a watch can go on.
+    /// The oldest Raft log index from which an API watch can resume.
     pub floor: u64,
 }
 
-impl Ring {
-    /// Nothing is known of what happened up to `floor`.
-    pub fn new(floor: u64) -> Ring {
-        Ring { floor, changes: VecDeque::new() }
+impl ChangeRing {
+    /// Creates an empty ring buffer for the cluster state changes after Raft log index `floor`.
+    pub fn new(floor: u64) -> ChangeRing {
+        ChangeRing { floor, changes: VecDeque::new() }
     }
 
-    /// Notes what one entry changed.
+    /// Records the cluster state changes made by the Raft log entry at `index`.
     pub fn push(&mut self, index: u64, changes: impl IntoIterator<Item = Change>) {
         self.changes.extend(changes.into_iter().map(|change| (index, change)));
-        while self.changes.len() > KEPT {
+        while self.changes.len() > RING_CAPACITY {
             if let Some((forgotten, _)) = self.changes.pop_front() {
                 self.floor = forgotten;
             }
         }
     }
 
-    /// Everything that changed after an index, each object once.
+    /// Returns the API objects that changed after Raft log index `index`, without duplicates.
     ///
     /// # Errors
-    /// That was too long ago.
+    /// Fails if changes after `index` have already been evicted.
     pub fn after(&self, index: u64) -> Result<BTreeSet<&Change>, Compacted> {
         if index < self.floor {
             return Err(Compacted { floor: self.floor });
@@ -56,8 +57,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_is_found_and_what_is_not_is_said() {
-        let mut ring = Ring::new(10);
+    fn returns_retained_changes_or_compacted() {
+        let mut ring = ChangeRing::new(10);
         ring.push(11, [Change::Event(1), Change::Event(2)]);
         ring.push(12, [Change::Event(2)]);
         assert_eq!(ring.after(9), Err(Compacted { floor: 10 }));
@@ -67,11 +68,11 @@ mod tests {
     }
 
     #[test]
-    fn an_index_of_which_half_is_forgotten_is_forgotten() {
-        let mut ring = Ring::new(0);
+    fn partially_evicted_index_is_compacted() {
+        let mut ring = ChangeRing::new(0);
         ring.push(1, [Change::Event(0), Change::Event(1)]);
-        ring.push(2, (2..=KEPT as u64).map(Change::Event));
+        ring.push(2, (2..=RING_CAPACITY as u64).map(Change::Event));
         assert_eq!(ring.after(0), Err(Compacted { floor: 1 }));
-        assert_eq!(ring.after(1).unwrap().len(), KEPT - 1);
+        assert_eq!(ring.after(1).unwrap().len(), RING_CAPACITY - 1);
     }
 }

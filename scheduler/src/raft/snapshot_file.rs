@@ -1,4 +1,4 @@
-//! One snapshot in one file, which appears whole or not at all.
+//! Raft snapshot files, each written atomically.
 
 use super::wal::{WalError, io_error, sync_directory_of};
 use std::fs::File;
@@ -9,18 +9,17 @@ use std::sync::Arc;
 const MAGIC: [u8; 8] = *b"DRAYSNP1";
 const PREFIX: &str = "snapshot-";
 
-/// A snapshot that can't be used.
+/// An error reading or writing a Raft snapshot file.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The operating system refused.
+    /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] WalError),
-    /// It isn't what was written.
-    #[error("{path} is damaged: {problem}. Bring the file back from a copy, or replace this scheduler")]
-    Damaged {
-        /// The file.
+    /// The Raft snapshot file is corrupt.
+    #[error("{path} is corrupt: {problem}; restore the file from a backup, or replace this scheduler")]
+    Corrupt {
         path: PathBuf,
-        /// How we know.
+        /// The integrity check that the Raft snapshot file failed, such as "checksum mismatch".
         problem: String,
     },
 }
@@ -29,19 +28,17 @@ fn path_of(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{PREFIX}{number}"))
 }
 
-/// A snapshot on the disk that has no number yet.
+/// A Raft snapshot written to a temporary file, which has no sequence number yet.
 #[derive(Debug)]
-pub struct Staged {
+pub struct StagedSnapshot {
     path: PathBuf,
     snapshot: Arc<Vec<u8>>,
 }
 
-impl Staged {
-    /// Writes a snapshot; it is on the disk when this returns. That may take long, and needn't be done by who owns the log.
-    ///
-    /// # Errors
-    /// Names the file.
-    pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<Staged, SnapshotError> {
+impl StagedSnapshot {
+    /// Compresses a Raft snapshot and syncs it to a temporary file. This can be slow, and may run on another
+    /// thread than the one that writes the Raft log.
+    pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<StagedSnapshot, SnapshotError> {
         let path = directory.join(format!("{PREFIX}{:08x}.new", crc32fast::hash(snapshot)));
         let packed =
             zstd::encode_all(snapshot.as_slice(), 1).map_err(|cause| io_error("compress", &path, cause))?;
@@ -53,48 +50,40 @@ impl Staged {
             file.sync_all()
         };
         write().map_err(|cause| io_error("write", &path, cause))?;
-        Ok(Staged { path, snapshot: snapshot.clone() })
+        Ok(StagedSnapshot { path, snapshot: snapshot.clone() })
     }
 
-    /// Whether this is that snapshot, and not just an equal one.
+    /// Whether this temporary Raft snapshot file was written from the very buffer `snapshot` (the same
+    /// `Arc`). Equal contents are not enough.
     pub fn is_of(&self, snapshot: &Arc<Vec<u8>>) -> bool {
         Arc::ptr_eq(&self.snapshot, snapshot)
     }
 
-    /// Gives it its number, for good.
-    ///
-    /// # Errors
-    /// Names the file.
-    pub fn name(self, directory: &Path, number: u64) -> Result<(), SnapshotError> {
+    /// Durably renames the temporary Raft snapshot file to its final name with sequence number `number`.
+    pub fn commit(self, directory: &Path, number: u64) -> Result<(), SnapshotError> {
         let path = path_of(directory, number);
-        std::fs::rename(&self.path, &path).map_err(|cause| io_error("name", &path, cause))?;
+        std::fs::rename(&self.path, &path).map_err(|cause| io_error("rename a snapshot to", &path, cause))?;
         Ok(sync_directory_of(&path)?)
     }
 }
 
-/// Reads the snapshot with a number.
-///
-/// # Errors
-/// Names the file, and what is wrong with it.
+/// Reads, verifies and decompresses the Raft snapshot file with sequence number `number`.
 pub fn read(directory: &Path, number: u64) -> Result<Vec<u8>, SnapshotError> {
     let path = path_of(directory, number);
     let bytes = std::fs::read(&path).map_err(|cause| io_error("read", &path, cause))?;
-    unpack(&bytes).map_err(|problem| SnapshotError::Damaged { path, problem })
+    unpack(&bytes).map_err(|problem| SnapshotError::Corrupt { path, problem })
 }
 
 fn unpack(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let rest = bytes.strip_prefix(&MAGIC).ok_or("it doesn't begin like a snapshot")?;
-    let (crc, packed) = rest.split_first_chunk::<4>().ok_or("it is too short")?;
+    let rest = bytes.strip_prefix(&MAGIC).ok_or("invalid magic number")?;
+    let (crc, packed) = rest.split_first_chunk::<4>().ok_or("truncated header")?;
     if crc32fast::hash(packed) != u32::from_le_bytes(*crc) {
-        return Err("its checksum is wrong".into());
+        return Err("checksum mismatch".into());
     }
     zstd::decode_all(packed).map_err(|e| e.to_string())
 }
 
-/// Removes every snapshot but the one with a number.
-///
-/// # Errors
-/// Names the file or directory.
+/// Removes all Raft snapshot files except the one with sequence number `number`.
 pub fn remove_others(directory: &Path, number: u64) -> Result<(), SnapshotError> {
     let kept = path_of(directory, number);
     for path in list(directory)?.into_iter().filter(|path| *path != kept) {
@@ -103,10 +92,7 @@ pub fn remove_others(directory: &Path, number: u64) -> Result<(), SnapshotError>
     Ok(())
 }
 
-/// All snapshot files, those without a number included.
-///
-/// # Errors
-/// Names the directory.
+/// Lists all Raft snapshot files, including temporary ones.
 pub fn list(directory: &Path) -> Result<Vec<PathBuf>, SnapshotError> {
     let list =
         || std::fs::read_dir(directory)?.map(|item| Ok(item?.path())).collect::<std::io::Result<Vec<_>>>();

@@ -1,12 +1,12 @@
-//! The links to the other schedulers: one stream of frames per peer.
+//! The Raft transport: one gRPC stream of frames (encoded Raft messages) per peer scheduler.
 //!
 //! ```text
 //! waiting --a frame--> connected --broken--> waiting (after a pause, the queue dropped)
 //! ```
 //!
-//! Raft repeats what is lost, so a full queue drops and a broken link forgets;
-//! both are reported, so that Raft probes that peer instead of streaming to it.
-//! Never waits on behalf of the caller, never looks into a frame.
+//! Raft retransmits lost messages, so frames are dropped when a queue is full or a link breaks. Both cases
+//! are reported, so that Raft probes the peer instead of streaming to it. The transport never blocks the
+//! caller and never inspects a frame.
 
 use dray_proto::v1::RaftFrame;
 use dray_proto::v1::raft_client::RaftClient;
@@ -16,56 +16,59 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-/// Frames that may wait for one peer.
-const QUEUE: usize = 1024;
-/// Frames that may wait in one stream; few, for what is in there is lost with it.
-const IN_FLIGHT: usize = 64;
-/// Between two attempts to reach a peer.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Largest frame; a snapshot is one.
-pub const FRAME_MAX: usize = 512 << 20;
+/// Maximum number of Raft messages queued per peer scheduler.
+const PEER_QUEUE_LEN: usize = 1024;
+/// Maximum number of Raft messages buffered in the gRPC stream to a peer. Kept small, because they are lost
+/// when the stream breaks.
+const STREAM_BUFFER_LEN: usize = 64;
+/// Delay between attempts to connect to a peer scheduler.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// Maximum size of one Raft message on the wire. A whole Raft snapshot must fit into one message.
+pub const FRAME_BYTES_MAX: usize = 512 << 20;
 
-/// What became of the link to a peer.
+/// A report on the delivery of Raft messages to a peer scheduler, with the peer's Raft ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkEvent {
-    /// Frames to it were lost.
+    /// Raft messages to the peer scheduler were dropped.
     Unreachable(u64),
-    /// A snapshot was handed to the network.
+    /// A Raft snapshot for the peer scheduler was handed to the network.
     SnapshotSent(u64),
-    /// A snapshot was lost.
+    /// A Raft snapshot for the peer scheduler was dropped before it was sent.
     SnapshotLost(u64),
 }
 
-/// One message to a peer.
+/// A Raft message to send to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outgoing {
-    /// The peer.
+pub struct OutgoingMessage {
+    /// The peer's Raft ID.
     pub to: u64,
-    /// A Raft message.
+    /// The encoded Raft message.
     pub bytes: Vec<u8>,
-    /// Whether the fate of it has to be reported.
+    /// Whether the message is a Raft snapshot, whose delivery or loss must be reported to Raft.
     pub is_snapshot: bool,
 }
 
-/// The links to all peers. Dropping it ends them.
+/// The gRPC connections to all Raft peers. Dropping the transport closes them.
 #[derive(Debug)]
 pub struct Transport {
-    queues: BTreeMap<u64, mpsc::Sender<Outgoing>>,
+    queues: BTreeMap<u64, mpsc::Sender<OutgoingMessage>>,
 }
 
 impl Transport {
-    /// Starts one link per channel; each tells `events` what became of it.
+    /// Starts one sender of Raft messages per peer's gRPC channel. Each reports dropped messages, and sent or
+    /// lost Raft snapshots, to `events`.
     pub fn start(channels: BTreeMap<u64, Channel>, events: mpsc::UnboundedSender<LinkEvent>) -> Transport {
         let link = |(id, channel)| {
-            let (queue, frames) = mpsc::channel(QUEUE);
+            let (queue, frames) = mpsc::channel(PEER_QUEUE_LEN);
             tokio::spawn(Link { id, channel, frames, events: events.clone() }.run());
             (id, queue)
         };
         Transport { queues: channels.into_iter().map(link).collect() }
     }
 
-    /// Hands a message to its link. Says what is lost at once.
-    pub fn send(&self, message: Outgoing) -> Option<LinkEvent> {
+    /// Queues a Raft message for its peer. If the message was dropped immediately, returns the failure to
+    /// report to Raft.
+    pub fn send(&self, message: OutgoingMessage) -> Option<LinkEvent> {
         let (to, is_snapshot) = (message.to, message.is_snapshot);
         match self.queues.get(&to)?.try_send(message) {
             Ok(()) => None,
@@ -78,7 +81,7 @@ impl Transport {
 struct Link {
     id: u64,
     channel: Channel,
-    frames: mpsc::Receiver<Outgoing>,
+    frames: mpsc::Receiver<OutgoingMessage>,
     events: mpsc::UnboundedSender<LinkEvent>,
 }
 
@@ -87,15 +90,15 @@ impl Link {
         while let Some(first) = self.frames.recv().await {
             self.stream(first).await;
             self.report(LinkEvent::Unreachable(self.id));
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
             self.drop_queue();
         }
     }
 
-    /// Sends frames until the stream breaks or this scheduler ends.
-    async fn stream(&mut self, first: Outgoing) {
-        let (sender, receiver) = mpsc::channel(IN_FLIGHT);
-        let mut client = RaftClient::new(self.channel.clone()).max_encoding_message_size(FRAME_MAX);
+    /// Sends Raft messages to the peer until the gRPC stream breaks or this scheduler shuts down.
+    async fn stream(&mut self, first: OutgoingMessage) {
+        let (sender, receiver) = mpsc::channel(STREAM_BUFFER_LEN);
+        let mut client = RaftClient::new(self.channel.clone()).max_encoding_message_size(FRAME_BYTES_MAX);
         let mut call = tokio::spawn(async move { client.send(ReceiverStream::new(receiver)).await });
         let mut next = Some(first);
         while let Some(frame) = next.take() {
@@ -103,11 +106,11 @@ impl Link {
                 break;
             }
             next = tokio::select! {
-                // Cancelling a receive loses nothing.
+                // Receiving is cancel safe.
                 frame = self.frames.recv() => frame,
-                // The call's end is the end of this loop, however it ended.
+                // The loop ends with the RPC, whatever the RPC's result.
                 ended = &mut call => {
-                    tracing::debug!(peer = self.id, ?ended, "link ended");
+                    tracing::debug!(peer = self.id, ?ended, "Raft stream closed");
                     return;
                 }
             };
@@ -115,7 +118,7 @@ impl Link {
         call.abort();
     }
 
-    async fn forward(&self, frame: Outgoing, sender: &mpsc::Sender<RaftFrame>) -> bool {
+    async fn forward(&self, frame: OutgoingMessage, sender: &mpsc::Sender<RaftFrame>) -> bool {
         let sent = sender.send(RaftFrame { message: frame.bytes.into() }).await.is_ok();
         if frame.is_snapshot {
             let event = if sent { LinkEvent::SnapshotSent } else { LinkEvent::SnapshotLost };
@@ -133,7 +136,7 @@ impl Link {
     }
 
     fn report(&self, event: LinkEvent) {
-        // Nobody listens once this scheduler ends.
+        // The receiver is gone once this scheduler shuts down.
         let _ = self.events.send(event);
     }
 }

@@ -1,17 +1,16 @@
-//! A file of checksummed frames, each of them durable before the next.
+//! The write-ahead log (WAL): a file of checksummed frames, each synced before the next is written.
 //!
 //! ```text
 //! file  = magic (8) frame* zeros
 //! frame = sequence (8) length (4) crc32 (4) payload     integers are little endian
 //! ```
 //!
-//! Exactly one frame is in flight at a time: [`Wal::append`] returns once it is
-//! on the disk. So an interrupted write can only damage the last frame, and a
-//! damaged frame with an intact later one after it was damaged by the disk:
-//! then something acknowledged is gone and [`Wal::open`] refuses.
+//! [`Wal::append`] returns only after its frame is on disk, so a torn write can affect only the last frame. A
+//! corrupt frame followed by an intact one means that the disk lost acknowledged data, and [`Wal::open`]
+//! fails.
 //!
-//! Space is filled with zeros ahead of the frames, so that a sync needn't
-//! write the file system's metadata, too.
+//! Space ahead of the frames is preallocated with zeros, so that a sync doesn't also have to write file
+//! system metadata.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -19,117 +18,105 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const MAGIC: [u8; 8] = *b"DRAYWAL2";
-const HEADER: usize = 16;
-/// How much is filled with zeros at a time. Little in tests, which make many
-/// files.
-const RESERVE: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
+const HEADER_BYTES: usize = 16;
+/// Number of bytes by which the write-ahead log file is preallocated at a time. Small in tests, which create
+/// many files.
+const PREALLOCATE_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
-/// An open file of frames.
+/// An open write-ahead log file.
 #[derive(Debug)]
 pub struct Wal {
     file: File,
     path: PathBuf,
-    /// Where the next frame goes.
+    /// File offset at which the next frame (checksummed record) is appended to the write-ahead log.
     end: u64,
-    /// Up to where the file is filled.
-    filled: u64,
+    /// File offset up to which space in the write-ahead log is preallocated with zeros.
+    allocated: u64,
     sequence: u64,
     buffer: Vec<u8>,
 }
 
-/// A log file that can't be used.
+/// An error reading or writing the WAL file.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// The operating system refused.
-    #[error("{doing} {path}")]
+    /// A file system operation failed.
+    #[error("failed to {operation} {path}")]
     Io {
-        /// What we were doing.
-        doing: &'static str,
-        /// To which file.
+        /// The file system operation that failed, as a verb.
+        operation: &'static str,
         path: PathBuf,
-        /// Why not.
         #[source]
         cause: io::Error,
     },
-    /// It is another kind of file.
+    /// The write-ahead log file doesn't start with the expected magic number.
     #[error(
-        "{path} has the format {found:?}, and this scheduler reads only {:?}: run the release that wrote it, or choose another \
-         data_dir. Nothing was changed",
+        "{path} has the unsupported format {found:?} (expected {:?}); run the release that wrote it, or choose another \
+        data_dir. Nothing was changed",
         String::from_utf8_lossy(&MAGIC)
     )]
-    Foreign {
-        /// The file.
+    UnsupportedFormat {
         path: PathBuf,
-        /// Its first bytes.
+        /// The write-ahead log file's first bytes, where the magic number should be.
         found: String,
     },
-    /// Something acknowledged is gone.
+    /// A frame (checksummed record) of the write-ahead log is corrupt and isn't the last one, so acknowledged
+    /// writes are lost.
     #[error(
-        "{path} is damaged at byte {offset}: frame {sequence} fails its checksum although later ones are \
-         intact, so acknowledged writes are gone. Bring the file back from a copy, or replace this scheduler"
+        "{path} is corrupt at byte {offset}: frame {sequence} fails its checksum although later frames are \
+        intact, so acknowledged writes are lost; restore the file from a backup, or replace this scheduler"
     )]
-    Damaged {
-        /// The file.
+    Corrupt {
         path: PathBuf,
-        /// Where the damaged frame begins.
+        /// Byte offset of the corrupt record in the write-ahead log.
         offset: u64,
-        /// Its number.
+        /// Sequence number of the corrupt record in the write-ahead log.
         sequence: u64,
     },
-    /// A frame is larger than the format allows.
+    /// A record is larger than the write-ahead log's format allows.
     #[error("a record of {bytes} bytes is too large for {path}")]
-    TooLarge {
-        /// The file.
-        path: PathBuf,
-        /// The record's size.
-        bytes: usize,
-    },
+    TooLarge { path: PathBuf, bytes: usize },
 }
 
-/// What was read from a file of frames.
-pub struct Opened {
-    /// The file, ready for the next frame.
+/// An opened write-ahead log and the records recovered from it. Returned by [`Wal::open`].
+pub struct OpenedWal {
+    /// The WAL, ready for appending.
     pub wal: Wal,
-    /// Every intact frame's payload, in order.
+    /// The payload of every intact record in the write-ahead log, in order.
     pub payloads: Vec<Vec<u8>>,
-    /// Whether an interrupted write was cut off.
+    /// Whether a torn write at the end of the write-ahead log was truncated.
     pub torn: bool,
 }
 
 impl Wal {
-    /// Makes a new file at `path` that holds one frame. The file appears
-    /// whole or not at all, in place of what was there before.
-    ///
-    /// # Errors
-    /// Names the file.
+    /// Atomically creates or replaces the write-ahead log at `path`, with `first` as its only record.
     pub fn create(path: &Path, first: &[u8]) -> Result<Wal, WalError> {
         let new = path.with_extension("new");
         let open = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new);
         let file = open.map_err(|cause| io_error("create", &new, cause))?;
-        let mut wal = Wal { file, path: new.clone(), end: 0, filled: 0, sequence: 0, buffer: Vec::new() };
+        let mut wal = Wal { file, path: new.clone(), end: 0, allocated: 0, sequence: 0, buffer: Vec::new() };
         wal.write(&MAGIC)?;
         wal.append(first)?;
-        std::fs::rename(&new, path).map_err(|cause| io_error("rename to", path, cause))?;
+        std::fs::rename(&new, path).map_err(|cause| io_error("rename the new WAL to", path, cause))?;
         sync_directory_of(path)?;
         wal.path = path.into();
         Ok(wal)
     }
 
-    /// Reads every frame and cuts an interrupted write off.
+    /// Opens a write-ahead log, reads all its records, and truncates a torn write at the end.
     ///
     /// # Errors
-    /// The file can't be read, is another kind of file, or is damaged.
-    pub fn open(path: &Path) -> Result<Opened, WalError> {
+    /// Fails if the file is unreadable, has an unsupported format, or is corrupt.
+    pub fn open(path: &Path) -> Result<OpenedWal, WalError> {
         let bytes = std::fs::read(path).map_err(|cause| io_error("read", path, cause))?;
         if bytes.get(..MAGIC.len()) != Some(&MAGIC) {
             let found = String::from_utf8_lossy(&bytes[..bytes.len().min(MAGIC.len())]).into_owned();
-            return Err(WalError::Foreign { path: path.into(), found });
+            return Err(WalError::UnsupportedFormat { path: path.into(), found });
         }
         let scan = scan(&bytes);
         if let Scan { broken: Some(offset), sequence, .. } = scan
             && has_later_frame(&bytes[offset..], sequence)
         {
-            return Err(WalError::Damaged { path: path.into(), offset: offset as u64, sequence });
+            return Err(WalError::Corrupt { path: path.into(), offset: offset as u64, sequence });
         }
         let open = OpenOptions::new().read(true).write(true).open(path);
         let file = open.map_err(|cause| io_error("open", path, cause))?;
@@ -137,20 +124,20 @@ impl Wal {
             file,
             path: path.into(),
             end: scan.end as u64,
-            filled: bytes.len() as u64,
+            allocated: bytes.len() as u64,
             sequence: scan.sequence,
             buffer: Vec::new(),
         };
         let torn = scan.broken.is_some();
-        let wal = if torn { wal.cut()? } else { wal };
-        Ok(Opened { wal, payloads: scan.payloads, torn })
+        let wal = if torn { wal.truncate_torn_tail()? } else { wal };
+        Ok(OpenedWal { wal, payloads: scan.payloads, torn })
     }
 
-    /// Appends one frame; it is on the disk when this returns.
+    /// Appends one frame (checksummed record) to the write-ahead log and syncs it to disk.
     ///
     /// # Errors
-    /// Nothing is known of the frame then: the caller must stop, because a
-    /// failed sync is not to be repeated (the kernel may have dropped pages).
+    /// After an error the frame may or may not be on disk, and the caller must stop. A failed fsync must not
+    /// be retried, because the kernel may have dropped the dirty pages.
     pub fn append(&mut self, payload: &[u8]) -> Result<(), WalError> {
         let mut frame = std::mem::take(&mut self.buffer);
         frame.clear();
@@ -165,15 +152,15 @@ impl Wal {
         Ok(())
     }
 
-    /// How many bytes the frames take.
+    /// Returns the used size of the write-ahead log file, excluding preallocated space.
     pub fn len_bytes(&self) -> u64 {
         self.end
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), WalError> {
         let end = self.end + bytes.len() as u64;
-        if end > self.filled {
-            self.fill(bytes.len() + RESERVE)?;
+        if end > self.allocated {
+            self.preallocate(bytes.len() + PREALLOCATE_BYTES)?;
         }
         let written = self.file.write_all_at(bytes, self.end);
         written.map_err(|cause| io_error("write", &self.path, cause))?;
@@ -181,10 +168,10 @@ impl Wal {
         Ok(())
     }
 
-    fn fill(&mut self, length: usize) -> Result<(), WalError> {
-        let filled = self.file.write_all_at(&vec![0; length], self.filled);
+    fn preallocate(&mut self, length: usize) -> Result<(), WalError> {
+        let filled = self.file.write_all_at(&vec![0; length], self.allocated);
         filled.and_then(|()| self.file.sync_all()).map_err(|cause| io_error("extend", &self.path, cause))?;
-        self.filled += length as u64;
+        self.allocated += length as u64;
         Ok(())
     }
 
@@ -192,35 +179,33 @@ impl Wal {
         self.file.sync_data().map_err(|cause| io_error("sync", &self.path, cause))
     }
 
-    fn cut(mut self) -> Result<Wal, WalError> {
+    fn truncate_torn_tail(mut self) -> Result<Wal, WalError> {
         let cut = self.file.set_len(self.end).and_then(|()| self.file.sync_all());
         cut.map_err(|cause| io_error("truncate", &self.path, cause))?;
-        self.filled = self.end;
+        self.allocated = self.end;
         Ok(self)
     }
 }
 
-/// Makes a file's name durable, which is its directory's business.
-///
-/// # Errors
-/// Names the directory.
+/// Syncs the parent directory of `path`, which makes the file's directory entry durable.
 pub fn sync_directory_of(path: &Path) -> Result<(), WalError> {
     let directory = path.parent().unwrap_or(Path::new("/"));
     let synced = File::open(directory).and_then(|file| file.sync_all());
     synced.map_err(|cause| io_error("sync", directory, cause))
 }
 
-pub(super) fn io_error(doing: &'static str, path: &Path, cause: io::Error) -> WalError {
-    WalError::Io { doing, path: path.into(), cause }
+pub(super) fn io_error(operation: &'static str, path: &Path, cause: io::Error) -> WalError {
+    WalError::Io { operation, path: path.into(), cause }
 }
 
 struct Scan {
     payloads: Vec<Vec<u8>>,
-    /// Where the intact frames end.
+    /// Offset of the end of the last intact record in the write-ahead log.
     end: usize,
-    /// The number of the next frame.
+    /// Sequence number that the write-ahead log's next record must have.
     sequence: u64,
-    /// Where something other than zeros follows the intact frames.
+    /// Offset of the end of the write-ahead log's intact records, if anything but zeros follows them, which
+    /// means a torn write or corruption.
     broken: Option<usize>,
 }
 
@@ -230,33 +215,34 @@ fn scan(bytes: &[u8]) -> Scan {
         && sequence == scan.sequence
     {
         scan.payloads.push(payload.into());
-        scan.end += HEADER + payload.len();
+        scan.end += HEADER_BYTES + payload.len();
         scan.sequence += 1;
     }
     scan.broken = bytes[scan.end..].iter().any(|byte| *byte != 0).then_some(scan.end);
     scan
 }
 
-/// Whether an intact frame with a number above `sequence` begins anywhere.
+/// Returns whether `bytes` contains, at any offset, an intact write-ahead log record with a sequence number
+/// above `sequence`.
 fn has_later_frame(bytes: &[u8], sequence: u64) -> bool {
-    // No frame begins in the zeros at the end.
+    // No frame can start within the trailing zeros.
     let last = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
     (1..=last).any(|offset| matches!(frame(&bytes[offset..]), Some((later, _)) if later > sequence))
 }
 
-fn header(sequence: u64, payload: &[u8]) -> Option<[u8; HEADER]> {
+fn header(sequence: u64, payload: &[u8]) -> Option<[u8; HEADER_BYTES]> {
     let length = u32::try_from(payload.len()).ok()?.to_le_bytes();
     let sequence = sequence.to_le_bytes();
     let crc = checksum(&sequence, &length, payload).to_le_bytes();
-    let mut header = [0; HEADER];
+    let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&sequence);
     header[8..12].copy_from_slice(&length);
     header[12..].copy_from_slice(&crc);
     Some(header)
 }
 
-/// The frame at the beginning of `bytes`, if it is intact. Empty ones don't
-/// exist: zeros are never a frame.
+/// Parses the write-ahead log frame (checksummed record) at the start of `bytes`, if it is intact. Empty
+/// frames are invalid, so preallocated zeros never parse as a frame.
 fn frame(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (sequence, rest) = bytes.split_first_chunk::<8>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
@@ -293,10 +279,10 @@ mod tests {
         std::fs::write(path, bytes).unwrap();
     }
 
-    const FRAME: usize = HEADER + 100;
+    const FRAME: usize = HEADER_BYTES + 100;
 
     #[test]
-    fn frames_are_found_again() {
+    fn reopen_recovers_frames() {
         let directory = tempfile::tempdir().unwrap();
         let path = written(directory.path(), 5);
         let mut opened = Wal::open(&path).unwrap();
@@ -306,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_last_frame_is_cut_off_wherever_it_was_torn() {
+    fn torn_last_frame_is_truncated_at_any_offset() {
         let directory = tempfile::tempdir().unwrap();
         let last = MAGIC.len() + 4 * FRAME;
         for kept in 1..FRAME {
@@ -320,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_file_is_a_torn_one() {
+    fn short_file_counts_as_torn_write() {
         let directory = tempfile::tempdir().unwrap();
         let path = written(directory.path(), 3);
         let cut = MAGIC.len() + 2 * FRAME + 7;
@@ -329,21 +315,21 @@ mod tests {
     }
 
     #[test]
-    fn damage_before_intact_frames_is_an_error_that_says_where() {
+    fn mid_file_corruption_reports_offset() {
         let directory = tempfile::tempdir().unwrap();
-        for byte in [0, 8, 12, HEADER, FRAME - 1] {
+        for byte in [0, 8, 12, HEADER_BYTES, FRAME - 1] {
             let path = written(directory.path(), 5);
             change(&path, MAGIC.len() + FRAME + byte, |rest| rest[0] ^= 0x40);
-            let error = Wal::open(&path).err().expect("damage is found").to_string();
-            assert!(error.contains("damaged at byte 124: frame 1"), "{error}");
+            let error = Wal::open(&path).err().expect("corruption should be detected").to_string();
+            assert!(error.contains("corrupt at byte 124: frame 1"), "{error}");
         }
     }
 
     #[test]
-    fn another_file_is_refused() {
+    fn unsupported_format_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         std::fs::write(&path, "hello, world").unwrap();
-        assert!(matches!(Wal::open(&path), Err(WalError::Foreign { .. })));
+        assert!(matches!(Wal::open(&path), Err(WalError::UnsupportedFormat { .. })));
     }
 }

@@ -1,23 +1,24 @@
-//! One attached agent, until either side goes.
+//! The leader's event loop for one node agent's session, which runs until the agent or the scheduler
+//! disconnects.
 
-use super::Sessions;
-use super::reports::Waiting;
-use crate::api::error::of_refusal;
+use super::SessionService;
+use super::reports::PendingReports;
+use crate::api::error::refusal_status;
 use crate::cluster::{Cluster, ProposeError};
-use crate::contacts::{Calls, Contacts};
-use crate::raft::host::{Applied, NotServed};
-use crate::transfers::Transfers;
+use crate::raft::host::{AppliedCommand, RaftRequestError};
+use crate::session_registry::{SessionRegistry, SessionSignals};
+use crate::transfers::ProgressTracker;
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
-use dray_proto::convert::{Invalid, histories_to_wire, report_from_wire};
+use dray_proto::convert::{ValidationError, histories_to_wire, report_from_wire};
 use dray_proto::status::not_leader;
 use dray_proto::v1 as wire;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use scheduler_core::apply::{drop_foreign, is_known};
-use scheduler_core::assignment::{assignment_with, lacks_images, news};
-use scheduler_core::liveness::Beat;
-use scheduler_core::{Command, Level, State};
+use scheduler_core::apply::{drop_foreign, is_redundant};
+use scheduler_core::assignment::{assignment_with, diff_to_send, lacks_images};
+use scheduler_core::liveness::HeartbeatAction;
+use scheduler_core::{ClusterVersion, Command, State};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
@@ -25,47 +26,52 @@ use tonic::{Status, Streaming};
 use wire::agent_message::Message::{Heartbeat, Hello, Progress, Report, Usage};
 use wire::scheduler_message::Message;
 
-type Answer = Result<wire::SchedulerMessage, Status>;
-type Queue = mpsc::Sender<Answer>;
+type SessionResponse = Result<wire::SchedulerMessage, Status>;
+type ResponseSender = mpsc::Sender<SessionResponse>;
 
-/// Where an image that the node lacks can be fetched from changes without being news: it is looked up this often.
-const LOOK: Duration = Duration::from_secs(2);
-/// How many reports of one node may be on their way into the log, however urgent they are.
+/// Interval for recomputing a node's assignment while the node lacks a container image. This polls because a
+/// change in which nodes hold the image, and can supply it, triggers no notification.
+const IMAGE_SOURCE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of in-flight Raft proposals that carry one node's status reports, including urgent ones.
 const PROPOSALS_MAX: usize = 16;
 
-/// One attached agent.
-pub(super) struct Attached {
+/// The state of one agent session.
+pub(super) struct ActiveSession {
     name: NodeName,
     session: u64,
-    /// The cluster's level when the agent attached. What the agent said then, an earlier level may not have taken in.
-    level: Level,
+    /// The cluster version when the node agent opened this session. The agent must reconnect when the version
+    /// rises, because under an older version parts of its `Hello` message may have been ignored.
+    level: ClusterVersion,
     cluster: Cluster,
-    contacts: Contacts,
-    transfers: Transfers,
-    queue: Queue,
-    /// What the agent has; `None` until the full set was sent.
+    contacts: SessionRegistry,
+    transfers: ProgressTracker,
+    queue: ResponseSender,
+    /// The assignment (everything that the node must run and know) last sent to the agent. `None` until the
+    /// first full assignment is sent.
     sent: Option<Assignment>,
-    /// Whether the agent has yet to fetch an image.
+    /// Whether the node agent has yet to fetch a container image that it needs.
     lacks_images: bool,
-    waiting: Waiting,
-    /// Reports on their way into the log.
-    proposals: FuturesUnordered<BoxFuture<'static, Result<Applied, ProposeError>>>,
-    /// The heartbeat whose confirmation is under way.
-    confirming: FuturesUnordered<BoxFuture<'static, Result<u64, NotServed>>>,
-    /// A later one.
+    pending_reports: PendingReports,
+    /// In-flight Raft proposals that carry this node's status reports.
+    proposals: FuturesUnordered<BoxFuture<'static, Result<AppliedCommand, ProposeError>>>,
+    /// The node's heartbeat that can't be acknowledged until a Raft quorum has confirmed that this scheduler
+    /// is still the leader.
+    confirming: FuturesUnordered<BoxFuture<'static, Result<u64, RaftRequestError>>>,
+    /// Sequence number of the node's latest heartbeat, if the Raft leadership check that must precede its
+    /// acknowledgment hasn't started.
     unconfirmed: Option<u64>,
 }
 
-/// Why a session ended, if there is something to be said about it.
-type Ended = Option<Status>;
+/// The error to send to the agent when its session ends, or `None` if the agent disconnected.
+type SessionEnd = Option<Status>;
 
-impl Attached {
+impl ActiveSession {
     pub(super) fn new(
-        (name, session, level): (NodeName, u64, Level),
-        Sessions { cluster, contacts, transfers }: Sessions,
-        queue: Queue,
-    ) -> Attached {
-        Attached {
+        (name, session, level): (NodeName, u64, ClusterVersion),
+        SessionService { cluster, contacts, transfers }: SessionService,
+        queue: ResponseSender,
+    ) -> ActiveSession {
+        ActiveSession {
             name,
             session,
             level,
@@ -75,47 +81,50 @@ impl Attached {
             queue,
             sent: None,
             lacks_images: false,
-            waiting: Waiting::default(),
+            pending_reports: PendingReports::default(),
             proposals: FuturesUnordered::new(),
             confirming: FuturesUnordered::new(),
             unconfirmed: None,
         }
     }
 
-    pub(super) async fn run(mut self, messages: Streaming<wire::AgentMessage>, calls: Calls) {
-        let ended = self.serve(messages, calls).await;
+    pub(super) async fn run(mut self, messages: Streaming<wire::AgentMessage>, signals: SessionSignals) {
+        let ended = self.serve(messages, signals).await;
         tracing::info!(node = %self.name, reason = ended.as_ref().map(Status::message), "agent detached");
         if let Some(status) = ended {
-            // An agent that is gone needn't hear of it.
+            // Sending fails only if the agent has disconnected.
             let _ = self.queue.send(Err(status)).await;
         }
     }
 
-    async fn serve(&mut self, mut messages: Streaming<wire::AgentMessage>, mut calls: Calls) -> Ended {
+    async fn serve(
+        &mut self,
+        mut messages: Streaming<wire::AgentMessage>,
+        mut signals: SessionSignals,
+    ) -> SessionEnd {
         let mut changed = true;
-        let mut looks = interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut refresh = interval(IMAGE_SOURCE_REFRESH_INTERVAL);
+        refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let queue = self.queue.clone();
-            // Only the first arm could lose something, and tonic keeps a
-            // message that is half read.
+            // Cancel safe: only the first arm could lose data, and tonic buffers a partially read message.
             tokio::select! {
                 message = messages.message() => match message {
-                    Ok(Some(message)) => if let Err(status) = self.take(message) { return Some(status) },
+                    Ok(Some(message)) => if let Err(status) = self.handle_message(message) { return Some(status) },
                     Ok(None) | Err(_) => return None,
                 },
                 Some(result) = self.proposals.next() => {
-                    if let Err(status) = landed(result) { return Some(status) }
+                    if let Err(status) = check_proposal(result) { return Some(status) }
                 }
                 Some(confirmed) = self.confirming.next() => self.acknowledge(confirmed),
-                () = calls.news.notified(), if !changed => changed = true,
-                _ = looks.tick(), if self.lacks_images && !changed => changed = true,
+                () = signals.changed.notified(), if !changed => changed = true,
+                _ = refresh.tick(), if self.lacks_images && !changed => changed = true,
                 permit = queue.reserve(), if changed => {
                     let Ok(permit) = permit else { return None };
                     changed = false;
                     if let Some(message) = self.next_assignment() { permit.send(Ok(message)) }
                 }
-                _ = &mut calls.ended => return Some(self.superseded()),
+                _ = &mut signals.ended => return Some(self.superseded()),
                 () = queue.closed() => return None,
             }
             self.propose_reports();
@@ -123,36 +132,37 @@ impl Attached {
         }
     }
 
-    fn take(&mut self, message: wire::AgentMessage) -> Result<(), Status> {
+    fn handle_message(&mut self, message: wire::AgentMessage) -> Result<(), Status> {
         match message.message {
-            Some(Report(report)) => Ok(self.waiting.add(report)?),
-            Some(Heartbeat(_)) if self.cluster.handle().view(State::level) > self.level => {
+            Some(Report(report)) => Ok(self.pending_reports.add(report)?),
+            Some(Heartbeat(_)) if self.cluster.handle().view(State::cluster_version) > self.level => {
                 Err(self.superseded())
             }
             Some(Heartbeat(wire::Heartbeat { sequence, generation })) => {
                 match self.contacts.heartbeat(&self.name, self.session, generation) {
-                    Beat::Acknowledge => {
+                    HeartbeatAction::Acknowledge => {
                         self.unconfirmed = Some(sequence);
                         Ok(())
                     }
-                    Beat::Close => Err(self.superseded()),
+                    HeartbeatAction::Close => Err(self.superseded()),
                 }
             }
-            Some(Progress(progress)) => self.note_progress(progress),
+            Some(Progress(progress)) => self.record_progress(progress),
             Some(Usage(report)) => {
-                self.note_usage(&report);
+                self.record_usage(&report);
                 Ok(())
             }
-            Some(Hello(_)) => Err(Invalid::field("hello", "must come only once").into()),
-            None => Err(Invalid::field("message", "is missing").into()),
+            Some(Hello(_)) => Err(ValidationError::field("hello", "must be sent only once").into()),
+            None => Err(ValidationError::field("message", "is required").into()),
         }
     }
 
-    /// Records what the node uses, and hands it the histories of tasks that have migrated there.
-    fn note_usage(&self, report: &wire::UsageReport) {
+    /// Records the node's resource usage, and sends the node the usage histories of tasks that migrated to
+    /// it.
+    fn record_usage(&self, report: &wire::UsageReport) {
         let handle = self.cluster.handle();
         let (own, now_ms) = handle.view(|state| (state.usage(&self.name).tasks.len(), handle.now_ms(state)));
-        // Far more entries than the node has tasks would only cost memory and time.
+        // Ignore a report with far more entries than the node has tasks, to bound memory and CPU use.
         let entries = report.tasks.len().max(report.histories.as_ref().map_or(0, |all| all.tasks.len()));
         if entries > 2 * own + 1000 {
             return;
@@ -162,34 +172,36 @@ impl Attached {
             state.node(&self.name).map(|node| metrics.record(state, node, report, now_ms))
         });
         if let Some(arrived) = arrived.filter(|arrived| !arrived.tasks.is_empty()) {
-            // Without them, only the next leader would know less of these tasks' past.
+            // Best effort: if the histories are dropped, the next leader just has less history for these
+            // tasks.
             let message = Some(Message::Histories(histories_to_wire(&arrived)));
             let _ = self.queue.try_send(Ok(wire::SchedulerMessage { message }));
         }
     }
 
-    /// Keeps how a transfer goes, if this node is its source.
-    fn note_progress(&self, progress: wire::TransferProgress) -> Result<(), Status> {
+    /// Records a migration's transfer progress, if the reporting node is responsible for it: the migration's
+    /// source, or its target during post-copy.
+    fn record_progress(&self, progress: wire::TransferProgress) -> Result<(), Status> {
         for progress in progress.migrations {
             let (id, progress) = progress.try_into()?;
             let sends = self.cluster.handle().view(|state| {
                 state.migration(id).is_some_and(|m| {
-                    let tells = if m.lends() { &m.target } else { &m.source };
-                    *tells == self.name && m.has_progress()
+                    let reporter = if m.is_postcopy_pending() { &m.target } else { &m.source };
+                    *reporter == self.name && m.has_progress()
                 })
             });
             if sends {
-                self.transfers.note(id, progress);
+                self.transfers.record(id, progress);
             }
         }
         Ok(())
     }
 
-    /// Another scheduler leads, the node was declared lost, its agent has attached again, or the cluster has a higher level: it has to
-    /// begin anew.
+    /// Returns the error that makes the agent reattach: the leader changed, the node was declared lost, the
+    /// agent opened a newer session, or the cluster version rose.
     fn superseded(&self) -> Status {
-        if self.cluster.handle().standing().leads {
-            Status::aborted("this session is over; attach again")
+        if self.cluster.handle().status().is_leader {
+            Status::aborted("the node agent's session with the leader has ended; the agent must reconnect")
         } else {
             not_leader(self.cluster.leader_address().as_deref())
         }
@@ -199,19 +211,21 @@ impl Attached {
         if self.proposals.len() >= PROPOSALS_MAX {
             return;
         }
-        let under_way = !self.proposals.is_empty();
-        let Some(mut op) = self.waiting.take(&self.name, self.session, under_way) else { return };
+        let in_flight = !self.proposals.is_empty();
+        let Some(mut op) = self.pending_reports.take(&self.name, self.session, in_flight) else { return };
         self.cluster.handle().view(|state| drop_foreign(state, &mut op));
-        // What is under way may say something else than the state and this report do.
-        if !under_way && self.cluster.handle().view(|state| is_known(state, &op)) {
+        // Skip a redundant report only if no proposal is in flight, since that proposal may still change the
+        // state.
+        if !in_flight && self.cluster.handle().view(|state| is_redundant(state, &op)) {
             return;
         }
         let cluster = self.cluster.clone();
-        self.proposals.push(Box::pin(async move { cluster.propose_here(Command::new(0, op)).await }));
+        self.proposals.push(Box::pin(async move { cluster.propose_local(Command::new(0, op)).await }));
     }
 
-    /// Asks for a confirmation that is later than the heartbeat's arrival, one
-    /// at a time: the next is for the latest heartbeat by then.
+    /// Asks a Raft quorum to confirm that this scheduler is still the leader, so that the node's latest
+    /// heartbeat can be acknowledged. The check starts after that heartbeat's arrival, and only one is in
+    /// flight at a time.
     fn confirm(&mut self) {
         if !self.confirming.is_empty() {
             return;
@@ -225,21 +239,23 @@ impl Attached {
         }
     }
 
-    /// A heartbeat that nobody confirmed, or for which there is no room, stays
-    /// without an acknowledgement: that is always safe.
-    fn acknowledge(&self, confirmed: Result<u64, NotServed>) {
+    /// Acknowledges a node's heartbeat once a Raft quorum has confirmed this scheduler's leadership. If that
+    /// failed or the send queue is full, sends nothing. That is always safe: the node's lease just isn't
+    /// renewed.
+    fn acknowledge(&self, confirmed: Result<u64, RaftRequestError>) {
         if let Ok(sequence) = confirmed {
             let message = Message::HeartbeatAck(wire::HeartbeatAck { sequence });
             let _ = self.queue.try_send(Ok(wire::SchedulerMessage { message: Some(message) }));
         }
     }
 
-    /// What the agent has to be told about its assignment.
+    /// Returns the next message with the node's assignment (everything that it must run and know): the full
+    /// assignment first, then diffs. `None` if nothing changed.
     fn next_assignment(&mut self) -> Option<wire::SchedulerMessage> {
-        let duties = self.contacts.duties();
+        let checkpoint_assignments = self.contacts.checkpoint_assignments();
         let (next, diff, lacks_images) = self.cluster.handle().view(|state| {
-            let next = assignment_with(state, &self.name, &duties);
-            let diff = self.sent.as_ref().map(|sent| news(state, sent, &next));
+            let next = assignment_with(state, &self.name, &checkpoint_assignments);
+            let diff = self.sent.as_ref().map(|sent| diff_to_send(state, sent, &next));
             let lacks_images = lacks_images(state, &self.name, &next);
             (next, diff, lacks_images)
         });
@@ -253,8 +269,8 @@ impl Attached {
     }
 }
 
-/// What became of a report. One that may be lost ends the session: the agent
-/// reports everything when it attaches again.
-fn landed(result: Result<Applied, ProposeError>) -> Result<(), Status> {
-    result?.result.map(|_| ()).map_err(of_refusal)
+/// Checks the result of proposing a node's status report to Raft. An error ends the agent's session, because
+/// the report may be lost; the agent reports everything again when it reconnects.
+fn check_proposal(result: Result<AppliedCommand, ProposeError>) -> Result<(), Status> {
+    result?.result.map(|_| ()).map_err(refusal_status)
 }

@@ -1,79 +1,87 @@
-//! Reports on their way into the log.
+//! Batches a node agent's status reports into Raft commands.
 //!
-//! While one command of a node is under way, its further reports wait and
-//! then go together, so that a busy node costs few entries. What a frozen
-//! task waits for goes at once.
+//! While one of a node's commands is in flight, further reports are batched, so a busy node costs few log
+//! entries. Reports that a frozen task waits for are proposed immediately.
 
 use dray_model::assignment::{
-    CheckpointNews, CheckpointReport, CopyReport, ImageReport, MigrationReport, TaskReport,
+    CheckpointEvent, CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport,
 };
 use dray_model::event::shorten;
 use dray_model::migration::Milestone;
 use dray_model::{NodeName, VolumeDir};
-use dray_proto::convert::Invalid;
+use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
 use prost::Message as _;
 use scheduler_core::Op;
 
-/// Images that one entry of the log tells of. No node has so many.
+/// Maximum number of container images that a node may report in one Raft log entry. Far more than any node
+/// has.
 const IMAGES_MAX: usize = 10_000;
-/// How many bytes of reports may wait. A node that says more loses its session.
-const WAITING_BYTES_MAX: usize = 8 << 20;
-/// How much is kept of what a node says about a task.
+/// Maximum total size of one node's status reports that are waiting to be proposed to Raft. A node that
+/// exceeds it loses its session.
+const PENDING_BYTES_MAX: usize = 8 << 20;
+/// Length to which status messages from a node are truncated.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
-/// How much is kept of why a move or a checkpoint has failed. The end of CRIU's log is part of that.
+/// Length to which the failure reason of a migration or checkpoint is truncated. The reason includes the tail
+/// of CRIU's log.
 const FAILURE_BYTES_MAX: usize = 16 << 10;
 const DIGEST_BYTES_MAX: usize = 256;
 const REASON_BYTES_MAX: usize = 64;
-/// How many warnings may wait. Further ones are only in the agent's log.
+/// Maximum number of a node's warnings waiting to be written to the Raft log. Further warnings appear only in
+/// the agent's own log.
 const WARNINGS_MAX: usize = 100;
 
-/// Reports that are not in the log yet.
+/// One node's status reports that have not been proposed to Raft yet.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct PendingReports {
     tasks: Vec<TaskReport>,
     migrations: Vec<MigrationReport>,
     images: Vec<ImageReport>,
     checkpoints: Vec<CheckpointReport>,
     all_checkpoints: bool,
     discarded_volumes: Vec<VolumeDir>,
-    copies: Vec<CopyReport>,
+    copies: Vec<ReplicaReport>,
     disk_pressure: Option<bool>,
     urgent: bool,
     warnings: Vec<(String, String)>,
     bytes: usize,
 }
 
-impl Waiting {
-    /// Adds what an agent sent.
+impl PendingReports {
+    /// Validates a node agent's status report and adds it to the batch for the next Raft proposal.
     ///
     /// # Errors
-    /// Names the field that is wrong; nothing was added.
-    pub(super) fn add(&mut self, mut report: wire::Report) -> Result<(), Invalid> {
-        shorten_texts(&mut report);
+    /// Returns the invalid field. The batch is then unchanged.
+    pub(super) fn add(&mut self, mut report: wire::Report) -> Result<(), ValidationError> {
+        truncate_texts(&mut report);
         let bytes = self.bytes + report.encoded_len();
-        if bytes > WAITING_BYTES_MAX {
-            return Err(Invalid::field(
+        if bytes > PENDING_BYTES_MAX {
+            return Err(ValidationError::field(
                 "report",
-                format!("more than {WAITING_BYTES_MAX} bytes wait for the log"),
+                format!("pending reports exceed {PENDING_BYTES_MAX} bytes"),
             ));
         }
         let tasks = report.tasks.into_iter().map(TaskReport::try_from).collect::<Result<Vec<_>, _>>()?;
         let migrations = report.migrations.into_iter().map(MigrationReport::try_from);
         let mut migrations = migrations.collect::<Result<Vec<_>, _>>()?;
-        migrations.iter_mut().for_each(|report| report.figures.bound());
+        migrations.iter_mut().for_each(|report| report.stats.bound());
         let checkpoints = report.checkpoints.into_iter().map(CheckpointReport::try_from);
         let checkpoints = checkpoints.collect::<Result<Vec<_>, _>>()?;
         let images = report.images.into_iter().map(ImageReport::try_from).collect::<Result<Vec<_>, _>>()?;
         if self.images.len() + images.len() > IMAGES_MAX {
-            return Err(Invalid::field("images", format!("are more than {IMAGES_MAX}")));
+            return Err(ValidationError::field(
+                "images",
+                format!("exceeds the limit of {IMAGES_MAX} images"),
+            ));
         }
         let discarded = report.discarded_volumes.iter().map(|dir| dir.parse::<VolumeDir>());
         let discarded = discarded.collect::<Result<Vec<_>, _>>();
-        let discarded = discarded.map_err(|error| Invalid::field("discarded_volumes", error.to_string()))?;
-        let copies = report.copies.into_iter().map(CopyReport::try_from).collect::<Result<Vec<_>, _>>()?;
-        self.urgent |= migrations.iter().any(|report| holds_up_a_task(&report.milestone));
-        self.urgent |= checkpoints.iter().any(|report| may_hold_up_a_task(&report.news));
+        let discarded =
+            discarded.map_err(|error| ValidationError::field("discarded_volumes", error.to_string()))?;
+        let copies =
+            report.replicas.into_iter().map(ReplicaReport::try_from).collect::<Result<Vec<_>, _>>()?;
+        self.urgent |= migrations.iter().any(|report| blocks_frozen_task(&report.milestone));
+        self.urgent |= checkpoints.iter().any(|report| may_block_frozen_task(&report.event));
         self.bytes = bytes;
         self.warnings.extend(report.warnings.into_iter().map(|warning| (warning.reason, warning.message)));
         self.warnings.truncate(WARNINGS_MAX);
@@ -88,19 +96,21 @@ impl Waiting {
         Ok(())
     }
 
-    /// Takes everything as one command, if it may go now.
-    pub(super) fn take(&mut self, node: &NodeName, session: u64, under_way: bool) -> Option<Op> {
-        if under_way && !self.urgent {
+    /// Takes a node's batched status reports as one Raft command. Returns `None` if there are none, or if a
+    /// proposal is in flight and no report is urgent.
+    pub(super) fn take(&mut self, node: &NodeName, session: u64, in_flight: bool) -> Option<Op> {
+        if in_flight && !self.urgent {
             return None;
         }
-        // Warnings have a command of their own, and go last: a frozen task may be waiting for the rest.
+        // Warnings use a separate command and go last, because a frozen task may be waiting for the other
+        // reports.
         let warnings = std::mem::take(&mut self.warnings);
         if self.is_empty() {
             self.bytes = 0;
             let node = node.clone();
             return (!warnings.is_empty()).then_some(Op::RecordWarnings { node, session, warnings });
         }
-        let waiting = std::mem::replace(self, Waiting { warnings, ..Waiting::default() });
+        let waiting = std::mem::replace(self, PendingReports { warnings, ..PendingReports::default() });
         Some(Op::Report {
             node: node.clone(),
             session,
@@ -110,7 +120,7 @@ impl Waiting {
             checkpoints: waiting.checkpoints,
             all_checkpoints: waiting.all_checkpoints,
             discarded_volumes: waiting.discarded_volumes,
-            copies: waiting.copies,
+            replicas: waiting.copies,
             disk_pressure: waiting.disk_pressure,
         })
     }
@@ -127,34 +137,35 @@ impl Waiting {
     }
 }
 
-/// Shortens every free text that would go into the replicated state.
-fn shorten_texts(report: &mut wire::Report) {
-    use wire::checkpoint_report::News;
+/// Truncates all free-form text in a node's status report that would be stored in the replicated cluster
+/// state.
+fn truncate_texts(report: &mut wire::Report) {
+    use wire::checkpoint_report::Event;
     report.tasks.iter_mut().for_each(|task| shorten(&mut task.message, MESSAGE_BYTES_MAX));
     report.migrations.iter_mut().for_each(|migration| shorten(&mut migration.failure, FAILURE_BYTES_MAX));
     for warning in &mut report.warnings {
         shorten(&mut warning.reason, REASON_BYTES_MAX);
         shorten(&mut warning.message, MESSAGE_BYTES_MAX);
     }
-    for copy in &mut report.copies {
-        if let Some(wire::copy_report::Outcome::Failure(reason)) = &mut copy.outcome {
+    for copy in &mut report.replicas {
+        if let Some(wire::replica_report::Outcome::Failure(reason)) = &mut copy.outcome {
             shorten(reason, MESSAGE_BYTES_MAX);
         }
     }
-    for news in report.checkpoints.iter_mut().filter_map(|checkpoint| checkpoint.news.as_mut()) {
-        match news {
-            News::Failed(failure) => shorten(failure, FAILURE_BYTES_MAX),
-            News::Held(digest) => shorten(digest, DIGEST_BYTES_MAX),
-            News::Taken(taken) => {
+    for update in report.checkpoints.iter_mut().filter_map(|checkpoint| checkpoint.event.as_mut()) {
+        match update {
+            Event::Failed(failure) => shorten(failure, FAILURE_BYTES_MAX),
+            Event::Held(digest) => shorten(digest, DIGEST_BYTES_MAX),
+            Event::Taken(taken) => {
                 taken.file.iter_mut().for_each(|file| shorten(&mut file.digest, DIGEST_BYTES_MAX))
             }
-            News::Dropped(_) => {}
+            Event::Dropped(_) => {}
         }
     }
 }
 
-/// Whether a task stays frozen until this is in the log.
-fn holds_up_a_task(milestone: &Milestone) -> bool {
+/// Returns whether a migrating task stays frozen until this migration milestone is committed to the Raft log.
+fn blocks_frozen_task(milestone: &Milestone) -> bool {
     match milestone {
         Milestone::Restored | Milestone::Failed { .. } => true,
         Milestone::Prepared
@@ -167,11 +178,11 @@ fn holds_up_a_task(milestone: &Milestone) -> bool {
     }
 }
 
-/// Whether a task may stay frozen until this is in the log.
-fn may_hold_up_a_task(news: &CheckpointNews) -> bool {
-    match news {
-        CheckpointNews::Taken { .. } => true,
-        CheckpointNews::Failed { .. } | CheckpointNews::Held { .. } | CheckpointNews::Dropped => false,
+/// Returns whether a task may stay frozen until this checkpoint event is committed to the Raft log.
+fn may_block_frozen_task(event: &CheckpointEvent) -> bool {
+    match event {
+        CheckpointEvent::Taken { .. } => true,
+        CheckpointEvent::Failed { .. } | CheckpointEvent::Held { .. } | CheckpointEvent::Dropped => false,
     }
 }
 
@@ -190,72 +201,78 @@ mod tests {
     }
 
     #[test]
-    fn reports_wait_for_the_one_under_way_unless_a_task_is_frozen() {
+    fn reports_are_batched_unless_task_is_frozen() {
         let node = "node-1".parse().unwrap();
-        let mut waiting = Waiting::default();
+        let mut waiting = PendingReports::default();
         assert_eq!(waiting.take(&node, 7, false), None);
         waiting.add(milestone(wire::Milestone::Prepared)).unwrap();
         assert_eq!(waiting.take(&node, 7, true), None);
         waiting.add(milestone(wire::Milestone::Restored)).unwrap();
-        let Some(Op::Report { migrations, .. }) = waiting.take(&node, 7, true) else { panic!("it goes") };
+        let Some(Op::Report { migrations, .. }) = waiting.take(&node, 7, true) else {
+            panic!("expected a report")
+        };
         assert_eq!(migrations.len(), 2);
         assert_eq!(waiting.take(&node, 7, false), None);
     }
 
     #[test]
-    fn a_checkpoint_whose_task_may_be_frozen_goes_at_once() {
+    fn taken_checkpoint_is_urgent() {
         let node = "node-1".parse().unwrap();
-        let taken = wire::CheckpointTaken { file: Some(wire::CheckpointFile::default()), figures: None };
-        let report = |news| wire::Report {
-            checkpoints: vec![wire::CheckpointReport { checkpoint: "a".into(), news: Some(news) }],
+        let taken = wire::CheckpointTaken { file: Some(wire::CheckpointFile::default()), stats: None };
+        let report = |update| wire::Report {
+            checkpoints: vec![wire::CheckpointReport { checkpoint: "a".into(), event: Some(update) }],
             ..Default::default()
         };
-        let mut waiting = Waiting::default();
-        waiting.add(report(wire::checkpoint_report::News::Held("sha256:a".into()))).unwrap();
+        let mut waiting = PendingReports::default();
+        waiting.add(report(wire::checkpoint_report::Event::Held("sha256:a".into()))).unwrap();
         assert_eq!(waiting.take(&node, 7, true), None);
-        waiting.add(report(wire::checkpoint_report::News::Taken(taken))).unwrap();
-        let Some(Op::Report { checkpoints, .. }) = waiting.take(&node, 7, true) else { panic!("it goes") };
+        waiting.add(report(wire::checkpoint_report::Event::Taken(taken))).unwrap();
+        let Some(Op::Report { checkpoints, .. }) = waiting.take(&node, 7, true) else {
+            panic!("expected a report")
+        };
         assert_eq!(checkpoints.len(), 2);
     }
 
     #[test]
-    fn that_a_node_has_no_checkpoint_at_all_is_said_once() {
+    fn empty_checkpoint_list_is_reported_once() {
         let node = "node-1".parse().unwrap();
-        let mut waiting = Waiting::default();
+        let mut waiting = PendingReports::default();
         waiting.add(wire::Report { all_checkpoints: true, ..Default::default() }).unwrap();
-        let said = waiting.take(&node, 7, false);
-        assert!(matches!(said, Some(Op::Report { all_checkpoints: true, .. })), "{said:?}");
+        let op = waiting.take(&node, 7, false);
+        assert!(matches!(op, Some(Op::Report { all_checkpoints: true, .. })), "{op:?}");
         assert_eq!(waiting.take(&node, 7, false), None);
     }
 
     #[test]
-    fn a_long_reason_arrives_whole_and_a_flood_does_not() {
+    fn long_failure_is_kept_and_flood_is_rejected() {
         let failed = |failure: &str| {
             let mut report = milestone(wire::Milestone::Failed);
             report.migrations[0].failure = failure.into();
             report
         };
-        let (mut waiting, failure) = (Waiting::default(), "ü".repeat(4000));
+        let (mut waiting, failure) = (PendingReports::default(), "ü".repeat(4000));
         waiting.add(failed(&failure)).unwrap();
         assert!((0..2000).any(|_| waiting.add(failed(&failure)).is_err()));
         assert_eq!(waiting.migrations[0].milestone, Milestone::Failed { failure });
     }
 
     #[test]
-    fn warnings_follow_the_report_and_are_bounded() {
-        let (node, mut waiting) = ("node-1".parse().unwrap(), Waiting::default());
+    fn warnings_go_last_and_are_bounded() {
+        let (node, mut waiting) = ("node-1".parse().unwrap(), PendingReports::default());
         let warnings = vec![wire::NodeWarning { reason: "Gap".into(), message: "found".into() }; 1000];
         waiting.add(wire::Report { warnings, ..milestone(wire::Milestone::Restored) }).unwrap();
         assert!(matches!(waiting.take(&node, 7, true), Some(Op::Report { .. })));
         assert_eq!(waiting.take(&node, 7, true), None);
-        let Some(Op::RecordWarnings { warnings, .. }) = waiting.take(&node, 7, false) else { panic!("lost") };
+        let Some(Op::RecordWarnings { warnings, .. }) = waiting.take(&node, 7, false) else {
+            panic!("expected warnings")
+        };
         assert_eq!(warnings.len(), WARNINGS_MAX);
         assert_eq!(waiting.take(&node, 7, false), None);
     }
 
     #[test]
-    fn a_bad_report_adds_nothing() {
-        let mut waiting = Waiting::default();
+    fn invalid_report_adds_nothing() {
+        let mut waiting = PendingReports::default();
         assert!(waiting.add(milestone(wire::Milestone::Unspecified)).is_err());
         assert_eq!(waiting.take(&"node-1".parse().unwrap(), 7, false), None);
     }

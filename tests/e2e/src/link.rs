@@ -1,25 +1,24 @@
-//! Slower links between the nodes of a local cluster: token buckets in the nodes' own network namespaces.
+//! Limits the bandwidth between the nodes of a local cluster, with a token bucket filter in each node's
+//! network namespace.
 
 use crate::cluster::Cluster;
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
 
-/// A node's link to the others (`container-network` makes it).
+/// The interface that connects a node to the others (created by `container-network`).
 const LINK: &str = "eth0";
 
-/// All nodes' links are slower as long as this lives.
+/// A bandwidth limit on all nodes' links, removed on drop.
 #[derive(Debug)]
-pub struct Shaped {
+pub struct BandwidthLimit {
     namespaces: Vec<String>,
 }
 
-impl Shaped {
-    /// Lets each node send at this rate at most; as a switch does, it queues for 10 ms and then drops.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
-    pub fn all(cluster: &Cluster, rate: &str) -> Result<Shaped> {
-        let mut shaped = Shaped { namespaces: Vec::new() };
+impl BandwidthLimit {
+    /// Limits each node's egress to `rate`. Like a switch, the link queues packets for 10 ms and then drops
+    /// them.
+    pub fn all(cluster: &Cluster, rate: &str) -> Result<BandwidthLimit> {
+        let mut shaped = BandwidthLimit { namespaces: Vec::new() };
         for node in cluster.node_names() {
             let namespace = format!("--net={}", cluster.netns(&node)?.display());
             let limits = ["rate", rate, "burst", "128kb", "latency", "10ms"];
@@ -30,7 +29,7 @@ impl Shaped {
     }
 }
 
-impl Drop for Shaped {
+impl Drop for BandwidthLimit {
     fn drop(&mut self) {
         for namespace in &self.namespaces {
             if let Err(error) = tc(namespace, &["qdisc", "del", "dev", LINK, "root"]) {
@@ -41,12 +40,16 @@ impl Drop for Shaped {
 }
 
 fn tc(namespace: &str, arguments: &[&str]) -> Result<()> {
-    let output = Command::new("nsenter").args([namespace, "tc"]).args(arguments).output().context("tc")?;
+    let output = Command::new("nsenter")
+        .args([namespace, "tc"])
+        .args(arguments)
+        .output()
+        .context("failed to run tc")?;
     ensure!(output.status.success(), "tc {arguments:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }
 
-/// Bytes per second of a rate as `1gbit`.
+/// Converts a tc rate such as `1gbit` to bytes per second.
 #[must_use]
 pub fn bytes_per_second(rate: &str) -> Option<f64> {
     let (number, unit) = rate.split_at(rate.find(|c: char| !c.is_ascii_digit())?);
@@ -63,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates() {
+    fn parses_tc_rates() {
         assert_eq!(bytes_per_second("1gbit"), Some(125e6));
         assert_eq!(bytes_per_second("100mbit"), Some(12.5e6));
         assert_eq!(bytes_per_second("fast"), None);

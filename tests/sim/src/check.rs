@@ -1,289 +1,221 @@
-//! The promises, asked for after every event.
+//! The cluster's invariants, checked after every simulated event.
 
-use crate::fabric::Start;
-use crate::kernel::{Container, PAGES, State as Run};
-use crate::node::{Node, Written, number_of};
+use crate::fabric::ContainerStart;
+use crate::kernel::{Container, ContainerState, PAGES};
+use crate::node::{Node, VolumeContents, number_of};
 use crate::replicas::{ReplicaCheck, lineage};
 use crate::scheduler::Scheduler;
 use dray_model::ids::{CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId};
-use dray_model::{Checkpoint, Desired, Liveness, Migration, MigrationPhase, Task, TaskPhase, VolumeId};
+use dray_model::{Checkpoint, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase, VolumeId};
 use scheduler_core::checkpoints::chain;
-use scheduler_core::plan::Config;
+use scheduler_core::plan::PlannerConfig;
 use scheduler_core::state::CHECKPOINT_COPIES;
-use scheduler_core::{Change, Level, State};
+use scheduler_core::{Change, ClusterVersion, State};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A promise that was not kept.
+/// A safety or liveness invariant that a simulation run violated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Broken {
-    /// Promise 2.
-    #[error("the write {acknowledged} was acknowledged, but a later read shows {read}")]
+pub enum InvariantViolation {
+    /// A read missed a write that had already been acknowledged.
+    #[error("write {acknowledged} was acknowledged, but a later read returned {read}")]
     WriteLost {
-        /// What the user was told.
+        /// The highest counter value acknowledged before the read started.
         acknowledged: u64,
-        /// What the user read.
+        /// The counter value that the read returned.
         read: u64,
     },
-    /// Promise 9.
-    #[error("an accident of the control plane has stopped {instance} on node-{node}")]
-    StoppedByAccident {
-        /// The instance.
-        instance: InstanceId,
-        /// Where it ran.
-        node: u64,
-    },
-    /// Promise 3.
-    #[error("{task} runs on {} at once", .nodes.join(" and "))]
-    RunsTwice {
-        /// The task.
+    /// An operator error on the control plane stopped a container.
+    #[error("an operator error on the control plane stopped {instance} on node-{node}")]
+    StoppedByOperatorError { instance: InstanceId, node: u64 },
+    /// A task ran on more than one node at the same time.
+    #[error("{task} is running on {} at the same time", .nodes.join(" and "))]
+    RunsTwice { task: TaskId, nodes: Vec<String> },
+    /// A task resumed from an earlier state, losing work it had already done.
+    #[error("{task} lost progress: it resumed at counter {count} on {node}, but had reached {seen}")]
+    ProgressLost {
         task: TaskId,
-        /// Where.
-        nodes: Vec<String>,
-    },
-    /// Promise 4: nothing that was computed is undone.
-    #[error("{task} goes on at {count} on {node}, but it had come to {seen}")]
-    WentBack {
-        /// The task.
-        task: TaskId,
-        /// Where.
         node: String,
-        /// Where it goes on.
+        /// The counter value at which the task resumed.
         count: u64,
-        /// How far it had come.
+        /// The counter value that the task had already reached.
         seen: u64,
     },
-    /// Promise 4: memory that is fetched later is that of the same moment.
-    #[error("{task} has wrong memory on {node}")]
-    WrongMemory {
-        /// The task.
-        task: TaskId,
-        /// Where.
-        node: String,
-    },
-    /// Promise 4: committed means that the target has it, whole.
-    #[error("{migration} is committed, but {what}")]
-    CommittedBadly {
-        /// The migration.
-        migration: MigrationId,
-        /// What is wrong.
-        what: String,
-    },
-    /// Promise 4: aborted means that the source has it.
-    #[error("{migration} is aborted, but the source no longer has the task")]
-    AbortedBadly {
-        /// The migration.
-        migration: MigrationId,
-    },
-    /// Promise 4: a moved task was started anew, though its node was well.
-    #[error("{instance} was moved, and then started anew")]
-    MovedAndRestarted {
-        /// The instance.
-        instance: InstanceId,
-    },
-    /// All of a group move, or none.
-    #[error("{group} is torn: {what}")]
-    GroupTorn {
-        /// The group.
-        group: GroupId,
-        /// How.
-        what: String,
-    },
-    /// Each node takes part in so many moves at a time, and each two in so many
-    /// between them.
-    #[error("{} take part in {moves} moves at once", .nodes.join(" and "))]
-    TooManyMoves {
-        /// The node, or both.
+    /// Pages fetched during post-copy differ from what the task had written.
+    #[error("{task} has corrupt memory on {node} after a post-copy fetch")]
+    WrongMemory { task: TaskId, node: String },
+    /// A migration was committed although the source still ran the task or the target lacked an exact copy.
+    #[error("{migration} was committed, but {what}")]
+    InvalidCommit { migration: MigrationId, what: String },
+    /// A migration was aborted, but the task is gone from the source node.
+    #[error("{migration} was aborted, but the source node no longer has the task")]
+    InvalidAbort { migration: MigrationId },
+    /// A migrated task was restarted from scratch although neither it nor its node had failed.
+    #[error("{instance} was migrated, then restarted from scratch")]
+    RestartedAfterMigration { instance: InstanceId },
+    /// The members of a migration group didn't freeze, commit or abort together.
+    #[error("migration group {group} is not atomic: {what}")]
+    GroupNotAtomic { group: GroupId, what: String },
+    /// A node or a pair of nodes exceeded its limit of concurrent migrations.
+    #[error("concurrency limit exceeded on {}: {moves} migrations in progress", .nodes.join(" and "))]
+    TooManyMigrations {
+        /// One node for the per-node limit, or two for the per-link limit.
         nodes: Vec<String>,
-        /// How many.
         moves: usize,
     },
-    /// Only a transfer slows a task down.
-    #[error("{instance} runs, takes part in no transfer, and is slowed down")]
-    SlowedDown {
-        /// The instance.
-        instance: InstanceId,
-    },
-    /// Who was stopped by a checkpoint waits for somebody to restore it.
-    #[error("{task} was stopped by a checkpoint, and runs on {node}")]
-    RunsSuspended {
-        /// The task.
-        task: TaskId,
-        /// Where.
-        node: String,
-    },
-    /// Who is to go on from a checkpoint never begins anew.
-    #[error("{instance} was to be restored, and was started anew")]
-    BeganAnew {
-        /// The instance.
-        instance: InstanceId,
-    },
-    /// What has ended for good isn't done again, whatever becomes of its node.
-    #[error("{instance} was started, although it had ended for good")]
-    DoneTwice {
-        /// The instance.
-        instance: InstanceId,
-    },
-    /// No node removes the last file of what can be restored.
-    #[error("{checkpoint} is ready, and no node has {lost}")]
+    /// A task's CPU stayed throttled outside of a migration.
+    #[error("{instance} is still CPU-throttled although it is not being migrated")]
+    LeftThrottled { instance: InstanceId },
+    /// A task that a checkpoint suspended ran without being restored.
+    #[error("{task} was suspended by a checkpoint, but is running on {node}")]
+    RunsSuspended { task: TaskId, node: String },
+    /// A task that should have been restored from a checkpoint started from scratch.
+    #[error("{instance} started from scratch instead of being restored from its checkpoint")]
+    RestoreSkipped { instance: InstanceId },
+    /// A task that had finished permanently ran again. Not even node loss may cause that.
+    #[error("{instance} was started although its task had already finished")]
+    DoneTwice { instance: InstanceId },
+    /// The last copy of a file that a ready checkpoint needs was deleted.
+    #[error("checkpoint {checkpoint} is ready, but no node has the file of {lost}")]
     CheckpointLost {
-        /// The checkpoint.
         checkpoint: CheckpointName,
-        /// It, or what it builds on.
+        /// The checkpoint whose file is missing: `checkpoint` itself or one of its bases.
         lost: CheckpointName,
     },
-    /// What a task must not lose is where the log says.
-    #[error("volume {volume} is to be on {node}, which {what}")]
+    /// A volume is missing or stale on the node where the Raft log places it.
+    #[error("volume {volume} should be on {node}, but that node {what}")]
     VolumeLost {
-        /// The volume.
         volume: VolumeId,
-        /// The node.
         node: NodeName,
-        /// What it has instead.
+        /// Description of what the node has instead.
         what: String,
     },
-    /// A rule about the replicas of volumes.
-    #[error("this doesn't hold for {task}: {rule}")]
-    Replica {
-        /// The slot.
-        task: TaskId,
-        /// The rule.
-        rule: &'static str,
-    },
-    /// Two replicas made different things of one entry.
-    #[error("entry {index} changed one thing here and another there")]
-    Diverged {
-        /// The entry.
-        index: u64,
-    },
-    /// An entry changes what a node is to do, and doesn't say so.
+    /// A volume replication invariant was violated.
+    #[error("volume replication invariant violated for {task}: {rule}")]
+    Replica { task: TaskId, rule: &'static str },
+    /// Two schedulers applied the same Raft log entry with different results.
+    #[error("schedulers diverged: log entry {index} produced different state changes")]
+    Diverged { index: u64 },
+    /// A log entry changed a node's assignment without marking the node as affected.
     #[error("{what}")]
-    Overlooked {
-        /// Which node, and what it should have been told.
+    MissedAssignmentUpdate {
+        /// The node, and the assignment diff that it should have received.
         what: String,
     },
-    /// A process stopped for good.
-    #[error("scheduler-{id} stopped: {why}")]
-    Stopped {
-        /// Which.
-        id: u64,
-        /// Why.
-        why: String,
-    },
-    /// All is mended, and still something isn't as it should be.
-    #[error("it never came to rest: {what}")]
-    Restless {
-        /// What isn't.
-        what: String,
-    },
+    /// A scheduler stopped with a fatal error.
+    #[error("scheduler-{id} stopped with a fatal error: {why}")]
+    SchedulerFailed { id: u64, why: String },
+    /// The cluster didn't reach its desired state after all faults were healed.
+    #[error("cluster did not converge: {what}")]
+    NotConverged { what: String },
 }
 
-/// What was true before.
+/// Checks the invariants, and keeps the history and counters that the checks need.
 #[derive(Debug, Default)]
-pub struct Checker {
-    planning: Config,
-    /// How far each run has come.
+pub struct InvariantChecker {
+    planning: PlannerConfig,
+    /// The latest counter value of each execution, by execution ID.
     seen: BTreeMap<u64, u64>,
-    /// What each entry changed, on the first replica that applied it.
+    /// The changes that each log entry produced on the first scheduler to apply it.
     history: BTreeMap<u64, Vec<Change>>,
-    /// Up to which entry each replica was compared.
+    /// For each scheduler, the last log index that was compared with `history`.
     compared: BTreeMap<u64, u64>,
     applied: u64,
-    /// Phases that migrations have entered since somebody asked.
-    entered: Vec<Entered>,
-    migrations: BTreeMap<MigrationId, Known>,
-    /// Instances that came by a commit to a machine that has not booted since.
-    moved: BTreeSet<InstanceId>,
-    /// What was in each volume, by its lineage and by when it was made.
-    written: BTreeMap<(String, u64), Written>,
-    /// The rules about replicas of volumes.
+    /// Migration phase changes since the last call to `take_entered`.
+    entered: Vec<PhaseChange>,
+    migrations: BTreeMap<MigrationId, TrackedMigration>,
+    /// Instances that arrived by a committed migration on a node that hasn't rebooted since.
+    migrated: BTreeSet<InstanceId>,
+    /// The last observed contents of each volume, by lineage and creation time.
+    written: BTreeMap<(String, u64), VolumeContents>,
+    /// Checker for the volume replication invariants.
     pub replicas: ReplicaCheck,
-    /// Which instance has done its work, by slot, by when that was made, and by revision.
+    /// The epoch in which each task finished, by task ID, creation time and revision.
     done: BTreeMap<(TaskId, u64, u64), Epoch>,
-    /// How many there were.
+    /// Number of committed migrations.
     pub committed: u64,
-    /// How many there were.
+    /// Number of aborted migrations.
     pub aborted: u64,
-    /// How many of the committed ones were of groups.
+    /// Committed migrations that were part of a migration group.
     pub grouped: u64,
-    /// How many of them were forced.
+    /// Committed migrations whose freeze was forced.
     pub forced: u64,
-    /// How many of them were copied while they ran.
+    /// Committed migrations that went through pre-copy.
     pub copied: u64,
-    /// Migrations that the balancer has started, and that were committed.
+    /// Committed migrations that the balancer started.
     pub balanced: u64,
-    /// How often memory was fetched by a task that ran at its target.
+    /// Post-copy page fetches by a task already running on its target node.
     pub fetched: u64,
-    /// How often a task went on from a checkpoint.
+    /// Number of restores from a checkpoint.
     pub restored: u64,
 }
 
-/// A migration that has entered a phase.
+/// A migration's transition to a new phase.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entered {
-    /// The phase.
+pub struct PhaseChange {
     pub phase: MigrationPhase,
-    /// From here.
     pub source: NodeName,
-    /// To here.
     pub target: NodeName,
 }
 
-/// What was known of a migration.
+/// What the checker last observed of a migration.
 #[derive(Debug, Clone, Copy)]
-struct Known {
+struct TrackedMigration {
     phase: MigrationPhase,
-    /// How often both machines had booted when it began.
+    /// Boot counts of the source and target nodes when the migration started.
     boots: (u64, u64),
-    /// Whether the source had the task when it began.
-    had: bool,
+    /// Whether the source node had the task's container when the migration started.
+    source_had_task: bool,
 }
 
-impl Checker {
-    /// Asks for what leaders that plan so promise.
-    pub fn new(planning: Config) -> Checker {
-        Checker { planning, ..Checker::default() }
+impl InvariantChecker {
+    /// Creates a checker that enforces the migration limits in `planning`.
+    pub fn new(planning: PlannerConfig) -> InvariantChecker {
+        InvariantChecker { planning, ..InvariantChecker::default() }
     }
 
-    /// Lets time pass on all machines, and sees who runs.
+    /// Advances all containers from `from_ms` to `to_ms`.
     ///
     /// # Errors
-    /// Two run the same task, or one runs on from too early.
-    pub fn pass(&mut self, nodes: &mut BTreeMap<u64, Node>, from_ms: u64, to_ms: u64) -> Result<(), Broken> {
+    /// Fails if a task runs on two nodes, loses progress, or has corrupt memory.
+    pub fn advance(
+        &mut self,
+        nodes: &mut BTreeMap<u64, Node>,
+        from_ms: u64,
+        to_ms: u64,
+    ) -> Result<(), InvariantViolation> {
         let mut ran: BTreeMap<TaskId, Vec<String>> = BTreeMap::new();
         for node in nodes.values_mut() {
             let (from_ms, to_ms) = (node.clock.local(from_ms), node.clock.local(to_ms));
             for (id, container) in &mut node.kernel.containers {
                 if std::mem::take(&mut container.fetched) {
-                    self.fetched += u64::from(container.state == Run::Running);
-                    remembers(id, container, node.id)?;
+                    self.fetched += u64::from(container.state == ContainerState::Running);
+                    check_memory(id, container, node.id)?;
                 }
-                let Some(count) = container.pass(from_ms, to_ms) else { continue };
+                let Some(count) = container.advance(from_ms, to_ms) else { continue };
                 ran.entry(id.task.clone()).or_default().push(format!("node-{}", node.id));
-                let seen = self.seen.insert(container.life, container.counter).unwrap_or(0);
+                let seen = self.seen.insert(container.execution_id, container.counter).unwrap_or(0);
                 if count < seen {
                     let (task, node) = (id.task.clone(), format!("node-{}", node.id));
-                    return Err(Broken::WentBack { task, node, count, seen });
+                    return Err(InvariantViolation::ProgressLost { task, node, count, seen });
                 }
             }
         }
         match ran.into_iter().find(|(_, nodes)| nodes.len() > 1) {
-            Some((task, nodes)) => Err(Broken::RunsTwice { task, nodes }),
+            Some((task, nodes)) => Err(InvariantViolation::RunsTwice { task, nodes }),
             None => Ok(()),
         }
     }
 
-    /// Looks at what the schedulers have decided.
-    ///
-    /// # Errors
-    /// They disagree, or decided what isn't so.
-    pub fn decided(
+    /// Checks that the schedulers agree with each other, and that their newest state matches what is on the
+    /// nodes.
+    pub fn check_state(
         &mut self,
         schedulers: &BTreeMap<u64, Scheduler>,
         nodes: &BTreeMap<u64, Node>,
         now_ms: u64,
-    ) -> Result<(), Broken> {
-        if let Some(instance) = nodes.values().find_map(Node::slowed_for_nothing) {
-            return Err(Broken::SlowedDown { instance: instance.clone() });
+    ) -> Result<(), InvariantViolation> {
+        if let Some(instance) = nodes.values().find_map(Node::needlessly_throttled) {
+            return Err(InvariantViolation::LeftThrottled { instance: instance.clone() });
         }
         for scheduler in schedulers.values() {
             self.compare(scheduler)?;
@@ -293,12 +225,12 @@ impl Checker {
         if newest.applied() > self.applied {
             self.applied = newest.applied();
             for migration in newest.migrations().values() {
-                self.follow(newest, migration, nodes)?;
+                self.track_migration(newest, migration, nodes)?;
             }
             self.nothing_is_done_twice(newest)?;
             self.replicas.check(newest, nodes)?;
-            groups_are_whole(newest)?;
-            nowhere_are_too_many_moves(newest, &self.planning)?;
+            groups_are_atomic(newest)?;
+            migration_limits_hold(newest, &self.planning)?;
             nothing_suspended_runs(newest, nodes, now_ms)?;
         }
         if newest.applied() == self.applied {
@@ -308,15 +240,15 @@ impl Checker {
         if newest.applied() == self.applied { nobody_froze_alone(newest, nodes) } else { Ok(()) }
     }
 
-    /// What has ended for good gets no other instance for the same revision.
-    fn nothing_is_done_twice(&mut self, state: &State) -> Result<(), Broken> {
+    /// Checks that a finished task never gets another instance of the same revision.
+    fn nothing_is_done_twice(&mut self, state: &State) -> Result<(), InvariantViolation> {
         for task in state.tasks().values() {
             let work = (task.id.clone(), task.created_ms, task.revision);
             if let Some(done) = self.done.get(&work)
                 && *done != task.epoch
                 && task.restore.is_none()
             {
-                return Err(Broken::DoneTwice {
+                return Err(InvariantViolation::DoneTwice {
                     instance: InstanceId { task: task.id.clone(), epoch: task.epoch },
                 });
             }
@@ -327,48 +259,56 @@ impl Checker {
         Ok(())
     }
 
-    /// The node that the log names has each volume, with all that was ever written to it.
-    fn every_volume_is_there(&mut self, state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
+    /// Checks that each volume is on the node that the Raft log names, and has lost no writes.
+    fn every_volume_is_there(
+        &mut self,
+        state: &State,
+        nodes: &BTreeMap<u64, Node>,
+    ) -> Result<(), InvariantViolation> {
         for volume in state.volumes().records().values().filter(|volume| volume.used) {
             let Some(node) = number_of(&volume.node).and_then(|id| nodes.get(&id)) else { continue };
             let lost = |what: String| {
-                Err(Broken::VolumeLost { volume: volume.id.clone(), node: volume.node.clone(), what })
+                Err(InvariantViolation::VolumeLost {
+                    volume: volume.id.clone(),
+                    node: volume.node.clone(),
+                    what,
+                })
             };
             let Some(written) = node.volumes.get(&volume.dir) else {
-                return lost("doesn't have it".into());
+                return lost("does not have it".into());
             };
             let identity = (lineage(&volume.dir).to_owned(), volume.created_ms);
             let seen = self.written.insert(identity, *written).unwrap_or_default();
             if *written < seen {
-                return lost(format!("has {written:?} of {seen:?}"));
+                return lost(format!("has stale contents {written:?}, older than {seen:?}"));
             }
         }
         Ok(())
     }
 
-    /// Phases that were entered since this was last asked.
-    pub fn take_entered(&mut self) -> Vec<Entered> {
+    /// Drains the migration phase changes recorded since the last call.
+    pub fn take_entered(&mut self) -> Vec<PhaseChange> {
         std::mem::take(&mut self.entered)
     }
 
-    fn compare(&mut self, scheduler: &Scheduler) -> Result<(), Broken> {
+    fn compare(&mut self, scheduler: &Scheduler) -> Result<(), InvariantViolation> {
         let compared = self.compared.entry(scheduler.id).or_default();
         for (index, changes) in scheduler.history.range(*compared + 1..) {
             let first = self.history.entry(*index).or_insert_with(|| changes.clone());
             if first != changes {
-                return Err(Broken::Diverged { index: *index });
+                return Err(InvariantViolation::Diverged { index: *index });
             }
             *compared = *index;
         }
         Ok(())
     }
 
-    fn follow(
+    fn track_migration(
         &mut self,
         state: &State,
         migration: &Migration,
         nodes: &BTreeMap<u64, Node>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), InvariantViolation> {
         let side = |name| number_of(name).and_then(|id| nodes.get(&id));
         let (Some(source), Some(target)) = (side(&migration.source), side(&migration.target)) else {
             return Ok(());
@@ -377,12 +317,17 @@ impl Checker {
         let at_source = source.kernel.containers.get(&instance(migration.epoch));
         let at_target = target.kernel.containers.get(&instance(migration.epoch.next()));
         let boots = (source.boot, target.boot);
-        let begun = Known { phase: MigrationPhase::Requested, boots, had: at_source.is_some() };
+        let begun = TrackedMigration {
+            phase: MigrationPhase::Requested,
+            boots,
+            source_had_task: at_source.is_some(),
+        };
         let known = self.migrations.get(&migration.id).copied().unwrap_or(begun);
-        let news = self.migrations.insert(migration.id, Known { phase: migration.phase, ..known });
-        if news.is_none_or(|before| before.phase != migration.phase) {
+        let previous =
+            self.migrations.insert(migration.id, TrackedMigration { phase: migration.phase, ..known });
+        if previous.is_none_or(|before| before.phase != migration.phase) {
             let (source, target) = (migration.source.clone(), migration.target.clone());
-            self.entered.push(Entered { phase: migration.phase, source, target });
+            self.entered.push(PhaseChange { phase: migration.phase, source, target });
         }
         if known.phase >= MigrationPhase::Committed {
             return Ok(());
@@ -402,14 +347,16 @@ impl Checker {
                 self.count(migration);
                 if boots.1 == known.boots.1 {
                     check_commit(migration, at_source, at_target)?;
-                    self.moved.insert(instance(migration.epoch.next()));
+                    self.migrated.insert(instance(migration.epoch.next()));
                 }
             }
             MigrationPhase::Aborted => {
                 self.aborted += 1;
-                let expected = known.had && boots.0 == known.boots.0 && stays(state, migration);
+                let expected = known.source_had_task
+                    && boots.0 == known.boots.0
+                    && source_still_owns_task(state, migration);
                 if expected && at_source.is_none() {
-                    return Err(Broken::AbortedBadly { migration: migration.id });
+                    return Err(InvariantViolation::InvalidAbort { migration: migration.id });
                 }
             }
         }
@@ -426,42 +373,46 @@ impl Checker {
         self.copied += u64::from(copied);
     }
 
-    /// A container was started from nothing.
+    /// Checks a container start, either from scratch or from a checkpoint.
     ///
     /// # Errors
-    /// It had just come from another node, and nothing had happened to it.
-    pub fn started(&mut self, start: &Start, schedulers: &BTreeMap<u64, Scheduler>) -> Result<(), Broken> {
+    /// Fails if the task had already finished, or started from scratch when it should have kept its migrated
+    /// or checkpointed state.
+    pub fn check_start(
+        &mut self,
+        start: &ContainerStart,
+        schedulers: &BTreeMap<u64, Scheduler>,
+    ) -> Result<(), InvariantViolation> {
         let instance = || start.instance.clone();
-        let moved = self.moved.remove(&start.instance);
+        let moved = self.migrated.remove(&start.instance);
         let newest = schedulers.values().filter_map(Scheduler::state).max_by_key(|state| state.applied());
         let task = newest.and_then(|state| state.task(&start.instance.task));
         let is_of_task = |task: &&Task| task.epoch == start.instance.epoch;
-        if task.filter(is_of_task).is_some_and(|task| newest.is_some_and(|state| state.has_ended(task))) {
-            return Err(Broken::DoneTwice { instance: instance() });
+        if task.filter(is_of_task).is_some_and(|task| newest.is_some_and(|state| state.has_exited(task))) {
+            return Err(InvariantViolation::DoneTwice { instance: instance() });
         }
         self.restored += u64::from(start.restored);
-        if start.restored || start.fell {
+        if start.restored || start.had_exited {
             return Ok(());
         }
         if moved {
-            return Err(Broken::MovedAndRestarted { instance: instance() });
+            return Err(InvariantViolation::RestartedAfterMigration { instance: instance() });
         }
         if task.is_some_and(|task| task.epoch == start.instance.epoch && task.restore.is_some()) {
-            return Err(Broken::BeganAnew { instance: instance() });
+            return Err(InvariantViolation::RestoreSkipped { instance: instance() });
         }
         Ok(())
     }
 }
 
-/// What was fetched is what the task had written.
-fn remembers(id: &InstanceId, container: &Container, node: u64) -> Result<(), Broken> {
-    let wrong = || Broken::WrongMemory { task: id.task.clone(), node: format!("node-{node}") };
-    if container.remembers() { Ok(()) } else { Err(wrong()) }
+/// Checks that the pages fetched during post-copy match what the task had written.
+fn check_memory(id: &InstanceId, container: &Container, node: u64) -> Result<(), InvariantViolation> {
+    let wrong = || InvariantViolation::WrongMemory { task: id.task.clone(), node: format!("node-{node}") };
+    if container.memory_is_intact() { Ok(()) } else { Err(wrong()) }
 }
 
-/// After every entry the members of a group are undecided, committed or
-/// aborted, all of them.
-fn groups_are_whole(state: &State) -> Result<(), Broken> {
+/// Checks that the members of each migration group are all undecided, all committed or all aborted.
+fn groups_are_atomic(state: &State) -> Result<(), InvariantViolation> {
     let mut fates: BTreeMap<GroupId, BTreeSet<(bool, bool)>> = BTreeMap::new();
     for migration in state.migrations().values() {
         if let Some(group) = migration.group {
@@ -470,22 +421,27 @@ fn groups_are_whole(state: &State) -> Result<(), Broken> {
         }
     }
     match fates.into_iter().find(|(_, fates)| fates.len() > 1) {
-        Some((group, _)) => Err(Broken::GroupTorn { group, what: "not all were decided alike".into() }),
+        Some((group, _)) => Err(InvariantViolation::GroupNotAtomic {
+            group,
+            what: "its migrations have different outcomes".into(),
+        }),
         None => Ok(()),
     }
 }
 
-/// Whether a move's target was lost after the commit: others may have got its place since.
-fn has_rested(state: &State, migration: &Migration) -> bool {
+/// Whether a migration's target node was lost after the commit. Other migrations may have taken its
+/// concurrency slot since.
+fn target_lost_after_commit(state: &State, migration: &Migration) -> bool {
     let committed = migration.history.iter().find(|time| time.phase == MigrationPhase::Committed);
     let target = state.node(&migration.target);
     committed.is_some_and(|committed| target.is_none_or(|target| target.since_ms > committed.at_ms))
 }
 
-/// Each node, and each two of them, take part in so many moves at a time.
-fn nowhere_are_too_many_moves(state: &State, planning: &Config) -> Result<(), Broken> {
+/// Checks the limits on concurrent migrations per node and per pair of nodes.
+fn migration_limits_hold(state: &State, planning: &PlannerConfig) -> Result<(), InvariantViolation> {
     let mut moves: BTreeMap<BTreeSet<&NodeName>, BTreeSet<String>> = BTreeMap::new();
-    for m in state.migrations().values().filter(|m| m.is_under_way() && !has_rested(state, m)) {
+    for m in state.migrations().values().filter(|m| m.is_in_progress() && !target_lost_after_commit(state, m))
+    {
         let name = m.group.map_or_else(|| m.id.to_string(), |group| group.to_string());
         let sites = [vec![&m.source], vec![&m.target], vec![&m.source, &m.target]];
         for site in sites {
@@ -493,64 +449,74 @@ fn nowhere_are_too_many_moves(state: &State, planning: &Config) -> Result<(), Br
         }
     }
     let most = |site: &BTreeSet<&NodeName>| match site.len() {
-        1 => planning.moves_per_node,
-        _ => planning.moves_per_link.unwrap_or(u32::MAX),
+        1 => planning.migrations_per_node,
+        _ => planning.migrations_per_link.unwrap_or(u32::MAX),
     };
     match moves.into_iter().find(|(site, moves)| moves.len() > most(site) as usize) {
         Some((site, moves)) => {
             let nodes = site.into_iter().map(ToString::to_string).collect();
-            Err(Broken::TooManyMoves { nodes, moves: moves.len() })
+            Err(InvariantViolation::TooManyMigrations { nodes, moves: moves.len() })
         }
         None => Ok(()),
     }
 }
 
-/// What a checkpoint has stopped runs nowhere.
-fn nothing_suspended_runs(state: &State, nodes: &BTreeMap<u64, Node>, now_ms: u64) -> Result<(), Broken> {
+/// Checks that no task suspended by a checkpoint is running on any node.
+fn nothing_suspended_runs(
+    state: &State,
+    nodes: &BTreeMap<u64, Node>,
+    now_ms: u64,
+) -> Result<(), InvariantViolation> {
     for task in state.tasks().values().filter(|task| task.suspended.is_some()) {
         let runs = |node: &&Node| {
             let mut here = node.kernel.containers.iter().filter(|(id, _)| id.task == task.id);
             here.any(|(_, container)| container.runs(node.clock.local(now_ms)))
         };
         if let Some(node) = nodes.values().find(runs) {
-            return Err(Broken::RunsSuspended { task: task.id.clone(), node: format!("node-{}", node.id) });
+            return Err(InvariantViolation::RunsSuspended {
+                task: task.id.clone(),
+                node: format!("node-{}", node.id),
+            });
         }
     }
     Ok(())
 }
 
-/// Of what is ready, some node has the file, and those of all that it builds on.
-fn every_checkpoint_is_somewhere(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
+/// Checks that the file of each ready checkpoint, and of each of its bases, exists on some node.
+fn every_checkpoint_is_somewhere(
+    state: &State,
+    nodes: &BTreeMap<u64, Node>,
+) -> Result<(), InvariantViolation> {
     for checkpoint in state.checkpoints().values().filter(|c| c.is_ready() && !c.deleted) {
         let is_lost = |one: &&Checkpoint| {
             let digest = one.file.as_ref().map(|file| &file.digest);
-            let has = |node: &Node| node.kept.get(&one.name).map(|saved| &saved.digest) == digest;
+            let has = |node: &Node| node.checkpoint_files.get(&one.name).map(|saved| &saved.digest) == digest;
             !nodes.values().any(has)
         };
         if let Some(lost) = chain(state, checkpoint).find(is_lost) {
             let (checkpoint, lost) = (checkpoint.name.clone(), lost.name.clone());
-            return Err(Broken::CheckpointLost { checkpoint, lost });
+            return Err(InvariantViolation::CheckpointLost { checkpoint, lost });
         }
     }
     Ok(())
 }
 
-/// A member of a group is frozen only when all have converged, or by force.
-fn nobody_froze_alone(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
+/// Checks that a member of a migration group is frozen only after all members have converged or been forced.
+fn nobody_froze_alone(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), InvariantViolation> {
     let containers = nodes.values().flat_map(|node| node.kernel.containers.values());
-    for migration in containers.filter(|c| c.state == Run::Frozen).filter_map(|c| c.frozen_for) {
+    for migration in containers.filter(|c| c.state == ContainerState::Frozen).filter_map(|c| c.frozen_for) {
         let Some(group) = state.migration(migration).and_then(|m| m.group) else { continue };
         let waits = |m: &&Migration| m.phase < MigrationPhase::Converged && !m.forced;
         if let Some(other) = state.group(group).find(waits) {
             let what = format!("{migration} is frozen, but {} is {:?}", other.id, other.phase);
-            return Err(Broken::GroupTorn { group, what });
+            return Err(InvariantViolation::GroupNotAtomic { group, what });
         }
     }
     Ok(())
 }
 
-/// Whether the source of an aborted migration still has the right to run it.
-fn stays(state: &State, migration: &Migration) -> bool {
+/// Whether the source node of an aborted migration still has the right to run the task.
+fn source_still_owns_task(state: &State, migration: &Migration) -> bool {
     state.task(&migration.task).is_some_and(|task| {
         task.node.as_ref() == Some(&migration.source)
             && task.epoch == migration.epoch
@@ -558,45 +524,47 @@ fn stays(state: &State, migration: &Migration) -> bool {
     })
 }
 
-/// At a commit the target holds exactly what the source has frozen.
+/// Checks that, at commit, the target holds exactly the state that the source froze.
 fn check_commit(
     migration: &Migration,
     at_source: Option<&Container>,
     at_target: Option<&Container>,
-) -> Result<(), Broken> {
-    let bad = |what: &str| Broken::CommittedBadly { migration: migration.id, what: what.into() };
-    let target = at_target.ok_or_else(|| bad("the target doesn't have it"))?;
+) -> Result<(), InvariantViolation> {
+    let bad = |what: &str| InvariantViolation::InvalidCommit { migration: migration.id, what: what.into() };
+    let target = at_target.ok_or_else(|| bad("the target node does not have the task"))?;
     if let Some(source) = at_source {
-        if source.state == Run::Running {
-            return Err(bad("the source runs it"));
+        if source.state == ContainerState::Running {
+            return Err(bad("the task is still running on the source node"));
         }
-        if (source.life, source.counter) != (target.life, target.counter) {
-            return Err(bad("the target has something else"));
+        if (source.execution_id, source.counter) != (target.execution_id, target.counter) {
+            return Err(bad("the task's state differs between source and target"));
         }
         let differs = |page: &usize| !target.lacks(*page) && source.memory[*page] != target.memory[*page];
         if (0..PAGES).any(|page| differs(&page)) {
-            return Err(bad("some of its memory is of another moment"));
+            return Err(bad("some memory pages differ between source and target"));
         }
     }
     Ok(())
 }
 
-/// What isn't at rest, once everything was mended; `None` when all is.
-pub fn restless(schedulers: &BTreeMap<u64, Scheduler>, nodes: &BTreeMap<u64, Node>) -> Option<String> {
+/// Returns why the cluster hasn't converged to its desired state, or `None` if it has.
+pub fn unconverged(schedulers: &BTreeMap<u64, Scheduler>, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     let states: Vec<&State> = schedulers.values().filter_map(Scheduler::state).collect();
-    let [first, ..] = states.as_slice() else { return Some("no scheduler is there".into()) };
+    let [first, ..] = states.as_slice() else { return Some("no scheduler is running".into()) };
     if states.len() < 3 || states.iter().any(|state| state.applied() != first.applied()) {
-        return Some("the schedulers aren't level".into());
+        return Some("a scheduler is down or lags behind the others".into());
     }
     if states.iter().any(|state| state != first) {
         return Some("the schedulers' states differ".into());
     }
-    restless_state(first).or_else(|| restless_nodes(first, nodes)).or_else(|| restless_files(first, nodes))
+    unconverged_state(first)
+        .or_else(|| unconverged_nodes(first, nodes))
+        .or_else(|| unconverged_files(first, nodes))
 }
 
-fn restless_state(state: &State) -> Option<String> {
-    if state.level() < Level::TEST_NEXT {
-        return Some(format!("the cluster is at level {}", state.level()));
+fn unconverged_state(state: &State) -> Option<String> {
+    if state.cluster_version() < ClusterVersion::TEST_NEXT {
+        return Some(format!("the cluster version is still {}", state.cluster_version()));
     }
     let lost = state.nodes().values().find(|node| node.liveness == Liveness::Lost);
     let open = state.migrations().values().find(|m| !m.phase.is_final());
@@ -613,27 +581,35 @@ fn restless_state(state: &State) -> Option<String> {
         .or_else(|| open.map(|m| format!("{} is {:?}", m.id, m.phase)))
         .or_else(|| short.map(|w| format!("{} has too few or too many tasks", w.name)))
         .or_else(|| idle.map(|task| format!("{} is {:?}", task.id, task.observed.phase)))
-        .or_else(|| updated.map(|w| format!("{} isn't at revision {}: {:?}", w.name, w.revision, w.rollout)))
+        .or_else(|| {
+            updated.map(|w| {
+                format!("{} has not finished rolling out revision {}: {:?}", w.name, w.revision, w.rollout)
+            })
+        })
 }
 
-/// Each checkpoint's file is on two nodes, and nothing else is there; the schedulers know.
-fn restless_files(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
+/// Returns a problem unless each checkpoint file is on two nodes, the schedulers know its holders, and no
+/// orphaned files remain.
+fn unconverged_files(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     for checkpoint in state.checkpoints().values().filter(|c| c.is_ready()) {
-        let has = |node: &&Node| node.kept.contains_key(&checkpoint.name);
+        let has = |node: &&Node| node.checkpoint_files.contains_key(&checkpoint.name);
         let holders: BTreeSet<NodeName> = nodes.values().filter(has).map(Node::name).collect();
         if holders != checkpoint.holders || holders.len() < nodes.len().min(CHECKPOINT_COPIES) {
-            return Some(format!("{} is on {holders:?}, not {:?}", checkpoint.name, checkpoint.holders));
+            return Some(format!(
+                "checkpoint {} is on {holders:?}, but the log records {:?}",
+                checkpoint.name, checkpoint.holders
+            ));
         }
     }
     let unknown = |name: &&CheckpointName| state.checkpoint(name).is_none();
-    let mut kept = nodes.values().flat_map(|node| node.kept.keys());
-    kept.find(unknown).map(|name| format!("the file of {name} is left"))
+    let mut kept = nodes.values().flat_map(|node| node.checkpoint_files.keys());
+    kept.find(unknown).map(|name| format!("orphaned file of checkpoint {name} was not removed"))
 }
 
-/// Every task runs where it belongs, and nothing else is there.
-fn restless_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
+/// Returns a problem unless every task runs unthrottled on its assigned node and no other containers exist.
+fn unconverged_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     let mut wanted = BTreeSet::new();
-    for task in state.tasks().values().filter(|task| task.desired == Desired::Run) {
+    for task in state.tasks().values().filter(|task| task.desired == DesiredState::Run) {
         let node = task.node.as_ref().and_then(number_of)?;
         wanted.insert((node, InstanceId { task: task.id.clone(), epoch: task.epoch }));
     }
@@ -644,13 +620,13 @@ fn restless_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> 
     let there: Vec<_> = nodes.values().flat_map(there).collect();
     let slow = nodes.values().flat_map(|node| node.kernel.containers.iter());
     if let Some((id, _)) = slow.into_iter().find(|(_, container)| container.quota_permille < 1000) {
-        return Some(format!("{id} is still slowed down"));
+        return Some(format!("{id} is still CPU-throttled"));
     }
-    let running = there.iter().filter(|(_, _, run)| *run == Run::Running);
+    let running = there.iter().filter(|(_, _, run)| *run == ContainerState::Running);
     let running: BTreeSet<_> = running.map(|(node, id, _)| (*node, id.clone())).collect();
     if let Some((node, id)) = wanted.difference(&running).next() {
-        return Some(format!("{id} doesn't run on node-{node}"));
+        return Some(format!("{id} is not running on node-{node}"));
     }
     let left = there.iter().find(|(node, id, _)| !wanted.contains(&(*node, id.clone())));
-    left.map(|(node, id, run)| format!("{id} is left on node-{node}, {run:?}"))
+    left.map(|(node, id, run)| format!("orphaned container {id} remains on node-{node} in state {run:?}"))
 }

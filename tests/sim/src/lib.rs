@@ -1,66 +1,65 @@
-//! A whole cluster in one thread, under virtual time: three schedulers, some
-//! nodes, a user, and everything that can go wrong between them.
+//! Deterministic simulation of a whole cluster in one thread under virtual time: three schedulers, some
+//! nodes, a user, and injected faults.
 //!
-//! What is shipped runs here as it is: `scheduler-core`'s replicas, planner,
-//! tracker and assignments, and `agent-core`'s reconciling, observing and
-//! reporting. What is around them is made of this crate: hosts ([`scheduler`],
-//! [`node`]) that follow the rules written in those crates, a network
-//! ([`fabric`]) that loses, delays, reorders and cuts, disks that forget what
-//! wasn't synced, clocks that run at different speeds and are set, and a kernel
-//! ([`kernel`]) whose containers count while they run.
+//! The production decision logic runs unmodified: the Raft replica, planner, liveness tracker and assignments
+//! of `scheduler-core`, and the reconciliation, observation and reporting of `agent-core`. This crate
+//! simulates everything around them: hosts ([`scheduler`], [`node`]) that follow the contracts documented in
+//! those crates, a network ([`fabric`]) that drops, delays, reorders and partitions, disks that lose unsynced
+//! writes, clocks that drift and jump, and a kernel ([`kernel`]) whose containers increment a counter while
+//! they run.
 //!
-//! After **every** event [`check`] asks whether the promises of the design
-//! hold. A run is a function of its seed: a failure prints it.
+//! After **every** event, [`check`] verifies the cluster's invariants. A run is fully determined by its seed,
+//! which a failure prints.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::wildcard_enum_match_arm)]
 
-pub mod accidents;
 pub mod check;
-pub mod dice;
 pub mod fabric;
+pub mod failpoints;
 pub mod faults;
 pub mod kernel;
 pub mod load;
 pub mod node;
-pub mod points;
+pub mod operator_errors;
 pub mod replicas;
+pub mod rng;
 pub mod scheduler;
 pub mod user;
 pub mod world;
 
-pub use check::Broken;
-pub use world::{Figures, World};
+pub use check::InvariantViolation;
+pub use world::{RunStats, World};
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Runs one seed to its end.
+/// Runs the simulation for one seed to completion.
 ///
 /// # Errors
-/// A promise was broken; the error says which, when, and what led to it.
-pub fn run(seed: u64, trace: bool) -> Result<Figures, Box<Failure>> {
+/// Returns the violated invariant with its virtual time and, if `trace` is set, the preceding events.
+pub fn run(seed: u64, trace: bool) -> Result<RunStats, Box<SeedFailure>> {
     let mut world = World::new(seed, trace);
     match world.run() {
-        Ok(()) => Ok(world.figures()),
-        Err(broken) => {
+        Ok(()) => Ok(world.stats()),
+        Err(violation) => {
             let at_ms = world.fabric.now_ms;
-            Err(Box::new(Failure { seed, at_ms, broken, lately: world.fabric.take_trace() }))
+            Err(Box::new(SeedFailure { seed, at_ms, violation, trace: world.fabric.take_trace() }))
         }
     }
 }
 
-/// What came of many seeds.
+/// The combined results of running a range of seeds.
 #[derive(Debug, Default)]
 pub struct Sweep {
-    /// All runs that ended well, together.
-    pub total: Figures,
-    /// The others.
-    pub failures: Vec<Failure>,
+    /// Summed statistics of all successful runs.
+    pub total: RunStats,
+    /// The runs that violated an invariant.
+    pub failures: Vec<SeedFailure>,
 }
 
-/// Runs seeds on all processors; tells of each failure as soon as it is found.
-pub fn sweep(seeds: Range<u64>, trace: bool, tell: impl Fn(&Failure) + Sync) -> Sweep {
+/// Runs seeds in parallel on all CPUs, calling `tell` for each failure as soon as it is found.
+pub fn sweep(seeds: Range<u64>, trace: bool, on_failure: impl Fn(&SeedFailure) + Sync) -> Sweep {
     let next = AtomicU64::new(seeds.start);
     let work = || {
         let mut swept = Sweep::default();
@@ -70,18 +69,20 @@ pub fn sweep(seeds: Range<u64>, trace: bool, tell: impl Fn(&Failure) + Sync) -> 
                 return swept;
             }
             match run(seed, trace) {
-                Ok(figures) => swept.total = swept.total.plus(figures),
+                Ok(stats) => swept.total = swept.total.plus(stats),
                 Err(failure) => {
-                    tell(&failure);
+                    on_failure(&failure);
                     swept.failures.push(*failure);
                 }
             }
         }
     };
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..processors).map(|_| scope.spawn(work)).collect();
-        let swept = threads.into_iter().filter_map(|thread| thread.join().ok());
+        let threads: Vec<_> = (0..cpus).map(|_| scope.spawn(work)).collect();
+        let swept = threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         swept.fold(Sweep::default(), Sweep::plus)
     })
 }
@@ -93,25 +94,24 @@ impl Sweep {
     }
 }
 
-/// A broken promise.
+/// A simulation run that violated an invariant.
 #[derive(Debug)]
-pub struct Failure {
-    /// How to see it again.
+pub struct SeedFailure {
+    /// The seed that reproduces the failure.
     pub seed: u64,
-    /// When, in milliseconds of virtual time.
+    /// Virtual time of the violation, in milliseconds.
     pub at_ms: u64,
-    /// What.
-    pub broken: Broken,
-    /// What happened before, if it was traced.
-    pub lately: Vec<String>,
+    pub violation: InvariantViolation,
+    /// The events that preceded the violation; empty unless tracing was enabled.
+    pub trace: Vec<String>,
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for SeedFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for line in &self.lately {
+        for line in &self.trace {
             writeln!(f, "{line}")?;
         }
-        writeln!(f, "seed {}, {} ms: {}", self.seed, self.at_ms, self.broken)?;
+        writeln!(f, "seed {}, {} ms: {}", self.seed, self.at_ms, self.violation)?;
         write!(f, "replay: cargo run -p dray-sim -- --first {} --trace", self.seed)
     }
 }

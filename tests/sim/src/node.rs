@@ -1,254 +1,229 @@
-//! A node: a machine with a kernel, a ledger that survives, and an agent that
+//! A simulated node: a kernel, a persisted assignment that survives crashes, and an agent whose memory
 //! doesn't.
 //!
-//! The host of `agent-core`. It follows the rules that the cores state:
-//! accepted assignments go to the ledger first; nothing is begun before a
-//! session has given the full set; a lease is renewed by an acknowledged
-//! heartbeat, or extended, before it ends, when there is no leader anywhere.
+//! This module hosts `agent-core` and follows its contract. An accepted assignment is persisted first. No
+//! action starts before a session has delivered a full assignment. A lease is renewed by an acknowledged
+//! heartbeat, or extended before it expires if the cluster has no leader.
 
-mod copy;
+mod capture;
+mod checkpoint_files;
 mod disk;
 mod fetch;
 mod freeze;
-mod keep;
 mod lease;
 mod receive;
+mod send;
 mod session;
 mod steps;
-mod take;
 mod work;
 
-use crate::fabric::{Event as Happening, Fabric, Host, Packet};
-use crate::kernel::{Container, Kernel, State};
+use crate::fabric::{Fabric, Host, Packet, SimEvent};
+use crate::kernel::{Container, ContainerState, Kernel};
 use crate::user::JOB;
-use agent_core::observed::Part;
-use agent_core::reconcile::begin;
-use agent_core::{Event, Instance, Observed, Reports, Stage, reconcile};
+use agent_core::observed::LocalMigration;
+use agent_core::reconcile::mark_started;
+use agent_core::{Instance, InstanceEvent, InstanceStage, ObservedState, StatusReports, reconcile};
 use dray_model::assignment::{
-    Assignment, AssignmentDiff, CheckpointReport, CopyReport, MigrationReport, TaskReport,
+    Assignment, AssignmentDiff, CheckpointReport, MigrationReport, ReplicaReport, TaskReport,
 };
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId, NodeName};
-use dray_model::migration::{Engine, Figures, Side};
-use dray_model::node::{About, Capabilities};
-use dray_model::resources::Amounts;
+use dray_model::migration::{MigrationStats, Side, TrackingEngine};
+use dray_model::node::{Capabilities, NodeInfo};
+use dray_model::resources::ResourceAmounts;
 use dray_model::spec::Labels;
 use dray_model::task::Exit;
 use dray_model::{LogPosition, VolumeDir};
-use lease::Question;
+use lease::LeaderQuery;
 use session::Session;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use work::Job;
 
-pub use copy::Round;
-pub use disk::{SnapshotPart, Written};
-pub use keep::Saved;
-pub use receive::Frozen;
+pub use checkpoint_files::SavedCheckpoint;
+pub use disk::{SnapshotPart, VolumeContents};
+pub use receive::FrozenTask;
+pub use send::TransferRound;
 
-/// A clock that nobody sets, and that runs at its own speed.
+/// A monotonic clock that is never stepped, but drifts relative to virtual time.
 #[derive(Debug, Clone, Copy)]
-pub struct Clock {
-    /// What it shows at the beginning, in milliseconds.
+pub struct DriftingClock {
+    /// The clock's reading at virtual time zero, in milliseconds.
     pub offset_ms: u64,
-    /// How much of it passes in a second, in milliseconds.
+    /// Milliseconds that the clock advances per virtual second.
     pub rate: u64,
 }
 
-impl Clock {
-    /// What it shows.
+impl DriftingClock {
+    /// Returns the clock's reading at virtual time `now_ms`.
     pub fn local(self, now_ms: u64) -> u64 {
         self.offset_ms + now_ms * self.rate / 1000
     }
 }
 
-/// What an agent tells a scheduler.
+/// A session message from an agent to a scheduler.
 #[derive(Debug, Clone)]
 pub enum FromNode {
-    /// Always first.
+    /// The first message of every session, which registers the node.
     Hello {
-        /// Who.
         node: NodeName,
-        /// What it is.
-        about: Box<About>,
-        /// The latest log position that it has acted on.
+        /// The node's capacity, addresses and capabilities.
+        about: Box<NodeInfo>,
+        /// The latest log position that the agent has acted on.
         seen: Option<LogPosition>,
     },
-    /// It is there.
-    Beat {
-        /// Counts from one.
+    Heartbeat {
+        /// Sequence number within the session, starting at 1.
         sequence: u64,
-        /// The generation of the assignment that it goes by.
-        told: u64,
+        /// Generation of the assignment that the agent is following.
+        generation: u64,
     },
-    /// What it observed.
+    /// Changes in the node's observed state.
     Report {
-        /// Of tasks.
         tasks: Vec<TaskReport>,
-        /// Of migrations.
         migrations: Vec<MigrationReport>,
-        /// Of checkpoints.
         checkpoints: Vec<CheckpointReport>,
-        /// Whether there is no file of any other.
+        /// Whether `checkpoints` lists every checkpoint file on the node.
         all_checkpoints: bool,
-        /// Volumes that it has removed, as it was told.
+        /// Volumes that the agent removed as its assignment requested.
         discarded_volumes: Vec<VolumeDir>,
-        /// Second copies that are newer states now.
-        copies: Vec<CopyReport>,
+        /// Volume replicas that were updated to a newer snapshot.
+        copies: Vec<ReplicaReport>,
     },
 }
 
-/// What agents tell each other.
+/// A message between two node agents.
 #[derive(Debug, Clone)]
-pub enum Peer {
-    /// When did you last hear from a leader?
-    Ask {
-        /// Names the question.
-        question: u64,
+pub enum PeerMessage {
+    /// Asks how long ago the peer last had contact with a leader.
+    LeaderQuery {
+        /// Query ID, echoed in the response.
+        query: u64,
     },
-    /// So long ago, or never.
-    Tell {
-        /// The question.
-        question: u64,
-        /// In milliseconds.
+    /// Reports how long ago the sender last had contact with a leader.
+    LeaderAge {
+        /// ID of the query being answered.
+        query: u64,
+        /// Milliseconds since the last acknowledged heartbeat was sent, or `None` if there was none.
         age_ms: Option<u64>,
     },
-    /// What a task has written since the round before.
-    Pages(Round),
-    /// What was left of it, and the frozen task itself.
-    Checkpoint {
-        /// The last round.
-        round: Round,
-        /// The task.
-        frozen: Frozen,
-    },
-    /// Which pages did not come along?
-    Want {
-        /// The migration.
+    /// A pre-copy round: the pages dirtied since the previous round.
+    Pages(TransferRound),
+    /// The final transfer of a migration: the remaining dirty pages and the frozen task's state.
+    Checkpoint { round: TransferRound, frozen: FrozenTask },
+    /// Post-copy request from the target for missing pages.
+    PageRequest {
         migration: MigrationId,
-        /// These, a bit for each.
+        /// Bitmask of the missing pages.
         pages: u16,
     },
-    /// Some of them, or the word that there are none.
-    Have {
-        /// The migration.
+    /// The source's response to a post-copy page request.
+    PageResponse {
         migration: MigrationId,
-        /// Pages and what is in them; `None`: they are gone.
+        /// Page indexes with their contents, or `None` if the source no longer has the memory.
         pages: Option<Vec<(usize, u64)>>,
     },
-    /// Who has the file of a checkpoint?
-    AskFile {
-        /// The checkpoint.
-        name: CheckpointName,
-    },
-    /// The file of a checkpoint.
-    File {
-        /// The checkpoint.
-        name: CheckpointName,
-        /// What is in it.
-        saved: Saved,
-    },
-    /// A snapshot of a consistency group whose replica the other one keeps.
-    Copy {
-        /// When it was taken.
+    /// Requests a checkpoint file from a node that holds it.
+    FileRequest { name: CheckpointName },
+    /// Delivers a requested checkpoint file.
+    File { name: CheckpointName, saved: SavedCheckpoint },
+    /// A snapshot of a volume consistency group, sent to the node that holds its replica.
+    VolumeSnapshot {
+        /// Wall-clock time at which the snapshot was taken.
         at_ms: u64,
-        /// Each volume's part.
+        /// One part per volume.
         parts: Vec<SnapshotPart>,
     },
-    /// Whether a round arrived and was taken in.
+    /// The target's acknowledgment or rejection of a transfer round.
     Received {
-        /// The stream.
+        /// ID of the transfer stream.
         stream: u64,
-        /// The round.
         round: u32,
-        /// Whether.
-        taken: bool,
+        accepted: bool,
     },
 }
 
-/// A node's own timers.
+/// A timer of a simulated node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Timer {
-    /// Look after the session: open one, beat, give a silent one up.
+pub enum NodeTimer {
+    /// Maintains the scheduler session: opens one, sends heartbeats, and abandons a silent one.
     Session,
-    /// Look after the lease.
+    /// Checks whether the lease needs to be extended without a leader.
     Lease,
-    /// Look after the files of checkpoints.
-    Keep,
-    /// The others had their time to answer.
-    Judge(u64),
-    /// Reconcile again.
+    /// Syncs checkpoint files and volume replicas.
+    SyncFiles,
+    /// The deadline for peers to answer the leader query with this ID.
+    QueryDeadline(u64),
+    /// Runs reconciliation again.
     Wake,
-    /// Ask for memory that did not come along.
+    /// Requests the instance's missing post-copy pages.
     Fetch(InstanceId),
-    /// A worker has come so far.
-    Work(InstanceId, u64, work::Step),
-    /// The agent begins, after a crash or a boot.
+    /// The instance's job with this number reaches its next step.
+    Work(InstanceId, u64, work::JobStep),
+    /// Starts the agent after a crash or a boot.
     Start,
 }
 
-/// A machine and its agent.
+/// A simulated machine and its node agent.
 #[derive(Debug)]
 pub struct Node {
-    /// Counts from one.
+    /// Node number, starting at 1.
     pub id: u64,
-    /// Counts the agent's processes.
+    /// Incarnation of the agent process. Timers of earlier incarnations are ignored.
     pub process: u64,
-    /// Counts the machine's boots.
+    /// Number of times the machine has booted.
     pub boot: u64,
-    /// Whether the agent's process is there.
+    /// Whether the agent process is running.
     pub up: bool,
-    /// Whether the machine is switched off, and only a user has it begin again.
+    /// Whether the machine is powered off. Unlike after a reboot, it doesn't come back by itself.
     pub off: bool,
-    /// The machine's clock.
-    pub clock: Clock,
-    /// What runs.
+    pub clock: DriftingClock,
     pub kernel: Kernel,
-    /// Files of checkpoints on its disk.
-    pub kept: BTreeMap<CheckpointName, Saved>,
-    /// What is in the volumes on its disk.
-    pub volumes: BTreeMap<VolumeDir, Written>,
-    /// How many runs began here.
-    lives: u64,
-    /// Instances that ended by themselves here.
-    fell: BTreeSet<InstanceId>,
-    /// How many sessions there were, so that each has its own number.
+    /// Checkpoint files on the node's disk.
+    pub checkpoint_files: BTreeMap<CheckpointName, SavedCheckpoint>,
+    /// Contents of the volumes on the node's disk.
+    pub volumes: BTreeMap<VolumeDir, VolumeContents>,
+    /// Counter for allocating execution IDs on this node.
+    executions: u64,
+    /// Instances that exited on their own here, or went down with the machine.
+    exited_instances: BTreeSet<InstanceId>,
+    /// Counter for allocating unique session IDs.
     sessions: u64,
-    /// The last assignment that was accepted, and the lease.
-    page: Assignment,
+    /// The last accepted assignment.
+    assignment: Assignment,
     lease_ms: u64,
-    /// What is in the ledger of it, and until when nothing can be written there.
-    ledger: Assignment,
-    full_ms: u64,
+    /// The assignment as persisted on disk. Writes to it fail until `disk_full_until_ms`.
+    persisted_assignment: Assignment,
+    disk_full_until_ms: u64,
     agent: Agent,
 }
 
-/// What a process forgets.
+/// The agent's in-memory state, which is lost when the process exits.
 #[derive(Debug, Default)]
 struct Agent {
-    observed: Observed,
-    /// Whether a leader has said what to run since the process began.
+    observed: ObservedState,
+    /// Whether a leader has sent an assignment since the process started.
     is_current: bool,
     session: Option<Session>,
-    /// Which scheduler to try next.
+    /// Index of the scheduler to try next.
     next: u64,
     /// When the last acknowledged heartbeat was sent.
     sent_ms: Option<u64>,
-    /// When there was no leader anywhere.
+    /// Send time of the last leader query that confirmed a cluster-wide leader outage.
     outage_ms: Option<u64>,
-    question: Option<Question>,
-    questions: u64,
+    query: Option<LeaderQuery>,
+    queries: u64,
     jobs: BTreeMap<InstanceId, Job>,
     job: u64,
-    /// Frozen tasks whose dump this process has made, or tried to.
+    /// Frozen instances that this process has dumped, or tried to dump.
     held: BTreeSet<InstanceId>,
-    /// The other node of the last move that an instance had a part in.
+    /// For each instance, the peer node of its most recent migration.
     peers: BTreeMap<InstanceId, u64>,
 }
 
 impl Node {
-    /// A machine whose agent is about to begin.
-    pub fn new(id: u64, clock: Clock) -> Node {
+    /// Creates a node whose agent hasn't started yet.
+    pub fn new(id: u64, clock: DriftingClock) -> Node {
         Node {
             id,
             process: 0,
@@ -257,176 +232,179 @@ impl Node {
             off: false,
             clock,
             kernel: Kernel::default(),
-            kept: BTreeMap::new(),
+            checkpoint_files: BTreeMap::new(),
             volumes: BTreeMap::new(),
-            lives: 0,
-            fell: BTreeSet::new(),
+            executions: 0,
+            exited_instances: BTreeSet::new(),
             sessions: 0,
-            page: Assignment::default(),
+            assignment: Assignment::default(),
             lease_ms: 0,
-            ledger: Assignment::default(),
-            full_ms: 0,
+            persisted_assignment: Assignment::default(),
+            disk_full_until_ms: 0,
             agent: Agent::default(),
         }
     }
 
-    /// Its name.
     pub fn name(&self) -> NodeName {
         name(self.id)
     }
 
-    /// The latest log position that it has acted on.
+    /// Returns the latest log position that the agent has acted on.
     pub fn seen(&self) -> Option<LogPosition> {
-        self.page.position
+        self.assignment.position
     }
 
     fn host(&self) -> Host {
         Host::Node(self.id)
     }
 
-    fn after(&self, ms: u64, timer: Timer, fabric: &mut Fabric) {
-        fabric.after(ms, Happening::Node(self.id, self.process, timer));
+    fn after(&self, ms: u64, timer: NodeTimer, fabric: &mut Fabric) {
+        fabric.after(ms, SimEvent::Node(self.id, self.process, timer));
     }
 
-    /// The process begins: it looks at what is there and asks for a session.
+    /// Starts the agent: loads the persisted assignment, adopts existing containers, and starts its timers.
     fn start(&mut self, fabric: &mut Fabric) {
-        fabric.note(|| format!("node-{}'s agent begins", self.id));
+        fabric.note(|| format!("node-{} agent starts", self.id));
         self.up = true;
-        self.kernel.containers.values_mut().for_each(Container::lift);
-        self.page = self.ledger.clone();
+        self.kernel.containers.values_mut().for_each(Container::unthrottle);
+        self.assignment = self.persisted_assignment.clone();
         self.agent = Agent { observed: self.adopt(fabric.now_ms), ..Agent::default() };
         self.fetch_all(fabric);
-        self.after(1, Timer::Session, fabric);
-        self.after(200, Timer::Lease, fabric);
-        self.after(300, Timer::Keep, fabric);
+        self.after(1, NodeTimer::Session, fabric);
+        self.after(200, NodeTimer::Lease, fabric);
+        self.after(300, NodeTimer::SyncFiles, fabric);
     }
 
-    /// The process ends; containers and their shims stay.
+    /// Kills the agent. Containers and their shims keep running.
     pub fn crash(&mut self, fabric: &mut Fabric) {
-        fabric.note(|| format!("node-{}'s agent is killed", self.id));
-        self.end(fabric);
+        fabric.note(|| format!("node-{} agent is killed", self.id));
+        self.stop_and_restart(fabric);
     }
 
-    /// The machine ends and boots again; nothing runs any more.
+    /// Reboots the machine, which destroys all its containers.
     pub fn reboot(&mut self, fabric: &mut Fabric) {
         fabric.note(|| format!("node-{} reboots", self.id));
         self.halt();
-        self.end(fabric);
+        self.stop_and_restart(fabric);
     }
 
-    /// The machine is switched off.
-    pub fn switch_off(&mut self, fabric: &mut Fabric) {
-        fabric.note(|| format!("node-{} is switched off", self.id));
+    /// Powers off the machine until `power_on` is called.
+    pub fn power_off(&mut self, fabric: &mut Fabric) {
+        fabric.note(|| format!("node-{} is powered off", self.id));
         self.halt();
         self.stop(fabric);
         self.off = true;
     }
 
-    /// It is switched on again, soon.
-    pub fn switch_on(&mut self, fabric: &mut Fabric) {
-        fabric.note(|| format!("node-{} is switched on again", self.id));
+    /// Powers the machine back on. The agent starts within 8 seconds.
+    pub fn power_on(&mut self, fabric: &mut Fabric) {
+        fabric.note(|| format!("node-{} is powered on", self.id));
         self.off = false;
-        let wait = fabric.dice.range(1..8_000);
-        self.after(wait, Timer::Start, fabric);
+        let wait = fabric.rng.range(1..8_000);
+        self.after(wait, NodeTimer::Start, fabric);
     }
 
-    /// Nothing runs any more.
+    /// Destroys all containers and increments the boot count.
     fn halt(&mut self) {
         self.boot += 1;
-        self.fell.extend(std::mem::take(&mut self.kernel).containers.into_keys());
+        self.exited_instances.extend(std::mem::take(&mut self.kernel).containers.into_keys());
     }
 
-    /// For so long nothing can be written to its ledger.
-    pub fn fill_up(&mut self, ms: u64, fabric: &Fabric) {
-        self.full_ms = fabric.now_ms + ms;
+    /// Makes persisting the assignment fail for the next `ms` milliseconds.
+    pub fn fill_disk(&mut self, ms: u64, fabric: &Fabric) {
+        self.disk_full_until_ms = fabric.now_ms + ms;
     }
 
-    fn write_ledger(&mut self, fabric: &Fabric) {
-        if fabric.now_ms >= self.full_ms {
-            self.ledger = self.page.clone();
+    fn persist_assignment(&mut self, fabric: &Fabric) {
+        if fabric.now_ms >= self.disk_full_until_ms {
+            self.persisted_assignment = self.assignment.clone();
         }
     }
 
     fn stop(&mut self, fabric: &Fabric) {
-        // What was owed was tried again.
-        self.write_ledger(fabric);
+        // Stands in for the agent's retries of a failed write.
+        self.persist_assignment(fabric);
         self.up = false;
         self.process += 1;
     }
 
-    /// The process ends, and begins anew after a while.
-    fn end(&mut self, fabric: &mut Fabric) {
+    /// Stops the agent and schedules its restart after a random delay.
+    fn stop_and_restart(&mut self, fabric: &mut Fabric) {
         self.stop(fabric);
-        let wait = fabric.dice.delay(50..3_000, 3_000..25_000);
-        self.after(wait, Timer::Start, fabric);
+        let wait = fabric.rng.delay(50..3_000, 3_000..25_000);
+        self.after(wait, NodeTimer::Start, fabric);
     }
 
-    /// A container ends by itself.
-    pub fn fall(&mut self, id: &InstanceId, fabric: &mut Fabric) {
+    /// Makes a running container exit on its own.
+    pub fn exit_container(&mut self, id: &InstanceId, fabric: &mut Fabric) {
         let Some(container) = self.kernel.containers.get_mut(id) else { return };
-        if container.state == State::Running {
-            fabric.note(|| format!("{id} falls"));
-            container.state = State::Exited;
-            self.fell.insert(id.clone());
-            self.happened(id, exited(id, fabric.now_ms), fabric);
+        if container.state == ContainerState::Running {
+            fabric.note(|| format!("{id} exits"));
+            container.state = ContainerState::Exited;
+            self.exited_instances.insert(id.clone());
+            self.observe(id, exited(id, fabric.now_ms), fabric);
         }
     }
 
-    /// A timer of the present process has run out.
-    pub fn on(&mut self, timer: Timer, fabric: &mut Fabric) {
+    /// Handles an expired timer of the current agent process.
+    pub fn on_timer(&mut self, timer: NodeTimer, fabric: &mut Fabric) {
         match timer {
-            Timer::Start => self.start(fabric),
-            Timer::Session => self.look_after_session(fabric),
-            Timer::Lease => self.look_after_lease(fabric),
-            Timer::Keep => self.look_after_files(fabric),
-            Timer::Judge(question) => self.judge(question, fabric),
-            Timer::Wake => self.act(fabric),
-            Timer::Fetch(id) => self.fetch(&id, fabric),
-            Timer::Work(id, job, step) => self.work(&id, job, step, fabric),
+            NodeTimer::Start => self.start(fabric),
+            NodeTimer::Session => self.maintain_session(fabric),
+            NodeTimer::Lease => self.maintain_lease(fabric),
+            NodeTimer::SyncFiles => self.sync_files(fabric),
+            NodeTimer::QueryDeadline(question) => self.finish_query(question, fabric),
+            NodeTimer::Wake => self.act(fabric),
+            NodeTimer::Fetch(id) => self.fetch(&id, fabric),
+            NodeTimer::Work(id, job, step) => self.work(&id, job, step, fabric),
         }
     }
 
-    /// A packet has arrived.
-    pub fn take_in(&mut self, from: Host, packet: Packet, fabric: &mut Fabric) {
+    /// Handles an incoming packet.
+    pub fn on_packet(&mut self, from: Host, packet: Packet, fabric: &mut Fabric) {
         match (from, packet) {
             (Host::Scheduler(_), Packet::Down(session, message)) => {
                 self.receive(session, *message, fabric);
             }
-            (Host::Node(peer), Packet::Peer(message)) => self.hear(peer, *message, fabric),
+            (Host::Node(peer), Packet::Peer(message)) => self.on_peer_message(peer, *message, fabric),
             (Host::Scheduler(_) | Host::Node(_) | Host::User, _) => {}
         }
     }
 
-    /// Another agent says something.
-    fn hear(&mut self, from: u64, peer: Peer, fabric: &mut Fabric) {
+    /// Handles a message from another agent.
+    fn on_peer_message(&mut self, from: u64, peer: PeerMessage, fabric: &mut Fabric) {
         match peer {
-            Peer::Ask { question } => {
+            PeerMessage::LeaderQuery { query } => {
                 let local_ms = self.clock.local(fabric.now_ms);
                 let age_ms = self.agent.sent_ms.map(|sent| local_ms.saturating_sub(sent));
-                self.tell(from, Peer::Tell { question, age_ms }, fabric);
+                self.send_to_peer(from, PeerMessage::LeaderAge { query, age_ms }, fabric);
             }
-            Peer::Tell { question, age_ms } => {
-                if let Some(open) = self.agent.question.as_mut().filter(|open| open.number == question) {
+            PeerMessage::LeaderAge { query, age_ms } => {
+                if let Some(open) = self.agent.query.as_mut().filter(|open| open.number == query) {
                     open.answers.insert(from, age_ms.map(Duration::from_millis));
                 }
             }
-            Peer::Pages(round) => self.arrived(from, round, None, fabric),
-            Peer::Checkpoint { round, frozen } => self.arrived(from, round, Some(frozen), fabric),
-            Peer::Want { migration, pages } => self.lend(from, migration, pages, fabric),
-            Peer::Have { migration, pages } => self.fill(migration, pages, fabric),
-            Peer::AskFile { name } => self.give_file(from, name, fabric),
-            Peer::File { name, saved } => self.take_file(name, saved, fabric),
-            Peer::Copy { at_ms, parts } => self.take_copy(from, at_ms, parts, fabric),
-            Peer::Received { stream, round, taken } => self.was_sent(stream, round, taken, fabric),
+            PeerMessage::Pages(round) => self.on_round(from, round, None, fabric),
+            PeerMessage::Checkpoint { round, frozen } => self.on_round(from, round, Some(frozen), fabric),
+            PeerMessage::PageRequest { migration, pages } => self.serve_pages(from, migration, pages, fabric),
+            PeerMessage::PageResponse { migration, pages } => self.fill(migration, pages, fabric),
+            PeerMessage::FileRequest { name } => self.serve_file(from, name, fabric),
+            PeerMessage::File { name, saved } => self.store_file(name, saved, fabric),
+            PeerMessage::VolumeSnapshot { at_ms, parts } => {
+                self.on_volume_snapshot(from, at_ms, parts, fabric)
+            }
+            PeerMessage::Received { stream, round, accepted } => {
+                self.on_round_ack(stream, round, accepted, fabric)
+            }
         }
     }
 
-    fn tell(&self, to: u64, peer: Peer, fabric: &mut Fabric) -> bool {
+    fn send_to_peer(&self, to: u64, peer: PeerMessage, fabric: &mut Fabric) -> bool {
         fabric.send(self.host(), Host::Node(to), Packet::Peer(Box::new(peer)))
     }
 
-    /// Takes in what happened to an instance, then acts.
-    fn happened(&mut self, id: &InstanceId, event: Event, fabric: &mut Fabric) {
+    /// Records an event for an instance in the observed state, then reconciles.
+    fn observe(&mut self, id: &InstanceId, event: InstanceEvent, fabric: &mut Fabric) {
         if self.up {
             fabric.note(|| format!("node-{} {id}: {event:?}", self.id));
             self.agent.observed.observe(id, event, fabric.now_ms);
@@ -434,82 +412,91 @@ impl Node {
         }
     }
 
-    /// Writes the ledger, if it can be written, and acts.
+    /// Adopts a new assignment, persists it unless the disk is full, and reconciles.
     fn accept(&mut self, assignment: Assignment, fabric: &mut Fabric) {
-        self.page = assignment;
-        self.write_ledger(fabric);
+        self.assignment = assignment;
+        self.persist_assignment(fabric);
         self.agent.is_current = true;
-        self.drop_others(fabric);
+        self.remove_unassigned_files(fabric);
         self.act(fabric);
     }
 
-    /// Begins what is to be done, and tells the scheduler what is new.
+    /// Reconciles: starts the required actions and reports changes to the scheduler.
     fn act(&mut self, fabric: &mut Fabric) {
         if self.agent.is_current {
-            let todo = reconcile(&self.page, &self.agent.observed, fabric.now_ms);
+            let todo = reconcile(&self.assignment, &self.agent.observed, fabric.now_ms);
             for (id, action) in todo.actions {
-                fabric.note(|| format!("node-{} {id}: begins {}", self.id, work::name(&action)));
-                begin(&mut self.agent.observed, &id, &action, fabric.now_ms);
-                self.begin(&id, action, fabric);
+                fabric.note(|| format!("node-{} {id}: starts action {}", self.id, work::name(&action)));
+                mark_started(&mut self.agent.observed, &id, &action, fabric.now_ms);
+                self.start_action(&id, action, fabric);
             }
             if let Some(at_ms) = todo.wake_at_ms {
                 let wait = at_ms.saturating_sub(fabric.now_ms).max(1);
-                self.after(wait, Timer::Wake, fabric);
+                self.after(wait, NodeTimer::Wake, fabric);
             }
         }
         self.discard_volumes(fabric);
-        self.report(Reports::of(&self.page, &self.agent.observed), fabric);
+        self.report(StatusReports::new(&self.assignment, &self.agent.observed), fabric);
     }
 
-    /// A task that takes part in no transfer, and is still slowed down.
-    pub fn slowed_for_nothing(&self) -> Option<&InstanceId> {
+    /// Returns an instance that is still CPU-throttled although it isn't being migrated, if any.
+    pub fn needlessly_throttled(&self) -> Option<&InstanceId> {
         let runs = |id: &InstanceId| {
-            self.agent.observed.instances.get(id).is_some_and(|have| have.stage == Stage::Running)
+            self.agent.observed.instances.get(id).is_some_and(|have| have.stage == InstanceStage::Running)
         };
         let mut slow = self.kernel.containers.iter().filter(|(_, container)| container.quota_permille < 1000);
         slow.find(|(id, _)| self.up && runs(id)).map(|(id, _)| id)
     }
 
-    /// Finds again what an earlier process left; only looks.
-    fn adopt(&self, now_ms: u64) -> Observed {
+    /// Rebuilds the observed state from the containers that a previous agent process left. Changes nothing.
+    fn adopt(&self, now_ms: u64) -> ObservedState {
         let instances = self.kernel.containers.iter().map(|(id, container)| {
             let (stage, side, failure) = match container.state {
-                State::Running => (Stage::Running, None, None),
-                State::Exited => (Stage::Exited, None, None),
-                State::Frozen => (Stage::Frozen, None, None),
-                State::Held => (Stage::Held, Some(Side::Target), None),
-                State::Waiting => (Stage::Broken, Some(Side::Target), Some("the agent was restarted")),
+                ContainerState::Running => (InstanceStage::Running, None, None),
+                ContainerState::Exited => (InstanceStage::Exited, None, None),
+                ContainerState::Frozen => (InstanceStage::Frozen, None, None),
+                ContainerState::Held => (InstanceStage::Held, Some(Side::Target), None),
+                ContainerState::Waiting => {
+                    (InstanceStage::Broken, Some(Side::Target), Some("the agent was restarted"))
+                }
             };
             let mut instance = Instance::new(stage, now_ms);
-            instance.last_exit = (stage == Stage::Exited).then(|| exit(id, now_ms));
-            instance.has_run = !matches!(container.state, State::Waiting | State::Held);
-            instance.filling = container.missing != 0 && container.state != State::Exited;
-            instance.part = side.and_then(|side| self.part(id, side, failure));
+            instance.last_exit = (stage == InstanceStage::Exited).then(|| exit(id, now_ms));
+            instance.has_run = !matches!(container.state, ContainerState::Waiting | ContainerState::Held);
+            instance.filling = container.missing != 0 && container.state != ContainerState::Exited;
+            instance.migration = side.and_then(|side| self.part(id, side, failure));
             (id.clone(), instance)
         });
-        Observed { instances: instances.collect() }
+        ObservedState { instances: instances.collect() }
     }
 
-    /// An instance's part in a migration, according to the ledger.
-    fn part(&self, id: &InstanceId, side: Side, failure: Option<&str>) -> Option<Part> {
-        let mut mine = self.page.migrations.values().filter(|m| m.side == side && m.task.task == id.task);
-        mine.next().map(|m| Part {
+    /// Returns an instance's role in a migration, according to the persisted assignment.
+    fn part(&self, id: &InstanceId, side: Side, failure: Option<&str>) -> Option<LocalMigration> {
+        let mut mine =
+            self.assignment.migrations.values().filter(|m| m.side == side && m.task.task == id.task);
+        mine.next().map(|m| LocalMigration {
             migration: m.migration,
             failure: failure.map(Into::into),
             converged: false,
-            figures: Figures::default(),
+            stats: MigrationStats::default(),
         })
     }
 
-    fn about(&self) -> About {
+    fn about(&self) -> NodeInfo {
         let network = u32::from(Ipv4Addr::new(10, 77, 0, 0));
         let underlay_ip = Ipv4Addr::from(network + u32::try_from(self.id).unwrap_or_default());
-        // One in four can't find changed pages: it stops and copies.
-        let engines = (!self.id.is_multiple_of(4)).then_some(Engine::WriteProtect).into_iter().collect();
-        About {
+        // One node in four has no dirty page tracking, and falls back to stop-and-copy.
+        let engines =
+            (!self.id.is_multiple_of(4)).then_some(TrackingEngine::WriteProtect).into_iter().collect();
+        NodeInfo {
             boot_id: format!("boot-{}", self.boot),
             labels: Labels::new(),
-            capacity: Amounts { cpu_millis: 4_000, memory_bytes: 1 << 30, pids: 1_000, disk_bytes: 0 },
+            capacity: ResourceAmounts {
+                cpu_millis: 4_000,
+                memory_bytes: 1 << 30,
+                pids: 1_000,
+                disk_bytes: 0,
+            },
             peer_address: SocketAddr::from((underlay_ip, 7100)),
             underlay_ip,
             capabilities: Capabilities { criu: "4.2.1".into(), cpus: 4, engines, ..Capabilities::default() },
@@ -517,17 +504,17 @@ impl Node {
     }
 }
 
-/// The name of a node.
+/// Returns the name for a node number, such as `node-3`.
 pub fn name(id: u64) -> NodeName {
     format!("node-{id}").parse().expect("a valid name")
 }
 
-/// The number of a node.
+/// Parses the node number from a name such as `node-3`.
 pub fn number_of(name: &NodeName) -> Option<u64> {
     name.as_str().strip_prefix("node-")?.parse().ok()
 }
 
-/// The number of the node whose agent listens there.
+/// Returns the number of the node whose agent listens on `address`.
 fn number_of_address(address: &SocketAddr) -> Option<u64> {
     match address.ip() {
         std::net::IpAddr::V4(ip) => Some(u64::from(ip.octets()[3])),
@@ -535,17 +522,17 @@ fn number_of_address(address: &SocketAddr) -> Option<u64> {
     }
 }
 
-/// How a container ends: those of a job have done their work by then.
+/// Builds a container's exit status: 0 for the job workload, 137 (killed) for all others.
 fn exit(id: &InstanceId, at_ms: u64) -> Exit {
     let code = if id.task.workload.as_str() == JOB { 0 } else { 137 };
     Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms }
 }
 
-fn exited(id: &InstanceId, at_ms: u64) -> Event {
-    Event::Exited { exit: exit(id, at_ms), stable: false, reason: None }
+fn exited(id: &InstanceId, at_ms: u64) -> InstanceEvent {
+    InstanceEvent::Exited { exit: exit(id, at_ms), stable: false, reason: None }
 }
 
-/// Makes the next assignment of a session's last.
+/// Applies a diff to a session's assignment. Returns whether the diff applied cleanly.
 fn next_assignment(assignment: &mut Assignment, diff: AssignmentDiff) -> bool {
     assignment.apply(diff).is_ok()
 }

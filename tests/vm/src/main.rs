@@ -1,17 +1,18 @@
-//! `dray-vm run TIER`: boots the machines, takes the steps and says which held. Ends with `vm: N passed, N failed`.
+//! `dray-vm run TIER` boots the VMs, runs the tier's steps and reports each result. The last line is
+//! `vm: N passed, N failed`.
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
-use dray_vm::cluster::{Cluster, Size};
-use dray_vm::machine::Place;
-use dray_vm::payload::{self, Contents, Test};
-use dray_vm::steps::{Lab, Step};
-use dray_vm::{counter, kernel, steps};
+use dray_vm::cluster::VmCluster;
+use dray_vm::counter;
+use dray_vm::machine::{VmPaths, VmSpec};
+use dray_vm::payload::{self, PayloadContents, TestBinary};
+use dray_vm::steps::{self, TestStep, VmTestEnv, kernel};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Whole machines with Dray on them
+/// Test Dray on QEMU virtual machines
 #[derive(Debug, Parser)]
 struct Arguments {
     #[command(subcommand)]
@@ -20,62 +21,62 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Boot the machines and take every step
+    /// Boot the VMs and run the test steps
     Run {
-        /// On one machine alone, or on three that are a cluster
+        /// Test tier: a single VM, or a cluster of three
         #[arg(value_enum)]
         tier: Tier,
-        /// The repository
+        /// Root directory of the repository
         #[arg(long, value_name = "DIR")]
         repository: PathBuf,
-        /// What cargo said when it built the kernel crates' tests; the cluster needs none
+        /// Cargo's JSON messages from building the kernel crates' tests (not needed for the cluster tier)
         #[arg(long, value_name = "FILE")]
         tests: Option<PathBuf>,
-        /// Only steps whose name contains one of these, and those before which nothing else can be done
+        /// Run only the setup steps and the steps whose name contains WORD
         #[arg(long, value_name = "WORD")]
         only: Vec<String>,
     },
-    /// Count on Redis from inside a machine
+    /// Run the Redis counter client (used inside a VM)
     Count {
-        /// Where Redis listens
+        /// Address of the Redis server
         address: SocketAddr,
-        /// Until this file is there
+        /// Stop when this file exists
         #[arg(long)]
         stop: PathBuf,
-        /// Where the result goes
+        /// File to write the statistics to
         #[arg(long)]
         tally: PathBuf,
     },
 }
 
-/// The machines, and what is to be seen on them.
+/// A set of VMs and the tests that run on them.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Tier {
-    /// One: the kernel, and what the kernel-facing crates make of it
+    /// One VM: test the kernel and the kernel-facing crates
     Kernel,
-    /// Three: a cluster
+    /// Three VMs: test a cluster
     Cluster,
 }
 
 impl Tier {
-    fn size(self) -> Size {
+    fn size(self) -> VmSpec {
         match self {
-            // It is a whole cluster within one machine.
-            Tier::Kernel => Size { machines: 1, memory_mib: 3072, processor: "max" },
-            // All that "max" has makes a boot take half as long again: 57 s of processors instead of 38.
-            Tier::Cluster => Size { machines: 3, memory_mib: 1024, processor: "Nehalem,+xsave" },
+            // This VM runs an entire cluster.
+            Tier::Kernel => VmSpec { machines: 1, memory_mib: 3072, cpu_model: "max" },
+            // With the "max" CPU model, a boot takes 57 s of CPU time instead of 38 s.
+            Tier::Cluster => VmSpec { machines: 3, memory_mib: 1024, cpu_model: "Nehalem,+xsave" },
         }
     }
 
-    fn steps(self) -> &'static [Step] {
+    fn steps(self) -> &'static [TestStep] {
         match self {
             Tier::Kernel => &kernel::STEPS,
             Tier::Cluster => &steps::STEPS,
         }
     }
 
-    /// So many of its steps make of the machines what all others need.
-    fn vital(self) -> usize {
+    /// Returns the number of initial steps that always run, because all other steps depend on them.
+    fn setup_steps(self) -> usize {
         match self {
             Tier::Kernel => 2,
             Tier::Cluster => 4,
@@ -90,33 +91,36 @@ fn main() -> Result<()> {
     }
 }
 
-/// Takes the steps; one that fails doesn't keep the others from being tried.
+/// Runs a tier's steps. A failed step doesn't prevent the later ones from running.
 fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String]) -> Result<()> {
-    let began = Instant::now();
-    let dir = tempfile::Builder::new().prefix("dray-vm-").tempdir().context("make a directory")?;
+    let started = Instant::now();
+    let dir = tempfile::Builder::new()
+        .prefix("dray-vm-")
+        .tempdir()
+        .context("failed to create a temporary directory")?;
     let mut lab = prepare(tier.size(), repository, tests, dir.path())?;
     let machines = lab.cluster.machines.len();
-    println!("vm: {machines} machines are up ({})", took(began.elapsed(), lab.cluster.processor_time()));
+    println!("vm: {machines} machines are up ({})", format_times(started.elapsed(), lab.cluster.cpu_time()));
     let (mut passed, mut failed) = (0, 0);
     for (number, step) in tier.steps().iter().enumerate() {
         let wanted = only.is_empty() || only.iter().any(|word| step.name.contains(word));
-        match number < tier.vital() || wanted {
-            true if take(&mut lab, step) => passed += 1,
+        match number < tier.setup_steps() || wanted {
+            true if run_step(&mut lab, step) => passed += 1,
             true => failed += 1,
             false => {}
         }
     }
-    println!("vm: all of it ({})", took(began.elapsed(), lab.cluster.processor_time()));
+    println!("vm: total ({})", format_times(started.elapsed(), lab.cluster.cpu_time()));
     println!("vm: {passed} passed, {failed} failed");
     ensure!(failed == 0, "{failed} steps failed");
     Ok(())
 }
 
-/// Takes one step and says what came of it: whether it held.
-fn take(lab: &mut Lab, step: &Step) -> bool {
-    let (began, used) = (Instant::now(), lab.cluster.processor_time());
+/// Runs one step, prints its result, and returns whether it passed.
+fn run_step(lab: &mut VmTestEnv, step: &TestStep) -> bool {
+    let (started, used) = (Instant::now(), lab.cluster.cpu_time());
     let result = (step.run)(lab);
-    let took = took(began.elapsed(), lab.cluster.processor_time().saturating_sub(used));
+    let took = format_times(started.elapsed(), lab.cluster.cpu_time().saturating_sub(used));
     match &result {
         Ok(seen) => println!("vm: ok      {} ({took}): {seen}", step.name),
         Err(error) => {
@@ -126,29 +130,30 @@ fn take(lab: &mut Lab, step: &Step) -> bool {
     result.is_ok()
 }
 
-/// The second figure is what counts where other things run beside the machines.
-fn took(time: Duration, used: Duration) -> String {
-    format!("{:.0} s, {:.0} s of processors", time.as_secs_f32(), used.as_secs_f32())
+/// Formats wall time and CPU time. On a busy host, only the CPU time is meaningful.
+fn format_times(time: Duration, used: Duration) -> String {
+    format!("{:.0} s, {:.0} s of CPU", time.as_secs_f32(), used.as_secs_f32())
 }
 
-fn prepare(size: Size, repository: &Path, tests: Option<&Path>, run: &Path) -> Result<Lab> {
-    let own = std::env::current_exe().context("find the own program")?;
-    let programs = own.parent().context("the program is in no directory")?.to_owned();
+fn prepare(size: VmSpec, repository: &Path, tests: Option<&Path>, run: &Path) -> Result<VmTestEnv> {
+    let own = std::env::current_exe().context("failed to find the current executable")?;
+    let programs = own.parent().context("path of the current executable has no parent directory")?.to_owned();
     let tests = tests.map_or_else(|| Ok(Vec::new()), built_tests)?;
     let images = repository.join("target/vm");
-    let place = Place { images: images.clone(), payload: run.join("payload"), run: run.to_owned() };
-    let contents = Contents {
+    let paths = VmPaths { images: images.clone(), payload: run.join("payload"), run: run.to_owned() };
+    let contents = PayloadContents {
         repository: repository.to_owned(),
-        programs: programs.clone(),
+        binaries_dir: programs.clone(),
         criu: "/opt/dray/criu".into(),
         tests: tests.clone(),
     };
-    payload::make(&contents, &place.payload)?;
-    let cluster = Cluster::boot(&place, &programs.join("clusterctl"), size)?;
-    Ok(Lab { cluster, tests, images, repository: repository.to_owned() })
+    payload::build(&contents, &paths.payload)?;
+    let cluster = VmCluster::boot(&paths, &programs.join("clusterctl"), size)?;
+    Ok(VmTestEnv { cluster, tests, images, repository: repository.to_owned() })
 }
 
-fn built_tests(messages: &Path) -> Result<Vec<Test>> {
-    let text = std::fs::read_to_string(messages).with_context(|| format!("read {}", messages.display()))?;
+fn built_tests(messages: &Path) -> Result<Vec<TestBinary>> {
+    let text = std::fs::read_to_string(messages)
+        .with_context(|| format!("failed to read {}", messages.display()))?;
     payload::tests_in(&text)
 }

@@ -1,27 +1,29 @@
-//! Converts what a service says about its workload: how many tasks, where, and how they are restarted and updated.
+//! Converts a Compose service's workload settings to manifest fields: replicas, placement, restart policy and
+//! update policy.
 
-use super::{Context, Service, Step, carry, units};
+use super::{Context, ConvertStep, Service, copy_fields, units};
 use crate::PROJECT_LABEL;
-use crate::node::Node;
-use crate::report::Result;
+use crate::node::{Node, Result};
 use std::time::Duration;
 
-pub(super) const STEPS: &[Step] = &[kind, update, restart, stop, placement];
+pub(super) const STEPS: &[ConvertStep] = &[kind, update, restart, stop, placement];
 
-/// The `atOnce` that replaces all tasks together.
+/// An `update.parallelism` high enough to replace all tasks at once.
 const ALL_AT_ONCE: u64 = 10_000;
 
 fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let node = service.node;
     let modes = [("replicated", "service"), ("global", "daemon"), ("replicated-job", "job")];
     let kind = match node.find("deploy.mode").map_or(Ok("service"), |mode| mode.choice(&modes))? {
-        "daemon" if service.ends => {
-            return Err(node.remark("not supported: another service waits for the end of this global one"));
+        "daemon" if service.runs_to_completion => {
+            return Err(
+                node.diagnostic("not supported: another service waits for this global service to complete")
+            );
         }
-        _ if service.ends => "job",
+        _ if service.runs_to_completion => "job",
         kind => kind,
     };
-    spec.set("kind", node.with_text(kind));
+    spec.set("type", node.with_text(kind));
     if let Some(replicas) = node.find("deploy.replicas").or(node.find("scale")) {
         for field in if kind == "job" { &["job.completions", "job.parallelism"][..] } else { &["replicas"] } {
             spec.set(field, units::number(replicas)?);
@@ -44,11 +46,11 @@ fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result
     };
     let action =
         |node: &Node| Ok(node.with_text(node.choice(&[("rollback", "rollback"), ("pause", "pause")])?));
-    carry(
+    copy_fields(
         config,
         spec,
         &[
-            ("parallelism", "update.atOnce", at_once),
+            ("parallelism", "update.parallelism", at_once),
             ("order", "update.order", order),
             ("failure_action", "update.onFailure", action),
         ],
@@ -60,8 +62,9 @@ fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Resul
     let policy = match (node.find("deploy.restart_policy"), node.find("restart")) {
         (Some(policy), _) => long_restart(policy)?,
         (None, Some(word)) => short_restart(word)?,
-        (None, None) if spec.text_at("kind")? == Some("job") => node.with_keys(&[("mode", "never")]),
-        // Docker wouldn't restart it. But here a container is also stopped when it is unhealthy, and must come back then.
+        (None, None) if spec.text_at("type")? == Some("job") => node.with_keys(&[("mode", "never")]),
+        // Docker wouldn't restart the container. But Dray stops unhealthy containers, which must then be
+        // restarted.
         (None, None) if node.find("healthcheck.test").is_some() => node.with_keys(&[("mode", "always")]),
         (None, None) => node.with_keys(&[("mode", "onFailure")]),
     };
@@ -69,7 +72,7 @@ fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Resul
     Ok(())
 }
 
-/// `always`, `on-failure:3`
+/// Converts Compose's short `restart` syntax, such as `always` or `on-failure:3`, to a restart policy.
 fn short_restart(node: &Node) -> Result<Node> {
     let modes = [
         ("no", "never"),
@@ -98,7 +101,7 @@ fn long_restart(node: &Node) -> Result<Node> {
     let mut policy = node.with_keys(&[("mode", mode)]);
     let delay =
         |node: &Node| Ok(units::with_time(node, units::duration(node)?.max(Duration::from_millis(100))));
-    carry(
+    copy_fields(
         node,
         &mut policy,
         &[
@@ -111,12 +114,12 @@ fn long_restart(node: &Node) -> Result<Node> {
 }
 
 fn stop(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
-    carry(
+    copy_fields(
         service.node,
         spec,
         &[
             ("stop_signal", "template.stopSignal", units::text),
-            ("stop_grace_period", "template.stopGrace", units::time),
+            ("stop_grace_period", "template.terminationGracePeriod", units::time),
         ],
     )
 }
@@ -130,18 +133,19 @@ fn placement(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Re
             }
             None if text == "node.platform.os==linux" => {}
             None if text.starts_with("node.role") => {
-                cx.report.note(constraint, "left out: Dray's nodes have no roles")
+                cx.report.warn(constraint, "ignored: Dray nodes have no roles")
             }
             None => cx.report.refuse(
                 constraint,
-                "not supported: give the nodes a label, and write node.labels.NAME == VALUE",
+                "not supported: label the nodes and use node.labels.NAME == VALUE instead",
             ),
         }
     }
     Ok(())
 }
 
-/// Keeps the labels that Dray takes. Most others are settings for programs that ask Docker's API, such as Traefik.
+/// Copies a Compose service's labels to the workload, skipping those that are invalid in Dray. Most of those
+/// configure tools that query the Docker API, such as Traefik.
 pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut Node) -> Result {
     let fits =
         |text: &str| text.len() <= 63 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
@@ -150,13 +154,13 @@ pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut N
     {
         let value = if node.is_null() { "" } else { node.text()? };
         if name == PROJECT_LABEL {
-            cx.report.note(node, "left out: this label holds the project's name");
+            cx.report.warn(node, "ignored: this label is reserved for the project name");
         } else if fits(name) && fits(value) {
             *labels.slot(name) = node.with_text(value);
         } else {
-            cx.report.note(
+            cx.report.warn(
                 node,
-                "left out: a label and its value are up to 63 of a-z, A-Z, 0-9, '-', '_' and '.'",
+                "ignored: label keys and values must be at most 63 characters of a-z, A-Z, 0-9, '-', '_' and '.'",
             );
         }
     }

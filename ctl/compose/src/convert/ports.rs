@@ -1,22 +1,23 @@
-//! Converts `ports`. A published port is open on every address of every node, so a port that was meant for one address is never published.
+//! Converts a Compose service's `ports`. In Dray a published port listens on every address of every node, so
+//! a port that the Compose file binds to one host address is not published, to avoid exposing it more widely.
 
-use super::{Context, Group, Service, legal};
-use crate::node::Node;
-use crate::report::{Report, Result};
+use super::{Context, Service, ServiceGroup, sanitize_name};
+use crate::node::{Node, Result};
+use crate::report::Diagnostics;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-/// The most ports that one range may have.
-const RANGE_MAX: usize = 1024;
+/// Maximum number of ports in a port range.
+const PORT_RANGE_MAX: usize = 1024;
 
 pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let mut ports = Vec::new();
     for written in service.node.items_at("ports")? {
-        let found = one(written, cx.report);
+        let found = convert_entry(written, cx.report);
         ports.extend(cx.report.keep(found).unwrap_or_default());
     }
-    // Of two entries for the same port, the one that publishes it is kept.
+    // If two entries have the same port, keep the one that publishes it.
     ports.sort_by_key(|port| port.find("publish").is_none());
     for port in ports {
         let is_same =
@@ -25,7 +26,10 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
             (None, _) => to.push("ports", port),
             (Some(first), Some(publish)) if first.find("publish") != Some(publish) => cx.report.refuse(
                 &port,
-                format!("not supported: a port is published once, and {} publishes this one", first.place),
+                format!(
+                    "not supported: a port can be published only once, and {} already does",
+                    first.location
+                ),
             ),
             (Some(_), _) => {}
         }
@@ -33,28 +37,28 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
     Ok(())
 }
 
-/// Refuses containers of one task that say that they listen on the same port.
-pub(super) fn check_shared(group: &Group<'_>, report: &mut Report) {
+/// Rejects containers of the same task that declare the same port.
+pub(super) fn check_shared(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
     let mut listeners = BTreeMap::new();
-    for service in group.active().filter(|service| !service.ends) {
+    for service in group.active().filter(|service| !service.runs_to_completion) {
         for port in ["ports", "expose"].into_iter().flat_map(|key| service.node.items_at(key)).flatten() {
             let Ok(number) = port.find("target").unwrap_or(port).text() else { continue };
             let is_udp = matches!(port.text_at("protocol"), Ok(Some("udp")));
             let first = *listeners.entry((number, is_udp)).or_insert(service.name);
             if first != service.name {
                 report.refuse(port, format!(
-                    "not supported: {first} listens on port {number}, too, and both have one address because they share a \
-                     volume or a namespace"));
+                    "not supported: {first} also listens on port {number}, and both have the same IP address because they share a \
+                    volume or namespace"));
             }
         }
     }
 }
 
-fn one(written: &Node, report: &mut Report) -> Result<Vec<Node>> {
+fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> {
     let targets = range(written.required("target")?)?;
     let mut published = published(written, report)?;
     if published.as_ref().is_some_and(|published| targets.len() > 1 && published.len() != targets.len()) {
-        return Err(written.remark("the two ranges have different lengths"));
+        return Err(written.diagnostic("the host and container port ranges must have the same length"));
     }
     let protocol = written.text_at("protocol")?.unwrap_or("tcp").to_lowercase();
     let is_udp = written.with_text(protocol).choice(&[("tcp", false), ("udp", true)])?;
@@ -66,7 +70,7 @@ fn one(written: &Node, report: &mut Report) -> Result<Vec<Node>> {
             port.set("protocol", written.with_text("udp"));
         }
         if let Some(name) = name {
-            port.set("name", written.with_text(legal(name)));
+            port.set("name", written.with_text(sanitize_name(name)));
         }
         if let Some(publish) = published.as_mut().and_then(Iterator::next) {
             port.set("publish", written.with_plain(publish));
@@ -76,22 +80,23 @@ fn one(written: &Node, report: &mut Report) -> Result<Vec<Node>> {
     Ok(ports.collect())
 }
 
-/// The ports of the nodes, if there are to be any.
-fn published(written: &Node, report: &mut Report) -> Result<Option<RangeInclusive<u16>>> {
+/// Returns the node ports that an entry of a Compose service's `ports` publishes, or `None` if it publishes
+/// none.
+fn published(written: &Node, report: &mut Diagnostics) -> Result<Option<RangeInclusive<u16>>> {
     let address = written.text_at("host_ip")?.unwrap_or("0.0.0.0").trim_matches(['[', ']']);
     let address: IpAddr =
-        address.parse().map_err(|_| written.remark(format!("{address:?} is no IP address")))?;
+        address.parse().map_err(|_| written.diagnostic(format!("invalid IP address {address:?}")))?;
     let why = match written.find("published").map(range).transpose()?.filter(|ports| *ports.start() > 0) {
-        _ if address.is_loopback() => "it would be open to the whole network, not only to localhost",
+        _ if address.is_loopback() => "the port would be exposed to the whole network, not just localhost",
         _ if !address.is_unspecified() => {
-            return Err(written.remark("not supported: a published port is open on all addresses of all nodes; leave the address out if that is fine"));
+            return Err(written.diagnostic("not supported: ports are published on all addresses of all nodes; remove the host IP to accept this"));
         }
-        None => "Dray chooses no port by chance",
+        None => "Dray does not assign random host ports",
         Some(ports) => return Ok(Some(ports)),
     };
-    report.note(
+    report.warn(
         written,
-        format!("not published: {why}. `clusterctl port-forward` brings it to your own machine"),
+        format!("not published: {why}; use `clusterctl port-forward` to reach it from this machine"),
     );
     Ok(None)
 }
@@ -100,8 +105,10 @@ fn range(node: &Node) -> Result<RangeInclusive<u16>> {
     let text = node.text()?;
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = first.parse::<u16>().ok().zip(last.parse().ok()).map(|(first, last)| first..=last);
-    let range = range.filter(|range| (1..=RANGE_MAX).contains(&range.len()));
+    let range = range.filter(|range| (1..=PORT_RANGE_MAX).contains(&range.len()));
     range.ok_or_else(|| {
-        node.remark(format!("{text:?}: expected a port up to 65535, or a range of up to {RANGE_MAX} ports"))
+        node.diagnostic(format!(
+            "{text:?}: expected a port up to 65535, or a range of up to {PORT_RANGE_MAX} ports"
+        ))
     })
 }

@@ -1,15 +1,16 @@
-//! The keys by which a user detaches from a container.
+//! Parses and detects the key sequence that detaches from a container.
 
 use std::str::FromStr;
 
-/// Looks for a sequence of keys in what a user types.
+/// Scans terminal input for the detach key sequence.
 #[derive(Debug, Clone)]
 pub(super) struct DetachKeys {
-    /// As the user wrote them.
+    /// The detach key sequence as written on the command line, such as `ctrl-p,ctrl-q`.
     pub(super) text: String,
     keys: Vec<u8>,
-    /// The beginning of the sequence, which was typed last. It is held back until the next key decides.
-    begun: Vec<u8>,
+    /// The part of the detach key sequence typed so far. It is withheld from the container until later input
+    /// completes or breaks the match.
+    pending: Vec<u8>,
 }
 
 impl FromStr for DetachKeys {
@@ -19,7 +20,7 @@ impl FromStr for DetachKeys {
         Ok(DetachKeys {
             text: text.into(),
             keys: text.split(',').map(key).collect::<Result<_, _>>()?,
-            begun: Vec::new(),
+            pending: Vec::new(),
         })
     }
 }
@@ -28,20 +29,22 @@ fn key(name: &str) -> Result<u8, String> {
     match (name.as_bytes(), name.to_ascii_uppercase().strip_prefix("CTRL-").map(str::as_bytes)) {
         ([plain], _) => Ok(*plain),
         (_, Some([letter @ b'@'..=b'_'])) => Ok(letter - b'@'),
-        _ => Err(format!("{name:?} is no key; write one character, or ctrl- and a letter or one of @[\\]^_")),
+        _ => Err(format!(
+            "invalid key {name:?}: must be a single character, or ctrl- followed by a letter or one of @[\\]^_"
+        )),
     }
 }
 
 impl DetachKeys {
-    /// Returns what goes to the container, and whether the sequence is complete.
+    /// Returns the bytes to forward to the container, and whether the detach sequence is complete.
     pub(super) fn filter(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::new();
         for byte in typed {
-            self.begun.push(*byte);
-            while !self.keys.starts_with(&self.begun) {
-                passed.push(self.begun.remove(0));
+            self.pending.push(*byte);
+            while !self.keys.starts_with(&self.pending) {
+                passed.push(self.pending.remove(0));
             }
-            if self.begun == self.keys {
+            if self.pending == self.keys {
                 return (passed, true);
             }
         }
@@ -54,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_whole_sequence_is_kept_from_the_container() {
+    fn only_complete_sequence_detaches() {
         for (keys, pieces, expected, detached) in [
             ("ctrl-p,ctrl-q", &["ls\x10\x11more"][..], "ls", true),
             ("ctrl-p,ctrl-q", &["\x10", "\x11"], "", true),

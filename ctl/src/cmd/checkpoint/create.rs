@@ -1,13 +1,15 @@
-//! `checkpoint create`: takes a checkpoint of a task, and waits until it is ready.
+//! `checkpoint create`: checkpoints a task and waits until the checkpoint is ready.
 
 use super::show;
 use crate::client::Client;
-use crate::cmd::{INTERRUPTED, request_id, unless_interrupted, within};
-use crate::object::{Kind, Object, bare, figures};
+use crate::cmd::{EXIT_INTERRUPTED, request_id};
+use crate::object::{Object, ObjectKind, bare_name, checkpoint_stats};
 use crate::output::migration::reason;
-use crate::output::progress::Waiting;
-use crate::output::{Format, Out};
-use crate::watch::{Change, Watch};
+use crate::output::progress::Spinner;
+use crate::output::{Format, Printer};
+use crate::wait::WaitFlags;
+use crate::wait::{unless_interrupted, with_timeout};
+use crate::watch::{Watch, WatchEvent};
 use anyhow::Context;
 use dray_proto::v1::checkpoints_client::CheckpointsClient;
 use dray_proto::v1::{Checkpoint, CheckpointPhase, CreateCheckpointRequest};
@@ -15,51 +17,53 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl checkpoint create redis-0                    take a checkpoint, and stop the task
-  clusterctl checkpoint create redis-0 --leave-running    take a checkpoint; the task runs on
+  # Checkpoint a task and stop it
+  clusterctl checkpoint create redis-0
+
+  # Checkpoint a task and leave it running
+  clusterctl checkpoint create redis-0 --leave-running
+
+  # Create a named checkpoint, then an incremental one based on it
   clusterctl checkpoint create redis-0 --name before-upgrade --leave-running
   clusterctl checkpoint create redis-0 --leave-running --base before-upgrade
-                                                          save only what has changed since before-upgrade
 
-Without --leave-running the task stays stopped until `clusterctl checkpoint restore`. If the
-checkpoint fails, the task runs on, and the exit code is 1. Ctrl-C only ends the waiting;
-`clusterctl checkpoint delete` cancels the checkpoint.";
+Without --leave-running, the task stays stopped until `clusterctl checkpoint restore`. If the
+checkpoint fails, the task keeps running and the exit code is 1. Ctrl-C only stops waiting; to
+cancel the checkpoint, run `clusterctl checkpoint delete`.";
 
-/// The arguments of `checkpoint create`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The task
+    /// Task to checkpoint
     #[arg(value_name = "TASK")]
     task: String,
-    /// Name of the checkpoint; TASK-NUMBER if not given
+    /// Checkpoint name (default: TASK-NUMBER)
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
-    /// Let the task run on afterwards
+    /// Leave the task running after the checkpoint
     #[arg(long)]
     leave_running: bool,
-    /// Save only what differs from this earlier checkpoint of the task
+    /// Save only the changes since this earlier checkpoint of the task
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     base: String,
-    /// Begin, and return at once
-    #[arg(long)]
-    no_wait: bool,
-    /// Check everything, change nothing
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
-/// Runs `checkpoint create`.
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
-    let begun = begin(args, client).await?;
-    if args.dry_run || args.no_wait {
-        let how = if args.dry_run { "can be taken" } else { "begun" };
-        if args.output.is_for_people() {
+/// Runs `clusterctl checkpoint create`.
+pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let begun = start(args, client).await?;
+    if args.dry_run || !args.wait.is_enabled() {
+        let how = if args.dry_run { "can be created" } else { "started" };
+        if args.output.is_human_readable() {
             let (name, task, node) = (&begun.name, task(&begun), &begun.node);
-            // The name in the answer to a dry run isn't the one that the checkpoint would get.
+            // The name in a dry-run response isn't the one that a real checkpoint would get.
             let what = if args.dry_run { "a checkpoint".into() } else { format!("checkpoint/{name}") };
             out.line(format_args!("{what} {how}: {task} on {node}"))?;
         } else {
@@ -70,12 +74,12 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     follow(args, &begun, client, out).await
 }
 
-async fn begin(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
+async fn start(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
     let request = CreateCheckpointRequest {
-        task: bare(Kind::Task, &args.task)?,
-        name: bare(Kind::Checkpoint, &args.name)?,
+        task: bare_name(ObjectKind::Task, &args.task)?,
+        name: bare_name(ObjectKind::Checkpoint, &args.name)?,
         leave_running: args.leave_running,
-        base: bare(Kind::Checkpoint, &args.base)?,
+        base: bare_name(ObjectKind::Checkpoint, &args.base)?,
         request_id: request_id(),
         validate_only: args.dry_run,
     };
@@ -83,16 +87,23 @@ async fn begin(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
     Ok(client.call(create).await?)
 }
 
-async fn follow(args: &Args, begun: &Checkpoint, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
+async fn follow(
+    args: &Args,
+    begun: &Checkpoint,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let name = &begun.name;
-    let what = format!("checkpoint/{name} goes on; waiting for it");
-    let over = within(client, &what, out, async |out| until_over(client, begun, out).await);
+    let what = format!("waiting for checkpoint/{name} (still in progress)");
+    let over = with_timeout(client, &what, out, async |out| wait_until_finished(client, begun, out).await);
     let Some(ended) = unless_interrupted(over).await? else {
-        out.note(format_args!("checkpoint/{name} goes on; `clusterctl checkpoint delete {name}` cancels it"));
-        return Ok(ExitCode::from(INTERRUPTED));
+        out.note(format_args!(
+            "checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint delete {name}`"
+        ));
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     let failed = ended.phase() == CheckpointPhase::Failed;
-    if args.output.is_for_people() {
+    if args.output.is_human_readable() {
         summary(out, &ended)?
     } else {
         show(ended, args.output, out)?
@@ -101,51 +112,57 @@ async fn follow(args: &Args, begun: &Checkpoint, client: &Client, out: &mut Out)
 }
 
 /// Shows progress until the checkpoint is ready or has failed.
-async fn until_over(client: &Client, begun: &Checkpoint, out: &mut Out) -> anyhow::Result<Checkpoint> {
-    let mut watch = Watch::open(client, Kind::Checkpoint, "").await?;
-    let mut waiting = Waiting::new(out);
+async fn wait_until_finished(
+    client: &Client,
+    begun: &Checkpoint,
+    out: &mut Printer,
+) -> anyhow::Result<Checkpoint> {
+    let mut watch = Watch::open(client, ObjectKind::Checkpoint, "").await?;
+    let mut waiting = Spinner::new(out);
     let (mut seen, gone) = (false, || anyhow::anyhow!("checkpoint/{} was deleted", begun.name));
     loop {
-        match watch.next().await.context("following the checkpoint")? {
-            Change::Now(Object::Checkpoint(checkpoint)) if checkpoint.name == begun.name => {
+        match watch.next().await.context("failed to watch the checkpoint")? {
+            WatchEvent::Updated(Object::Checkpoint(checkpoint)) if checkpoint.name == begun.name => {
                 seen = true;
-                match doing(&checkpoint) {
-                    Some(text) => waiting.say(out, text),
+                match progress_message(&checkpoint) {
+                    Some(text) => waiting.set_message(out, text),
                     None => return Ok(checkpoint),
                 }
             }
-            Change::Removed(object) if object.name() == begun.name => return Err(gone()),
-            Change::Synced if !seen => return Err(gone()),
-            Change::Restarted => seen = false,
-            Change::Now(_) | Change::Removed(_) | Change::Synced => {}
+            WatchEvent::Removed(object) if object.name() == begun.name => return Err(gone()),
+            WatchEvent::Synced if !seen => return Err(gone()),
+            WatchEvent::Restarted => seen = false,
+            WatchEvent::Updated(_) | WatchEvent::Removed(_) | WatchEvent::Synced => {}
         }
     }
 }
 
-/// What happens to a checkpoint now; `None` when it is ready or has failed.
-fn doing(checkpoint: &Checkpoint) -> Option<String> {
+/// Returns a progress message for the checkpoint, or `None` once it is ready or has failed.
+fn progress_message(checkpoint: &Checkpoint) -> Option<String> {
     match checkpoint.phase() {
         CheckpointPhase::Taking | CheckpointPhase::Unspecified => {
             let (name, node) = (&checkpoint.name, &checkpoint.node);
-            Some(format!("{node} takes checkpoint/{name} of {}", task(checkpoint)))
+            Some(format!("{node} is creating checkpoint/{name} of {}", task(checkpoint)))
         }
         CheckpointPhase::Ready | CheckpointPhase::Failed => None,
     }
 }
 
-fn summary(out: &mut Out, checkpoint: &Checkpoint) -> anyhow::Result<()> {
+fn summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
     let Checkpoint { name, node, failure, .. } = checkpoint;
     let task = task(checkpoint);
     if checkpoint.phase() == CheckpointPhase::Failed {
         out.warning(format_args!("checkpoint/{name} of {task} failed: {}", reason(failure)));
         if failure.lines().nth(1).is_some() {
-            out.note(format_args!("`clusterctl describe checkpoint {name}` shows the end of CRIU's log"));
+            out.note(format_args!(
+                "run `clusterctl describe checkpoint {name}` to see the end of the CRIU log"
+            ));
         }
         return Ok(());
     }
-    out.line(format_args!("checkpoint/{name} ready: {task} on {node}, {}", figures(checkpoint)))?;
+    out.line(format_args!("checkpoint/{name} ready: {task} on {node}, {}", checkpoint_stats(checkpoint)))?;
     if !checkpoint.leave_running {
-        out.note(format_args!("{task} is stopped; `clusterctl checkpoint restore {name}` lets it run on"));
+        out.note(format_args!("{task} is stopped; to resume it, run `clusterctl checkpoint restore {name}`"));
     }
     Ok(())
 }

@@ -1,29 +1,34 @@
-//! Removes the values of environment variables from what goes into an archive. Pure.
+//! Redacts environment variable values from the contents of a support bundle. Does no I/O.
 //!
-//! In the specs of workloads all values are replaced. Other texts are searched for the same values. Short values are not
-//! searched for, nor are values that are the name of an object: texts contain those for other reasons, too.
+//! Every `env` value in a workload spec is replaced, and all other text is searched for the same values. The
+//! search skips short values and values equal to an object name, since those also occur in text for other
+//! reasons.
 
 use crate::object::Object;
 use dray_proto::v1 as wire;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What replaces a value.
+/// Placeholder for a redacted value.
 pub(super) const REDACTED: &str = "<redacted>";
-/// Texts are searched for values of this many bytes or more. Replacing `true` or `80` would make them unreadable.
-const SHORTEST: usize = 6;
+/// Minimum length in bytes of an environment variable value that is redacted from free text such as logs.
+/// Redacting `true` or `80` would make the text unreadable.
+const MIN_VALUE_BYTES: usize = 6;
 
-/// The values to search for. This type has no `Debug`, so that they are never printed.
+/// Finds and redacts environment variable values. Deliberately not `Debug`, so that the values are never
+/// printed.
 #[derive(Default)]
-pub(super) struct Secrets {
-    /// The values by their first bytes. Of those with the same beginning, the longest comes first.
-    by_start: BTreeMap<[u8; SHORTEST], Vec<Vec<u8>>>,
+pub(super) struct Redactor {
+    /// The environment variable values to redact, indexed by their first bytes. Values with the same prefix
+    /// are sorted longest first.
+    by_prefix: BTreeMap<[u8; MIN_VALUE_BYTES], Vec<Vec<u8>>>,
 }
 
-impl Secrets {
-    /// The values in the specs of these objects, without those that are the name of one of the objects.
-    pub(super) fn of<'a>(objects: impl Iterator<Item = &'a Object> + Clone) -> Secrets {
+impl Redactor {
+    /// Creates a redactor for the environment variable values in the specs of these cluster objects. Values
+    /// equal to an object's name are skipped, since names appear in text for other reasons.
+    pub(super) fn from_objects<'a>(objects: impl Iterator<Item = &'a Object> + Clone) -> Redactor {
         let names: BTreeSet<String> = objects.clone().map(|object| object.name()).collect();
-        let mut secrets = Secrets::default();
+        let mut secrets = Redactor::default();
         for value in objects.flat_map(values).filter(|value| !names.contains(*value)) {
             forms(value).iter().for_each(|form| secrets.insert(form.as_bytes()));
         }
@@ -32,19 +37,19 @@ impl Secrets {
 
     fn insert(&mut self, value: &[u8]) {
         let Some(start) = value.first_chunk() else { return };
-        let alike = self.by_start.entry(*start).or_default();
+        let alike = self.by_prefix.entry(*start).or_default();
         if !alike.iter().any(|known| known == value) {
             alike.push(value.to_owned());
             alike.sort_by_key(|known| std::cmp::Reverse(known.len()));
         }
     }
 
-    /// Replaces the values in a text.
-    pub(super) fn clean(&self, text: &[u8]) -> Vec<u8> {
+    /// Returns `text` with all known environment variable values redacted.
+    pub(super) fn redact(&self, text: &[u8]) -> Vec<u8> {
         let mut clean = Vec::with_capacity(text.len());
         let mut rest = text;
         while let [first, after @ ..] = rest {
-            if let Some(found) = self.at_start(rest) {
+            if let Some(found) = self.match_len(rest) {
                 clean.extend_from_slice(REDACTED.as_bytes());
                 rest = &rest[found..];
             } else {
@@ -55,39 +60,39 @@ impl Secrets {
         clean
     }
 
-    /// The length of the value that a text begins with.
-    fn at_start(&self, text: &[u8]) -> Option<usize> {
-        let alike = self.by_start.get(text.first_chunk()?)?;
+    /// Returns the length of the longest environment variable value to redact that `text` starts with.
+    fn match_len(&self, text: &[u8]) -> Option<usize> {
+        let alike = self.by_prefix.get(text.first_chunk()?)?;
         alike.iter().find(|value| text.starts_with(value)).map(Vec::len)
     }
 
-    /// Replaces the values in a UTF-8 text.
-    pub(super) fn clean_text(&self, text: &str) -> String {
-        String::from_utf8_lossy(&self.clean(text.as_bytes())).into_owned()
+    /// Returns the UTF-8 `text` with all known environment variable values redacted.
+    pub(super) fn redact_text(&self, text: &str) -> String {
+        String::from_utf8_lossy(&self.redact(text.as_bytes())).into_owned()
     }
 
-    /// Replaces the values in an object.
-    pub(super) fn clean_object(&self, object: &mut Object) {
-        let clean = |text: &mut String| *text = self.clean_text(text);
-        texts_of(object.spec_mut()).into_iter().for_each(clean);
+    /// Redacts environment variable values from a cluster object's spec and status messages, in place.
+    pub(super) fn redact_object(&self, object: &mut Object) {
+        let clean = |text: &mut String| *text = self.redact_text(text);
+        redact_spec_env(object.spec_mut()).into_iter().for_each(clean);
         object.texts_mut().into_iter().for_each(clean);
     }
 }
 
-/// Replaces the values of a container's environment, and returns its other texts.
-fn own_texts(container: &mut wire::Container) -> impl Iterator<Item = &mut String> {
-    // An empty value is no secret, and often the mistake that somebody looks for.
+/// Redacts a container's environment values, and returns its command and arguments for further redaction.
+fn redact_container_env(container: &mut wire::Container) -> impl Iterator<Item = &mut String> {
+    // An empty value isn't secret, and is often the misconfiguration being debugged.
     for variable in container.env.iter_mut().filter(|variable| !variable.value.is_empty()) {
         variable.value = REDACTED.to_owned();
     }
     container.command.iter_mut().chain(&mut container.args)
 }
 
-/// Replaces the values of all environments in a spec, and returns its other texts.
-fn texts_of(spec: Option<&mut wire::WorkloadSpec>) -> Vec<&mut String> {
+/// Redacts all environment values in a spec, and returns its commands and arguments for further redaction.
+fn redact_spec_env(spec: Option<&mut wire::WorkloadSpec>) -> Vec<&mut String> {
     let template = spec.and_then(|spec| spec.template.as_mut());
     let containers = template.into_iter().flat_map(|template| &mut template.containers);
-    containers.flat_map(own_texts).collect()
+    containers.flat_map(redact_container_env).collect()
 }
 
 /// The values of the environment variables in an object's spec.
@@ -97,7 +102,8 @@ fn values(object: &Object) -> impl Iterator<Item = &str> {
     containers.flat_map(|container| &container.env).map(|variable| variable.value.as_str())
 }
 
-/// The forms in which a text may contain a value: as it is, quoted as in JSON or Rust, and line by line.
+/// Returns the forms in which an environment variable's value may appear in text such as logs: verbatim,
+/// JSON-escaped, Rust-escaped, and split into lines.
 fn forms(value: &str) -> Vec<String> {
     let unquoted = |quoted: String| quoted[1..quoted.len() - 1].to_owned();
     let mut forms = vec![
@@ -127,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_searched_for_values_in_every_form() {
+    fn redacts_verbatim_escaped_and_multiline_values() {
         let env = [
             ("TOKEN", "hunter2-and-more"),
             ("PREFIX", "hunter2"),
@@ -137,7 +143,7 @@ mod tests {
             ("HOST", "shop-db"),
         ];
         let objects = [workload("web", &env, &[]), workload("shop-db", &[], &[])];
-        let secrets = Secrets::of(objects.iter());
+        let secrets = Redactor::from_objects(objects.iter());
         for (text, clean) in [
             ("", ""),
             ("hunter2", "<redacted>"),
@@ -149,24 +155,24 @@ mod tests {
             ("1 second line\n", "1 <redacted>\n"),
             ("debug: shop-db is not web", "debug: shop-db is not web"),
         ] {
-            assert_eq!(secrets.clean_text(text), clean, "{text}");
+            assert_eq!(secrets.redact_text(text), clean, "{text}");
         }
-        assert_eq!(secrets.clean(b"\xffhunter2\xfe"), b"\xff<redacted>\xfe");
+        assert_eq!(secrets.redact(b"\xffhunter2\xfe"), b"\xff<redacted>\xfe");
     }
 
     #[test]
-    fn in_an_environment_every_value_goes_and_every_name_stays() {
+    fn redacts_env_values_and_keeps_names() {
         let env = [("SHORT", "x"), ("EMPTY", ""), ("LONG", "hunter2-and-more"), ("NAME", "web")];
         let mut object = workload("web", &env, &["--token=hunter2-and-more", "-v"]);
-        let secrets = Secrets::of([object.clone()].iter());
-        secrets.clean_object(&mut object);
+        let secrets = Redactor::from_objects([object.clone()].iter());
+        secrets.redact_object(&mut object);
         let cleaned = [("SHORT", REDACTED), ("EMPTY", ""), ("LONG", REDACTED), ("NAME", REDACTED)];
         assert_eq!(object, workload("web", &cleaned, &["--token=<redacted>", "-v"]));
     }
 
     #[test]
-    fn messages_of_all_kinds_are_searched() {
-        let secrets = Secrets::of([workload("web", &[("TOKEN", "hunter2")], &[])].iter());
+    fn redacts_object_messages() {
+        let secrets = Redactor::from_objects([workload("web", &[("TOKEN", "hunter2")], &[])].iter());
         let text = || "it said hunter2".to_owned();
         let objects = [
             Object::Task(wire::Task { message: text(), ..Default::default() }),
@@ -174,7 +180,7 @@ mod tests {
             Object::Event(wire::Event { message: text(), ..Default::default() }),
         ];
         for mut object in objects {
-            secrets.clean_object(&mut object);
+            secrets.redact_object(&mut object);
             let shown = format!("{object:?}");
             assert!(shown.contains("it said <redacted>") && !shown.contains("hunter2"), "{shown}");
         }

@@ -1,49 +1,49 @@
-//! `image inspect` and `image history`: what an image's documents say.
+//! `image inspect` and `image history`: print an image's OCI manifest and configuration.
 
-use crate::client::{ANSWER_BYTES, Client};
+use crate::client::{Client, RESPONSE_BYTES_MAX};
 use crate::output::describe::fields;
 use crate::output::text::bytes;
-use crate::output::{Format, Out, table};
+use crate::output::{Format, Printer, table};
 use dray_proto::v1::images_client::ImagesClient;
 use dray_proto::v1::{GetRequest, Image};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// How many characters of a step's command the narrow table shows.
+/// Number of characters of a build command that `image history` shows without `-o wide`.
 const COMMAND_WIDTH: usize = 70;
 
-/// The arguments of `image inspect` and `image history`.
+/// Arguments shared by `image inspect` and `image history`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The image
+    /// Image name
     reference: String,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
+    #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
-/// An image with its manifest and its configuration.
-pub(super) struct Documents {
+/// An image with its OCI manifest and configuration.
+pub(super) struct ImageDetails {
     image: Image,
     manifest: Value,
     configuration: Value,
 }
 
-/// One step by which an image was made.
+/// One entry in a container image's build history.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Step {
-    /// Empty if the step has changed no file.
+struct HistoryEntry {
+    /// Digest of the layer, or empty if the build step changed no files.
     layer: String,
     size_bytes: u64,
     created_at: String,
     created_by: String,
 }
 
-/// Runs `image inspect`.
-pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
-    let documents = Documents::get(client, &args.reference).await?;
-    let Documents { image, manifest, configuration } = &documents;
+/// Runs `clusterctl image inspect`.
+pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+    let documents = ImageDetails::get(client, &args.reference).await?;
+    let ImageDetails { image, manifest, configuration } = &documents;
     let all = json!({
         "reference": image.reference,
         "digest": image.digest,
@@ -53,20 +53,19 @@ pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Out) -> anyh
         "configuration": configuration,
     });
     match args.output {
-        Format::Json => out.json(&all),
-        Format::Yaml => out.yaml(&all),
+        Format::Data(encoding) => out.data(encoding, &all),
         Format::Name => Ok(out.line(format_args!("image/{}", image.reference))?),
         Format::Table | Format::Wide => Ok(out.bytes(documents.describe().as_bytes())?),
     }
 }
 
-/// Runs `image history`.
-pub(super) async fn history(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
-    let steps = Documents::get(client, &args.reference).await?.steps();
+/// Runs `clusterctl image history`.
+pub(super) async fn history(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+    let steps = ImageDetails::get(client, &args.reference).await?.history();
     let width = if args.output == Format::Wide { usize::MAX } else { COMMAND_WIDTH };
     let cut =
         |text: &str, width| if text.is_empty() { "-".into() } else { text.chars().take(width).collect() };
-    let row = |step: &Step| {
+    let row = |step: &HistoryEntry| {
         let layer = cut(step.layer.trim_start_matches("sha256:"), 12);
         vec![
             layer,
@@ -76,52 +75,53 @@ pub(super) async fn history(args: &Args, client: &Client, out: &mut Out) -> anyh
         ]
     };
     match args.output {
-        Format::Json => out.json(&json!({ "items": steps })),
-        Format::Yaml => out.yaml(&json!({ "items": steps })),
+        Format::Data(encoding) => out.data(encoding, &json!({ "items": steps })),
         Format::Name => Ok(steps
             .iter()
             .filter(|step| !step.layer.is_empty())
             .try_for_each(|step| out.line(&step.layer))?),
         Format::Table | Format::Wide => Ok(out.bytes(
-            table::plain(&["LAYER", "SIZE", "CREATED", "BY"], steps.iter().map(row).collect()).as_bytes(),
+            table::plain(&["LAYER", "SIZE", "CREATED", "CREATED BY"], steps.iter().map(row).collect())
+                .as_bytes(),
         )?),
     }
 }
 
-impl Documents {
-    /// Asks a node that has the image.
-    pub(super) async fn get(client: &Client, reference: &str) -> anyhow::Result<Documents> {
+impl ImageDetails {
+    /// Fetches a container image's OCI manifest and configuration from a node that has the image.
+    pub(super) async fn get(client: &Client, reference: &str) -> anyhow::Result<ImageDetails> {
         let ask = async |channel| {
-            let mut images = ImagesClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
+            let mut images = ImagesClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
             images.inspect(GetRequest { name: reference.into() }).await
         };
-        let answer = client.call(ask).await?;
-        Ok(Documents {
-            image: answer.image.unwrap_or_default(),
-            manifest: serde_json::from_slice(&answer.manifest)?,
-            configuration: serde_json::from_slice(&answer.configuration)?,
+        let response = client.call(ask).await?;
+        Ok(ImageDetails {
+            image: response.image.unwrap_or_default(),
+            manifest: serde_json::from_slice(&response.manifest)?,
+            configuration: serde_json::from_slice(&response.configuration)?,
         })
     }
 
-    /// Whether the history has a step for each layer.
+    /// Whether the container image's build history has an entry for every layer.
     pub(super) fn has_full_history(&self) -> bool {
         items(&self.configuration["history"]).iter().filter(|step| has_layer(step)).count()
             == items(&self.manifest["layers"]).len()
     }
 
-    /// The latest step comes first. Layers that the history doesn't mention are taken to be the lowest.
-    fn steps(&self) -> Vec<Step> {
-        let step = |told: &Value, layer: &Value| Step {
+    /// Returns the container image's build history, newest first. Layers without a history entry are assumed
+    /// to be the bottom (oldest) ones.
+    fn history(&self) -> Vec<HistoryEntry> {
+        let step = |entry: &Value, layer: &Value| HistoryEntry {
             layer: text(&layer["digest"]),
             size_bytes: layer["size"].as_u64().unwrap_or_default(),
-            created_at: text(&told["created"]),
-            created_by: text(&told["created_by"]),
+            created_at: text(&entry["created"]),
+            created_by: text(&entry["created_by"]),
         };
         let mut layers = items(&self.manifest["layers"]).iter().rev();
         let mut steps = Vec::new();
-        for told in items(&self.configuration["history"]).iter().rev() {
-            let layer = if has_layer(told) { layers.next() } else { None };
-            steps.push(step(told, layer.unwrap_or(&Value::Null)));
+        for entry in items(&self.configuration["history"]).iter().rev() {
+            let layer = if has_layer(entry) { layers.next() } else { None };
+            steps.push(step(entry, layer.unwrap_or(&Value::Null)));
         }
         steps.extend(layers.map(|layer| step(&Value::Null, layer)));
         steps
@@ -143,11 +143,11 @@ impl Documents {
             ("Entrypoint", text(&config["Entrypoint"])),
             ("Command", text(&config["Cmd"])),
             ("User", text(&config["User"])),
-            ("Directory", text(&config["WorkingDir"])),
+            ("Working dir", text(&config["WorkingDir"])),
             ("Environment", text(&config["Env"])),
             ("Ports", keys(&config["ExposedPorts"])),
             ("Volumes", keys(&config["Volumes"])),
-            ("Health", text(&config["Healthcheck"]["Test"])),
+            ("Healthcheck", text(&config["Healthcheck"]["Test"])),
             ("Labels", text(&config["Labels"])),
         ])
     }
@@ -174,14 +174,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_layer_stands_beside_the_step_that_made_it() {
-        let documents = Documents {
+    fn history_pairs_layers_with_steps() {
+        let documents = ImageDetails {
             image: Image::default(),
             manifest: json!({ "layers": [{ "digest": "base" }, { "digest": "top" }] }),
             configuration: json!({ "history": [{ "created_by": "RUN" }, { "created_by": "CMD", "empty_layer": true }] }),
         };
         let steps: Vec<_> =
-            documents.steps().iter().map(|step| format!("{}:{}", step.created_by, step.layer)).collect();
+            documents.history().iter().map(|step| format!("{}:{}", step.created_by, step.layer)).collect();
         assert_eq!(steps, ["CMD:", "RUN:top", ":base"]);
         assert!(!documents.has_full_history());
     }

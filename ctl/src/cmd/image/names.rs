@@ -1,4 +1,5 @@
-//! Reads which names an image archive gives. The scheduler takes no other name from the node that imports the archive.
+//! Extracts the names of the container images in an archive before it is uploaded. A node unpacks the archive
+//! and reports the images that it found, and the scheduler accepts only the names extracted here.
 
 use flate2::read::MultiGzDecoder;
 use serde_json::Value;
@@ -7,12 +8,12 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// How much of an archive's table of contents is read.
-const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
-/// The annotations by which an OCI layout names an image.
+/// Maximum number of bytes read from a container image archive's `manifest.json` or `index.json`.
+const MAX_INDEX_BYTES: u64 = 4 << 20;
+/// Annotations that hold the image name in an OCI layout.
 const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 
-/// The names in a Docker archive or an OCI layout, which may be compressed.
+/// Returns the image names in a Docker or OCI archive, which may be compressed with gzip or zstd.
 pub(super) fn in_archive(path: &Path) -> io::Result<Vec<String>> {
     let (file, mut magic) = (File::open(path)?, [0; 4]);
     file.read_exact_at(&mut magic, 0)?;
@@ -29,7 +30,7 @@ fn in_entries(entries: tar::Entries<'_, impl Read>) -> io::Result<Vec<String>> {
         let entry = entry?;
         if matches!(entry.path()?.to_string_lossy().trim_start_matches("./"), "manifest.json" | "index.json")
         {
-            names.extend(in_document(&serde_json::from_reader(entry.take(DOCUMENT_BYTES_MAX))?));
+            names.extend(in_document(&serde_json::from_reader(entry.take(MAX_INDEX_BYTES))?));
         }
     }
     Ok(names)
@@ -39,7 +40,7 @@ fn in_document(document: &Value) -> Vec<String> {
     let docker = items(document).flat_map(|image| items(&image["RepoTags"]));
     let oci = items(&document["manifests"])
         .flat_map(|image| NAME_ANNOTATIONS.map(|key| &image["annotations"][key]));
-    // Without a separator it is only a tag.
+    // An annotation without `:` or `/` is a bare tag, not an image name.
     docker
         .chain(oci.filter(|name| name.as_str().is_some_and(|name| name.contains([':', '/']))))
         .filter_map(Value::as_str)
@@ -56,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_both_formats_are_found_however_the_archive_is_compressed() {
+    fn finds_docker_and_oci_names_in_compressed_archives() {
         let mut archive = tar::Builder::new(Vec::new());
         for (path, text) in [
             ("./manifest.json", r#"[{"RepoTags": ["a:1"]}, {"RepoTags": null}]"#),

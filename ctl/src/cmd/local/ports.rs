@@ -1,9 +1,9 @@
-//! `local ports`: has the published ports of a local cluster answer at the machine's own `localhost`.
+//! `local ports`: forwards the published ports of a local cluster to the host's `localhost`.
 
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::object::{Kind, Object};
-use crate::watch::{Change, Watch};
+use crate::object::{Object, ObjectKind};
+use crate::watch::{Watch, WatchEvent};
 use anyhow::{Context as _, Result, bail};
 use container_network::NetNs;
 use dray_local::{Cluster, Member, sockets};
@@ -18,55 +18,62 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// How long a node may take to accept a connection.
+/// Timeout for one connection attempt to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to try again if no node accepts: the port may have been published, or its task replaced, a moment ago.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// The pause before the nodes are tried again.
-const DIAL_PAUSE: Duration = Duration::from_millis(50);
-/// The pause before a port is tried again that another program has.
-const BIND_PAUSE: Duration = Duration::from_secs(5);
-/// The pause before the schedulers are asked again.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long the port forwarder keeps retrying if no node accepts a connection to a published port. The port
+/// may have just been published, or its task just replaced.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before trying all nodes again after none accepted a connection to a published port.
+const DIAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Delay before retrying to bind a port that another process is using.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before reopening the workload watch.
+const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The way into a cluster.
-struct Door {
-    /// The namespace of the machine that is no node.
-    client: PathBuf,
+/// Opens connections to the published ports of a local cluster's nodes.
+struct NodeDialer {
+    /// Path of the network namespace from which connections to the nodes are opened: that of the local
+    /// cluster's simulated client machine.
+    client_netns: PathBuf,
     nodes: Vec<Member>,
-    /// The place in `nodes` of the one that has accepted last.
+    /// Index in `nodes` of the node that last accepted a connection.
     last: AtomicUsize,
 }
 
-/// Serves until it is killed.
+/// Forwards the local cluster's published ports to the host's `localhost` until the process is killed.
 pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let layout = cluster.layout();
-    let client = Member::parse("client").context("each cluster has a client")?;
+    let client = Member::parse("client").context("local cluster has no client member")?;
     let nodes = (1..=layout.nodes).map(Member::node).collect();
-    let door = Arc::new(Door { client: layout.netns(client), nodes, last: AtomicUsize::new(0) });
+    let dialer =
+        Arc::new(NodeDialer { client_netns: layout.netns(client), nodes, last: AtomicUsize::new(0) });
     let mut open = BTreeMap::new();
     loop {
-        // While the cluster begins there is no scheduler.
+        // There is no scheduler socket yet while the cluster is starting.
         if let Some(socket) = sockets(&layout.dir).into_iter().next() {
             let connection = Connection { socket: Some(socket), ..Connection::default() };
-            if let Err(error) = follow(&Client::new(&connection)?, &door, &mut open).await {
-                eprintln!("ask a scheduler which ports are published: {error:#}");
+            if let Err(error) = follow(&Client::new(&connection)?, &dialer, &mut open).await {
+                eprintln!("failed to watch workloads for published ports: {error:#}");
             }
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(WATCH_RETRY_INTERVAL).await;
     }
 }
 
-/// Opens and closes ports as workloads publish them.
-async fn follow(client: &Client, door: &Arc<Door>, open: &mut BTreeMap<u16, JoinHandle<()>>) -> Result<()> {
-    let mut workloads = Watch::open(client, Kind::Workload, "").await?;
+/// Watches workloads, and starts or stops listeners to match their published ports.
+async fn follow(
+    client: &Client,
+    dialer: &Arc<NodeDialer>,
+    open: &mut BTreeMap<u16, JoinHandle<()>>,
+) -> Result<()> {
+    let mut workloads = Watch::open(client, ObjectKind::Workload, "").await?;
     let mut published: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
     loop {
         match workloads.next().await? {
-            Change::Now(object) => drop(published.insert(object.name(), ports(&object))),
-            Change::Removed(object) => drop(published.remove(&object.name())),
-            Change::Restarted => published.clear(),
-            Change::Synced => {}
+            WatchEvent::Updated(object) => drop(published.insert(object.name(), ports(&object))),
+            WatchEvent::Removed(object) => drop(published.remove(&object.name())),
+            WatchEvent::Restarted => published.clear(),
+            WatchEvent::Synced => {}
         }
         let wanted: BTreeSet<u16> = published.values().flatten().copied().collect();
         open.retain(|port, serving| {
@@ -77,7 +84,7 @@ async fn follow(client: &Client, door: &Arc<Door>, open: &mut BTreeMap<u16, Join
             stays
         });
         for port in wanted {
-            open.entry(port).or_insert_with(|| tokio::spawn(serve(port, door.clone())));
+            open.entry(port).or_insert_with(|| tokio::spawn(serve(port, dialer.clone())));
         }
     }
 }
@@ -92,45 +99,46 @@ fn ports(object: &Object) -> BTreeSet<u16> {
     published.filter_map(|port| u16::try_from(port.publish).ok()).collect()
 }
 
-async fn serve(port: u16, door: Arc<Door>) {
+async fn serve(port: u16, dialer: Arc<NodeDialer>) {
     let listener = loop {
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
             Ok(listener) => break listener,
-            Err(error) => eprintln!("port {port} of the cluster doesn't answer at localhost: {error}"),
+            Err(error) => eprintln!("failed to listen on localhost:{port}: {error}"),
         }
-        tokio::time::sleep(BIND_PAUSE).await;
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
     };
-    eprintln!("port {port} answers at localhost");
+    eprintln!("forwarding localhost:{port} to the cluster");
     while let Ok((mut stream, _)) = listener.accept().await {
-        let door = door.clone();
+        let dialer = dialer.clone();
         tokio::spawn(async move {
-            let dialled = tokio::task::spawn_blocking(move || door.dial(port)).await;
+            let dialled = tokio::task::spawn_blocking(move || dialer.dial(port)).await;
             match dialled.map_err(anyhow::Error::from).and_then(|dialled| dialled) {
-                // Either end may go as it likes.
+                // Ignore errors: either side may close the connection at any time.
                 Ok(mut inside) => drop(copy_bidirectional(&mut stream, &mut inside).await),
-                Err(error) => eprintln!("port {port}: {error:#}"),
+                Err(error) => eprintln!("failed to forward port {port}: {error:#}"),
             }
         });
     }
 }
 
-impl Door {
-    /// Connects to a published port of a node that accepts.
+impl NodeDialer {
+    /// Connects to a published port on any node that accepts the connection.
     fn dial(&self, port: u16) -> Result<TcpStream> {
-        let ends = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + DIAL_TIMEOUT;
         let connect = || loop {
             match self.try_all(port) {
                 Some(stream) => return Ok(stream),
-                None if Instant::now() > ends => bail!("no node accepts"),
-                None => std::thread::sleep(DIAL_PAUSE),
+                None if Instant::now() > deadline => bail!("no node accepted the connection"),
+                None => std::thread::sleep(DIAL_RETRY_INTERVAL),
             }
         };
-        let stream = NetNs::open(&self.client)?.run(connect)??;
+        let stream = NetNs::open(&self.client_netns)?.run(connect)??;
         stream.set_nonblocking(true)?;
         Ok(TcpStream::from_std(stream)?)
     }
 
-    /// Tries each node, the one that has accepted last first.
+    /// Tries once to connect to a published port on each node, starting with the node that last accepted a
+    /// connection.
     fn try_all(&self, port: u16) -> Option<std::net::TcpStream> {
         let count = self.nodes.len();
         let mut order = (0..count).map(|node| (self.last.load(Ordering::Relaxed) + node) % count);

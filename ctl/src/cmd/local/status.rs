@@ -1,46 +1,46 @@
-//! `local status`: shows each scheduler and node on a line.
+//! `local status`: prints one row for each scheduler and node of a local cluster.
 
-use crate::output::{Format, Out};
+use crate::output::{Format, Printer};
 use anyhow::Result;
-use dray_local::{Cluster, Layout, Member, State};
+use dray_local::{Cluster, Layout, Member, MemberState};
 use serde::Serialize;
 use std::process::ExitCode;
 
-/// What is shown of a member.
+/// The status of one member (simulated machine) of a local cluster, as printed by `clusterctl local status`.
 #[derive(Debug, Serialize)]
-struct Line {
+struct MemberStatus {
     name: String,
     health: &'static str,
-    /// The id of the member's process, if that runs.
+    /// PID of the scheduler or node agent, if it is running.
     pid: Option<i32>,
     address: String,
-    /// Whether the member is connected to the others.
+    /// Whether the simulated machine is connected to the local cluster's network, i.e. not partitioned.
     connected: bool,
-    /// The name of the member's network namespace for `ip netns exec`.
+    /// The name of the simulated machine's network namespace, for `ip netns exec`.
     netns: String,
     log: String,
 }
 
-/// Shows all members. The exit code is 1 if one of them doesn't work.
-pub(super) async fn run(cluster: &Cluster, format: Format, out: &mut Out) -> Result<ExitCode> {
-    let states = cluster.look().await?;
-    let lines: Vec<Line> =
-        states.iter().map(|(&member, state)| line(cluster.layout(), member, state)).collect();
+/// Prints the status of every simulated machine of a local cluster. The exit code is 1 if any is unhealthy or
+/// disconnected.
+pub(super) async fn run(cluster: &Cluster, format: Format, out: &mut Printer) -> Result<ExitCode> {
+    let states = cluster.status().await?;
+    let lines: Vec<MemberStatus> =
+        states.iter().map(|(&member, state)| member_status(cluster.layout(), member, state)).collect();
     match format {
-        Format::Json => out.json(&lines)?,
-        Format::Yaml => out.yaml(&lines)?,
+        Format::Data(encoding) => out.data(encoding, &lines)?,
         Format::Name => lines.iter().try_for_each(|line| out.line(&line.name))?,
         Format::Table | Format::Wide => table(&lines, out)?,
     }
-    let well = states.values().all(|state| state.health.is_good() && state.is_connected);
-    Ok(if well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let healthy = states.values().all(|state| state.health.is_healthy() && state.is_connected);
+    Ok(if healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn line(layout: &Layout, member: Member, state: &State) -> Line {
+fn member_status(layout: &Layout, member: Member, state: &MemberState) -> MemberStatus {
     let netns = layout.netns(member);
-    Line {
+    MemberStatus {
         name: member.to_string(),
-        health: state.health.word(),
+        health: state.health.as_str(),
         pid: state.pid,
         address: match member.has_process() {
             true => member.listen().to_string(),
@@ -52,7 +52,7 @@ fn line(layout: &Layout, member: Member, state: &State) -> Line {
     }
 }
 
-fn table(lines: &[Line], out: &mut Out) -> Result<()> {
+fn table(lines: &[MemberStatus], out: &mut Printer) -> Result<()> {
     let widest = lines.iter().map(|line| line.netns.len()).max().unwrap_or_default();
     out.line(format_args!(
         "{:<13} {:<10} {:>8}  {:<18} {:<widest$}  LOG",
@@ -62,7 +62,7 @@ fn table(lines: &[Line], out: &mut Out) -> Result<()> {
         let cut_off = !line.connected && line.pid.is_some();
         let health = if cut_off { "cut off" } else { line.health };
         let pid = line.pid.map_or("-".to_owned(), |pid| pid.to_string());
-        let Line { name, address, netns, log, .. } = line;
+        let MemberStatus { name, address, netns, log, .. } = line;
         out.line(format_args!("{name:<13} {health:<10} {pid:>8}  {address:<18} {netns:<widest$}  {log}"))?;
     }
     Ok(())

@@ -1,30 +1,31 @@
-//! Puts long lines together again. A node sends them in pieces, of which the last ends with the line break.
+//! Reassembles long log lines. A node sends them in fragments, the last of which ends with a newline.
 
 use dray_proto::v1::{LogLine, Stream};
 
-/// A line is given out when it has so many bytes, so that a line without an end can't take all memory.
-const LINE_BYTES_MAX: usize = 64 << 20;
+/// Length at which a log line is emitted even though its newline hasn't arrived, to bound memory use.
+const MAX_LINE_BYTES: usize = 64 << 20;
 
-/// The lines of one log that have begun and not ended: one for each stream, with its time.
+/// Reassembles log lines from fragments. Buffers the incomplete line of stdout and of stderr, each with its
+/// timestamp.
 #[derive(Default)]
-pub(super) struct Lines(std::collections::BTreeMap<Stream, (u64, Vec<u8>)>);
+pub(super) struct LineAssembler(std::collections::BTreeMap<Stream, (u64, Vec<u8>)>);
 
-impl Lines {
-    /// Takes a piece, and returns the line that it ends.
+impl LineAssembler {
+    /// Appends a fragment of a log line, and returns the line if it is now complete.
     pub(super) fn add(&mut self, piece: &LogLine) -> Option<LogLine> {
         let (_, text) = self.0.entry(piece.stream()).or_insert((piece.at_ms, Vec::new()));
         text.extend_from_slice(&piece.text);
-        let is_whole = text.ends_with(b"\n") || text.len() >= LINE_BYTES_MAX;
-        if is_whole { self.0.remove_entry(&piece.stream()).map(ended) } else { None }
+        let is_whole = text.ends_with(b"\n") || text.len() >= MAX_LINE_BYTES;
+        if is_whole { self.0.remove_entry(&piece.stream()).map(terminate_line) } else { None }
     }
 
-    /// Ends the lines that the container hasn't ended.
-    pub(super) fn rest(self) -> impl Iterator<Item = LogLine> {
-        self.0.into_iter().map(ended)
+    /// Returns the log lines that are still incomplete, each with a newline appended.
+    pub(super) fn finish(self) -> impl Iterator<Item = LogLine> {
+        self.0.into_iter().map(terminate_line)
     }
 }
 
-fn ended((stream, (at_ms, mut text)): (Stream, (u64, Vec<u8>))) -> LogLine {
+fn terminate_line((stream, (at_ms, mut text)): (Stream, (u64, Vec<u8>))) -> LogLine {
     if !text.ends_with(b"\n") {
         text.push(b'\n');
     }

@@ -1,10 +1,11 @@
-//! `top nodes` and `top tasks`: what is used beside what is reserved, as the balancer sees it.
+//! `clusterctl top nodes` and `top tasks`: show used and reserved CPU and memory, from the same metrics that
+//! the scheduler uses for load balancing.
 
-use crate::client::{ANSWER_BYTES, Client};
-use crate::cmd::container::Listing;
-use crate::object::{self, Kind, Object};
-use crate::output::text::{bytes, processors, share};
-use crate::output::{Out, table};
+use crate::client::{Client, RESPONSE_BYTES_MAX};
+use crate::object::{self, Object, ObjectKind};
+use crate::output::text::{bytes, cpu_cores, share};
+use crate::output::{Printer, table};
+use crate::stream::container::ReportFormat;
 use dray_proto::v1::balancer_client::BalancerClient;
 use dray_proto::v1::{ListTaskUsageRequest, MeasuredTask, Node, Quantities};
 use serde_json::{Value, json};
@@ -22,47 +23,50 @@ const TASK_COLUMNS: [&str; 8] = [
     "RECOMMENDED",
 ];
 
-/// Lists nodes, or the one with this name.
+/// Prints the resource usage of all nodes, or of the named node.
 pub(super) async fn nodes(
     client: &Client,
     name: Option<&str>,
-    output: Listing,
-    out: &mut Out,
+    output: ReportFormat,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     let all = match name {
-        Some(name) => vec![object::get(client, Kind::Node, name).await?],
-        None => object::list(client, Kind::Node, "").await?,
+        Some(name) => vec![object::get(client, ObjectKind::Node, name).await?],
+        None => object::list(client, ObjectKind::Node, "").await?,
     };
     let all = all.iter().filter_map(|node| if let Object::Node(node) = node { Some(node) } else { None });
     match output {
-        Listing::Table => Ok(out.bytes(table::plain(&NODE_COLUMNS, all.map(node_row).collect()).as_bytes())?),
-        Listing::Json => out.json(&json!({ "items": all.map(node_view).collect::<Vec<_>>() })),
+        ReportFormat::Table => {
+            Ok(out.bytes(table::plain(&NODE_COLUMNS, all.map(node_row).collect()).as_bytes())?)
+        }
+        ReportFormat::Json => out.json(&json!({ "items": all.map(node_view).collect::<Vec<_>>() })),
     }
 }
 
-/// Lists the tasks of a workload, or all; the busiest first.
+/// Prints the resource usage of all tasks, or of one workload's tasks, busiest first.
 pub(super) async fn tasks(
     client: &Client,
     workload: Option<&str>,
-    output: Listing,
-    out: &mut Out,
+    output: ReportFormat,
+    out: &mut Printer,
 ) -> anyhow::Result<()> {
     if let Some(name) = workload {
-        object::get(client, Kind::Workload, name).await?;
+        object::get(client, ObjectKind::Workload, name).await?;
     }
-    let all = measured(client, workload.unwrap_or_default(), "").await?;
+    let all = fetch_task_usage(client, workload.unwrap_or_default(), "").await?;
     match output {
-        Listing::Table if all.is_empty() => {
-            out.note("no task has been measured yet; that takes a few seconds after its start")
+        ReportFormat::Table if all.is_empty() => {
+            out.note("no task metrics available yet; they appear a few seconds after a task starts")
         }
-        Listing::Table => out.bytes(task_table(&all).as_bytes())?,
-        Listing::Json => out.json(&json!({ "items": all.iter().map(task_view).collect::<Vec<_>>() }))?,
+        ReportFormat::Table => out.bytes(task_table(&all).as_bytes())?,
+        ReportFormat::Json => out.json(&json!({ "items": all.iter().map(task_view).collect::<Vec<_>>() }))?,
     }
     Ok(())
 }
 
-/// Fetches the usage of a workload's tasks on a node, the busiest first. An empty name stands for all.
-pub(crate) async fn measured(
+/// Fetches the resource usage of tasks, sorted by CPU usage in descending order. An empty `workload` or
+/// `node` matches all.
+pub(crate) async fn fetch_task_usage(
     client: &Client,
     workload: &str,
     node: &str,
@@ -70,7 +74,7 @@ pub(crate) async fn measured(
     let request = ListTaskUsageRequest { workload: workload.into(), node: node.into() };
     let list = async |channel| {
         BalancerClient::new(channel)
-            .max_decoding_message_size(ANSWER_BYTES)
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
             .list_task_usage(request.clone())
             .await
     };
@@ -79,19 +83,19 @@ pub(crate) async fn measured(
     Ok(all)
 }
 
-/// The table of `top tasks`.
+/// Renders the `top tasks` table.
 pub(crate) fn task_table(tasks: &[MeasuredTask]) -> String {
     let row = |task: &MeasuredTask| {
         let (usage, reserved) = (task.usage.unwrap_or_default(), task.reserved.unwrap_or_default());
-        let limited = if usage.at_limit { " (at its limit)" } else { "" };
+        let limited = if usage.at_limit { " (at limit)" } else { "" };
         let recommended = |requests: Quantities| {
             format!("cpu: {}m, memory: {}Mi", requests.cpu_millis(), requests.memory_bytes() >> 20)
         };
         vec![
             task.task.clone(),
             task.node.clone(),
-            format!("{}{limited}", processors(usage.cpu_millis)),
-            processors(reserved.cpu_millis()),
+            format!("{}{limited}", cpu_cores(usage.cpu_millis)),
+            cpu_cores(reserved.cpu_millis()),
             bytes(usage.working_set_bytes),
             bytes(reserved.memory_bytes()),
             usage.cpu_pressure_permille.map_or("-".into(), |permille| format!("{}%", permille / 10)),
@@ -109,7 +113,7 @@ fn node_row(node: &Node) -> Vec<String> {
     };
     [
         &[node.name.clone()][..],
-        &cells(Quantities::cpu_millis, processors),
+        &cells(Quantities::cpu_millis, cpu_cores),
         &cells(Quantities::memory_bytes, bytes),
     ]
     .concat()

@@ -1,7 +1,8 @@
-//! Decisions about backups: which volumes are saved together, when the next backup is due, which have expired, and which one a
-//! restore means. All of it follows from the repository's list of snapshots, so a restart of the command forgets nothing.
+//! Backup policy: which volumes are backed up together, when the next backup is due, which backups have
+//! expired, and which one to restore. Everything is derived from the restic repository's snapshot list, so
+//! `volume backup` needs no state across restarts.
 
-use crate::error::Usage;
+use crate::error::UsageError;
 use crate::output::text::rfc3339;
 use dray_proto::v1::Volume;
 use serde::{Deserialize, Deserializer};
@@ -10,20 +11,23 @@ use std::time::Duration;
 
 const VOLUME_TAG: &str = "volume=";
 const TASK_TAG: &str = "task=";
-/// Tells volumes from others that have had the same names, also in other clusters.
+/// Prefix of the restic tag that holds the creation times of the backed-up volumes. The times distinguish
+/// them from other volumes of the same name, including in other clusters.
 const LINEAGE_TAG: &str = "made=";
 
-/// Volumes that are saved as one snapshot: all of a task, or one that was left behind.
+/// Volumes that are backed up together as one restic snapshot: all volumes of a task, or a single volume that
+/// isn't attached to a task, such as `db-0/data.1`.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct BackupGroup {
-    /// What to export: the task, or the volume.
+    /// The name by which these volumes are requested from the cluster: their task's name, or the volume's own
+    /// if it isn't attached to a task.
     pub(super) name: String,
     pub(super) volumes: Vec<Volume>,
 }
 
-/// A backup, as `restic snapshots --json` lists it.
+/// A backup, as listed by `restic snapshots --json`.
 #[derive(Debug, Clone, Deserialize)]
-pub(super) struct Snapshot {
+pub(super) struct ResticSnapshot {
     pub(super) id: String,
     pub(super) short_id: String,
     #[serde(rename = "time", deserialize_with = "unix_ms")]
@@ -33,16 +37,19 @@ pub(super) struct Snapshot {
     tags: Vec<String>,
 }
 
-/// Which backups of a group stay. One that either rule keeps is kept; without rules, all are.
+/// Retention rules for volume backups (`--keep` and `--keep-within`). A backup is kept if either rule
+/// matches, or if no rule is set.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Retention {
+pub(super) struct RetentionPolicy {
     pub(super) last: Option<u32>,
     pub(super) within: Option<Duration>,
 }
 
 impl BackupGroup {
-    /// The groups that have these volumes or tasks. Without names: those of all tasks.
-    pub(super) fn select(all: &[Volume], names: &[String]) -> (Vec<BackupGroup>, Vec<Usage>) {
+    /// Groups volumes into the sets that are backed up together, and returns the sets that match the given
+    /// volume or task names, plus an error for each unknown name. With no names, returns the volumes of all
+    /// tasks.
+    pub(super) fn select(all: &[Volume], names: &[String]) -> (Vec<BackupGroup>, Vec<UsageError>) {
         let mut groups: BTreeMap<&str, Vec<Volume>> = BTreeMap::new();
         for volume in all {
             let task =
@@ -57,13 +64,16 @@ impl BackupGroup {
         let groups: Vec<_> = groups.filter(is_wanted).collect();
         let unknown = names.iter().filter(|name| !groups.iter().any(|group| group.has(name)));
         let unknown = unknown
-            .map(|name| Usage(format!("there is no volume {name}; `clusterctl get volumes` lists them")))
+            .map(|name| {
+                UsageError(format!("volume {name} not found; run `clusterctl get volumes` to list volumes"))
+            })
             .collect();
         (groups, unknown)
     }
 
-    /// Whether the group's name still means the same volumes.
-    pub(super) fn is_among(&self, all: &[Volume]) -> bool {
+    /// Whether the name of this set of volumes to back up still refers to the same volumes in the cluster's
+    /// current list, `all`.
+    pub(super) fn is_unchanged_in(&self, all: &[Volume]) -> bool {
         let (groups, _) = BackupGroup::select(all, std::slice::from_ref(&self.name));
         groups.iter().any(|group| group.tags() == self.tags())
     }
@@ -72,7 +82,7 @@ impl BackupGroup {
         self.name == name || self.volumes.iter().any(|volume| volume.name == name)
     }
 
-    /// The tags of the group's backups.
+    /// Returns the restic tags that identify the backups of these volumes.
     pub(super) fn tags(&self) -> Vec<String> {
         let made: Vec<String> = self.volumes.iter().map(|volume| volume.created_ms.to_string()).collect();
         let volumes = self.volumes.iter().map(|volume| tag_for(&volume.name));
@@ -80,8 +90,9 @@ impl BackupGroup {
         volumes.chain(task).chain([format!("{LINEAGE_TAG}{}", made.join("+"))]).collect()
     }
 
-    /// The backups of exactly these volumes, the newest first. Those of earlier volumes with the same names aren't among them.
-    fn history<'a>(&self, snapshots: &'a [Snapshot]) -> Vec<&'a Snapshot> {
+    /// Returns the backups of these volumes, newest first, excluding those of earlier volumes with the same
+    /// names.
+    fn history<'a>(&self, snapshots: &'a [ResticSnapshot]) -> Vec<&'a ResticSnapshot> {
         let tags = self.tags();
         let mut own: Vec<_> =
             snapshots.iter().filter(|one| tags.iter().all(|tag| one.tags.contains(tag))).collect();
@@ -89,24 +100,26 @@ impl BackupGroup {
         own
     }
 
-    /// How long until the next backup. Zero: it is due. A backup from the future, by a wrong clock, doesn't count.
-    pub(super) fn due_in(&self, snapshots: &[Snapshot], every: Duration, now_ms: u64) -> Duration {
+    /// Returns the time until the next backup, or zero if one is due. Ignores backups dated in the future by
+    /// clock skew.
+    pub(super) fn due_in(&self, snapshots: &[ResticSnapshot], every: Duration, now_ms: u64) -> Duration {
         let age_ms =
             self.history(snapshots).into_iter().find_map(|snapshot| now_ms.checked_sub(snapshot.time_ms));
         age_ms.map_or(Duration::ZERO, |age_ms| every.saturating_sub(Duration::from_millis(age_ms)))
     }
 
-    /// The backups that may be deleted. The newest never is. One from the future neither expires nor displaces another.
+    /// Returns the backups that the retention policy allows deleting. The newest is always kept. A backup
+    /// dated in the future never expires and doesn't count toward `--keep`.
     pub(super) fn expired<'a>(
         &self,
-        snapshots: &'a [Snapshot],
-        keep: Retention,
+        snapshots: &'a [ResticSnapshot],
+        keep: RetentionPolicy,
         now_ms: u64,
-    ) -> Vec<&'a Snapshot> {
+    ) -> Vec<&'a ResticSnapshot> {
         if keep.last.is_none() && keep.within.is_none() {
             return Vec::new();
         }
-        let is_old = |snapshot: &&Snapshot| {
+        let is_old = |snapshot: &&ResticSnapshot| {
             keep.within
                 .is_none_or(|within| Duration::from_millis(now_ms.saturating_sub(snapshot.time_ms)) > within)
         };
@@ -116,8 +129,8 @@ impl BackupGroup {
     }
 }
 
-impl Snapshot {
-    /// The names of the volumes in it.
+impl ResticSnapshot {
+    /// Returns the names of the volumes in this restic snapshot.
     pub(super) fn volumes(&self) -> Vec<&str> {
         self.tags.iter().filter_map(|tag| tag.strip_prefix(VOLUME_TAG)).collect()
     }
@@ -126,7 +139,7 @@ impl Snapshot {
         self.tags.iter().find_map(|tag| tag.strip_prefix(LINEAGE_TAG)).unwrap_or_default()
     }
 
-    /// Its id, its time and its contents, for people.
+    /// Formats this restic snapshot's ID, time and volumes for display.
     pub(super) fn describe(&self) -> String {
         let created = self.lineage().split('+').filter_map(|ms| ms.parse().ok()).max().map(rfc3339);
         let (volumes, created) = (self.volumes().join(", "), created.unwrap_or_default());
@@ -134,39 +147,42 @@ impl Snapshot {
     }
 }
 
-/// The backup of a volume or task that the user means: the one with this id, or the latest. If several volumes have had the name,
-/// the user must choose: after a lost node, the latest is that of the new, empty volume. So too if a wrong clock has dated one in the future.
-pub(super) fn choose<'a>(
+/// Selects the backup of a volume or task to restore: the one matching `id`, or else the latest.
+///
+/// Fails with a list of candidates if several volumes have had the name: after a node is lost, the latest
+/// backup may be of the empty volume that replaced the lost one. A future-dated backup also makes the choice
+/// ambiguous.
+pub(super) fn select_backup<'a>(
     name: &str,
     id: Option<&str>,
-    snapshots: &'a [Snapshot],
+    snapshots: &'a [ResticSnapshot],
     now_ms: u64,
-) -> Result<&'a Snapshot, Usage> {
+) -> Result<&'a ResticSnapshot, UsageError> {
     let tag = tag_for(name);
     let mut found: Vec<_> = snapshots.iter().filter(|snapshot| snapshot.tags.contains(&tag)).collect();
     found.retain(|snapshot| id.is_none_or(|id| snapshot.id.starts_with(id)));
     found.sort_by_key(|snapshot| snapshot.time_ms);
-    let key = |snapshot: &'a Snapshot| {
+    let key = |snapshot: &'a ResticSnapshot| {
         if id.is_some() || snapshot.time_ms > now_ms { snapshot.id.as_str() } else { snapshot.lineage() }
     };
-    let latest: BTreeMap<&str, &Snapshot> =
+    let latest: BTreeMap<&str, &ResticSnapshot> =
         found.into_iter().map(|snapshot| (key(snapshot), snapshot)).collect();
     match latest.into_values().collect::<Vec<_>>()[..] {
         [] => {
             let id = id.map(|id| format!(" {id}")).unwrap_or_default();
-            Err(Usage(format!("there is no backup{id} of {name} in this repository")))
+            Err(UsageError(format!("no backup{id} of {name} found in this repository")))
         }
         [only] => Ok(only),
         ref several => {
             let list: Vec<String> =
                 several.iter().map(|snapshot| format!("  {}", snapshot.describe())).collect();
             let why = if id.is_some() {
-                "backups begin with this id"
+                "backups match this ID prefix"
             } else {
-                "volumes have had this name, or a clock was wrong; these are the candidates"
+                "volumes have had this name, or a backup is dated in the future"
             };
-            Err(Usage(format!(
-                "choose a backup of {name} with --snapshot, because several {why}:\n{}",
+            Err(UsageError(format!(
+                "cannot select a backup of {name}: multiple {why}. Use --snapshot to choose one of:\n{}",
                 list.join("\n")
             )))
         }
@@ -200,8 +216,8 @@ mod tests {
         }
     }
 
-    fn snapshot(id: &str, created_ms: u64, hour: u64) -> Snapshot {
-        Snapshot {
+    fn snapshot(id: &str, created_ms: u64, hour: u64) -> ResticSnapshot {
+        ResticSnapshot {
             id: id.into(),
             short_id: id.into(),
             time_ms: hour * HOUR_MS,
@@ -215,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_saved_with_the_others_of_its_task() {
+    fn groups_volumes_by_task() {
         let all = ["db-0/data", "db-0/data.1", "db-0/wal", "web-0/files"].map(|name| volume(name, 1));
         let select = |names: &[&str]| {
             let (groups, unknown) =
@@ -230,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_makes_no_backup_before_it_is_due() {
+    fn due_time_follows_latest_past_backup() {
         let snapshots = [snapshot("a", 1, 10), snapshot("b", 1, 16), snapshot("future", 1, 900)];
         let due_in = |created_ms, hour| group(created_ms).due_in(&snapshots, hours(6), hour * HOUR_MS);
         assert_eq!(
@@ -240,12 +256,15 @@ mod tests {
     }
 
     #[test]
-    fn backups_expire_by_age_and_count_within_their_own_lineage() {
+    fn expires_by_age_and_count_per_lineage() {
         let snapshots =
             [snapshot("lost", 0, 0), snapshot("a", 1, 1), snapshot("b", 1, 8), snapshot("c", 1, 9)];
         let expired = |last, within: Option<u64>, hour| {
-            let found =
-                group(1).expired(&snapshots, Retention { last, within: within.map(hours) }, hour * HOUR_MS);
+            let found = group(1).expired(
+                &snapshots,
+                RetentionPolicy { last, within: within.map(hours) },
+                hour * HOUR_MS,
+            );
             found.iter().map(|snapshot| snapshot.id.as_str()).collect::<String>()
         };
         assert_eq!(expired(None, None, 10), "");
@@ -257,24 +276,28 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_from_the_future_displaces_no_other() {
+    fn future_backup_displaces_no_other() {
         let snapshots = [snapshot("new", 1, 9), snapshot("future", 1, 900)];
         assert!(
-            group(1).expired(&snapshots, Retention { last: Some(1), within: None }, 10 * HOUR_MS).is_empty()
+            group(1)
+                .expired(&snapshots, RetentionPolicy { last: Some(1), within: None }, 10 * HOUR_MS)
+                .is_empty()
         );
-        assert!(choose("db-0", None, &snapshots, 10 * HOUR_MS).is_err());
+        assert!(select_backup("db-0", None, &snapshots, 10 * HOUR_MS).is_err());
     }
 
     #[test]
-    fn a_group_notices_that_its_task_has_new_volumes() {
-        assert!(group(1).is_among(&group(1).volumes) && !group(1).is_among(&group(2).volumes));
+    fn detects_replaced_volumes() {
+        assert!(group(1).is_unchanged_in(&group(1).volumes) && !group(1).is_unchanged_in(&group(2).volumes));
     }
 
     #[test]
-    fn a_restore_asks_when_several_volumes_had_the_name() {
+    fn restore_is_ambiguous_for_reused_name() {
         let snapshots = [snapshot("b1", 1, 2), snapshot("a1", 1, 1), snapshot("empty", 2, 3)];
         let chosen = |name, id, count: usize| {
-            choose(name, id, &snapshots[..count], 10 * HOUR_MS).map(|one| one.id.as_str()).map_err(|e| e.0)
+            select_backup(name, id, &snapshots[..count], 10 * HOUR_MS)
+                .map(|one| one.id.as_str())
+                .map_err(|e| e.0)
         };
         assert_eq!(
             [chosen("db-0/data", None, 2), chosen("db-0", None, 2), chosen("db-0", Some("a"), 3)],

@@ -1,4 +1,4 @@
-//! What Dray does at each step at which a restoring CRIU waits.
+//! Handles CRIU's notifications during a restore.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -8,68 +8,69 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
-use super::{RestoreError, RestorePhases, RestoreSpec, Restored};
-use crate::criu::QuickMoves;
-use crate::criu::join::Joining;
-use crate::criu::session::{Answer, Event, Notification, Refused, SessionError};
-use crate::dump::{PATIENCE, refusal};
-use crate::freezer::Freezer;
-use crate::guard::Tightened;
-use crate::locks::{self, HeldLock};
-use crate::manifest::Shares;
-use crate::terminals;
-use crate::verify::{Expected, Reading, VerifyError};
+use super::{RestoreError, RestorePhases, RestoredContainer};
+use checkpoint_criu::join::NamespaceJoiner;
+use checkpoint_criu::session::{CriuEvent, CriuNotification, CriuSessionError, HookRefusal, HookResult};
+use checkpoint_criu::{FastCgroupAttach, SharedNamespaces, refusal};
+use checkpoint_fixups::locks::{self, HeldLock};
+use checkpoint_fixups::terminals;
+use checkpoint_inspect::spec::RestoreSpec;
+use checkpoint_inspect::validation::AddedRestriction;
+use checkpoint_inspect::verify::{RestoreVerifier, SnapshotLoader, VerifyError};
+use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
 
-/// What is known of the images before CRIU reads them.
-pub(super) struct Checkpoint {
+/// What a restore learns from the dump's manifest and from validating the CRIU images, before CRIU reads
+/// them.
+pub(super) struct RestoreInputs {
     /// The file locks that the container's processes held when they were dumped.
     pub(super) locks: Vec<HeldLock>,
-    pub(super) terminals: terminals::Restoring,
-    pub(super) tightened: BTreeSet<Tightened>,
+    pub(super) terminals: terminals::TerminalRestorer,
+    pub(super) added_restrictions: BTreeSet<AddedRestriction>,
 }
 
-/// The state of one restore.
-pub(super) struct Run<'a> {
+/// The state of a CRIU restore in progress.
+pub(super) struct RestoreRun<'a> {
     spec: &'a RestoreSpec,
-    checkpoint: Checkpoint,
-    reading: Option<Reading>,
-    expected: Option<Expected>,
-    /// Why the verification has failed.
-    finding: Option<VerifyError>,
-    /// Whether the container has been thawed. It doesn't need CRIU any more then.
+    inputs: RestoreInputs,
+    reading: Option<SnapshotLoader>,
+    expected: Option<RestoreVerifier>,
+    /// The verification error, if verification failed.
+    verify_error: Option<VerifyError>,
+    /// Whether the container has been thawed, after which it no longer depends on CRIU.
     is_released: bool,
     criu: i32,
-    /// The init of the task's main container, and what is shared with it.
-    joins: Option<(i32, Shares)>,
-    joining: Option<Joining>,
-    /// Makes moves between cgroups quick until the init is in its cgroups. Later hooks may fork, and need a process without
-    /// other threads.
-    moves: Option<QuickMoves>,
-    hook: &'a mut dyn FnMut(Notification) -> Answer,
+    /// Init PID of the task's main container, and the namespaces shared with it.
+    joins: Option<(i32, SharedNamespaces)>,
+    joiner: Option<NamespaceJoiner>,
+    /// Keeps moving a process into a cgroup fast until the restored init is in its cgroups. It is dropped
+    /// then, because later hooks may fork and need a single-threaded process.
+    fast_attach: Option<FastCgroupAttach>,
+    hook: &'a mut dyn FnMut(CriuNotification) -> HookResult,
     init: Option<i32>,
     since: Instant,
     phases: RestorePhases,
 }
 
-impl<'a> Run<'a> {
-    /// `main` is the init of the container whose namespaces this one shares.
+impl<'a> RestoreRun<'a> {
+    /// Starts tracking a CRIU restore. `main` is the init PID of the container whose namespaces the restored
+    /// container shares.
     pub(super) fn new(
         spec: &'a RestoreSpec,
-        checkpoint: Checkpoint,
+        inputs: RestoreInputs,
         (criu, main): (i32, Option<i32>),
-        hook: &'a mut dyn FnMut(Notification) -> Answer,
+        hook: &'a mut dyn FnMut(CriuNotification) -> HookResult,
     ) -> Self {
         Self {
             spec,
-            checkpoint,
-            reading: Some(Reading::begin(&spec.images)),
+            inputs,
+            reading: Some(SnapshotLoader::start(&spec.images)),
             expected: None,
-            finding: None,
+            verify_error: None,
             is_released: false,
             criu,
             joins: main.zip(spec.shares),
-            joining: None,
-            moves: Some(QuickMoves::begin(&spec.cgroups)),
+            joiner: None,
+            fast_attach: Some(FastCgroupAttach::enable(&spec.cgroups)),
             hook,
             init: None,
             since: Instant::now(),
@@ -77,150 +78,161 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Takes CRIU's last word. A container that wasn't released is killed.
-    pub(super) fn end(mut self, result: Result<(), SessionError>) -> Result<Restored, RestoreError> {
+    /// Finishes the restore with CRIU's final result. If CRIU failed before the container was thawed, kills
+    /// the container.
+    pub(super) fn finish(
+        mut self,
+        result: Result<(), CriuSessionError>,
+    ) -> Result<RestoredContainer, RestoreError> {
         self.phases.resume = self.lap();
         let Some(cause) = result.err().filter(|_| !self.is_released) else {
-            return Ok(Restored {
+            return Ok(RestoredContainer {
                 init: self.init.unwrap_or(-1),
                 phases: self.phases,
-                tightened: self.checkpoint.tightened,
+                added_restrictions: self.inputs.added_restrictions,
             });
         };
         self.kill_all();
         kill_orphan(&cause, self.init);
-        Err(match (self.finding, self.joining.and_then(Joining::failure), cause) {
+        Err(match (self.verify_error, self.joiner.and_then(NamespaceJoiner::failure), cause) {
             (Some(finding), ..) => RestoreError::Verify(finding),
-            (None, Some(failure), SessionError::Gone { .. }) => RestoreError::Join(failure),
+            (None, Some(failure), CriuSessionError::Exited { .. }) => RestoreError::Join(failure),
             (None, _, cause) => RestoreError::Criu { images: self.spec.images.clone(), cause },
         })
     }
 
-    pub(super) fn answer(&mut self, notification: Notification) -> Answer {
+    pub(super) fn handle_notification(&mut self, notification: CriuNotification) -> HookResult {
         let worked = self.lap();
         self.init = notification.pid.or(self.init);
         self.join(&notification.event).map_err(|cause| refusal(&RestoreError::Join(cause)))?;
-        self.checkpoint
+        self.inputs
             .terminals
-            .on(&notification.event, self.init, &self.spec.cgroups)
+            .handle_event(&notification.event, self.init, &self.spec.cgroups)
             .map_err(|error| refusal(&error))?;
         match notification.event {
-            Event::SetupNamespaces => {
+            CriuEvent::SetupNamespaces => {
                 self.phases.restore += worked;
                 self.enter_cgroups()?;
-                let answer = (self.hook)(notification);
+                let result = (self.hook)(notification);
                 self.phases.network = self.lap();
-                answer
+                result
             }
-            Event::PostRestore => {
-                self.give_locks_back()?;
-                self.expect()?;
+            CriuEvent::PostRestore => {
+                self.reacquire_locks()?;
+                self.load_expected()?;
                 self.phases.restore += worked;
-                let gave_back = self.lap();
-                self.phases.restore += gave_back;
-                let answer = (self.hook)(notification);
-                self.expected.iter_mut().for_each(|expected| expected.look_early(self.spec.verify));
+                let post_restore_time = self.lap();
+                self.phases.restore += post_restore_time;
+                let result = (self.hook)(notification);
+                self.expected
+                    .iter_mut()
+                    .for_each(|expected| expected.start_early_inspection(self.spec.verify));
                 self.phases.held = self.lap();
-                answer
+                result
             }
-            Event::PreDump
-            | Event::QueryExtFiles
-            | Event::PostDump
-            | Event::PreRestore
-            | Event::PostSetupNamespaces
-            | Event::OrphanPtsMaster
-            | Event::Other(_) => {
+            CriuEvent::PreDump
+            | CriuEvent::QueryExtFiles
+            | CriuEvent::PostDump
+            | CriuEvent::PreRestore
+            | CriuEvent::PostSetupNamespaces
+            | CriuEvent::OrphanPtsMaster
+            | CriuEvent::Other(_) => {
                 self.phases.restore += worked;
                 (self.hook)(notification)
             }
-            Event::PreResume => {
+            CriuEvent::PreResume => {
                 self.phases.restore += worked;
                 (self.hook)(notification).and_then(|()| self.freeze()).inspect_err(|_| self.kill_with_criu())
             }
-            Event::PostResume => {
+            CriuEvent::PostResume => {
                 self.phases.restore += worked;
-                let answer = self.verify().and_then(|()| (self.hook)(notification));
+                let result = self.verify().and_then(|()| (self.hook)(notification));
                 let held = self.lap();
                 self.phases.held += held;
-                answer.and_then(|()| self.release())
+                result.and_then(|()| self.release())
             }
         }
     }
 
-    fn freezer(&self) -> Result<Freezer, Refused> {
+    fn freezer(&self) -> Result<Freezer, HookRefusal> {
         let found =
             self.spec.cgroups.iter().filter_map(|dir| Freezer::at(dir).ok()).min_by_key(Freezer::is_unified);
-        found.ok_or_else(|| Refused::because("the container's cgroups have no freezer"))
+        found.ok_or_else(|| HookRefusal::because("the container's cgroups have no freezer"))
     }
 
-    fn init(&self) -> Result<i32, Refused> {
-        self.init.ok_or_else(|| Refused::because("CRIU did not name the restored init"))
+    fn init(&self) -> Result<i32, HookRefusal> {
+        self.init.ok_or_else(|| HookRefusal::because("CRIU did not report the PID of the restored init"))
     }
 
-    /// Finds out what the container must have.
-    fn expect(&mut self) -> Answer {
+    /// Loads the expected state against which the restored container is verified.
+    fn load_expected(&mut self) -> HookResult {
         let (init, freezer) = (self.init()?, self.freezer()?);
-        let expected = self.reading.take().map(|reading| reading.end(init, &freezer, self.spec.verify));
+        let expected = self.reading.take().map(|reading| reading.finish(init, &freezer, self.spec.verify));
         self.expected = expected.transpose().map_err(|error| refusal(&error))?;
         Ok(())
     }
 
-    fn freeze(&self) -> Answer {
-        self.freezer()?.freeze(PATIENCE).map_err(|error| refusal(&error))
+    fn freeze(&self) -> HookResult {
+        self.freezer()?.freeze(FREEZE_TIMEOUT).map_err(|error| refusal(&error))
     }
 
-    fn verify(&mut self) -> Answer {
-        let expected =
-            self.expected.as_mut().ok_or_else(|| Refused::because("CRIU has left out post-restore"))?;
+    fn verify(&mut self) -> HookResult {
+        let expected = self
+            .expected
+            .as_mut()
+            .ok_or_else(|| HookRefusal::because("CRIU skipped the post-restore notification"))?;
         expected
-            .verify(self.spec, &self.checkpoint.tightened)
-            .map_err(|error| refusal(self.finding.insert(error)))
+            .verify(self.spec, &self.inputs.added_restrictions)
+            .map_err(|error| refusal(self.verify_error.insert(error)))
     }
 
-    fn release(&mut self) -> Answer {
+    fn release(&mut self) -> HookResult {
         self.freezer()?.thaw().map_err(|error| refusal(&error))?;
         self.is_released = true;
         Ok(())
     }
 
-    /// After `post-restore` CRIU doesn't kill the container when it is refused. If this fails, the container stays frozen.
+    /// Kills the restored container, which CRIU no longer does itself when a hook aborts the restore after
+    /// `post-restore`. If this fails, the container stays frozen.
     fn kill_all(&self) {
         let _frozen = self.freezer().map(|freezer| freezer.kill_all());
     }
 
-    /// At `pre-resume` CRIU goes on whatever it is told, and would wait for ever for processes that were killed.
+    /// Kills the restored container and CRIU. At `pre-resume`, CRIU ignores a hook's error and would wait
+    /// forever for the killed processes.
     fn kill_with_criu(&self) {
         self.kill_all();
         let _ended = kill(Pid::from_raw(self.criu), Signal::SIGKILL);
     }
 
-    /// Brings the init into the namespaces that it shares with another container.
-    fn join(&mut self, event: &Event) -> io::Result<()> {
+    /// Makes the restored init join the namespaces that it shares with the task's main container.
+    fn join(&mut self, event: &CriuEvent) -> io::Result<()> {
         let Some((main, shares)) = self.joins else { return Ok(()) };
-        if *event == Event::PreRestore {
-            self.joining = Some(Joining::begin(self.criu, main, shares)?);
+        if *event == CriuEvent::PreRestore {
+            self.joiner = Some(NamespaceJoiner::start(self.criu, main, shares)?);
         }
-        self.joining.take_if(|_| *event == Event::SetupNamespaces).map_or(Ok(()), Joining::end)
+        self.joiner.take_if(|_| *event == CriuEvent::SetupNamespaces).map_or(Ok(()), NamespaceJoiner::finish)
     }
 
-    /// Has the processes take the file locks that CRIU has lost. None of them has run yet, and CRIU closes no file of
-    /// theirs any more.
-    fn give_locks_back(&self) -> Answer {
-        if self.checkpoint.locks.is_empty() {
+    /// Makes the processes reacquire the file locks that CRIU lost. At `post-restore`, none of them has run
+    /// yet, and CRIU no longer closes any of their files.
+    fn reacquire_locks(&self) -> HookResult {
+        if self.inputs.locks.is_empty() {
             return Ok(());
         }
-        locks::give_back(&self.checkpoint.locks, &self.freezer()?).map_err(|error| refusal(&error))
+        locks::reacquire_lost(&self.inputs.locks, &self.freezer()?).map_err(|error| refusal(&error))
     }
 
-    /// Puts the init into the container's cgroups. It has no children yet: they will be born there.
-    fn enter_cgroups(&mut self) -> Answer {
+    /// Places the restored init in the container's cgroups. It has no children yet, so those that CRIU
+    /// creates later inherit the cgroups.
+    fn enter_cgroups(&mut self) -> HookResult {
         let init = self.init()?;
         let entered = self.spec.cgroups.iter().try_for_each(|dir| {
-            let door = dir.join("cgroup.procs");
-            fs::write(&door, init.to_string())
-                .map_err(|cause| refusal(&RestoreError::Open { path: door, cause }))
+            let procs_file = dir.join("cgroup.procs");
+            fs::write(&procs_file, init.to_string())
+                .map_err(|cause| refusal(&RestoreError::Open { path: procs_file, cause }))
         });
-        self.moves = None;
+        self.fast_attach = None;
         entered
     }
 
@@ -230,13 +242,13 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Kills the init that a killed CRIU has left behind. It is a child of ours then and would wait for ever. If CRIU lived
-/// long enough to reap it, its process id may belong to another process.
-fn kill_orphan(cause: &SessionError, init: Option<i32>) {
-    let (SessionError::Gone { .. }, Some(init)) = (cause, init.map(Pid::from_raw)) else { return };
-    let look = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-    if waitid(Id::Pid(init), look).is_ok() {
-        // The init may have died together with CRIU, which is fine.
+/// Kills the restored init process after CRIU was killed, because init is now our child and would wait
+/// forever. Checks that it is our child first: if CRIU already reaped it, its PID may have been reused.
+fn kill_orphan(cause: &CriuSessionError, init: Option<i32>) {
+    let (CriuSessionError::Exited { .. }, Some(init)) = (cause, init.map(Pid::from_raw)) else { return };
+    let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+    if waitid(Id::Pid(init), flags).is_ok() {
+        // Init may already have died together with CRIU.
         let _gone = kill(init, Signal::SIGKILL);
     }
 }

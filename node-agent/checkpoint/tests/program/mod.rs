@@ -1,4 +1,4 @@
-//! This test binary again, as a process to do things to: it prints lines, and does what it reads.
+//! Re-executes this test binary as a helper process, which tests control by lines on stdin and stdout.
 
 use std::env;
 use std::fs;
@@ -12,60 +12,60 @@ use std::time::Duration;
 
 use container_checkpoint::Freezer;
 
-/// Names what the process is to do.
+/// Environment variable that selects the helper process's role.
 const ROLE: &str = "DRAY_TEST_ROLE";
 
-/// The role this process was started with.
+/// Returns the role that this process was started with, if it is a helper.
 pub fn role() -> Option<String> {
     env::var(ROLE).ok()
 }
 
-/// Long enough for a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for waits on the helper process, long enough for a loaded host.
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Says something to the test.
-pub fn say(line: impl std::fmt::Display) {
+/// Prints a line from the helper process for the test to read.
+pub fn print_line(line: impl std::fmt::Display) {
     let mut out = std::io::stdout();
-    writeln!(out, "> {line}").and_then(|()| out.flush()).expect("say");
+    writeln!(out, "> {line}").and_then(|()| out.flush()).expect("write to stdout");
 }
 
-/// A process, killed when dropped.
-pub struct Program {
+/// A helper process that is killed on drop.
+pub struct TestProcess {
     child: Child,
     lines: Receiver<String>,
 }
 
-impl Program {
-    /// Starts this binary's test `program` as `role`, and waits until it says that it is ready.
+impl TestProcess {
+    /// Runs this binary's `program` test with the given role, and waits until it prints `ready`.
     pub fn start(role: &str) -> Self {
-        Self::start_by(&[], role)
+        Self::start_under(&[], role)
     }
 
-    /// The same, started by another program.
-    pub fn start_by(starter: &[&str], role: &str) -> Self {
-        let myself = env::current_exe().expect("myself");
-        let mut words = starter.iter().map(Into::into).chain([myself.into_os_string()]);
-        let mut command = Command::new(words.next().expect("a program"));
+    /// Like [`TestProcess::start`], but runs the binary under a wrapper command such as `unshare`.
+    pub fn start_under(wrapper: &[&str], role: &str) -> Self {
+        let myself = env::current_exe().expect("the test binary's path");
+        let mut argv = wrapper.iter().map(Into::into).chain([myself.into_os_string()]);
+        let mut command = Command::new(argv.next().expect("a program"));
         command
-            .args(words)
+            .args(argv)
             .args(["program", "--exact", "--nocapture"])
             .env(ROLE, role)
             .env("RUST_TEST_THREADS", "1");
         let mut program = Self::spawn(&mut command);
-        program.hears("ready");
+        program.expect_line("ready");
         program
     }
 
-    /// Starts any program.
+    /// Spawns an arbitrary command as a helper process.
     pub fn spawn(command: &mut Command) -> Self {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn");
-        let output = BufReader::new(child.stdout.take().expect("its output"));
+        let output = BufReader::new(child.stdout.take().expect("piped stdout"));
         let (sender, lines) = channel();
         thread::spawn(move || {
-            // The test harness in it has things to say, too.
-            let said = output.lines().map_while(Result::ok);
-            let mut said = said.filter_map(|line| Some(line.split_once("> ")?.1.to_owned()));
-            said.try_for_each(|line| sender.send(line))
+            // Only lines marked with "> " are for us. The rest is output of the child's test harness.
+            let marked = output.lines().map_while(Result::ok);
+            let mut marked = marked.filter_map(|line| Some(line.split_once("> ")?.1.to_owned()));
+            marked.try_for_each(|line| sender.send(line))
         });
         Self { child, lines }
     }
@@ -74,31 +74,31 @@ impl Program {
         self.child.id().cast_signed()
     }
 
-    /// The next thing it says.
+    /// Waits for the next line that the helper process prints.
     #[track_caller]
     pub fn line(&mut self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("it says something")
+        self.lines.recv_timeout(TEST_TIMEOUT).expect("a line from the helper process")
     }
 
     #[track_caller]
-    pub fn hears(&mut self, expected: &str) {
+    pub fn expect_line(&mut self, expected: &str) {
         assert_eq!(self.line(), expected);
     }
 
-    pub fn tell(&mut self, line: &str) {
-        let stdin = self.child.stdin.as_mut().expect("its input");
-        writeln!(stdin, "{line}").and_then(|()| stdin.flush()).expect("tell");
+    pub fn send_line(&mut self, line: &str) {
+        let stdin = self.child.stdin.as_mut().expect("piped stdin");
+        writeln!(stdin, "{line}").and_then(|()| stdin.flush()).expect("write to the helper process");
     }
 }
 
-impl Drop for Program {
+impl Drop for TestProcess {
     fn drop(&mut self) {
         let _ended = self.child.kill();
         let _ended = self.child.wait();
     }
 }
 
-/// A cgroup that can be frozen; what is in it is killed when it is dropped.
+/// A cgroup with a freezer. Its processes are killed on drop.
 pub struct Cgroup(pub Freezer);
 
 impl Cgroup {
@@ -112,12 +112,12 @@ impl Cgroup {
         Self(Freezer::at(dir).expect("freezer"))
     }
 
-    pub fn take(&self, program: &Program) {
+    pub fn take(&self, program: &TestProcess) {
         fs::write(self.0.dir().join("cgroup.procs"), program.pid().to_string()).expect("enter");
     }
 
     pub fn freeze(&self) {
-        self.0.freeze(PATIENCE).expect("freeze");
+        self.0.freeze(TEST_TIMEOUT).expect("freeze");
     }
 }
 

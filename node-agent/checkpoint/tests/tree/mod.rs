@@ -1,4 +1,4 @@
-//! Everything about a directory tree that must be the same in its copy.
+//! Compares a directory tree with its copy, in every property that a transfer must preserve.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -9,30 +9,30 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{SeekFrom, lgetxattr, llistxattr, seek};
 
-/// All that is promised to be kept about one name.
+/// The properties of one path that a transfer must preserve.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct EntrySnapshot {
     kind: String,
     mode: u32,
     owner: (u32, u32),
     modified: (i64, i64),
     device: u64,
     content: Content,
-    /// Where it isn't a hole.
+    /// The data (non-hole) extents, as start and end offsets.
     data: Vec<(u64, u64)>,
     attributes: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The first of the names the file has, in order.
+    /// The file's first hard link in path order, which identifies its link group.
     same_as: PathBuf,
 }
 
-pub(crate) fn facts(root: &Path) -> BTreeMap<PathBuf, Facts> {
+pub(crate) fn snapshot_tree(root: &Path) -> BTreeMap<PathBuf, EntrySnapshot> {
     let mut found = BTreeMap::new();
     let mut paths = vec![root.to_owned()];
     while let Some(path) = paths.pop() {
         if fs::symlink_metadata(&path).unwrap().is_dir() {
             paths.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
         }
-        found.insert(path.strip_prefix(root).unwrap().to_owned(), fact(&path));
+        found.insert(path.strip_prefix(root).unwrap().to_owned(), snapshot_entry(&path));
     }
     let mut first = HashMap::new();
     for (path, fact) in &mut found {
@@ -42,7 +42,7 @@ pub(crate) fn facts(root: &Path) -> BTreeMap<PathBuf, Facts> {
     found
 }
 
-fn fact(path: &Path) -> Facts {
+fn snapshot_entry(path: &Path) -> EntrySnapshot {
     let meta = fs::symlink_metadata(path).unwrap();
     let kind = meta.file_type();
     let content = if kind.is_file() {
@@ -52,7 +52,7 @@ fn fact(path: &Path) -> Facts {
     } else {
         Vec::new()
     };
-    Facts {
+    EntrySnapshot {
         kind: format!("{kind:?}"),
         mode: meta.mode(),
         owner: (meta.uid(), meta.gid()),
@@ -78,7 +78,7 @@ fn attributes(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
         .collect()
 }
 
-/// Content, shown by its length only.
+/// File content, whose `Debug` output shows only its length and a checksum.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Content(Vec<u8>);
 
@@ -102,10 +102,10 @@ fn data(path: &Path) -> Vec<(u64, u64)> {
     found
 }
 
-/// Asserts that a copy is the same, and names what isn't.
+/// Asserts that `copy` is identical to `tree`, and names the first path that differs.
 #[track_caller]
 pub(crate) fn assert_same(copy: &Path, tree: &Path) {
-    let (mut copy, mut tree) = (facts(copy), facts(tree));
+    let (mut copy, mut tree) = (snapshot_tree(copy), snapshot_tree(tree));
     for path in tree.keys().chain(copy.keys()).cloned().collect::<std::collections::BTreeSet<_>>() {
         let (copy, tree) = (copy.remove(&path), tree.remove(&path));
         assert_eq!(copy, tree, "left: the copy, right: the original of {path:?}");

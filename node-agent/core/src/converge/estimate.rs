@@ -1,158 +1,157 @@
-//! What a freeze that begins now would cost, from what was measured so far.
+//! Estimates the freeze time, if the task were frozen now, from the pre-copy measurements.
 //!
 //! ```text
-//! fixed | memory: bytes / bandwidth | files: look + read / reading + send / bandwidth
+//! fixed + memory (bytes / bandwidth) + files (scan + read / read rate + send / bandwidth)
 //! ```
 
 use crate::rate::{rate, time};
 use std::time::Duration;
 
-/// Bytes of files read and compared per second, until that was measured.
-const READING_ASSUMED: u64 = 1_000_000_000;
+/// Rate of reading and comparing files assumed until the first measurement, in bytes per second.
+const ASSUMED_READ_RATE: u64 = 1_000_000_000;
 
-/// Less than this says nothing about a speed.
+/// Minimum size of a meaningful throughput sample.
 const SAMPLE_BYTES_MIN: u64 = 128 << 10;
 
-/// What was measured up to the last scan.
+/// Measurements from the latest pre-copy round and the scan for changed memory and files after it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Measured {
-    /// Since copying began.
+pub struct RoundMeasurement {
+    /// Time since pre-copy started.
     pub elapsed: Duration,
-    /// Memory found by the last scan and not sent yet.
+    /// Dirty memory that the latest scan found and that has not been sent yet.
     pub memory_bytes: u64,
-    /// Files, likewise.
-    pub files: Files,
-    /// In which that was written; zero at the first scan.
+    /// Changed files that the latest scan found and that have not been sent yet.
+    pub files: FileMeasurement,
+    /// Length of the interval in which the task changed the memory and files still to send. Zero before the
+    /// first pre-copy round.
     pub dirtied_in: Duration,
-    /// Bytes of the last round that the target has confirmed, before compression.
+    /// Bytes of the latest pre-copy round that the target node acknowledged, before compression.
     pub sent_bytes: u64,
-    /// As how many they went over the link.
+    /// Size of `sent_bytes` on the wire, after compression.
     pub link_bytes: u64,
-    /// How long the target took to confirm them.
+    /// Time until the migration's target node had acknowledged `sent_bytes`.
     pub sent_in: Duration,
-    /// What a freeze costs besides sending what is left.
+    /// Fixed freeze overhead: the freeze time apart from sending the remaining data.
     pub fixed: Duration,
 }
 
-/// What was measured of files.
+/// The file-related measurements of a pre-copy round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Files {
-    /// To be read, because they changed or may have.
+pub struct FileMeasurement {
+    /// Bytes to read because their files changed or may have changed.
     pub read_bytes: u64,
-    /// To be sent of that, as far as can be foreseen.
+    /// Estimated part of `read_bytes` that must be sent.
     pub send_bytes: u64,
-    /// How long it took to look which these are.
-    pub look: Duration,
-    /// What the last round read.
-    pub was_read_bytes: u64,
-    /// How long that took, without sending.
-    pub was_read_in: Duration,
+    /// Time taken to scan for changed files.
+    pub scan_time: Duration,
+    /// Bytes of files that the latest pre-copy round read.
+    pub last_read_bytes: u64,
+    /// Time that the latest pre-copy round spent reading files, excluding sending.
+    pub last_read_time: Duration,
 }
 
-impl Measured {
-    /// All that is to be sent.
+impl RoundMeasurement {
+    /// Total bytes of memory and files still to send.
     pub(super) fn pending_bytes(&self) -> u64 {
         self.memory_bytes.saturating_add(self.files.send_bytes)
     }
 }
 
-/// What of a task is sent.
+/// The kind of data that a migration transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
-    /// Its memory.
+pub enum PayloadKind {
     Memory,
-    /// Its files.
     Files,
 }
 
-/// What the measurements mean.
+/// Predicted freeze time and the rates that the prediction is based on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Estimate {
-    /// A freeze that begins now.
+pub struct FreezeEstimate {
+    /// Total freeze time if the task were frozen now.
     pub freeze: Duration,
-    /// What of it has nothing to do with what is left to send.
+    /// Part of a migration's freeze time that is independent of how much data is left to send.
     pub fixed: Duration,
-    /// What of it memory takes.
+    /// Part of the freeze time spent sending memory.
     pub memory: Duration,
-    /// What of it files take: to find, to read and to send them.
+    /// Part of the freeze time spent finding, reading and sending changed files.
     pub files: Duration,
-    /// Bytes per second that are sent.
+    /// Send rate in bytes per second.
     pub bandwidth: u64,
-    /// Bytes of files per second that are read and compared.
-    pub reading: u64,
-    /// Bytes per second that the task writes anew.
+    /// Rate of reading and comparing files, in bytes per second.
+    pub read_rate: u64,
+    /// Rate at which the task dirties memory and files, in bytes per second.
     pub dirty_rate: u64,
-    /// CPU time it may have, in permille of what it used.
+    /// The task's CPU quota, in permille of its unthrottled usage.
     pub throttle_permille: u32,
 }
 
-impl Estimate {
-    /// What rounds can make shorter.
-    pub(super) fn left(&self) -> Duration {
+impl FreezeEstimate {
+    /// The part of the freeze time that more pre-copy rounds can reduce.
+    pub(super) fn remaining(&self) -> Duration {
         self.memory.saturating_add(self.files)
     }
 
-    /// What takes most of that.
-    pub fn most(&self) -> Part {
-        if self.files > self.memory { Part::Files } else { Part::Memory }
+    /// Whether memory or files account for more of the freeze time.
+    pub fn dominant_payload(&self) -> PayloadKind {
+        if self.files > self.memory { PayloadKind::Files } else { PayloadKind::Memory }
     }
 }
 
-/// Bytes per second, as far as is known by now.
+/// Running estimates of the send and file read rates, in bytes per second.
 #[derive(Debug, Clone)]
-pub(super) struct Speeds {
+pub(super) struct Rates {
     pub(super) bandwidth: u64,
-    reading: u64,
-    /// Bytes before compression for each thousand that go over the link.
-    packed_permille: u64,
+    read_rate: u64,
+    /// Uncompressed bytes per 1000 bytes on the wire.
+    compression_permille: u64,
 }
 
-impl Speeds {
-    pub(super) fn new(bandwidth: u64) -> Speeds {
-        Speeds { bandwidth: bandwidth.max(1), reading: READING_ASSUMED, packed_permille: 1000 }
+impl Rates {
+    pub(super) fn new(bandwidth: u64) -> Rates {
+        Rates { bandwidth: bandwidth.max(1), read_rate: ASSUMED_READ_RATE, compression_permille: 1000 }
     }
 
-    /// The mean of what was known and what was measured last. A round that has
-    /// mostly read shows only how fast bytes go at least.
-    pub(super) fn learn(&mut self, measured: &Measured) {
+    /// Averages the latest pre-copy round's measurements into the bandwidth and file read rate estimates. A
+    /// round that mostly read files gives only a lower bound on the bandwidth.
+    pub(super) fn update(&mut self, measured: &RoundMeasurement) {
         let files = &measured.files;
-        if files.was_read_bytes >= SAMPLE_BYTES_MIN {
-            self.reading = mean(self.reading, rate(files.was_read_bytes, files.was_read_in));
+        if files.last_read_bytes >= SAMPLE_BYTES_MIN {
+            self.read_rate = mean(self.read_rate, rate(files.last_read_bytes, files.last_read_time));
         }
         if measured.sent_bytes < SAMPLE_BYTES_MIN {
             return;
         }
         let packed = measured.sent_bytes.saturating_mul(1000) / measured.link_bytes.max(1);
-        self.packed_permille = packed.max(1000);
+        self.compression_permille = packed.max(1000);
         let sample = rate(measured.sent_bytes, measured.sent_in);
-        if sample > self.bandwidth || files.was_read_in < measured.sent_in / 4 {
+        if sample > self.bandwidth || files.last_read_time < measured.sent_in / 4 {
             self.bandwidth = mean(self.bandwidth, sample);
         }
     }
 
-    /// Bytes per second, before compression, if at most `limit` may go over the link.
+    /// Returns the bandwidth in uncompressed bytes per second, given a `limit` on the rate on the wire.
     pub(super) fn limited(&self, limit: Option<u64>) -> u64 {
-        let limit = limit.map(|limit| limit.saturating_mul(self.packed_permille) / 1000);
+        let limit = limit.map(|limit| limit.saturating_mul(self.compression_permille) / 1000);
         limit.map_or(self.bandwidth, |limit| self.bandwidth.min(limit)).max(1)
     }
 
-    /// What a freeze would cost if at most `limit` bytes were sent per second.
-    pub(super) fn estimate(&self, measured: &Measured, limit: Option<u64>) -> Estimate {
+    /// Estimates the freeze time at a send rate of at most `limit` bytes per second.
+    pub(super) fn estimate(&self, measured: &RoundMeasurement, limit: Option<u64>) -> FreezeEstimate {
         let bandwidth = self.limited(limit);
         let files = &measured.files;
         let memory = time(measured.memory_bytes, bandwidth);
         let files = files
-            .look
-            .saturating_add(time(files.read_bytes, self.reading))
+            .scan_time
+            .saturating_add(time(files.read_bytes, self.read_rate))
             .saturating_add(time(files.send_bytes, bandwidth));
         let is_first = measured.dirtied_in.is_zero();
-        Estimate {
+        FreezeEstimate {
             freeze: measured.fixed.saturating_add(memory).saturating_add(files),
             fixed: measured.fixed,
             memory,
             files,
             bandwidth,
-            reading: self.reading,
+            read_rate: self.read_rate,
             dirty_rate: if is_first { 0 } else { rate(measured.pending_bytes(), measured.dirtied_in) },
             throttle_permille: 1000,
         }

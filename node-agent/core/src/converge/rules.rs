@@ -1,43 +1,46 @@
-//! What a move may take, as its workload's policy says.
+//! Pre-copy limits derived from a workload's migration policy.
 
 use crate::rate::time;
 use std::time::Duration;
 
-/// How long before the log's own deadline a move is called off.
-const EARLY_MIN: Duration = Duration::from_secs(1);
-const EARLY_MAX: Duration = Duration::from_secs(2);
-/// And how many items are put into a full queue until then.
-const EARLY_ITEMS: u64 = 4;
+/// Bounds on how long before the scheduler's deadline the source node cancels a migration that hasn't
+/// converged.
+const MIN_DEADLINE_MARGIN: Duration = Duration::from_secs(1);
+const MAX_DEADLINE_MARGIN: Duration = Duration::from_secs(2);
+/// Number of pieces of migration data that may still have to enter a full send queue before a cancellation
+/// takes effect.
+const DEADLINE_MARGIN_ITEMS: u64 = 4;
 
-/// What the workload's policy asks for.
+/// The pre-copy settings of a workload's migration policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rules {
-    /// Whether anything is copied while the task runs.
-    pub rounds: bool,
-    /// Whether one round is enough, whatever is left then.
-    pub once: bool,
-    /// The freeze to aim at.
+pub struct PrecopyPolicy {
+    /// Whether data is copied while the task runs. If not, the migration is stop-and-copy.
+    pub precopy: bool,
+    /// Whether to freeze the task after one pre-copy round, however much data remains.
+    pub single_round: bool,
+    /// Downtime budget: the freeze time to aim for.
     pub budget: Duration,
-    /// How long copying may go on.
-    pub within: Duration,
-    /// Whether to freeze all the same when time is up; else give up.
+    /// Maximum duration of the pre-copy phase.
+    pub timeout: Duration,
+    /// Whether to freeze the task anyway when pre-copy times out, instead of canceling the migration.
     pub force: bool,
-    /// Bytes per second that may be sent.
+    /// Bandwidth limit in bytes per second.
     pub limit: Option<u64>,
 }
 
-impl Rules {
-    /// How long copying may go on if the log ends the move at `deadline_ms`
-    /// (Unix, by the leader's clock). Whoever calls it off for good wants to say
-    /// what didn't converge before the log does without knowing; to force it is
-    /// the log's. By then items of up to `item_bytes` may still have to get in
-    /// line. If clocks differ too much the log is first.
-    pub fn end_before(self, deadline_ms: Option<u64>, now_ms: u64, item_bytes: u64) -> Rules {
+impl PrecopyPolicy {
+    /// Shortens the pre-copy timeout so that the source node cancels the migration before the scheduler
+    /// aborts it at `deadline_ms` (Unix milliseconds on the leader's clock), because only the source can
+    /// report what failed to converge. The margin includes time to enqueue a few pieces of data of up to
+    /// `item_bytes` each. With too much clock skew, the scheduler aborts first. A policy that forces the
+    /// freeze is returned unchanged, because the scheduler does the forcing.
+    pub fn end_before(self, deadline_ms: Option<u64>, now_ms: u64, item_bytes: u64) -> PrecopyPolicy {
         let Some(deadline_ms) = deadline_ms.filter(|_| !self.force) else { return self };
         let left = Duration::from_millis(deadline_ms.saturating_sub(now_ms));
-        let early = (self.within / 20).clamp(EARLY_MIN, EARLY_MAX);
-        let queue = self.limit.map_or(Duration::ZERO, |limit| time(EARLY_ITEMS * item_bytes, limit));
-        let within = left.saturating_sub(early + queue).clamp(self.within / 4, self.within);
-        Rules { within, ..self }
+        let early = (self.timeout / 20).clamp(MIN_DEADLINE_MARGIN, MAX_DEADLINE_MARGIN);
+        let queue =
+            self.limit.map_or(Duration::ZERO, |limit| time(DEADLINE_MARGIN_ITEMS * item_bytes, limit));
+        let timeout = left.saturating_sub(early + queue).clamp(self.timeout / 4, self.timeout);
+        PrecopyPolicy { timeout, ..self }
     }
 }

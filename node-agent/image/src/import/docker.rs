@@ -1,22 +1,21 @@
-//! The archive of `docker save`: `manifest.json` with paths of configurations and layers.
+//! Reads `docker save` archives, whose `manifest.json` lists the paths of each image's config and layers.
 //!
-//! Docker before 25 wrote only this; since then it is a second table of contents beside an OCI layout. It holds no
-//! manifest in OCI's sense, so we write one.
+//! Before version 25, Docker wrote only this format. Newer versions write `manifest.json` alongside an OCI
+//! layout. The format has no OCI manifest, so the import generates one.
 
 use std::collections::BTreeMap;
 
 use oci_spec::image::{Descriptor, ImageManifestBuilder, MediaType};
 use serde::Deserialize;
 
-use super::source::Source;
+use super::source::ImportSource;
 use super::{Candidate, ImportError, Staging, oci_digest};
 use crate::compression::Decompressed;
-use crate::digest::Digest;
-use crate::image::Blob;
+use crate::digest::{Blob, Digest};
 
-const CONTENTS: &str = "manifest.json";
+const DOCKER_MANIFEST: &str = "manifest.json";
 
-/// One image in `manifest.json`.
+/// One container image in the `manifest.json` of a `docker save` archive.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct SavedImage {
@@ -26,12 +25,12 @@ struct SavedImage {
     layers: Vec<String>,
 }
 
-/// All images of the archive, or `None` if the source is no Docker archive.
+/// Returns all container images in a `docker save` archive, or `None` if `source` is not such an archive.
 pub(super) fn find_images(
-    source: &Source,
+    source: &ImportSource,
     staging: &mut Staging<'_>,
 ) -> Result<Option<Vec<Candidate>>, ImportError> {
-    let Some(images) = source.document::<Vec<SavedImage>>(CONTENTS, staging)? else { return Ok(None) };
+    let Some(images) = source.document::<Vec<SavedImage>>(DOCKER_MANIFEST, staging)? else { return Ok(None) };
     let mut candidates = Vec::new();
     for image in images {
         let config = require(source, &image.config, staging)?;
@@ -43,12 +42,12 @@ pub(super) fn find_images(
     Ok(Some(candidates))
 }
 
-/// The names Docker gave to the images of an OCI layout that also has a `manifest.json`.
+/// Returns Docker's image names by config digest, for an OCI layout that also has a `manifest.json`.
 pub(super) fn names_by_config(
-    source: &Source,
+    source: &ImportSource,
     staging: &mut Staging<'_>,
 ) -> Result<BTreeMap<Digest, Vec<String>>, ImportError> {
-    let images = source.document::<Vec<SavedImage>>(CONTENTS, staging)?.unwrap_or_default();
+    let images = source.document::<Vec<SavedImage>>(DOCKER_MANIFEST, staging)?.unwrap_or_default();
     let mut names: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
     for image in images {
         if let (Some(config), Some(tags)) = (source.find(&image.config, staging)?, image.repo_tags) {
@@ -58,7 +57,8 @@ pub(super) fn names_by_config(
     Ok(names)
 }
 
-/// Writes and stages an OCI manifest for a configuration and layers that are staged.
+/// Generates an OCI manifest for an image config and layers, and writes it next to them in the import's
+/// staging directory.
 pub(super) fn write_manifest(
     config: &Blob,
     layers: &[Blob],
@@ -84,6 +84,6 @@ fn describe_layer(layer: &Blob, staging: &Staging<'_>) -> Result<Descriptor, Imp
     Ok(Descriptor::new(compression.layer_media_type(), layer.size, oci_digest(&layer.digest)?))
 }
 
-fn require(source: &Source, path: &str, staging: &mut Staging<'_>) -> Result<Blob, ImportError> {
+fn require(source: &ImportSource, path: &str, staging: &mut Staging<'_>) -> Result<Blob, ImportError> {
     source.find(path, staging)?.ok_or_else(|| ImportError::Missing { path: path.to_owned() })
 }

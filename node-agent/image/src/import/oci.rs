@@ -1,22 +1,22 @@
-//! The OCI image layout: `index.json` and `blobs/sha256/`, as written by Docker 25+, skopeo, buildah and ourselves.
+//! Reads the OCI image layout (`index.json` and `blobs/sha256/`), as written by Docker 25+, skopeo, buildah
+//! and Dray.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::source::{Source, parse_document};
+use super::source::{ImportSource, parse_document};
 use super::{Candidate, ImportError, Staging, docker};
-use crate::digest::Digest;
-use crate::image::Blob;
+use crate::digest::{Blob, Digest};
 
-/// Index in index in index: real layouts need two levels.
+/// Maximum nesting depth of OCI image indexes. Real layouts need two levels.
 const MAX_DEPTH: usize = 4;
-/// What `docker save` and containerd call the image.
+/// The annotation in which `docker save` and containerd store the full image name.
 const FULL_NAME: &str = "io.containerd.image.name";
-/// A full name or only a tag, depending on the writer.
+/// The OCI annotation that holds either a full image name or only a tag, depending on the tool that wrote it.
 pub(crate) const REF_NAME: &str = "org.opencontainers.image.ref.name";
 
-/// An image index, or as much of it as choosing a manifest takes.
+/// The subset of an OCI image index that is needed to select a manifest.
 #[derive(Deserialize)]
 struct Index {
     manifests: Vec<Descriptor>,
@@ -37,16 +37,18 @@ struct Platform {
     os: String,
 }
 
-/// An index has `manifests`, a manifest has `config`; media types differ between writers, this does not.
+/// An OCI image index or manifest. They are told apart by their `manifests` or `config` field, because media
+/// types vary between image tools.
 #[derive(Deserialize)]
 struct Document {
     manifests: Option<Vec<Descriptor>>,
     config: Option<Descriptor>,
 }
 
-/// All images of the layout that fit the architecture, or `None` if the source is no OCI layout.
+/// Returns the container images for `architecture` in an OCI layout, or `None` if `source` is not an OCI
+/// layout.
 pub(super) fn find_images(
-    source: &Source,
+    source: &ImportSource,
     staging: &mut Staging<'_>,
     architecture: &str,
 ) -> Result<Option<Vec<Candidate>>, ImportError> {
@@ -69,13 +71,13 @@ pub(super) fn find_images(
 }
 
 struct Reader<'r, 's> {
-    source: &'r Source,
+    source: &'r ImportSource,
     staging: &'r mut Staging<'s>,
     architecture: &'r str,
 }
 
 impl Reader<'_, '_> {
-    /// Follows a descriptor to the manifest of the wanted architecture and that manifest's configuration.
+    /// Resolves an OCI descriptor to the image manifest and config digests for the requested architecture.
     fn resolve(
         &mut self,
         descriptor: &Descriptor,
@@ -100,7 +102,8 @@ impl Reader<'_, '_> {
         Ok(None)
     }
 
-    /// Stages configuration and layers of a manifest. The archive may leave out what the store has.
+    /// Copies an image manifest's config and layers to the import's staging directory. The archive may omit
+    /// blobs that the image store already has.
     fn stage_blobs(&mut self, manifest: &Digest) -> Result<(), ImportError> {
         #[derive(Deserialize)]
         struct Manifest {
@@ -119,7 +122,8 @@ impl Reader<'_, '_> {
         let path = blob_path(digest);
         let known =
             self.staging.find(digest).map_err(|cause| ImportError::Entry { entry: path.clone(), cause })?;
-        // A damaged archive is refused on every node, also on one whose store has the blob.
+        // Prefer the archive's copy, so that a corrupt archive is rejected even by a node that already has
+        // the blob.
         let blob = self.source.find(&path, self.staging)?.or(known);
         let blob = blob.ok_or(ImportError::Missing { path: path.clone() })?;
         if blob.digest != *digest {
@@ -143,7 +147,7 @@ impl Descriptor {
 
     fn names(&self) -> Vec<String> {
         let annotation = |key| self.annotations.as_ref().and_then(|annotations| annotations.get(key));
-        // Without a separator it is only a tag, and a tag is no name.
+        // A value without a separator is only a tag, which can't serve as an image name.
         let full = |name: &&String| name.contains([':', '/', '@']);
         annotation(FULL_NAME).or_else(|| annotation(REF_NAME).filter(full)).into_iter().cloned().collect()
     }

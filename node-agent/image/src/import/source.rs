@@ -1,4 +1,5 @@
-//! Where an import reads from: an archive, staged file by file as it streams past, or a directory.
+//! The input of a container image import: a directory, or an archive whose files are copied to a staging
+//! directory as it is streamed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,32 +13,38 @@ use serde::de::DeserializeOwned;
 
 use super::{ImportError, Staging};
 use crate::compression::Decompressed;
-use crate::image::{Blob, MAX_DOCUMENT_BYTES};
+use crate::digest::Blob;
+use crate::image::MAX_DOCUMENT_BYTES;
 use crate::stream::{Entry, each_entry, read_document};
 
-/// Layout archives hold a handful of files per layer; an archive with more entries is a root file system.
+/// Maximum number of entries in a container image archive. Image archives hold a few files per layer, so a
+/// larger archive must be a plain root file system tar.
 const MAX_ARCHIVE_ENTRIES: u64 = 100_000;
-/// Only a root file system has these directories.
+/// Top-level directories that identify an archive as a plain root file system tar and not a container image.
 const ROOT_DIRECTORIES: [&str; 7] = ["bin", "lib", "opt", "sbin", "srv", "usr", "var"];
-/// Links within an archive lead to a file in one step; more is a loop.
+/// Maximum number of symlinks or hard links followed within an image archive. Real archives need one step, so
+/// more indicates a loop.
 const MAX_LINK_STEPS: usize = 4;
 
 /// The files of the image archive or directory that is being imported.
-pub(crate) enum Source {
-    /// An archive's files, all staged, by path.
-    Archive(BTreeMap<String, Item>),
-    /// A directory; its files are staged when asked for.
+pub(crate) enum ImportSource {
+    /// The entries of an image archive by path. All of its files are already in the import's staging
+    /// directory.
+    Archive(BTreeMap<String, ArchiveEntry>),
+    /// An OCI layout directory, whose files are copied to the import's staging directory on demand.
     Directory(OwnedFd),
 }
 
-/// What an archive has at a path.
-pub(crate) enum Item {
+/// An entry of a container image archive: a file, already copied to the staging directory, or a link to
+/// another entry.
+pub(crate) enum ArchiveEntry {
     File(Blob),
     Link(String),
 }
 
-impl Source {
-    /// Reads an archive, compressed or not, to its end.
+impl ImportSource {
+    /// Reads a possibly compressed image archive to the end and copies its files to the import's staging
+    /// directory.
     pub(crate) fn read_archive(reader: impl Read, staging: &mut Staging<'_>) -> Result<Self, ImportError> {
         let reader = Decompressed::new(reader).map_err(ImportError::Archive)?;
         let mut items = BTreeMap::new();
@@ -59,7 +66,7 @@ impl Source {
         Ok(Self::Archive(items))
     }
 
-    /// Opens an unpacked layout.
+    /// Opens a directory that contains an unpacked OCI layout.
     pub(crate) fn open_directory(path: &Path) -> Result<Self, ImportError> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir = rustix::fs::open(path, flags, Mode::empty())
@@ -67,7 +74,8 @@ impl Source {
         Ok(Self::Directory(dir))
     }
 
-    /// The file at this path, staged; `None` when there is none.
+    /// Returns the file at `path` in the image archive or directory as a blob in the staging directory, or
+    /// `None` if it doesn't exist.
     pub(crate) fn find(&self, path: &str, staging: &mut Staging<'_>) -> Result<Option<Blob>, ImportError> {
         match self {
             Self::Archive(items) => Ok(follow(items, path)),
@@ -81,7 +89,7 @@ impl Source {
         }
     }
 
-    /// The JSON document at this path; `None` when there is none.
+    /// Parses the JSON document at `path`. Returns `None` if it doesn't exist.
     pub(crate) fn document<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -92,7 +100,7 @@ impl Source {
     }
 }
 
-/// Parses a staged or stored blob as JSON.
+/// Parses a blob from the import's staging directory or the image store as JSON.
 pub(crate) fn parse_document<T: DeserializeOwned>(
     path: &str,
     blob: &Blob,
@@ -109,7 +117,7 @@ fn stage_entry(
     path: &str,
     entry: &mut Entry<'_, impl Read>,
     staging: &mut Staging<'_>,
-) -> Result<Option<Item>, ImportError> {
+) -> Result<Option<ArchiveEntry>, ImportError> {
     let kind = entry.header().entry_type();
     if kind.is_file() || kind.is_contiguous() {
         let expected = entry.size();
@@ -118,34 +126,34 @@ fn stage_entry(
         if blob.size != expected {
             return Err(entry_error(io::ErrorKind::UnexpectedEof.into()));
         }
-        return Ok(Some(Item::File(blob)));
+        return Ok(Some(ArchiveEntry::File(blob)));
     }
     let target = entry.link_name_bytes().map(|name| String::from_utf8_lossy(&name).into_owned());
     Ok(match target {
-        Some(target) if kind.is_symlink() => Some(Item::Link(beside(path, &target))),
-        Some(target) if kind.is_hard_link() => Some(Item::Link(clean_path(&target))),
+        Some(target) if kind.is_symlink() => Some(ArchiveEntry::Link(resolve_link(path, &target))),
+        Some(target) if kind.is_hard_link() => Some(ArchiveEntry::Link(clean_path(&target))),
         Some(_) | None => None,
     })
 }
 
-fn follow(items: &BTreeMap<String, Item>, path: &str) -> Option<Blob> {
+fn follow(items: &BTreeMap<String, ArchiveEntry>, path: &str) -> Option<Blob> {
     let mut path = clean_path(path);
     for _ in 0..MAX_LINK_STEPS {
         match items.get(&path)? {
-            Item::File(blob) => return Some(blob.clone()),
-            Item::Link(target) => path.clone_from(target),
+            ArchiveEntry::File(blob) => return Some(blob.clone()),
+            ArchiveEntry::Link(target) => path.clone_from(target),
         }
     }
     None
 }
 
-/// A symbolic link's target as a path of the archive. Only text is computed; no file system is asked.
-fn beside(link: &str, target: &str) -> String {
+/// Resolves a symlink's target to a path within the archive. Purely lexical, with no file system access.
+fn resolve_link(link: &str, target: &str) -> String {
     let parent = link.rsplit_once('/').map_or("", |(parent, _)| parent);
     if target.starts_with('/') { clean_path(target) } else { clean_path(&format!("{parent}/{target}")) }
 }
 
-/// Without empty, `.` and `..` components; `..` never leaves the root.
+/// Normalizes a path by resolving empty, `.` and `..` components. `..` never leaves the root.
 fn clean_path(path: &str) -> String {
     let mut clean: Vec<&str> = Vec::new();
     for part in path.split('/') {
@@ -158,7 +166,7 @@ fn clean_path(path: &str) -> String {
     clean.join("/")
 }
 
-/// Opens a regular file whose path may come out of an untrusted document: it stays beneath the directory.
+/// Opens a regular file by an untrusted path, which is not allowed to escape `dir`.
 fn open_beneath(dir: &OwnedFd, path: &str) -> io::Result<Option<File>> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
@@ -178,12 +186,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_cleaned_without_leaving_the_root() {
+    fn cleaned_paths_stay_within_root() {
         for (path, clean) in
             [("./a/b", "a/b"), ("/a//b/.", "a/b"), ("../../a", "a"), ("a/../../b", "b"), ("", "")]
         {
             assert_eq!(clean_path(path), clean);
         }
-        assert_eq!(beside("1/layer.tar", "../2/layer.tar"), "2/layer.tar");
+        assert_eq!(resolve_link("1/layer.tar", "../2/layer.tar"), "2/layer.tar");
     }
 }

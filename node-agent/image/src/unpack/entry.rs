@@ -1,4 +1,4 @@
-//! What a layer's archive says about one entry, checked.
+//! Parses and validates the header of one entry in an image layer's tar archive.
 
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -8,51 +8,42 @@ use std::path::{Component, Path, PathBuf};
 use rustix::fs::{Dev, FileType, Timespec, makedev};
 use tar::{EntryType, Header};
 
-use crate::pax::{Records, number};
+use crate::pax::{PaxRecords, number};
 
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
-/// Why an entry cannot be unpacked.
+/// An error unpacking one entry of an image layer's tar archive.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
-    /// `..` in a path or hard link, or a whiteout of `.` or `..`.
-    #[error("the path leads out of the layer")]
+    /// A tar entry points outside the image layer: it has `..` in its path or hard link target, or is a
+    /// whiteout of `.` or `..`.
+    #[error("the tar entry's path escapes the layer root")]
     Outside,
-    /// A kind of entry a layer must not have.
-    #[error("unsupported kind of entry `{}`", char::from(*.0))]
-    Kind(u8),
-    /// A number, time or name that cannot be.
-    #[error("bad {field}")]
-    Field {
-        /// Which.
-        field: &'static str,
-    },
-    /// The header cannot be read.
-    #[error("read the entry's header")]
+    /// The tar entry type is not allowed in a container image layer.
+    #[error("unsupported tar entry type `{}`", char::from(*.0))]
+    UnsupportedType(u8),
+    /// A tar header field, such as a UID, timestamp or link name, has an invalid value.
+    #[error("invalid {field} field in the tar header")]
+    Field { field: &'static str },
+    #[error("failed to read the tar header")]
     Header(#[source] io::Error),
-    /// The content ends early.
-    #[error("the content ends after {actual} of {expected} bytes")]
-    Truncated {
-        /// Bytes announced.
-        expected: u64,
-        /// Bytes there.
-        actual: u64,
-    },
-    /// The file system refused.
-    #[error("{action}")]
+    /// The tar entry's content is shorter than its header declares.
+    #[error("the tar entry's content is truncated after {actual} of {expected} bytes")]
+    Truncated { expected: u64, actual: u64 },
+    /// A file system operation failed.
+    #[error("failed to {action}")]
     Io {
-        /// What we were doing.
+        /// The failed operation, as a verb phrase.
         action: &'static str,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
 }
 
-/// What to create.
+/// The kind of file that a tar entry creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Node {
+pub(super) enum EntryKind {
     Directory,
     File {
         size: u64,
@@ -67,13 +58,13 @@ pub(super) enum Node {
         kind: FileType,
         device: Dev,
     },
-    /// Marks the archive, not a file.
-    Nothing,
+    /// A global PAX header, which describes the archive and creates no file.
+    GlobalHeader,
 }
 
-/// Owner, mode, time and extended attributes.
+/// A tar entry's owner, mode, modification time and extended attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Metadata {
+pub(super) struct EntryMetadata {
     pub(super) uid: u32,
     pub(super) gid: u32,
     pub(super) mode: u32,
@@ -81,7 +72,8 @@ pub(super) struct Metadata {
     pub(super) xattrs: Vec<(OsString, Vec<u8>)>,
 }
 
-/// A path of the archive relative to the layer's root; absolute ones mean the same.
+/// Converts a tar entry's path to a path relative to the image layer's root. A leading `/` is ignored, and
+/// `..` is rejected.
 pub(super) fn relative_path(bytes: &[u8]) -> Result<PathBuf, EntryError> {
     let mut path = PathBuf::new();
     for component in Path::new(std::ffi::OsStr::from_bytes(bytes)).components() {
@@ -94,42 +86,42 @@ pub(super) fn relative_path(bytes: &[u8]) -> Result<PathBuf, EntryError> {
     Ok(path)
 }
 
-/// What the entry asks to be created.
-pub(super) fn read_node(entry: &tar::Entry<'_, impl Read>) -> Result<Node, EntryError> {
+/// Determines the kind of file that a tar entry creates.
+pub(super) fn read_kind(entry: &tar::Entry<'_, impl Read>) -> Result<EntryKind, EntryError> {
     let header = entry.header();
     let link =
         || entry.link_name_bytes().filter(|name| !name.is_empty()).ok_or(EntryError::Field { field: "link" });
     Ok(match header.entry_type() {
-        EntryType::Directory => Node::Directory,
-        // Old archives mark a directory only by its name.
-        EntryType::Regular if entry.size() == 0 && entry.path_bytes().ends_with(b"/") => Node::Directory,
+        EntryType::Directory => EntryKind::Directory,
+        // Old archives mark a directory only by a trailing slash.
+        EntryType::Regular if entry.size() == 0 && entry.path_bytes().ends_with(b"/") => EntryKind::Directory,
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-            Node::File { size: entry.size() }
+            EntryKind::File { size: entry.size() }
         }
-        EntryType::Symlink => Node::Symlink { target: std::ffi::OsStr::from_bytes(&link()?).to_owned() },
-        EntryType::Link => Node::HardLink { target: relative_path(&link()?)? },
+        EntryType::Symlink => EntryKind::Symlink { target: std::ffi::OsStr::from_bytes(&link()?).to_owned() },
+        EntryType::Link => EntryKind::HardLink { target: relative_path(&link()?)? },
         EntryType::Char => special(FileType::CharacterDevice, header)?,
         EntryType::Block => special(FileType::BlockDevice, header)?,
-        EntryType::Fifo => Node::Special { kind: FileType::Fifo, device: 0 },
-        EntryType::XGlobalHeader => Node::Nothing,
-        other => return Err(EntryError::Kind(other.as_byte())),
+        EntryType::Fifo => EntryKind::Special { kind: FileType::Fifo, device: 0 },
+        EntryType::XGlobalHeader => EntryKind::GlobalHeader,
+        other => return Err(EntryError::UnsupportedType(other.as_byte())),
     })
 }
 
-fn special(kind: FileType, header: &Header) -> Result<Node, EntryError> {
+fn special(kind: FileType, header: &Header) -> Result<EntryKind, EntryError> {
     let major = header.device_major().map_err(EntryError::Header)?.unwrap_or(0);
     let minor = header.device_minor().map_err(EntryError::Header)?.unwrap_or(0);
-    Ok(Node::Special { kind, device: makedev(major, minor) })
+    Ok(EntryKind::Special { kind, device: makedev(major, minor) })
 }
 
-/// Reads what the header and its PAX records say; PAX wins.
-pub(super) fn read_metadata(header: &Header, records: &Records<'_>) -> Result<Metadata, EntryError> {
+/// Reads a tar entry's metadata from its header and PAX records. PAX records take precedence.
+pub(super) fn read_metadata(header: &Header, records: &PaxRecords<'_>) -> Result<EntryMetadata, EntryError> {
     let xattr = |(key, value): (&[u8], &[u8])| {
         let name = key.strip_prefix(XATTR_PREFIX).filter(|name| accepted_xattr(name))?;
         Some((std::ffi::OsStr::from_bytes(name).to_owned(), value.to_owned()))
     };
     let raw = header.as_old();
-    Ok(Metadata {
+    Ok(EntryMetadata {
         uid: id(or_zero(&raw.uid, header.uid()), records, "uid")?,
         gid: id(or_zero(&raw.gid, header.gid()), records, "gid")?,
         mode: header.mode().map_err(EntryError::Header)? & 0o7777,
@@ -138,12 +130,12 @@ pub(super) fn read_metadata(header: &Header, records: &Records<'_>) -> Result<Me
     })
 }
 
-/// The number in a field of the header. Some tools leave a field blank for zero.
+/// Returns a numeric tar header field, treating a blank one as zero because some tools write zero that way.
 fn or_zero(field: &[u8], value: io::Result<u64>) -> Option<u64> {
     value.ok().or_else(|| field.iter().all(|byte| matches!(byte, 0 | b' ')).then_some(0))
 }
 
-fn modified(header: &Header, records: &Records<'_>) -> Option<Timespec> {
+fn modified(header: &Header, records: &PaxRecords<'_>) -> Option<Timespec> {
     match records.get("mtime") {
         Some(text) => parse_time(str::from_utf8(text).ok()?),
         // GNU tar writes a time before 1970 in two's complement.
@@ -154,19 +146,19 @@ fn modified(header: &Header, records: &Records<'_>) -> Option<Timespec> {
     }
 }
 
-/// The largest id means "leave as it is" to chown(2), so it is none.
-fn id(in_header: Option<u64>, records: &Records<'_>, field: &'static str) -> Result<u32, EntryError> {
+/// Reads a UID or GID. Rejects `u32::MAX`, which chown(2) interprets as "leave unchanged".
+fn id(in_header: Option<u64>, records: &PaxRecords<'_>, field: &'static str) -> Result<u32, EntryError> {
     let id = records.get(field).map_or(in_header, number).and_then(|id| u32::try_from(id).ok());
     id.filter(|id| *id != u32::MAX).ok_or(EntryError::Field { field })
 }
 
-/// `trusted.overlay.*` would let an image redirect overlayfs to other paths; `security.selinux` and the like belong
-/// to the host.
+/// Whether an xattr from a container image is applied when unpacking. `trusted.overlay.*` would let an image
+/// redirect overlayfs to other paths, and `security.selinux` and similar attributes belong to the host.
 fn accepted_xattr(name: &[u8]) -> bool {
     name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_")
 }
 
-/// PAX times are decimal seconds, possibly negative and with a fraction.
+/// Parses a PAX timestamp: decimal seconds, possibly negative or fractional.
 fn parse_time(text: &str) -> Option<Timespec> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits: String = fraction.chars().chain(std::iter::repeat('0')).take(9).collect();
@@ -197,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_decimal_seconds() {
+    fn parses_pax_timestamps() {
         let table = [
             ("12", 12, 0),
             ("12.5", 12, 500_000_000),
@@ -213,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_that_steer_the_host_are_left_out() {
+    fn rejects_host_controlled_xattrs() {
         assert!(accepted_xattr(b"user.note") && accepted_xattr(b"security.capability"));
         assert!(!accepted_xattr(b"trusted.overlay.redirect") && !accepted_xattr(b"security.selinux"));
     }

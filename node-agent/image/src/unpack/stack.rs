@@ -1,8 +1,9 @@
-//! Makes a stack that overlayfs can mount out of an image's layers.
+//! Builds the list of overlayfs lower directories for a container image.
 //!
-//! A layer may have `tmp/seed` and no entry for `tmp`. Such an *implied* directory should keep the owner and mode that a
-//! lower layer gave it, but overlayfs shows those of the highest layer. The layer itself can't be corrected, because images
-//! with different lower layers share it. So the image gets one more layer on top, which has only these directories.
+//! A layer may contain `tmp/seed` without an entry for `tmp`. Such an *implied* directory should keep the
+//! owner and mode from a lower layer, but overlayfs shows those of the topmost layer. The layer itself can't
+//! be fixed, because it is shared by images with different lower layers. So the image gets a synthetic top
+//! layer that contains only these directories.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -13,26 +14,29 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Timespec, lgetxattr};
 use tempfile::TempDir;
 
-use super::entry::Metadata;
-use super::tree::{IMPLIED, IMPLIES, Tree};
+use super::entry::EntryMetadata;
+use super::tree::{HAS_IMPLIED, IMPLIED, LayerTree};
 use super::{UnpackError, UnpackLimits, publish};
-use crate::durable::{Lock, Sharing};
-use crate::files::{Files, is_marked, walk};
+use crate::durable::{FileLock, LockMode};
+use crate::files::{ImageFiles, is_marked, walk};
 use crate::image::Image;
 use crate::store::ImageStore;
 
-/// The attributes that say who may use a directory, beside its mode.
+/// The xattrs that hold a directory's POSIX ACLs.
 const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
-/// The longest value of an attribute (xattr(7)).
+/// Maximum size of an xattr value (xattr(7)).
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
-/// Implied directories that lie deeper keep the default owner and mode. The work grows with the cube of the depth.
+/// Maximum depth at which implied directories (parents with no tar entry of their own in an image layer) get
+/// their owner and mode from a lower layer, because the cost is cubic in the depth. Deeper ones keep the
+/// default owner and mode.
 const IMPLIED_DEPTH_MAX: usize = 32;
 
 impl ImageStore {
-    /// Unpacks an image if necessary, and returns the directories that make a container's root, the lowest first.
+    /// Unpacks a container image if necessary and returns the layer directories of a container's root file
+    /// system, lowest first.
     pub fn stack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
-        let mut layers = without_repeats(&self.unpack(image, limits)?);
-        if layers.iter().skip(1).any(|layer| is_marked(layer, IMPLIES)) {
+        let mut layers = dedup_layers(&self.unpack(image, limits)?);
+        if layers.iter().skip(1).any(|layer| is_marked(layer, HAS_IMPLIED)) {
             let top = self.layer_path(&image.manifest);
             let failed = |cause| UnpackError::Implied { image: image.manifest.clone(), cause };
             self.ensure_implied(&layers, &top).map_err(failed)?;
@@ -45,48 +49,49 @@ impl ImageStore {
         if top.is_dir() {
             return Ok(());
         }
-        let _shared = self.share()?;
+        let _shared = self.lock_shared()?;
         let lock = self.tmp_dir().join(top.file_name().unwrap_or_default()).with_extension("implied");
-        let _alone = Lock::wait(&lock, Sharing::Exclusive)?;
+        let _exclusive = FileLock::acquire(&lock, LockMode::Exclusive)?;
         if top.is_dir() {
             return Ok(());
         }
         let dir = TempDir::with_prefix_in("implied-", self.tmp_dir())?;
-        write_implied(layers, Tree::new(dir.path())?)?;
+        write_implied(layers, LayerTree::new(dir.path())?)?;
         publish(dir.path(), top)
     }
 }
 
-/// Keeps the highest of equal layers, which repeats all that the lower ones do. overlayfs refuses a directory that is named
-/// twice, and many images have the empty layer several times.
-fn without_repeats(layers: &[PathBuf]) -> Vec<PathBuf> {
+/// Removes duplicate layers, keeping the topmost copy, which has the same effect as all of them. overlayfs
+/// rejects duplicate directories, and many images contain the empty layer several times.
+fn dedup_layers(layers: &[PathBuf]) -> Vec<PathBuf> {
     let is_last = |(at, layer): &(usize, &PathBuf)| !layers[at + 1..].contains(layer);
     layers.iter().enumerate().filter(is_last).map(|(_, layer)| layer.clone()).collect()
 }
 
-fn write_implied(layers: &[PathBuf], mut tree: Tree) -> io::Result<()> {
-    let mut made = Vec::new();
-    for path in implied(layers)? {
-        let sources = Files::new(layers).sources(&path);
+fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
+    let mut created = Vec::new();
+    for path in implied_directories(layers)? {
+        let sources = ImageFiles::new(layers).sources(&path);
         let listed = sources.iter().find(|source| !is_marked(source, IMPLIED)).or(sources.first());
-        // A higher layer may have removed the directory, or replaced it.
+        // A higher layer may have removed or replaced the directory.
         let Some(listed) = listed.filter(|listed| !listed.is_symlink() && listed.is_dir()) else { continue };
-        let place = tree.place(&path)?;
+        let place = tree.locate(&path)?;
         tree.directory(&place)?;
-        made.push((path, describe(listed)?));
+        created.push((path, directory_metadata(listed)?));
     }
-    // After all are made: a new directory would inherit its parent's ACL, and change its parent's time.
-    made.iter().try_for_each(|(path, metadata)| {
-        let place = tree.place(path)?;
+    // Set metadata last: creating a directory would inherit its parent's ACL and change its parent's mtime.
+    created.iter().try_for_each(|(path, metadata)| {
+        let place = tree.locate(path)?;
         place.set_metadata(metadata, false)?;
         place.set_time(metadata.modified)
     })
 }
 
-/// The directories that layers above the lowest imply, and their parents.
-fn implied(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
+/// Returns the directories that an image layer other than the lowest contains without a tar entry of their
+/// own, together with their ancestors.
+fn implied_directories(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
     let mut paths = BTreeSet::new();
-    for layer in layers.iter().skip(1).filter(|layer| is_marked(layer, IMPLIES)) {
+    for layer in layers.iter().skip(1).filter(|layer| is_marked(layer, HAS_IMPLIED)) {
         walk(layer, |entry, metadata| {
             let dir = entry.path();
             let depth = dir.iter().count() - layer.iter().count();
@@ -101,14 +106,14 @@ fn implied(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
     Ok(paths)
 }
 
-fn describe(dir: &Path) -> io::Result<Metadata> {
+fn directory_metadata(dir: &Path) -> io::Result<EntryMetadata> {
     let found = dir.symlink_metadata()?;
     let mut value = vec![0_u8; ATTRIBUTE_BYTES_MAX];
     let acl = |name: &str| {
         let length = lgetxattr(dir, name, &mut value[..]).ok()?;
         Some((OsString::from(name), value[..length].to_vec()))
     };
-    Ok(Metadata {
+    Ok(EntryMetadata {
         uid: found.uid(),
         gid: found.gid(),
         mode: found.mode() & 0o7777,

@@ -1,7 +1,7 @@
-//! A directory tree that nothing written through it can leave.
+//! Confined writes to an image layer's directory tree: no path can escape its root.
 //!
-//! Every path is resolved by `openat2` with `RESOLVE_IN_ROOT`: symbolic links of the layer, absolute ones too, lead
-//! to places within the layer only. The last component is never followed.
+//! Every path is resolved by `openat2` with `RESOLVE_IN_ROOT`, so the layer's symlinks, including absolute
+//! ones, only resolve within the layer. The last path component is never followed.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -18,69 +18,77 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::entry::Metadata;
+use super::entry::EntryMetadata;
 use crate::files::OPAQUE;
 
-/// The attribute of a directory for which its layer has no entry.
+/// The xattr that marks a directory as implied: created as a parent, with no tar entry of its own in the
+/// image layer.
 pub(super) const IMPLIED: &str = "trusted.dray.implied";
-/// The attribute of a layer's root that says that the layer may have such directories.
-pub(super) const IMPLIES: &str = "trusted.dray.implies";
+/// The xattr on an image layer's root that indicates that the layer may contain implied directories (parents
+/// with no tar entry of their own).
+pub(super) const HAS_IMPLIED: &str = "trusted.dray.implies";
 const IMPLIED_MODE: u32 = 0o755;
-/// `openat2` answers EAGAIN when a rename anywhere could have disturbed its `..` checks.
+/// Maximum attempts at `openat2`, which fails with `EAGAIN` when a concurrent rename anywhere may have
+/// affected its `..` checks.
 const MAX_RESOLVE_TRIES: usize = 64;
 
-/// The root of a layer that is being unpacked.
-pub(super) struct Tree {
+/// The root directory of a container image layer that is being unpacked.
+pub(super) struct LayerTree {
     root: Rc<OwnedFd>,
-    /// Entries come directory by directory; this saves a resolution for most.
+    /// The most recently resolved parent directory. Tar entries are grouped by directory, so this avoids most
+    /// lookups.
     last_parent: Option<(PathBuf, Rc<OwnedFd>)>,
-    /// Set at the end, because creating entries changes them.
+    /// The mtimes of unpacked directories. Applied last, because creating files in a directory changes its
+    /// mtime.
     directory_times: BTreeMap<PathBuf, Timespec>,
 }
 
-/// A name in an open directory.
-pub(super) struct Place {
+/// A file's location in an image layer that is being unpacked: an open parent directory and a file name in
+/// it.
+pub(super) struct TreeLocation {
     parent: Rc<OwnedFd>,
     name: OsString,
 }
 
-/// What is at a place already.
-enum Occupant {
-    Nobody,
+/// The kind of file that already exists at the path where a tar entry is to be unpacked.
+enum ExistingFile {
+    Absent,
     Directory,
     Whiteout,
     Other,
 }
 
-impl Tree {
-    /// Takes an empty directory as the root.
+impl LayerTree {
+    /// Opens the empty directory `root` to unpack an image layer into it.
     pub(super) fn new(root: &Path) -> io::Result<Self> {
         let fd = rustix::fs::open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         chmodat(&fd, ".", Mode::from_raw_mode(IMPLIED_MODE), AtFlags::empty())?;
         Ok(Self { root: Rc::new(fd), last_parent: None, directory_times: BTreeMap::new() })
     }
 
-    /// Where a path leads; parents that no entry has named are created.
-    pub(super) fn place(&mut self, path: &Path) -> io::Result<Place> {
+    /// Resolves `path` in the image layer to its parent directory and file name. Creates any missing parents,
+    /// and marks them as implied (having no tar entry of their own).
+    pub(super) fn locate(&mut self, path: &Path) -> io::Result<TreeLocation> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-            return Ok(Place { parent: Rc::clone(&self.root), name: ".".into() });
+            return Ok(TreeLocation { parent: Rc::clone(&self.root), name: ".".into() });
         };
         if let Some((last, fd)) = &self.last_parent
             && last == parent
         {
-            return Ok(Place { parent: Rc::clone(fd), name: name.to_owned() });
+            return Ok(TreeLocation { parent: Rc::clone(fd), name: name.to_owned() });
         }
         let fd = Rc::new(self.ensure_directories(parent)?);
         self.last_parent = Some((parent.to_owned(), Rc::clone(&fd)));
-        Ok(Place { parent: fd, name: name.to_owned() })
+        Ok(TreeLocation { parent: fd, name: name.to_owned() })
     }
 
-    /// Where a path leads that must exist already.
-    pub(super) fn existing_place(&self, path: &Path) -> io::Result<Place> {
+    /// Resolves `path` in the image layer to its parent directory and file name. Its parent directories must
+    /// already exist.
+    pub(super) fn locate_existing(&self, path: &Path) -> io::Result<TreeLocation> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::ErrorKind::IsADirectory.into());
         };
-        Ok(Place { parent: Rc::new(self.resolve(parent)?), name: name.to_owned() })
+        Ok(TreeLocation { parent: Rc::new(self.resolve(parent)?), name: name.to_owned() })
     }
 
     fn resolve(&self, path: &Path) -> io::Result<OwnedFd> {
@@ -90,7 +98,7 @@ impl Tree {
         for _ in 0..MAX_RESOLVE_TRIES {
             match openat2(&*self.root, path, flags, Mode::empty(), resolve) {
                 Err(Errno::AGAIN) => {}
-                result => return with_path(result?),
+                result => return check_path_length(result?),
             }
         }
         Err(Errno::AGAIN.into())
@@ -98,7 +106,7 @@ impl Tree {
 
     fn ensure_directories(&mut self, path: &Path) -> io::Result<OwnedFd> {
         match self.resolve(path) {
-            // A whiteout may be in the way of a directory that is only implied.
+            // `NotADirectory` can mean that a whiteout is in the way of an implied directory.
             Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
             result => return result,
         }
@@ -107,24 +115,24 @@ impl Tree {
             let parent = Rc::new(self.resolve(&prefix)?);
             prefix.push(component);
             if self.resolve(&prefix).is_err() {
-                let place = Place { parent, name: component.as_os_str().to_owned() };
+                let place = TreeLocation { parent, name: component.as_os_str().to_owned() };
                 place.create_directory_unless_taken()?;
                 place.mark(IMPLIED)?;
-                self.place(Path::new(""))?.mark(IMPLIES)?;
+                self.locate(Path::new(""))?.mark(HAS_IMPLIED)?;
             }
         }
         self.resolve(path)
     }
 
-    /// Creates a directory, or takes the one that is there. Its mode and owner are still to be set.
-    pub(super) fn directory(&mut self, place: &Place) -> io::Result<()> {
-        match place.occupant()? {
-            Occupant::Nobody | Occupant::Whiteout => place.create_directory_unless_taken(),
-            Occupant::Directory => match lremovexattr(place.path(), IMPLIED) {
+    /// Creates a directory or reuses an existing one. The caller must then set its mode and owner.
+    pub(super) fn directory(&mut self, place: &TreeLocation) -> io::Result<()> {
+        match place.existing_file()? {
+            ExistingFile::Absent | ExistingFile::Whiteout => place.create_directory_unless_taken(),
+            ExistingFile::Directory => match lremovexattr(place.path(), IMPLIED) {
                 Err(Errno::NODATA) => Ok(()),
                 removed => Ok(removed?),
             },
-            Occupant::Other => {
+            ExistingFile::Other => {
                 self.clear(place)?;
                 place.create_directory_unless_taken()
             }
@@ -132,61 +140,62 @@ impl Tree {
     }
 
     /// Creates a file and opens it for writing.
-    pub(super) fn file(&mut self, place: &Place) -> io::Result<File> {
+    pub(super) fn file(&mut self, place: &TreeLocation) -> io::Result<File> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let create = || openat(&*place.parent, &place.name, flags, Mode::RUSR | Mode::WUSR);
         self.replacing(place, create).map(File::from)
     }
 
-    /// Creates a symbolic link; its target is not looked at.
-    pub(super) fn symlink(&mut self, place: &Place, target: &OsStr) -> io::Result<()> {
+    /// Creates a symlink without inspecting its target.
+    pub(super) fn symlink(&mut self, place: &TreeLocation, target: &OsStr) -> io::Result<()> {
         self.replacing(place, || symlinkat(target, &*place.parent, &place.name))
     }
 
-    /// Gives an existing file another name.
-    pub(super) fn hard_link(&mut self, place: &Place, target: &Place) -> io::Result<()> {
+    /// Creates a hard link to the existing file `target`.
+    pub(super) fn hard_link(&mut self, place: &TreeLocation, target: &TreeLocation) -> io::Result<()> {
         self.replacing(place, || {
             linkat(&*target.parent, &target.name, &*place.parent, &place.name, AtFlags::empty())
         })
     }
 
     /// Creates a device or a FIFO.
-    pub(super) fn special(&mut self, place: &Place, kind: FileType, device: Dev) -> io::Result<()> {
+    pub(super) fn special(&mut self, place: &TreeLocation, kind: FileType, device: Dev) -> io::Result<()> {
         self.replacing(place, || mknodat(&*place.parent, &place.name, kind, Mode::empty(), device))
     }
 
-    /// Hides what lower layers have at this place.
-    pub(super) fn whiteout(&mut self, place: &Place) -> io::Result<()> {
-        match place.occupant()? {
-            Occupant::Nobody => Ok(mknodat(
+    /// Creates an overlayfs whiteout, which hides the lower layers' file at this location.
+    pub(super) fn whiteout(&mut self, place: &TreeLocation) -> io::Result<()> {
+        match place.existing_file()? {
+            ExistingFile::Absent => Ok(mknodat(
                 &*place.parent,
                 &place.name,
                 FileType::CharacterDevice,
                 Mode::empty(),
                 makedev(0, 0),
             )?),
-            // The layer brings its own directory of that name: it stays, and hides the lower one's content.
-            Occupant::Directory => place.make_opaque(),
-            Occupant::Whiteout | Occupant::Other => Ok(()),
+            // This layer has its own directory with that name. Keep it, and hide the lower layers' contents.
+            ExistingFile::Directory => place.make_opaque(),
+            ExistingFile::Whiteout | ExistingFile::Other => Ok(()),
         }
     }
 
-    /// Hides everything lower layers have in the directory that holds this place.
-    pub(super) fn opaque_parent(&self, place: &Place) -> io::Result<()> {
-        Place { parent: Rc::clone(&place.parent), name: ".".into() }.make_opaque()
+    /// Marks the parent directory of the given location as opaque for overlayfs, hiding its contents in lower
+    /// layers.
+    pub(super) fn opaque_parent(&self, place: &TreeLocation) -> io::Result<()> {
+        TreeLocation { parent: Rc::clone(&place.parent), name: ".".into() }.make_opaque()
     }
 
-    /// Remembers a directory's time for [`finish`](Self::finish).
-    pub(super) fn time_directory(&mut self, path: &Path, modified: Timespec) {
+    /// Records a directory's mtime, which [`finish`](Self::finish) applies.
+    pub(super) fn defer_directory_time(&mut self, path: &Path, modified: Timespec) {
         self.directory_times.insert(path.to_owned(), modified);
     }
 
-    /// Sets the directories' times.
+    /// Applies the deferred directory mtimes.
     pub(super) fn finish(mut self) -> io::Result<()> {
         for (path, modified) in std::mem::take(&mut self.directory_times) {
             let place =
-                if path.as_os_str().is_empty() { self.place(&path) } else { self.existing_place(&path) };
-            // A later entry may have replaced the directory, or one above it, by something else.
+                if path.as_os_str().is_empty() { self.locate(&path) } else { self.locate_existing(&path) };
+            // A later entry may have replaced the directory or one of its ancestors.
             match place.and_then(|place| place.set_time(modified)) {
                 Err(cause)
                     if !matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
@@ -199,8 +208,9 @@ impl Tree {
         Ok(())
     }
 
-    /// Creates; if something is in the way, removes it first. Archives may list a path twice, and the last one counts.
-    fn replacing<T>(&mut self, place: &Place, create: impl Fn() -> Result<T, Errno>) -> io::Result<T> {
+    /// Runs `create`, replacing any existing file. A tar archive may list a path twice, and the last entry
+    /// wins.
+    fn replacing<T>(&mut self, place: &TreeLocation, create: impl Fn() -> Result<T, Errno>) -> io::Result<T> {
         match create() {
             Err(Errno::EXIST) => {
                 self.clear(place)?;
@@ -210,53 +220,54 @@ impl Tree {
         }
     }
 
-    fn clear(&mut self, place: &Place) -> io::Result<()> {
-        // The cached directory may be within what goes.
+    fn clear(&mut self, place: &TreeLocation) -> io::Result<()> {
+        // The cached parent may be inside the directory being removed.
         self.last_parent = None;
-        match place.occupant()? {
-            Occupant::Nobody => Ok(()),
-            Occupant::Directory => fs::remove_dir_all(place.path()),
-            Occupant::Whiteout | Occupant::Other => {
+        match place.existing_file()? {
+            ExistingFile::Absent => Ok(()),
+            ExistingFile::Directory => fs::remove_dir_all(place.path()),
+            ExistingFile::Whiteout | ExistingFile::Other => {
                 Ok(unlinkat(&*place.parent, &place.name, AtFlags::empty())?)
             }
         }
     }
 }
 
-/// Refuses a directory that is deeper than any path is long, where only links lead: to remove such a tree takes more stack
-/// and descriptors than there are.
-fn with_path(directory: OwnedFd) -> io::Result<OwnedFd> {
+/// Rejects a directory whose real path exceeds `PATH_MAX`. Such a directory is only reachable through
+/// symlinks, and removing its tree would exhaust the stack and file descriptors.
+fn check_path_length(directory: OwnedFd) -> io::Result<OwnedFd> {
     fs::read_link(Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()))?;
     Ok(directory)
 }
 
-impl Place {
-    /// A path to the place for calls that take no directory descriptor.
+impl TreeLocation {
+    /// Returns a `/proc/self/fd` path to this file, for system calls that take no directory descriptor.
     fn path(&self) -> PathBuf {
         Path::new("/proc/self/fd").join(self.parent.as_raw_fd().to_string()).join(&self.name)
     }
 
-    fn occupant(&self) -> io::Result<Occupant> {
+    fn existing_file(&self) -> io::Result<ExistingFile> {
         let stat = match statat(&*self.parent, &self.name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => stat,
-            Err(Errno::NOENT) => return Ok(Occupant::Nobody),
+            Err(Errno::NOENT) => return Ok(ExistingFile::Absent),
             Err(cause) => return Err(cause.into()),
         };
         Ok(match FileType::from_raw_mode(stat.st_mode) {
-            FileType::Directory => Occupant::Directory,
-            FileType::CharacterDevice if stat.st_rdev == makedev(0, 0) => Occupant::Whiteout,
-            _ => Occupant::Other,
+            FileType::Directory => ExistingFile::Directory,
+            FileType::CharacterDevice if stat.st_rdev == makedev(0, 0) => ExistingFile::Whiteout,
+            _ => ExistingFile::Other,
         })
     }
 
-    /// A directory in place of a whiteout hides what the whiteout hid.
+    /// Creates the directory. If it replaces an overlayfs whiteout, it is marked opaque so that the lower
+    /// layers stay hidden.
     fn create_directory_unless_taken(&self) -> io::Result<()> {
-        let whiteout = matches!(self.occupant()?, Occupant::Whiteout);
+        let whiteout = matches!(self.existing_file()?, ExistingFile::Whiteout);
         if whiteout {
             unlinkat(&*self.parent, &self.name, AtFlags::empty())?;
         }
         mkdirat(&*self.parent, &self.name, Mode::from_raw_mode(IMPLIED_MODE))?;
-        // mkdir(2) obeys the process' umask.
+        // mkdir(2) applies the umask, so set the mode explicitly.
         chmodat(&*self.parent, &self.name, Mode::from_raw_mode(IMPLIED_MODE), AtFlags::empty())?;
         if whiteout { self.make_opaque() } else { Ok(()) }
     }
@@ -269,8 +280,8 @@ impl Place {
         Ok(lsetxattr(self.path(), attribute, b"y", XattrFlags::empty())?)
     }
 
-    /// Sets owner, mode and extended attributes, in the order in which they do not undo each other.
-    pub(super) fn set_metadata(&self, metadata: &Metadata, is_symlink: bool) -> io::Result<()> {
+    /// Sets owner, mode and xattrs in that order, because chown(2) clears setuid bits and file capabilities.
+    pub(super) fn set_metadata(&self, metadata: &EntryMetadata, is_symlink: bool) -> io::Result<()> {
         let (uid, gid) = (Uid::from_raw(metadata.uid), Gid::from_raw(metadata.gid));
         chownat(&*self.parent, &self.name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         if !is_symlink {
@@ -279,7 +290,8 @@ impl Place {
         }
         for (name, value) in &metadata.xattrs {
             match lsetxattr(self.path(), name, value, XattrFlags::empty()) {
-                // Linux has no user attributes on links and devices. Other systems do, and their archives list them.
+                // Linux doesn't allow `user.` xattrs on symlinks and devices, but archives from other systems
+                // contain them.
                 Err(Errno::PERM) if name.as_encoded_bytes().starts_with(b"user.") => {}
                 set => set?,
             }
@@ -287,7 +299,7 @@ impl Place {
         Ok(())
     }
 
-    /// Sets the time of last modification, and of last access to the same.
+    /// Sets both the modification time and the access time to `modified`.
     pub(super) fn set_time(&self, modified: Timespec) -> io::Result<()> {
         let times = Timestamps { last_access: modified, last_modification: modified };
         Ok(utimensat(&*self.parent, &self.name, &times, AtFlags::SYMLINK_NOFOLLOW)?)

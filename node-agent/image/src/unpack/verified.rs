@@ -1,7 +1,8 @@
-//! Remembers which layer a blob was seen to contain.
+//! Caches the check that an image layer's blob matches its OCI diff ID (the digest of the uncompressed tar).
 //!
-//! Unpacked layers are shared by their diff ids, and an image can claim any diff id. So an image gets an unpacked layer only if its own
-//! blob has that content. An attribute of the blob saves reading it each time.
+//! Unpacked layers are shared by diff ID, and an image can claim any diff ID. So an image may only use an
+//! unpacked layer if its own blob has that content. An xattr on the blob records the check, which avoids
+//! rereading the blob each time.
 
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
@@ -9,16 +10,17 @@ use crate::image::Layer;
 use crate::store::ImageStore;
 
 impl ImageStore {
-    /// The uncompressed size of a layer whose blob is known to have its diff id.
+    /// Returns an image layer's uncompressed size if its blob has already been verified against its OCI diff
+    /// ID (the digest of the uncompressed tar).
     pub(super) fn verified_bytes(&self, layer: &Layer) -> Option<u64> {
         let mut value = [0; 8];
         getxattr(self.blob_path(&layer.blob.digest), attribute(layer), &mut value[..]).ok()?;
         Some(u64::from_le_bytes(value))
     }
 
-    pub(crate) fn note_verified(&self, layer: &Layer, bytes: u64) {
+    pub(crate) fn mark_verified(&self, layer: &Layer, bytes: u64) {
         let blob = self.blob_path(&layer.blob.digest);
-        // If this fails, the blob is read again the next time.
+        // Best effort: on failure, the blob is verified again next time.
         let _ = setxattr(blob, attribute(layer), &bytes.to_le_bytes(), XattrFlags::empty());
     }
 }

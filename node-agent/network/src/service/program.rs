@@ -1,48 +1,47 @@
-//! The BPF programs that choose a task when a socket is to talk to a service address.
+//! The BPF programs that choose a backend task when a socket connects or sends to a service IP.
 //!
 //! ```text
 //!   127.0.0.11:53, Docker's resolver?                address = the node's resolver
-//!   address outside of the range, or of no service?  leave it as it is
-//!   count, generation, sticky = services[address];   nobody ready?  leave it: the packet filter refuses it
-//!   place = (sticky ? whose container this is : chance) % count
-//!   address = places[address, generation, place]
+//!   address outside the range, or not a service?     leave it unchanged
+//!   count, generation, sticky = services[address];   no backends?  leave it: the firewall rejects it
+//!   index = (sticky ? hash of the client's uid range : random) % count
+//!   address = backends[address, generation, index]
 //! ```
 //!
-//! Programs of version 6 handle sockets that use IPv4 by way of IPv6 addresses (`::ffff:10.89.0.5`), as Java's do.
+//! The IPv6 programs handle sockets that use IPv4-mapped addresses (`::ffff:10.89.0.5`), as Java's do.
 
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 
-use super::number;
-use crate::sys::bpf::Map;
+use super::raw_address;
+use dray_linux::bpf::Map;
 
-/// Where Docker's resolver answers. Many configurations name this address.
+/// Address of Docker's embedded DNS resolver, which many configuration files hard-code.
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const DNS_PORT: u16 = 53;
 
-/// A socket call that a program is run for.
+/// A socket call to which a BPF program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hook {
-    /// connect(2).
+    /// connect(2) on an IPv4 socket.
     Connect4,
-    /// connect(2) of an IPv6 socket.
+    /// connect(2) on an IPv6 socket.
     Connect6,
-    /// sendto(2) of a socket that isn't connected, whatever its version: an address within `::ffff:0:0/96` comes here, too.
+    /// sendto(2) on an unconnected socket. Also runs for IPv6 sockets that send to `::ffff:0:0/96`.
     Send4,
-    /// recvfrom(2).
+    /// recvfrom(2) on an IPv4 socket.
     Receive4,
-    /// recvfrom(2) of an IPv6 socket.
+    /// recvfrom(2) on an IPv6 socket.
     Receive6,
 }
 
-/// All of them.
 pub(super) const HOOKS: [Hook; 5] =
     [Hook::Connect4, Hook::Connect6, Hook::Send4, Hook::Receive4, Hook::Receive6];
 
 impl Hook {
-    /// The kernel's number of it (`enum bpf_attach_type`).
-    pub(super) fn number(self) -> u32 {
+    /// The hook's value in the kernel's `enum bpf_attach_type`.
+    pub(super) fn attach_type(self) -> u32 {
         match self {
             Hook::Connect4 => 10,
             Hook::Connect6 => 11,
@@ -52,13 +51,13 @@ impl Hook {
         }
     }
 
-    fn is_6(self) -> bool {
+    fn is_ipv6(self) -> bool {
         matches!(self, Hook::Connect6 | Hook::Receive6)
     }
 }
 
-// Instructions, as `struct bpf_insn` has them (Documentation/bpf/standardization/instruction-set.rst). Those with 32 are about the
-// lower halves of registers.
+// Opcodes of `struct bpf_insn` (Documentation/bpf/standardization/instruction-set.rst). Those ending in 32
+// operate on the lower halves of registers.
 const LOAD: u8 = 0x61;
 const STORE: u8 = 0x63;
 const STORE_64: u8 = 0x7b;
@@ -70,8 +69,8 @@ const MULTIPLY_32: u8 = 0x24;
 const SHIFT_RIGHT_32: u8 = 0x74;
 const REMAINDER_32: u8 = 0x9c;
 const IF_EQUAL: u8 = 0x15;
-const UNLESS_EQUAL_32: u8 = 0x56;
-const GO: u8 = 0x05;
+const IF_NOT_EQUAL_32: u8 = 0x56;
+const JUMP: u8 = 0x05;
 const CALL: u8 = 0x85;
 const EXIT: u8 = 0x95;
 const LOAD_MAP: u8 = 0x18;
@@ -80,135 +79,137 @@ const LOAD_MAP: u8 = 0x18;
 const MAP_LOOK_UP: i32 = 1;
 const MAP_UPDATE: i32 = 2;
 const RANDOM: i32 = 7;
-const USER_AND_GROUP: i32 = 15;
+const GET_CURRENT_UID_GID: i32 = 15;
 const SOCKET_COOKIE: i32 = 46;
 
-/// Where `struct bpf_sock_addr` has the address and the port.
+/// Offsets of the address and port fields in `struct bpf_sock_addr`.
 const ADDRESS_4: i16 = 4;
 const ADDRESS_6: [i16; 4] = [8, 12, 16, 20];
 const PORT: i16 = 24;
 
-/// The register that points at the end of the stack.
+/// The BPF frame pointer register, which points at the top of the stack.
 const STACK: u8 = 10;
 
-/// Where the stack has the key of a service; that of a place; and that of what a socket has asked.
+/// BPF stack offsets of the keys for the service, backend and reverse NAT maps.
 const SERVICE_KEY: i16 = -4;
-const PLACE_KEY: i16 = -16;
-const ASKED_KEY: i16 = -32;
+const BACKEND_KEY: i16 = -16;
+const REVERSE_NAT_KEY: i16 = -32;
 
-/// Makes the programs.
-pub(super) struct Chooser<'a> {
+/// Generates the BPF program that translates service IPs, for each hooked socket call.
+pub(super) struct ProgramGenerator<'a> {
     range: Ipv4Net,
     resolver: Ipv4Addr,
     maps: [&'a Map; 3],
 }
 
-/// A program while it is written. A jump to the end is completed when the end is known.
+/// A BPF program under construction. Jumps to the exit are patched once its position is known.
 #[derive(Default)]
-struct Draft {
+struct Assembler {
     code: Vec<u64>,
     to_end: Vec<usize>,
 }
 
-impl Draft {
+impl Assembler {
     fn add(&mut self, code: u8, to: u8, from: u8, offset: i16, value: i32) {
-        self.code.push(step(code, to, from, offset, value));
+        self.code.push(encode_instruction(code, to, from, offset, value));
     }
 
-    /// Jumps to the end on a condition.
-    fn end_if(&mut self, code: u8, register: u8, value: i32) {
+    /// Emits a conditional jump to the BPF program's exit.
+    fn exit_if(&mut self, code: u8, register: u8, value: i32) {
         self.to_end.push(self.code.len());
         self.add(code, register, 0, 0, value);
     }
 
-    /// Puts a map into register 1 and a place on the stack into register 2.
-    fn key(&mut self, map: &Map, place: i16) {
-        let fd = i32::try_from(map.number()).unwrap_or(-1);
+    /// Emits BPF code that loads a map into register 1 and the address of a stack slot into register 2.
+    fn load_map_args(&mut self, map: &Map, stack_offset: i16) {
+        let fd = i32::try_from(map.raw_fd()).unwrap_or(-1);
         self.add(LOAD_MAP, 1, 1, 0, fd);
         self.add(0, 0, 0, 0, 0);
         self.add(MOVE, 2, STACK, 0, 0);
-        self.add(ADD, 2, 0, 0, place.into());
+        self.add(ADD, 2, 0, 0, stack_offset.into());
     }
 
-    /// Makes the jump at this position lead to the next instruction that is added.
-    fn land(&mut self, at: usize) {
+    /// Patches the BPF jump at index `at` to target the next instruction emitted.
+    fn patch_jump(&mut self, at: usize) {
         let distance = i16::try_from(self.code.len() - at - 1).unwrap_or(0);
         self.code[at] |= u64::from(distance.cast_unsigned()) << 16;
     }
 
     fn finish(mut self) -> Vec<u64> {
-        std::mem::take(&mut self.to_end).into_iter().for_each(|at| self.land(at));
-        // Go on with the call.
+        std::mem::take(&mut self.to_end).into_iter().for_each(|at| self.patch_jump(at));
+        // Return 1 to let the system call proceed.
         self.add(SET, 0, 0, 0, 1);
         self.add(EXIT, 0, 0, 0, 0);
         self.code
     }
 }
 
-impl<'a> Chooser<'a> {
-    pub(super) fn new(range: Ipv4Net, resolver: Ipv4Addr, maps: [&'a Map; 3]) -> Chooser<'a> {
-        Chooser { range, resolver, maps }
+impl<'a> ProgramGenerator<'a> {
+    pub(super) fn new(range: Ipv4Net, resolver: Ipv4Addr, maps: [&'a Map; 3]) -> ProgramGenerator<'a> {
+        ProgramGenerator { range, resolver, maps }
     }
 
-    /// Register 6 points at the call's address throughout, register 7 has the address.
+    /// Generates the BPF program for one hooked socket call. Throughout, register 6 points at the
+    /// `bpf_sock_addr` context and register 7 holds the IPv4 address.
     pub(super) fn program(&self, hook: Hook) -> Vec<u64> {
-        let mut draft = Draft::default();
+        let mut draft = Assembler::default();
         draft.add(MOVE, 6, 1, 0, 0);
-        let address = if hook.is_6() { ADDRESS_6[3] } else { ADDRESS_4 };
-        if hook.is_6() {
+        let address = if hook.is_ipv6() { ADDRESS_6[3] } else { ADDRESS_4 };
+        if hook.is_ipv6() {
             for (at, wanted) in ADDRESS_6.into_iter().zip([0, 0, u32::from_ne_bytes([0, 0, 0xff, 0xff])]) {
                 draft.add(LOAD, 1, 6, at, 0);
-                draft.end_if(UNLESS_EQUAL_32, 1, wanted.cast_signed());
+                draft.exit_if(IF_NOT_EQUAL_32, 1, wanted.cast_signed());
             }
         }
         draft.add(LOAD, 7, 6, address, 0);
         match hook {
             Hook::Connect4 | Hook::Connect6 | Hook::Send4 => {
                 self.redirect_dns(&mut draft, address);
-                self.choose(&mut draft, hook, address);
+                self.select_backend(&mut draft, hook, address);
             }
-            Hook::Receive4 | Hook::Receive6 => self.put_back(&mut draft, address),
+            Hook::Receive4 | Hook::Receive6 => self.apply_reverse_nat(&mut draft, address),
         }
         draft.finish()
     }
 
-    /// Replaces the address of Docker's resolver by that of the node's. Some DNS clients check the sender of an answer even on a
-    /// connected socket, so the address is put back for those, too.
-    fn redirect_dns(&self, draft: &mut Draft, address: i16) {
+    /// Emits BPF code that replaces Docker's DNS resolver address with the node's. Some DNS clients check the
+    /// source of a response even on a connected socket, so the reverse translation is recorded for those too.
+    fn redirect_dns(&self, draft: &mut Assembler, address: i16) {
         let other_address = draft.code.len();
-        draft.add(UNLESS_EQUAL_32, 7, 0, 0, number(DOCKER_RESOLVER).cast_signed());
+        draft.add(IF_NOT_EQUAL_32, 7, 0, 0, raw_address(DOCKER_RESOLVER).cast_signed());
         draft.add(LOAD, 1, 6, PORT, 0);
-        draft.end_if(UNLESS_EQUAL_32, 1, DNS_PORT.to_be().into());
+        draft.exit_if(IF_NOT_EQUAL_32, 1, DNS_PORT.to_be().into());
         draft.add(STORE, STACK, 7, SERVICE_KEY, 0);
-        draft.add(SET, 8, 0, 0, number(self.resolver).cast_signed());
+        draft.add(SET, 8, 0, 0, raw_address(self.resolver).cast_signed());
         draft.add(STORE, 6, 8, address, 0);
-        self.remember_asked(draft);
-        draft.end_if(GO, 0, 0);
-        draft.land(other_address);
+        self.record_reverse_nat(draft);
+        draft.exit_if(JUMP, 0, 0);
+        draft.patch_jump(other_address);
     }
 
-    /// Replaces a service's address by that of one of its tasks.
-    fn choose(&self, draft: &mut Draft, hook: Hook, address: i16) {
+    /// Emits BPF code that replaces a service IP with the address of one of its tasks.
+    fn select_backend(&self, draft: &mut Assembler, hook: Hook, address: i16) {
         let [services, places, _] = self.maps;
         draft.add(MOVE, 1, 7, 0, 0);
-        draft.add(AND_32, 1, 0, 0, number(self.range.netmask()).cast_signed());
-        draft.end_if(UNLESS_EQUAL_32, 1, number(self.range.network()).cast_signed());
+        draft.add(AND_32, 1, 0, 0, raw_address(self.range.netmask()).cast_signed());
+        draft.exit_if(IF_NOT_EQUAL_32, 1, raw_address(self.range.network()).cast_signed());
         draft.add(STORE, STACK, 7, SERVICE_KEY, 0);
-        draft.key(services, SERVICE_KEY);
+        draft.load_map_args(services, SERVICE_KEY);
         draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
-        draft.end_if(IF_EQUAL, 0, 0);
+        draft.exit_if(IF_EQUAL, 0, 0);
         draft.add(LOAD, 8, 0, 0, 0);
-        draft.end_if(IF_EQUAL, 8, 0);
+        draft.exit_if(IF_EQUAL, 8, 0);
         draft.add(LOAD, 1, 0, 4, 0);
-        draft.add(STORE, STACK, 7, PLACE_KEY, 0);
-        draft.add(STORE, STACK, 1, PLACE_KEY + 4, 0);
+        draft.add(STORE, STACK, 7, BACKEND_KEY, 0);
+        draft.add(STORE, STACK, 1, BACKEND_KEY + 4, 0);
         draft.add(LOAD, 1, 0, 8, 0);
-        // The first user id of a container follows from its task's address. So a client is the same one wherever it runs.
+        // A container's first uid is derived from its task's address, so it identifies the client on any
+        // node.
         draft.add(IF_EQUAL, 1, 0, 4, 0);
-        draft.add(CALL, 0, 0, 0, USER_AND_GROUP);
+        draft.add(CALL, 0, 0, 0, GET_CURRENT_UID_GID);
         draft.add(SHIFT_RIGHT_32, 0, 0, 0, 16);
         draft.add(MULTIPLY_32, 0, 0, 0, 0x9e37_79b1_u32.cast_signed());
-        draft.add(GO, 0, 0, if hook == Hook::Send4 { 2 } else { 1 }, 0);
+        draft.add(JUMP, 0, 0, if hook == Hook::Send4 { 2 } else { 1 }, 0);
         if hook == Hook::Send4 {
             // All datagrams of a socket go to the same task.
             draft.add(MOVE, 1, 6, 0, 0);
@@ -216,55 +217,57 @@ impl<'a> Chooser<'a> {
         } else {
             draft.add(CALL, 0, 0, 0, RANDOM);
         }
-        // The upper half of the product is the better mixed one.
+        // The upper bits of the product are better mixed.
         draft.add(MOVE, 1, 0, 0, 0);
         draft.add(SHIFT_RIGHT_32, 1, 0, 0, 7);
         draft.add(REMAINDER_32, 1, 8, 0, 0);
-        draft.add(STORE, STACK, 1, PLACE_KEY + 8, 0);
-        draft.key(places, PLACE_KEY);
+        draft.add(STORE, STACK, 1, BACKEND_KEY + 8, 0);
+        draft.load_map_args(places, BACKEND_KEY);
         draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
-        draft.end_if(IF_EQUAL, 0, 0);
+        draft.exit_if(IF_EQUAL, 0, 0);
         draft.add(LOAD, 8, 0, 0, 0);
         draft.add(STORE, 6, 8, address, 0);
         if hook == Hook::Send4 {
-            self.remember_asked(draft);
+            self.record_reverse_nat(draft);
         }
     }
 
-    /// Notes that the socket means the address at [`SERVICE_KEY`] when it talks to the one in register 8.
-    fn remember_asked(&self, draft: &mut Draft) {
-        self.asked_key(draft);
-        draft.key(self.maps[2], ASKED_KEY);
+    /// Emits BPF code that records a reverse NAT entry for this socket, from the backend address in register
+    /// 8 to the original destination at the stack offset [`SERVICE_KEY`].
+    fn record_reverse_nat(&self, draft: &mut Assembler) {
+        self.reverse_nat_key(draft);
+        draft.load_map_args(self.maps[2], REVERSE_NAT_KEY);
         draft.add(MOVE, 3, STACK, 0, 0);
         draft.add(ADD, 3, 0, 0, SERVICE_KEY.into());
         draft.add(SET, 4, 0, 0, 0);
         draft.add(CALL, 0, 0, 0, MAP_UPDATE);
     }
 
-    /// Says that an answer comes from the service that was asked.
-    fn put_back(&self, draft: &mut Draft, address: i16) {
+    /// Emits BPF code that rewrites the source of a reply to the address that the socket originally sent to.
+    fn apply_reverse_nat(&self, draft: &mut Assembler, address: i16) {
         draft.add(MOVE, 8, 7, 0, 0);
-        self.asked_key(draft);
-        draft.key(self.maps[2], ASKED_KEY);
+        self.reverse_nat_key(draft);
+        draft.load_map_args(self.maps[2], REVERSE_NAT_KEY);
         draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
-        draft.end_if(IF_EQUAL, 0, 0);
+        draft.exit_if(IF_EQUAL, 0, 0);
         draft.add(LOAD, 1, 0, 0, 0);
         draft.add(STORE, 6, 1, address, 0);
     }
 
-    /// Puts the socket, the task's address (register 8) and the port on the stack.
-    fn asked_key(&self, draft: &mut Draft) {
+    /// Emits BPF code that builds the key of the reverse NAT map on the stack: socket cookie, task address
+    /// (register 8) and port.
+    fn reverse_nat_key(&self, draft: &mut Assembler) {
         draft.add(MOVE, 1, 6, 0, 0);
         draft.add(CALL, 0, 0, 0, SOCKET_COOKIE);
-        draft.add(STORE_64, STACK, 0, ASKED_KEY, 0);
-        draft.add(STORE, STACK, 8, ASKED_KEY + 8, 0);
+        draft.add(STORE_64, STACK, 0, REVERSE_NAT_KEY, 0);
+        draft.add(STORE, STACK, 8, REVERSE_NAT_KEY + 8, 0);
         draft.add(LOAD, 1, 6, PORT, 0);
-        draft.add(STORE, STACK, 1, ASKED_KEY + 12, 0);
+        draft.add(STORE, STACK, 1, REVERSE_NAT_KEY + 12, 0);
     }
 }
 
-/// `struct bpf_insn` on a little-endian machine.
-fn step(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
+/// Encodes a `struct bpf_insn` for a little-endian machine.
+fn encode_instruction(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
     let ([o0, o1], [v0, v1, v2, v3]) = (offset.to_le_bytes(), value.to_le_bytes());
     u64::from_le_bytes([code, from << 4 | to, o0, o1, v0, v1, v2, v3])
 }

@@ -1,71 +1,60 @@
-//! Finds the node's cgroup layout, and the directories below which the containers' cgroups are made.
+//! Detects the node's cgroup layout and the parent cgroup of all containers.
 //!
-//! Parsing is separate from reading, so that the tests can have tables of layouts that their machine doesn't have.
+//! Parsing is separate from file access, so tests can cover layouts that the test machine doesn't have.
 
+use dray_linux::mountinfo::{MountEntry, mounts};
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Component, Path, PathBuf};
+use std::{fs, io};
 
 use thiserror::Error;
 
-use super::{Cgroup, Controller, Hierarchy, Version};
-use crate::bundle::InstanceId;
+use super::{Cgroup, CgroupVersion, Controller, Hierarchy};
+use crate::id::InstanceId;
 
-/// The cgroup that the agent moves itself into on the v2 tree. There, a cgroup that hands controllers to its children
-/// can't hold processes.
+/// The leaf cgroup that the agent moves itself into on cgroup v2, where a cgroup that delegates controllers
+/// cannot contain processes.
 const AGENT_LEAF: &str = "dray-agent";
 
-/// The cgroup below which one agent makes those of its containers.
+/// The parent cgroup of all containers of one agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CgroupRoot {
-    /// The root itself, seen as a cgroup.
     root: Cgroup,
-    /// The caller's own cgroup, the root's ancestor.
+    /// The calling process's own cgroup, an ancestor of the containers' parent cgroup.
     own: Cgroup,
 }
 
-/// Why the cgroup layout couldn't be found out or prepared.
+/// An error from detecting or preparing the cgroup layout.
 #[derive(Debug, Error)]
 pub enum LayoutError {
-    /// A file of `/proc/self` couldn't be read.
-    #[error("read {path}")]
+    #[error("failed to read {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// No hierarchy offers what containers need.
     #[error("no cgroup hierarchy with a freezer is mounted")]
     NoFreezer,
-    /// A path that can't name a cgroup below another.
-    #[error("{path:?} can't be the containers' cgroup: it must name a directory, without `.` and `..`")]
-    BadPath {
-        /// The path.
-        path: PathBuf,
-    },
-    /// A directory couldn't be made or a control file not be written.
-    #[error("write {path}")]
+    #[error("invalid parent cgroup {path:?}: must name a directory and not contain `.` or `..`")]
+    BadPath { path: PathBuf },
+    /// Creating a cgroup directory or writing a cgroup control file failed.
+    #[error("failed to write {path}")]
     Write {
-        /// The directory or file.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
 }
 
 impl CgroupRoot {
-    /// Finds out the layout, and changes nothing. `path` names the containers' cgroup: below the caller's own cgroup,
-    /// for example `dray`, or with a leading slash below the top of each hierarchy.
+    /// Detects the cgroup layout without modifying it. `path` is the containers' parent cgroup, relative to
+    /// the caller's own cgroup (for example `dray`) or, with a leading slash, to the root of each hierarchy.
     ///
-    /// On the v2 tree under systemd, use a leading slash. A service's cgroup that hands controllers down can't take the
-    /// service's process when it is started again ("Device or resource busy").
+    /// On cgroup v2 under systemd, use a leading slash. Once a service's cgroup delegates controllers, the
+    /// service cannot be restarted in it ("Device or resource busy").
     ///
     /// # Errors
-    /// When `/proc` can't be read, no freezer is mounted, or `path` is empty or has `.` or `..` in it.
+    /// Fails if `/proc` is unreadable, no freezer is mounted, or `path` is empty or contains `.` or `..`.
     pub fn discover(path: &Path) -> Result<Self, LayoutError> {
         let read = |path: &str| {
             fs::read_to_string(path).map_err(|cause| LayoutError::Read { path: path.into(), cause })
@@ -83,30 +72,26 @@ impl CgroupRoot {
         if relative.as_os_str().is_empty() || !relative.components().all(plain) {
             return Err(LayoutError::BadPath { path: path.to_owned() });
         }
-        Ok(Self { root: below(&own, relative), own })
+        Ok(Self { root: child_cgroup(&own, relative), own })
     }
 
-    /// Makes the directories of the containers' cgroup and, on the v2 tree, hands the controllers down to it. Safe to
-    /// repeat.
+    /// Creates the containers' parent cgroup and, on cgroup v2, delegates the controllers to it. Idempotent.
     ///
-    /// On the v2 tree this moves the calling process into a cgroup of its own, because the kernel hands no controllers
-    /// down from a cgroup that holds processes.
-    ///
-    /// # Errors
-    /// When a directory can't be made or a control file can't be written.
+    /// On v2 this moves the calling process into a leaf cgroup, because a cgroup that contains processes
+    /// cannot delegate controllers.
     pub fn ensure(&self) -> Result<(), LayoutError> {
         for (own, root) in self.own.hierarchies.iter().zip(&self.root.hierarchies) {
-            make_dir(&root.dir)?;
+            create_dir(&root.dir)?;
             let wanted = delegated(root);
             if !wanted.is_empty() {
-                leave_own(own)?;
+                move_to_leaf(own)?;
                 delegate(own, root, &wanted)?;
             }
         }
         Ok(())
     }
 
-    /// Names the cgroup of one container, and makes nothing.
+    /// Returns a container's cgroup without creating it.
     #[must_use]
     pub fn instance(&self, instance: &InstanceId) -> Cgroup {
         // Each v1 hierarchy adds to the time of a restore, so only containers with I/O limits join `blkio`.
@@ -115,25 +100,25 @@ impl CgroupRoot {
         cgroup
     }
 
-    /// Names the cgroup of a container that has I/O limits, and makes nothing.
+    /// Returns the cgroup of a container that has I/O limits, without creating it.
     #[must_use]
     pub fn instance_with_io(&self, instance: &InstanceId) -> Cgroup {
-        below(&self.root, Path::new(instance.as_str()))
+        child_cgroup(&self.root, Path::new(instance.as_str()))
     }
 
-    /// The containers' common cgroup, for example to remove it.
+    /// The parent cgroup shared by all containers.
     #[must_use]
     pub fn cgroup(&self) -> &Cgroup {
         &self.root
     }
 }
 
-fn below(cgroup: &Cgroup, relative: &Path) -> Cgroup {
+fn child_cgroup(cgroup: &Cgroup, relative: &Path) -> Cgroup {
     let deeper = |h: &Hierarchy| Hierarchy { dir: h.dir.join(relative), ..h.clone() };
     Cgroup { hierarchies: cgroup.hierarchies.iter().map(deeper).collect() }
 }
 
-fn make_dir(dir: &Path) -> Result<(), LayoutError> {
+fn create_dir(dir: &Path) -> Result<(), LayoutError> {
     fs::create_dir_all(dir).map_err(|cause| LayoutError::Write { path: dir.to_owned(), cause })
 }
 
@@ -141,9 +126,10 @@ fn write(path: PathBuf, text: &str) -> Result<(), LayoutError> {
     fs::write(&path, text).map_err(|cause| LayoutError::Write { path, cause })
 }
 
-/// The v2 controllers that must be switched on for children of `root`.
+/// Returns the `cgroup.subtree_control` value that enables the required v2 controllers for children of
+/// `root`.
 fn delegated(root: &Hierarchy) -> String {
-    if root.version == Version::V1 {
+    if root.version == CgroupVersion::V1 {
         return String::new();
     }
     let name = |controller: &Controller| match controller {
@@ -155,46 +141,50 @@ fn delegated(root: &Hierarchy) -> String {
     root.controllers.iter().filter_map(name).collect::<Vec<_>>().join(" ")
 }
 
-/// Moves this process out of `own`, unless `own` is the tree's root, which alone may hold processes and delegate.
-fn leave_own(own: &Hierarchy) -> Result<(), LayoutError> {
+/// Moves this process from `own` into a leaf cgroup, unless `own` is the root cgroup, which may both contain
+/// processes and delegate.
+fn move_to_leaf(own: &Hierarchy) -> Result<(), LayoutError> {
     if own.dir == own.mount_point {
         return Ok(());
     }
     let leaf = own.dir.join(AGENT_LEAF);
-    make_dir(&leaf)?;
+    create_dir(&leaf)?;
     write(leaf.join("cgroup.procs"), "0")
 }
 
-/// Switches the controllers on from `own` down to `root`.
+/// Enables the `wanted` controllers in every cgroup from this process's (`own`) down to the containers'
+/// parent (`root`).
 fn delegate(own: &Hierarchy, root: &Hierarchy, wanted: &str) -> Result<(), LayoutError> {
     let mut downwards: Vec<&Path> =
         root.dir.ancestors().take_while(|dir| dir.starts_with(&own.dir)).collect();
     downwards.reverse();
     downwards.into_iter().try_for_each(|dir| {
         let file = dir.join("cgroup.subtree_control");
-        // Only for accounting: a cgroup that wasn't given the io controller can't hand it down, and all else works.
+        // Best effort: the io controller may not be delegated to this cgroup, and everything else works
+        // without it.
         let _not_given = fs::write(&file, "+io");
         write(file, wanted)
     })
 }
 
-/// The controllers that the v2 tree mounted at `mount_point` has (v1 may hold the others).
+/// Reads the controllers available in the cgroup v2 hierarchy at `mount_point`. The others may be bound to
+/// v1.
 fn offered_by_v2(mount_point: &Path) -> String {
     fs::read_to_string(mount_point.join("cgroup.controllers")).unwrap_or_default()
 }
 
-/// Our own cgroup from the texts of `/proc/self/mountinfo` and `/proc/self/cgroup`.
+/// Determines this process's cgroup from the contents of `/proc/self/mountinfo` and `/proc/self/cgroup`.
 fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path) -> String) -> Cgroup {
     let paths = parse_memberships(memberships);
     let mut hierarchies: Vec<Hierarchy> = Vec::new();
-    for mount in mountinfo.lines().filter_map(parse_mount) {
+    for mount in mounts(mountinfo).filter_map(cgroup_mount) {
         let mut controllers = match mount.version {
-            Version::V1 => v1_controllers(&mount.options),
-            Version::V2 => v2_purposes(&v2_controllers(&mount.point)),
+            CgroupVersion::V1 => v1_controllers(&mount.options),
+            CgroupVersion::V2 => parse_v2_controllers(&v2_controllers(&mount.point)),
         };
         controllers
             .retain(|c| !hierarchies.iter().any(|h| h.version == mount.version && h.controllers.contains(c)));
-        let key = if mount.version == Version::V2 { "" } else { mount.first_option() };
+        let key = if mount.version == CgroupVersion::V2 { "" } else { mount.first_option() };
         let own = paths.iter().find(|(names, _)| names.split(',').any(|name| name == key));
         if let (Some((_, path)), false) = (own, controllers.is_empty()) {
             let dir = mount.directory_of(path);
@@ -210,20 +200,21 @@ fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path)
     Cgroup { hierarchies }
 }
 
-/// Leaves each controller to one hierarchy only: the v2 tree's, if it has it. The v2 tree can always confine devices.
+/// Assigns each cgroup controller to a single hierarchy, preferring v2. Device control is always available on
+/// v2.
 fn prefer_v2(hierarchies: &mut Vec<Hierarchy>) {
     let v2: Vec<Controller> = hierarchies
         .iter()
-        .filter(|h| h.version == Version::V2)
+        .filter(|h| h.version == CgroupVersion::V2)
         .flat_map(|h| h.controllers.iter().copied().chain([Controller::Devices]))
         .collect();
-    for hierarchy in hierarchies.iter_mut().filter(|h| h.version == Version::V1) {
+    for hierarchy in hierarchies.iter_mut().filter(|h| h.version == CgroupVersion::V1) {
         hierarchy.controllers.retain(|controller| !v2.contains(controller));
     }
     hierarchies.retain(|hierarchy| !hierarchy.controllers.is_empty());
 }
 
-/// `/proc/self/cgroup`: controllers (comma-separated, empty for v2) and path, per line.
+/// Parses `/proc/self/cgroup` into a map from controller list (comma-separated, empty for v2) to cgroup path.
 fn parse_memberships(text: &str) -> BTreeMap<&str, &str> {
     text.lines()
         .filter_map(|line| {
@@ -234,11 +225,11 @@ fn parse_memberships(text: &str) -> BTreeMap<&str, &str> {
 }
 
 struct CgroupMount<'a> {
-    version: Version,
-    /// The part of the hierarchy that is mounted.
-    root: &'a str,
+    version: CgroupVersion,
+    /// The directory of the cgroup hierarchy that is the root of this mount.
+    root: PathBuf,
     point: PathBuf,
-    /// The super block's options: among them the controllers, on v1.
+    /// The mount's superblock options. On cgroup v1 they include the controller names.
     options: Vec<&'a str>,
 }
 
@@ -247,30 +238,32 @@ impl CgroupMount<'_> {
         self.options.iter().copied().find(|option| v1_controller(option).is_some()).unwrap_or_default()
     }
 
-    /// Where the cgroup `path` is seen through this mount. A leaf that we have moved into before is not where we
-    /// belong.
+    /// Returns the directory of the cgroup `path` under this mount. Strips the [`AGENT_LEAF`] that the agent
+    /// may have moved into earlier.
     fn directory_of(&self, path: &str) -> PathBuf {
         let path = match self.version {
-            Version::V1 => path,
-            Version::V2 => path.strip_suffix(AGENT_LEAF).map_or(path, |parent| parent.trim_end_matches('/')),
+            CgroupVersion::V1 => path,
+            CgroupVersion::V2 => {
+                path.strip_suffix(AGENT_LEAF).map_or(path, |parent| parent.trim_end_matches('/'))
+            }
         };
-        let inside = Path::new(path).strip_prefix(self.root).unwrap_or(Path::new(""));
+        let inside = Path::new(path).strip_prefix(&self.root).unwrap_or(Path::new(""));
         if inside.as_os_str().is_empty() { self.point.clone() } else { self.point.join(inside) }
     }
 }
 
-/// One line of mountinfo, if it is a cgroup hierarchy: `id parent dev root point opts [tags] - type source superopts`.
-fn parse_mount(line: &str) -> Option<CgroupMount<'_>> {
-    let (left, right) = line.split_once(" - ")?;
-    let mut right = right.split(' ');
-    let version = match right.next()? {
-        "cgroup" => Version::V1,
-        "cgroup2" => Version::V2,
+fn cgroup_mount(mount: MountEntry<'_>) -> Option<CgroupMount<'_>> {
+    let version = match mount.fs_type {
+        "cgroup" => CgroupVersion::V1,
+        "cgroup2" => CgroupVersion::V2,
         _other => return None,
     };
-    let options = right.nth(1).unwrap_or_default().split(',').collect();
-    let mut left = left.split(' ').skip(3);
-    Some(CgroupMount { version, root: left.next()?, point: PathBuf::from(left.next()?), options })
+    Some(CgroupMount {
+        version,
+        root: mount.root,
+        point: mount.point,
+        options: mount.super_options.split(',').collect(),
+    })
 }
 
 fn v1_controller(option: &str) -> Option<Controller> {
@@ -290,8 +283,9 @@ fn v1_controllers(options: &[&str]) -> Vec<Controller> {
     options.iter().filter_map(|option| v1_controller(option)).collect()
 }
 
-/// What the v2 tree does for us: freezing always; accounting of CPU time comes with its cpu controller.
-fn v2_purposes(offered: &str) -> Vec<Controller> {
+/// Maps cgroup v2 controller names to [`Controller`]s. The freezer is always available, and `cpu` includes
+/// CPU accounting.
+fn parse_v2_controllers(offered: &str) -> Vec<Controller> {
     let mut purposes = vec![Controller::Freezer];
     for name in offered.split_whitespace() {
         match name {
@@ -329,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hybrid_layout_uses_v1_controllers_and_the_v2_freezer() {
+    fn hybrid_uses_v1_controllers_and_v2_freezer() {
         let cgroup = own_cgroup(HYBRID, HYBRID_SELF, &|_| String::new());
         assert_eq!(
             describe(&cgroup),
@@ -344,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_v2_mount_the_v1_freezer_is_used() {
+    fn falls_back_to_v1_freezer() {
         let mounts: String =
             HYBRID.lines().filter(|l| !l.contains("cgroup2")).map(|l| format!("{l}\n")).collect();
         let cgroup = own_cgroup(&mounts, HYBRID_SELF, &|_| String::new());
@@ -353,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pure_v2_layout_is_one_hierarchy_for_everything() {
+    fn pure_v2_uses_one_hierarchy() {
         let cgroup =
             own_cgroup(V2, "0::/system.slice/dray.service\n", &|_| "cpuset cpu io memory pids\n".into());
         assert_eq!(
@@ -365,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leaf_an_agent_has_moved_into_is_not_its_own_cgroup() {
+    fn strips_agent_leaf() {
         for (path, dir) in
             [("/x.service/dray-agent", "/sys/fs/cgroup/x.service"), ("/dray-agent", "/sys/fs/cgroup")]
         {
@@ -375,14 +369,14 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_of_a_part_is_looked_at_from_that_part() {
+    fn resolves_path_in_subtree_mount() {
         let mounts = "25 30 0:22 /outer /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n";
         let cgroup = own_cgroup(mounts, "0::/outer/inner\n", &|_| "memory".into());
         assert_eq!(cgroup.hierarchies[0].dir, Path::new("/sys/fs/cgroup/inner"));
     }
 
     #[test]
-    fn a_root_that_leads_elsewhere_is_refused() {
+    fn rejects_invalid_root_path() {
         for path in ["", "/", "../up", "a/../../b", "/../x"] {
             let refused = CgroupRoot::discover(Path::new(path));
             assert!(matches!(refused, Err(LayoutError::BadPath { .. })), "{path:?}: {refused:?}");

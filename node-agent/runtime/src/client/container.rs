@@ -1,27 +1,28 @@
-//! One container, as its agent sees it. Each method is a request to the container's shim.
+//! The agent's handle to one container. Each method sends a request to the container's shim.
 
+use crate::protocol::{Refusal, RequestError, ShimReply, ShimRequest};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use container_checkpoint::SealedStore;
-use container_checkpoint::pager::supply::Line;
-use thiserror::Error;
+use container_checkpoint::pager::supply::PagerConnection;
 
-use crate::bundle::InstanceId;
-use crate::exec::{Exec, ExecError, ExecRequest, Job};
-use crate::shim::channel::Channel;
-use crate::shim::protocol::{Refusal, Reply, Request};
-use crate::shim::state::{Hook, Phase, State};
+use crate::channel::Channel;
+use crate::exec::{Exec, ExecError, ExecJob, ExecRequest};
+use crate::id::InstanceId;
+use crate::state::{ContainerPhase, RestoreHook, ShimState};
 
-use super::events::Events;
-use super::process::Process;
+use super::events::ContainerEvents;
+use crate::pidfd::ProcessHandle;
 
-/// How long a shim may take to answer. Its slowest work, to freeze a container, ends after 5 s.
-const SHIM_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a reply from a container's shim. The slowest request, freezing the container, times out after
+/// 5 s.
+const SHIM_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A container with a shim. Every request makes its own connection, so any thread may use this.
+/// A handle to a container's shim. Each request opens its own connection, so the handle can be shared between
+/// threads.
 #[derive(Debug, Clone)]
 pub struct Container {
     instance: InstanceId,
@@ -29,39 +30,15 @@ pub struct Container {
     run_dir: PathBuf,
 }
 
-/// The streams of a container's first process. Neither descriptor blocks.
+/// The stdio streams of a container's init process. Both file descriptors are non-blocking.
 #[derive(Debug)]
 pub struct Attachment {
-    /// Each read gives one packet for [`crate::Heard::parse`].
+    /// A socket that carries the container's output. Each read returns one packet, which
+    /// [`crate::AttachPacket::parse`] decodes.
     pub output: OwnedFd,
-    /// The master of the container's terminal, or the pipe to its standard input. Only the shim may read from it.
+    /// The container's PTY master, or the pipe to its stdin. Only the container's shim may read from this
+    /// descriptor.
     pub input: Option<OwnedFd>,
-}
-
-/// Why a request to a shim failed.
-#[derive(Debug, Error)]
-pub enum RequestError {
-    /// The shim is gone: nobody listens at its socket.
-    #[error("connect to the shim of {instance}")]
-    Connect {
-        /// The container whose shim it is.
-        instance: InstanceId,
-        /// The error that caused it.
-        #[source]
-        cause: io::Error,
-    },
-    /// The shim couldn't be asked, or gave no proper answer. It may live.
-    #[error("talk to the shim of {instance}")]
-    Talk {
-        /// The container whose shim it is.
-        instance: InstanceId,
-        /// The error that caused it.
-        #[source]
-        cause: io::Error,
-    },
-    /// The shim answered no.
-    #[error(transparent)]
-    Refused(#[from] Refusal),
 }
 
 impl Container {
@@ -69,228 +46,208 @@ impl Container {
         Self { instance, dir: dir.to_owned(), run_dir: run_dir.to_owned() }
     }
 
-    /// The container's id.
     #[must_use]
     pub fn instance(&self) -> &InstanceId {
         &self.instance
     }
 
-    /// Asks the shim for the state.
+    /// Queries the container's shim for the container's state.
     ///
     /// # Errors
-    /// When the shim is gone ([`RequestError::Connect`]) or doesn't answer ([`RequestError::Talk`]).
-    pub fn status(&self) -> Result<State, RequestError> {
-        self.request(&Request::Status)
+    /// Fails if the shim has exited ([`RequestError::Connect`]) or does not respond ([`RequestError::Transport`]).
+    pub fn status(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Status)
     }
 
-    /// The container's first process. `None` before it exists and after its end.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
-    pub fn init(&self) -> Result<Option<Process>, RequestError> {
+    /// Opens a handle to the container's init process. `None` if it does not exist yet or has exited.
+    pub fn init(&self) -> Result<Option<ProcessHandle>, RequestError> {
         let init = self.status()?.init;
-        init.map_or(Ok(None), Process::open).map_err(|cause| self.talk(cause))
+        init.map_or(Ok(None), ProcessHandle::open).map_err(|cause| self.transport_error(cause))
     }
 
-    /// The shim's own process, for example to wait for its end.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
-    pub fn shim(&self) -> Result<Option<Process>, RequestError> {
-        Process::open(self.status()?.shim).map_err(|cause| self.talk(cause))
+    /// Opens a handle to the container's shim process, for example to wait for it to exit.
+    pub fn shim(&self) -> Result<Option<ProcessHandle>, RequestError> {
+        ProcessHandle::open(self.status()?.shim).map_err(|cause| self.transport_error(cause))
     }
 
-    /// Runs the container's program. Returns when the kernel has executed it.
+    /// Starts the container's command and returns once `execve` has succeeded.
     ///
     /// # Errors
-    /// As [`Container::status`]. With [`Refusal::Program`] the program can't be executed, and the container has exited
-    /// with the code in that error.
-    pub fn start(&self) -> Result<State, RequestError> {
-        self.request(&Request::Start)
+    /// [`Refusal::Program`] means that the command could not be executed, and the container has exited with
+    /// the code in that error.
+    pub fn start(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Start)
     }
 
     /// Sends a signal to the container's init.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses when the container has no process.
-    pub fn signal(&self, signal: i32) -> Result<State, RequestError> {
-        self.request(&Request::Signal { signal })
+    /// The shim rejects the request if the container has no process.
+    pub fn signal(&self, signal: i32) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Signal { signal })
     }
 
-    /// Kills every process of the container. Watch [`Container::events`] for the exit.
+    /// Kills all processes in the container. Watch [`Container::events`] for the exit.
+    pub fn kill_all(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::KillAll)
+    }
+
+    /// Hands control of the container's cgroup freezer to the caller until [`Container::resume`], which a
+    /// restarted agent may also call. Meanwhile the container's shim still freezes it when its lease (this
+    /// node's right to run it) expires, but does not thaw it on renewal. Call this before a CRIU dump.
+    pub fn hold(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Hold)
+    }
+
+    /// Freezes the container until [`Container::resume`], regardless of lease renewals or agent restarts.
+    /// Returns once the container is frozen.
     ///
     /// # Errors
-    /// As [`Container::status`].
-    pub fn kill_all(&self) -> Result<State, RequestError> {
-        self.request(&Request::KillAll)
+    /// The shim rejects the request if the container does not freeze within 5 s.
+    pub fn pause(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Pause)
     }
 
-    /// Leaves the freezer to the caller until [`Container::resume`]. Until then the shim freezes the container when its
-    /// lease runs out, but thaws it for no lease. Also a later agent can end this. Call it before a dump.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
-    pub fn hold(&self) -> Result<State, RequestError> {
-        self.request(&Request::Hold)
+    /// Undoes [`Container::hold`] and [`Container::pause`], and thaws the container unless its lease (this
+    /// node's right to run it) has expired.
+    pub fn resume(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Resume)
     }
 
-    /// Freezes the container until [`Container::resume`], whatever becomes of its lease and of this agent. Returns when
-    /// the container is frozen.
-    ///
-    /// # Errors
-    /// As [`Container::status`]. The shim refuses when the container doesn't freeze within 5 s.
-    pub fn pause(&self) -> Result<State, RequestError> {
-        self.request(&Request::Pause)
-    }
-
-    /// Undoes [`Container::hold`] and [`Container::pause`], and thaws the container unless its lease has run out.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
-    pub fn resume(&self) -> Result<State, RequestError> {
-        self.request(&Request::Resume)
-    }
-
-    /// Writes all that a frozen container has said into its directory `logs`. The directory can then be copied: the log
-    /// goes on in it when the container is resumed, or in the copy when it is restored there. Call this after
+    /// Flushes all pending output of a frozen container to its `logs` directory, so the directory can be
+    /// copied. Logging continues there on resume, or in the copy on restore. Call this after
     /// [`Container::hold`] and a freeze.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses when the log can't be written, or without [`Container::hold`].
-    pub fn put_output_aside(&self) -> Result<State, RequestError> {
-        self.request(&Request::PutAside)
+    /// The shim rejects the request if the log cannot be written, or [`Container::hold`] was not called.
+    pub fn flush_output(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::FlushOutput)
     }
 
-    /// Lets the container run until `until_ms` by [`crate::boot_ms`]. The shim freezes it then, unless it has got
-    /// another lease. With `None` the container may run for ever.
+    /// Sets the container's lease (this node's right to run it) to expire at `until_ms`, in milliseconds
+    /// since boot ([`dray_linux::clock::boot_ms`]). The container's shim freezes it at that time unless the
+    /// lease is renewed. `None` means no expiry.
     ///
-    /// The lease is a moment and no length of time, because a caller or a shim that is slow must not make it longer.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
-    pub fn lease(&self, until_ms: Option<u64>) -> Result<State, RequestError> {
-        self.request(&Request::Lease { until_ms })
+    /// The lease is an absolute deadline rather than a duration, so a slow caller or shim cannot extend it.
+    pub fn lease(&self, until_ms: Option<u64>) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Lease { until_ms })
     }
 
-    /// Begins a restore and returns at once. [`Container::events`] tells of its hooks and its end.
+    /// Starts restoring the container with CRIU and returns immediately. [`Container::events`] reports the
+    /// hooks at which CRIU waits, and the result.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses unless [`super::Runtime::prepare_restore`] has made it.
-    pub fn restore(&self) -> Result<State, RequestError> {
-        self.request(&Request::Restore)
+    /// The shim rejects the request unless the container was created by [`super::Runtime::prepare_restore`].
+    pub fn restore(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Restore)
     }
 
-    /// Begins a restore as [`Container::restore`] does, with memory that CRIU's images lack. The container may run
-    /// before it has all of that memory. Meanwhile [`State::filling`] is set; [`crate::Event::Filled`] tells of the
-    /// end.
-    ///
-    /// # Errors
-    /// As [`Container::restore`].
-    pub fn restore_with(&self, memory: SealedStore) -> Result<State, RequestError> {
+    /// Like [`Container::restore`], but also supplies memory pages that are not in the CRIU images. The
+    /// container may run before all pages are loaded. [`ShimState::loading_pages`] is set until
+    /// [`crate::ShimEvent::PagesLoaded`] reports completion.
+    pub fn restore_with(&self, memory: SealedStore) -> Result<ShimState, RequestError> {
         let fds = memory.into_fds();
         let fds: Vec<BorrowedFd<'_>> = fds.iter().map(AsFd::as_fd).collect();
-        self.request_with(&Request::Restore, &fds)
+        self.request_with(&ShimRequest::Restore, &fds)
     }
 
-    /// Offers to bring memory that the store of [`Container::restore_with`] lacks. The container's pager asks for it on
-    /// the line that is returned. An earlier line is closed.
+    /// Opens a connection on which the container's pager (userfaultfd handler) requests the memory pages that
+    /// were not among those passed to [`Container::restore_with`]. Closes any previous connection.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses when the container lacks no memory.
-    pub fn supply(&self) -> Result<Line, RequestError> {
-        let (channel, ..) = self.exchange(&Request::Supply, &[])?;
-        Ok(Line::new(channel.into_fd()))
+    /// The shim rejects the request if the container has no missing pages.
+    pub fn supply_pages(&self) -> Result<PagerConnection, RequestError> {
+        let (channel, ..) = self.exchange(&ShimRequest::SupplyPages, &[])?;
+        Ok(PagerConnection::new(channel.into_fd()))
     }
 
-    /// Answers the hook in which CRIU waits. With `proceed` the restore goes on, else it ends and nothing is left of
-    /// it.
+    /// Replies to the hook at which a CRIU restore is waiting. If `proceed` is set the restore continues,
+    /// otherwise it is aborted and cleaned up.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses when CRIU doesn't wait in `hook`.
-    pub fn answer(&self, hook: Hook, proceed: bool) -> Result<State, RequestError> {
-        self.request(&Request::Answer { hook, proceed })
+    /// The shim rejects the request if CRIU is not waiting at `hook`.
+    pub fn reply_to_hook(&self, hook: RestoreHook, proceed: bool) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::HookReply { hook, proceed })
     }
 
-    /// Ends the shim, and keeps the container's record and logs.
+    /// Shuts down the container's shim, keeping the container's persisted state and logs.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses while the container has a process.
-    pub fn release(&self) -> Result<State, RequestError> {
-        self.request(&Request::Shutdown)
+    /// The shim rejects the request while the container has a process.
+    pub fn release(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::Shutdown)
     }
 
-    /// Opens a stream of what happens to the container. It begins with the present state.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
-    pub fn events(&self) -> Result<Events, RequestError> {
+    /// Subscribes to the container's events. The first event is the current state.
+    pub fn events(&self) -> Result<ContainerEvents, RequestError> {
         let channel = self.connect()?;
-        channel.send(&Request::Subscribe).map_err(|cause| self.talk(cause))?;
-        Ok(Events::new(channel))
+        channel.send(&ShimRequest::Subscribe).map_err(|cause| self.transport_error(cause))?;
+        Ok(ContainerEvents::new(channel))
     }
 
-    /// Attaches to the container's first process.
+    /// Attaches to the stdio of the container's init process.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses unless the container runs.
+    /// The shim rejects the request unless the container is running.
     pub fn attach(&self) -> Result<Attachment, RequestError> {
-        let (channel, _, mut fds) = self.exchange(&Request::Attach, &[])?;
-        rustix::io::ioctl_fionbio(&channel, true).map_err(|errno| self.talk(errno.into()))?;
+        let (channel, _, mut fds) = self.exchange(&ShimRequest::Attach, &[])?;
+        rustix::io::ioctl_fionbio(&channel, true).map_err(|errno| self.transport_error(errno.into()))?;
         Ok(Attachment { output: channel.into_fd(), input: fds.pop() })
     }
 
-    /// Runs another command in the container.
+    /// Executes a command in the running container.
     ///
     /// # Errors
-    /// When the container doesn't run, or the command can't be executed.
+    /// Fails if the container is not running or the command cannot be executed.
     pub fn exec(&self, runtime: &super::Runtime, request: &ExecRequest) -> Result<Exec, ExecError> {
         let state = self.status()?;
-        let Some(init) = state.init.filter(|_| state.phase == Phase::Running) else {
-            let reason = "the container isn't running".to_owned();
+        let Some(init) = state.init.filter(|_| state.phase == ContainerPhase::Running) else {
+            let reason = "the container is not running".to_owned();
             return Err(Refusal::Phase { request: "exec".to_owned(), reason }.into());
         };
-        let job = Job { instance_dir: self.dir.clone(), init, request: request.clone() };
-        Exec::start(runtime.program(), job)
+        let job = ExecJob { instance_dir: self.dir.clone(), init, request: request.clone() };
+        Exec::start(runtime.shim_binary(), job)
     }
 
-    pub(super) fn request(&self, request: &Request) -> Result<State, RequestError> {
+    pub(super) fn request(&self, request: &ShimRequest) -> Result<ShimState, RequestError> {
         self.request_with(request, &[])
     }
 
-    fn request_with(&self, request: &Request, fds: &[BorrowedFd<'_>]) -> Result<State, RequestError> {
+    fn request_with(&self, request: &ShimRequest, fds: &[BorrowedFd<'_>]) -> Result<ShimState, RequestError> {
         Ok(self.exchange(request, fds)?.1)
     }
 
     fn exchange(
         &self,
-        request: &Request,
+        request: &ShimRequest,
         fds: &[BorrowedFd<'_>],
-    ) -> Result<(Channel, State, Vec<OwnedFd>), RequestError> {
+    ) -> Result<(Channel, ShimState, Vec<OwnedFd>), RequestError> {
         let channel = self.connect()?;
         let exchange = || {
-            channel.set_timeout(SHIM_ANSWER_TIMEOUT)?;
+            channel.set_timeout(SHIM_REPLY_TIMEOUT)?;
             channel.send_with(request, fds)?;
-            let (reply, fds) = channel.receive_with::<Reply>()?;
+            let (reply, fds) = channel.receive_with::<ShimReply>()?;
             Ok((reply.ok_or(io::ErrorKind::UnexpectedEof)?, fds))
         };
-        match exchange().map_err(|cause| self.talk(cause))? {
-            (Reply::Done { state }, fds) => Ok((channel, *state, fds)),
-            (Reply::Refused { refusal }, _) => Err(refusal.into()),
+        match exchange().map_err(|cause| self.transport_error(cause))? {
+            (ShimReply::Done { state }, fds) => Ok((channel, *state, fds)),
+            (ShimReply::Refused { refusal }, _) => Err(refusal.into()),
         }
     }
 
-    /// Connects to the shim. Only a socket that is gone, or at which nobody listens, means that the shim is gone. Any
-    /// other error may come from a slow shim, or from this process, for example when it has no descriptor left.
+    /// Connects to the container's shim. Only a missing socket or a refused connection means that the shim
+    /// has exited. Other errors may be caused by a slow shim or by this process, such as running out of file
+    /// descriptors.
     fn connect(&self) -> Result<Channel, RequestError> {
-        Channel::connect(&self.run_dir, SHIM_ANSWER_TIMEOUT).map_err(|cause| match cause.kind() {
+        Channel::connect(&self.run_dir, SHIM_REPLY_TIMEOUT).map_err(|cause| match cause.kind() {
             io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
                 RequestError::Connect { instance: self.instance.clone(), cause }
             }
-            _ => self.talk(cause),
+            _ => self.transport_error(cause),
         })
     }
 
-    fn talk(&self, cause: io::Error) -> RequestError {
-        RequestError::Talk { instance: self.instance.clone(), cause }
+    fn transport_error(&self, cause: io::Error) -> RequestError {
+        RequestError::Transport { instance: self.instance.clone(), cause }
     }
 }

@@ -1,4 +1,4 @@
-//! A stream of what happens to one container.
+//! Subscription to a container's lifecycle events.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
@@ -6,47 +6,41 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::shim::channel::Channel;
-use crate::shim::protocol::Event;
+use crate::channel::Channel;
+use crate::protocol::ShimEvent;
 
-/// What happens to a container, its present state first. The descriptor is readable when [`Events::next`] won't block,
-/// so an asynchronous caller can wait for it.
+/// A stream of container events, starting with the current state. The descriptor is readable when
+/// [`ContainerEvents::next`] won't block, so async callers can poll it.
 #[derive(Debug)]
-pub struct Events {
+pub struct ContainerEvents {
     channel: Channel,
 }
 
-impl AsFd for Events {
+impl AsFd for ContainerEvents {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.channel.as_fd()
     }
 }
 
-impl AsRawFd for Events {
+impl AsRawFd for ContainerEvents {
     fn as_raw_fd(&self) -> RawFd {
         self.channel.as_fd().as_raw_fd()
     }
 }
 
-impl Events {
+impl ContainerEvents {
     pub(super) fn new(channel: Channel) -> Self {
         Self { channel }
     }
 
-    /// Waits for the next event. `None` when the shim has ended.
-    ///
-    /// # Errors
-    /// When the connection breaks.
-    #[expect(clippy::should_implement_trait, reason = "it fails and blocks, an iterator's next does neither")]
-    pub fn next(&mut self) -> io::Result<Option<Event>> {
+    /// Waits for the container's next lifecycle event. Returns `None` once the container's shim has exited.
+    #[expect(clippy::should_implement_trait, reason = "unlike Iterator::next, this blocks and can fail")]
+    pub fn next(&mut self) -> io::Result<Option<ShimEvent>> {
         self.channel.receive()
     }
 
-    /// Waits for the next event as [`Events::next`] does, and fails with `TimedOut` after `timeout`.
-    ///
-    /// # Errors
-    /// When the connection breaks, or nothing happens in time.
-    pub fn next_within(&mut self, timeout: Duration) -> io::Result<Option<Event>> {
+    /// Like [`ContainerEvents::next`], but fails with `TimedOut` after `timeout`.
+    pub fn next_within(&mut self, timeout: Duration) -> io::Result<Option<ShimEvent>> {
         let deadline = Instant::now() + timeout;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());

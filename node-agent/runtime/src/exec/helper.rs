@@ -1,6 +1,7 @@
-//! The helper process of an exec: forks the command into the container, and waits for it.
+//! The exec helper process, which forks the command into the container and waits for it.
 //!
-//! The helper stays outside, but for the pid namespace of its children.
+//! The helper itself stays outside the container. Only its children are created in the container's PID
+//! namespace.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -18,40 +19,40 @@ use rustix::process::{WaitId, WaitIdOptions, waitid};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{ExecExit, ExecRequest, Job, Notice, Order};
-use crate::bundle::Bundle;
-use crate::cgroup::{CgroupError, Entry};
-use crate::client::{Process, read_bundle};
-use crate::process::{Program, ProgramError};
-use crate::shim::channel::Channel;
-use crate::shim::exit_of;
-use crate::shim::protocol::Refusal;
+use super::{ExecExit, ExecJob, ExecRequest, HelperEvent, HelperRequest};
+use crate::bundle::{Bundle, read_bundle};
+use crate::cgroup::{CgroupError, CgroupJoiner};
+use crate::channel::Channel;
+use crate::pidfd::ProcessHandle;
+use crate::process::{LaunchError, ResolvedCommand};
+use crate::protocol::Refusal;
+use crate::state::exit_of;
 use crate::sys::{
     CloneOptions, Forked, clone3, close_all_but, default_signal_actions, exit_now, send_signal, take_stdin,
 };
 use crate::terminal::open_terminal;
 use container_checkpoint::{Freezer, chain};
 
-/// How long a killed command may take to end.
+/// Timeout for an exec command to exit after it has been killed.
 const KILL_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
-/// Why the command can't be run.
+/// An error in the exec helper process that prevents a command from running in a container.
 #[derive(Debug, Error)]
 enum HelperError {
-    #[error("{step}")]
+    #[error("failed to {step}")]
     Step {
         step: &'static str,
         #[source]
         cause: io::Error,
     },
-    #[error("the container isn't running")]
+    #[error("the container is not running")]
     NotRunning,
     #[error("the container is frozen")]
     Frozen,
     #[error(transparent)]
     Cgroup(#[from] CgroupError),
     #[error(transparent)]
-    Program(#[from] ProgramError),
+    Program(#[from] LaunchError),
     #[error(transparent)]
     Refused(#[from] Refusal),
 }
@@ -77,116 +78,124 @@ impl From<HelperError> for Refusal {
     }
 }
 
-/// Runs the helper: standard input is the socket to the caller.
+/// Entry point of the helper process that runs a command in a container. Its stdin is the control socket to
+/// the caller.
 pub(crate) fn run() -> ExitCode {
     let Ok(control) = take_stdin().map(Channel::new) else { return ExitCode::FAILURE };
-    let (job, fds) = match control.receive_with::<Order>() {
-        Ok((Some(Order::Run { job }), fds)) => (job, fds),
-        Ok((Some(Order::Signal { .. }) | None, _)) | Err(_) => return ExitCode::FAILURE,
+    let (job, fds) = match control.receive_with::<HelperRequest>() {
+        Ok((Some(HelperRequest::Run { job }), fds)) => (job, fds),
+        Ok((Some(HelperRequest::Signal { .. }) | None, _)) | Err(_) => return ExitCode::FAILURE,
     };
     let notice = match start(&job, fds, &control) {
-        Ok(command) => attend(&command, &control),
-        Err(error) => Some(Notice::Failed { refusal: error.into() }),
+        Ok(command) => supervise(&command, &control),
+        Err(error) => Some(HelperEvent::Failed { refusal: error.into() }),
     };
-    // A caller that is gone needs no answer.
-    let _told = notice.map(|notice| control.send(&notice));
+    // Ignore send errors: the caller may have disconnected.
+    let _sent = notice.map(|notice| control.send(&notice));
     ExitCode::SUCCESS
 }
 
-/// What the command's process tells the helper.
+/// A message to the exec helper process from the child that it forked into the container.
 #[derive(Debug, Serialize, Deserialize)]
-enum Progress {
-    /// Its terminal's master comes with it.
+enum ChildMessage {
+    /// The command's terminal is set up. The message carries the PTY master's file descriptor.
     Terminal,
-    /// It can't become the command.
+    /// The forked child failed to execute the command in the container.
     Failed { refusal: Refusal },
 }
 
-/// The command's process, which leads a session of its own.
-struct Command {
+/// A command that exec started in a container. It is a session leader.
+struct RunningCommand {
     pid: Pid,
     fd: OwnedFd,
 }
 
-/// A process on its way to become the command.
-struct Birth<'a> {
+/// Everything needed to fork and execute a command in a running container.
+struct Launcher<'a> {
     bundle: Bundle,
-    init: Process,
+    init: ProcessHandle,
     request: &'a ExecRequest,
-    /// The command's ends of its pipes, unless it wants a terminal.
+    /// The command's ends of its stdio pipes. Empty if it uses a terminal.
     pipes: Vec<OwnedFd>,
 }
 
-fn start(job: &Job, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Command, HelperError> {
-    // Inherited by the command's process: in the container, but still made of the node's memory.
-    set_dumpable(false).map_err(|errno| step("hide from the container")(errno.into()))?;
+fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<RunningCommand, HelperError> {
+    // The child inherits this flag. Until it execs, it runs in the container with a copy of the helper's host
+    // memory.
+    set_dumpable(false).map_err(|errno| step("make the exec helper non-dumpable")(errno.into()))?;
     let mut bundle = read_bundle(&job.instance_dir).ok_or(HelperError::NotRunning)?;
-    // Inherited, too: a command must not outrank its container before the OOM killer. Lowering the value may not be allowed.
+    // Also inherited: the command must not be better protected from the OOM killer than its container.
+    // Lowering the score may not be permitted.
     let score = bundle.spec.process().as_ref().and_then(|process| process.oom_score_adj());
     let _set_or_not_allowed = std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
-    bundle.load_secret_env().map_err(step("read the secret variables"))?;
-    let init = Process::open(job.init).map_err(step("open the container's init"))?;
+    bundle.load_secret_env().map_err(step("read the secret environment variables"))?;
+    let init = ProcessHandle::open(job.init).map_err(step("open the container's init process"))?;
     let init = init.ok_or(HelperError::NotRunning)?;
     if bundle.cgroup.is_frozen()? {
-        // What is born there would not even begin.
+        // A process cloned into a frozen cgroup would never start.
         return Err(HelperError::Frozen);
     }
     let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
     let _entrance =
-        freezer.as_ref().map(Freezer::open_entrance).transpose().map_err(|_| HelperError::Frozen)?;
-    let entry = bundle.cgroup.open_entry()?;
-    // Only what is forked from here on is in it. The other namespaces are for the command alone to enter.
+        freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| HelperError::Frozen)?;
+    let entry = bundle.cgroup.open_joiner()?;
+    // Affects only children forked from now on. The child joins the other namespaces itself.
     setns(init.as_fd(), CloneFlags::CLONE_NEWPID)
-        .map_err(|errno| step("enter the container's pid namespace")(errno.into()))?;
-    let (command, master) = Birth { bundle, init, request: &job.request, pipes }.give(entry, control)?;
+        .map_err(|errno| step("enter the container's PID namespace")(errno.into()))?;
+    let (command, master) = Launcher { bundle, init, request: &job.request, pipes }.spawn(entry, control)?;
     let master: Vec<BorrowedFd<'_>> = master.iter().map(AsFd::as_fd).collect();
-    control.send_with(&Notice::Started, &master).map_err(step("tell the caller"))?;
+    control.send_with(&HelperEvent::Started, &master).map_err(step("notify the caller"))?;
     Ok(command)
 }
 
-impl Birth<'_> {
-    /// Forks the command's process, and returns when it has executed its program: the process, and its terminal's master.
-    fn give(self, entry: Entry, control: &Channel) -> Result<(Command, Option<OwnedFd>), HelperError> {
+impl Launcher<'_> {
+    /// Forks the child and waits until it has executed the command. Returns the process and its PTY master,
+    /// if any.
+    fn spawn(
+        self,
+        entry: CgroupJoiner,
+        control: &Channel,
+    ) -> Result<(RunningCommand, Option<OwnedFd>), HelperError> {
         let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-        let (ours, theirs) = pair.map_err(|errno| step("make a socket pair")(errno.into()))?;
-        let options = CloneOptions { namespaces: 0, cgroup: entry.birthplace() };
+        let (ours, theirs) = pair.map_err(|errno| step("create a socket pair")(errno.into()))?;
+        let options = CloneOptions { namespaces: 0, cgroup: entry.v2_dir() };
         match clone3(&options).map_err(step("fork"))? {
             Forked::Child => {
                 drop(ours);
                 let channel = Channel::new(theirs);
-                let refusal = Refusal::from(self.become_command(entry, &channel));
-                let _told = channel.send(&Progress::Failed { refusal });
+                let refusal = Refusal::from(self.exec_command(entry, &channel));
+                let _sent = channel.send(&ChildMessage::Failed { refusal });
                 exit_now(125)
             }
             Forked::Parent(pid, fd) => {
                 drop(theirs);
-                let command = Command { pid: Pid::from_raw(pid), fd };
-                let master = hear(&Channel::new(ours), control).inspect_err(|_| kill(&command))?;
+                let command = RunningCommand { pid: Pid::from_raw(pid), fd };
+                let master = wait_for_exec(&Channel::new(ours), control).inspect_err(|_| kill(&command))?;
                 Ok((command, master))
             }
         }
     }
 
-    /// Becomes the command; returns only why not.
-    fn become_command(&self, entry: Entry, channel: &Channel) -> HelperError {
+    /// Executes the command in the current process. Returns only on failure.
+    fn exec_command(&self, entry: CgroupJoiner, channel: &Channel) -> HelperError {
         match self.prepare(entry, channel) {
             Ok(program) => program.execute().into(),
             Err(error) => error,
         }
     }
 
-    fn prepare(&self, entry: Entry, channel: &Channel) -> Result<Program, HelperError> {
-        // Nothing of the container's own choosing is done before it counts against the container's limits.
-        entry.pass()?;
+    fn prepare(&self, entry: CgroupJoiner, channel: &Channel) -> Result<ResolvedCommand, HelperError> {
+        // Join the cgroup first, so that all work the container can influence counts against its limits.
+        entry.join()?;
         self.enter().map_err(step("enter the container's namespaces"))?;
         let needed: Vec<BorrowedFd<'_>> =
             [channel.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd)).collect();
-        close_all_but(&needed).map_err(step("close what the exec helper has open"))?;
-        self.connect_stdio(channel).map_err(step("connect standard input and output"))?;
+        close_all_but(&needed).map_err(step("close inherited file descriptors"))?;
+        self.connect_stdio(channel).map_err(step("set up stdio"))?;
         let process = process_of(&self.bundle, self.request).ok_or(HelperError::NotRunning)?;
         let user = self.request.user.as_deref().or(self.bundle.user.as_deref());
         let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-        Ok(Program::look_up(&process, user, seccomp)?)
+        Ok(ResolvedCommand::resolve(&process, user, seccomp)?)
     }
 
     fn enter(&self) -> io::Result<()> {
@@ -204,7 +213,7 @@ impl Birth<'_> {
         setgroups(&[])?;
         setresgid(Gid::from_raw(0), Gid::from_raw(0), Gid::from_raw(0))?;
         setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0))?;
-        // A change of user forgets this.
+        // Changing credentials clears the parent-death signal.
         set_pdeathsig(Signal::SIGKILL)?;
         setsid()?;
         Ok(())
@@ -214,7 +223,7 @@ impl Birth<'_> {
         match (self.request.terminal, self.pipes.as_slice()) {
             (Some(size), _) => {
                 let (master, slave) = open_terminal(size)?;
-                channel.send_with(&Progress::Terminal, &[master.as_fd()])?;
+                channel.send_with(&ChildMessage::Terminal, &[master.as_fd()])?;
                 rustix::process::ioctl_tiocsctty(&slave)?;
                 connect(&slave, &slave, &slave)
             }
@@ -230,9 +239,9 @@ fn connect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()
     Ok(dup2_stderr(stderr)?)
 }
 
-/// Hears from the command's process until it has executed its program, which closes the channel. The container can stop the
-/// process before that. So this is also over when the caller hangs up.
-fn hear(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperError> {
+/// Reads the forked child's messages until it execs, which closes its socket. Also returns if the caller
+/// disconnects, because the container can SIGSTOP the child before the exec.
+fn wait_for_exec(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperError> {
     let mut master = None;
     loop {
         let mut fds = [PollFd::new(channel, PollFlags::IN), PollFd::new(control, PollFlags::IN)];
@@ -243,15 +252,15 @@ fn hear(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperE
         if !fds[1].revents().is_empty() {
             return Err(step("start the command")(io::ErrorKind::ConnectionAborted.into()));
         }
-        match channel.receive_with::<Progress>().map_err(step("hear from the command"))? {
-            (Some(Progress::Terminal), fds) => master = fds.into_iter().next(),
-            (Some(Progress::Failed { refusal }), _) => return Err(refusal.into()),
+        match channel.receive_with::<ChildMessage>().map_err(step("read the command's startup status"))? {
+            (Some(ChildMessage::Terminal), fds) => master = fds.into_iter().next(),
+            (Some(ChildMessage::Failed { refusal }), _) => return Err(refusal.into()),
             (None, _) => return Ok(master),
         }
     }
 }
 
-/// The container's own process with the request's differences.
+/// Returns the container's process spec with the exec request's overrides applied.
 fn process_of(bundle: &Bundle, request: &ExecRequest) -> Option<oci_spec::runtime::Process> {
     let mut process = bundle.spec.process().clone()?;
     process.set_args(Some(request.args.clone()));
@@ -263,8 +272,8 @@ fn process_of(bundle: &Bundle, request: &ExecRequest) -> Option<oci_spec::runtim
     Some(process)
 }
 
-/// Waits for the command's end, or for the caller's. `None` when nobody is left to be told.
-fn attend(command: &Command, control: &Channel) -> Option<Notice> {
+/// Forwards signals until the command exits. If the caller disconnects, kills the command and returns `None`.
+fn supervise(command: &RunningCommand, control: &Channel) -> Option<HelperEvent> {
     loop {
         let mut fds = [PollFd::new(&command.fd, PollFlags::IN), PollFd::new(control, PollFlags::IN)];
         match poll(&mut fds, None) {
@@ -275,14 +284,14 @@ fn attend(command: &Command, control: &Channel) -> Option<Notice> {
         if !fds[0].revents().is_empty() {
             let status = waitid(WaitId::PidFd(command.fd.as_fd()), WaitIdOptions::EXITED).ok().flatten()?;
             let (code, signal) = exit_of(&status);
-            return Some(Notice::Exited { exit: ExecExit { code, signal } });
+            return Some(HelperEvent::Exited { exit: ExecExit { code, signal } });
         }
-        match control.receive::<Order>() {
-            Ok(Some(Order::Signal { signal })) => {
-                // A command that has just ended needs no signal, and one that doesn't exist does nothing.
+        match control.receive::<HelperRequest>() {
+            Ok(Some(HelperRequest::Signal { signal })) => {
+                // Ignore errors: the command may have just exited, or the signal number may be invalid.
                 let _gone = send_signal(command.fd.as_fd(), signal);
             }
-            Ok(Some(Order::Run { .. }) | None) | Err(_) => {
+            Ok(Some(HelperRequest::Run { .. }) | None) | Err(_) => {
                 kill(command);
                 return None;
             }
@@ -290,10 +299,10 @@ fn attend(command: &Command, control: &Channel) -> Option<Notice> {
     }
 }
 
-/// Kills the command with what it has started, and waits for its end: whoever has hung up may want to save the container, where
-/// nothing of the command may be left. In a frozen container it ends later, and nobody waits for that.
-fn kill(command: &Command) {
-    // The first one finds nothing if the command doesn't lead its group yet.
+/// Kills the command's process group and waits for the command to exit, because the caller may checkpoint the
+/// container next. In a frozen container the command exits later, and the wait times out.
+fn kill(command: &RunningCommand) {
+    // `killpg` finds nothing if the command is not a process group leader yet.
     let _gone = killpg(command.pid, Signal::SIGKILL);
     let _gone = send_signal(command.fd.as_fd(), libc::SIGKILL);
     let ended = poll(&mut [PollFd::new(&command.fd, PollFlags::IN)], Some(&KILL_TIMEOUT));

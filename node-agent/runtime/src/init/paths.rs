@@ -1,4 +1,4 @@
-//! Resolves paths inside of a root that isn't ours yet and may be hostile: nothing leads out of it.
+//! Resolves paths inside an untrusted root filesystem before `pivot_root`, without escaping it.
 
 use std::ffi::OsStr;
 use std::io;
@@ -8,43 +8,44 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags, ResolveFlags, mkdirat, openat, openat2};
 use rustix::io::Errno;
 
-/// What a missing destination is made as.
+/// The type of file to create for a missing mount point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum MountPointKind {
     Directory,
     File,
 }
 
-/// How symbolic links of the image are taken.
+/// How symlinks in the container image are handled during path resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Links {
-    /// Followed, within the root.
+pub(super) enum SymlinkPolicy {
+    /// Symlinks are followed, but can't lead out of the container's root filesystem.
     Followed,
-    /// Refused: what is mounted must be exactly there, because programs trust it.
+    /// Symlinks are rejected. Used for mounts such as `/proc` and `/dev`, which must be at the exact path
+    /// because applications trust their contents.
     Refused,
 }
 
-/// Opens `path` (absolute, as the container sees it) below `root` for use as a place, not for reading.
-pub(super) fn open(root: BorrowedFd<'_>, path: &Path, links: Links) -> io::Result<OwnedFd> {
+/// Opens `path`, an absolute container path, under `root` with `O_PATH`.
+pub(super) fn open(root: BorrowedFd<'_>, path: &Path, links: SymlinkPolicy) -> io::Result<OwnedFd> {
     let inside = match links {
-        Links::Followed => ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
-        Links::Refused => ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+        SymlinkPolicy::Followed => ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
+        SymlinkPolicy::Refused => ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
     };
     loop {
         match openat2(root, relative(path), OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside) {
-            // The kernel couldn't prove in one go that a rename hasn't led us out (openat2(2)).
+            // Retry: the kernel could not rule out that a concurrent rename escaped the root (openat2(2)).
             Err(Errno::AGAIN) => {}
             opened => return Ok(opened?),
         }
     }
 }
 
-/// Like [`open`], but makes what is missing: directories on the way, and the last part as `kind`.
-pub(super) fn open_or_make(
+/// Like [`open`], but creates missing parent directories, and the last component as `kind`.
+pub(super) fn open_or_create(
     root: BorrowedFd<'_>,
     path: &Path,
-    links: Links,
-    kind: Kind,
+    links: SymlinkPolicy,
+    kind: MountPointKind,
 ) -> io::Result<OwnedFd> {
     match open(root, path, links) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
@@ -53,16 +54,16 @@ pub(super) fn open_or_make(
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::NotFound.into());
     };
-    let parent = open_or_make(root, parent, links, Kind::Directory)?;
-    make(parent.as_fd(), name, kind)?;
+    let parent = open_or_create(root, parent, links, MountPointKind::Directory)?;
+    create(parent.as_fd(), name, kind)?;
     open(root, path, links)
 }
 
-/// Makes an entry of a directory that was resolved already; never follows a link.
-fn make(parent: BorrowedFd<'_>, name: &OsStr, kind: Kind) -> io::Result<()> {
+/// Creates `name` in the already resolved directory `parent`, without following symlinks.
+fn create(parent: BorrowedFd<'_>, name: &OsStr, kind: MountPointKind) -> io::Result<()> {
     match kind {
-        Kind::Directory => mkdirat(parent, name, Mode::from_raw_mode(0o755))?,
-        Kind::File => {
+        MountPointKind::Directory => mkdirat(parent, name, Mode::from_raw_mode(0o755))?,
+        MountPointKind::File => {
             let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             drop(openat(parent, name, flags, Mode::from_raw_mode(0o644))?);
         }
@@ -70,7 +71,8 @@ fn make(parent: BorrowedFd<'_>, name: &OsStr, kind: Kind) -> io::Result<()> {
     Ok(())
 }
 
-/// The kernel resolves an absolute path within the root as well; an empty one means the root itself.
+/// Maps an empty path to the root. Absolute paths need no change, because the kernel resolves them inside the
+/// root.
 fn relative(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new("/") } else { path }
 }
@@ -89,32 +91,41 @@ mod tests {
     }
 
     #[test]
-    fn missing_directories_and_files_are_made_inside() {
+    fn creates_missing_paths_inside_root() {
         let (dir, fd) = root();
-        open_or_make(fd.as_fd(), Path::new("/a/b/c"), Links::Followed, Kind::Directory).expect("made");
-        open_or_make(fd.as_fd(), Path::new("/a/f"), Links::Refused, Kind::File).expect("made");
+        open_or_create(fd.as_fd(), Path::new("/a/b/c"), SymlinkPolicy::Followed, MountPointKind::Directory)
+            .expect("made");
+        open_or_create(fd.as_fd(), Path::new("/a/f"), SymlinkPolicy::Refused, MountPointKind::File)
+            .expect("made");
         assert!(dir.path().join("a/b/c").is_dir() && dir.path().join("a/f").is_file());
     }
 
     #[test]
-    fn links_stay_inside_or_are_refused() {
+    fn symlinks_are_confined_or_rejected() {
         let (dir, fd) = root();
         fs::create_dir(dir.path().join("etc")).expect("mkdir");
         symlink("/etc", dir.path().join("absolute")).expect("link");
         symlink("../../../../etc", dir.path().join("upwards")).expect("link");
         for path in ["/absolute/made", "/upwards/made-too"] {
-            open_or_make(fd.as_fd(), Path::new(path), Links::Followed, Kind::Directory).expect("inside");
-            let refused = open_or_make(fd.as_fd(), Path::new(path), Links::Refused, Kind::Directory);
+            open_or_create(fd.as_fd(), Path::new(path), SymlinkPolicy::Followed, MountPointKind::Directory)
+                .expect("inside");
+            let refused = open_or_create(
+                fd.as_fd(),
+                Path::new(path),
+                SymlinkPolicy::Refused,
+                MountPointKind::Directory,
+            );
             assert_eq!(refused.expect_err("refused").raw_os_error(), Some(libc::ELOOP));
         }
         assert!(dir.path().join("etc/made").is_dir() && dir.path().join("etc/made-too").is_dir());
     }
 
     #[test]
-    fn a_dangling_link_is_not_written_through() {
+    fn does_not_create_through_dangling_symlink() {
         let (dir, fd) = root();
         symlink("/nowhere", dir.path().join("link")).expect("link");
-        let refused = open_or_make(fd.as_fd(), Path::new("/link"), Links::Followed, Kind::File);
+        let refused =
+            open_or_create(fd.as_fd(), Path::new("/link"), SymlinkPolicy::Followed, MountPointKind::File);
         assert_eq!(refused.expect_err("refused").kind(), io::ErrorKind::AlreadyExists);
     }
 }

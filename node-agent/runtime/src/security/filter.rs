@@ -1,11 +1,13 @@
-//! Compiles the specification's seccomp rules into kernel filters.
+//! Compiles the OCI spec's seccomp rules into BPF filters.
 //!
-//! A compiled filter knows two answers: one for what matches, one for the rest. The specification knows more, so there is
-//! one filter for the default action and one for every other; the kernel asks all and takes the strictest answer.
+//! A `seccompiler` filter has only two actions, for match and mismatch, while the spec can have more. One
+//! filter is therefore built for the default action and one for each other action. The kernel runs all
+//! filters and applies the strictest result.
 //!
-//! One more filter answers rseq(2) with `ENOSYS`. With that call, a program has the kernel jump into its own code from anywhere:
-//! also from CRIU's code, which runs in the process while all filters are suspended. This filter is only for programs that start.
-//! A move doesn't add it, because glibc aborts if a new thread is refused what its first thread has got.
+//! An additional filter fails rseq(2) with `ENOSYS`. With rseq, a process can make the kernel jump into its
+//! own code from anywhere, including from CRIU's injected code, which runs while seccomp is suspended. This
+//! filter is installed only when a process starts. A migration does not add it, because glibc aborts if rseq
+//! succeeded for the first thread but fails for a new one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,23 +21,23 @@ use thiserror::Error;
 
 use crate::sys::install_seccomp_filter;
 
-/// The name of the filter for rseq(2).
+/// The name of the seccomp filter that blocks rseq(2).
 const NO_RSEQ: &str = "no rseq";
 
-/// Rules that can't be compiled or installed.
+/// An error from compiling or installing seccomp rules.
 #[derive(Debug, Error)]
 pub(crate) enum SeccompError {
-    #[error("seccomp filters aren't supported on this architecture")]
+    #[error("seccomp is not supported on this architecture")]
     Architecture,
-    #[error("seccomp action {0} isn't supported")]
+    #[error("unsupported seccomp action {0}")]
     Action(LinuxSeccompAction),
-    #[error("compile the seccomp filter")]
+    #[error("failed to compile the seccomp filter")]
     Compile(#[source] Box<seccompiler::Error>),
-    #[error("install the seccomp filter")]
+    #[error("failed to install the seccomp filter")]
     Install(#[source] io::Error),
 }
 
-/// Compiled filters, ready to install.
+/// Compiled seccomp filters, ready to install.
 #[derive(Debug, Default)]
 pub(crate) struct SeccompFilters {
     programs: Vec<BpfProgram>,
@@ -43,7 +45,6 @@ pub(crate) struct SeccompFilters {
 }
 
 impl SeccompFilters {
-    /// Compiles the rules.
     pub(crate) fn compile(spec: &LinuxSeccomp) -> Result<Self, SeccompError> {
         let arch =
             TargetArch::try_from(std::env::consts::ARCH).map_err(|_unknown| SeccompError::Architecture)?;
@@ -56,7 +57,7 @@ impl SeccompFilters {
         Ok(Self { no_rseq: compiled.remove(NO_RSEQ), programs: compiled.into_values().collect() })
     }
 
-    /// Each filter that a restored process must have, as the bytes of its `struct sock_filter`s.
+    /// Serializes each seccomp filter that a restored process must have as an array of `struct sock_filter`.
     pub(crate) fn to_bytes(&self) -> Vec<Vec<u8>> {
         let bytes = |step: &seccompiler::sock_filter| {
             step.code.to_ne_bytes().into_iter().chain([step.jt, step.jf]).chain(step.k.to_ne_bytes())
@@ -64,7 +65,7 @@ impl SeccompFilters {
         self.programs.iter().map(|program| program.iter().flat_map(bytes).collect()).collect()
     }
 
-    /// Installs them for this process and its children, for ever.
+    /// Irreversibly installs the seccomp filters for this process and its children.
     pub(crate) fn install(&self) -> Result<(), SeccompError> {
         self.programs
             .iter()
@@ -73,29 +74,30 @@ impl SeccompFilters {
     }
 }
 
-/// The filters in the compiler's language, by name.
+/// Builds the seccomp filters in `seccompiler`'s JSON format, keyed by name.
 fn filters(spec: &LinuxSeccomp) -> Result<Value, SeccompError> {
     let default = action(spec.default_action(), spec.default_errno_ret())?;
     let syscalls = spec.syscalls().as_deref().unwrap_or_default();
     let mut others: BTreeMap<String, (Value, Vec<Value>)> = BTreeMap::new();
-    // The first filter lets through all that has any other answer: that one is another filter's to give.
+    // The default filter allows every syscall that has a non-default action, leaving the decision to that
+    // action's filter.
     let mut passed = Vec::new();
     for syscall in syscalls {
-        let answer = action(syscall.action(), syscall.errno_ret())?;
-        if answer == default {
+        let verdict = action(syscall.action(), syscall.errno_ret())?;
+        if verdict == default {
             continue;
         }
         passed.extend(rules(syscall));
         if syscall.action() != LinuxSeccompAction::ScmpActAllow {
-            others.entry(answer.to_string()).or_insert((answer, Vec::new())).1.extend(rules(syscall));
+            others.entry(verdict.to_string()).or_insert((verdict, Vec::new())).1.extend(rules(syscall));
         }
     }
     let mut filters = serde_json::Map::new();
     if spec.default_action() != LinuxSeccompAction::ScmpActAllow {
         filters.insert("default".into(), filter(&default, &json!("allow"), &passed));
     }
-    for (name, (answer, rules)) in others {
-        filters.insert(name, filter(&json!("allow"), &answer, &rules));
+    for (name, (verdict, rules)) in others {
+        filters.insert(name, filter(&json!("allow"), &verdict, &rules));
     }
     Ok(filters.into())
 }
@@ -111,9 +113,9 @@ fn rules(syscall: &LinuxSyscall) -> impl Iterator<Item = Value> + '_ {
     })
 }
 
-/// One comparison. It looks at the lower 32 bits of the argument, as the kernel does with every argument that our profile
-/// compares: numbers (`int`) and the flags of `clone`. A comparison of all 64 bits could be passed by a value whose upper half
-/// the kernel ignores.
+/// Converts a seccomp rule's comparison of one syscall argument to `seccompiler`'s JSON. Only the lower 32
+/// bits are compared, as the kernel does for all arguments in the default profile (`int` values and `clone`
+/// flags). A 64-bit comparison could be bypassed by setting upper bits that the kernel ignores.
 fn condition(arg: &LinuxSeccompArg) -> Value {
     let (op, value) = match arg.op() {
         LinuxSeccompOperator::ScmpCmpNe => (json!("ne"), arg.value()),
@@ -138,7 +140,7 @@ fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<Value, Secco
         LinuxSeccompAction::ScmpActTrace => json!({ "trace": errno.unwrap_or(libc::EPERM.unsigned_abs()) }),
         LinuxSeccompAction::ScmpActLog => json!("log"),
         LinuxSeccompAction::ScmpActAllow => json!("allow"),
-        // It needs a process on the other side of a descriptor, which we don't offer.
+        // Seccomp notification needs a userspace listener, which Dray does not provide.
         LinuxSeccompAction::ScmpActNotify => return Err(SeccompError::Action(action)),
     })
 }
@@ -150,18 +152,18 @@ mod tests {
     use crate::sys::try_call;
 
     #[test]
-    fn the_default_profile_compiles_into_two_filters() {
+    fn default_profile_compiles_to_two_filters() {
         let filters = SeccompFilters::compile(&default_seccomp()).expect("compile");
         assert_eq!(filters.programs.len(), 2);
     }
 
     #[test]
-    fn the_default_profile_answers_as_it_says() {
+    fn default_profile_returns_expected_errnos() {
         const NO_SUCH_CALL: i64 = 4000;
         const UPPER_HALF: u64 = 1 << 32;
         let (unix, alg, vsock) = (1, 38, 40);
         let answers = std::thread::spawn(move || {
-            // For this thread only.
+            // The filters apply to this thread only.
             nix::sys::prctl::set_no_new_privs().expect("no new privileges");
             SeccompFilters::compile(&default_seccomp()).expect("compile").install().expect("install");
             let number = |call, first| try_call(call, first).err().and_then(|error| error.raw_os_error());
@@ -182,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn every_action_other_than_the_default_gets_its_own_filter() {
+    fn builds_one_filter_per_non_default_action() {
         let spec: LinuxSeccomp = serde_json::from_value(json!({
             "defaultAction": "SCMP_ACT_ALLOW",
             "syscalls": [
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_call_is_an_error() {
+    fn rejects_unknown_syscall() {
         let spec: LinuxSeccomp = serde_json::from_value(json!({
             "defaultAction": "SCMP_ACT_ERRNO",
             "syscalls": [{ "names": ["no_such_call"], "action": "SCMP_ACT_ALLOW" }],

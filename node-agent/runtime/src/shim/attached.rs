@@ -1,7 +1,7 @@
-//! Passes a container's output on to those who are attached to it.
+//! Forwards a container's output to attached clients.
 //!
-//! After [`super::protocol::Request::Attach`] the connection carries packets whose first byte says what they are. The container
-//! never waits for a listener. A listener that is too slow misses output, and is told so.
+//! After [`crate::protocol::ShimRequest::Attach`], the connection carries packets whose first byte is a type tag.
+//! The container never blocks on a client. A slow client loses output and receives a gap marker instead.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -10,27 +10,27 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 
-/// How much output may wait for one listener.
+/// Maximum output buffered for one attached client.
 const BACKLOG_BYTES: usize = 4 << 20;
 
-/// What a listener hears of a container.
+/// A packet that a container's shim sends to a client that is attached to the container's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard<'a> {
-    /// A piece of standard output, or of the terminal's output.
+pub enum AttachPacket<'a> {
+    /// A chunk of stdout or terminal output.
     Stdout(&'a [u8]),
-    /// A piece of standard error.
+    /// A chunk of stderr.
     Stderr(&'a [u8]),
-    /// Output is missing here, because the listener was too slow.
+    /// Output was dropped here because the client was too slow.
     Gap,
-    /// The container has ended with this code.
+    /// The container exited with this code.
     Exited(i32),
 }
 
-impl<'a> Heard<'a> {
-    /// No packet is longer.
+impl<'a> AttachPacket<'a> {
+    /// Maximum size of an encoded packet.
     pub const BYTES_MAX: usize = super::output::LINE_BYTES_MAX + 1;
 
-    /// Reads a packet. `None` for the empty one that ends the connection.
+    /// Decodes a packet. Returns `None` for the empty packet that marks the end of the connection.
     #[must_use]
     pub fn parse(packet: &'a [u8]) -> Option<Self> {
         match packet.split_first()? {
@@ -53,39 +53,39 @@ impl<'a> Heard<'a> {
     }
 }
 
-/// Everybody who is attached to the container.
+/// The clients attached to a container.
 #[derive(Debug, Default)]
-pub(super) struct Listeners(Vec<Listener>);
+pub(super) struct AttachedClients(Vec<AttachedClient>);
 
 #[derive(Debug)]
-struct Listener {
+struct AttachedClient {
     socket: OwnedFd,
-    /// Whether the listener has missed output and doesn't know it yet.
+    /// Whether the client has missed output and has not been sent a gap marker yet.
     has_gap: bool,
 }
 
-impl Listeners {
-    /// Adds a listener, and forgets those that have hung up.
+impl AttachedClients {
+    /// Adds a client and drops those that have disconnected.
     pub(super) fn add(&mut self, socket: OwnedFd) {
         self.0.retain(|old| recv(&old.socket, &mut [0], RecvFlags::DONTWAIT) == Err(Errno::AGAIN));
-        // The kernel's smaller default works, too.
+        // Best effort: the kernel's smaller default buffer also works.
         let _ = set_backlog(&socket, BACKLOG_BYTES);
-        self.0.push(Listener { socket, has_gap: false });
+        self.0.push(AttachedClient { socket, has_gap: false });
     }
 
-    pub(super) fn tell(&mut self, heard: Heard<'_>) {
-        self.0.retain_mut(|Listener { socket, has_gap }| {
-            let gap = if *has_gap { Heard::Gap.send(socket) } else { Ok(()) };
-            let sent = gap.and_then(|()| heard.send(socket));
+    pub(super) fn broadcast(&mut self, packet: AttachPacket<'_>) {
+        self.0.retain_mut(|AttachedClient { socket, has_gap }| {
+            let gap = if *has_gap { AttachPacket::Gap.send(socket) } else { Ok(()) };
+            let sent = gap.and_then(|()| packet.send(socket));
             *has_gap = sent.is_err();
             matches!(sent, Ok(()) | Err(Errno::AGAIN))
         });
     }
 
-    /// Tells the exit code, also to listeners whose backlog is full.
-    pub(super) fn tell_exit(&mut self, code: i32) {
+    /// Sends the container's exit code to all attached clients, even those whose send buffer is full.
+    pub(super) fn broadcast_exit(&mut self, code: i32) {
         self.0.iter().for_each(|listener| drop(set_backlog(&listener.socket, 2 * BACKLOG_BYTES)));
-        self.tell(Heard::Exited(code));
+        self.broadcast(AttachPacket::Exited(code));
     }
 }
 
@@ -99,17 +99,17 @@ mod tests {
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
     #[test]
-    fn a_slow_listener_hears_of_the_gap_and_of_the_exit() {
+    fn slow_client_receives_gap_and_exit() {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
-        let mut listeners = Listeners::default();
+        let mut listeners = AttachedClients::default();
         listeners.add(ours);
-        (0..BACKLOG_BYTES / 1024).for_each(|_| listeners.tell(Heard::Stdout(&[0; 4096])));
-        listeners.tell_exit(7);
-        let (mut packet, mut others) = (vec![0; Heard::BYTES_MAX], Vec::new());
+        (0..BACKLOG_BYTES / 1024).for_each(|_| listeners.broadcast(AttachPacket::Stdout(&[0; 4096])));
+        listeners.broadcast_exit(7);
+        let (mut packet, mut others) = (vec![0; AttachPacket::BYTES_MAX], Vec::new());
         while let Ok((length, _)) = recv(&theirs, &mut packet[..], RecvFlags::DONTWAIT) {
-            match Heard::parse(&packet[..length]).unwrap() {
-                Heard::Stdout(_) => {}
+            match AttachPacket::parse(&packet[..length]).unwrap() {
+                AttachPacket::Stdout(_) => {}
                 other => others.push(format!("{other:?}")),
             }
         }

@@ -1,47 +1,49 @@
-//! Makes a container up to the gate: cgroup, mounts, namespaces, and an init that waits for the word to start.
+//! Creates a container without starting it: cgroup, mounts, namespaces, and an init process that waits for
+//! the start request.
 
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
+use std::{fs, io};
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use oci_spec::runtime::Process;
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use thiserror::Error;
 
-use super::channel::Channel;
-use super::companion::Main;
 use super::output::ContainerEnds;
-use super::protocol::Refusal;
-use super::state::External;
+use super::secondary::MainContainer;
 use crate::bundle::Bundle;
-use crate::cgroup::{CgroupError, Limits};
-use crate::init::{Cue, Init, Report};
-use crate::namespaces::{NamespaceError, container_flags, map_ids, users_of};
-use crate::rootfs::{self, RootfsError, Step, What};
+use crate::cgroup::{CgroupError, CgroupLimits};
+use crate::channel::Channel;
+use crate::init::{Init, InitCommand, InitReport};
+use crate::namespaces::{NamespaceError, container_flags, map_ids, open_user_namespace};
+use crate::protocol::Refusal;
+use crate::rootfs::{self, MountAction, MountStep, RootfsError};
+use crate::state::ExternalMount;
 use crate::sys::{CloneOptions, Forked, clone3};
 use container_checkpoint::chain;
 
-/// How long init may take for a step. It reads files of the image, which may lie on a slow disk.
+/// Timeout for each setup step of a container's init process, which reads the container image's files from a
+/// possibly slow disk.
 const INIT_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An init that waits at the gate.
+/// A container's init process that is set up and waiting for the request to start.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct CreatedInit {
     pub pid: i32,
     pub pidfd: OwnedFd,
-    pub gate: Gate,
-    pub externals: Vec<External>,
-    /// The master of init's terminal.
+    pub gate: StartGate,
+    pub externals: Vec<ExternalMount>,
+    /// The master side of the container's PTY, if it has a terminal.
     pub terminal: Option<OwnedFd>,
 }
 
-/// Holds init until it is opened. Dropped unopened, it ends init.
+/// Keeps a container's init process from executing its command until the gate is opened. Dropping the gate
+/// without opening it makes init exit.
 #[derive(Debug)]
-pub(super) struct Gate(Channel);
+pub(super) struct StartGate(Channel);
 
-/// Why a container couldn't be made.
+/// An error from creating a container in its shim (parent process).
 #[derive(Debug, Error)]
 pub(super) enum CreateError {
     #[error(transparent)]
@@ -50,13 +52,13 @@ pub(super) enum CreateError {
     Rootfs(#[from] RootfsError),
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("{step}")]
+    #[error("failed to {step}")]
     Step {
         step: &'static str,
         #[source]
         cause: io::Error,
     },
-    #[error("the container's init ended without giving a reason")]
+    #[error("the container's init exited without reporting an error")]
     InitGone,
     #[error(transparent)]
     Refused(#[from] Refusal),
@@ -71,24 +73,26 @@ impl From<CreateError> for Refusal {
     }
 }
 
-/// Makes the cgroup and sets its limits.
+/// Creates the container's cgroup and applies its limits.
 pub(super) fn prepare_cgroup(bundle: &Bundle) -> Result<(), CgroupError> {
     bundle.cgroup.ensure()?;
     let resources = bundle.spec.linux().as_ref().and_then(|linux| linux.resources().as_ref());
-    resources.map_or(Ok(()), |resources| bundle.cgroup.apply_limits(&Limits::from(resources)))
+    resources.map_or(Ok(()), |resources| bundle.cgroup.apply_limits(&CgroupLimits::from(resources)))
 }
 
-/// Makes everything but the last step. After an error nothing of the container runs.
+/// Sets up the container up to, but not including, the exec. On error no container process is left running.
 pub(super) fn create(
     bundle: &Bundle,
-    main: Option<&Main>,
+    main: Option<&MainContainer>,
     ends: ContainerEnds,
-) -> Result<Waiting, CreateError> {
-    let (pid, pidfd, channel) = give_birth(bundle, main, ends)?;
-    match raise(bundle, pid, &channel) {
-        Ok((externals, terminal)) => Ok(Waiting { pid, pidfd, gate: Gate(channel), externals, terminal }),
+) -> Result<CreatedInit, CreateError> {
+    let (pid, pidfd, channel) = fork_init(bundle, main, ends)?;
+    match set_up_init(bundle, pid, &channel) {
+        Ok((externals, terminal)) => {
+            Ok(CreatedInit { pid, pidfd, gate: StartGate(channel), externals, terminal })
+        }
         Err(error) => {
-            // It may have ended by itself already; either way it is our child to reap.
+            // Init may have exited already. It must be reaped either way.
             let _gone = pidfd_send_signal(&pidfd, Signal::KILL);
             let reaped = waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED);
             reaped.map_err(|errno| failed("reap init")(errno.into()))?;
@@ -101,20 +105,20 @@ fn failed(step: &'static str) -> impl FnOnce(io::Error) -> CreateError {
     move |cause| CreateError::Step { step, cause }
 }
 
-fn give_birth(
+fn fork_init(
     bundle: &Bundle,
-    main: Option<&Main>,
+    main: Option<&MainContainer>,
     ends: ContainerEnds,
 ) -> Result<(i32, OwnedFd, Channel), CreateError> {
     let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-    let (ours, theirs) = pair.map_err(|errno| failed("make a socket pair")(errno.into()))?;
-    let entry = bundle.cgroup.open_entry()?;
-    let options = CloneOptions { namespaces: container_flags(bundle.idmap), cgroup: entry.birthplace() };
+    let (ours, theirs) = pair.map_err(|errno| failed("create a socket pair")(errno.into()))?;
+    let entry = bundle.cgroup.open_joiner()?;
+    let options = CloneOptions { namespaces: container_flags(bundle.idmap), cgroup: entry.v2_dir() };
     let forked = main.map_or_else(|| clone3(&options), |main| main.fork(&options));
-    match forked.map_err(failed("make namespaces"))? {
+    match forked.map_err(failed("create namespaces"))? {
         Forked::Parent(pid, pidfd) => Ok((pid, pidfd, Channel::new(ours))),
         Forked::Child => {
-            // Init must see the end of the socket when the shim dies, so it may not hold the shim's side itself.
+            // Close the shim's end, so that init sees EOF if the shim dies.
             drop(ours);
             let channel = Channel::new(theirs);
             Init { bundle, channel, stdin: ends.stdin, stdout: ends.stdout, stderr: ends.stderr }.run(entry)
@@ -122,39 +126,39 @@ fn give_birth(
     }
 }
 
-/// Leads init through its steps up to the gate. Returns the mounts that were made outside, and the master of init's terminal.
-fn raise(
+/// Drives the container's init process through its setup until it waits for the start request. Returns the
+/// mounts that CRIU must treat as external, and the PTY master, if any.
+fn set_up_init(
     bundle: &Bundle,
     pid: i32,
     channel: &Channel,
-) -> Result<(Vec<External>, Option<OwnedFd>), CreateError> {
+) -> Result<(Vec<ExternalMount>, Option<OwnedFd>), CreateError> {
     channel.set_timeout(INIT_STEP_TIMEOUT).map_err(failed("set a timeout"))?;
     set_oom_score(bundle, pid)?;
     let userns = match bundle.role.shares() {
-        Some(_) => Some(users_of(pid)?),
+        Some(_) => Some(open_user_namespace(pid)?),
         None => bundle.idmap.map(|idmap| map_ids(pid, idmap)).transpose()?,
     };
     let rootfs = rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd))?;
-    let mut externals = externals(&rootfs.below.steps);
+    let mut externals = externals(&rootfs.submounts.steps);
     let mut fds = vec![rootfs.root.as_fd(), rootfs.empty.as_fd()];
-    fds.extend(rootfs.below.mounts.iter().map(AsFd::as_fd));
-    let told = channel.send_with(&Cue::Assemble { steps: rootfs.below.steps }, &fds);
-    // If init has ended it left its reason behind, which says more than a broken pipe.
-    match (channel.receive_with::<Report>(), told) {
-        (Ok((Some(Report::Ready { masked }), mut master)), Ok(())) => {
+    fds.extend(rootfs.submounts.mounts.iter().map(AsFd::as_fd));
+    let sent = channel.send_with(&InitCommand::Assemble { steps: rootfs.submounts.steps }, &fds);
+    // If init has exited, prefer the error that it reported over the broken pipe.
+    match (channel.receive_with::<InitReport>(), sent) {
+        (Ok((Some(InitReport::Ready { masked }), mut master)), Ok(())) => {
             externals.extend(masked);
             Ok((externals, master.pop()))
         }
-        (Ok((Some(Report::Failed { refusal }), _)), _) => Err(refusal.into()),
-        (_, Err(cause)) => Err(failed("hand init its mounts")(cause)),
+        (Ok((Some(InitReport::Failed { refusal }), _)), _) => Err(refusal.into()),
+        (_, Err(cause)) => Err(failed("send the mounts to init")(cause)),
         (Ok(_), Ok(())) => Err(CreateError::InitGone),
-        (Err(cause), Ok(())) => Err(failed("hear from init")(cause)),
+        (Err(cause), Ok(())) => Err(failed("read init's status")(cause)),
     }
 }
 
-/// Sets how likely the kernel is to kill init when memory runs out. Without this, init would keep the agent's value,
-/// which it has inherited. To lower the value takes a capability that not every node's root has; then it stays as it
-/// is.
+/// Sets init's `oom_score_adj`, which it would otherwise inherit from the agent. Lowering the score requires
+/// a capability that host root may lack, in which case it is left unchanged.
 fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), CreateError> {
     let wanted = bundle.spec.process().as_ref().and_then(Process::oom_score_adj).unwrap_or(0);
     match fs::write(format!("/proc/{pid}/oom_score_adj"), wanted.to_string()) {
@@ -165,24 +169,27 @@ fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), CreateError> {
     }
 }
 
-/// The mounts made outside, as far as they are known before init has looked at `/proc`.
-fn externals(steps: &[Step]) -> Vec<External> {
-    let external = |step: &Step| match step.what {
-        What::Attach(backing) => Some(External { path: step.destination.clone(), backing, staged: None }),
-        What::Make { .. } => None,
+/// Lists the mounts among `steps` that CRIU must treat as external (supplied by the host). Masked paths are
+/// added later, after the container's init process has inspected `/proc`.
+fn externals(steps: &[MountStep]) -> Vec<ExternalMount> {
+    let external = |step: &MountStep| match step.action {
+        MountAction::Attach(backing) => {
+            Some(ExternalMount { path: step.destination.clone(), backing, staged: None })
+        }
+        MountAction::Create { .. } => None,
     };
     steps.iter().filter_map(external).collect()
 }
 
-impl Gate {
-    /// Lets init execute its program, and returns when it has.
+impl StartGate {
+    /// Lets init exec the container's command, and waits until it has.
     pub(super) fn open(self) -> Result<(), CreateError> {
-        self.0.send(&Cue::Go).map_err(failed("open the gate"))?;
-        match self.0.receive::<Report>().map_err(failed("hear from init"))? {
+        self.0.send(&InitCommand::Go).map_err(failed("send the start request to init"))?;
+        match self.0.receive::<InitReport>().map_err(failed("read init's status"))? {
             // The exec closed the socket.
             None => Ok(()),
-            Some(Report::Failed { refusal }) => Err(refusal.into()),
-            Some(Report::Ready { .. }) => Err(CreateError::InitGone),
+            Some(InitReport::Failed { refusal }) => Err(refusal.into()),
+            Some(InitReport::Ready { .. }) => Err(CreateError::InitGone),
         }
     }
 }

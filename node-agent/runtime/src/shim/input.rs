@@ -1,7 +1,7 @@
-//! The pipe that is the standard input of a container with `stdin: true` and without a terminal.
+//! The stdin pipe of a container that has `stdin: true` and no terminal.
 //!
-//! The shim keeps both ends, so the input never ends, whoever attaches and leaves. CRIU doesn't restore the contents of a pipe
-//! that comes from outside. So what the container hasn't read yet moves in a file beside the log.
+//! The shim holds both ends, so the container never sees EOF when clients detach. CRIU does not restore the
+//! contents of an external pipe, so unread input is migrated in a file next to the log.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -11,25 +11,27 @@ use std::path::PathBuf;
 use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, tee};
 
-use super::output::hand_over;
+use super::output::set_pipe_owner;
 
 #[derive(Debug)]
-pub(super) struct Input {
+pub(super) struct StdinPipe {
     reader: OwnedFd,
-    /// Doesn't block.
+    /// The non-blocking write end of the container's stdin pipe.
     writer: File,
-    /// The file for what the container hasn't read.
+    /// The file that holds the container's unread stdin data during a migration.
     unread: PathBuf,
-    /// Whether this shim has written that file. Then the pipe still has the same bytes.
+    /// Whether this shim wrote the `unread` file (as the migration's source), in which case the stdin pipe
+    /// still contains the same bytes.
     is_source: bool,
 }
 
-impl Input {
-    /// Makes the pipe. Also returns the container's end, which belongs to `owner`.
+impl StdinPipe {
+    /// Creates the container's stdin pipe. Also returns the container's end, which is owned by the UID
+    /// `owner`.
     pub(super) fn new(owner: u32, unread: PathBuf) -> io::Result<(Self, OwnedFd)> {
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
         rustix::io::ioctl_fionbio(&writer, true)?;
-        hand_over(&reader, owner)?;
+        set_pipe_owner(&reader, owner)?;
         let theirs = reader.try_clone()?;
         Ok((Self { reader, writer: writer.into(), unread, is_source: false }, theirs))
     }
@@ -38,8 +40,9 @@ impl Input {
         self.writer.as_fd()
     }
 
-    /// Copies the pipe's contents to the file, and leaves them in the pipe.
-    pub(super) fn put_aside(&mut self) -> io::Result<()> {
+    /// Copies the stdin data that the container has not read yet to the `unread` file, without removing it
+    /// from the pipe.
+    pub(super) fn save_unread(&mut self) -> io::Result<()> {
         self.is_source = true;
         let (copy, into_copy) = pipe_with(PipeFlags::CLOEXEC)?;
         let capacity = fcntl_getpipe_size(&self.reader)?;
@@ -51,8 +54,9 @@ impl Input {
         }
     }
 
-    /// Puts into the pipe what another shim has put aside, and removes the file.
-    pub(super) fn take_up(&mut self) -> io::Result<()> {
+    /// Refills the stdin pipe with the unread input that was saved on the migration's source, and removes the
+    /// `unread` file.
+    pub(super) fn restore_unread(&mut self) -> io::Result<()> {
         let unread = match fs::read(&self.unread) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(()),
             unread => unread?,

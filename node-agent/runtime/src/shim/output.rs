@@ -1,9 +1,9 @@
-//! A container's standard output and error: from its pipes into its log, line by line.
+//! Copies a container's stdout and stderr from their pipes into its log, line by line.
 //!
-//! A container with a terminal has one stream, which is read from the terminal's master.
+//! A container with a terminal has a single stream, read from the PTY master.
 //!
-//! Two pipes have no common order. But epoll(7) lists them in the order in which they became readable, and they are read in this
-//! order. Only a program that changes between the streams twice before the shim has read can have its lines overtake each other.
+//! Two pipes have no common ordering, but they are read in the order in which epoll(7) reports them readable.
+//! Lines are reordered only if the container switches streams twice before the shim reads.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -15,20 +15,22 @@ use rustix::fs::{Mode, fchmod, fchown};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Gid, Uid};
 
-use super::attached::{Heard, Listeners};
-use super::input::Input;
-use super::log::Log;
+use super::attached::{AttachPacket, AttachedClients};
+use super::input::StdinPipe;
+use super::log::LogWriter;
 
-/// A longer line takes several records of the log.
+/// Maximum text length of a log record. Longer lines are split into several records.
 pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// How many times one stream is read before the other has its turn. That empties a pipe of the usual size.
-const READS_IN_A_ROW: usize = 8;
+/// Maximum consecutive reads from a container's stdout or stderr before switching to the other. Enough to
+/// drain a pipe of default size.
+const CONSECUTIVE_READS_MAX: usize = 8;
 
-/// Edge-triggered, so that a pipe that was emptied loses its place in the order.
-const WRITTEN: epoll::EventFlags = epoll::EventFlags::IN.union(epoll::EventFlags::ET);
+/// Epoll flags for the output pipes. Edge-triggered, so that a drained pipe loses its position in the ready
+/// list.
+const EPOLL_FLAGS: epoll::EventFlags = epoll::EventFlags::IN.union(epoll::EventFlags::ET);
 
-/// The container's ends of its pipes.
+/// The container's ends of its stdio pipes.
 #[derive(Debug)]
 pub(super) struct ContainerEnds {
     pub stdin: Option<OwnedFd>,
@@ -36,136 +38,138 @@ pub(super) struct ContainerEnds {
     pub stderr: OwnedFd,
 }
 
-/// Our ends, and the log they go to.
+/// The shim's ends of a container's stdio, and the log that receives the output.
 #[derive(Debug)]
-pub(super) struct Output {
+pub(super) struct ContainerIo {
     streams: Vec<Stream>,
-    /// An epoll instance with the open streams, by index.
-    written: OwnedFd,
-    log: Log,
+    /// An epoll instance that watches the container's open output streams, keyed by their index in `streams`.
+    epoll_fd: OwnedFd,
+    log: LogWriter,
     buffer: Vec<u8>,
-    input: Option<Input>,
-    /// The master of the container's terminal.
+    input: Option<StdinPipe>,
+    /// The container's PTY master, if it has a terminal.
     pub terminal: Option<OwnedFd>,
-    pub listeners: Listeners,
+    pub listeners: AttachedClients,
 }
 
 #[derive(Debug)]
 struct Stream {
     name: &'static str,
     pipe: File,
-    /// The line that isn't finished.
+    /// The last line of output, while its newline has not arrived yet.
     partial: Vec<u8>,
     open: bool,
 }
 
-impl Output {
-    /// Makes two pipes. The container's ends belong to `owner`, and any of the container's users may open them again
-    /// (`/dev/stdout` does that).
-    pub(super) fn new(log: Log, owner: u32) -> io::Result<(Self, ContainerEnds)> {
+impl ContainerIo {
+    /// Creates the stdout and stderr pipes. The container's ends are owned by `owner`, and any container user
+    /// may reopen them (as `/dev/stdout` does).
+    pub(super) fn new(log: LogWriter, owner: u32) -> io::Result<(Self, ContainerEnds)> {
         let (stdout_pipe, stdout) = pipe(owner)?;
         let (stderr_pipe, stderr) = pipe(owner)?;
         let stream =
             |name, pipe: OwnedFd| Stream { name, pipe: pipe.into(), partial: Vec::new(), open: true };
         let streams = vec![stream("stdout", stdout_pipe), stream("stderr", stderr_pipe)];
-        let written = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let epoll_fd = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         for (index, stream) in streams.iter().enumerate() {
-            epoll::add(&written, &stream.pipe, key(index), WRITTEN)?;
+            epoll::add(&epoll_fd, &stream.pipe, key(index), EPOLL_FLAGS)?;
         }
         let buffer = vec![0; LINE_BYTES_MAX];
         let output = Self {
             streams,
-            written,
+            epoll_fd,
             log,
             buffer,
             input: None,
             terminal: None,
-            listeners: Listeners::default(),
+            listeners: AttachedClients::default(),
         };
         Ok((output, ContainerEnds { stdin: None, stdout, stderr }))
     }
 
-    /// Makes a pipe for standard input, and returns the container's end.
+    /// Creates the stdin pipe and returns the container's end.
     pub(super) fn open_input(&mut self, owner: u32) -> io::Result<OwnedFd> {
-        let (input, theirs) = Input::new(owner, self.log.beside("stdin"))?;
+        let (input, theirs) = StdinPipe::new(owner, self.log.sibling_path("stdin"))?;
         self.input = Some(input);
         Ok(theirs)
     }
 
-    /// Reads standard output from the terminal from now on, if there is one. The container must have opened the terminal.
+    /// Reads the container's output from the PTY master instead of the stdout pipe, if there is a PTY. The
+    /// container must already have opened the terminal.
     pub(super) fn read_terminal(&mut self) -> io::Result<()> {
         let Some(master) = &self.terminal else { return Ok(()) };
         rustix::io::ioctl_fionbio(master, true)?;
         if self.streams[0].open {
-            epoll::delete(&self.written, &self.streams[0].pipe)?;
+            epoll::delete(&self.epoll_fd, &self.streams[0].pipe)?;
         }
         self.streams[0].pipe = master.try_clone()?.into();
         self.streams[0].open = true;
-        Ok(epoll::add(&self.written, &self.streams[0].pipe, key(0), WRITTEN)?)
+        Ok(epoll::add(&self.epoll_fd, &self.streams[0].pipe, key(0), EPOLL_FLAGS)?)
     }
 
-    /// Where the container's input is written: its terminal or its pipe.
+    /// The descriptor for writing to the container's stdin: its PTY master or its pipe.
     pub(super) fn input(&self) -> Option<BorrowedFd<'_>> {
-        self.terminal.as_ref().map(AsFd::as_fd).or(self.input.as_ref().map(Input::writer))
+        self.terminal.as_ref().map(AsFd::as_fd).or(self.input.as_ref().map(StdinPipe::writer))
     }
 
-    /// A descriptor that is readable when [`Output::serve`] has something to do.
-    pub(super) fn written(&self) -> BorrowedFd<'_> {
-        self.written.as_fd()
+    /// A descriptor that is readable when [`ContainerIo::serve`] has output to process.
+    pub(super) fn poll_fd(&self) -> BorrowedFd<'_> {
+        self.epoll_fd.as_fd()
     }
 
-    /// Brings what the container has written into the log.
+    /// Copies the container's available output into the log.
     pub(super) fn serve(&mut self) -> io::Result<()> {
         let mut read = Ok(());
-        for index in self.in_order()? {
-            // Also after an error: epoll doesn't list a stream twice.
-            read = read.and(self.read_turn(index));
+        for index in self.ready_streams()? {
+            // Continue after an error, because edge-triggered epoll will not report the stream again.
+            read = read.and(self.read_batch(index));
         }
         read.and(self.log.flush())
     }
 
-    /// Takes all that is left, when the container is gone.
+    /// Copies all remaining output into the log after the container has exited.
     pub(super) fn drain(&mut self) -> io::Result<()> {
         self.read_all()?;
         (0..self.streams.len()).try_for_each(|index| self.end_line(index))?;
         self.log.flush()
     }
 
-    /// The container is frozen: takes what is in the pipes, and puts lines that it hasn't ended beside the log. Whoever lets
-    /// it go on, here or on another node, begins with [`Output::take_up`].
-    pub(super) fn put_aside(&mut self) -> io::Result<()> {
+    /// Drains the pipes of a frozen container and saves incomplete lines and unread input next to the log.
+    /// Call [`ContainerIo::restore_pending`] before resuming the container, on this node or another.
+    pub(super) fn save_pending(&mut self) -> io::Result<()> {
         self.read_all()?;
         self.log.flush()?;
         for stream in self.streams.iter_mut().filter(|stream| !stream.partial.is_empty()) {
-            let path = self.log.beside(stream.name);
+            let path = self.log.sibling_path(stream.name);
             if let Err(cause) = fs::write(&path, &stream.partial) {
-                // It stays with us; a part of it beside the log would come twice.
+                // The line stays in memory. Remove the partial file so that it is not logged twice.
                 let _gone_or_never_there = fs::remove_file(&path);
                 return Err(cause);
             }
             stream.partial.clear();
         }
-        self.input.as_mut().map_or(Ok(()), Input::put_aside)
+        self.input.as_mut().map_or(Ok(()), StdinPipe::save_unread)
     }
 
-    /// Goes on with the log and the lines that are there.
-    pub(super) fn take_up(&mut self) -> io::Result<()> {
+    /// Reopens the log and reloads the incomplete lines and input saved by [`ContainerIo::save_pending`].
+    pub(super) fn restore_pending(&mut self) -> io::Result<()> {
         self.log.reopen()?;
         for stream in &mut self.streams {
-            let path = self.log.beside(stream.name);
+            let path = self.log.sibling_path(stream.name);
             match fs::read(&path) {
                 Err(cause) if cause.kind() == io::ErrorKind::NotFound => continue,
                 begun => drop(stream.partial.splice(0..0, begun?)),
             }
             fs::remove_file(&path)?;
         }
-        self.input.as_mut().map_or(Ok(()), Input::take_up)
+        self.input.as_mut().map_or(Ok(()), StdinPipe::restore_unread)
     }
 
-    /// The streams that have something to read. The one that was written to first comes first.
-    fn in_order(&self) -> io::Result<Vec<usize>> {
+    /// Returns the indices of the readable output streams (stdout, stderr), in the order in which they became
+    /// readable.
+    fn ready_streams(&self) -> io::Result<Vec<usize>> {
         let mut events = Vec::with_capacity(self.streams.len());
-        epoll::wait(&self.written, spare_capacity(&mut events), Some(&Timespec::default()))?;
+        epoll::wait(&self.epoll_fd, spare_capacity(&mut events), Some(&Timespec::default()))?;
         Ok(events.into_iter().filter_map(|event| usize::try_from({ event.data }.u64()).ok()).collect())
     }
 
@@ -177,33 +181,37 @@ impl Output {
         Ok(())
     }
 
-    fn read_turn(&mut self, index: usize) -> io::Result<()> {
-        let mut reads = (0..READS_IN_A_ROW).map(|_| self.read_once(index));
+    fn read_batch(&mut self, index: usize) -> io::Result<()> {
+        let mut reads = (0..CONSECUTIVE_READS_MAX).map(|_| self.read_once(index));
         let last = reads.find(|read| !matches!(read, Ok(LINE_BYTES_MAX)));
         if self.streams[index].open {
-            // If something is left in the pipe, this lists the pipe again.
-            epoll::modify(&self.written, &self.streams[index].pipe, key(index), WRITTEN)?;
+            // Re-arm, so that epoll reports the pipe again if data remains.
+            epoll::modify(&self.epoll_fd, &self.streams[index].pipe, key(index), EPOLL_FLAGS)?;
         }
         last.transpose().map(drop)
     }
 
-    /// Returns how many bytes were there.
+    /// Reads once from the container's stdout or stderr and returns the number of bytes read.
     fn read_once(&mut self, index: usize) -> io::Result<usize> {
         let stream = &mut self.streams[index];
-        // A terminal that everybody has closed gives an error instead of an end.
+        // A PTY master returns EIO instead of EOF once all slaves are closed.
         let ended =
             |cause: io::Error| if cause.raw_os_error() == Some(libc::EIO) { Ok(0) } else { Err(cause) };
         match stream.pipe.read(&mut self.buffer).or_else(ended) {
             Ok(0) => {
                 stream.open = false;
-                epoll::delete(&self.written, &stream.pipe)?;
+                epoll::delete(&self.epoll_fd, &stream.pipe)?;
                 self.end_line(index)?;
                 Ok(0)
             }
             Ok(length) => {
                 let bytes = &self.buffer[..length];
-                self.listeners.tell(if index == 0 { Heard::Stdout(bytes) } else { Heard::Stderr(bytes) });
-                stream.take(bytes, &mut self.log)?;
+                self.listeners.broadcast(if index == 0 {
+                    AttachPacket::Stdout(bytes)
+                } else {
+                    AttachPacket::Stderr(bytes)
+                });
+                stream.append(bytes, &mut self.log)?;
                 Ok(length)
             }
             Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => Ok(0),
@@ -223,8 +231,8 @@ impl Output {
 }
 
 impl Stream {
-    /// Splits `bytes` into lines.
-    fn take(&mut self, bytes: &[u8], log: &mut Log) -> io::Result<()> {
+    /// Splits `bytes` into lines and appends them to the log.
+    fn append(&mut self, bytes: &[u8], log: &mut LogWriter) -> io::Result<()> {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             let (text, ends) = match piece.strip_suffix(b"\n") {
                 Some(text) => (text, true),
@@ -232,7 +240,7 @@ impl Stream {
             };
             self.partial.extend_from_slice(text);
             while self.partial.len() > LINE_BYTES_MAX {
-                let rest = self.partial.split_off(cut(&self.partial));
+                let rest = self.partial.split_off(split_point(&self.partial));
                 let full = std::mem::replace(&mut self.partial, rest);
                 log.push(self.name, &full, true)?;
             }
@@ -245,8 +253,8 @@ impl Stream {
     }
 }
 
-/// Where to split a line that is too long for one record: not within a character of UTF-8.
-fn cut(line: &[u8]) -> usize {
+/// Returns where to split an overlong line without breaking a UTF-8 character.
+fn split_point(line: &[u8]) -> usize {
     (LINE_BYTES_MAX - 3..=LINE_BYTES_MAX).rfind(|at| line[*at] & 0xc0 != 0x80).unwrap_or(LINE_BYTES_MAX)
 }
 
@@ -254,21 +262,21 @@ fn key(index: usize) -> epoll::EventData {
     epoll::EventData::new_u64(index as u64)
 }
 
-/// Our end, which doesn't block, and the container's.
+/// Creates an output pipe and returns the shim's non-blocking end and the container's end.
 fn pipe(owner: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     let (ours, theirs) = pipe_with(PipeFlags::CLOEXEC)?;
     rustix::io::ioctl_fionbio(&ours, true)?;
-    hand_over(&theirs, owner)?;
+    set_pipe_owner(&theirs, owner)?;
     Ok((ours, theirs))
 }
 
-/// Gives a pipe to the container's root, and lets all of the container's users open it.
-pub(super) fn hand_over(pipe: &OwnedFd, owner: u32) -> io::Result<()> {
+/// Changes a pipe's owner to the container's root and lets all container users open it.
+pub(super) fn set_pipe_owner(pipe: &OwnedFd, owner: u32) -> io::Result<()> {
     fchown(pipe, Some(Uid::from_raw(owner)), Some(Gid::from_raw(owner)))?;
     Ok(fchmod(pipe, Mode::from_raw_mode(0o666))?)
 }
 
-/// What a checkpoint knows a pipe by.
+/// Returns a pipe's inode, by which a checkpoint identifies it.
 pub(super) fn pipe_inode(fd: BorrowedFd<'_>) -> io::Result<u64> {
     Ok(rustix::fs::fstat(fd)?.st_ino)
 }
@@ -282,12 +290,12 @@ mod tests {
     use crate::bundle::LogLimits;
     use crate::shim::log::log_files;
 
-    fn begin(dir: &Path) -> (Output, ContainerEnds) {
-        let log = Log::open(dir, LogLimits::default()).expect("log");
-        Output::new(log, 0).expect("pipes")
+    fn open_output(dir: &Path) -> (ContainerIo, ContainerEnds) {
+        let log = LogWriter::open(dir, LogLimits::default()).expect("log");
+        ContainerIo::new(log, 0).expect("pipes")
     }
 
-    /// The lines of a log.
+    /// Reads all records of a log.
     fn read(dir: &Path) -> Vec<serde_json::Value> {
         let files = log_files(dir).expect("list").into_values();
         let text: String = files.map(|path| fs::read_to_string(path).expect("log")).collect();
@@ -299,9 +307,9 @@ mod tests {
     }
 
     #[test]
-    fn output_becomes_lines_whatever_the_pieces() {
+    fn splits_chunked_output_into_lines() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut output, ends) = begin(dir.path());
+        let (mut output, ends) = open_output(dir.path());
         let mut stdout = File::from(ends.stdout);
         for piece in [&b"one\ntw"[..], b"o\n\n\xff", b"end"] {
             stdout.write_all(piece).expect("write");
@@ -319,31 +327,31 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_was_put_aside_is_ended_by_who_takes_it_up() {
+    fn partial_line_survives_migration() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut source, ends) = begin(dir.path());
+        let (mut source, ends) = open_output(dir.path());
         let mut stdout = File::from(ends.stdout);
-        // Half of a character, too, and more than is read at a time.
+        // Include half a UTF-8 character, and more data than one read returns.
         let long = "x".repeat(LINE_BYTES_MAX / 2);
         stdout.write_all(format!("{long}\n{long}\n{long}\nbe").as_bytes()).expect("write");
         stdout.write_all(&"ü".as_bytes()[..1]).expect("write");
-        source.put_aside().expect("put aside");
+        source.save_pending().expect("save pending output");
         assert_eq!(messages(&read(dir.path())), [&long; 3]);
 
-        let (mut target, ends) = begin(dir.path());
-        target.take_up().expect("take up");
+        let (mut target, ends) = open_output(dir.path());
+        target.restore_pending().expect("restore pending output");
         File::from(ends.stdout).write_all(&[&"ü".as_bytes()[1..], b"gun\n"].concat()).expect("write");
         target.drain().expect("drain");
-        // It is killed once it runs elsewhere.
+        // The source container is killed once the task runs on the target.
         drop(stdout);
         source.drain().expect("drain");
         assert_eq!(messages(&read(dir.path()))[3..], ["beügun"]);
     }
 
     #[test]
-    fn the_stream_that_was_written_first_comes_first() {
+    fn preserves_order_across_streams() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut output, ends) = begin(dir.path());
+        let (mut output, ends) = open_output(dir.path());
         let mut pipes = [ends.stdout, ends.stderr].map(File::from);
         let long = "x".repeat(LINE_BYTES_MAX);
         for first in [0, 1, 1, 0] {

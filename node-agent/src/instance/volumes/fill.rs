@@ -1,38 +1,39 @@
-//! Gives empty volumes what the image has at their paths (`fromImage`).
+//! Populates empty volumes with the container image's files at their mount paths (`fromImage`).
 
-use super::{Home, volumes};
+use super::{LocalVolume, volumes};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_image::Files;
-use container_runtime::replace_file_durably;
+use container_image::ImageFiles;
 use container_volume::sync_parent;
+use dray_linux::file::replace_file_durably;
 use dray_model::ids::InstanceId;
 use dray_model::spec::{Container, VolumeMount};
 use std::fs::{self, File};
 
-/// Fills a container's mounted volumes. No container of the task may run.
+/// Populates a container's empty volumes with the files that its container image has at their mount paths. No
+/// container of the task may be running.
 pub(crate) fn fill_volumes(
     machine: &Machine,
     id: &InstanceId,
     container: &Container,
-    image: Files<'_>,
+    image: ImageFiles<'_>,
 ) -> Result<()> {
     let homes = volumes(machine, id)?;
     for wanted in &container.volumes {
         let Some(home) = homes.get(&wanted.name) else { continue };
         fill(home, &container.name, wanted, image)
-            .with_context(|| format!("fill volume {} from the image", wanted.name))?;
+            .with_context(|| format!("failed to populate volume {} from the image", wanted.name))?;
     }
     Ok(())
 }
 
-fn fill(home: &Home, container: &str, wanted: &VolumeMount, image: Files<'_>) -> Result<()> {
-    // This file says that a copy was interrupted. It must be gone before the container writes anything of its own.
+fn fill(home: &LocalVolume, container: &str, wanted: &VolumeMount, image: ImageFiles<'_>) -> Result<()> {
+    // This marker reveals an interrupted copy. It must be removed before the container writes to the volume.
     let unfinished = home.dir.join(format!("filling-{container}"));
-    if wanted.from_image && (unfinished.exists() || fs::read_dir(home.files())?.next().is_none()) {
+    if wanted.from_image && (unfinished.exists() || fs::read_dir(home.mount_point())?.next().is_none()) {
         replace_file_durably(&unfinished, &[])?;
-        image.copy_directory(wanted.mount_path.as_ref(), &home.files())?;
-        rustix::fs::syncfs(File::open(home.files())?)?;
+        image.copy_directory(wanted.mount_path.as_ref(), &home.mount_point())?;
+        rustix::fs::syncfs(File::open(home.mount_point())?)?;
     }
     if unfinished.exists() {
         fs::remove_file(&unfinished)?;

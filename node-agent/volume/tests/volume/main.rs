@@ -1,10 +1,10 @@
-//! Volumes with real mounts. Needs root, loop devices and e2fsprogs.
+//! Integration tests for volumes with real mounts. Requires root, loop devices and e2fsprogs.
 
-#![expect(clippy::unwrap_used, reason = "a test ends where something fails")]
+#![expect(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
-mod copies;
-mod life;
+mod lifecycle;
 mod measure;
-mod moving;
-mod place;
+mod migration;
+mod replication;
+mod test_dir;
 mod writer;

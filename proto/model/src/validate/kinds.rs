@@ -1,91 +1,95 @@
-//! Checks what depends on a workload's kind: jobs, schedules, and how many tasks may be missing.
+//! Validates the settings that depend on a workload's type: jobs, schedules and disruption budgets.
 
-use super::{Findings, REPLICAS_MAX, Violation, check_duration};
+use super::{REPLICAS_MAX, Violation, Violations, check_duration};
 use crate::job::JobPolicy;
 use crate::schedule::{Schedule, ScheduleError};
 use crate::spec::{WorkloadKind, WorkloadSpec};
-use crate::update::Order;
+use crate::update::UpdateOrder;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
-/// As humantime counts it, so that it is called one year.
+/// One year as humantime defines it, so that it is formatted as `1year`.
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
-pub(super) fn check_kind(found: &mut Findings, spec: &WorkloadSpec) {
-    let (kind, ends) = (spec.kind, spec.kind.ends());
-    found.check(spec.job.is_none() || ends, "spec.job", "is only for `kind: job` and `kind: cron`");
-    found.check(spec.cron.is_none() || kind == WorkloadKind::Cron, "spec.cron", "is only for `kind: cron`");
+pub(super) fn check_kind(found: &mut Violations, spec: &WorkloadSpec) {
+    let (kind, ends) = (spec.kind, spec.kind.is_job());
+    found.check(spec.job.is_none() || ends, "spec.job", "is only allowed for `type: job` and `type: cron`");
+    found.check(
+        spec.cron.is_none() || kind == WorkloadKind::Cron,
+        "spec.cron",
+        "is only allowed for `type: cron`",
+    );
     found.check(
         spec.cron.is_some() || kind != WorkloadKind::Cron,
         "spec.cron",
-        "is missing: write, for instance, `cron: { schedule: \"30 3 * * *\" }`",
+        "is required for `type: cron`: for example, `cron: { schedule: \"30 3 * * *\" }`",
     );
     if let Some(job) = spec.job.as_ref().filter(|_| ends) {
         check_job(found, job, spec.replicas);
     }
-    let is_deleted = spec.job.as_ref().is_some_and(|job| job.keep_for.is_some());
+    let is_deleted = spec.job.as_ref().is_some_and(|job| job.ttl_after_finished.is_some());
     found.check(
         !is_deleted || spec.cron.is_none(),
-        "spec.job.keepFor",
-        "would end the schedule: of a `cron` workload only the last run is kept anyway",
+        "spec.job.ttlAfterFinished",
+        "is not allowed for `type: cron`: it would delete the schedule, and only the last run is kept anyway",
     );
     if let Some(cron) = &spec.cron {
-        check_duration(found, "spec.cron.startWithin", cron.start_within, SECOND, 30 * DAY);
+        check_duration(found, "spec.cron.startingDeadline", cron.starting_deadline, SECOND, 30 * DAY);
     }
     found.check(
         kind != WorkloadKind::Daemon || spec.replicas == 1,
         "spec.replicas",
-        "a daemon has one task on each node that fits: leave this out",
+        "is not allowed for a daemon, which runs one task on each eligible node",
     );
-    check_interruptions(found, spec);
+    check_disruptions(found, spec);
 }
 
-fn check_job(found: &mut Findings, job: &JobPolicy, replicas: u32) {
+fn check_job(found: &mut Violations, job: &JobPolicy, replicas: u32) {
     for (field, number) in
         [("spec.job.completions", job.completions), ("spec.job.parallelism", job.parallelism)]
     {
         found.check(
             (1..=REPLICAS_MAX).contains(&number),
             field,
-            format!("{number}: use 1 to {REPLICAS_MAX}"),
+            format!("{number} is out of range: use 1 to {REPLICAS_MAX}"),
         );
     }
-    // A spec that was completed has as many replicas as completions.
+    // Once defaults are filled in, `replicas` equals `completions`.
     found.check(
         replicas == 1 || replicas == job.completions,
         "spec.replicas",
-        "a job has `job: { completions: ... }` instead",
+        "is not allowed for a job: use `job: { completions: ... }` instead",
     );
-    if let Some(deadline) = job.deadline {
-        check_duration(found, "spec.job.deadline", deadline, SECOND, YEAR);
+    if let Some(deadline) = job.active_deadline {
+        check_duration(found, "spec.job.activeDeadline", deadline, SECOND, YEAR);
     }
-    if let Some(keep_for) = job.keep_for {
-        check_duration(found, "spec.job.keepFor", keep_for, Duration::ZERO, YEAR);
+    if let Some(ttl_after_finished) = job.ttl_after_finished {
+        check_duration(found, "spec.job.ttlAfterFinished", ttl_after_finished, Duration::ZERO, YEAR);
     }
 }
 
-fn check_interruptions(found: &mut Findings, spec: &WorkloadSpec) {
-    let starts_first = spec.update.order == Order::StartFirst;
+fn check_disruptions(found: &mut Violations, spec: &WorkloadSpec) {
+    let starts_first = spec.update.order == UpdateOrder::StartFirst;
     found.check(
         !starts_first || spec.kind == WorkloadKind::Service,
         "spec.update.order",
-        "only a service can have another task before an old one ends",
+        "`startFirst` is only allowed for `type: service`",
     );
     found.check(
         !starts_first || !spec.template.has_volumes(),
         "spec.update.order",
-        "a task with volumes can only start where its volumes are free: use `stopFirst`",
+        "`startFirst` is not allowed with volumes, which the old task must release first: use `stopFirst`",
     );
     found.check(
-        spec.may_be_missing != Some(0) || starts_first || spec.kind.ends(),
-        "spec.mayBeMissing",
-        "0 means that no task could ever be replaced: use 1, or `update: { order: startFirst }`",
+        spec.max_unavailable != Some(0) || starts_first || spec.kind.is_job(),
+        "spec.disruptionBudget.maxUnavailable",
+        "0 would prevent any task from being replaced: use 1, or `update: { order: startFirst }`",
     );
 }
 
-/// Everything wrong with a workload's schedule. It is checked when a user sends it, and not when the log is applied, because what
-/// a time zone means changes with its database.
+/// Validates a workload's cron schedule. This runs when a user submits the spec, not when the Raft log is
+/// applied, because the result depends on the scheduler's time zone database.
 pub fn schedule_violations(spec: &WorkloadSpec) -> Vec<Violation> {
     let Some(Err(error)) = spec.cron.as_ref().map(Schedule::of) else { return Vec::new() };
     let field = match error {
@@ -98,7 +102,7 @@ pub fn schedule_violations(spec: &WorkloadSpec) -> Vec<Violation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::Labels;
+    use crate::selector::Labels;
     use crate::validate::violations;
     use serde_json::{Value, json};
 
@@ -114,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_has_its_own_fields() {
+    fn fields_are_validated_per_workload_type() {
         let nightly = json!({"schedule": "0 3 * * *"});
         let volumes = json!({"containers": [{
             "name": "main", "image": "redis:7", "volumes": [{"name": "data", "mountPath": "/data"}],
@@ -125,7 +129,7 @@ mod tests {
             ("job", json!({}), None),
             ("job", json!({"replicas": 5, "job": {"completions": 5, "parallelism": 2}}), None),
             ("cron", json!({"cron": nightly}), None),
-            ("service", json!({"update": {"order": "startFirst"}, "mayBeMissing": 0}), None),
+            ("service", json!({"update": {"order": "startFirst"}, "maxUnavailable": 0}), None),
             ("service", json!({"job": {}}), Some("spec.job")),
             ("job", json!({"cron": nightly}), Some("spec.cron")),
             ("cron", json!({}), Some("spec.cron")),
@@ -134,8 +138,12 @@ mod tests {
             ("job", json!({"replicas": 3}), None),
             ("job", json!({"replicas": 3, "job": {"completions": 5}}), Some("spec.replicas")),
             ("job", json!({"job": {"parallelism": 0}}), Some("spec.job.parallelism")),
-            ("job", json!({"job": {"deadline": "0s"}}), Some("spec.job.deadline")),
-            ("cron", json!({"cron": nightly, "job": {"keepFor": "1h"}}), Some("spec.job.keepFor")),
+            ("job", json!({"job": {"activeDeadline": "0s"}}), Some("spec.job.activeDeadline")),
+            (
+                "cron",
+                json!({"cron": nightly, "job": {"ttlAfterFinished": "1h"}}),
+                Some("spec.job.ttlAfterFinished"),
+            ),
             ("daemon", json!({"replicas": 3}), Some("spec.replicas")),
             ("daemon", json!({"update": {"order": "startFirst"}}), Some("spec.update.order")),
             (
@@ -143,7 +151,7 @@ mod tests {
                 json!({"update": {"order": "startFirst"}, "template": volumes}),
                 Some("spec.update.order"),
             ),
-            ("service", json!({"mayBeMissing": 0}), Some("spec.mayBeMissing")),
+            ("service", json!({"maxUnavailable": 0}), Some("spec.disruptionBudget.maxUnavailable")),
         ] {
             assert_eq!(fields(kind, more.clone()).first().map(String::as_str), field, "{kind} {more}");
         }

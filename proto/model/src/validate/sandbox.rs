@@ -1,56 +1,58 @@
-//! Checks a container's `limits`, `tmpfs` and `security`.
+//! Validates a container's limits, tmpfs mounts and security context.
 
-use super::{Findings, MEMORY_MAX, mount_path_problem};
+use super::{MEMORY_MAX, Violations, mount_path_problem};
 use crate::resources::MemoryBytes;
-use crate::sandbox::Security;
+use crate::sandbox::SecurityContext;
 use crate::spec::Container;
 
-/// The range of `limits.openFiles`. A move needs some descriptors in each process; the kernel takes no more than 2^30.
+/// Valid range of `ulimits.nofile`. A migration needs a few free descriptors in each process, and the kernel
+/// allows at most 2^30.
 const OPEN_FILES: std::ops::RangeInclusive<u64> = 64..=1 << 30;
-/// The lowest I/O limits. Below them one request waits for seconds, during which its process can't be frozen or killed.
+/// Minimum I/O limits for a container's volumes. Below them, a single I/O request blocks for seconds, during
+/// which its process can't be frozen or killed.
 const IO_BPS_MIN: MemoryBytes = MemoryBytes(1 << 20);
 const IOPS_MIN: u32 = 10;
-/// Most entries of `tmpfs` in one container.
+/// Maximum number of tmpfs mounts per container.
 const TMPFS_MAX: usize = 32;
-/// The smallest tmpfs: one page. For the kernel, a size of zero is no limit.
+/// Minimum tmpfs size: one page. The kernel treats a size of zero as unlimited.
 const TMPFS_BYTES_MIN: u64 = 4096;
 
 /// The capabilities that a container may have (docs/security.md).
-const ALLOWED: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE MKNOD \
+const ALLOWED_CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE MKNOD \
     NET_BIND_SERVICE NET_BROADCAST NET_RAW SETFCAP SETGID SETPCAP SETUID SYS_CHROOT SYS_NICE SYS_PTRACE SYS_RESOURCE";
 
-/// All other capabilities, and why no container gets them.
-const REFUSED: [(&str, &str); 4] = [
-    ("ALL", "it includes NET_ADMIN and SYS_ADMIN; name those that the program needs"),
+/// The capabilities that no container may have, each with the reason.
+const FORBIDDEN_CAPABILITIES: [(&str, &str); 4] = [
+    ("ALL", "it includes NET_ADMIN and SYS_ADMIN; list only the capabilities that the application needs"),
     (
         "NET_ADMIN",
-        "it opens the kernel's packet filter to the container, and a move would lose the routes and rules that it sets; \
-         use `allowFrom`, `egress` and `publish` instead",
+        "it exposes the kernel's netfilter to the container, and a migration would lose the routes and rules that it sets; \
+        use `allowFrom`, `egress` and `publish` instead",
     ),
     (
         "SYS_ADMIN BPF PERFMON CHECKPOINT_RESTORE",
-        "the sandbox forbids mounts, namespaces, BPF and the like; run such a program on the node itself",
+        "the sandbox forbids mounts, namespaces, BPF and similar operations; run the application directly on the node",
     ),
     (
         "AUDIT_CONTROL AUDIT_READ BLOCK_SUSPEND LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE SYSLOG SYS_BOOT SYS_MODULE SYS_PACCT \
          SYS_RAWIO SYS_TIME SYS_TTY_CONFIG WAKE_ALARM",
-        "it is a right over the whole node; run such a program on the node itself",
+        "it grants privileges over the whole node; run the application directly on the node",
     ),
 ];
 
-pub(super) fn check_sandbox(found: &mut Findings, path: &str, container: &Container) {
-    if let Some(count) = container.limits.open_files {
+pub(super) fn check_sandbox(found: &mut Violations, path: &str, container: &Container) {
+    if let Some(count) = container.ulimits.nofile {
         let problem = format!("{count} is out of range: use {} to {}", OPEN_FILES.start(), OPEN_FILES.end());
-        found.check(OPEN_FILES.contains(&count), format!("{path}.limits.openFiles"), problem);
+        found.check(OPEN_FILES.contains(&count), format!("{path}.ulimits.nofile"), problem);
     }
-    check_size(found, format!("{path}.limits.sharedMemory"), container.limits.shared_memory);
-    check_io(found, &format!("{path}.limits.io"), container);
+    check_size(found, format!("{path}.shmSize"), container.shm_size);
+    check_io(found, &format!("{path}.ioLimits"), container);
     check_tmpfs(found, path, container);
-    check_capabilities(found, path, &container.security);
+    check_capabilities(found, path, &container.security_context);
 }
 
-fn check_io(found: &mut Findings, path: &str, container: &Container) {
-    let io = container.limits.io;
+fn check_io(found: &mut Violations, path: &str, container: &Container) {
+    let io = container.io_limits;
     for (field, rate) in [("readBps", io.read_bps), ("writeBps", io.write_bps)] {
         let problem = format!("is too low: use at least {IO_BPS_MIN}, or omit it for no limit");
         found.check(rate.is_none_or(|rate| rate >= IO_BPS_MIN), format!("{path}.{field}"), problem);
@@ -63,18 +65,18 @@ fn check_io(found: &mut Findings, path: &str, container: &Container) {
     found.check(
         applies,
         path,
-        "limits only volumes, and this container has none: add a volume, or remove the limit",
+        "applies only to volumes, and this container has none: add a volume, or remove the limit",
     );
 }
 
-fn check_size(found: &mut Findings, field: String, size: Option<MemoryBytes>) {
+fn check_size(found: &mut Violations, field: String, size: Option<MemoryBytes>) {
     if let Some(size) = size {
         let fits = (TMPFS_BYTES_MIN..=MEMORY_MAX).contains(&size.0);
         found.check(fits, field, format!("{size} is out of range: use 4Ki to 64Ti"));
     }
 }
 
-fn check_tmpfs(found: &mut Findings, path: &str, container: &Container) {
+fn check_tmpfs(found: &mut Violations, path: &str, container: &Container) {
     found.check(
         container.tmpfs.len() <= TMPFS_MAX,
         format!("{path}.tmpfs"),
@@ -85,10 +87,10 @@ fn check_tmpfs(found: &mut Findings, path: &str, container: &Container) {
     for (i, tmpfs) in container.tmpfs.iter().enumerate().take(TMPFS_MAX) {
         let problem = match &tmpfs.mount_path {
             dir if dir == "/dev/shm" => {
-                Some("every container has /dev/shm: set its size by `limits.sharedMemory`".into())
+                Some("/dev/shm is mounted in every container: set its size with `shmSize`".into())
             }
             dir if taken.contains(&dir) => {
-                Some(format!("something else is mounted at {dir:?}: choose another path"))
+                Some(format!("{dir:?} is already a mount point: choose another path"))
             }
             dir => mount_path_problem(dir),
         };
@@ -98,23 +100,29 @@ fn check_tmpfs(found: &mut Findings, path: &str, container: &Container) {
     }
 }
 
-fn check_capabilities(found: &mut Findings, path: &str, security: &Security) {
-    let refusal = |name: &str| REFUSED.iter().find(|(names, _)| lists(names, name)).map(|(_, why)| why);
+fn check_capabilities(found: &mut Violations, path: &str, security: &SecurityContext) {
+    let refusal = |name: &str| {
+        FORBIDDEN_CAPABILITIES.iter().find(|(names, _)| contains_capability(names, name)).map(|(_, why)| why)
+    };
     let unknown =
-        |name: &str| format!("{name:?} is no capability: use a name of capabilities(7), such as NET_RAW");
-    for (i, name) in security.add_capabilities.iter().enumerate() {
-        let problem =
-            refusal(name).map_or_else(|| unknown(name), |why| format!("no container gets {name}: {why}"));
-        found.check(lists(ALLOWED, name), format!("{path}.security.addCapabilities[{i}]"), problem);
+        |name: &str| format!("unknown capability {name:?}: use a name from capabilities(7), such as NET_RAW");
+    for (i, name) in security.capabilities.add.iter().enumerate() {
+        let problem = refusal(name)
+            .map_or_else(|| unknown(name), |why| format!("capability {name} is not allowed: {why}"));
+        found.check(
+            contains_capability(ALLOWED_CAPABILITIES, name),
+            format!("{path}.securityContext.capabilities.add[{i}]"),
+            problem,
+        );
     }
-    for (i, name) in security.drop_capabilities.iter().enumerate() {
-        let is_known = lists(ALLOWED, name) || refusal(name).is_some();
-        found.check(is_known, format!("{path}.security.dropCapabilities[{i}]"), unknown(name));
+    for (i, name) in security.capabilities.drop.iter().enumerate() {
+        let is_known = contains_capability(ALLOWED_CAPABILITIES, name) || refusal(name).is_some();
+        found.check(is_known, format!("{path}.securityContext.capabilities.drop[{i}]"), unknown(name));
     }
 }
 
-/// Whether a list has a capability. People write `NET_RAW`, `CAP_NET_RAW` and `net_raw`.
-fn lists(names: &str, name: &str) -> bool {
+/// Whether a space-separated list contains a capability. Accepts `NET_RAW`, `CAP_NET_RAW` and `net_raw`.
+fn contains_capability(names: &str, name: &str) -> bool {
     let name = name.to_ascii_uppercase();
     let short = name.strip_prefix("CAP_").filter(|short| *short != "ALL").unwrap_or(&name);
     names.split(' ').any(|listed| listed == short)
@@ -126,35 +134,38 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_can_not_work_is_refused_by_name() {
-        let add = |name| json!({"security": {"addCapabilities": [name]}});
+    fn invalid_sandbox_settings_are_rejected() {
+        let add = |name| json!({"securityContext": {"capabilities": {"add": [name]}}});
         let tmpfs = |one, other| json!({"tmpfs": [{"mountPath": one}, {"mountPath": other}]});
         for (mut container, expected) in [
             (add("cap_net_raw"), ""),
-            (add("NET_ADMIN"), ".security.addCapabilities[0]: no container gets NET_ADMIN"),
-            (add("cap_sys_admin"), ".security.addCapabilities[0]: no container gets cap_sys_admin"),
-            (add("ALL"), ".security.addCapabilities[0]: no container gets ALL"),
-            (add(""), ".security.addCapabilities[0]: \"\" is no capability"),
+            (add("NET_ADMIN"), ".securityContext.capabilities.add[0]: capability NET_ADMIN is not allowed"),
             (
-                json!({"security": {"dropCapabilities": ["all", "SYS_ADMIN", "RAW"]}}),
-                ".security.dropCapabilities[2]",
+                add("cap_sys_admin"),
+                ".securityContext.capabilities.add[0]: capability cap_sys_admin is not allowed",
             ),
-            (json!({"limits": {"openFiles": 3}}), ".limits.openFiles: 3 is out of range"),
-            (json!({"limits": {"sharedMemory": "1Ki"}}), ".limits.sharedMemory"),
-            (json!({"limits": {"io": {"writeBps": 0}}}), ".limits.io.writeBps: is too low"),
-            (json!({"limits": {"io": {"readIops": 1}}}), ".limits.io.readIops: is too low"),
-            (json!({"limits": {"io": {"readIops": 100}}}), ".limits.io: limits only volumes"),
+            (add("ALL"), ".securityContext.capabilities.add[0]: capability ALL is not allowed"),
+            (add(""), ".securityContext.capabilities.add[0]: unknown capability \"\""),
+            (
+                json!({"securityContext": {"capabilities": {"drop": ["all", "SYS_ADMIN", "RAW"]}}}),
+                ".securityContext.capabilities.drop[2]",
+            ),
+            (json!({"ulimits": {"nofile": 3}}), ".ulimits.nofile: 3 is out of range"),
+            (json!({"shmSize": "1Ki"}), ".shmSize"),
+            (json!({"ioLimits": {"writeBps": 0}}), ".ioLimits.writeBps: is too low"),
+            (json!({"ioLimits": {"readIops": 1}}), ".ioLimits.readIops: is too low"),
+            (json!({"ioLimits": {"readIops": 100}}), ".ioLimits: applies only to volumes"),
             (tmpfs("/run/lock", "/run"), ""),
-            (tmpfs("/run", "/run"), ".tmpfs[1].mountPath: something else"),
+            (tmpfs("/run", "/run"), ".tmpfs[1].mountPath: \"/run\" is already a mount point"),
             (tmpfs("/run", "/proc/sys"), ".tmpfs[1].mountPath"),
-            (tmpfs("/run", "/dev/shm"), ".tmpfs[1].mountPath: every container has"),
+            (tmpfs("/run", "/dev/shm"), ".tmpfs[1].mountPath: /dev/shm is mounted in every container"),
         ] {
             container["name"] = "main".into();
             container["image"] = "redis:7".into();
-            let mut found = Findings::default();
+            let mut found = Violations::default();
             check_sandbox(&mut found, "", &serde_json::from_value(container).unwrap());
-            let said: String = found.0.iter().map(ToString::to_string).collect();
-            assert!(said.starts_with(expected) && said.is_empty() == expected.is_empty(), "{said}");
+            let message: String = found.0.iter().map(ToString::to_string).collect();
+            assert!(message.starts_with(expected) && message.is_empty() == expected.is_empty(), "{message}");
         }
     }
 }

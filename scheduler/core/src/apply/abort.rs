@@ -1,52 +1,57 @@
-//! The one place where a migration becomes `Aborted`. Commit is the other
-//! side of the same coin: see [`super::report`].
+//! The only place where a migration becomes `Aborted`. For the other outcome, commit, see [`super::report`].
 
 use super::volumes;
-use crate::moves;
+use crate::migration_group;
 use crate::state::State;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::MigrationId;
 use dray_model::{Migration, MigrationPhase, Task};
 
-/// Aborts a migration and its group if that isn't decided: the sources own
-/// the tasks as before. Says whether it did.
+/// Aborts a migration, and the others in its migration group, unless they are already committed or aborted.
+/// Returns whether it did. The source nodes keep ownership of the tasks.
 pub(super) fn abort_undecided(state: &mut State, id: MigrationId, failure: &str) -> bool {
-    let members = moves::of(state, id).unwrap_or_default();
-    // All of a group or none: it is committed by one entry, too.
+    let members = migration_group::members_of(state, id).unwrap_or_default();
+    // A group aborts atomically, just as it commits.
     if members.is_empty() || !members.iter().all(Migration::is_undecided) {
         return false;
     }
     for member in members {
-        let failure = if member.id == id { failure.to_owned() } else { format!("with {id}: {failure}") };
+        let failure =
+            if member.id == id { failure.to_owned() } else { format!("group member {id} failed: {failure}") };
         abort_one(state, member, failure);
     }
     true
 }
 
 fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
-    let had_begun = migration.phase != MigrationPhase::Requested;
+    let had_started = migration.phase != MigrationPhase::Requested;
     if !migration.advance(MigrationPhase::Aborted, state.clock_ms()) {
         return;
     }
     let (id, task) = (migration.id, migration.task.clone());
     let reason = failure.lines().next().unwrap_or_default();
     let stays = format!("{task} stays on {}: {reason}", migration.source);
-    state.event(Level::Warning, format!("task/{task}"), "NotMoved", format!("{id} was aborted: {reason}"));
+    state.event(
+        EventLevel::Warning,
+        format!("task/{task}"),
+        "MigrationAborted",
+        format!("{id} was aborted: {reason}"),
+    );
     migration.failure = Some(failure);
-    if had_begun {
+    if had_started {
         volumes::abort(state, &migration);
     }
-    // The record first: its reservation is found through the task's revision.
+    // Write the migration first: its reservation is looked up through the task's revision.
     state.put_migration(migration);
     let now_ms = state.clock_ms();
     state.edit_task(&task, |task| {
         task.migration = None;
-        task.migration_record.note_failure(now_ms);
+        task.migration_history.record_failure(now_ms);
     });
-    state.event(Level::Warning, format!("migration/{id}"), "Aborted", stays);
+    state.event(EventLevel::Warning, format!("migration/{id}"), "Aborted", stays);
 }
 
-/// Aborts what fences a task, if anything does.
+/// Aborts the task's migration, if it has one that is neither committed nor aborted yet.
 pub(super) fn abort_of_task(state: &mut State, task: &Task, failure: &str) {
     let fencing = task.migration.and_then(|id| state.migration(id)).filter(|m| m.is_undecided());
     if let Some(id) = fencing.map(|migration| migration.id) {
@@ -54,7 +59,7 @@ pub(super) fn abort_of_task(state: &mut State, task: &Task, failure: &str) {
     }
 }
 
-/// Aborts all undecided migrations that satisfy a condition.
+/// Aborts all migrations that satisfy a condition and are neither committed nor aborted yet.
 pub(super) fn abort_where(state: &mut State, failure: &str, condition: impl Fn(&Migration) -> bool) {
     let open = state.migrations().values().filter(|m| m.is_undecided() && condition(m));
     let ids: Vec<MigrationId> = open.map(|m| m.id).collect();

@@ -1,4 +1,5 @@
-//! Daemons have one task on each node that fits, also on nodes that join later. Each such node has a slot of the workload.
+//! Daemon workloads run one task on every eligible node, including nodes that join later. Each eligible node
+//! is assigned one of the workload's slots (task ordinals).
 
 use crate::place::{check_affinity, check_selector, check_taints};
 use crate::state::State;
@@ -7,19 +8,21 @@ use dray_model::spec::WorkloadKind;
 use dray_model::{Node, Workload};
 use std::collections::BTreeMap;
 
-/// The nodes are others now: gives each daemon a slot for each node that fits.
-pub(super) fn seat_all(state: &mut State) {
+/// Recomputes the task ordinal (slot) of each eligible node for all daemon workloads. Call after nodes
+/// change.
+pub(super) fn reassign_slots(state: &mut State) {
     let daemons = state.workloads().values().filter(|workload| workload.spec.kind == WorkloadKind::Daemon);
     for daemon in daemons.cloned().collect::<Vec<_>>() {
-        let seats = seats(state, &daemon);
-        if seats != daemon.seats {
-            state.put_workload(Workload { seats, ..daemon });
+        let daemon_slots = assign_slots(state, &daemon);
+        if daemon_slots != daemon.daemon_slots {
+            state.put_workload(Workload { daemon_slots, ..daemon });
         }
     }
 }
 
-/// The node of each slot. A node keeps its slot as long as it fits.
-pub(super) fn seats(state: &State, workload: &Workload) -> BTreeMap<u32, NodeName> {
+/// Maps each task ordinal (slot) of a daemon workload to its node. A node keeps its slot as long as it is
+/// eligible.
+pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, NodeName> {
     if workload.spec.kind != WorkloadKind::Daemon {
         return BTreeMap::new();
     }
@@ -30,12 +33,12 @@ pub(super) fn seats(state: &State, workload: &Workload) -> BTreeMap<u32, NodeNam
                 .and(check_affinity(&template.affinity, node))
                 .is_ok()
     };
-    // A taint only keeps new tasks away: a daemon's task can't migrate, and a taint stops nothing.
+    // Taints only keep new tasks away: a daemon task can't migrate, and taints don't evict.
     let admits = |node: &&Node| fits(node) && check_taints(&template.tolerations, node).is_ok();
-    let mut seats = workload.seats.clone();
+    let mut seats = workload.daemon_slots.clone();
     seats.retain(|_, name| state.node(name).is_some_and(fits));
-    // Those first that have a task of it: they may have been left out for a while.
-    for find in [present_slot, free_slot] {
+    // First the nodes that already have a task of the workload: they may have been ineligible for a while.
+    for find in [existing_slot, free_slot] {
         for node in state.nodes().values().filter(admits) {
             if !seats.values().any(|name| *name == node.name)
                 && let Some(slot) = find(state, workload, &seats, &node.name)
@@ -47,16 +50,17 @@ pub(super) fn seats(state: &State, workload: &Workload) -> BTreeMap<u32, NodeNam
     seats
 }
 
-type Seats = BTreeMap<u32, NodeName>;
+type DaemonSlots = BTreeMap<u32, NodeName>;
 
-/// The slot whose task is on this node, unless another node has it by now.
-fn present_slot(state: &State, workload: &Workload, seats: &Seats, node: &NodeName) -> Option<u32> {
+/// The ordinal (slot) of the daemon workload's task on this node, unless that ordinal has been reassigned to
+/// another node.
+fn existing_slot(state: &State, workload: &Workload, seats: &DaemonSlots, node: &NodeName) -> Option<u32> {
     let mut there = state.tasks_of(&workload.name).filter(|task| task.node.as_ref() == Some(node));
     there.find(|task| !seats.contains_key(&task.id.slot)).map(|task| task.id.slot)
 }
 
-/// The first slot that nobody has and whose volumes, if there are any, are on this node.
-fn free_slot(state: &State, workload: &Workload, seats: &Seats, node: &NodeName) -> Option<u32> {
+/// The daemon workload's first unassigned task ordinal (slot) whose volumes, if any, are on this node.
+fn free_slot(state: &State, workload: &Workload, seats: &DaemonSlots, node: &NodeName) -> Option<u32> {
     let suits = |slot: &u32| {
         let id = TaskId { workload: workload.name.clone(), slot: *slot };
         !seats.contains_key(slot) && state.volumes().of_slot(&id).all(|volume| volume.node == *node)

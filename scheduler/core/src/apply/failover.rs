@@ -1,28 +1,30 @@
-//! A replica becomes the primary: because the primary's node is lost, or because an idle group has to leave its node.
+//! Promotes a volume replica to primary, when the primary's node is lost or when a task's unused volumes must
+//! leave their node.
 
-use super::copies::{discard_replicas, require_fresh_snapshot};
-use super::overtaken;
-use super::volumes::{begin_anew, existing_group, leave_behind, note};
+use super::stale;
+use super::volume_replicas::{discard_replicas, require_fresh_snapshot};
+use super::volumes::{detach, detach_with_warning, existing_group, record_event};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::replication::{FailoverBlocker, VolumeGroup, counterpart};
 use crate::state::State;
-use dray_model::event::Level as Severity;
+use dray_model::event::EventLevel as Severity;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::{Desired, Volume, VolumeCopy, VolumeDir, VolumeId};
+use dray_model::{DesiredState, Volume, VolumeDir, VolumeId, VolumeReplica};
 
-/// A slot goes on from the second copies of its volumes, because their node is lost.
-pub(super) fn take_over(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
-    if !state.has_heir(task) {
-        return Err(overtaken(format!("{task} can go on from second copies")));
+/// Fails a task's volumes over to their replicas automatically, because the node with the primary copies is
+/// lost.
+pub(super) fn fail_over(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
+    if !state.can_fail_over(task) {
+        return Err(stale(format!("{task} can fail over to its volume replicas")));
     }
     force(state, task)
 }
 
-/// Fails a slot over to its replica, however far behind that is.
+/// Fails a task's volumes over to their replicas regardless of replication lag.
 pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
     let refuse = |why: String| Refusal::NoFailover { task: task.clone(), why };
-    let group = VolumeGroup::of_slot(state, task).ok_or_else(|| refuse("it has no volumes".into()))?;
+    let group = VolumeGroup::of_slot(state, task).ok_or_else(|| refuse("the task has no volumes".into()))?;
     match group.failover() {
         Ok(_) | Err(FailoverBlocker::TooFarBehind { .. }) => {}
         Err(blocker) => return Err(refuse(blocker.to_string())),
@@ -30,66 +32,78 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> 
     let lost = &group.first().node;
     if state.task(task).is_some_and(|task| !state.is_vacant(task)) {
         return Err(refuse(format!(
-            "it may still be running on {lost}; if that machine is off, run `clusterctl delete node {lost} --force`"
+            "the task may still be running on {lost}; if that machine is off, run `clusterctl delete node {lost} --force`"
         )));
     }
     let ended_ms = state.node(lost).map_or(state.clock_ms(), |node| node.since_ms);
-    // If the node comes back before the task is placed, the task must not resume there, on the volumes that are left behind.
-    if state.task(task).is_some_and(|task| task.node.is_some() && !state.has_ended(task)) {
-        state.edit_task(task, |task| task.desired = Desired::Stop);
+    // If the node comes back before the task is rescheduled, the task must not resume there on the detached
+    // volumes.
+    if state.task(task).is_some_and(|task| task.node.is_some() && !state.has_exited(task)) {
+        state.edit_task(task, |task| task.desired = DesiredState::Stop);
     }
-    go_on(state, task, ended_ms);
+    recover_volumes(state, task, ended_ms);
     Ok(Reply::Done)
 }
 
-/// The complete replica becomes the slot's volumes; without one, all of them begin empty. What the lost node had is kept, in case
-/// it comes back. The task may have written until `ended_ms`.
-pub(super) fn go_on(state: &mut State, slot: &TaskId, ended_ms: u64) {
+/// Recovers a task's volumes after their node is lost: promotes their replicas to primary if these are
+/// complete, and otherwise recreates all the volumes empty. The lost node's volumes are kept in case it comes
+/// back. `ended_ms` is the latest time at which the task may have written.
+pub(super) fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     let Some(group) = VolumeGroup::of_slot(state, slot) else { return };
     let (volumes, lost) = (group.to_vec(), group.first().node.clone());
-    let Some(complete) = group.complete_replica().cloned() else { return begin_anew(state, volumes) };
+    let Some(complete) = group.complete_replica().cloned() else {
+        return detach_with_warning(state, volumes);
+    };
     let missing = match complete.in_sync {
-        true => "nothing is missing".to_owned(),
+        true => "no writes were lost".to_owned(),
         false => {
             let lag = humantime::format_duration(VolumeGroup::lag(&complete, ended_ms));
-            format!("what was written in the last {lag} is missing")
+            format!("the last {lag} of writes are missing")
         }
     };
     let promoted: Vec<Volume> = volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
     let without_promoted = |mut volume: Volume| {
-        volume.copy.take_if(|replica| replica.node == complete.node);
+        volume.replica.take_if(|replica| replica.node == complete.node);
         volume.retired_replica.take_if(|replica| replica.node == complete.node);
         volume
     };
-    let kept = leave_behind(state, volumes.into_iter().map(without_promoted).collect());
+    let kept = detach(state, volumes.into_iter().map(without_promoted).collect());
     for (volume, kept) in promoted.into_iter().zip(kept) {
         let message = format!(
-            "goes on from the second copy on {}, because {lost} is lost: {missing}; what is on {lost} is kept as volume {kept}",
+            "failed over to the replica on {} because {lost} is lost: {missing}; the data on {lost} is kept as volume {kept}",
             volume.node
         );
-        note(state, Severity::Warning, &volume.id, "TookOver", message);
+        record_event(state, Severity::Warning, &volume.id, "FailedOver", message);
         state.put_volume(Volume { created_ms: state.clock_ms(), ..volume });
     }
 }
 
-/// A volume whose primary is its part of a complete replica, and that has no replicas.
-fn promoted(volume: &Volume, complete: &VolumeCopy) -> Option<Volume> {
-    let VolumeCopy { node, dir, .. } = counterpart(volume, complete)?.clone();
-    let (copy, retired_replica, replication_error, destination) = (None, None, None, None);
-    Some(Volume { node, dir, copy, retired_replica, replication_error, destination, ..volume.clone() })
+/// Returns the volume's record after a failover: its replica that corresponds to `complete` becomes the
+/// primary, and it has no replicas.
+fn promoted(volume: &Volume, complete: &VolumeReplica) -> Option<Volume> {
+    let VolumeReplica { node, dir, .. } = counterpart(volume, complete)?.clone();
+    let (replica, retired_replica, replication_error, destination) = (None, None, None, None);
+    Some(Volume { node, dir, replica, retired_replica, replication_error, destination, ..volume.clone() })
 }
 
-/// An idle group has reached another node with every write, and lives there from now on.
+/// Completes moving a task's volumes to another node while no task uses them, by promoting their in-sync
+/// replicas there.
 pub(super) fn promote(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     let is_there = group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
     if !is_there || !group.is_idle() || !group.must_leave() {
-        return Err(overtaken(format!("volume {id} is ready to leave its node")));
+        return Err(stale(format!("volume {id} is ready to leave its node")));
     }
     let is_replicated = group.policy().is_some();
     for mut volume in group.to_vec() {
-        let Some(VolumeCopy { node, dir, .. }) = volume.copy.take() else { continue };
-        note(state, Severity::Info, &volume.id, "Moved", format!("from {} to {node}", volume.node));
+        let Some(VolumeReplica { node, dir, .. }) = volume.replica.take() else { continue };
+        record_event(
+            state,
+            Severity::Info,
+            &volume.id,
+            "Migrated",
+            format!("from {} to {node}", volume.node),
+        );
         let mut volume = if is_replicated { demote(state, volume, true) } else { abandon(state, volume) };
         (volume.node, volume.dir, volume.destination) = (node, dir, None);
         state.put_volume(volume);
@@ -97,7 +111,8 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal
     Ok(Reply::Done)
 }
 
-/// A migration has brought a group to another node. If the replica was there, the two nodes change roles.
+/// Records that a task's volumes are now on the target node of a committed migration. If the target held
+/// their replicas, the source's copies become the replicas.
 pub(super) fn follow_task(
     state: &mut State,
     slot: &TaskId,
@@ -118,20 +133,21 @@ pub(super) fn follow_task(
     }
 }
 
-/// Makes a primary that has every write so far the volume's only replica. The caller names the new primary.
+/// Turns a volume's up-to-date primary copy into its only replica. The caller sets the new primary.
 fn demote(state: &mut State, volume: Volume, in_sync: bool) -> Volume {
     let (node, dir) = (volume.node.clone(), volume.dir.clone());
-    let copy = Some(VolumeCopy { node, dir, at_ms: Some(state.clock_ms()), in_sync });
-    Volume { copy, ..discard_replicas(state, volume) }
+    let replica = Some(VolumeReplica { node, dir, at_ms: Some(state.clock_ms()), in_sync });
+    Volume { replica, ..discard_replicas(state, volume) }
 }
 
-/// Has the nodes remove a volume's primary and replicas. The caller names the new primary.
+/// Schedules a volume's primary and replicas for removal. The caller sets the new primary.
 fn abandon(state: &mut State, volume: Volume) -> Volume {
     state.discard_volume(&volume.node, volume.dir.clone());
     discard_replicas(state, volume)
 }
 
-/// A user wants an idle group on another node.
+/// Handles a user's request to move a volume, with the other volumes of its task, to another node. They must
+/// not be in use.
 pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     let node = state.node(to).ok_or_else(|| Refusal::UnknownNode { node: to.clone() })?;
@@ -140,15 +156,17 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> R
     if destination.is_some() {
         if !group.is_idle() {
             return refuse(format!(
-                "is in use; `clusterctl migrate {} --to {to}` moves it with its task",
+                "is in use; run `clusterctl migrate {} --to {to}` to migrate it with its task",
                 id.task
             ));
         }
         if !state.is_ready(&group.first().node) {
-            return Err(Refusal::VolumeAway { id: id.clone(), node: group.first().node.clone() });
+            return Err(Refusal::VolumeNodeLost { id: id.clone(), node: group.first().node.clone() });
         }
-        if !node.is_open() || !group.fits(node) {
-            return refuse(format!("can't move to {to}, which is lost, cordoned or short of disk capacity"));
+        if !node.is_schedulable() || !group.fits(node) {
+            return refuse(format!(
+                "can't be moved to {to}: the node is lost, cordoned or has insufficient disk capacity"
+            ));
         }
     }
     for volume in group.to_vec() {

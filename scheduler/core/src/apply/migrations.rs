@@ -1,40 +1,42 @@
-//! Asking for migrations, giving them their turn, and calling them off.
+//! Requests, starts, forces and aborts migrations.
 
 use super::abort::abort_undecided;
-use super::overtaken;
-use crate::command::{PlannedMigration, Trigger};
-use crate::moves::{self, Site, has_turn, may_be_forced};
+use super::stale;
+use crate::command::{PlannedMigration, RebalanceTrigger};
+use crate::migration_group::{self, LimitScope, can_start, may_be_forced};
 use crate::outcome::Reply;
-use crate::place::{Aim, Move, Room, Wish, check_move, check_moves};
+use crate::place::{
+    ClusterSnapshot, FeasibleMigration, MigrationRequest, TargetSelection, check_migration, check_migrations,
+};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
-use dray_model::migration::{Figures, PhaseTime};
+use dray_model::migration::{MigrationStats, PhaseTime};
 use dray_model::spec::MigrationOverrides;
 use dray_model::validate::Violation;
 use dray_model::{Migration, MigrationPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Sets room aside on the targets and fences the tasks. The planner gives the
-/// migrations their turn.
+/// Creates a migration for each task: reserves capacity on the target nodes and marks the tasks as migrating.
+/// The migrations stay queued until the leader's planner starts them.
 pub(super) fn create(
     state: &mut State,
     tasks: &BTreeSet<TaskId>,
-    aim: Aim<'_>,
+    aim: TargetSelection<'_>,
     overrides: &MigrationOverrides,
     reason: &str,
 ) -> Result<Reply, Refusal> {
     if tasks.is_empty() {
-        let violation = Violation { field: "tasks".into(), problem: "names none".into() };
+        let violation = Violation { field: "tasks".into(), problem: "must not be empty".into() };
         return Err(Refusal::Invalid { violations: vec![violation] });
     }
     let mut group = None;
     let mut ids = Vec::new();
-    for (task, way) in check_moves(Room::new(state), tasks, overrides, aim)? {
+    for (task, way) in check_migrations(ClusterSnapshot::new(state), tasks, overrides, aim)? {
         let id = state.next_migration();
         if tasks.len() > 1 {
-            // Named after its first member, so that no name comes twice.
+            // The group takes its first member's id, which makes it unique.
             group.get_or_insert(GroupId(id.0));
         }
         request(state, (id, group), &task, way, reason)?;
@@ -43,27 +45,29 @@ pub(super) fn create(
     Ok(Reply::Migrations { ids })
 }
 
-/// Requests the migrations of a balancing plan. What can't migrate any more stays.
+/// Requests the migrations of a load balancing plan, skipping those that are no longer possible.
 pub(super) fn rebalance(
     state: &mut State,
     plan: &[PlannedMigration],
-    trigger: Trigger,
+    trigger: RebalanceTrigger,
 ) -> Result<Reply, Refusal> {
-    let is_automatic = trigger == Trigger::Automatic;
+    let is_automatic = trigger == RebalanceTrigger::Automatic;
     if is_automatic && !state.balancer().mode.migrates() {
-        return Err(overtaken("the balancer is on".into()));
+        return Err(stale("the balancer is on".into()));
     }
     let overrides = MigrationOverrides::default();
     let mut ids = Vec::new();
     for PlannedMigration { task, target, reason } in plan {
-        if let Ok(way) = check_move(state, Wish { task, target: Some(target), overrides: &overrides }) {
+        if let Ok(way) =
+            check_migration(state, MigrationRequest { task, target: Some(target), overrides: &overrides })
+        {
             let id = state.next_migration();
             request(state, (id, None), task, way, reason)?;
             ids.push(id);
         }
     }
     if is_automatic && ids.is_empty() {
-        return Err(overtaken("the planned migrations are possible".into()));
+        return Err(stale("the planned migrations are possible".into()));
     }
     Ok(Reply::Migrations { ids })
 }
@@ -72,14 +76,14 @@ fn request(
     state: &mut State,
     (id, group): (MigrationId, Option<GroupId>),
     task: &TaskId,
-    way: Move,
+    way: FeasibleMigration,
     reason: &str,
 ) -> Result<(), Refusal> {
     let unknown = || Refusal::UnknownTask { task: task.clone() };
     let epoch = state.task(task).ok_or_else(unknown)?.epoch;
     let message = format!("{task} from {} to {}: {reason}", way.source, way.target);
     let reason = state.user().map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
-    state.grants_mut().promise(task, epoch.next());
+    state.epoch_grants_mut().reserve(task, epoch.next());
     state.put_migration(Migration {
         id,
         group,
@@ -87,62 +91,62 @@ fn request(
         source: way.source,
         target: way.target,
         epoch,
-        terms: way.terms,
+        params: way.params,
         phase: MigrationPhase::Requested,
         forced: false,
         reason,
         failure: None,
         history: vec![PhaseTime { phase: MigrationPhase::Requested, at_ms: state.clock_ms() }],
-        figures: Figures::default(),
+        stats: MigrationStats::default(),
         deadline_ms: None,
     });
     let now_ms = state.clock_ms();
     state.edit_task(task, |task| {
         task.migration = Some(id);
-        task.migration_record.note_request(now_ms);
+        task.migration_history.record_request(now_ms);
     });
-    state.event(Level::Info, format!("migration/{id}"), "Requested", message);
+    state.event(EventLevel::Info, format!("migration/{id}"), "Requested", message);
     Ok(())
 }
 
-/// Gives a move its turn: from now on its time counts.
+/// Starts a queued migration or migration group. Its timeout runs from now.
 pub(super) fn reserve(
     state: &mut State,
     id: MigrationId,
     limits: &BTreeMap<NodeName, u32>,
     link_limit: Option<u32>,
 ) -> Result<Reply, Refusal> {
-    let members = moves::of(state, id).ok_or(Refusal::UnknownMigration { id })?;
-    let limit = |site: Site<'_>| match site {
-        Site::Node(node) => limits.get(node).copied().unwrap_or(0),
-        Site::Link(..) => link_limit.unwrap_or(u32::MAX),
+    let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
+    let limit = |site: LimitScope<'_>| match site {
+        LimitScope::Node(node) => limits.get(node).copied().unwrap_or(0),
+        LimitScope::Link(..) => link_limit.unwrap_or(u32::MAX),
     };
-    if !has_turn(state, &members, limit) {
-        return Err(Refusal::Overtaken { what: format!("it is the turn of {id}") });
+    if !can_start(state, &members, limit) {
+        return Err(Refusal::Stale { what: format!("migration {id} is next in the queue") });
     }
     let now_ms = state.clock_ms();
     for mut migration in members {
         migration.advance(MigrationPhase::Reserved, now_ms);
-        migration.deadline_ms = Some(now_ms.saturating_add(migration.terms.timeout_ms));
+        migration.deadline_ms = Some(now_ms.saturating_add(migration.params.timeout_ms));
 
         state.put_migration(migration);
     }
     Ok(Reply::Done)
 }
 
-/// Has the sources freeze the tasks although much is left to send. Until the
-/// end of all that, the time for what is done frozen counts.
+/// Forces a migration: the source nodes freeze the tasks although pre-copy hasn't converged. The migration's
+/// deadline is reset to the time allowed for the freeze.
 pub(super) fn force(state: &mut State, id: MigrationId) -> Result<Reply, Refusal> {
-    let members = moves::of(state, id).ok_or(Refusal::UnknownMigration { id })?;
+    let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
     if !may_be_forced(state, &members) {
-        return Err(Refusal::Overtaken { what: format!("{id} can be forced") });
+        return Err(Refusal::Stale { what: format!("{id} can be forced") });
     }
     let now_ms = state.clock_ms();
     for mut migration in members {
         migration.forced = true;
-        migration.deadline_ms = Some(now_ms.saturating_add(migration.terms.frozen_ms(true)));
-        let message = format!("{} is frozen although it has not converged", migration.task);
-        state.event(Level::Warning, format!("migration/{}", migration.id), "Forced", message);
+        migration.deadline_ms = Some(now_ms.saturating_add(migration.params.freeze_timeout_ms(true)));
+        let message = format!("freezing {} although pre-copy has not converged", migration.task);
+        state.event(EventLevel::Warning, format!("migration/{}", migration.id), "Forced", message);
         state.put_migration(migration);
     }
     Ok(Reply::Done)
@@ -151,5 +155,9 @@ pub(super) fn force(state: &mut State, id: MigrationId) -> Result<Reply, Refusal
 pub(super) fn abort(state: &mut State, id: MigrationId, failure: &str) -> Result<Reply, Refusal> {
     let migration = state.migration(id).ok_or(Refusal::UnknownMigration { id })?;
     let phase = migration.phase;
-    if abort_undecided(state, id, failure) { Ok(Reply::Done) } else { Err(Refusal::Decided { id, phase }) }
+    if abort_undecided(state, id, failure) {
+        Ok(Reply::Done)
+    } else {
+        Err(Refusal::MigrationDecided { id, phase })
+    }
 }

@@ -1,13 +1,14 @@
-//! A user pauses a task, or lets it run again.
+//! Pauses and unpauses tasks.
 //!
-//! A pause never overlaps with a move or a checkpoint, which freeze and thaw the task themselves: whichever comes second is
-//! refused. A pause ends by itself with the run of the container ([`Task::keeps_pause_of`]).
+//! A pause never overlaps with a migration or a checkpoint, which freeze and thaw the task themselves:
+//! whichever comes second is refused. A pause ends automatically when the task stops or restarts
+//! ([`Task::keeps_pause_of`]).
 
-use crate::checkpoints::check_task;
 use crate::outcome::Reply;
+use crate::place::checkpointing::check_task;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::TaskId;
 use dray_model::{Task, TaskPhase};
 
@@ -21,7 +22,7 @@ pub(super) fn set(state: &mut State, id: &TaskId, paused: bool) -> Result<Reply,
     }
     state.edit_task(id, |task| task.paused = paused);
     let reason = if paused { "Paused" } else { "Unpaused" };
-    state.event(Level::Info, format!("task/{id}"), reason, "a user has asked for it".to_owned());
+    state.event(EventLevel::Info, format!("task/{id}"), reason, "requested by a user".to_owned());
     Ok(Reply::Done)
 }
 

@@ -1,20 +1,20 @@
-//! What agents say. A report counts only if it comes from the task's owner
-//! and is about the task's epoch; everything else is late and is ignored.
+//! Applies status reports from node agents. A task report is accepted only from the node that owns the task,
+//! and for the task's current fencing epoch; all others are stale and ignored.
 
 use super::abort::abort_undecided;
-use super::checkpoints::news;
+use super::checkpoints::apply_report;
 use super::{images, volumes};
-use crate::moves;
+use crate::migration_group;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, TaskReport};
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::{Milestone, Side};
 use dray_model::spec::NodeLossPolicy;
-use dray_model::task::Observed;
-use dray_model::{Desired, Migration, MigrationPhase, Task, TaskPhase};
+use dray_model::task::TaskStatus;
+use dray_model::{DesiredState, Migration, MigrationPhase, Task, TaskPhase};
 
 pub(super) fn report(
     state: &mut State,
@@ -26,32 +26,32 @@ pub(super) fn report(
 ) -> Result<Reply, Refusal> {
     tasks.iter().for_each(|report| observe(state, node, report));
     migrations.iter().for_each(|report| progress(state, node, report));
-    images.iter().for_each(|report| images::hold(state, node, report));
-    checkpoints.iter().for_each(|report| news(state, node, report));
+    images.iter().for_each(|report| images::apply_report(state, node, report));
+    checkpoints.iter().for_each(|report| apply_report(state, node, report));
     Ok(Reply::Done)
 }
 
 fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
-    let Some(task) = state.task(&report.task).filter(|task| counts(task, node, report)) else {
+    let Some(task) = state.task(&report.task).filter(|task| is_acceptable(task, node, report)) else {
         return;
     };
     let (old, new) = (&task.observed, observed(task, report));
     if *old == new {
         return;
     }
-    // Not what a user has asked for since: that is for the next epoch.
-    let restored = new.phase == TaskPhase::Running && task.desired == Desired::Run;
+    // A restore that a user requested since the task started applies to the next epoch, so keep it pending.
+    let restored = new.phase == TaskPhase::Running && task.desired == DesiredState::Run;
     let restored = task.restore.clone().filter(|_| restored);
     let exited_last = new.containers.iter().filter_map(|one| Some((&one.name, one.last_exit?)));
     let exited_last = exited_last.max_by_key(|(_, exit)| exit.at_ms);
     if let Some((name, exit)) = exited_last.filter(|_| old.phase == new.phase && old.restarts < new.restarts)
     {
-        let message = format!("container {name} restarts on {node}; it exited with code {}", exit.code);
-        state.event(Level::Warning, format!("task/{}", report.task), "ContainerRestarted", message);
+        let message = format!("restarting container {name} on {node}: it exited with code {}", exit.code);
+        state.event(EventLevel::Warning, format!("task/{}", report.task), "ContainerRestarted", message);
     } else if old.phase != new.phase || old.restarts != new.restarts {
-        tell(state, node, report);
+        record_phase_event(state, node, report);
     } else if old.unready != new.unready {
-        tell_health(state, node, report);
+        record_readiness_event(state, node, report);
     }
     state.edit_task(&report.task, |task| {
         task.observed = new;
@@ -62,14 +62,14 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     volumes::observe(state, &report.task);
     if let Some(name) = restored {
         let message = format!("from checkpoint {name}");
-        state.event(Level::Info, format!("task/{}", report.task), "Restored", message);
+        state.event(EventLevel::Info, format!("task/{}", report.task), "Restored", message);
     }
 }
 
-/// What a node sees of its task.
-fn observed(task: &Task, report: &TaskReport) -> Observed {
+/// Converts a node's report into the task's status.
+fn observed(task: &Task, report: &TaskReport) -> TaskStatus {
     let old = &task.observed;
-    Observed {
+    TaskStatus {
         phase: report.phase,
         since_ms: if old.phase == report.phase { old.since_ms } else { report.since_ms },
         message: report.message.clone(),
@@ -78,27 +78,29 @@ fn observed(task: &Task, report: &TaskReport) -> Observed {
         paused: report.paused,
         unready: report.unready && report.phase == TaskPhase::Running,
         containers: report.containers.clone(),
-        turned_ms: old.turned_ms,
-        motion: report.motion,
+        last_transition_ms: old.last_transition_ms,
+        transfer_phase: report.transfer_phase,
         retry_ms: report.retry_ms,
     }
 }
 
-/// Whether this is what the node has said before.
-pub(super) fn is_known(state: &State, node: &NodeName, report: &TaskReport) -> bool {
-    let task = state.task(&report.task).filter(|task| counts(task, node, report));
+/// Whether a node's task status report only repeats what the replicated state already records.
+pub(super) fn is_redundant(state: &State, node: &NodeName, report: &TaskReport) -> bool {
+    let task = state.task(&report.task).filter(|task| is_acceptable(task, node, report));
     task.is_some_and(|task| task.observed == observed(task, report))
 }
 
-/// Whether a report is about the present and possible.
-fn counts(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
+/// Whether a task status report comes from the node that owns the task, at its current fencing epoch, and has
+/// a valid phase.
+fn is_acceptable(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
     let current = task.node.as_ref() == Some(node) && task.epoch == report.epoch;
     let possible = match report.phase {
-        // Nobody may run the task from here on: only true if it was asked for.
-        TaskPhase::Stopped => task.desired == Desired::Stop,
-        // A stop that is already in the log wins: the task will be placed again, so it mustn't count as completed.
-        TaskPhase::Exited => task.desired == Desired::Run,
-        // The scheduler's words, not an agent's.
+        // `Stopped` releases ownership, so accept it only if a stop was requested.
+        TaskPhase::Stopped => task.desired == DesiredState::Stop,
+        // A stop that is already in the log wins: the task will be rescheduled, so it must not count as
+        // completed.
+        TaskPhase::Exited => task.desired == DesiredState::Run,
+        // Only the scheduler sets these phases.
         TaskPhase::Pending | TaskPhase::Unknown => false,
         TaskPhase::Preparing
         | TaskPhase::Running
@@ -106,25 +108,25 @@ fn counts(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
         | TaskPhase::Stopping
         | TaskPhase::Failed => true,
     };
-    // A task that has exited can only be removed: its capacity may be another's by now.
+    // An exited task can only be removed, because its capacity may have been reassigned.
     let is_removed = (task.observed.phase, report.phase) == (TaskPhase::Exited, TaskPhase::Stopped);
     current && possible && (!has_stopped(task) || is_removed)
 }
 
-fn tell(state: &mut State, node: &NodeName, report: &TaskReport) {
+fn record_phase_event(state: &mut State, node: &NodeName, report: &TaskReport) {
     let level = match report.phase {
-        TaskPhase::BackOff | TaskPhase::Failed => Level::Warning,
+        TaskPhase::BackOff | TaskPhase::Failed => EventLevel::Warning,
         TaskPhase::Pending
         | TaskPhase::Preparing
         | TaskPhase::Running
         | TaskPhase::Stopping
         | TaskPhase::Exited
         | TaskPhase::Stopped
-        | TaskPhase::Unknown => Level::Info,
+        | TaskPhase::Unknown => EventLevel::Info,
     };
-    // While a task is prepared again, its message still says how it has ended.
+    // While a task is being restarted, its message still describes the previous exit.
     let message = if report.phase == TaskPhase::Preparing && report.restarts > 0 {
-        format!("restart on {node}")
+        format!("restarting on {node}")
     } else if report.message.is_empty() {
         format!("on {node}")
     } else {
@@ -133,11 +135,11 @@ fn tell(state: &mut State, node: &NodeName, report: &TaskReport) {
     state.event(level, format!("task/{}", report.task), &format!("{:?}", report.phase), message);
 }
 
-/// Says that a task that runs can serve from now on, or can't any more.
-fn tell_health(state: &mut State, node: &NodeName, report: &TaskReport) {
+/// Emits an event when a running task becomes ready or unready.
+fn record_readiness_event(state: &mut State, node: &NodeName, report: &TaskReport) {
     let (level, reason, message) = match report.unready {
-        true => (Level::Warning, "NotReady", report.message.clone()),
-        false => (Level::Info, "Ready", format!("on {node}")),
+        true => (EventLevel::Warning, "NotReady", report.message.clone()),
+        false => (EventLevel::Info, "Ready", format!("on {node}")),
     };
     state.event(level, format!("task/{}", report.task), reason, message);
 }
@@ -151,23 +153,23 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
     if side != node {
         return;
     }
-    if migration.figures.merge(&report.figures) {
-        migration.figures.bound();
+    if migration.stats.merge(&report.stats) {
+        migration.stats.bound();
         state.put_migration(migration.clone());
     }
     match (report.side, &report.milestone) {
         (Side::Target, Milestone::Prepared) => advance(state, migration, MigrationPhase::Prepared),
         (Side::Source, Milestone::PreCopy) => advance(state, migration, MigrationPhase::PreCopy),
         (Side::Source, Milestone::Converged) => advance(state, migration, MigrationPhase::Converged),
-        (Side::Source, Milestone::Frozen) => froze(state, migration),
-        (Side::Target, Milestone::Restored) => restored(state, migration),
+        (Side::Source, Milestone::Frozen) => mark_frozen(state, migration),
+        (Side::Target, Milestone::Restored) => mark_restored(state, migration),
         (Side::Target, Milestone::Resumed) => resume(state, &migration),
-        (Side::Target, Milestone::Filled) => fill(state, &migration),
-        (Side::Source, Milestone::Cleaned) => clean(state, migration),
+        (Side::Target, Milestone::Filled) => finish_postcopy(state, &migration),
+        (Side::Source, Milestone::Cleaned) => mark_source_cleaned(state, migration),
         (Side::Source | Side::Target, Milestone::Failed { failure }) => {
-            abort_undecided(state, migration.id, &located(&migration, node, failure));
+            abort_undecided(state, migration.id, &with_node_prefix(&migration, node, failure));
         }
-        // A target that has cleaned up after an abort: nothing depends on it.
+        // Includes a target that cleaned up after an abort, which nothing waits for.
         (Side::Target, Milestone::Cleaned)
         | (Side::Target, Milestone::PreCopy | Milestone::Converged | Milestone::Frozen)
         | (
@@ -177,46 +179,48 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
     }
 }
 
-/// A failure that begins with the node where it happened. An agent that passes on the other side's failure has named that node.
-fn located(migration: &Migration, reporter: &NodeName, failure: &str) -> String {
+/// Prefixes a migration's error message with the node where the failure happened. An agent that forwards the
+/// other node's error has already added that prefix.
+fn with_node_prefix(migration: &Migration, reporter: &NodeName, failure: &str) -> String {
     let mut sides = [&migration.source, &migration.target].into_iter();
     let named = sides.find_map(|node| Some((node, failure.strip_prefix(&format!("{node}: "))?)));
     let (node, failure) = named.unwrap_or((reporter, failure));
     match failure.trim() {
-        "" => format!("{node}: its agent gave no reason; see that agent's log"),
+        "" => format!("{node}: the agent reported no reason; check its log"),
         failure => format!("{node}: {failure}"),
     }
 }
 
-/// Enters a phase. That is no event: the record has the time of each phase.
+/// Advances a migration's phase. No event is emitted, because the migration records the time of each phase.
 fn advance(state: &mut State, mut migration: Migration, to: MigrationPhase) {
     if migration.advance(to, state.clock_ms()) {
         state.put_migration(migration);
     }
 }
 
-/// From now on every millisecond counts, for all of a group: there is another
-/// deadline.
-fn froze(state: &mut State, migration: Migration) {
+/// Marks a migration `Frozen`, and resets the deadline of every migration in its group to the time allowed
+/// for the freeze.
+fn mark_frozen(state: &mut State, migration: Migration) {
     let id = migration.id;
     advance(state, migration, MigrationPhase::Frozen);
     let frozen = state.migration(id).is_some_and(|m| m.phase == MigrationPhase::Frozen);
-    let members = moves::of(state, id).filter(|_| frozen).unwrap_or_default();
-    let longest_ms = members.iter().map(|m| m.terms.frozen_ms(m.forced)).max().unwrap_or_default();
+    let members = migration_group::members_of(state, id).filter(|_| frozen).unwrap_or_default();
+    let longest_ms = members.iter().map(|m| m.params.freeze_timeout_ms(m.forced)).max().unwrap_or_default();
     let deadline_ms = Some(state.clock_ms().saturating_add(longest_ms));
     for member in members {
         state.put_migration(Migration { deadline_ms, ..member });
     }
 }
 
-/// The target's word asks for the commit. Of a group the last one's does.
-fn restored(state: &mut State, mut migration: Migration) {
+/// Marks a migration `Restored` and commits it, which gives the task to the target node. A migration group
+/// commits when its last member is restored.
+fn mark_restored(state: &mut State, mut migration: Migration) {
     let id = migration.id;
     if !migration.advance(MigrationPhase::Restored, state.clock_ms()) {
         return;
     }
     state.put_migration(migration);
-    let members = moves::of(state, id).unwrap_or_default();
+    let members = migration_group::members_of(state, id).unwrap_or_default();
     if members.iter().all(|member| may_commit(state, member)) {
         members.into_iter().for_each(|member| commit(state, member));
     }
@@ -227,8 +231,8 @@ fn may_commit(state: &State, migration: &Migration) -> bool {
     migration.phase == MigrationPhase::Restored && state.task(&migration.task).is_some_and(fenced)
 }
 
-/// Gives the task to the target. From this entry on the source may never thaw
-/// its instance.
+/// Commits a migration: transfers ownership of the task to the target node. From this Raft log entry on, the
+/// source must never thaw its frozen copy of the task.
 fn commit(state: &mut State, mut migration: Migration) {
     let Some(task) = state.task(&migration.task).cloned() else { return };
     if !migration.advance(MigrationPhase::Committed, state.clock_ms()) {
@@ -236,69 +240,69 @@ fn commit(state: &mut State, mut migration: Migration) {
     }
     let epoch = migration.epoch.next();
     let (id, target) = (migration.id, migration.target.clone());
-    void_targets(state, &task.id);
+    cancel_target_work(state, &task.id);
     let policy = state.workload(&task.id.workload).map_or(NodeLossPolicy::Wait, |w| w.spec.node_loss());
     volumes::commit(state, &migration);
-    state.grants_mut().give(&task.id, epoch, policy);
+    state.epoch_grants_mut().assign(&task.id, epoch, policy);
     let message = format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);
-    state.event(Level::Info, format!("task/{}", task.id), "Moved", message);
-    // The record first: it frees the reservation that the task then takes.
+    state.event(EventLevel::Info, format!("task/{}", task.id), "Migrated", message);
+    // Write the migration first: that frees the reservation that the task then takes.
     state.put_migration(migration);
     let observed = running(&task, state.clock_ms());
     state.put_task(Task { node: Some(target), epoch, observed, restore: None, ..task });
 }
 
-/// A moved task runs as before: it keeps its restarts and last exit, and is as ready as it was.
-fn running(task: &Task, now_ms: u64) -> Observed {
+/// The status of a task after migration: running, with its restart count, last exit and readiness preserved.
+fn running(task: &Task, now_ms: u64) -> TaskStatus {
     let since_ms = if task.observed.phase == TaskPhase::Running { task.observed.since_ms } else { now_ms };
     let message = if task.observed.unready { task.observed.message.clone() } else { String::new() };
-    Observed { phase: TaskPhase::Running, since_ms, message, ..task.observed.clone() }
+    TaskStatus { phase: TaskPhase::Running, since_ms, message, ..task.observed.clone() }
 }
 
-/// The task runs at the target.
+/// Records that a migrated task has resumed on the target node.
 fn resume(state: &mut State, migration: &Migration) {
-    leave_target(state, migration, MigrationPhase::Resumed);
+    finish_target(state, migration, MigrationPhase::Resumed);
 }
 
-/// All of the task's memory is at the target, or nobody needs it any more.
-fn fill(state: &mut State, migration: &Migration) {
-    if migration.lends() {
-        leave_target(state, migration, MigrationPhase::Filled);
+/// Records the end of post-copy: the target has all of the task's memory, or no longer needs it.
+fn finish_postcopy(state: &mut State, migration: &Migration) {
+    if migration.is_postcopy_pending() {
+        finish_target(state, migration, MigrationPhase::Filled);
     }
 }
 
-/// The target has done what it had to: what is left is the source's, which may
-/// have been done before.
-fn leave_target(state: &mut State, migration: &Migration, to: MigrationPhase) {
+/// Records the target node's last step in a migration, and finishes the migration if the source node has
+/// already cleaned up.
+fn finish_target(state: &mut State, migration: &Migration, to: MigrationPhase) {
     advance(state, migration.clone(), to);
-    set_free(state, migration);
+    release_task(state, migration);
     if state.is_cleaned(migration.id) {
-        end(state, migration.id);
+        finish(state, migration.id);
     }
 }
 
-/// A migration that is over on its target no longer concerns its task.
-fn set_free(state: &mut State, migration: &Migration) {
+/// Unlinks a migration from its task once the task has resumed on the target.
+fn release_task(state: &mut State, migration: &Migration) {
     let concerned = state.task(&migration.task).is_some_and(|task| task.migration == Some(migration.id));
     let over = state.migration(migration.id).is_some_and(|m| m.phase >= MigrationPhase::Resumed);
     if concerned && over {
         state.edit_task(&migration.task, |task| {
             task.migration = None;
-            task.migration_record.note_success(migration.figures.freeze_us / 1000);
+            task.migration_history.record_success(migration.stats.freeze_us / 1000);
         });
     }
 }
 
-/// Nothing is left at the source. If the target isn't done, its figures are
-/// still to come and the migration ends with it; but a target that lost the
-/// task again in the meantime has nothing more to say.
-fn clean(state: &mut State, migration: Migration) {
+/// Records that a migration's source node has cleaned up. If the target isn't done yet, the migration
+/// finishes with the target's report, which carries its statistics. If the target no longer owns the task, no
+/// report will come and the migration finishes now.
+fn mark_source_cleaned(state: &mut State, migration: Migration) {
     let epoch = migration.epoch.next();
     let is_owner = state.task(&migration.task).is_some_and(|task| task.epoch == epoch);
     match migration.phase {
         MigrationPhase::Committed if is_owner => state.mark_cleaned(migration.id),
         MigrationPhase::Committed | MigrationPhase::Resumed | MigrationPhase::Filled => {
-            end(state, migration.id);
+            finish(state, migration.id);
         }
         MigrationPhase::Requested
         | MigrationPhase::Reserved
@@ -312,46 +316,46 @@ fn clean(state: &mut State, migration: Migration) {
     }
 }
 
-/// Nothing more will come from a node: what it had to remove as a source is gone, and what it had to do as a target is void.
+/// Completes a deleted node's part, as source or target, in all committed migrations. The node will send no
+/// more reports.
 pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     let open = state.migrations().values().filter(|m| !m.phase.is_final() && !m.is_undecided());
     for migration in open.cloned().collect::<Vec<_>>() {
         if migration.source == *node {
-            clean(state, migration);
+            mark_source_cleaned(state, migration);
         } else if migration.target == *node {
-            end(state, migration.id);
-            set_free(state, &migration);
+            finish(state, migration.id);
+            release_task(state, &migration);
         }
     }
 }
 
-/// The last step of a migration that was committed.
-fn end(state: &mut State, id: MigrationId) {
+/// Moves a committed migration to its final phase, `Cleaned`.
+fn finish(state: &mut State, id: MigrationId) {
     if let Some(migration) = state.migration(id).cloned() {
         advance(state, migration, MigrationPhase::Cleaned);
     }
 }
 
-/// A task gets another owner: what a migration's target still had to do is
-/// void. A source that isn't done has waited for the target's word, which
-/// won't come; it goes on cleaning up.
-pub(super) fn void_targets(state: &mut State, task: &TaskId) {
-    end_where(state, |state, migration| migration.task == *task && state.is_cleaned(migration.id));
-    let waits = |m: &&Migration| m.phase == MigrationPhase::Committed || m.lends();
+/// Stops waiting for the target nodes of a task's committed migrations, because the task gets a new owner. A
+/// source node that was waiting for the target's report then continues to clean up.
+pub(super) fn cancel_target_work(state: &mut State, task: &TaskId) {
+    finish_where(state, |state, migration| migration.task == *task && state.is_cleaned(migration.id));
+    let waits = |m: &&Migration| m.phase == MigrationPhase::Committed || m.is_postcopy_pending();
     let open = state.migrations().values().filter(|m| m.task == *task);
     for migration in open.filter(waits).cloned().collect::<Vec<_>>() {
-        leave_target(state, &migration, MigrationPhase::Filled);
+        finish_target(state, &migration, MigrationPhase::Filled);
     }
 }
 
-/// A task goes: nobody is told of its migrations any more, and whoever has
-/// something left of it removes that because nothing lists it.
-pub(super) fn end_all(state: &mut State, task: &TaskId) {
-    end_where(state, |_, migration| migration.task == *task && !migration.is_undecided());
+/// Finishes the committed migrations of a task that is being removed. Nodes delete any leftovers because
+/// their assignments no longer list them.
+pub(super) fn finish_all(state: &mut State, task: &TaskId) {
+    finish_where(state, |_, migration| migration.task == *task && !migration.is_undecided());
 }
 
-fn end_where(state: &mut State, condition: impl Fn(&State, &Migration) -> bool) {
+fn finish_where(state: &mut State, condition: impl Fn(&State, &Migration) -> bool) {
     let open = state.migrations().values().filter(|m| !m.phase.is_final() && condition(state, m));
     let ids: Vec<MigrationId> = open.map(|m| m.id).collect();
-    ids.into_iter().for_each(|id| end(state, id));
+    ids.into_iter().for_each(|id| finish(state, id));
 }

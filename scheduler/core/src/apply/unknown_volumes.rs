@@ -1,26 +1,29 @@
-//! Volumes that a node has and the log doesn't know: the log was restored from an old copy, or the node comes from another cluster.
+//! Records volumes that exist on a node but not in the Raft log, because the log was restored from an old
+//! backup or the node comes from another cluster.
 //!
-//! They are recorded like volumes that their slot has left behind, such as `db-0/data.1`. No task gets one unless a user attaches it.
+//! They are recorded as detached volumes, such as `db-0/data.1`. No task uses one until a user attaches it.
 
 use super::nodes::existing;
-use super::volumes::{free_number, note};
+use super::volumes::{free_number, record_event};
 use crate::command::Op;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level as Severity;
+use dray_model::event::EventLevel as Severity;
 use dray_model::volume::StoredVolume;
 use dray_model::{NodeName, Volume, VolumeDir};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Unknown volumes are recorded until a node has so many in the log. A hostile node can't fill the state beyond that.
+/// Volumes found on a node's disk but missing from the replicated state are recorded only while the node has
+/// fewer volumes than this, so that a malicious node can't bloat the state.
 const VOLUMES_PER_NODE_MAX: usize = 1_000;
 
-/// The start of the last year that RFC 3339 can write, in Unix milliseconds.
+/// The start of the last year that RFC 3339 can represent, in Unix milliseconds.
 const YEAR_9999_MS: u64 = 253_370_764_800_000;
 
-/// The command that records the unknown ones among all volumes of a node, if there are any.
+/// Given all volumes stored on a node, returns the command that records those missing from the replicated
+/// state, if there are any.
 pub fn plan_record_volumes(
     state: &State,
     node: &NodeName,
@@ -36,23 +39,24 @@ pub(super) fn record(
     volumes: &BTreeMap<VolumeDir, StoredVolume>,
 ) -> Result<Reply, Refusal> {
     existing(state, node)?;
-    // Volumes of a slot that came to the node together are one consistency group, and get one number.
+    // Volumes of a slot that arrived on the node together form one consistency group and share a number.
     let mut numbers = BTreeMap::new();
     for (dir, StoredVolume { size_bytes, modified_ms }) in unknown(state, node, volumes) {
         let Some(first) = dir.first_id() else { continue };
         let arrival = dir.as_str().rsplit('@').next().unwrap_or_default().to_owned();
         let number =
             *numbers.entry((first.task.clone(), arrival)).or_insert_with(|| free_number(state, &first.task));
-        let id = Some(first.left_behind(number)).filter(|id| state.volume(id).is_none());
-        let id = id.unwrap_or_else(|| first.left_behind(free_number(state, &first.task)));
-        // A volume and its replica look alike, so the user needs this to choose. A hostile node can't make it unprintable.
+        let id = Some(first.detached(number)).filter(|id| state.volume(id).is_none());
+        let id = id.unwrap_or_else(|| first.detached(free_number(state, &first.task)));
+        // The write time helps the user tell a volume from its replica. Clamp it so that a malicious node
+        // can't make it unprintable.
         let written = UNIX_EPOCH + Duration::from_millis(modified_ms.min(YEAR_9999_MS));
         let written = humantime::format_rfc3339_millis(written);
         let message = format!(
-            "{node} has this volume or replica, last written at {written}, which the log didn't know; check its contents before \
+            "found an unknown volume or replica on {node}, last written at {written}; check its contents before running \
              `clusterctl volume attach {id} {first}`"
         );
-        note(state, Severity::Warning, &id, "Found", message);
+        record_event(state, Severity::Warning, &id, "Found", message);
         let (node, created_ms) = (node.clone(), state.clock_ms());
         state.put_volume(Volume { used: true, ..Volume::new(id, node, dir, size_bytes, created_ms) });
     }
@@ -73,14 +77,16 @@ fn unknown(
     unknown.take(capacity).map(|(dir, stored)| (dir.clone(), *stored)).collect()
 }
 
-/// Every directory that the log expects on a node: volumes, replicas, volumes that are arriving, and those to be removed.
+/// All volume directories that the replicated state expects on a node: volumes, volume replicas, volumes of
+/// incoming migrations, and those pending removal.
 fn known_dirs(state: &State, node: &NodeName) -> BTreeSet<VolumeDir> {
     let volumes = state.volumes();
     let own = volumes.on_node(node).map(|volume| &volume.dir);
     let replicas = volumes.records().values().flat_map(Volume::replicas);
     let replicas = replicas.filter(|replica| replica.node == *node).map(|replica| &replica.dir);
     let incoming = state.migrations().values().filter(|m| m.target == *node && m.is_undecided());
-    let incoming = incoming.flat_map(|m| volumes.of_slot(&m.task).map(|volume| volume.dir.moved(m.id)));
+    let incoming =
+        incoming.flat_map(|m| volumes.of_slot(&m.task).map(|volume| volume.dir.for_migration(m.id)));
     own.chain(replicas).chain(volumes.discarded_on(node)).cloned().chain(incoming).collect()
 }
 
@@ -93,7 +99,7 @@ mod tests {
     const HOSTILE: StoredVolume = StoredVolume { size_bytes: 1, modified_ms: u64::MAX };
 
     #[test]
-    fn unknown_volumes_are_recorded_once_under_a_name_that_no_task_uses() {
+    fn unknown_volumes_are_recorded_once_as_detached() {
         let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
         let dir = |text: &str| text.parse::<VolumeDir>().unwrap();
         let id = "db-0/data".parse().unwrap();
@@ -113,13 +119,13 @@ mod tests {
         );
         assert_eq!(plan_record_volumes(&state, &node, &all), None);
         let events = format!("{:?}", state.events());
-        for said in ["last written at 1970-01-01T00:01:01.500Z", "volume attach db-0/data.1 db-0/data`"] {
-            assert!(events.contains(said), "{events}");
+        for expected in ["last written at 1970-01-01T00:01:01.500Z", "volume attach db-0/data.1 db-0/data`"] {
+            assert!(events.contains(expected), "{events}");
         }
     }
 
     #[test]
-    fn a_node_cannot_fill_the_state() {
+    fn unknown_volumes_are_limited_per_node() {
         let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
         for round in 0..3 {
             let volumes =

@@ -1,23 +1,23 @@
-//! What users ask for.
+//! Creates, updates, scales, restarts and deletes workloads.
 
 use super::checkpoints::forget_failed;
-use super::daemons::{seat_all, seats};
-use super::difference::changed_fields;
-use super::growth;
+use super::daemons::{assign_slots, reassign_slots};
 use super::jobs::put_run;
 use super::network;
 use super::secrets;
+use super::spec_diff::changed_fields;
 use super::updates::put_revision;
+use super::volume_expansion;
 use super::volumes;
 use crate::outcome::{Reply, WorkloadChange};
-use crate::place::{Needs, check_room, rule_warnings, shortage};
+use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::Level;
+use dray_model::event::EventLevel;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::resources::MemoryBytes;
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadKind, WorkloadSpec};
-use dray_model::update::Origin;
+use dray_model::update::RevisionOrigin;
 use dray_model::validate::{Violation, violations};
 use dray_model::{Node, Volume, VolumeId, Workload};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,14 +33,15 @@ pub(super) fn apply(
     check_fields(name, labels, spec)?;
     let old = state.workload(name).cloned();
     let spec = &with_autoscaled_replicas(spec, old.as_ref());
-    // Whoever brings back what was deleted overwrites nothing.
+    // Recreating a deleted workload can't overwrite anything, so ignore the etag.
     let etag = etag.filter(|_| old.is_some());
     check_etag(name, old.as_ref(), etag)?;
     let Some(old) = old else { return create(state, name, labels, spec) };
     check_not_deleting(&old)?;
     check_same_kind(&old.spec, spec)?;
     if old.spec.template != spec.template {
-        // A revision that has come back may ask for less than its volumes have by now.
+        // Only checked for a changed template: after a rollback, the current one may request less than the
+        // volumes' size.
         check_sizes(state, name, &spec.template)?;
     }
     if old.labels == *labels && old.spec == *spec {
@@ -50,7 +51,8 @@ pub(super) fn apply(
     update(state, old, labels.clone(), spec.clone())
 }
 
-/// Applying a manifest doesn't undo autoscaling. Zero replicas turn it off.
+/// Keeps the autoscaler's current replica count when a manifest is applied. Zero replicas disable
+/// autoscaling.
 fn with_autoscaled_replicas(spec: &WorkloadSpec, old: Option<&Workload>) -> WorkloadSpec {
     let present = old.map(|old| old.spec.replicas).filter(|replicas| *replicas > 0);
     let scaled = spec
@@ -79,18 +81,20 @@ pub(super) fn scale(
     update(state, old, labels, spec)
 }
 
-/// A new revision of the same template: the planner replaces the tasks as for any other.
+/// Starts a rolling restart: creates a new workload revision with the same template, which makes the planner
+/// replace all tasks.
 pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>) -> Result<Reply, Refusal> {
     let old = existing(state, name)?;
     check_etag(name, Some(&old), etag)?;
     check_not_deleting(&old)?;
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
-    put_next(state, &old, Workload { revision, etag, ..old.clone() }, Origin::Restart);
-    note(state, name, "Restarting", format!("revision: {revision}"));
+    put_next(state, &old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Restart);
+    record_event(state, name, "Restarting", format!("revision: {revision}"));
     Ok(updated(old.spec, Vec::new()))
 }
 
-/// Ends a workload's tasks. Its volumes are kept, in case there is one of that name again, unless the user says otherwise.
+/// Marks a workload for deletion, which stops its tasks. Unless `volumes` is set, its volumes are kept for a
+/// future workload of the same name.
 pub(super) fn delete(
     state: &mut State,
     name: &WorkloadName,
@@ -105,22 +109,22 @@ pub(super) fn delete(
     }
     let etag = state.applied().to_string();
     state.put_workload(Workload { deleting: true, discards_volumes, etag, ..old.clone() });
-    note(state, name, "Deleting", "its tasks are being stopped".into());
+    record_event(state, name, "Deleting", "stopping all tasks".into());
     Ok(updated(old.spec, Vec::new()))
 }
 
-/// The planner's last step after a deletion.
+/// Removes a deleted workload once all its tasks are gone.
 pub(super) fn remove(state: &mut State, name: &WorkloadName) -> Result<Reply, Refusal> {
     let old = existing(state, name)?;
     if !old.deleting || state.tasks_of(name).next().is_some() {
-        return Err(Refusal::Overtaken { what: format!("workload {name} is deleted and has no tasks") });
+        return Err(Refusal::Stale { what: format!("workload {name} is deleted and has no tasks") });
     }
     state.remove_workload(name);
     forget_failed(state, name);
     if old.discards_volumes {
         volumes::delete_of(state, name);
     }
-    note(state, name, "Deleted", "nothing is left of it".into());
+    record_event(state, name, "Deleted", "workload removed".into());
     Ok(Reply::Done)
 }
 
@@ -130,7 +134,7 @@ fn create(
     labels: &Labels,
     spec: &WorkloadSpec,
 ) -> Result<Reply, Refusal> {
-    check_possible(state, &spec.template)?;
+    check_feasible(state, &spec.template)?;
     network::check_name(name)?;
     network::check_ports(state, name, spec)?;
     let warnings = warnings(state, name, None, spec);
@@ -138,7 +142,7 @@ fn create(
     Ok(Reply::Workload { change: WorkloadChange::Created, previous: None, warnings })
 }
 
-/// Whether a workload can be made of a spec that wasn't written for it.
+/// Validates a new workload whose spec comes from elsewhere, such as a checkpoint.
 pub(super) fn check_new(
     state: &State,
     name: &WorkloadName,
@@ -146,10 +150,10 @@ pub(super) fn check_new(
     spec: &WorkloadSpec,
 ) -> Result<(), Refusal> {
     check_fields(name, labels, spec)?;
-    check_possible(state, &spec.template)
+    check_feasible(state, &spec.template)
 }
 
-/// A workload of that name, the first.
+/// Stores a new workload at revision 1.
 pub(super) fn put_new(state: &mut State, name: &WorkloadName, labels: &Labels, spec: &WorkloadSpec) {
     let workload = Workload {
         name: name.clone(),
@@ -162,40 +166,41 @@ pub(super) fn put_new(state: &mut State, name: &WorkloadName, labels: &Labels, s
         discards_volumes: false,
         rollout: None,
         revisions: BTreeMap::new(),
-        seats: BTreeMap::new(),
+        daemon_slots: BTreeMap::new(),
         runs: BTreeMap::new(),
         scheduled_ms: if spec.cron.is_some() { state.clock_ms() } else { 0 },
-        service_ip: network::service_address(state, name, spec),
+        service_ip: network::allocate_service_ip(state, name, spec),
     };
     match spec.kind {
         WorkloadKind::Service | WorkloadKind::Cron => state.put_workload(workload),
         WorkloadKind::Daemon => {
-            let seats = seats(state, &workload);
-            state.put_workload(Workload { seats, ..workload });
+            let daemon_slots = assign_slots(state, &workload);
+            state.put_workload(Workload { daemon_slots, ..workload });
         }
         WorkloadKind::Job => put_run(state, workload),
     }
-    note(state, name, "Created", amount(spec));
+    record_event(state, name, "Created", describe_scale(spec));
 }
 
-/// Writes a workload's next revision: of a job it is a run.
-fn put_next(state: &mut State, old: &Workload, new: Workload, origin: Origin) {
-    if new.spec.kind.ends() { put_run(state, new) } else { put_revision(state, old, new, origin) }
+/// Stores a workload's next revision. For a job, this starts a new run.
+fn put_next(state: &mut State, old: &Workload, new: Workload, origin: RevisionOrigin) {
+    if new.spec.kind.is_job() { put_run(state, new) } else { put_revision(state, old, new, origin) }
 }
 
-/// How many tasks there will be, for an event.
-fn amount(spec: &WorkloadSpec) -> String {
+/// Describes a workload's task count or schedule for an event message.
+fn describe_scale(spec: &WorkloadSpec) -> String {
     match (spec.kind, &spec.cron) {
         (WorkloadKind::Service, _) => format!("replicas: {}", spec.replicas),
-        (WorkloadKind::Daemon, _) => "one task on each node that fits".into(),
+        (WorkloadKind::Daemon, _) => "one task per eligible node".into(),
         (_, Some(cron)) => format!("schedule: {} ({})", cron.schedule, cron.time_zone),
         (_, None) => format!("completions: {}", spec.replicas),
     }
 }
 
-/// Whether what there is has failed, or ended for good: then another limit or restart policy is a reason to try it again.
-fn has_given_up(state: &State, old: &Workload) -> bool {
-    if old.spec.kind.ends() {
+/// Whether a workload has failed or has tasks that finished for good. If so, a change of limits or restart
+/// policy creates a new revision instead of being applied in place.
+fn has_failed_or_finished(state: &State, old: &Workload) -> bool {
+    if old.spec.kind.is_job() {
         return old.run().is_some_and(|run| run.failure.is_some());
     }
     let failed = old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
@@ -204,22 +209,23 @@ fn has_given_up(state: &State, old: &Workload) -> bool {
 
 fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) -> Result<Reply, Refusal> {
     let is_other = old.spec.template != spec.template;
-    let goes_on = old.spec.template.goes_on_as(&spec.template) && !has_given_up(state, &old);
-    let (retemplated, adjusted) = (is_other && !goes_on, is_other && goes_on);
+    let in_place =
+        old.spec.template.can_update_in_place(&spec.template) && !has_failed_or_finished(state, &old);
+    let (retemplated, adjusted) = (is_other && !in_place, is_other && in_place);
     if retemplated || adjusted {
-        check_possible(state, &spec.template)?;
+        check_feasible(state, &spec.template)?;
     }
     if adjusted {
-        growth::check(state, &old, &spec.template)?;
+        volume_expansion::check(state, &old, &spec.template)?;
     }
     network::check_ports(state, &old.name, &spec)?;
     let mut warnings = warnings(state, &old.name, Some(&old.spec), &spec);
-    // The next run of a schedule has the new template; the present one isn't disturbed.
-    let begins = retemplated && spec.kind != WorkloadKind::Cron;
-    let revision = if begins { old.revision + 1 } else { old.revision };
-    let message = match begins {
-        true => format!("revision: {revision}, {}", amount(&spec)),
-        false => amount(&spec),
+    // A cron workload uses the new template from its next run; the active run isn't disturbed.
+    let is_new_revision = retemplated && spec.kind != WorkloadKind::Cron;
+    let revision = if is_new_revision { old.revision + 1 } else { old.revision };
+    let message = match is_new_revision {
+        true => format!("revision: {revision}, {}", describe_scale(&spec)),
+        false => describe_scale(&spec),
     };
     let is_rescheduled = old.spec.cron != spec.cron;
     let scheduled_ms = if is_rescheduled { state.clock_ms() } else { old.scheduled_ms };
@@ -227,53 +233,65 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     let new = Workload { labels, spec, revision, etag, scheduled_ms, ..old.clone() };
     let message = format!("{message}; changed: {}", changed_fields(&old, &new).join(", "));
     if adjusted {
-        state.adjust_template(&old.name, revision, &new.spec.template);
-        growth::grow_all(state, &old, &new.spec.template);
+        state.update_template_in_place(&old.name, revision, &new.spec.template);
+        volume_expansion::expand_all(state, &old, &new.spec.template);
     }
-    match begins {
-        true => put_next(state, &old, new, Origin::Apply),
+    match is_new_revision {
+        true => put_next(state, &old, new, RevisionOrigin::Apply),
         false => state.put_workload(new),
     }
-    seat_all(state);
-    note(state, &old.name, "Updated", message);
+    reassign_slots(state);
+    record_event(state, &old.name, "Updated", message);
     if adjusted {
-        note(state, &old.name, "Adjusted", "its tasks run on, and get the new values".into());
-        warnings.extend(overfull(state, &old.name));
+        record_event(
+            state,
+            &old.name,
+            "UpdatedInPlace",
+            "applied the new values to the running tasks".into(),
+        );
+        warnings.extend(overcommit_warning(state, &old.name));
     }
     Ok(updated(old.spec, warnings))
 }
 
-/// Warns of nodes that have promised more than they have, since a workload's tasks may take more.
-fn overfull(state: &State, name: &WorkloadName) -> Option<String> {
+/// Returns a warning if an in-place resource increase has overcommitted any of the workload's nodes.
+fn overcommit_warning(state: &State, name: &WorkloadName) -> Option<String> {
     let nodes: BTreeSet<&NodeName> = state.tasks_of(name).filter_map(|task| task.node.as_ref()).collect();
-    let is_overfull = |node: &&Node| check_room(state.used(&node.name), node.about.room()).is_err();
+    let is_overfull = |node: &&Node| check_capacity(state.used(&node.name), node.info.allocatable()).is_err();
     let overfull = nodes.into_iter().filter_map(|node| state.node(node)).filter(is_overfull);
     let names: Vec<&str> = overfull.map(|node| node.name.as_str()).collect();
     (!names.is_empty()).then(|| {
-        format!("{} promised more than there is; `clusterctl migrate` moves tasks away", names.join(", "))
+        format!(
+            "nodes are now overcommitted: {}; use `clusterctl migrate` to move tasks off them",
+            names.join(", ")
+        )
     })
 }
 
-/// A service can't become a job: what there is of its tasks and volumes would mean something else.
+/// Refuses to change a workload's type, which would change the meaning of its existing tasks and volumes.
 fn check_same_kind(old: &WorkloadSpec, new: &WorkloadSpec) -> Result<(), Refusal> {
     if old.kind == new.kind {
         return Ok(());
     }
-    let problem = "can't change; delete the workload first, or choose another name".into();
-    Err(Refusal::Invalid { violations: vec![Violation { field: "spec.kind".into(), problem }] })
+    let problem = "is immutable; delete the workload first or choose another name".into();
+    Err(Refusal::Invalid { violations: vec![Violation { field: "spec.type".into(), problem }] })
 }
 
 fn check_scales(workload: &Workload) -> Result<(), Refusal> {
     let problem = match workload.spec.kind {
         WorkloadKind::Service => return Ok(()),
-        WorkloadKind::Daemon => "a daemon has one task on each node that fits; change its `nodeSelector`",
-        WorkloadKind::Job | WorkloadKind::Cron => "a job has `job: { completions: ... }`; apply its manifest",
+        WorkloadKind::Daemon => {
+            "a daemon can't be scaled: it runs one task per eligible node; change its `nodeSelector` instead"
+        }
+        WorkloadKind::Job | WorkloadKind::Cron => {
+            "a job can't be scaled; set `job: { completions: ... }` in its manifest instead"
+        }
     };
     let (field, problem) = ("spec.replicas".into(), problem.into());
     Err(Refusal::Invalid { violations: vec![Violation { field, problem }] })
 }
 
-/// What a user should know of a spec that is accepted.
+/// Collects the warnings to show the user about an accepted spec.
 fn warnings(
     state: &State,
     name: &WorkloadName,
@@ -281,22 +299,22 @@ fn warnings(
     new: &WorkloadSpec,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
-    let is_another = |old: &WorkloadSpec| !old.template.goes_on_as(&new.template);
+    let is_another = |old: &WorkloadSpec| !old.template.can_update_in_place(&new.template);
     let grows = old.is_none_or(|old| is_another(old) || old.replicas < new.replicas);
     if grows && new.replicas > 0 {
-        warnings.extend(shortage(state, name, new, old.is_some_and(is_another)));
+        warnings.extend(capacity_warning(state, name, new, old.is_some_and(is_another)));
     }
     warnings.extend(rule_warnings(state, name, new));
     warnings.extend(volume_warnings(state, name, old, new));
     warnings.extend(secrets::warnings(old, new));
     if old.is_none() {
-        warnings.extend(network::shadow(state, name));
+        warnings.extend(network::shadowing_warning(state, name));
     }
-    warnings.extend(network::strangers(state, name, new));
+    warnings.extend(network::unknown_peers_warning(state, name, new));
     if old.is_some_and(|old| old.node_loss() != new.node_loss()) {
         warnings.push(
-            "onNodeLoss holds for each task from the next time it is placed or moved: \
-             its present node was told the old one"
+            "the new onNodeLoss policy applies to each task from its next placement or migration; \
+             until then its node uses the old policy"
                 .into(),
         );
     }
@@ -308,12 +326,12 @@ fn warnings(
         |(image, present): &(&str, &str)| state.image(image).is_some_and(|now| now.pinned() != *present);
     for (image, _) in images.filter(is_stale).collect::<BTreeSet<_>>() {
         warnings
-            .push(format!("{image} was imported anew since; `clusterctl restart {name}` has it run that"));
+            .push(format!("image {image} has changed since this revision was created; run `clusterctl restart {name}` to use the new image"));
     }
     warnings
 }
 
-/// What becomes of volumes.
+/// Collects warnings about volumes that a spec change leaves unused, reuses, replicates or puts at risk.
 fn volume_warnings(
     state: &State,
     name: &WorkloadName,
@@ -323,39 +341,42 @@ fn volume_warnings(
     let before = old.map_or(0, |old| old.replicas);
     let mut warnings = Vec::new();
     if let Some(kept) = volumes_of(state, name, new.replicas..before, |_| true) {
-        warnings
-            .push(format!("kept for later: {kept}; `clusterctl delete volume` deletes what you don't need"));
+        warnings.push(format!(
+            "keeping unused {kept}; run `clusterctl delete volume` to delete data you no longer need"
+        ));
     }
     let mounted = |volume: &Volume| new.template.volumes().any(|wanted| wanted.name == volume.id.name);
     if let Some(found) = volumes_of(state, name, before..new.replicas, mounted) {
-        warnings.push(format!("used again, with what is in it: {found}"));
+        warnings.push(format!("reusing existing data in {found}"));
     }
     let changed = old.is_none_or(|old| old.template != new.template);
     let left_out = volumes_of(state, name, 0..new.replicas, |volume| !mounted(volume));
     if let Some(left_out) = left_out.filter(|_| changed) {
-        warnings.push(format!("kept, but not mounted by this template: {left_out}"));
+        warnings.push(format!("keeping {left_out}, which this template doesn't mount"));
     }
-    let news = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
+    let policy_changed = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
     let is_replicated = new.template.replication().is_some();
-    if let Some(single) = new.template.volumes().find(|volume| changed && is_replicated && volume.copies < 2)
+    if let Some(single) =
+        new.template.volumes().find(|volume| changed && is_replicated && volume.replicas < 2)
     {
         warnings.push(format!(
-            "volume {} is replicated too, because the volumes of a task are one consistency group",
+            "volume {} is also replicated, because all volumes of a task form one consistency group",
             single.name
         ));
     }
     let has_single = new.template.has_volumes() && !is_replicated;
-    if news && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
+    if policy_changed && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
-            "with `onNodeLoss: restart`, a task whose node is lost for 15 seconds starts on another node with empty \
-             volumes; what it had is kept on the lost node (`clusterctl get volumes`)"
+            "with `onNodeLoss: restart`, a task whose node is lost for 15 seconds restarts on another node with empty \
+             volumes; its old data stays on the lost node (see `clusterctl get volumes`)"
                 .into(),
         );
     }
     warnings
 }
 
-/// Names the volumes of some slots, if there are any: the first three, and how many more.
+/// Formats, for a message, the matching volumes of the workload's tasks whose ordinals are in `slots`: the
+/// first three, and a count of the rest.
 fn volumes_of(
     state: &State,
     name: &WorkloadName,
@@ -376,7 +397,7 @@ fn volumes_of(
     }
 }
 
-/// Refuses a template whose volumes are smaller than those that there are: a file system can't shrink while it is used.
+/// Refuses a template that would shrink existing volumes, because a mounted file system can't shrink.
 fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Result<(), Refusal> {
     let first = TaskId { workload: name.clone(), slot: 0 };
     let theirs = state.volumes().records().range(VolumeId { task: first, name: String::new() }..);
@@ -388,7 +409,7 @@ fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Resul
             theirs.iter().find(|volume| volume.id.name == wanted.name && volume.size_bytes > wanted.size.0);
         if let Some(volume) = larger {
             let problem = format!(
-                "{} is less than volume {} has ({}); volumes can grow, but not shrink",
+                "{} is less than the current size of volume {} ({}); volumes can't shrink",
                 wanted.size,
                 volume.id,
                 MemoryBytes(volume.size_bytes)
@@ -421,9 +442,9 @@ pub(super) fn check_not_deleting(workload: &Workload) -> Result<(), Refusal> {
     if workload.deleting { Err(Refusal::BeingDeleted { name: workload.name.clone() }) } else { Ok(()) }
 }
 
-/// Refuses what could run nowhere. Without nodes there is nothing to compare
-/// with, and the tasks wait.
-pub(super) fn check_possible(state: &State, template: &Template) -> Result<(), Refusal> {
+/// Refuses a task template that couldn't run on any node. In a cluster without nodes, the checks for
+/// container images and node capacity are skipped and the tasks stay pending.
+pub(super) fn check_feasible(state: &State, template: &Template) -> Result<(), Refusal> {
     secrets::check_sources(state, template)?;
     if state.nodes().is_empty() {
         return Ok(());
@@ -432,34 +453,34 @@ pub(super) fn check_possible(state: &State, template: &Template) -> Result<(), R
     check_size(state, template)
 }
 
-/// Refuses an image that no node has: nothing would bring it there.
+/// Refuses a container image that no node has, because nodes don't pull images on their own.
 fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
     let Some((i, image)) = template.images().enumerate().find(|(_, image)| state.image(image).is_none())
     else {
         return Ok(());
     };
-    let known = state.images().values().filter(|image| !image.is_former());
+    let known = state.images().values().filter(|image| !image.is_superseded());
     let known: Vec<&str> = known.map(|image| image.reference.as_str()).take(5).collect();
     let known = if known.is_empty() { "none".into() } else { known.join(", ") };
     let problem = format!(
-        "no node has {image:?}: import it with `clusterctl image import FILE` (`docker save {image} -o FILE` makes \
-         one); there are: {known}"
+        "image {image:?} not found on any node; import it with `clusterctl image import FILE` (create FILE with \
+         `docker save {image} -o FILE`); available images: {known}"
     );
-    let field = format!("spec.template.containers[{i}].image");
+    let field = format!("{}.image", template.container_path(i));
     Err(Refusal::Invalid { violations: vec![Violation { field, problem }] })
 }
 
-/// Refuses what no node could hold even when empty.
+/// Refuses a template that wouldn't fit on any node, even an empty one.
 fn check_size(state: &State, template: &Template) -> Result<(), Refusal> {
-    let needs = Needs::of_template(template).amounts;
+    let needs = TaskRequirements::of_template(template).amounts;
     let mut lacks = Vec::new();
     for node in state.nodes().values() {
-        match check_room(needs, node.about.room()) {
+        match check_capacity(needs, node.info.allocatable()) {
             Ok(()) => return Ok(()),
             Err(lack) => lacks.push((lack, &node.name)),
         }
     }
-    // Of equals, the first by name.
+    // Break ties by node name.
     let largest = lacks.into_iter().rev().max_by_key(|(lack, _)| lack.free());
     match largest {
         Some((lack, name)) => Err(Refusal::TooLarge { lack, largest: name.clone() }),
@@ -480,6 +501,6 @@ pub(super) fn updated(previous: WorkloadSpec, warnings: Vec<String>) -> Reply {
     Reply::Workload { change: WorkloadChange::Updated, previous: Some(Box::new(previous)), warnings }
 }
 
-pub(super) fn note(state: &mut State, name: &WorkloadName, reason: &str, message: String) {
-    state.event(Level::Info, format!("workload/{name}"), reason, message);
+pub(super) fn record_event(state: &mut State, name: &WorkloadName, reason: &str, message: String) {
+    state.event(EventLevel::Info, format!("workload/{name}"), reason, message);
 }

@@ -1,34 +1,38 @@
 //! Scales services by their CPU usage, with the formula of Kubernetes' HorizontalPodAutoscaler:
-//! `replicas = ceil(total usage / target)`, unless the mean is within a tenth of the target.
+//! `replicas = ceil(total usage / target)`, unless the mean usage is within 10% of the target.
 
 use super::relief::cores;
 use crate::command::Op;
-use crate::load::Loads;
+use crate::load::ClusterLoad;
 use crate::state::State;
 use dray_model::placement::Autoscaling;
 use dray_model::usage::millis;
 use dray_model::{Task, Workload, WorkloadName};
 use std::collections::BTreeMap;
 
-/// A task's usage counts once it has run for this long. Before that its last half minute includes its start.
+/// How long a task must be ready before its CPU usage counts for autoscaling. Until then, the 30-second usage
+/// window includes its startup.
 const WARM_UP_MS: u64 = 60_000;
-/// After so long a task is past its start, even if overload makes its readiness flap.
-const START_MAX_MS: u64 = 300_000;
-/// One task counts for at most so many times the target, so that one runaway or one lying node can't scale a service alone.
-const SHARE_MAX: u64 = 4;
-/// How far the mean may be from the target without scaling, in percent.
+/// Time since its start after which a task's CPU usage counts for autoscaling, even if overload makes its
+/// readiness flap.
+const STARTUP_MAX_MS: u64 = 300_000;
+/// Cap on one task's CPU usage, as a multiple of the autoscaling target, so that one runaway task or
+/// malicious node can't scale a service on its own.
+const TASK_USAGE_FACTOR_MAX: u64 = 4;
+/// How far the mean CPU usage may deviate from the autoscaling target without scaling, in percent.
 const TOLERANCE_PERCENT: u64 = 10;
 
-/// Remembers since when workloads have wanted fewer replicas. A new leader starts the delay again.
+/// Autoscaler state: tracks each workload's scale-down delay. The delay restarts when the leader changes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Autoscaler {
-    /// Since when, and the most that was wanted since.
-    low: BTreeMap<WorkloadName, (u64, u32)>,
+    /// For each workload waiting to scale down: when the delay started, and the highest desired replica count
+    /// since.
+    scale_downs: BTreeMap<WorkloadName, (u64, u32)>,
 }
 
 impl Autoscaler {
-    pub(super) fn plan(&mut self, state: &State, loads: &Loads, now_ms: u64) -> Vec<Op> {
-        let (was_low, mut ops) = (std::mem::take(&mut self.low), Vec::new());
+    pub(super) fn plan(&mut self, state: &State, loads: &ClusterLoad, now_ms: u64) -> Vec<Op> {
+        let (was_low, mut ops) = (std::mem::take(&mut self.scale_downs), Vec::new());
         for workload in
             state.workloads().values().filter(|w| w.spec.replicas > 0 && !w.deleting && w.rollout.is_none())
         {
@@ -36,12 +40,13 @@ impl Autoscaler {
             let usage = warm_usage(state, loads, workload, now_ms);
             let present = workload.spec.replicas;
             let is_above = present > policy.max_replicas;
-            let mut replicas = policy.clamp(if is_above { present } else { wanted(policy, present, &usage) });
+            let mut replicas =
+                policy.clamp(if is_above { present } else { desired_replicas(policy, present, &usage) });
             if replicas < present && !is_above {
                 let (since_ms, most) = was_low.get(&workload.name).copied().unwrap_or((now_ms, replicas));
                 replicas = replicas.max(most).min(present);
                 if u128::from(now_ms.saturating_sub(since_ms)) < policy.scale_down_delay.as_millis() {
-                    self.low.insert(workload.name.clone(), (since_ms, replicas));
+                    self.scale_downs.insert(workload.name.clone(), (since_ms, replicas));
                     continue;
                 }
             }
@@ -57,7 +62,7 @@ impl Autoscaler {
                 };
                 let tasks = if count == 1 { "task uses" } else { "tasks use" };
                 let reason = format!(
-                    "from {present} to {replicas} replicas{bound}: {count} {tasks} {total}, the target is {target} each"
+                    "from {present} to {replicas} replicas{bound}: {count} {tasks} {total} (target: {target} per task)"
                 );
                 ops.push(Op::Autoscale {
                     name: workload.name.clone(),
@@ -71,25 +76,27 @@ impl Autoscaler {
     }
 }
 
-/// The usage of each task that is ready, measured and past its start, in thousandths of a CPU.
-fn warm_usage(state: &State, loads: &Loads, workload: &Workload, now_ms: u64) -> Vec<u64> {
+/// Returns the CPU usage, in millicores, of each task that is ready, measured and warmed up.
+fn warm_usage(state: &State, loads: &ClusterLoad, workload: &Workload, now_ms: u64) -> Vec<u64> {
     let is_warm = |task: &&Task| {
         let seen = &task.observed;
         let started_ms = seen.last_exit.map_or(0, |exit| exit.at_ms).max(seen.since_ms);
-        let warm_ms = seen.turned_ms.saturating_add(WARM_UP_MS).min(started_ms.saturating_add(START_MAX_MS));
+        let warm_ms =
+            seen.last_transition_ms.saturating_add(WARM_UP_MS).min(started_ms.saturating_add(STARTUP_MAX_MS));
         seen.is_ready() && now_ms >= warm_ms
     };
-    let measured = state.wanted_of(workload).filter(is_warm).filter_map(|task| loads.task(&task.id));
+    let measured = state.desired_tasks_of(workload).filter(is_warm).filter_map(|task| loads.task(&task.id));
     measured.filter(|task| task.span_ms >= WARM_UP_MS / 2).map(|task| millis(task.demand.cpu[0])).collect()
 }
 
-/// Tasks without usage count as idle when scaling up, and as busy when scaling down. One step at most doubles, or adds four.
-fn wanted(policy: &Autoscaling, replicas: u32, usage: &[u64]) -> u32 {
+/// Computes the desired replica count. Tasks without metrics count as idle when scaling up, and as at the
+/// target when scaling down. One step at most doubles the count or adds four replicas, whichever is more.
+fn desired_replicas(policy: &Autoscaling, replicas: u32, usage: &[u64]) -> u32 {
     let (target, used) = (
         u128::from(policy.target_cpu.0.max(1)),
         usage
             .iter()
-            .map(|one| u128::from(*one.min(&policy.target_cpu.0.saturating_mul(SHARE_MAX))))
+            .map(|one| u128::from(*one.min(&policy.target_cpu.0.saturating_mul(TASK_USAGE_FACTOR_MAX))))
             .sum::<u128>(),
     );
     let assumed = used + target * u128::from(replicas).saturating_sub(usage.len() as u128);
@@ -128,7 +135,11 @@ mod tests {
             (4, &[100, 100], 3),
             (4, &[], 4),
         ] {
-            assert_eq!(wanted(&policy, replicas, usage), expected, "{replicas} replicas use {usage:?}");
+            assert_eq!(
+                desired_replicas(&policy, replicas, usage),
+                expected,
+                "{replicas} replicas use {usage:?}"
+            );
         }
     }
 }

@@ -1,27 +1,30 @@
-//! Relieves contention: the best migration away from the costliest node, again and again, while one gains more than its price.
+//! Relieves CPU and memory contention: repeatedly plans the best migration off the most contended node, as
+//! long as the reduction in contention cost exceeds the migration's own cost.
 
 use super::planner::Planner;
 use crate::load::{Demand, NodeLoad};
-use crate::place::{Constraints, When, mebibytes};
+use crate::place::{Constraints, Horizon, mebibytes};
 use dray_model::balancer::BalancerMode;
 use dray_model::usage::millis;
 use dray_model::{CpuMillis, Node, Task};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// How many tasks of a node are compared, and with how many of the least loaded nodes at a time.
-const CANDIDATES: usize = 12;
-const TARGETS: usize = 16;
-/// How far down the list of targets the search goes when rules or reservations exclude the first ones.
+/// Number of a node's tasks considered for migration. Each is compared against [`TARGET_BATCH_SIZE`] nodes at a time,
+/// least loaded first.
+const CANDIDATE_TASKS: usize = 12;
+const TARGET_BATCH_SIZE: usize = 16;
+/// Maximum number of migration target nodes searched when placement rules or resource reservations exclude
+/// the least loaded ones.
 const TARGETS_MAX: usize = 512;
-/// A task isn't judged by its first seconds: starting costs CPU.
+/// Minimum usage history that a task needs before it is migrated for CPU, because startup inflates CPU usage.
 const MEASURED_MIN_MS: u64 = 30_000;
 
-/// A task whose departure would lower its node's cost by more than its price.
+/// A task whose migration would lower its node's contention cost by more than the migration itself costs.
 struct Candidate<'a> {
     task: &'a Task,
     demand: Demand,
-    /// By how much more.
+    /// Reduction in contention cost on the source node, minus the cost of the migration itself.
     relief: f32,
     constraints: Constraints,
 }
@@ -33,31 +36,35 @@ pub(super) fn relieve(planner: &mut Planner<'_>) {
     if sources.is_empty() {
         return;
     }
-    let is_target = |node: &&Node| node.is_open() && (!consolidates || planner.room.is_in_use(&node.name));
+    let is_target =
+        |node: &&Node| node.is_schedulable() && (!consolidates || planner.snapshot.is_in_use(&node.name));
     let mut targets: Vec<&Node> = state.nodes().values().filter(is_target).collect();
-    targets.sort_by_cached_key(|node| planner.room.load(&node.name).map_or(u64::MAX, NodeLoad::permille));
+    targets.sort_by_cached_key(|node| {
+        planner.snapshot.load(&node.name).map_or(u64::MAX, NodeLoad::utilization_permille)
+    });
     relieve_onto(planner, &sources, &targets);
 }
 
-/// The nodes whose cost a migration could be worth.
+/// Returns up to 64 nodes whose contention could justify a migration, those short of memory first.
 pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
     let is_contended = |load: &NodeLoad| match planner.is_quiet {
         true => load.is_short_of_memory(),
-        false => load.cost() > planner.least_price(load.cores),
+        false => load.cost() > planner.min_price(load.cores),
     };
     let nodes = planner.state.nodes().values().filter(|node| !node.draining);
-    let nodes = nodes.filter(|node| planner.room.load(&node.name).is_some_and(is_contended)).collect();
+    let nodes = nodes.filter(|node| planner.snapshot.load(&node.name).is_some_and(is_contended)).collect();
     let mut nodes = planner.rotated(nodes, 64);
-    nodes.sort_by_key(|node| !planner.room.load(&node.name).is_some_and(NodeLoad::is_short_of_memory));
+    nodes.sort_by_key(|node| !planner.snapshot.load(&node.name).is_some_and(NodeLoad::is_short_of_memory));
     nodes.truncate(64);
     nodes
 }
 
-/// Returns what the planned migrations gain beyond their prices.
+/// Plans migrations from the contended nodes `sources` to `targets`. Returns the total reduction in
+/// contention cost, minus the cost of the migrations.
 pub(super) fn relieve_onto<'a>(planner: &mut Planner<'a>, sources: &[&'a Node], targets: &[&'a Node]) -> f32 {
-    // Costs are never negative, so their bits are in the same order.
+    // Costs are never negative, so their bit patterns sort like their values.
     let entry = |planner: &Planner<'_>, at: usize| {
-        (planner.room.load(&sources[at].name).map(|load| load.cost().to_bits()), Reverse(at))
+        (planner.snapshot.load(&sources[at].name).map(|load| load.cost().to_bits()), Reverse(at))
     };
     let mut queue: BinaryHeap<_> = (0..sources.len()).map(|at| entry(planner, at)).collect();
     let mut gained = 0.0;
@@ -71,17 +78,19 @@ pub(super) fn relieve_onto<'a>(planner: &mut Planner<'a>, sources: &[&'a Node], 
 }
 
 fn relieve_once<'a>(planner: &mut Planner<'a>, source: &'a Node, targets: &[&'a Node]) -> Option<f32> {
-    let load = *planner.room.load(&source.name).filter(|_| planner.has_turn(&source.name))?;
+    let load =
+        *planner.snapshot.load(&source.name).filter(|_| planner.is_below_migration_limit(&source.name))?;
     let candidates = candidates(planner, source, &load);
-    let is_usable = |node: &&Node| node.name != source.name && planner.has_turn(&node.name);
+    let is_usable = |node: &&Node| node.name != source.name && planner.is_below_migration_limit(&node.name);
     let targets: Vec<&Node> = targets.iter().copied().filter(is_usable).take(TARGETS_MAX).collect();
-    for window in targets.chunks(TARGETS).filter(|_| !candidates.is_empty()) {
+    for window in targets.chunks(TARGET_BATCH_SIZE).filter(|_| !candidates.is_empty()) {
         let pairs = gainful_pairs(planner, &load, &candidates, window);
-        planner.spend(TARGETS + pairs.len() / 4);
+        planner.spend(TARGET_BATCH_SIZE + pairs.len() / 4);
         if let Some((gain, candidate, target)) =
             pairs.iter().find(|(_, one, target)| admits(planner, one, (source, &load), target))
         {
-            let reason = reason(source, &load, &candidate.demand, (target, planner.room.load(&target.name)?));
+            let reason =
+                reason(source, &load, &candidate.demand, (target, planner.snapshot.load(&target.name)?));
             return planner.migrate(candidate.task, &target.name, reason).then_some(*gain);
         }
         if planner.is_done() {
@@ -89,17 +98,17 @@ fn relieve_once<'a>(planner: &mut Planner<'a>, source: &'a Node, targets: &[&'a 
         }
     }
     for candidate in &candidates {
-        planner.block(candidate.task, |planner| {
-            why_no_relief(planner, candidate.task, &candidate.constraints, source)
+        planner.record_blocked(candidate.task, |planner| {
+            explain_no_relief(planner, candidate.task, &candidate.constraints, source)
         });
     }
     None
 }
 
-/// The movable tasks whose departure would help most.
+/// Returns the migratable tasks whose departure would lower the node's contention cost the most.
 fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> Vec<Candidate<'a>> {
     let relief = |task: &'a Task| {
-        let measured = planner.room.loads().task(&task.id)?;
+        let measured = planner.snapshot.loads().task(&task.id)?;
         let is_known = measured.span_ms >= MEASURED_MIN_MS || load.is_short_of_memory();
         let relief = load.cost() - load.without(&measured.demand).cost() - planner.price(task, load.cores);
         (is_known && relief > 0.0).then_some((relief, task, measured.demand))
@@ -107,18 +116,20 @@ fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> 
     let staying = planner.state.tasks_on(&source.name).filter(|task| !planner.touched.contains(&task.id));
     let mut helping: Vec<_> = staying.filter_map(relief).collect();
     helping.sort_by(|one, other| other.0.total_cmp(&one.0));
-    // The smallest helpers fit where the largest don't: take from both ends.
+    // Small tasks fit where large ones don't, so take from both ends of the list.
     let ends = (0..helping.len())
-        .map(|nth| if nth < CANDIDATES { nth } else { helping.len() - 1 - (nth - CANDIDATES) });
+        .map(|nth| if nth < CANDIDATE_TASKS { nth } else { helping.len() - 1 - (nth - CANDIDATE_TASKS) });
     let movable = |at: usize| {
         let (relief, task, demand) = helping[at];
-        let constraints = planner.movable(task).map_err(|why| planner.block(task, |_| why)).ok()?;
+        let constraints =
+            planner.check_migratable(task).map_err(|why| planner.record_blocked(task, |_| why)).ok()?;
         Some(Candidate { task, demand, relief, constraints })
     };
-    ends.filter_map(movable).take(CANDIDATES + 4).collect()
+    ends.filter_map(movable).take(CANDIDATE_TASKS + 4).collect()
 }
 
-/// The migrations that gain more than their price, the best first.
+/// Returns the (gain, task, target node) combinations whose migration would save more contention cost than it
+/// costs itself, best first.
 fn gainful_pairs<'a, 'c>(
     planner: &Planner<'a>,
     source: &NodeLoad,
@@ -127,40 +138,45 @@ fn gainful_pairs<'a, 'c>(
 ) -> Vec<(f32, &'c Candidate<'a>, &'a Node)> {
     let mut pairs = Vec::new();
     for &target in targets {
-        let Some(load) = planner.room.load(&target.name).filter(|load| takes_load(load, source)) else {
+        let Some(load) = planner.snapshot.load(&target.name).filter(|load| accepts_load(load, source)) else {
             continue;
         };
         let gains =
             candidates.iter().map(|one| (one.relief - load.added_cost(&one.demand, source), one, target));
         pairs.extend(gains.filter(|(gain, ..)| *gain > 0.0));
     }
-    // Below the knee all targets gain the same. The emptiest has most left if the task wants more than it seems to.
+    // Below the knee all targets yield the same gain. Prefer the emptiest, in case the task's demand is
+    // underestimated.
     pairs.sort_by_cached_key(|(gain, _, target)| {
-        (Reverse(gain.to_bits()), planner.room.load(&target.name).map(NodeLoad::permille))
+        (Reverse(gain.to_bits()), planner.snapshot.load(&target.name).map(NodeLoad::utilization_permille))
     });
     pairs
 }
 
-/// A saturated node's tasks may want any amount, whatever its history says. Only a shortage of memory is worse than that.
-fn takes_load(target: &NodeLoad, source: &NodeLoad) -> bool {
+/// Whether the node `target` may take load from the node `source`. The real demand on a node with saturated
+/// CPUs is unknown, so it is a target only to relieve a memory shortage.
+fn accepts_load(target: &NodeLoad, source: &NodeLoad) -> bool {
     !target.is_saturated || source.is_short_of_memory()
 }
 
-/// Rules and spread rank above load, unless the kernel is about to kill.
+/// Whether a candidate task may migrate to the node `target`. Placement rules and spread outrank load, unless
+/// the source node risks an OOM kill.
 fn admits(
     planner: &Planner<'_>,
     one: &Candidate<'_>,
     (source, load): (&Node, &NodeLoad),
     target: &Node,
 ) -> bool {
-    let (room, constraints) = (&planner.room, &one.constraints);
-    // Relief of CPU causes no shortage of memory, whose relief could break a rule, and so on in a circle.
+    let (snapshot, constraints) = (&planner.snapshot, &one.constraints);
+    // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and the balancer
+    // would cycle.
     let causes_shortage =
-        room.load(&target.name).is_some_and(|load| load.with(&one.demand).is_short_of_memory());
+        snapshot.load(&target.name).is_some_and(|load| load.with(&one.demand).is_short_of_memory());
     (load.is_short_of_memory()
         || (!causes_shortage
-            && constraints.fit(room, target).above_load() <= constraints.fit(room, source).above_load()))
-        && constraints.check(room, target, When::Now).is_ok()
+            && constraints.fit(snapshot, target).above_load()
+                <= constraints.fit(snapshot, source).above_load()))
+        && constraints.check(snapshot, target, Horizon::Now).is_ok()
         && planner.accepts(constraints, target)
 }
 
@@ -175,76 +191,77 @@ fn reason(
     if without_memory.cost() < load.cost() / 2.0 {
         let (here, there, used) =
             (percent(load.memory_share()), percent(target_load.memory_share()), mebibytes(task.memory_bytes));
-        return format!("memory: {source} is heading for {here}, {target} for {there}, the task for {used}");
+        return format!("memory: {source} is projected at {here}, {target} at {there}, the task at {used}");
     }
-    // The newest sample in which the node was fullest.
+    // Find the most recent sample with the highest CPU demand.
     let peak =
         (0..load.demand.cpu.len()).rev().max_by(|a, b| load.demand.cpu[*a].total_cmp(&load.demand.cpu[*b]));
     let (at, tense) =
-        if load.present_cpu_cost() > 0.0 { (0, "is at") } else { (peak.unwrap_or(0), "peaks at") };
+        if load.current_cpu_cost() > 0.0 { (0, "is at") } else { (peak.unwrap_or(0), "peaks at") };
     let share = |load: &NodeLoad| percent(load.demand.cpu[at] / load.cores);
     format!(
-        "CPU: {source} {tense} {}, {target} at {}, the task wants {}",
+        "CPU: {source} {tense} {}, {target} at {}, the task needs {}",
         share(load),
         share(target_load),
         cores(task.cpu[at])
     )
 }
 
-/// Why a movable task isn't migrated to relieve its node, with the numbers.
-pub(super) fn why_no_relief(
+/// Explains, with the costs involved, why a migratable task isn't migrated to relieve its node.
+pub(super) fn explain_no_relief(
     planner: &mut Planner<'_>,
     task: &Task,
     constraints: &Constraints,
     source: &Node,
 ) -> String {
     let (name, demand) = (&source.name, &constraints.demand);
-    let Some(load) = planner.room.load(name).copied() else {
-        return format!("{name} has reported no recent usage");
+    let Some(load) = planner.snapshot.load(name).copied() else {
+        return format!("{name} has reported no recent metrics");
     };
     let (relief, price) = (load.cost() - load.without(demand).cost(), planner.price(task, load.cores));
-    if load.cost() <= planner.least_price(load.cores) {
-        let when = if planner.room.loads().nodes.get(name) == Some(&load) {
+    if load.cost() <= planner.min_price(load.cores) {
+        let when = if planner.snapshot.loads().nodes.get(name) == Some(&load) {
             ""
         } else {
-            " once the planned ones are done"
+            " after the planned migrations"
         };
-        return format!("{name} has no contention that is worth a migration{when}");
+        return format!("{name} has too little contention to justify a migration{when}");
     }
     if planner.is_quiet && !load.is_short_of_memory() {
-        return "it is the quiet hours".into();
+        return "the balancer's quiet hours are in effect".into();
     }
     if relief <= price {
         return format!(
-            "leaving would lower the contention on {name} by {}, and its migration costs {}",
+            "migrating would lower contention on {name} by only {}, and the migration costs {}",
             cores(relief),
             cores(price)
         );
     }
     let ranking = planner.rank(constraints.clone());
-    let added =
-        |node: &Node| planner.room.load(&node.name).map(|target| (target.added_cost(demand, &load), *target));
+    let added = |node: &Node| {
+        planner.snapshot.load(&node.name).map(|target| (target.added_cost(demand, &load), *target))
+    };
     let known = ranking.nodes().filter_map(|node| Some((node, added(node)?)));
     let Some((best, (added, best_load))) = known.min_by(|one, other| one.1.0.total_cmp(&other.1.0)) else {
-        return format!("no other node with recent usage can take it: {}", ranking.tally());
+        return format!("no other node with recent metrics can run it: {}", ranking.tally());
     };
-    let (fit, target) = (|node| constraints.fit(&planner.room, node).above_load(), &best.name);
-    if !takes_load(&best_load, &load) {
-        format!("the best other node, {target}, is saturated too")
+    let (fit, target) = (|node| constraints.fit(&planner.snapshot, node).above_load(), &best.name);
+    if !accepts_load(&best_load, &load) {
+        format!("the best target node, {target}, is also saturated")
     } else if relief - added <= price {
         format!(
-            "leaving would lower the contention on {name} by {}, but raise it on {target}, the best other node, by {}; the migration costs {}",
+            "migrating would lower contention on {name} by {}, but raise it on {target}, the best target node, by {}; the migration costs {}",
             cores(relief),
             cores(added),
             cores(price)
         )
     } else if fit(best) > fit(source) {
         format!(
-            "{target} has capacity, but its workload would be spread worse there, or miss a preferred node"
+            "{target} has capacity, but migrating there would worsen the workload's spread or node affinity"
         )
     } else {
         format!(
-            "{target} has capacity; the task migrates once it has been measured for long enough and it is the nodes' turn"
+            "{target} has capacity; the task will migrate once it has enough metrics and both nodes are below their migration limit"
         )
     }
 }

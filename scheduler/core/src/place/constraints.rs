@@ -1,55 +1,62 @@
-//! Everything that decides whether a node will do for one task, including the rules that depend on where other tasks run.
+//! Node filtering for one task, including the rules that depend on where other tasks run.
 
-use super::room::When;
-use super::{Needs, Room, check_suits, feasible_with};
+use super::snapshot::Horizon;
+use super::{ClusterSnapshot, TaskRequirements, check_node_matches, feasible_with};
 use crate::load::Demand;
-use crate::refusal::Obstacle;
-use crate::state::{Claim, Taken};
+use crate::refusal::PlacementBlocker;
+use crate::state::{Reservation, ResourceClaim};
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::placement::{Affinity, TopologySpread};
 use dray_model::{Liveness, MemoryBytes, Node, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One task's needs and rules, resolved against a plan.
+/// One task's requirements and placement rules, resolved against the planner's view of where other tasks run.
 #[derive(Debug, Clone)]
 pub(crate) struct Constraints {
-    pub(crate) needs: Needs,
+    pub(crate) needs: TaskRequirements,
     pub(crate) demand: Demand,
     workload: WorkloadName,
-    /// The workloads that it avoids, and those that avoid it.
+    /// Workloads with anti-affinity to or from this task's workload.
     avoided: BTreeSet<WorkloadName>,
-    /// The workloads of `with` that it could join.
+    /// Workloads that the task must run with (`affinity.with`) and that currently have a task to co-locate
+    /// with.
     partners: Vec<WorkloadName>,
-    /// The workloads that name it in `with`.
+    /// Workloads whose `affinity.with` names this task's workload.
     followers: Vec<WorkloadName>,
-    /// For each spread rule: how many other tasks of the workload each value of the label has.
+    /// For each topology spread rule, the number of the workload's other tasks per label value.
     domains: Vec<(TopologySpread, BTreeMap<String, u64>)>,
 }
 
-/// How well a node meets a task's soft rules. Less is better.
+/// How well a node meets a task's soft placement rules (preferred nodes and spread). Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Fit {
+pub(crate) struct SoftRuleScore {
     pub(crate) unmet_preferences: usize,
-    /// The other tasks of the workload in the node's zone, rack and so on.
+    /// Number of the workload's other tasks in the node's topology domains (zone, rack and so on).
     pub(crate) in_domains: u64,
-    /// The other tasks of the workload on the node itself.
+    /// Number of the workload's other tasks on the node itself.
     pub(crate) siblings: u64,
 }
 
-impl Fit {
-    /// The part that ranks above load: the user's rules, and that a lost node takes only one replica while others have none.
+impl SoftRuleScore {
+    /// Returns the part of a node's placement score that outranks load: the user's soft rules, and whether
+    /// the node already runs a task of the same workload.
     pub(crate) fn above_load(self) -> (usize, u64, bool) {
         (self.unmet_preferences, self.in_domains, self.siblings > 0)
     }
 }
 
 impl Constraints {
-    /// For a task of a workload that has not been measured.
-    pub(crate) fn new(room: &Room<'_>, workload: &WorkloadName, needs: Needs) -> Constraints {
-        let state = room.state();
+    /// Resolves the placement constraints of a task. Its CPU and memory demand is estimated from its resource
+    /// requests.
+    pub(crate) fn new(
+        snapshot: &ClusterSnapshot<'_>,
+        workload: &WorkloadName,
+        needs: TaskRequirements,
+    ) -> Constraints {
+        let state = snapshot.state();
         let naming = |list: fn(&Affinity) -> &BTreeSet<WorkloadName>| {
             state
-                .with_neighbor_rules()
+                .workloads_with_affinity()
                 .filter(move |other| list(&other.spec.template.affinity).contains(workload))
                 .map(|other| other.name.clone())
         };
@@ -59,11 +66,12 @@ impl Constraints {
         let can_be_joined = |task: &Task| {
             let stays =
                 task.node.as_ref().and_then(|name| state.node(name)).is_some_and(|node| !node.draining);
-            stays && !state.is_vacant(task) && !state.has_ended(task)
+            stays && !state.is_vacant(task) && !state.has_exited(task)
         };
-        let runs = |partner: &&WorkloadName| room.adds(partner) || state.tasks_of(partner).any(can_be_joined);
+        let runs =
+            |partner: &&WorkloadName| snapshot.adds(partner) || state.tasks_of(partner).any(can_be_joined);
         let partners = needs.affinity.with.iter().filter(runs).cloned().collect();
-        let demand = Demand::steady(Taken::by(needs.amounts).weight);
+        let demand = Demand::steady(Reservation::of_requests(needs.amounts).weight);
         let mut new = Constraints {
             needs,
             demand,
@@ -77,19 +85,20 @@ impl Constraints {
             .needs
             .topology_spread
             .iter()
-            .map(|rule| (rule.clone(), new.count_domains(room, rule)))
+            .map(|rule| (rule.clone(), new.count_domains(snapshot, rule)))
             .collect();
         new
     }
 
-    /// A domain without a node that could take the task doesn't count: a strict rule would wait for it for ever.
-    fn count_domains(&self, room: &Room<'_>, rule: &TopologySpread) -> BTreeMap<String, u64> {
+    /// Counts the workload's other tasks per topology domain (zone, rack and so on). Domains without an
+    /// eligible node are left out, or a strict spread rule would wait for them forever.
+    fn count_domains(&self, snapshot: &ClusterSnapshot<'_>, rule: &TopologySpread) -> BTreeMap<String, u64> {
         let mut domains = BTreeMap::<&String, (u64, bool)>::new();
-        for node in room.state().nodes().values().filter(|node| node.liveness == Liveness::Ready) {
-            let Some(value) = node.about.labels.get(&rule.key) else { continue };
+        for node in snapshot.state().nodes().values().filter(|node| node.liveness == Liveness::Ready) {
+            let Some(value) = node.info.labels.get(&rule.key) else { continue };
             let (count, is_open) = domains.entry(value).or_default();
-            *count += self.others(room, &node.name, &self.workload, When::AfterDepartures);
-            *is_open = *is_open || (node.is_open() && check_suits(&self.needs, node).is_ok());
+            *count += self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures);
+            *is_open = *is_open || (node.is_schedulable() && check_node_matches(&self.needs, node).is_ok());
         }
         domains
             .into_iter()
@@ -98,66 +107,88 @@ impl Constraints {
             .collect()
     }
 
-    /// Whether placing one task changes what other nodes are like for the next.
+    /// Whether the task has topology spread rules, so that placing one task changes the scores of other nodes
+    /// for the next.
     pub(crate) fn has_domains(&self) -> bool {
         !self.domains.is_empty()
     }
 
-    /// Plans the task's arrival on a node.
-    pub(crate) fn take(&self, room: &mut Room<'_>, node: &NodeName) {
-        let claim =
-            Claim { workload: &self.workload, amounts: self.needs.amounts, counted: &self.needs.counted };
-        room.add(node, claim, &self.demand);
-        room.held.insert(self.workload.clone());
+    /// Reserves capacity for the task on a node in the planner's working copy of the cluster.
+    pub(crate) fn reserve(&self, snapshot: &mut ClusterSnapshot<'_>, node: &NodeName) {
+        let claim = ResourceClaim {
+            workload: &self.workload,
+            amounts: self.needs.amounts,
+            counted: &self.needs.counted,
+        };
+        snapshot.add(node, claim, &self.demand);
+        snapshot.held.insert(self.workload.clone());
     }
 
-    /// Whether its rules count a task that is only planned. The log would judge a migration without that task.
-    pub(crate) fn counts_held_task(&self, room: &Room<'_>) -> bool {
-        self.partners.iter().any(|partner| room.held.contains(partner))
-            || (self.has_domains() && room.held.contains(&self.workload))
+    /// Whether the task's affinity or spread rules count another task whose placement is only planned. That
+    /// task isn't in the replicated state yet, so `apply` would validate this task's migration without it.
+    pub(crate) fn counts_held_task(&self, snapshot: &ClusterSnapshot<'_>) -> bool {
+        self.partners.iter().any(|partner| snapshot.held.contains(partner))
+            || (self.has_domains() && snapshot.held.contains(&self.workload))
     }
 
-    /// Keeps the capacity that is about to become free on some node for this task. Returns that node.
-    pub(crate) fn hold<'a>(&self, room: &mut Room<'a>) -> Option<&'a NodeName> {
-        let node = room.being_left().find(|node| self.check(room, node, When::AfterDepartures).is_ok())?;
-        self.take(room, &node.name);
+    /// Reserves capacity for the task on a node where it will fit once the tasks that are leaving that node
+    /// are gone, and returns that node.
+    pub(crate) fn reserve_after_departures<'a>(
+        &self,
+        snapshot: &mut ClusterSnapshot<'a>,
+    ) -> Option<&'a NodeName> {
+        let node = snapshot
+            .nodes_with_departures()
+            .find(|node| self.check(snapshot, node, Horizon::AfterDepartures).is_ok())?;
+        self.reserve(snapshot, &node.name);
         Some(&node.name)
     }
 
-    /// Keeps the capacity on the node where other tasks were preempted for this one, and says when it fits there. It waits for
-    /// that node: any other may have been freed for another task.
-    pub(crate) fn hold_nominated<'a>(
+    /// Reserves capacity on the task's nominated node, where other tasks were preempted for it. Returns the
+    /// node, and whether the task fits now or only once they have left. The task waits for that node because
+    /// capacity elsewhere may have been freed for another task.
+    pub(crate) fn reserve_nominated<'a>(
         &self,
-        room: &mut Room<'a>,
+        snapshot: &mut ClusterSnapshot<'a>,
         task: &Task,
-    ) -> Option<(&'a NodeName, When)> {
-        let node = room.state().node(task.nominated_node.as_ref().filter(|name| !room.is_silent(name))?)?;
-        room.remove_stopping();
-        self.check(room, node, When::AfterDepartures).ok()?;
-        let when = if self.check(room, node, When::Now).is_ok() { When::Now } else { When::AfterDepartures };
-        self.take(room, &node.name);
+    ) -> Option<(&'a NodeName, Horizon)> {
+        let node =
+            snapshot.state().node(task.nominated_node.as_ref().filter(|name| !snapshot.is_silent(name))?)?;
+        snapshot.remove_stopping();
+        self.check(snapshot, node, Horizon::AfterDepartures).ok()?;
+        let when = if self.check(snapshot, node, Horizon::Now).is_ok() {
+            Horizon::Now
+        } else {
+            Horizon::AfterDepartures
+        };
+        self.reserve(snapshot, &node.name);
         Some((&node.name, when))
     }
 
-    /// Whether a node can take the task.
+    /// Checks whether a node can run the task.
     ///
     /// # Errors
-    /// The first obstacle, the most lasting kind first.
-    pub(crate) fn check(&self, room: &Room<'_>, node: &Node, when: When) -> Result<(), Obstacle> {
-        feasible_with(&self.needs, node, room.free(node, when))?;
+    /// The first blocker found. Permanent blockers are checked before transient ones.
+    pub(crate) fn check(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+        when: Horizon,
+    ) -> Result<(), PlacementBlocker> {
+        feasible_with(&self.needs, node, snapshot.free(node, when))?;
         for (resource, &needs) in &self.needs.counted {
-            let free = room.free_count(node, resource, when);
+            let free = snapshot.free_count(node, resource, when);
             if needs > free {
-                return Err(Obstacle::Counted { resource: resource.clone(), needs, free });
+                return Err(PlacementBlocker::Counted { resource: resource.clone(), needs, free });
             }
         }
-        // A task starts where its volumes are in any case, and migrates from there.
-        if self.needs.home.is_none() {
-            self.check_neighbors(room, node, when)?;
+        // A pinned task starts on its node regardless of neighbors, and migrates from there.
+        if self.needs.pinned.is_none() {
+            self.check_neighbors(snapshot, node, when)?;
         }
-        let load = room.load(&node.name).filter(|_| self.needs.away_from.is_some());
+        let load = snapshot.load(&node.name).filter(|_| self.needs.source_node.is_some());
         match load.map(|load| load.memory_headroom_bytes()).filter(|free| *free < self.demand.memory_bytes) {
-            Some(free) => Err(Obstacle::MemoryInUse {
+            Some(free) => Err(PlacementBlocker::MemoryInUse {
                 needs: mebibytes(self.demand.memory_bytes),
                 free: mebibytes(free),
             }),
@@ -165,82 +196,110 @@ impl Constraints {
         }
     }
 
-    /// Whether the node on which the task runs still meets its hard rules.
-    pub(crate) fn check_own(&self, room: &Room<'_>, node: &Node) -> Result<(), Obstacle> {
-        check_suits(&self.needs, node)?;
-        self.check_neighbors(room, node, When::AfterDepartures)
+    /// Checks that the task's current node still meets the task's hard placement rules.
+    pub(crate) fn check_current_node(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+    ) -> Result<(), PlacementBlocker> {
+        check_node_matches(&self.needs, node)?;
+        self.check_neighbors(snapshot, node, Horizon::AfterDepartures)
     }
 
-    fn check_neighbors(&self, room: &Room<'_>, node: &Node, when: When) -> Result<(), Obstacle> {
-        self.check_company(room, node)?;
-        match self.avoided.iter().find(|avoided| self.others(room, &node.name, avoided, when) > 0) {
-            Some(workload) => Err(Obstacle::AntiAffinity { workload: workload.clone() }),
+    fn check_neighbors(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+        when: Horizon,
+    ) -> Result<(), PlacementBlocker> {
+        self.check_affinity_and_spread(snapshot, node)?;
+        match self.avoided.iter().find(|avoided| self.others(snapshot, &node.name, avoided, when) > 0) {
+            Some(workload) => Err(PlacementBlocker::AntiAffinity { workload: workload.clone() }),
             None => Ok(()),
         }
     }
 
-    /// Whether the task must stay away from a workload.
+    /// Whether the task has anti-affinity with a workload.
     pub(crate) fn avoids(&self, workload: &WorkloadName) -> bool {
         self.avoided.contains(workload)
     }
 
-    /// Whether the task must run with a workload of which a node has only one task left.
-    pub(crate) fn depends_on_last(&self, room: &Room<'_>, node: &NodeName, workload: &WorkloadName) -> bool {
-        self.partners.contains(workload) && room.count(node, workload, When::AfterDepartures) <= 1
+    /// Whether the task must run with `workload` and the node has at most one task of that workload left.
+    pub(crate) fn depends_on_last(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &NodeName,
+        workload: &WorkloadName,
+    ) -> bool {
+        self.partners.contains(workload) && snapshot.count(node, workload, Horizon::AfterDepartures) <= 1
     }
 
-    /// Whether a node has a task that must run with this one's workload, and lacks it.
-    pub(crate) fn is_awaited(&self, room: &Room<'_>, node: &NodeName) -> bool {
-        let has = |workload| self.others(room, node, workload, When::AfterDepartures) > 0;
+    /// Whether the node runs a task that must be co-located with this task's workload, but no task of that
+    /// workload.
+    pub(crate) fn is_awaited(&self, snapshot: &ClusterSnapshot<'_>, node: &NodeName) -> bool {
+        let has = |workload| self.others(snapshot, node, workload, Horizon::AfterDepartures) > 0;
         self.followers.iter().any(has) && !has(&self.workload)
     }
 
-    /// The rules about other tasks that no departure from the node can make true: `with`, and strict spread.
-    pub(crate) fn check_company(&self, room: &Room<'_>, node: &Node) -> Result<(), Obstacle> {
-        if self.needs.home.is_some() {
+    /// Checks the inter-task rules that removing tasks from the node can't satisfy: `affinity.with` and
+    /// strict topology spread.
+    pub(crate) fn check_affinity_and_spread(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+    ) -> Result<(), PlacementBlocker> {
+        if self.needs.pinned.is_some() {
             return Ok(());
         }
-        let is_missing =
-            |partner: &&WorkloadName| self.others(room, &node.name, partner, When::AfterDepartures) == 0;
+        let is_missing = |partner: &&WorkloadName| {
+            self.others(snapshot, &node.name, partner, Horizon::AfterDepartures) == 0
+        };
         if let Some(workload) = self.partners.iter().find(is_missing) {
-            return Err(Obstacle::Affinity { workload: workload.clone() });
+            return Err(PlacementBlocker::Affinity { workload: workload.clone() });
         }
         for (rule, counts) in self.domains.iter().filter(|(rule, _)| rule.strict) {
             let value = node
-                .about
+                .info
                 .labels
                 .get(&rule.key)
-                .ok_or_else(|| Obstacle::Label { label: rule.key.clone() })?;
+                .ok_or_else(|| PlacementBlocker::Label { label: rule.key.clone() })?;
             if counts.get(value) > counts.values().min() {
-                return Err(Obstacle::Skew { key: rule.key.clone() });
+                return Err(PlacementBlocker::Skew { key: rule.key.clone() });
             }
         }
         Ok(())
     }
 
-    /// How well a node meets the soft rules. A node without a rule's label ranks below all domains.
-    pub(crate) fn fit(&self, room: &Room<'_>, node: &Node) -> Fit {
-        let labels = &node.about.labels;
+    /// Scores a node by the task's soft placement rules (preferred nodes and spread). A node that lacks a
+    /// topology spread rule's label ranks below all nodes that have it.
+    pub(crate) fn fit(&self, snapshot: &ClusterSnapshot<'_>, node: &Node) -> SoftRuleScore {
+        let labels = &node.info.labels;
         let in_domain = |(rule, counts): &(TopologySpread, BTreeMap<String, u64>)| match labels.get(&rule.key)
         {
             Some(value) => counts.get(value).copied().unwrap_or(0),
             None => u32::MAX.into(),
         };
-        Fit {
+        SoftRuleScore {
             unmet_preferences: self.needs.affinity.preferred().filter(|rule| !rule.selects(labels)).count(),
             in_domains: self.domains.iter().map(in_domain).sum(),
-            siblings: self.others(room, &node.name, &self.workload, When::AfterDepartures),
+            siblings: self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures),
         }
     }
 
-    /// How many tasks of a workload a node has beside this task.
-    fn others(&self, room: &Room<'_>, node: &NodeName, workload: &WorkloadName, when: When) -> u64 {
-        let is_itself = *workload == self.workload && self.needs.away_from.as_ref() == Some(node);
-        room.count(node, workload, when).saturating_sub(is_itself.into())
+    /// Counts a workload's tasks on a node, excluding the task being placed.
+    fn others(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &NodeName,
+        workload: &WorkloadName,
+        when: Horizon,
+    ) -> u64 {
+        let is_itself = *workload == self.workload && self.needs.source_node.as_ref() == Some(node);
+        snapshot.count(node, workload, when).saturating_sub(is_itself.into())
     }
 }
 
-/// Rounds down to whole MiB, for people.
+/// Rounds a byte count down to whole MiB for display.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 pub(crate) fn mebibytes(bytes: f32) -> MemoryBytes {
     MemoryBytes(bytes as u64 >> 20 << 20)

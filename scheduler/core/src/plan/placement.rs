@@ -1,74 +1,86 @@
-//! A node for every task that nobody may run and that is wanted: new ones,
-//! replaced ones whose old revision has ended, and those of lost nodes.
+//! Assigns a node to every pending task: new tasks, replaced tasks whose old revision has stopped, and tasks
+//! of lost nodes.
 
 use super::Plan;
-use crate::checkpoints::start;
+use crate::checkpoints::start_source;
 use crate::command::Op;
-use crate::place::{Constraints, Needs, Ranking, Room, When};
-use crate::replication::{FailoverBlocker, VolumeGroup};
+use crate::place::waiting::remaining_parallelism;
+use crate::place::{ClusterSnapshot, Constraints, Horizon, Ranking, TaskRequirements};
 use crate::state::State;
-use dray_model::ids::CheckpointName;
 use dray_model::{Task, TaskPhase, Workload};
 use std::cmp::Reverse;
 
-/// How many nodes one plan may rank for the tasks of one workload that need a ranking each. The rest follow in the next plan.
-const RANKED_MAX: usize = 20_000;
+/// Bounds planning time for a workload whose placement rules require ranking all nodes again for each task:
+/// the maximum number of node scores per reconciliation pass. Remaining tasks are placed in the next pass.
+const RANKED_NODES_MAX: usize = 20_000;
 
-pub(super) fn plan_placements<'a>(room: &mut Room<'a>, plan: &mut Plan) {
-    for workload in by_priority(room.state()) {
-        // No node fits, or the best one is silent. Capacity that is being freed for such a task isn't given to a later one.
-        for constraints in place_vacant(workload, room, plan) {
-            room.remove_stopping();
-            if constraints.hold(room).is_none() && constraints.needs.home.is_none() {
+pub(super) fn plan_placements<'a>(snapshot: &mut ClusterSnapshot<'a>, plan: &mut Plan) {
+    for workload in by_priority(snapshot.state()) {
+        // For these tasks no node fits, or the best one is silent. Reserve capacity that is being freed, so
+        // that later tasks don't take it.
+        for constraints in place_pending(workload, snapshot, plan) {
+            snapshot.remove_stopping();
+            if constraints.reserve_after_departures(snapshot).is_none() && constraints.needs.pinned.is_none()
+            {
                 break;
             }
         }
     }
 }
 
-/// The workloads that may have waiting tasks, in the order in which they are placed. One that follows others comes after them.
+/// Returns the workloads that may have pending tasks, in placement order: highest priority first, and within
+/// a priority, those with `affinity.with` last.
 pub(crate) fn by_priority(state: &State) -> Vec<&Workload> {
     let mut all: Vec<_> = state.unsettled().collect();
     all.sort_by_key(|one| (Reverse(one.spec.priority), !one.spec.template.affinity.with.is_empty()));
     all
 }
 
-/// The tasks of a workload that are to be placed now, with what each needs.
-pub(crate) fn due<'a>(state: &'a State, workload: &'a Workload) -> impl Iterator<Item = (&'a Task, Needs)> {
-    let waiting = state.waiting_of(workload).take(turns(state, workload).unwrap_or(usize::MAX));
-    let needs =
-        move |task: &Task| Needs::to_start(state, &task.id, &workload.spec, &start(state, task, workload));
+/// Returns a workload's tasks that should be placed now, each with its requirements.
+pub(crate) fn tasks_to_place<'a>(
+    state: &'a State,
+    workload: &'a Workload,
+) -> impl Iterator<Item = (&'a Task, TaskRequirements)> {
+    let waiting =
+        state.waiting_of(workload).take(remaining_parallelism(state, workload).unwrap_or(usize::MAX));
+    let needs = move |task: &Task| {
+        TaskRequirements::to_start(state, &task.id, &workload.spec, &start_source(state, task, workload))
+    };
     waiting.filter(|task| task.suspended.is_none()).map(move |task| (task, needs(task)))
 }
 
-/// Returns the constraints of the first tasks that found no node.
-fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -> Vec<Constraints> {
+/// Places a workload's pending tasks, and returns the constraints of the first few that fit on no node.
+fn place_pending<'a>(
+    workload: &Workload,
+    snapshot: &mut ClusterSnapshot<'a>,
+    plan: &mut Plan,
+) -> Vec<Constraints> {
     const UNPLACED_MAX: usize = 16;
-    // Tasks of a workload differ only in what they left behind and what they
-    // go on from: rank the nodes once for those without either.
+    // A workload's tasks differ only in leftovers from migrations, checkpoints to restore and pinned nodes.
+    // Rank the nodes once for all tasks with none of these.
     let mut common: Option<Ranking<'a>> = None;
-    let (state, mut unplaced, mut ranked) = (room.state(), Vec::new(), 0);
-    for (task, needs) in due(state, workload) {
-        if plan.is_full() || ranked > RANKED_MAX {
+    let (state, mut unplaced, mut ranked) = (snapshot.state(), Vec::new(), 0);
+    for (task, needs) in tasks_to_place(state, workload) {
+        if plan.is_full() || ranked > RANKED_NODES_MAX {
             break;
         }
         let mut place =
             |node| plan.push_for(&task.id, Op::Place { task: task.id.clone(), node }, reason(task));
         if task.nominated_node.is_some()
             && let Some((node, when)) =
-                Constraints::new(room, &workload.name, needs.clone()).hold_nominated(room, task)
+                Constraints::new(snapshot, &workload.name, needs.clone()).reserve_nominated(snapshot, task)
         {
-            if when == When::Now {
+            if when == Horizon::Now {
                 place(node.clone());
             }
             common = None;
             continue;
         }
-        let is_common = needs.leftovers.is_empty() && needs.carried.is_none() && needs.home.is_none();
+        let is_common = needs.leftovers.is_empty() && needs.restore.is_none() && needs.pinned.is_none();
         let reused = common.take().filter(|_| is_common);
-        let mut ranking =
-            reused.unwrap_or_else(|| Ranking::new(room, Constraints::new(room, &workload.name, needs)));
-        let node = ranking.take(room);
+        let mut ranking = reused
+            .unwrap_or_else(|| Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs)));
+        let node = ranking.reserve_best(snapshot);
         let is_stale = node.is_some() && ranking.constraints.has_domains();
         match node {
             Some(node) => place(node),
@@ -81,97 +93,10 @@ fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -
     unplaced
 }
 
-/// How many tasks of a job may begin now; `None`: all of them.
-fn turns(state: &State, workload: &Workload) -> Option<usize> {
-    let job = workload.spec.job.as_ref()?;
-    let runs = |task: &&Task| !state.is_vacant(task) && !state.is_done(task);
-    let running = state.wanted_of(workload).filter(runs).count();
-    Some(usize::try_from(job.parallelism).unwrap_or(usize::MAX).saturating_sub(running))
-}
-
-/// Why a task waits that is wanted and that nobody may run; nothing if it is about to be placed.
-pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
-    if let Some(checkpoint) = &task.suspended {
-        return Some(suspended(state, checkpoint));
-    }
-    let workload = state.workload(&task.id.workload)?;
-    if let Some(job) = workload.spec.job.as_ref().filter(|_| turns(state, workload) == Some(0)) {
-        return Some(format!("waits for its turn: {} at a time", job.parallelism));
-    }
-    let needs = Needs::to_start(state, &task.id, &workload.spec, &start(state, task, workload));
-    if let Some(home) = needs.home.as_ref().filter(|home| !state.is_ready(&home.node)) {
-        let volume = home.volume.as_ref().map(|volume| format!(": volume {volume} is there"));
-        let failover = why_no_failover(state, task).unwrap_or_default();
-        return Some(format!(
-            "waits for {}, which is lost{}{failover}",
-            home.node,
-            volume.unwrap_or_default()
-        ));
-    }
-    let mut room = Room::new(state);
-    let constraints = Constraints::new(&room, &workload.name, needs);
-    let waits_for = |node| format!("waits for tasks to leave {node}");
-    if let Some((node, when)) = constraints.hold_nominated(&mut room, task) {
-        return (when != When::Now).then(|| waits_for(node));
-    }
-    if state.nodes().values().any(|node| constraints.check(&room, node, When::Now).is_ok()) {
-        return None;
-    }
-    room.remove_stopping();
-    if let Some(node) = constraints.hold(&mut room) {
-        return Some(waits_for(node));
-    }
-    let volume = constraints.needs.home.as_ref().and_then(|home| home.volume.as_ref());
-    let remedy =
-        volume.map(|volume| format!("; `clusterctl volume move {volume} --to NODE` lets it start elsewhere"));
-    Some(format!(
-        "no node can take it: {}{}",
-        Ranking::new(&room, constraints).tally(),
-        remedy.unwrap_or_default()
-    ))
-}
-
-/// Why a task with replicated volumes doesn't fail over, and what the user can do.
-fn why_no_failover(state: &State, task: &Task) -> Option<String> {
-    let group = VolumeGroup::of_slot(state, &task.id)
-        .filter(|group| group.policy().is_some() || group.has_replicas())?;
-    let blocker = match group.failover() {
-        Ok(replica) => {
-            let (node, task) = (&replica.node, &task.id);
-            return Some(format!(
-                "; `clusterctl volume failover {task}` continues from the replica on {node} at once"
-            ));
-        }
-        Err(blocker) => blocker,
-    };
-    let remedy = match blocker {
-        FailoverBlocker::TooFarBehind { .. } => {
-            format!("; `clusterctl volume failover {}` accepts that loss", task.id)
-        }
-        FailoverBlocker::NoCompleteReplica => {
-            "; `clusterctl get volumes` lists older data, if there is any".into()
-        }
-        FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
-    };
-    Some(format!(", and {blocker}{remedy}"))
-}
-
-fn suspended(state: &State, checkpoint: &CheckpointName) -> String {
-    if state.checkpoint(checkpoint).is_some_and(|found| !found.deleted) {
-        return format!(
-            "stopped by checkpoint {checkpoint}; `clusterctl checkpoint restore {checkpoint}` lets it go on"
-        );
-    }
-    format!(
-        "stopped by checkpoint {checkpoint}, which was deleted; restore another one of it, or scale its workload \
-         down and up again"
-    )
-}
-
 fn reason(task: &Task) -> String {
     match (&task.node, task.observed.phase) {
-        (None, _) => "it is new".into(),
-        (Some(_), TaskPhase::Stopped) => "its last instance has ended".into(),
+        (None, _) => "new task".into(),
+        (Some(_), TaskPhase::Stopped) => "the previous instance has stopped".into(),
         (Some(node), _) => format!("{node} is lost"),
     }
 }

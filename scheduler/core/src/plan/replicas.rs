@@ -1,11 +1,12 @@
-//! A task in each slot that is wanted: fills what is missing, ends what is surplus, forgets what has ended.
+//! Keeps one task in each of a workload's slots (replica ordinals): creates missing tasks, stops surplus
+//! ones, and removes them once stopped.
 
 use super::Plan;
 use crate::command::Op;
 use crate::state::State;
 use dray_model::ids::TaskId;
 use dray_model::spec::WorkloadKind;
-use dray_model::{Desired, Task, TaskPhase, Workload};
+use dray_model::{DesiredState, Task, TaskPhase, Workload};
 
 pub(super) fn plan_slots(state: &State, plan: &mut Plan) {
     for workload in state.unsettled() {
@@ -13,17 +14,17 @@ pub(super) fn plan_slots(state: &State, plan: &mut Plan) {
         plan_missing(state, workload, plan);
         if workload.deleting && state.tasks_of(&workload.name).next().is_none() {
             let op = Op::RemoveWorkload { name: workload.name.clone() };
-            plan.push(op, "it was deleted and its tasks are gone");
+            plan.push(op, "the workload was deleted and has no tasks left");
         }
     }
 }
 
 fn plan_surplus(state: &State, workload: &Workload, plan: &mut Plan) {
     let reason = surplus_reason(workload);
-    // What has ended of a job is kept for its logs.
-    let is_kept = |task: &Task| workload.is_over() && task.observed.phase == TaskPhase::Exited;
+    // Keep the exited tasks of a finished job for their logs.
+    let is_kept = |task: &Task| workload.is_finished() && task.observed.phase == TaskPhase::Exited;
     let surplus = state.tasks_of(&workload.name).rev().filter(|task| !workload.wants(task.id.slot));
-    surplus.filter(|task| !is_kept(task)).for_each(|task| plan_end(state, task, &reason, plan));
+    surplus.filter(|task| !is_kept(task)).for_each(|task| plan_removal(state, task, &reason, plan));
 }
 
 fn plan_missing(state: &State, workload: &Workload, plan: &mut Plan) {
@@ -35,25 +36,26 @@ fn plan_missing(state: &State, workload: &Workload, plan: &mut Plan) {
         if !is_filled && !plan.is_full() {
             let id = TaskId { workload: workload.name.clone(), slot };
             let op = Op::CreateTask { workload: workload.name.clone(), slot };
-            plan.push_for(&id, op, format!("its workload wants {}", slots.len()));
+            plan.push_for(&id, op, format!("desired task count is {}", slots.len()));
         }
     }
 }
 
 fn surplus_reason(workload: &Workload) -> String {
     match workload.spec.kind {
-        _ if workload.deleting => "its workload is being deleted".into(),
-        WorkloadKind::Service => format!("its workload wants only {}", workload.wanted()),
-        WorkloadKind::Daemon => "its workload has nothing to do on its node".into(),
-        WorkloadKind::Job | WorkloadKind::Cron => "its job is over".into(),
+        _ if workload.deleting => "the workload is being deleted".into(),
+        WorkloadKind::Service => format!("desired task count is only {}", workload.wanted()),
+        WorkloadKind::Daemon => "the daemon workload no longer applies to the node".into(),
+        WorkloadKind::Job | WorkloadKind::Cron => "the job has finished".into(),
     }
 }
 
-/// Forgets a task that nobody may run; asks its owner to end it otherwise.
-fn plan_end(state: &State, task: &Task, reason: &str, plan: &mut Plan) {
+/// Removes a surplus task's record if no node has the right to run the task. Otherwise asks its node to stop
+/// it first.
+fn plan_removal(state: &State, task: &Task, reason: &str, plan: &mut Plan) {
     if state.is_vacant(task) {
         plan.push_for(&task.id, Op::RemoveTask { task: task.id.clone() }, reason);
-    } else if task.desired == Desired::Run {
+    } else if task.desired == DesiredState::Run {
         plan.push_for(&task.id, Op::StopTask { task: task.id.clone() }, reason);
     }
 }

@@ -1,41 +1,46 @@
-//! Detects a peer of another cluster, and a data directory that was restored from an old copy.
+//! Detects peers from another cluster, and data directories that were restored from an old backup.
 //!
-//! Raft assumes that disks never forget. When one has, raft-rs panics, or joins two histories that use the same terms and indexes.
-//! So every message has a header with its sender's log position, and is checked before Raft sees it.
+//! Raft assumes that persisted data is never lost. If it is, raft-rs panics or merges two histories that use
+//! the same terms and indexes. So every message carries a header with its sender's log position, which is
+//! checked before Raft sees the message.
 
-use super::Fatal;
-use crate::state::Identity;
+use super::FatalError;
+use crate::state::ClusterIdentity;
 use dray_model::{ClusterId, LogPosition};
 use raft::prelude::{Message, MessageType};
 
 const POSITION_BYTES: usize = 32;
 
-/// What precedes every Raft message.
+/// The header that precedes every Raft message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
-    /// The last command that the sender has applied.
+    /// Raft log position of the last command that the message's sender has applied.
     pub(super) sender: LogPosition,
-    /// A position that the receiver has sent, and that the sender's log lacks. Only the voter that is further ahead can tell.
+    /// A Raft log position that this message's receiver reported earlier and that the sender's log doesn't
+    /// contain. It tells the receiver that their logs have forked, which only the voter that is further ahead
+    /// can detect.
     pub(super) disputed: Option<LogPosition>,
 }
 
-/// What to do with a message.
+/// How to handle an incoming Raft message.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// Hand it to Raft.
+    /// Pass the message to Raft.
     Step,
-    /// Drop it.
+    /// Drop the incoming Raft message.
     Ignore,
-    /// Drop it, and tell the sender that its position isn't in this log.
+    /// Drop the Raft message, and notify the sender that this voter's log doesn't contain the sender's log
+    /// position.
     Dispute,
-    /// This voter must stop.
-    Stop(Fatal),
+    /// Stop this Raft voter with a fatal error, because its log contradicts the leader's.
+    Stop(FatalError),
 }
 
-/// What a voter knows of its own log.
+/// The properties of the local Raft log that incoming messages are checked against, to detect forked or lost
+/// history.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OwnLog<'a> {
-    pub(super) identity: &'a Identity,
+    pub(super) identity: &'a ClusterIdentity,
     pub(super) term: u64,
     pub(super) last_index: u64,
 }
@@ -47,7 +52,7 @@ impl Header {
         numbers.into_iter().flatten().flat_map(u64::to_be_bytes).collect()
     }
 
-    /// Returns the header and the rest.
+    /// Decodes the header at the start of a Raft message. Returns the header and the remaining bytes.
     pub(super) fn decode(bytes: &[u8]) -> Option<(Header, &[u8])> {
         let (sender, rest) = bytes.split_first_chunk()?;
         let (disputed, rest) = rest.split_first_chunk()?;
@@ -67,8 +72,9 @@ fn decode_position(bytes: &[u8; POSITION_BYTES]) -> LogPosition {
     }
 }
 
-/// Decides on a message from the same cluster. If two histories differ, the voter that doesn't lead stops, with its data intact.
-pub(super) fn judge(own: OwnLog<'_>, header: &Header, message: &Message) -> Verdict {
+/// Decides how to handle a Raft message from the same cluster. If the leader's and a follower's log histories
+/// differ, the follower stops and keeps its data intact.
+pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message) -> Verdict {
     let (kind, leader) = (message.get_msg_type(), message.from);
     let is_from_leader = message.term >= own.term
         && matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
@@ -77,14 +83,21 @@ pub(super) fn judge(own: OwnLog<'_>, header: &Header, message: &Message) -> Verd
     let is_foreign = header.sender.index <= applied && !contains(&header.sender);
     let fork = if is_foreign { Some(header.sender) } else { header.disputed.filter(contains) };
     match fork {
-        Some(position) if is_from_leader => Verdict::Stop(Fatal::Forked { leader, index: position.index }),
+        Some(position) if is_from_leader => {
+            Verdict::Stop(FatalError::Forked { leader, index: position.index })
+        }
         Some(_) if is_foreign => Verdict::Dispute,
         Some(_) => Verdict::Ignore,
         // A heartbeat's commit index is never beyond what its receiver has acknowledged.
         None if is_from_leader && kind == MessageType::MsgHeartbeat && message.commit > own.last_index => {
-            Verdict::Stop(Fatal::LostEntries { leader, acknowledged: message.commit, last: own.last_index })
+            Verdict::Stop(FatalError::LostEntries {
+                leader,
+                acknowledged: message.commit,
+                last: own.last_index,
+            })
         }
-        // The follower has committed more than this leader has ever held. This leader's first command will show it the fork.
+        // The follower has committed more than this leader ever had. The leader's first command will reveal
+        // the fork to the follower.
         None if kind == MessageType::MsgAppendResponse
             && message.term == own.term
             && message.index > own.last_index =>

@@ -1,43 +1,41 @@
-//! Snapshots are made while the replica goes on: writing down a large state takes longer than the others wait for a leader.
+//! Serializes Raft snapshots in the background, because encoding a large cluster state takes longer than the
+//! election timeout.
 //!
-//! ```text
-//! an entry is due --Draft: a copy of the state--> another thread --Finished: its bytes--> the log forgets old entries
-//! ```
+//! When a snapshot is due, a copy of the state ([`SnapshotDraft`]) goes to another thread. Its bytes come
+//! back as an [`EncodedSnapshot`], and the Raft log is then compacted.
 
 use super::setup::snapshot_of;
 use crate::codec::{self, EncodeError};
-use crate::state::Tables;
+use crate::state::StateTables;
 use prost_raft::Message as _;
 use raft::prelude::{ConfState, Snapshot};
 use std::sync::Arc;
 
-/// A copy of the state as of an entry, to be written down. Do that in another thread, and hand the result to
-/// [`super::Replica::finish_snapshot`].
+/// A copy of the cluster state as of one Raft log entry, waiting to be serialized into a Raft snapshot.
+/// Serialize it on another thread, and pass the result to [`super::Replica::finish_snapshot`].
 #[derive(Debug)]
-pub struct Draft {
-    pub(super) tables: Tables,
+pub struct SnapshotDraft {
+    pub(super) tables: StateTables,
     pub(super) term: u64,
     pub(super) voters: ConfState,
 }
 
-/// A snapshot that can be stored and sent.
+/// A serialized Raft snapshot, ready to be stored on disk and sent to followers.
 #[derive(Debug)]
-pub struct Finished {
+pub struct EncodedSnapshot {
     pub(super) snapshot: Snapshot,
-    /// What the host is going to be asked to persist, so that it can write it beforehand.
+    /// The encoded Raft snapshot. The caller will later be asked to persist these bytes; they are exposed so
+    /// that it can write them to disk ahead of time.
     pub bytes: Arc<Vec<u8>>,
     pub(super) fingerprint: u64,
 }
 
-impl Draft {
-    /// Writes it down. Takes long.
-    ///
-    /// # Errors
-    /// A value has no representation; a defect.
-    pub fn finish(self) -> Result<Finished, EncodeError> {
+impl SnapshotDraft {
+    /// Serializes the Raft snapshot. This is slow for a large cluster state.
+    pub fn finish(self) -> Result<EncodedSnapshot, EncodeError> {
         let snapshot = snapshot_of(&self.tables, self.term, self.voters)?;
         let fingerprint = codec::fingerprint_of(self.tables)?;
         let bytes = snapshot.encode_to_vec().into();
-        Ok(Finished { snapshot, bytes, fingerprint })
+        Ok(EncodedSnapshot { snapshot, bytes, fingerprint })
     }
 }

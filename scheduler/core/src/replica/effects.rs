@@ -1,144 +1,137 @@
-//! What the host must do, in this order: persist, then send, then answer.
+//! The outputs of the sans-I/O Raft replica, which its caller must perform in order: write to disk, then send
+//! messages, then respond to clients.
 
-use super::Draft;
-use crate::outcome::{Change, Concerned, Reply};
+use super::SnapshotDraft;
+use crate::outcome::{AffectedNodes, Change, Reply};
 use crate::refusal::Refusal;
 use std::sync::Arc;
 
-/// Everything that follows from the last inputs. The fields are in the order
-/// in which the host must deal with them; if persisting fails, it must stop.
+/// The I/O work that results from a Raft replica's latest inputs. The caller must handle the fields in order,
+/// and must stop if writing to disk fails.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// At once, before or while the next is made durable: what a leader tells
-    /// its followers. Their disks then work at the same time as its own
-    /// (Ongaro's thesis, 10.2.1).
+    /// A Raft leader's messages to its followers, which may be sent before or while the `persist` field is
+    /// written to disk. The followers' disks then work in parallel with the leader's (Ongaro's thesis,
+    /// 10.2.1).
     pub early: Vec<Envelope>,
-    /// First: make this durable.
+    /// The Raft data to write to disk before any messages (except `early` ones) or responses are sent.
     pub persist: Persist,
-    /// Then: send these. Losing them is harmless, sending them before
-    /// `persist` is durable is not.
+    /// Raft messages to send once the `persist` field is on disk. Losing them is harmless, but sending them
+    /// earlier is not.
     pub messages: Vec<Envelope>,
-    /// Then: answer these.
-    pub answers: Vec<Answer>,
-    /// Reads that may be served now from this replica's state.
-    pub reads: Vec<ReadAnswer>,
-    /// What each applied entry changed, for those who watch.
-    pub applied: Vec<Applied>,
-    /// A snapshot is due: write it down beside everything else.
-    pub draft: Option<Draft>,
-    /// The whole state was replaced by a leader's snapshot: those who watch
-    /// have missed changes and must begin anew.
+    /// Responses to Raft proposals, to deliver after the Raft messages in `messages` are sent.
+    pub responses: Vec<ProposalResponse>,
+    /// Linearizable reads that may now be served from this scheduler's copy of the cluster state.
+    pub reads: Vec<ReadResponse>,
+    /// The changes that each applied Raft log entry made to the cluster state, for notifying watchers.
+    pub applied: Vec<AppliedEntry>,
+    /// A copy of the cluster state if a Raft snapshot is due, to be serialized in the background.
+    pub draft: Option<SnapshotDraft>,
+    /// Whether the whole cluster state was replaced by a Raft snapshot from the leader. Watchers have then
+    /// missed changes and must resync.
     pub restored: bool,
 }
 
-/// What must be durable before anything else happens. To be done in one
-/// transaction, in the order of the fields.
+/// The Raft data that must be on disk before the messages and responses that depend on it are sent. Write it
+/// in one transaction, in field order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Persist {
-    /// Replaces the stored snapshot. The bytes of [`super::Finished`], if it is one that the host may have written already.
+    /// Replaces the Raft snapshot on disk. For a snapshot that this scheduler took itself, these are the
+    /// bytes of [`super::EncodedSnapshot`], which the caller may have written already.
     pub snapshot: Option<Arc<Vec<u8>>>,
-    /// All stored entries with a smaller index are to be deleted.
+    /// Delete all stored Raft log entries whose index is lower than this.
     pub first_kept: Option<u64>,
-    /// All stored entries are to be deleted.
+    /// Whether to delete all stored Raft log entries.
     pub clear_entries: bool,
-    /// To be stored in place of all entries with the same or a higher index
-    /// than the first of these.
+    /// Raft log entries to store, replacing all stored entries from the first one's index onward.
     pub entries: Vec<LogEntry>,
-    /// Replaces the stored hard state.
+    /// Replaces the stored Raft hard state (term, vote and commit index).
     pub hard_state: Option<Vec<u8>>,
 }
 
 impl Persist {
-    /// Whether there is nothing to store.
+    /// Whether there is no Raft data to write to disk.
     pub fn is_empty(&self) -> bool {
         *self == Persist::default()
     }
 }
 
-/// One entry as it is to be stored.
+/// A Raft log entry, encoded for storage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its index.
     pub index: u64,
-    /// To be handed back as they are after a restart.
+    /// The encoded Raft log entry. Storage treats it as opaque, and passes it back unchanged after a restart.
     pub bytes: Vec<u8>,
 }
 
-/// What the host has stored. All of it is opaque to the host.
+/// The Raft data that a scheduler reads back from disk at startup. It is opaque to the storage layer.
 #[derive(Debug, Clone, Default)]
 pub struct Recovered {
-    /// The stored snapshot.
     pub snapshot: Option<Vec<u8>>,
-    /// The stored entries, by index.
+    /// The stored Raft log entries, in index order.
     pub entries: Vec<Vec<u8>>,
-    /// The stored hard state.
     pub hard_state: Option<Vec<u8>>,
 }
 
-/// A message to another voter.
+/// An encoded Raft message to another voter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// To whom.
+    /// The recipient's Raft id.
     pub to: u64,
-    /// For the other's [`super::Replica::step`].
+    /// The encoded Raft message, to pass to the recipient's [`super::Replica::step`].
     pub bytes: Vec<u8>,
-    /// Whether it holds a snapshot: then the host must say how the sending
-    /// went, by [`super::Replica::snapshot_sent`].
+    /// Whether the message contains a Raft snapshot. If so, the code that sends it must report the delivery
+    /// result with [`super::Replica::snapshot_sent`].
     pub snapshot: bool,
 }
 
-/// Names a proposal or a read until it is answered.
+/// Identifies a pending Raft proposal or linearizable read, so that its response can be matched to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// What came of a proposal.
+/// The outcome of a command that was proposed to Raft.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    /// The proposal.
+pub struct ProposalResponse {
     pub ticket: Ticket,
-    /// What applying it did.
-    pub result: Result<Done, Unanswered>,
+    pub result: Result<AppliedProposal, LeadershipLost>,
 }
 
-/// A proposal that was applied.
+/// A Raft proposal that was committed, and applied to the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Done {
-    /// The entry's index.
+pub struct AppliedProposal {
+    /// The index of the proposed command in the Raft log.
     pub index: u64,
-    /// The reply or the refusal.
     pub result: Result<Reply, Refusal>,
 }
 
-/// Why a proposal has no answer.
+/// Why a Raft proposal or linearizable read was interrupted by a change of leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unanswered {
-    /// Another leader's entry took its place: it was not done.
-    #[error("another leader took over; the command was not done")]
+pub enum LeadershipLost {
+    /// Another Raft leader's log entry replaced the proposed command, so it wasn't applied.
+    #[error("the leader changed; the command was not applied")]
     Dropped,
-    /// This replica lost the leadership first.
+    /// This scheduler lost Raft leadership before it learned the outcome of the proposal or read.
     #[error(
-        "another leader took over; whether the command was done is not known: repeat it with the same request id"
+        "the leader changed; the command may or may not have been applied, so retry it with the same request id"
     )]
     Unknown,
 }
 
-/// What came of a read.
+/// The response to a linearizable read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReadAnswer {
-    /// The read.
+pub struct ReadResponse {
     pub ticket: Ticket,
-    /// The index that any replica must have applied to serve the read, which
-    /// this one has; or the leadership was lost.
-    pub index: Result<u64, Unanswered>,
+    /// The Raft log index that a scheduler must have applied to serve the linearizable read. This scheduler
+    /// has already applied it. An error if leadership was lost.
+    pub index: Result<u64, LeadershipLost>,
 }
 
-/// What one entry changed.
+/// The changes that one applied Raft log entry made to the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
-    /// The entry's index.
+pub struct AppliedEntry {
     pub index: u64,
-    /// The objects it wrote or removed.
+    /// The API objects (workloads, tasks and so on) that the Raft log entry wrote or removed.
     pub changes: Vec<Change>,
-    /// The nodes that have to be told something else.
-    pub concerned: Concerned,
+    /// The nodes whose assignments (what each must run and know) the Raft log entry may have changed.
+    pub affected: AffectedNodes,
 }

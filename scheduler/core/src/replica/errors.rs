@@ -1,181 +1,170 @@
-//! What can go wrong with a replica.
+//! Errors of the Raft replica.
 
 use crate::codec::{DecodeError, EncodeError};
-use crate::level::Level;
+use crate::version::ClusterVersion;
 use dray_model::{ClusterCidr, ClusterId};
 
-/// Why a replica can't begin.
+/// An error starting or bootstrapping a scheduler's Raft replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Stored bytes of raft's can't be read.
-    #[error("decode the stored {what}")]
+    /// Persisted Raft data can't be decoded.
+    #[error("failed to decode the stored Raft {what}")]
     Stored {
-        /// Which part.
+        /// The kind of Raft data that failed to decode: snapshot, log entry or hard state.
         what: &'static str,
-        /// Why.
         #[source]
         cause: prost_raft::DecodeError,
     },
-    /// The stored snapshot's state can't be read.
-    #[error("decode the stored snapshot's state")]
+    #[error("failed to decode the cluster state in the stored Raft snapshot")]
     State(#[from] DecodeError),
-    /// The cluster has been upgraded further than this program.
+    /// The cluster version is newer than this scheduler supports.
     #[error("{0}")]
-    Level(#[from] TooOld),
-    /// The configuration names other voters than the log.
+    Version(#[from] UnsupportedClusterVersion),
+    /// The configured Raft voters (`[peers]`) differ from those in the Raft log.
     #[error(
-        "cluster {cluster} has the schedulers {stored:?}, but [peers] names {configured:?}: editing [peers] doesn't change a \
-         cluster's members, so put the missing or extra lines right"
+        "cluster {cluster} has schedulers {stored:?}, but [peers] lists {configured:?}: editing [peers] doesn't change the \
+         cluster's membership; fix [peers] to match"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
-    OtherVoters { cluster: ClusterId, stored: Vec<u64>, configured: Vec<u64> },
-    /// The configuration names another address range than the log.
+    VotersMismatch { cluster: ClusterId, stored: Vec<u64>, configured: Vec<u64> },
+    /// The configured IP address range (`cluster_cidr`) differs from the one in the Raft log.
     #[error(
-        "cluster {cluster} has the addresses {stored}, but cluster_cidr is {configured}: it can't be changed"
+        "cluster {cluster} uses the address range {stored}, but cluster_cidr is {configured}; the range can't be changed"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
-    OtherCidr { cluster: ClusterId, stored: ClusterCidr, configured: ClusterCidr },
-    /// This scheduler has a cluster already.
-    #[error("this scheduler belongs to cluster {0}")]
-    AlreadyFounded(ClusterId),
-    /// The founding doesn't name this process.
-    #[error("this scheduler has restarted since the bootstrap began, or has other [peers]")]
-    NotAFounder,
-    /// The empty state can't be written; a defect.
-    #[error("encode the first snapshot")]
+    CidrMismatch { cluster: ClusterId, stored: ClusterCidr, configured: ClusterCidr },
+    /// This scheduler has already been bootstrapped into another cluster.
+    #[error("this scheduler already belongs to cluster {0}")]
+    AlreadyBootstrapped(ClusterId),
+    /// The request to bootstrap the cluster doesn't list this scheduler process, or lists different Raft
+    /// voters.
+    #[error("this scheduler has restarted since the bootstrap started, or its [peers] differ")]
+    NotABootstrapMember,
+    /// Encoding the empty cluster state as the first Raft snapshot failed, which indicates a bug.
+    #[error("failed to encode the initial Raft snapshot")]
     Encode(#[from] EncodeError),
-    /// Raft refuses the set-up.
-    #[error("set up raft")]
+    /// raft-rs rejected the configuration.
+    #[error("failed to initialize Raft")]
     Raft(#[from] raft::Error),
 }
 
-/// This program doesn't know the rules by which the cluster goes.
+/// The cluster version is newer than this scheduler supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster is at level {level}, and this scheduler knows levels up to {knows}: it is too old; install the version \
-     that the other schedulers have"
+    "this scheduler is too old: the cluster is at version {level}, but it supports only versions up to {knows}; install the \
+     release that the other schedulers run"
 )]
-pub struct TooOld {
-    /// The cluster's.
-    pub level: Level,
-    /// The highest that this program knows.
-    pub knows: Level,
+pub struct UnsupportedClusterVersion {
+    /// The cluster's current version.
+    pub level: ClusterVersion,
+    /// The highest cluster version that this scheduler supports.
+    pub knows: ClusterVersion,
 }
 
-/// Why the process must stop: going on could make replicas differ.
+/// An error that must stop the scheduler, because continuing could make the schedulers' copies of the cluster
+/// state diverge.
 #[derive(Debug, thiserror::Error)]
-pub enum Fatal {
-    /// An entry that this program can't read.
-    #[error("entry {index} can't be applied")]
+pub enum FatalError {
+    #[error("failed to decode Raft log entry {index}")]
     Entry {
-        /// Its index.
         index: u64,
-        /// Why.
         #[source]
         cause: DecodeError,
     },
-    /// The cluster has been upgraded further than this program.
+    /// The cluster version is newer than this scheduler supports.
     #[error("{0}")]
-    Level(#[from] TooOld),
-    /// An entry of a kind that is never proposed.
-    #[error("entry {index} changes the membership, which is fixed")]
-    Membership {
-        /// Its index.
-        index: u64,
-    },
-    /// A leader's snapshot that this program can't read.
-    #[error("a snapshot can't be restored")]
+    Version(#[from] UnsupportedClusterVersion),
+    /// The Raft log contains a membership change, which Dray never proposes.
+    #[error("log entry {index} changes the Raft membership, which is unsupported")]
+    Membership { index: u64 },
+    /// A Raft snapshot from the leader can't be decoded.
+    #[error("failed to restore the leader's Raft snapshot")]
     Snapshot(#[from] DecodeError),
-    /// The state can't be written; a defect.
-    #[error("the state can't be written")]
+    /// Encoding the cluster state failed, which indicates a bug.
+    #[error("failed to encode the cluster state")]
     Encode(#[from] EncodeError),
-    /// This replica has made another state of the same log.
+    /// This scheduler computed a different cluster state than the leader from the same Raft log.
     #[error(
-        "this scheduler's state at entry {index} has the hash {own:016x}, and the leader's has {leaders:016x}"
+        "state diverged at log entry {index}: this scheduler has hash {own:016x}, but the leader has {leaders:016x}"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     Diverged { index: u64, own: u64, leaders: u64 },
-    /// This voter's log lacks entries that it has acknowledged.
+    /// This voter's Raft log lacks entries that it has acknowledged to the leader.
     #[error(
-        "this scheduler has acknowledged entry {acknowledged} to scheduler {leader}, but its log ends at entry {last}: its data \
-         directory is an old copy"
+        "this scheduler acknowledged log entry {acknowledged} to scheduler {leader}, but its log ends at entry {last}: its data \
+         directory is an outdated copy"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     LostEntries { leader: u64, acknowledged: u64, last: u64 },
-    /// Two different entries were committed at the same index.
+    /// The Raft log has forked: two schedulers committed different entries at the same index.
     #[error(
-        "this scheduler and scheduler {leader} have committed different entries at index {index} or before: some scheduler's \
-         data directory was restored from an old copy, and this one may have the only complete log"
+        "this scheduler and scheduler {leader} committed different log entries at or before index {index}: a scheduler's \
+         data directory was restored from an old backup, and this scheduler may have the only complete log"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     Forked { leader: u64, index: u64 },
 }
 
-impl Fatal {
-    /// Whether this voter must not take part again with the same data: restarted, it could vote before it noticed the fault.
+impl FatalError {
+    /// Whether this error means that the scheduler must not rejoin Raft with the same data directory. If it
+    /// simply restarted, it could vote with its faulty log before it detects the fault again.
     pub fn needs_quarantine(&self) -> bool {
         match self {
-            Fatal::Diverged { .. } | Fatal::LostEntries { .. } | Fatal::Forked { .. } => true,
-            Fatal::Entry { .. }
-            | Fatal::Level(_)
-            | Fatal::Membership { .. }
-            | Fatal::Snapshot(_)
-            | Fatal::Encode(_) => false,
+            FatalError::Diverged { .. } | FatalError::LostEntries { .. } | FatalError::Forked { .. } => true,
+            FatalError::Entry { .. }
+            | FatalError::Version(_)
+            | FatalError::Membership { .. }
+            | FatalError::Snapshot(_)
+            | FatalError::Encode(_) => false,
         }
     }
 }
 
-/// A message from another voter that can't be used.
+/// An error processing a Raft message from another voter.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
-    /// Not a message.
-    #[error("decode a raft message")]
+    #[error("failed to decode a Raft message")]
     Decode(#[from] prost_raft::DecodeError),
-    /// Too short to be a message.
-    #[error("a raft message has no header")]
+    /// The Raft message is too short to contain the header with the sender's log position.
+    #[error("invalid Raft message: header is missing")]
     NoHeader,
-    /// From a scheduler of another cluster, or to one that has no cluster.
+    /// The sender belongs to another cluster, or this scheduler hasn't been bootstrapped.
     #[error(
-        "ignoring Raft messages of cluster {theirs}: this scheduler {}",
+        "ignoring Raft messages from cluster {theirs}: this scheduler {}",
         .own.map_or("has an empty data directory".into(), |own| format!("belongs to cluster {own}"))
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     OtherCluster { theirs: ClusterId, own: Option<ClusterId> },
-    /// For another voter.
-    #[error("a raft message for voter {to}")]
-    Misdirected {
-        /// For whom.
-        to: u64,
-    },
-    /// Of no use to raft.
-    #[error("step a raft message")]
+    #[error("received a Raft message addressed to voter {to}")]
+    Misdirected { to: u64 },
+    /// raft-rs rejected the message.
+    #[error("failed to process a Raft message")]
     Raft(#[from] raft::Error),
 }
 
-/// Why a proposal or a read isn't taken up.
+/// Why a scheduler's Raft replica rejected a proposal or a linearizable read.
 #[derive(Debug, thiserror::Error)]
-pub enum NotTaken {
-    /// Another voter leads, or nobody does.
+pub enum SubmitError {
+    /// Another voter is the leader, or there is no leader.
     #[error("not the leader")]
     NotLeader {
-        /// The leader, if it is known.
+        /// The Raft id of the leader, if it is known.
         leader: Option<u64>,
     },
-    /// Elected, but not yet sure of everything its predecessors committed.
-    #[error("just elected; repeat in a moment")]
+    /// The leader is newly elected and hasn't applied all entries of earlier terms yet.
+    #[error("the leader was just elected and is not ready yet; retry shortly")]
     NotReady,
-    /// The cluster isn't at the level that this needs.
-    #[error("this needs level {needs}, and the cluster is at level {level}")]
-    Early {
-        /// What it needs.
-        needs: Level,
-        /// The cluster's.
-        level: Level,
+    /// The operation requires a higher cluster version.
+    #[error("this operation requires cluster version {needs}, but the cluster is at version {level}")]
+    VersionTooLow {
+        /// The cluster version that the proposed operation requires.
+        needs: ClusterVersion,
+        /// The cluster's current version.
+        level: ClusterVersion,
     },
-    /// Too much is under way.
-    #[error("too many proposals are under way; repeat in a moment")]
+    #[error("too many pending Raft proposals; retry shortly")]
     Busy,
-    /// The command can't be written; a defect.
-    #[error("encode the command")]
+    /// Encoding the command as a Raft log entry failed, which indicates a bug.
+    #[error("failed to encode the command for the Raft log")]
     Encode(#[from] EncodeError),
 }

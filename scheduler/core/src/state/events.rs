@@ -1,66 +1,69 @@
-//! What happened, and who did it.
+//! The cluster's event log: what happened, and which user caused it.
 //!
-//! Much noise must not push out the one event that somebody looks for tomorrow. So an event that repeats is counted, and not kept
-//! each time. Each object has a limit of its own, and so has each kind of object. What users did is counted apart from what the
-//! cluster did.
+//! Noisy objects must not evict rare, important events. Repeated events are therefore deduplicated with a
+//! counter, and each object and each object kind has its own retention limit. Events caused by users count
+//! against separate limits from system events.
 
 use dray_model::event::{Event, shorten};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// How many events of one object are kept.
+/// Number of events retained per object.
 const EVENTS_PER_OBJECT: usize = 100;
-/// How many events of one kind of object are kept, also of objects that are gone.
+/// Number of events retained per object kind, including events of deleted objects.
 const EVENTS_PER_KIND: usize = 10_000;
-/// An event is only counted if two equal ones are among so many of its object's last events, and the later one is no older than
-/// [`REPEAT_WITHIN_MS`]. So the first round of a loop stays as it happened. What a user did is only counted into the
-/// object's very last event, so that its order is kept.
+/// Deduplication window. A new event is merged only if two identical events are among this many of its
+/// object's latest events, and the later one is at most [`REPEAT_WITHIN_MS`] old. So when a sequence of
+/// events repeats, its first occurrence stays unmerged. A user's event is merged only into the object's very
+/// last event, to preserve the order of user actions.
 const REPEAT_WITHIN_EVENTS: usize = 10;
 const REPEAT_WITHIN_MS: u64 = 15 * 60 * 1000;
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// The events that are kept, each with its position in all there ever were. A repeated event gets a new position.
+/// The cluster's recent events, each with its position (sequence number). An event that is merged with a
+/// repeat of itself gets a new position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Stored", into = "Stored")]
-pub struct Events {
+#[serde(from = "StoredEvents", into = "StoredEvents")]
+pub struct EventLog {
     kept: BTreeMap<u64, Arc<Event>>,
-    /// The positions of the events that count against each limit.
-    shares: BTreeMap<Share, BTreeSet<u64>>,
+    /// For each retention limit, the sequence numbers of the events that count against it.
+    buckets: BTreeMap<RetentionBucket, BTreeSet<u64>>,
 }
 
-/// Events that have a limit in common.
+/// Identifies a set of events that share a retention limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Share {
-    /// An object such as `task/web-0`, or a kind such as `task`.
+struct RetentionBucket {
+    /// What the events that share this retention limit are about: an object such as `task/web-0`, or a kind
+    /// such as `task`.
     name: String,
     by_users: bool,
 }
 
-/// Events as a snapshot has them: by their positions.
-type Stored = BTreeMap<u64, Arc<Event>>;
+/// The event log as stored in a Raft snapshot: events keyed by sequence number.
+type StoredEvents = BTreeMap<u64, Arc<Event>>;
 
-impl Events {
-    /// Oldest first.
+impl EventLog {
+    /// Iterates over the events, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
         self.kept.values().map(Arc::as_ref)
     }
 
-    /// The positions of all events that are kept.
+    /// Returns the positions (sequence numbers) of all retained cluster events.
     pub fn positions(&self) -> impl Iterator<Item = u64> {
         self.kept.keys().copied()
     }
 
-    /// The event at a position, if it is kept.
+    /// Returns the cluster event with this position (sequence number), if it is still retained.
     pub fn get(&self, position: u64) -> Option<&Event> {
         self.kept.get(&position).map(Arc::as_ref)
     }
 
-    /// Adds an event and returns its position.
+    /// Adds a cluster event and returns its position (sequence number).
     pub(super) fn push(&mut self, mut event: Event) -> u64 {
         shorten(&mut event.message, MESSAGE_BYTES_MAX);
         let position = self.kept.last_key_value().map_or(0, |(last, _)| last + 1);
-        let [object, kind] = shares_of(&event);
+        let [object, kind] = buckets_of(&event);
         if let Some(earlier) = self.repeated_by(&event, &object).and_then(|at| self.remove(at)) {
             event.first_ms = if earlier.repeats == 0 { earlier.at_ms } else { earlier.first_ms };
             event.repeats = earlier.repeats + 1;
@@ -71,67 +74,73 @@ impl Events {
         position
     }
 
-    fn repeated_by(&self, new: &Event, object: &Share) -> Option<u64> {
+    fn repeated_by(&self, new: &Event, object: &RetentionBucket) -> Option<u64> {
         let is_same =
             |old: &Event| (&old.reason, &old.message, &old.by) == (&new.reason, &new.message, &new.by);
-        let last = self.shares.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
+        let last = self.buckets.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
         let mut same = last.filter(|position| self.get(*position).is_some_and(is_same));
         let (later, _earlier) = (same.next()?, same.next()?);
-        // The order of users' actions is kept. But a forwarded port has an event for each connection, which would push all others out.
+        // Preserve the order of user actions. Port forwarding is exempt: it emits an event per connection,
+        // which would evict all others.
         if object.by_users && new.reason != "Forward" && self.last_of(&object.name) != Some(later) {
             return None;
         }
         (new.at_ms.saturating_sub(self.get(later)?.at_ms) <= REPEAT_WITHIN_MS).then_some(later)
     }
 
-    /// The position of an object's last event, whoever caused it.
+    /// Returns the sequence number of the latest event about `object` (such as `task/web-0`), whether caused
+    /// by a user or by the system.
     fn last_of(&self, object: &str) -> Option<u64> {
-        let last = |by_users| self.shares.get(&Share { name: object.to_owned(), by_users })?.last().copied();
+        let last = |by_users| {
+            self.buckets.get(&RetentionBucket { name: object.to_owned(), by_users })?.last().copied()
+        };
         last(true).max(last(false))
     }
 
-    fn trim(&mut self, share: &Share, most: usize) {
+    fn trim(&mut self, bucket: &RetentionBucket, limit: usize) {
         while let Some(&oldest) =
-            self.shares.get(share).filter(|all| all.len() > most).and_then(BTreeSet::first)
+            self.buckets.get(bucket).filter(|all| all.len() > limit).and_then(BTreeSet::first)
         {
             self.remove(oldest);
         }
     }
 
     fn insert(&mut self, position: u64, event: Arc<Event>) {
-        for share in shares_of(&event) {
-            self.shares.entry(share).or_default().insert(position);
+        for share in buckets_of(&event) {
+            self.buckets.entry(share).or_default().insert(position);
         }
         self.kept.insert(position, event);
     }
 
     fn remove(&mut self, position: u64) -> Option<Arc<Event>> {
         let event = self.kept.remove(&position)?;
-        for share in shares_of(&event) {
-            if self.shares.get_mut(&share).is_some_and(|all| all.remove(&position) && all.is_empty()) {
-                self.shares.remove(&share);
+        for share in buckets_of(&event) {
+            if self.buckets.get_mut(&share).is_some_and(|all| all.remove(&position) && all.is_empty()) {
+                self.buckets.remove(&share);
             }
         }
         Some(event)
     }
 }
 
-/// The shares of an event's object and of its kind.
-fn shares_of(event: &Event) -> [Share; 2] {
+/// Returns the two retention limits that an event counts against: that of its object (`task/web-0`) and that
+/// of the object's kind (`task`).
+fn buckets_of(event: &Event) -> [RetentionBucket; 2] {
     let kind = event.object.split('/').next().unwrap_or_default();
-    [event.object.as_str(), kind].map(|name| Share { name: name.to_owned(), by_users: !event.by.is_empty() })
+    [event.object.as_str(), kind]
+        .map(|name| RetentionBucket { name: name.to_owned(), by_users: !event.by.is_empty() })
 }
 
-impl From<Stored> for Events {
-    fn from(stored: Stored) -> Events {
-        let mut events = Events::default();
+impl From<StoredEvents> for EventLog {
+    fn from(stored: StoredEvents) -> EventLog {
+        let mut events = EventLog::default();
         stored.into_iter().for_each(|(position, event)| events.insert(position, event));
         events
     }
 }
 
-impl From<Events> for Stored {
-    fn from(events: Events) -> Stored {
+impl From<EventLog> for StoredEvents {
+    fn from(events: EventLog) -> StoredEvents {
         events.kept
     }
 }
@@ -139,16 +148,26 @@ impl From<Events> for Stored {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_model::event::Level;
+    use dray_model::event::EventLevel;
 
     fn event(object: &str, message: &str, at_ms: u64) -> Event {
         let (object, message, reason, by) = (object.into(), message.into(), String::new(), String::new());
-        Event { index: 0, at_ms, level: Level::Info, object, reason, message, by, repeats: 0, first_ms: 0 }
+        Event {
+            index: 0,
+            at_ms,
+            level: EventLevel::Info,
+            object,
+            reason,
+            message,
+            by,
+            repeats: 0,
+            first_ms: 0,
+        }
     }
 
     #[test]
-    fn a_crash_loop_is_counted_and_a_later_one_is_told_apart() {
-        let mut events = Events::default();
+    fn crash_loop_is_deduplicated_within_window() {
+        let mut events = EventLog::default();
         for at_ms in (1..=240).chain([REPEAT_WITHIN_MS * 2]) {
             events.push(event("task/a-0", "runs", at_ms));
             events.push(event("task/a-0", "exited", at_ms));
@@ -158,8 +177,8 @@ mod tests {
     }
 
     #[test]
-    fn what_users_did_keeps_its_order() {
-        let mut events = Events::default();
+    fn user_events_keep_their_order() {
+        let mut events = EventLog::default();
         let drain = ("ann", "drain");
         for (by, message) in [drain, drain, drain, ("ann", "uncordon"), drain, ("", "drained"), drain] {
             events.push(Event { by: by.into(), ..event("node/a", message, 1) });
@@ -168,8 +187,8 @@ mod tests {
     }
 
     #[test]
-    fn noise_pushes_out_only_its_own_like_and_a_snapshot_keeps_the_rest() {
-        let mut events = Events::default();
+    fn noise_evicts_only_its_own_bucket() {
+        let mut events = EventLog::default();
         let lost = events.push(event("node/node-3", "lost", 1));
         let exec = events.push(Event { by: "ann".into(), ..event("task/noisy-0", "sh", 1) });
         let quiet = events.push(event("task/quiet-0", "runs", 1));
@@ -183,6 +202,8 @@ mod tests {
         }
         assert_eq!(events.iter().count(), 2 + EVENTS_PER_KIND);
         assert!(events.get(lost).is_some() && events.get(exec).is_some());
-        assert!(serde_json::from_str::<Events>(&serde_json::to_string(&events).unwrap()).unwrap() == events);
+        assert!(
+            serde_json::from_str::<EventLog>(&serde_json::to_string(&events).unwrap()).unwrap() == events
+        );
     }
 }

@@ -1,72 +1,78 @@
-//! Which cluster a log belongs to, and which entries it has ever held.
+//! Tracks which cluster a Raft log belongs to and which entries it has held, to detect a log that has lost
+//! entries.
 
 use dray_model::{ClusterId, LogMismatch, LogPosition, NodeName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How many leaderships are remembered. A node that was away for longer is believed.
+/// Number of Raft leader terms remembered for checking the log positions that nodes report. A position that
+/// is older than all of them is accepted without verification.
 const LEADERSHIPS_KEPT: usize = 1_000;
 
-/// The identity of a cluster, and the ancestry of its log.
+/// A cluster's ID and the history of its Raft log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct ClusterIdentity {
     cluster: Option<ClusterId>,
     generation: u64,
-    /// Oldest first.
+    /// Recent Raft leader terms, each with the last log index that it wrote, oldest first.
     leaderships: VecDeque<Leadership>,
-    /// The last index of the leaderships that are no longer remembered.
+    /// The last Raft log index of the leader terms that have been dropped from the history. Log positions up
+    /// to it can't be verified.
     forgotten_index: u64,
-    hold: Option<Hold>,
+    hold: Option<ClusterHold>,
 }
 
-/// The commands that one leader wrote in one term.
+/// The range of Raft log entries that one leader wrote in one term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Leadership {
     id: u64,
     last_index: u64,
 }
 
-/// Nodes have proven that this log has lost entries. Until an operator decides, nothing is changed and no agent gets orders.
+/// A safety hold, entered when nodes prove that the Raft log has lost entries. Until an operator resolves it,
+/// the cluster accepts no changes and agents receive no assignments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
-    /// When the first node proved it, in Unix milliseconds.
+pub struct ClusterHold {
+    /// When the first node reported that the Raft log has lost entries, in Unix milliseconds.
     pub since_ms: u64,
-    /// The position that each node has seen.
+    /// For each node that reported lost Raft log entries, the log position that it has seen.
     pub nodes: BTreeMap<NodeName, LogPosition>,
 }
 
-impl Identity {
-    /// The identity of a cluster that has just been bootstrapped.
-    pub(crate) fn new(cluster: ClusterId) -> Identity {
-        Identity { cluster: Some(cluster), generation: 1, ..Identity::default() }
+impl ClusterIdentity {
+    /// Creates the identity of a newly bootstrapped cluster.
+    pub(crate) fn new(cluster: ClusterId) -> ClusterIdentity {
+        ClusterIdentity { cluster: Some(cluster), generation: 1, ..ClusterIdentity::default() }
     }
 
-    /// `None` on a scheduler whose data directory is empty.
+    /// Returns the cluster ID, or `None` on a scheduler whose data directory is empty.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster
     }
 
-    /// See [`LogPosition::generation`].
+    /// Returns the Raft log's generation, which increases whenever an operator resumes the cluster after log
+    /// entries were lost. See [`LogPosition::generation`].
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Set while the cluster is on hold.
-    pub fn hold(&self) -> Option<&Hold> {
+    /// Returns the safety hold, if changes to the cluster are blocked because the Raft log has lost entries.
+    pub fn hold(&self) -> Option<&ClusterHold> {
         self.hold.as_ref()
     }
 
-    /// The position of the last command that was applied.
+    /// Returns the Raft log position of the last applied command.
     pub fn position(&self) -> Option<LogPosition> {
         let Leadership { id, last_index } = self.leaderships.back().copied().unwrap_or_default();
         let cluster = self.cluster?;
         Some(LogPosition { cluster, generation: self.generation, leadership: id, index: last_index })
     }
 
-    /// Checks that this log contains what a node has seen, or that an operator has accepted its loss.
+    /// Checks that this Raft log contains the position that a node has seen, or that an operator has accepted
+    /// the loss of those entries.
     ///
     /// # Errors
-    /// The node must not be told anything from this log.
+    /// The log doesn't match the node's position. The node must not be sent any state from this log.
     pub fn check_contains(&self, seen: Option<&LogPosition>) -> Result<(), LogMismatch> {
         let Some(seen) = seen else { return Ok(()) };
         let position = self.position().ok_or(LogMismatch::EmptyScheduler { node: seen.cluster })?;
@@ -78,7 +84,7 @@ impl Identity {
         if is_contained { Ok(()) } else { Err(LogMismatch::Behind { seen: *seen }) }
     }
 
-    /// Records which leadership wrote the command at `index`.
+    /// Records which Raft leader term wrote the log entry at `index`.
     pub(crate) fn record(&mut self, leadership: u64, index: u64) {
         self.leaderships.pop_back_if(|last| last.id == leadership);
         self.leaderships.push_back(Leadership { id: leadership, last_index: index });
@@ -89,16 +95,19 @@ impl Identity {
         }
     }
 
-    /// Puts the cluster on hold, or adds a node to the hold.
+    /// Blocks changes to the cluster because `node` has seen Raft log entries that are now lost. If the
+    /// cluster is already on hold, adds the node to those that reported it.
     pub(crate) fn put_on_hold(&mut self, node: NodeName, seen: LogPosition, now_ms: u64) {
-        let hold = self.hold.get_or_insert_with(|| Hold { since_ms: now_ms, nodes: BTreeMap::new() });
+        let hold = self.hold.get_or_insert_with(|| ClusterHold { since_ms: now_ms, nodes: BTreeMap::new() });
         hold.nodes.insert(node, seen);
     }
 
-    /// Ends the hold with a generation that no node has seen.
+    /// Lifts the hold that blocked changes after Raft log entries were lost, and raises the log's generation
+    /// number above any that a node has seen.
     pub(crate) fn resume(&mut self) {
         let seen = self.hold.take().into_iter().flat_map(|hold| hold.nodes.into_values());
-        // Nodes choose what they claim to have seen. A hostile one must not use up all generations.
+        // Reported positions are untrusted. A malicious node must not be able to exhaust the generation
+        // counter.
         let plausible = seen.map(|seen| seen.generation).filter(|seen| *seen <= u64::from(u32::MAX));
         self.generation = plausible.fold(self.generation, u64::max) + 1;
     }
@@ -108,18 +117,18 @@ impl Identity {
 mod tests {
     use super::*;
 
-    fn extended(mut log: Identity, leadership: u64, index: u64) -> Identity {
+    fn extended(mut log: ClusterIdentity, leadership: u64, index: u64) -> ClusterIdentity {
         log.record(leadership, index);
         log
     }
 
-    fn contains(log: &Identity, other: &Identity) -> bool {
+    fn contains(log: &ClusterIdentity, other: &ClusterIdentity) -> bool {
         log.check_contains(other.position().as_ref()).is_ok()
     }
 
     #[test]
-    fn a_restored_log_never_catches_up_with_what_it_lost() {
-        let copy = extended(Identity::new(ClusterId(1)), 100, 10);
+    fn restored_log_never_contains_lost_entries() {
+        let copy = extended(ClusterIdentity::new(ClusterId(1)), 100, 10);
         let same_leader = extended(copy.clone(), 100, 11);
         let next_leader = extended(same_leader.clone(), 200, 20);
         let restored = extended(copy.clone(), 300, 500);
@@ -130,8 +139,8 @@ mod tests {
     }
 
     #[test]
-    fn a_new_generation_outranks_all_that_nodes_have_seen() {
-        let copy = extended(Identity::new(ClusterId(1)), 100, 10);
+    fn resume_supersedes_all_seen_generations() {
+        let copy = extended(ClusterIdentity::new(ClusterId(1)), 100, 10);
         let mut lost = extended(copy.clone(), 200, 20);
         lost.resume();
         let mut restored = extended(copy, 300, 12);
@@ -145,17 +154,17 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_missed_many_elections_is_believed() {
-        let old = extended(Identity::new(ClusterId(1)), 1, 1);
+    fn position_older_than_history_is_accepted() {
+        let old = extended(ClusterIdentity::new(ClusterId(1)), 1, 1);
         let log = (2..2_000).fold(old.clone(), |log, number| extended(log, number, number));
         assert_eq!(log.leaderships.len(), LEADERSHIPS_KEPT);
         assert!(contains(&log, &old));
     }
 
     #[test]
-    fn other_clusters_are_told_apart() {
-        let (one, other) = (Identity::new(ClusterId(1)), Identity::new(ClusterId(2)));
-        assert!(!contains(&one, &other) && !contains(&Identity::default(), &one));
-        assert!(contains(&one, &Identity::default()), "a new node joins any cluster");
+    fn other_cluster_is_rejected() {
+        let (one, other) = (ClusterIdentity::new(ClusterId(1)), ClusterIdentity::new(ClusterId(2)));
+        assert!(!contains(&one, &other) && !contains(&ClusterIdentity::default(), &one));
+        assert!(contains(&one, &ClusterIdentity::default()), "a new node joins any cluster");
     }
 }

@@ -1,4 +1,4 @@
-//! What references mean, and for how long.
+//! Resolves container image references, and tracks which images are still in use.
 
 use super::State;
 use dray_model::image::{self, Image};
@@ -6,32 +6,34 @@ use dray_model::spec::Template;
 use std::collections::BTreeSet;
 
 impl State {
-    /// What a reference leads to. With a digest that is one content for ever.
+    /// Resolves a container image reference. A reference with a digest always resolves to the same content.
     pub fn image(&self, reference: &str) -> Option<&Image> {
         let named = self.images().get(image::name(reference));
         let Some((_, digest)) = reference.split_once('@') else { return named };
         named.filter(|image| image.digest == digest).or_else(|| self.images().get(reference))
     }
 
-    /// The former images from which something was made that runs or can be restored. A former one goes with the last of that.
-    pub(crate) fn former_images(&self) -> BTreeSet<&str> {
-        if !self.images().values().any(Image::is_former) {
+    /// Returns the superseded container images (whose name now refers to other content) that a workload
+    /// revision or checkpoint still uses. A superseded image is deleted along with its last user.
+    pub(crate) fn superseded_images_in_use(&self) -> BTreeSet<&str> {
+        if !self.images().values().any(Image::is_superseded) {
             return BTreeSet::new();
         }
-        let revisions = self.templates_in_need().into_iter();
+        let revisions = self.needed_templates().into_iter();
         let checkpoints = self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec.template);
         let used = revisions.chain(checkpoints).flat_map(Template::images);
         used.filter(|image| self.images().contains_key(*image)).collect()
     }
 
-    /// The first workload or checkpoint that names an image, or was made from it.
+    /// Returns the first workload or checkpoint that references a container image or was created from it.
     pub(crate) fn user_of(&self, image: &Image) -> Option<String> {
         let pinned = image.pinned();
         let uses =
             |template: &Template| template.images().any(|used| used == image.reference || used == pinned);
         let workload = self.workloads().values().find(|workload| {
             let revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
-            let mut run = revisions.filter(|(revision, _)| self.is_run(&workload.name, **revision));
+            let mut run =
+                revisions.filter(|(revision, _)| self.is_revision_in_use(&workload.name, **revision));
             uses(&workload.spec.template) || run.any(|(_, template)| uses(template))
         });
         let checkpoint = || self.checkpoints().values().find(|c| uses(&c.subject.spec.template));
@@ -39,7 +41,7 @@ impl State {
         workload.or_else(|| checkpoint().map(|checkpoint| format!("checkpoint/{}", checkpoint.name)))
     }
 
-    /// A template that means the present content of its image's name, if there is any.
+    /// Returns a copy of a task template with each known container image pinned to its current digest.
     pub(super) fn pinned(&self, template: &Template) -> Template {
         let mut template = template.clone();
         for container in &mut template.containers {

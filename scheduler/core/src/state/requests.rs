@@ -1,49 +1,51 @@
-//! Replies to recent requests, so that a repeated request isn't done twice.
+//! Request deduplication: caches the replies to recent requests, so that a retried request isn't applied
+//! twice.
 
 use crate::outcome::Reply;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How many replies are kept. At 100 writes a second, over a minute.
+/// Number of replies cached for deduplicating retried API requests. At 100 writes per second, this covers
+/// more than a minute.
 pub const REQUESTS_KEPT: usize = 8192;
 
-/// The last requests that were granted. A refused one may be repeated: it
-/// changed nothing.
+/// The replies to the most recent successful API requests, so that a retry isn't applied twice. Rejected
+/// requests aren't cached: they changed nothing and are safe to retry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Requests {
+pub struct ReplyCache {
     order: VecDeque<String>,
-    replies: BTreeMap<String, Remembered>,
+    replies: BTreeMap<String, CachedReply>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Remembered {
-    /// Digest of the operation, to notice an id that is used for two.
+struct CachedReply {
+    /// Digest of the operation, to detect a request ID that is reused for a different operation.
     digest: u64,
     reply: Reply,
 }
 
-/// What is known of a request id.
+/// The result of looking up a request ID in the reply cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Known<'a> {
-    /// Nothing.
+pub(crate) enum RequestLookup<'a> {
+    /// No cached reply has this request ID, so the request counts as new.
     New,
-    /// The same request was granted.
+    /// The same request has already succeeded with this reply.
     Repeated(&'a Reply),
-    /// Another request had this id.
+    /// A different request has already used this ID.
     Reused,
 }
 
-impl Requests {
-    pub(crate) fn look_up(&self, id: &str, digest: u64) -> Known<'_> {
+impl ReplyCache {
+    pub(crate) fn look_up(&self, id: &str, digest: u64) -> RequestLookup<'_> {
         match self.replies.get(id) {
-            None => Known::New,
-            Some(known) if known.digest == digest => Known::Repeated(&known.reply),
-            Some(_) => Known::Reused,
+            None => RequestLookup::New,
+            Some(known) if known.digest == digest => RequestLookup::Repeated(&known.reply),
+            Some(_) => RequestLookup::Reused,
         }
     }
 
-    /// Keeps which requests were granted, and not what was answered.
-    pub(super) fn forget_replies(&mut self) {
+    /// Clears the cached replies, but keeps which requests succeeded.
+    pub(super) fn clear_replies(&mut self) {
         self.replies.values_mut().for_each(|known| known.reply = Reply::Done);
     }
 
@@ -54,6 +56,6 @@ impl Requests {
             self.replies.remove(&oldest);
         }
         self.order.push_back(id.to_owned());
-        self.replies.insert(id.to_owned(), Remembered { digest, reply });
+        self.replies.insert(id.to_owned(), CachedReply { digest, reply });
     }
 }

@@ -1,29 +1,30 @@
-//! The cluster's secrets, who uses them, and how long earlier values are kept.
+//! The cluster's secrets: storage, which objects use them, and retention of previous values.
 
 use super::State;
 use dray_model::ids::{NodeName, WorkloadName};
-use dray_model::secret::{Sealed, Secret, SecretId, Source, Values};
+use dray_model::secret::{SealedValue, SealedValues, Secret, SecretId, SecretRef};
 use dray_model::spec::Template;
 use dray_model::{Task, TaskPhase, Workload};
 use std::sync::Arc;
 
 impl State {
-    /// The secrets of all kinds.
+    /// Returns the secrets of all kinds.
     pub fn secrets(&self) -> impl Iterator<Item = &Secret> {
         self.tables.secrets.values()
     }
 
-    /// One secret.
     pub fn secret(&self, id: &SecretId) -> Option<&Secret> {
         self.tables.secrets.get(&id.to_string())
     }
 
-    /// The workloads and checkpoints that need a secret, as `workload/shop`. Workloads that are being deleted need none.
+    /// Returns the workloads and checkpoints that use a secret, formatted like `workload/shop`. Workloads
+    /// that are being deleted don't count.
     pub fn users_of_secret(&self, id: &SecretId) -> Vec<String> {
         let uses = |template: &Template| template.sources().any(|source| source.id == *id);
         let needs = |workload: &&Workload| {
             let from = workload.rollout.and_then(|rollout| rollout.from);
-            let is_needed = |revision| from == Some(revision) || self.is_run(&workload.name, revision);
+            let is_needed =
+                |revision| from == Some(revision) || self.is_revision_in_use(&workload.name, revision);
             let mut revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
             uses(&workload.spec.template) || revisions.any(|(of, template)| is_needed(*of) && uses(template))
         };
@@ -34,44 +35,47 @@ impl State {
         workloads.chain(checkpoints.map(|checkpoint| format!("checkpoint/{}", checkpoint.name))).collect()
     }
 
-    /// Whether a task uses this source that a node runs, or that is moving to the node.
-    pub fn may_fetch(&self, node: &NodeName, wanted: &Source) -> bool {
+    /// Whether a node may fetch a secret value: a task that runs on the node or is migrating to it must
+    /// reference the value.
+    pub fn may_fetch(&self, node: &NodeName, wanted: &SecretRef) -> bool {
         let here = self
             .tasks_on(node)
-            .filter(|task| task.observed.phase != TaskPhase::Stopped && !self.has_ended(task));
+            .filter(|task| task.observed.phase != TaskPhase::Stopped && !self.has_exited(task));
         let moves = self
             .migrations()
             .values()
             .filter(|migration| migration.is_undecided() && migration.target == *node);
         let tasks = here.chain(moves.filter_map(|migration| self.task(&migration.task)));
         let templates = tasks.filter_map(|task| self.template(&task.id.workload, task.revision));
-        // The pin isn't compared: the node may not have heard of the latest one yet.
+        // Don't compare the pinned fingerprint: the node may not have received the latest one yet.
         templates
             .flat_map(|template| template.sources())
             .any(|source| (&source.id, &source.key) == (&wanted.id, &wanted.key))
     }
 
-    /// Pretends that a secret has these keys. Only for a copy of the state in which a request is rehearsed.
+    /// Creates a placeholder secret with the given keys. Use only for a dry run, on a copy of the cluster
+    /// state.
     pub fn assume_secret(&mut self, id: &SecretId, keys: &[String]) {
         let present = |key| Some(self.secret(id)?.values.get(key)?.fingerprint);
-        let value = |key| Sealed { fingerprint: present(key).unwrap_or_default(), ..Sealed::default() };
+        let value =
+            |key| SealedValue { fingerprint: present(key).unwrap_or_default(), ..SealedValue::default() };
         let values = keys.iter().map(|key| (key.clone(), value(key))).collect();
         self.put_secret(id, "", values);
     }
 
-    /// Gives a secret these values. It keeps the earlier ones until [`State::forget_former_values`].
-    pub(crate) fn put_secret(&mut self, id: &SecretId, project: &str, values: Values) {
+    /// Sets a secret's values. Previous values are kept until [`State::prune_previous_values`].
+    pub(crate) fn put_secret(&mut self, id: &SecretId, project: &str, values: SealedValues) {
         let mut secret = Secret {
             id: id.clone(),
             created_ms: self.clock_ms(),
             project: project.into(),
             values,
-            former: Vec::new(),
+            previous: Vec::new(),
         };
         if let Some(old) = self.tables.secrets.remove(&id.to_string()) {
             secret.created_ms = old.created_ms;
             secret.project = old.project;
-            secret.former = std::iter::once(old.values).chain(old.former).collect();
+            secret.previous = std::iter::once(old.values).chain(old.previous).collect();
         }
         self.tables.secrets.insert(id.to_string(), secret);
     }
@@ -80,21 +84,22 @@ impl State {
         self.tables.secrets.remove(&id.to_string());
     }
 
-    /// Forgets those earlier values of a secret that no workload, revision or checkpoint means.
-    pub(crate) fn forget_former_values(&mut self, id: &SecretId) {
+    /// Removes those previous values of a secret that no workload, revision or checkpoint refers to anymore.
+    pub(crate) fn prune_previous_values(&mut self, id: &SecretId) {
         let Some(secret) = self.secret(id) else { return };
         let revisions =
             self.tables.templates.values().flat_map(|revisions| revisions.values()).map(Arc::as_ref);
         let specs = self.workloads().values().map(|workload| &workload.spec);
         let specs = specs.chain(self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec));
         let sources = revisions.chain(specs.map(|spec| &spec.template)).flat_map(Template::sources);
-        let meant: Vec<&Values> =
+        let meant: Vec<&SealedValues> =
             sources.filter(|source| source.id == *id).filter_map(|source| secret.version(source)).collect();
-        let former = secret.former.iter().filter(|values| meant.contains(values)).cloned().collect();
-        self.tables.secrets.entry(id.to_string()).and_modify(|secret| secret.former = former);
+        let former = secret.previous.iter().filter(|values| meant.contains(values)).cloned().collect();
+        self.tables.secrets.entry(id.to_string()).and_modify(|secret| secret.previous = former);
     }
 
-    /// Changes the pins of all revisions of a workload while its tasks run on. Returns whether any pin is another one now.
+    /// Updates which versions of secret values all revisions of a workload are pinned to, without restarting
+    /// its tasks. Returns whether anything changed.
     pub(crate) fn repin(&mut self, name: &WorkloadName, repinned: impl Fn(&Template) -> Template) -> bool {
         let Some(old) = self.tables.templates.get_mut(name) else { return false };
         let new = old.iter().map(|(revision, template)| (*revision, Arc::new(repinned(template)))).collect();
@@ -103,11 +108,12 @@ impl State {
         }
         *old = new;
         let tasks: Vec<Task> = self.tasks_of(name).cloned().collect();
-        tasks.iter().for_each(|task| self.concern_task(task));
+        tasks.iter().for_each(|task| self.affect_task(task));
         true
     }
 
-    /// A template whose sources mean for ever what they mean now.
+    /// Returns a copy of a task template with each secret reference pinned to the fingerprint of the secret's
+    /// current value.
     pub(crate) fn with_secrets_pinned(&self, template: &Template) -> Template {
         template.with_pins(|source, _| source.fingerprint(self.secret(&source.id)?.version(source)?))
     }

@@ -1,12 +1,13 @@
-//! A registry's settings as the entries of its `Registry` object, and what follows from them for an image. No I/O.
+//! Converts container registry settings to and from the key-value entries of a secret of kind `Registry`,
+//! validates them, and resolves mirrors. No I/O.
 
 use dray_model::image::{DEFAULT_REGISTRY, is_host, registry_name};
-use dray_model::secret::Entries;
-use dray_proto::convert::Invalid;
+use dray_model::secret::SecretEntries;
+use dray_proto::convert::ValidationError;
 use dray_proto::v1::{Registry, Repository};
 
-/// The entries that hold settings. An empty setting has none.
-pub(super) fn entries(registry: &Registry) -> Entries {
+/// Encodes container registry settings as a secret's key-value entries, omitting empty settings.
+pub(super) fn entries(registry: &Registry) -> SecretEntries {
     let mirrors = registry.mirrors.join(" ");
     let all = [
         ("username", registry.username.as_str()),
@@ -23,8 +24,8 @@ pub(super) fn entries(registry: &Registry) -> Entries {
         .collect()
 }
 
-/// The settings that entries hold.
-pub(super) fn of_entries(host: &str, entries: &Entries) -> Registry {
+/// Decodes container registry settings from a secret's key-value entries.
+pub(super) fn from_entries(host: &str, entries: &SecretEntries) -> Registry {
     let text =
         |key| entries.get(key).map(|value| String::from_utf8_lossy(value).into_owned()).unwrap_or_default();
     Registry {
@@ -39,43 +40,48 @@ pub(super) fn of_entries(host: &str, entries: &Entries) -> Registry {
     }
 }
 
-/// Settings in which everything that is empty is taken from `other`.
-pub(super) fn filled(own: &Registry, other: &Registry) -> Registry {
-    of_entries(&own.host, &entries(other).into_iter().chain(entries(own)).collect())
+/// Returns `own` with every empty setting filled in from `other`.
+pub(super) fn merged(own: &Registry, other: &Registry) -> Registry {
+    from_entries(&own.host, &entries(other).into_iter().chain(entries(own)).collect())
 }
 
-/// Those settings of `default` that count for every registry. A password must never go to another host than its own.
-pub(super) fn general(default: Registry) -> Registry {
+/// Returns those settings of the pseudo-registry `default` that apply to every container registry. Excludes
+/// credentials, which must never be sent to another host.
+pub(super) fn shared_defaults(default: Registry) -> Registry {
     let Registry { host, authorities_pem, proxy, keys_pem, .. } = default;
     Registry { host, authorities_pem, proxy, keys_pem, ..Registry::default() }
 }
 
-/// Refuses settings that make no sense. The node checks certificates and keys.
-pub(super) fn check(registry: &Registry) -> Result<(), Invalid> {
+/// Validates container registry settings. Certificates and keys are validated later, by the node that
+/// contacts the registry.
+pub(super) fn check(registry: &Registry) -> Result<(), ValidationError> {
     if registry.host == DEFAULT_REGISTRY {
-        let why = "`default` takes only a proxy, authorities and keys: name a registry for the rest";
-        return if general(registry.clone()) == *registry {
+        let why = "`default` supports only a proxy, CA certificates and keys; specify a registry for other settings";
+        return if shared_defaults(registry.clone()) == *registry {
             Ok(())
         } else {
-            Err(Invalid::field("host", why))
+            Err(ValidationError::field("host", why))
         };
     }
     if !is_host(&registry.host) {
-        return Err(Invalid::field(
+        return Err(ValidationError::field(
             "host",
-            "write it as in an image's name: registry.example.com, or HOST:PORT",
+            "must be a registry host as in an image name: registry.example.com or HOST:PORT",
         ));
     }
     if !registry.mirrors.iter().all(|mirror| is_host(&mirrored(mirror, "").0)) {
-        return Err(Invalid::field("mirror", "write HOST, HOST:PORT or HOST/PREFIX, without https://"));
+        return Err(ValidationError::field(
+            "mirror",
+            "must be HOST, HOST:PORT or HOST/PREFIX, without https://",
+        ));
     }
     if registry.username.is_empty() != registry.password.is_empty() {
-        return Err(Invalid::field("password", "a login needs a user's name and a password"));
+        return Err(ValidationError::field("password", "login requires both a username and a password"));
     }
     Ok(())
 }
 
-/// The host of a mirror, and the name that a repository has there.
+/// Returns a registry mirror's host, and the name of repository `name` on that mirror.
 pub(super) fn mirrored(mirror: &str, name: &str) -> (String, String) {
     match mirror.trim_end_matches('/').split_once('/') {
         Some((host, prefix)) => (registry_name(host), format!("{prefix}/{name}")),
@@ -83,14 +89,14 @@ pub(super) fn mirrored(mirror: &str, name: &str) -> (String, String) {
     }
 }
 
-/// The mirrors of a repository's registry.
+/// Returns the host and repository name for each mirror of a repository's registry.
 pub(super) fn mirrors(repository: &Repository) -> Vec<(String, String)> {
     let mirrors = repository.registry.iter().flat_map(|registry| &registry.mirrors);
     mirrors.map(|mirror| mirrored(mirror, &repository.name)).collect()
 }
 
-/// Settings as users see them: without the password, and without the login in the proxy's URL.
-pub(super) fn shown(registry: Registry) -> Registry {
+/// Removes the password and masks the credentials in the proxy URL, for display to users.
+pub(super) fn redacted(registry: Registry) -> Registry {
     let proxy =
         registry.proxy.rsplit_once('@').map_or(registry.proxy.clone(), |(_, host)| format!("***@{host}"));
     Registry { password: String::new(), proxy, ..registry }
@@ -101,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_stays_with_its_registry() {
+    fn credentials_do_not_leak() {
         let full = Registry {
             host: "a.example".into(),
             username: "alice".into(),
@@ -112,14 +118,14 @@ mod tests {
             mirrors: vec!["m.example/cache".into(), "n:5000".into()],
             keys_pem: "key".into(),
         };
-        assert!(check(&full).is_ok() && of_entries("a.example", &entries(&full)) == full);
+        assert!(check(&full).is_ok() && from_entries("a.example", &entries(&full)) == full);
         assert!(check(&Registry { host: DEFAULT_REGISTRY.into(), ..full.clone() }).is_err());
         assert!(check(&Registry { mirrors: vec!["https://m.example".into()], ..full.clone() }).is_err());
-        let other = filled(&Registry::default(), &general(full.clone()));
+        let other = merged(&Registry::default(), &shared_defaults(full.clone()));
         assert_eq!(entries(&other).into_keys().collect::<Vec<_>>(), ["authorities.pem", "keys.pem", "proxy"]);
         assert!(!format!("{full:?}").contains("hunter"));
         assert!(
-            entries(&shown(full)).values().all(|value| !String::from_utf8_lossy(value).contains("hunter"))
+            entries(&redacted(full)).values().all(|value| !String::from_utf8_lossy(value).contains("hunter"))
         );
         assert_eq!(mirrored("m.example/cache", "a/b"), ("m.example".into(), "cache/a/b".into()));
     }

@@ -1,21 +1,21 @@
-//! Counts on a Redis server over one connection, and says what it saw as JSON.
+//! Test client that increments a Redis counter over one connection and prints its statistics as JSON.
 
 use anyhow::{Result, ensure};
 use clap::Parser;
-use dray_e2e::client::{Counting, Job};
+use dray_e2e::client::{CounterClient, CounterConfig};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Increments a counter over one TCP connection, checks each reply, and prints what it saw
+/// Increment a counter over one TCP connection, check each reply, and print statistics
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Where Redis listens
+    /// Address of the Redis server
     address: SocketAddr,
-    /// How long
+    /// How long to run, in seconds
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// The counter's key
+    /// Redis key of the counter
     #[arg(long, default_value = "counter")]
     key: String,
     /// Connect from this network namespace (a file such as /run/netns/NAME)
@@ -26,8 +26,8 @@ struct Arguments {
 fn main() -> Result<()> {
     let Arguments { address, seconds, key, netns } = Arguments::parse();
     let limit = Duration::from_secs(seconds);
-    let counting = Counting::start(Job { netns, address, key, limit })?;
-    while !counting.ended() {
+    let counting = CounterClient::start(CounterConfig { netns, address, key, limit })?;
+    while !counting.is_finished() {
         std::thread::sleep(Duration::from_millis(50));
     }
     let tally = counting.stop();

@@ -1,236 +1,239 @@
-//! What is done in one move: all of it follows from a seed.
+//! Derives one soak step (task, target, fault and timing) deterministically from a seed.
 
-use crate::faults::Point;
+use crate::cluster::faults::FaultPoint;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use std::fmt;
 use std::time::Duration;
 
-/// What goes wrong.
+/// A fault to inject during a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fault {
-    /// Nothing.
+pub enum SoakFault {
+    /// Inject no fault.
     Nothing,
-    /// The source's agent is killed.
+    /// Kill the source node's agent.
     KillSource,
-    /// The target's agent is killed.
+    /// Kill the target node's agent.
     KillTarget,
-    /// The source's agent is stopped for a while.
+    /// Pause the source node's agent with SIGSTOP.
     StopSource,
-    /// The target's agent is stopped for a while.
+    /// Pause the target node's agent with SIGSTOP.
     StopTarget,
-    /// The source's shim is stopped for a while.
+    /// Pause the task's shim on the source with SIGSTOP.
     StopSourceShim,
-    /// The target's shim is stopped for a while.
+    /// Pause the task's shim on the target with SIGSTOP.
     StopTargetShim,
-    /// The target's shim is killed, before the task is the target's.
+    /// Kill the task's shim on the target before the commit.
     KillTargetShim,
-    /// The CRIU that dumps is killed.
+    /// Kill the CRIU dump process.
     KillDump,
-    /// The CRIU that dumps is stopped for a while.
+    /// Pause the CRIU dump process with SIGSTOP.
     StopDump,
-    /// The CRIU that restores is killed, before the task is the target's.
+    /// Kill the CRIU restore process before the commit.
     KillRestore,
-    /// The CRIU that restores is stopped for a while.
+    /// Pause the CRIU restore process with SIGSTOP.
     StopRestore,
-    /// The leading scheduler is killed.
+    /// Kill the Raft leader.
     KillLeader,
-    /// The leading scheduler is stopped for a while.
+    /// Pause the Raft leader with SIGSTOP.
     StopLeader,
-    /// Nothing gets from the source to the target.
-    CutThere,
-    /// Nothing gets from the target to the source.
-    CutBack,
-    /// Nothing gets from either to the other.
-    CutBoth,
-    /// All links are slow.
-    Slow,
-    /// The target's disk is full.
+    /// Drop all packets from the source to the target.
+    PartitionToTarget,
+    /// Drop all packets from the target to the source.
+    PartitionToSource,
+    /// Drop all packets between source and target, in both directions.
+    PartitionBoth,
+    /// Limit the bandwidth of all links.
+    SlowLinks,
+    /// Fill the target's disk.
     FullDisk,
-    /// The target's cgroup for the task has no memory.
+    /// Set the task's memory limit on the target too low to restore it.
     NoMemory,
-    /// The same task, and another one, are to move at the same time.
-    SecondMove,
-    /// The target is drained meanwhile.
+    /// Request concurrent migrations of the same task and of other tasks.
+    ConcurrentMigration,
+    /// Drain the target during the migration.
     Drain,
-    /// The move is cancelled.
+    /// Cancel the migration.
     Cancel,
 }
 
-impl Fault {
-    /// All of them.
-    pub const ALL: [Fault; 23] = [
-        Fault::Nothing,
-        Fault::KillSource,
-        Fault::KillTarget,
-        Fault::StopSource,
-        Fault::StopTarget,
-        Fault::StopSourceShim,
-        Fault::StopTargetShim,
-        Fault::KillTargetShim,
-        Fault::KillDump,
-        Fault::StopDump,
-        Fault::KillRestore,
-        Fault::StopRestore,
-        Fault::KillLeader,
-        Fault::StopLeader,
-        Fault::CutThere,
-        Fault::CutBack,
-        Fault::CutBoth,
-        Fault::Slow,
-        Fault::FullDisk,
-        Fault::NoMemory,
-        Fault::SecondMove,
-        Fault::Drain,
-        Fault::Cancel,
+impl SoakFault {
+    /// Every fault that the soak test can inject.
+    pub const ALL: [SoakFault; 23] = [
+        SoakFault::Nothing,
+        SoakFault::KillSource,
+        SoakFault::KillTarget,
+        SoakFault::StopSource,
+        SoakFault::StopTarget,
+        SoakFault::StopSourceShim,
+        SoakFault::StopTargetShim,
+        SoakFault::KillTargetShim,
+        SoakFault::KillDump,
+        SoakFault::StopDump,
+        SoakFault::KillRestore,
+        SoakFault::StopRestore,
+        SoakFault::KillLeader,
+        SoakFault::StopLeader,
+        SoakFault::PartitionToTarget,
+        SoakFault::PartitionToSource,
+        SoakFault::PartitionBoth,
+        SoakFault::SlowLinks,
+        SoakFault::FullDisk,
+        SoakFault::NoMemory,
+        SoakFault::ConcurrentMigration,
+        SoakFault::Drain,
+        SoakFault::Cancel,
     ];
 
-    /// Whether other moves than the planned one come of it.
+    /// Returns whether the fault causes migrations in addition to the planned one.
     #[must_use]
-    pub fn moves_others(self) -> bool {
-        matches!(self, Fault::SecondMove | Fault::Drain)
+    pub fn causes_other_migrations(self) -> bool {
+        matches!(self, SoakFault::ConcurrentMigration | SoakFault::Drain)
     }
 
-    /// The moments at which it can be caused; empty: at any.
-    fn points(self) -> &'static [Point] {
+    /// Returns the failpoints at which this fault can be injected. Empty means any.
+    fn points(self) -> &'static [FaultPoint] {
         match self {
-            Fault::KillDump | Fault::StopDump => &DUMPING,
-            Fault::KillRestore | Fault::StopRestore => &RESTORING,
-            // What is the target's is lost with its shim; that is what its restart policy is for.
-            Fault::KillTargetShim => &UNDECIDED_TARGET,
-            Fault::NoMemory => &PREPARED,
-            Fault::Nothing
-            | Fault::KillSource
-            | Fault::KillTarget
-            | Fault::StopSource
-            | Fault::StopTarget
-            | Fault::StopSourceShim
-            | Fault::StopTargetShim
-            | Fault::KillLeader
-            | Fault::StopLeader
-            | Fault::CutThere
-            | Fault::CutBack
-            | Fault::CutBoth
-            | Fault::Slow
-            | Fault::FullDisk
-            | Fault::SecondMove
-            | Fault::Drain
-            | Fault::Cancel => &[],
+            SoakFault::KillDump | SoakFault::StopDump => &DUMPING,
+            SoakFault::KillRestore | SoakFault::StopRestore => &RESTORING,
+            // After the commit, killing the shim loses the task, which is a case for the restart policy.
+            SoakFault::KillTargetShim => &TARGET_BEFORE_COMMIT,
+            SoakFault::NoMemory => &PREPARED,
+            SoakFault::Nothing
+            | SoakFault::KillSource
+            | SoakFault::KillTarget
+            | SoakFault::StopSource
+            | SoakFault::StopTarget
+            | SoakFault::StopSourceShim
+            | SoakFault::StopTargetShim
+            | SoakFault::KillLeader
+            | SoakFault::StopLeader
+            | SoakFault::PartitionToTarget
+            | SoakFault::PartitionToSource
+            | SoakFault::PartitionBoth
+            | SoakFault::SlowLinks
+            | SoakFault::FullDisk
+            | SoakFault::ConcurrentMigration
+            | SoakFault::Drain
+            | SoakFault::Cancel => &[],
         }
     }
 }
 
-const DUMPING: [Point; 3] = [Point::SourceDumping, Point::SourceFrozen, Point::SourceSending];
-const RESTORING: [Point; 2] = [Point::TargetJoining, Point::TargetRestored];
-const PREPARED: [Point; 1] = [Point::SourcePreCopy];
-const UNDECIDED_TARGET: [Point; 6] = [
-    Point::TargetPrepared,
-    Point::TargetReceivingPages,
-    Point::TargetSealed,
-    Point::TargetReceived,
-    Point::TargetJoining,
-    Point::TargetRestored,
+const DUMPING: [FaultPoint; 3] =
+    [FaultPoint::SourceDumping, FaultPoint::SourceFrozen, FaultPoint::SourceSending];
+const RESTORING: [FaultPoint; 2] = [FaultPoint::TargetJoining, FaultPoint::TargetRestored];
+const PREPARED: [FaultPoint; 1] = [FaultPoint::SourcePreCopy];
+const TARGET_BEFORE_COMMIT: [FaultPoint; 6] = [
+    FaultPoint::TargetPrepared,
+    FaultPoint::TargetReceivingPages,
+    FaultPoint::TargetSealed,
+    FaultPoint::TargetReceived,
+    FaultPoint::TargetJoining,
+    FaultPoint::TargetRestored,
 ];
-/// All that every move comes to.
-const ANY: [Point; 15] = [
-    Point::SourcePreCopy,
-    Point::SourceConverged,
-    Point::SourceDumping,
-    Point::SourceFrozen,
-    Point::SourceSending,
-    Point::SourceSent,
-    Point::SourceCommitted,
-    Point::TargetPrepared,
-    Point::TargetReceivingPages,
-    Point::TargetSealed,
-    Point::TargetReceived,
-    Point::TargetJoining,
-    Point::TargetRestored,
-    Point::TargetCommitted,
-    Point::TargetFilling,
+/// The failpoints that every migration passes.
+const ANY: [FaultPoint; 15] = [
+    FaultPoint::SourcePreCopy,
+    FaultPoint::SourceConverged,
+    FaultPoint::SourceDumping,
+    FaultPoint::SourceFrozen,
+    FaultPoint::SourceSending,
+    FaultPoint::SourceSent,
+    FaultPoint::SourceCommitted,
+    FaultPoint::TargetPrepared,
+    FaultPoint::TargetReceivingPages,
+    FaultPoint::TargetSealed,
+    FaultPoint::TargetReceived,
+    FaultPoint::TargetJoining,
+    FaultPoint::TargetRestored,
+    FaultPoint::TargetCommitted,
+    FaultPoint::TargetFilling,
 ];
 
-/// When it goes wrong.
+/// When to inject a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moment {
-    /// When the move has come to a point.
-    At(Point),
-    /// So long after it was asked for.
+pub enum FaultTrigger {
+    /// When the migration reaches a failpoint.
+    At(FaultPoint),
+    /// This long after the migration was requested.
     After(Duration),
 }
 
-impl fmt::Display for Moment {
+impl fmt::Display for FaultTrigger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Moment::At(point) => f.write_str(point.name()),
-            Moment::After(_) => f.write_str("any time"),
+            FaultTrigger::At(point) => f.write_str(point.name()),
+            FaultTrigger::After(_) => f.write_str("any time"),
         }
     }
 }
 
-/// One move.
+/// One migration of the soak test, with its fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
-    /// From which all of it follows.
+pub struct SoakStep {
+    /// The seed from which the whole step is derived.
     pub seed: u64,
-    /// What moves.
+    /// The task to migrate.
     pub task: String,
-    /// What goes wrong.
-    pub fault: Fault,
-    /// When.
-    pub moment: Moment,
-    /// How long it stays wrong.
-    pub lasts: Duration,
-    /// Where it may go to, in this order.
+    /// The fault to inject.
+    pub fault: SoakFault,
+    /// When to inject the fault.
+    pub trigger: FaultTrigger,
+    /// How long the fault lasts before it is healed.
+    pub duration: Duration,
+    /// Candidate target nodes, in order of preference.
     nodes: Vec<String>,
 }
 
-impl Step {
-    /// The step of a seed. Each fault comes as often as any other.
+impl SoakStep {
+    /// Derives a step from a seed. All faults are equally likely.
     #[must_use]
-    pub fn of(seed: u64, tasks: &[String], nodes: &[String]) -> Step {
-        let mut dice = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let mut below = |end: usize| dice.random_range(0..end.max(1));
-        let fault = Fault::ALL[below(Fault::ALL.len())];
+    pub fn from_seed(seed: u64, tasks: &[String], nodes: &[String]) -> SoakStep {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let mut below = |end: usize| rng.random_range(0..end.max(1));
+        let fault = SoakFault::ALL[below(SoakFault::ALL.len())];
         let points = if fault.points().is_empty() { &ANY[..] } else { fault.points() };
-        let at = Moment::At(points[below(points.len())]);
+        let at = FaultTrigger::At(points[below(points.len())]);
         let any_time = fault.points().is_empty() && below(4) == 0;
-        let after = Moment::After(Duration::from_millis(below(900) as u64));
+        let after = FaultTrigger::After(Duration::from_millis(below(900) as u64));
         let mut nodes = nodes.to_vec();
         let turn = below(nodes.len());
         nodes.rotate_left(turn);
-        Step {
+        SoakStep {
             seed,
             task: tasks[below(tasks.len())].clone(),
             fault,
-            moment: if any_time { after } else { at },
-            lasts: Duration::from_millis(100 + below(2400) as u64),
+            trigger: if any_time { after } else { at },
+            duration: Duration::from_millis(100 + below(2400) as u64),
             nodes,
         }
     }
 
-    /// The value of `--verify`. Comparing contents fills in all memory before the commit, so the faults after the commit are
-    /// caused without it: they are meant to hit a pager at work.
+    /// Returns the value for `--verify`. Content verification loads all memory before the commit, so it is
+    /// disabled for post-commit faults, which should hit the pager while it is still loading pages.
     #[must_use]
     pub fn verification(&self) -> &'static str {
         let is_after_commit = matches!(
-            self.moment,
-            Moment::At(Point::SourceCommitted | Point::TargetCommitted | Point::TargetFilling)
+            self.trigger,
+            FaultTrigger::At(
+                FaultPoint::SourceCommitted | FaultPoint::TargetCommitted | FaultPoint::TargetFilling
+            )
         );
         if is_after_commit { "state" } else { "contents" }
     }
 
-    /// Where it goes to from there.
+    /// Returns the target node for a task that is now on `source`.
     #[must_use]
     pub fn target(&self, source: &str) -> String {
         self.nodes.iter().find(|node| *node != source).cloned().unwrap_or_default()
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for SoakStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Step { seed, task, fault, moment, lasts, .. } = self;
-        write!(f, "seed {seed}: {task}, {fault:?} at {moment:?} for {lasts:?}")
+        let SoakStep { seed, task, fault, trigger, duration, .. } = self;
+        write!(f, "seed {seed}: {task}, {fault:?} at {trigger:?} for {duration:?}")
     }
 }
 
@@ -240,13 +243,13 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_seed_says_it_all_and_every_fault_comes() {
+    fn steps_are_deterministic_and_cover_all_faults() {
         let tasks = ["a-0".to_owned(), "b-0".to_owned()];
         let nodes = ["node-1", "node-2", "node-3"].map(str::to_owned);
-        assert_eq!(Step::of(7, &tasks, &nodes), Step::of(7, &tasks, &nodes));
-        let steps: Vec<Step> = (0..1000).map(|seed| Step::of(seed, &tasks, &nodes)).collect();
-        let faults: BTreeSet<Fault> = steps.iter().map(|step| step.fault).collect();
-        assert_eq!(faults.len(), Fault::ALL.len());
+        assert_eq!(SoakStep::from_seed(7, &tasks, &nodes), SoakStep::from_seed(7, &tasks, &nodes));
+        let steps: Vec<SoakStep> = (0..1000).map(|seed| SoakStep::from_seed(seed, &tasks, &nodes)).collect();
+        let faults: BTreeSet<SoakFault> = steps.iter().map(|step| step.fault).collect();
+        assert_eq!(faults.len(), SoakFault::ALL.len());
         for node in &nodes {
             assert!(steps.iter().all(|step| step.target(node) != *node));
             assert!(steps.iter().any(|step| step.target("node-9") == *node));
@@ -254,11 +257,14 @@ mod tests {
     }
 
     #[test]
-    fn what_would_lose_the_task_comes_before_the_commit() {
-        for fault in [Fault::KillTargetShim, Fault::KillRestore] {
+    fn fatal_faults_precede_commit() {
+        for fault in [SoakFault::KillTargetShim, SoakFault::KillRestore] {
             assert!(!fault.points().is_empty());
             assert!(
-                !fault.points().iter().any(|p| matches!(p, Point::TargetCommitted | Point::TargetFilling))
+                !fault
+                    .points()
+                    .iter()
+                    .any(|p| matches!(p, FaultPoint::TargetCommitted | FaultPoint::TargetFilling))
             );
         }
     }

@@ -1,8 +1,8 @@
-//! What a user sends to somebody who helps: everything of a cluster that isn't well, and no secret.
+//! Support bundles (`clusterctl debug bundle`) capture the state of a degraded cluster and redact secrets.
 
 use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use serde_json::Value;
@@ -12,44 +12,48 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const SECRET: &str = "e2e-password-9f3b";
-/// Its log has the secret, and so has its command line.
-const TELLS: &str = "while true; do echo token is $TOKEN; echo e2e-password-9f3b >&2; sleep 0.2; done";
+/// Script that leaks the secret in both its log and its command line.
+const LEAK_SECRET_SCRIPT: &str =
+    "while true; do echo token is $TOKEN; echo e2e-password-9f3b >&2; sleep 0.2; done";
 
 #[test]
-fn a_bundle_has_everything_of_a_cluster_that_is_not_well_and_no_secret() -> Result<()> {
-    with("bundle", QUORUM, |cluster| {
-        begin(cluster)?;
+fn bundle_of_degraded_cluster_is_complete_and_redacted() -> Result<()> {
+    with_cluster("bundle", QUORUM, |cluster| {
+        start_workloads(cluster)?;
         let dead = cluster.leader()?;
         cluster.kill(&dead)?;
         let dir = tempfile::tempdir()?;
         let archive = dir.path().join("case.tar.gz");
         let path = archive.to_string_lossy().into_owned();
-        let said = cluster.ctl(&["debug", "bundle", "-o", &path])?;
-        ensure!(said.starts_with(&format!("wrote {path} (")), "{said:?}");
-        ensure!(std::fs::metadata(&archive)?.permissions().mode() & 0o777 == 0o600, "others may read it");
+        let output = cluster.ctl(&["debug", "bundle", "-o", &path])?;
+        ensure!(output.starts_with(&format!("wrote {path} (")), "{output:?}");
+        ensure!(
+            std::fs::metadata(&archive)?.permissions().mode() & 0o777 == 0o600,
+            "the bundle's mode must be 0600"
+        );
         let files = unpack(&archive, dir.path())?;
-        no_secret(&files)?;
-        everything(&files, &dead)?;
+        check_redacted(&files)?;
+        check_complete(&files, &dead)?;
         let refused = cluster.ctl_refused(&["debug", "bundle", "-o", &path], b"")?;
-        ensure!(refused.contains("exists already"), "{refused:?}");
+        ensure!(refused.contains("already exists"), "{refused:?}");
         cluster.up()?;
-        // The audit wants every task to run.
+        // The final cluster audit requires every task to be running.
         cluster.ctl(&["delete", "workload", "fails", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
 
-/// One task that tells its secret and has moved, one that fails.
-fn begin(cluster: &Cluster) -> Result<()> {
+/// Starts and migrates a task that logs its secret, and starts a task that fails.
+fn start_workloads(cluster: &Cluster) -> Result<()> {
     cluster.import("busybox")?;
     let env = format!("        env: [{{ name: TOKEN, value: {SECRET} }}]\n        resources:");
-    cluster.apply(&shell("tells", 1, TELLS).replace("        resources:", &env))?;
+    cluster.apply(&shell("tells", 1, LEAK_SECRET_SCRIPT).replace("        resources:", &env))?;
     cluster.apply(&shell("fails", 1, "echo here; exit 3").replace("backoff:", "mode: never, backoff:"))?;
-    let source = cluster.running("tells-0")?.node;
+    let source = cluster.wait_running("tells-0")?.node;
     let target = cluster.node_names().into_iter().find(|node| *node != source).context("nodes")?;
-    cluster.moved("tells-0", &target)?;
-    wait::settled("its log, and the other's end", SOON, || {
+    cluster.migrate_and_wait("tells-0", &target)?;
+    wait::until_ok("the secret to be logged and fails-0 to exit", WAIT_TIMEOUT, || {
         let log = cluster.ctl(&["logs", "tells-0"])?;
         ensure!(log.contains(SECRET), "{log:?}");
         let other = cluster.task("fails-0")?;
@@ -58,10 +62,15 @@ fn begin(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// The files below the archive's one directory, by their names there.
+/// Extracts the archive and returns its files, keyed by their paths relative to its top-level directory.
 fn unpack(archive: &Path, to: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
-    let status =
-        Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(to).status().context("run tar")?;
+    let status = Command::new("tar")
+        .arg("-xzf")
+        .arg(archive)
+        .arg("-C")
+        .arg(to)
+        .status()
+        .context("failed to run tar")?;
     ensure!(status.success(), "tar: {status}");
     let top = to.join("case");
     let mut files = BTreeMap::new();
@@ -80,7 +89,7 @@ fn unpack(archive: &Path, to: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     Ok(files)
 }
 
-fn no_secret(files: &BTreeMap<String, Vec<u8>>) -> Result<()> {
+fn check_redacted(files: &BTreeMap<String, Vec<u8>>) -> Result<()> {
     for (name, content) in files {
         let text = String::from_utf8_lossy(content);
         let line = text.lines().find(|line| line.contains(SECRET));
@@ -89,7 +98,7 @@ fn no_secret(files: &BTreeMap<String, Vec<u8>>) -> Result<()> {
     Ok(())
 }
 
-fn everything(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
+fn check_complete(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
     let text = |name: &str| -> Result<String> {
         let content = files.get(name).with_context(|| format!("no {name} in {:?}", files.keys()))?;
         Ok(String::from_utf8_lossy(content).into_owned())
@@ -100,19 +109,19 @@ fn everything(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
         ensure!(items == count, "{items} {list}");
     }
     ensure!(json("events.json")?["items"].as_array().is_some_and(|events| !events.is_empty()), "no events");
-    ensure!(text("workloads.json")?.contains("TOKEN"), "the variable's name is gone");
-    ensure!(json("version.json")?["server"].is_string(), "no server's version");
+    ensure!(text("workloads.json")?.contains("TOKEN"), "the environment variable's name is missing");
+    ensure!(json("version.json")?["server"].is_string(), "the server version is missing");
     let status = json("status.json")?;
     let schedulers = status["schedulers"].as_array().context("no schedulers")?;
     let gone = schedulers.iter().filter(|scheduler| scheduler["reachable"] == false);
     let gone: Vec<_> = gone.map(|scheduler| format!("scheduler-{}", scheduler["id"])).collect();
-    ensure!(gone == [dead], "{gone:?} are gone");
+    ensure!(gone == [dead], "unexpected unreachable schedulers: {gone:?}");
     ensure!(text("describe/task-fails-0.txt")?.contains("code 3"), "{}", text("describe/task-fails-0.txt")?);
     let log = text("logs/tells-0.log")?;
     ensure!(log.contains("stdout token is <redacted>") && log.contains("stderr <redacted>"), "{log:?}");
     ensure!(text("logs/fails-0.log")?.contains("here"), "{:?}", text("logs/fails-0.log")?);
     for daemon in ["scheduler-1", "scheduler-2", "scheduler-3", "node-1", "node-2", "node-3"] {
-        ensure!(!text(&format!("daemons/{daemon}.log"))?.is_empty(), "{daemon} said nothing");
+        ensure!(!text(&format!("daemons/{daemon}.log"))?.is_empty(), "the log of {daemon} is empty");
     }
     ensure!(!files.contains_key("errors.txt"), "{}", text("errors.txt")?);
     Ok(())

@@ -1,58 +1,66 @@
-//! Releases that work, that fail at once, and that fail after some seconds.
+//! Rolling updates: automatic rollback of failing releases, `rollout undo`, update order, and in-place
+//! updates.
 
-use crate::THREE;
+use crate::THREE_MACHINES;
 use anyhow::{Result, ensure};
-use dray_e2e::cluster::{Cluster, with};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use std::time::Duration;
 
-const GOOD: &str = "trap 'exit 0' TERM; while sleep 0.2; do :; done";
-const SOON: Duration = Duration::from_secs(60);
+const HEALTHY_SCRIPT: &str = "trap 'exit 0' TERM; while sleep 0.2; do :; done";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Three tasks that run a script, and how long each must be ready before the next one is replaced.
+/// Returns a manifest with three replicas that run `script`. Each must be ready for `min_ready` before the
+/// next is replaced.
 fn release(script: &str, min_ready: &str) -> String {
     format!("{}  update: {{ minReady: {min_ready} }}\n", shell("web", 3, script))
 }
 
-/// Applies a release and waits for it.
-fn waited(cluster: &Cluster, manifest: &str) -> Result<String> {
-    cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "90s"], manifest.as_bytes())
+/// Applies a manifest and waits for the rollout to succeed.
+fn apply_and_wait(cluster: &Cluster, manifest: &str) -> Result<String> {
+    cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "90s"], manifest.as_bytes())
 }
 
-/// Applies a release that fails. Returns what the command says.
-fn failed(cluster: &Cluster, manifest: &str) -> Result<String> {
+/// Applies a manifest whose rollout must fail, and returns the error message.
+fn apply_failing(cluster: &Cluster, manifest: &str) -> Result<String> {
     cluster.ctl_refused(&["apply", "-f", "-", "--wait", "--timeout", "90s"], manifest.as_bytes())
 }
 
-/// The epochs of the tasks: each new instance of a task has a higher one.
+/// Returns the tasks' epochs. A task's epoch increases with each new instance.
 fn epochs(cluster: &Cluster) -> Result<Vec<u64>> {
     Ok(cluster.tasks()?.into_iter().map(|task| task.epoch).collect())
 }
 
-/// Only the last task was replaced, and replaced again by what ran before.
-fn only_the_last_was_replaced(cluster: &Cluster, before: &[u64]) -> Result<()> {
+/// Checks that only the last task was updated, and that it was then rolled back to the previous release.
+fn check_last_task_rolled_back(cluster: &Cluster, before: &[u64]) -> Result<()> {
     let status = cluster.ctl_refused(&["rollout", "status", "web"], b"")?;
-    ensure!(status.contains("revision 2 has failed"), "{status}");
-    wait::settled("the release before to be back", SOON, || {
+    ensure!(status.contains("revision 2 failed"), "{status}");
+    wait::until_ok("the previous release to be restored", WAIT_TIMEOUT, || {
         let after = epochs(cluster)?;
-        ensure!(after[..2] == before[..2], "epochs were {before:?}, and are {after:?}");
-        ensure!(after[2] == before[2] + 2, "epochs were {before:?}, and are {after:?}");
-        ensure!(cluster.tasks()?.iter().all(|task| task.ready), "not all are ready");
+        ensure!(
+            after[..2] == before[..2],
+            "the first two tasks were replaced: epochs went from {before:?} to {after:?}"
+        );
+        ensure!(
+            after[2] == before[2] + 2,
+            "the last task should be replaced twice: epochs went from {before:?} to {after:?}"
+        );
+        ensure!(cluster.tasks()?.iter().all(|task| task.ready), "not all tasks are ready");
         Ok(())
     })
 }
 
 #[test]
-fn a_release_that_fails_at_once_replaces_one_task_and_is_rolled_back() -> Result<()> {
-    with("bad-release", THREE, |cluster| {
+fn crashing_release_rolls_back_after_one_task() -> Result<()> {
+    with_cluster("bad-release", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        waited(cluster, &release(GOOD, "10s"))?;
+        apply_and_wait(cluster, &release(HEALTHY_SCRIPT, "10s"))?;
         let before = epochs(cluster)?;
-        let said = failed(cluster, &release("echo no such database; exit 3", "10s"))?;
-        ensure!(said.contains("revision 2 has failed; revision 3 replaces it"), "{said}");
-        ensure!(said.contains("task/web-2") && said.contains("| no such database"), "{said}");
-        only_the_last_was_replaced(cluster, &before)?;
+        let stderr = apply_failing(cluster, &release("echo no such database; exit 3", "10s"))?;
+        ensure!(stderr.contains("revision 2 failed; replaced by revision 3"), "{stderr}");
+        ensure!(stderr.contains("task/web-2") && stderr.contains("| no such database"), "{stderr}");
+        check_last_task_rolled_back(cluster, &before)?;
         let history = cluster.ctl(&["rollout", "history", "web"])?;
         ensure!(history.contains("rollback to 1") && history.contains("no such database"), "{history}");
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
@@ -60,34 +68,35 @@ fn a_release_that_fails_at_once_replaces_one_task_and_is_rolled_back() -> Result
 }
 
 #[test]
-fn a_release_that_fails_after_seconds_is_rolled_back_too() -> Result<()> {
-    with("late-failure", THREE, |cluster| {
+fn late_failing_release_rolls_back() -> Result<()> {
+    with_cluster("late-failure", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        waited(cluster, &release(GOOD, "5s"))?;
+        apply_and_wait(cluster, &release(HEALTHY_SCRIPT, "5s"))?;
         let before = epochs(cluster)?;
-        let said = failed(cluster, &release("echo working; sleep 2; echo out of luck; exit 1", "5s"))?;
-        ensure!(said.contains("revision 2 has failed") && said.contains("| out of luck"), "{said}");
-        only_the_last_was_replaced(cluster, &before)?;
+        let stderr =
+            apply_failing(cluster, &release("echo working; sleep 2; echo out of luck; exit 1", "5s"))?;
+        ensure!(stderr.contains("revision 2 failed") && stderr.contains("| out of luck"), "{stderr}");
+        check_last_task_rolled_back(cluster, &before)?;
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
 
 #[test]
-fn undo_brings_the_release_before_back_and_an_old_copy_overwrites_nothing() -> Result<()> {
-    with("undo", THREE, |cluster| {
+fn undo_restores_previous_release_and_stale_apply_fails() -> Result<()> {
+    with_cluster("undo", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        waited(cluster, &release(&format!("echo first; {GOOD}"), "0s"))?;
+        apply_and_wait(cluster, &release(&format!("echo first; {HEALTHY_SCRIPT}"), "0s"))?;
         let refused = cluster.ctl_refused(&["rollout", "undo", "web"], b"")?;
         ensure!(refused.contains("no earlier revision"), "{refused}");
         let copy = cluster.ctl(&["get", "workload", "web", "-o", "yaml"])?;
-        waited(cluster, &release(&format!("echo second; {GOOD}"), "0s"))?;
+        apply_and_wait(cluster, &release(&format!("echo second; {HEALTHY_SCRIPT}"), "0s"))?;
         ensure!(cluster.ctl(&["logs", "web-0"])?.contains("second"), "the first release still runs");
 
         let refused = cluster.ctl_refused(&["apply", "-f", "-"], copy.as_bytes())?;
-        ensure!(refused.contains("has changed since"), "{refused}");
+        ensure!(refused.contains("has been modified since"), "{refused}");
 
         let undone = cluster.ctl(&["rollout", "undo", "web", "--wait", "--timeout", "60s"])?;
-        ensure!(undone.contains("goes back to revision 1, as revision 3"), "{undone}");
+        ensure!(undone.contains("rolling back to revision 1 (new revision 3)"), "{undone}");
         for task in ["web-0", "web-1", "web-2"] {
             ensure!(cluster.ctl(&["logs", task])?.contains("first"), "{task} still runs the second release");
         }
@@ -95,21 +104,23 @@ fn undo_brings_the_release_before_back_and_an_old_copy_overwrites_nothing() -> R
     })
 }
 
-/// As many tasks are ready at any time as the workload has replicas, and each is a new one in the end.
+/// With `order: startFirst`, the number of ready tasks never drops below the replica count, and every task is
+/// replaced.
 #[test]
-fn a_new_task_can_be_ready_before_an_old_one_ends() -> Result<()> {
-    with("start-first", THREE, |cluster| {
+fn start_first_update_keeps_all_replicas_ready() -> Result<()> {
+    with_cluster("start-first", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
         let release = |word: &str| {
-            let policy = "  update: { minReady: 500ms, order: startFirst }\n  mayBeMissing: 0\n";
-            format!("{}{policy}", shell("web", 2, &format!("echo {word}; {GOOD}")))
+            let policy = "  update: { minReady: 500ms, order: startFirst }\n  disruptionBudget: { maxUnavailable: 0 }\n";
+            format!("{}{policy}", shell("web", 2, &format!("echo {word}; {HEALTHY_SCRIPT}")))
         };
-        waited(cluster, &release("first"))?;
+        apply_and_wait(cluster, &release("first"))?;
         cluster.apply(&release("second"))?;
-        wait::until("the update to be through", SOON, || {
+        wait::until("the rolling update to finish", WAIT_TIMEOUT, || {
             let tasks = cluster.tasks()?;
             let ready = tasks.iter().filter(|task| task.ready).count();
-            ensure!(ready >= 2, "only {ready} tasks are ready: {tasks:?}");
+            // Not `ensure!`: `until` would retry the error.
+            assert!(ready >= 2, "only {ready} tasks are ready: {tasks:?}");
             Ok((tasks.len() == 2 && tasks.iter().all(|task| task.epoch > 1)).then_some(()))
         })?;
         ensure!(cluster.ctl(&["logs", "web-0"])?.contains("second"), "the first release still runs");
@@ -118,16 +129,17 @@ fn a_new_task_can_be_ready_before_an_old_one_ends() -> Result<()> {
 }
 
 #[test]
-fn limits_and_grace_change_while_a_task_runs() -> Result<()> {
-    with("adjusted", THREE, |cluster| {
+fn limits_and_grace_period_update_in_place() -> Result<()> {
+    with_cluster("adjusted", THREE_MACHINES, |cluster| {
         cluster.import("busybox")?;
-        let manifest = shell("web", 1, GOOD);
-        waited(cluster, &manifest)?;
+        let manifest = shell("web", 1, HEALTHY_SCRIPT);
+        apply_and_wait(cluster, &manifest)?;
         let (before, quota) = (cluster.task("web-0")?, cluster.cpu_quota("web-0")?);
-        let changed =
-            manifest.replace("limits: {", "limits: { cpu: 250m,").replace("stopGrace: 1s", "stopGrace: 2s");
-        waited(cluster, &changed)?;
-        wait::settled("the new limit", SOON, || {
+        let changed = manifest
+            .replace("limits: {", "limits: { cpu: 250m,")
+            .replace("terminationGracePeriod: 1s", "terminationGracePeriod: 2s");
+        apply_and_wait(cluster, &changed)?;
+        wait::until_ok("the new CPU limit to be applied", WAIT_TIMEOUT, || {
             let now = cluster.cpu_quota("web-0")?;
             ensure!(
                 now != quota && now.iter().any(|quota| quota.contains("25000")),

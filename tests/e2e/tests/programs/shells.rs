@@ -1,9 +1,10 @@
-//! Programs of many small processes.
+//! Migration of shell scripts that consist of many small processes.
 
 use anyhow::{Result, ensure};
-use dray_e2e::stage::{PLAIN, Program, perform};
+use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
 
-/// Numbers go through four processes and three full pipes; the last one knows what must come.
+/// Script that passes numbers through four processes and three full pipes. The last process verifies the
+/// sequence.
 const PIPELINE: &str = r#"
 seq 1 1000000000 \
     | awk '{ print $1, $1 * 2 }' \
@@ -11,7 +12,8 @@ seq 1 1000000000 \
     | awk -F: 'NF != 2 || $1 != NR || $2 != 2 * NR { bad++ } NR % 20000 == 0 { print "lines", NR, "bad", bad + 0; fflush() }'
 "#;
 
-/// Four loops that fork and wait all the time, with orphans for the init; each knows what must come back.
+/// Script with four loops that constantly fork, wait and leave orphans for init. Each loop verifies its
+/// children's results.
 const FORKS: &str = r#"
 loop() {
     n=0 bad=0
@@ -28,7 +30,8 @@ loop 1 & loop 2 & loop 3 &
 loop 4
 "#;
 
-/// Two loops that write to a volume as fast as they can, and read each file back from the disk.
+/// Script with two loops that write to a volume as fast as possible, and verify each file by reading it back
+/// from disk.
 const WRITERS: &str = r#"
 loop() {
     n=0 bad=0
@@ -44,19 +47,19 @@ loop 1 &
 loop 2
 "#;
 
-/// A script that only talks about itself.
-fn alone<'a>(name: &'a str, command: &'a [&'a str]) -> Program<'a> {
-    Program { name, image: "busybox", command, args: &[], memory: "256Mi", client: "busybox", ..PLAIN }
+/// Describes a self-checking busybox script that serves no client.
+fn standalone<'a>(name: &'a str, command: &'a [&'a str]) -> AppSpec<'a> {
+    AppSpec { name, image: "busybox", command, args: &[], memory: "256Mi", client: "busybox", ..DEFAULT_APP }
 }
 
-const WAIT: &str = "while [ ! -e /tmp/stop ]; do sleep 0.2; done";
+const IDLE_CLIENT_SCRIPT: &str = "while [ ! -e /tmp/stop ]; do sleep 0.2; done";
 
 #[test]
-fn a_shell_pipeline() -> Result<()> {
-    perform(alone("pipeline", &["/bin/sh", "-c", PIPELINE]), |stage| {
-        stage.goes_on()?;
-        stage.moved_under(WAIT)?;
-        let line = stage.goes_on()?;
+fn shell_pipeline() -> Result<()> {
+    with_app(standalone("pipeline", &["/bin/sh", "-c", PIPELINE]), |stage| {
+        stage.wait_for_progress()?;
+        stage.migrate_under_load(IDLE_CLIENT_SCRIPT)?;
+        let line = stage.wait_for_progress()?;
         ensure!(line.ends_with("bad 0"), "{line}");
         Ok(())
     })
@@ -64,12 +67,13 @@ fn a_shell_pipeline() -> Result<()> {
 
 #[test]
 fn writers_that_saturate_a_volume() -> Result<()> {
-    let program = Program { volume: "/data", budget: "1s", ..alone("writers", &["/bin/sh", "-c", WRITERS]) };
-    perform(program, |stage| {
-        stage.goes_on()?;
-        stage.moved_under(WAIT)?;
+    let program =
+        AppSpec { volume: "/data", budget: "1s", ..standalone("writers", &["/bin/sh", "-c", WRITERS]) };
+    with_app(program, |stage| {
+        stage.wait_for_progress()?;
+        stage.migrate_under_load(IDLE_CLIENT_SCRIPT)?;
         for _line in 0..8 {
-            let line = stage.goes_on()?;
+            let line = stage.wait_for_progress()?;
             ensure!(line.ends_with("bad 0"), "{line}");
         }
         Ok(())
@@ -77,12 +81,12 @@ fn writers_that_saturate_a_volume() -> Result<()> {
 }
 
 #[test]
-fn a_program_that_forks_and_exits_all_the_time() -> Result<()> {
-    perform(alone("forks", &["/bin/sh", "-c", FORKS]), |stage| {
-        stage.goes_on()?;
-        stage.moved_under(WAIT)?;
+fn constant_fork_and_exit() -> Result<()> {
+    with_app(standalone("forks", &["/bin/sh", "-c", FORKS]), |stage| {
+        stage.wait_for_progress()?;
+        stage.migrate_under_load(IDLE_CLIENT_SCRIPT)?;
         for _line in 0..8 {
-            let line = stage.goes_on()?;
+            let line = stage.wait_for_progress()?;
             ensure!(line.ends_with("bad 0"), "{line}");
         }
         Ok(())

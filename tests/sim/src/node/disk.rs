@@ -1,27 +1,28 @@
-//! The volumes on this machine's disk: they outlive the agent and a boot.
+//! Volumes on a simulated node's disk. They survive agent restarts and reboots.
 
-use super::{FromNode, Node, Peer, name, number_of_address};
+use super::{FromNode, Node, PeerMessage, name, number_of_address};
 use crate::fabric::Fabric;
 use dray_model::VolumeDir;
-use dray_model::assignment::{CopyReport, ReplicationOutcome, TaskAssignment, VolumeDuty};
+use dray_model::assignment::{ReplicaReport, ReplicationOutcome, TaskAssignment, VolumeAction};
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is in a volume: how often a container was started with it.
+/// The simulated contents of a volume: the number of times a container has started with it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Written(pub u64);
+pub struct VolumeContents(pub u64);
 
-/// One volume in a snapshot.
+/// One volume's part of a consistency group snapshot.
 #[derive(Debug, Clone)]
 pub struct SnapshotPart {
     replica: VolumeDir,
-    written: Written,
+    written: VolumeContents,
     idle_generation: Option<u64>,
 }
 
 impl Node {
-    /// A container starts, and writes to its volume. Says whether it finds what must be there.
+    /// Simulates a starting container's write to its volumes. Returns false if a volume that should exist is
+    /// missing.
     pub(super) fn write_volume(&mut self, task: &TaskAssignment) -> bool {
         let has_volumes = task.template.has_volumes();
         let written = match task.volumes.first().filter(|_| has_volumes) {
@@ -31,52 +32,53 @@ impl Node {
             None => return true,
         };
         written.0 += 1;
-        // All volumes of a task get the same, so that a difference shows that they are of different moments.
+        // All volumes of a task get the same value, so a difference reveals an inconsistent snapshot.
         let written = *written;
         self.volumes.extend(task.volumes.iter().map(|volume| (volume.dir.clone(), written)));
         true
     }
 
-    /// What a task that leaves has in its volume.
-    pub(super) fn written(&self, id: &InstanceId) -> Option<Written> {
+    /// Returns the volume contents of an instance that is migrating away.
+    pub(super) fn volume_contents(&self, id: &InstanceId) -> Option<VolumeContents> {
         let assigned = self.assigned(id).and_then(|task| task.volumes.first());
         assigned.and_then(|volume| self.volumes.get(&volume.dir)).copied()
     }
 
-    /// Puts away what a task that arrives has in its volume.
-    pub(super) fn bring(&mut self, id: &InstanceId, written: Option<Written>) {
+    /// Stores the volume contents of an instance that is migrating in.
+    pub(super) fn store_volumes(&mut self, id: &InstanceId, written: Option<VolumeContents>) {
         let mut incoming =
-            self.page.migrations.values().filter(|m| m.side == Side::Target && m.task.task == id.task);
+            self.assignment.migrations.values().filter(|m| m.side == Side::Target && m.task.task == id.task);
         let dirs = incoming.next().into_iter().flat_map(|m| &m.task.volumes).map(|volume| volume.dir.clone());
         self.volumes.extend(dirs.filter_map(|dir| Some((dir, written?))));
     }
 
-    /// Removes the volumes that the log gives up, unless something here may still use them.
+    /// Removes the volumes that the assignment discards, unless a local container may still use them.
     pub(super) fn discard_volumes(&mut self, fabric: &mut Fabric) {
-        for dir in self.given_up() {
+        for dir in self.removable_volumes() {
             if self.volumes.remove(&dir).is_some() {
                 fabric.note(|| format!("node-{} removes volume {dir}", self.id));
             }
         }
     }
 
-    /// The volumes that can be removed, or are gone already.
-    pub(super) fn given_up(&self) -> BTreeSet<VolumeDir> {
+    /// Returns the discarded volumes that are safe to remove or already gone.
+    pub(super) fn removable_volumes(&self) -> BTreeSet<VolumeDir> {
         let leaving = || self.kernel.containers.keys().filter(|id| self.assigned(id).is_none());
         let is_used =
             |dir: &VolumeDir| leaving().any(|id| dir.as_str().starts_with(&format!("{}.", id.task)));
-        let orders = self.page.volumes.iter().filter(|_| self.agent.is_current);
-        let orders = orders.filter(|(_, duty)| **duty == VolumeDuty::Discard).map(|(dir, _)| dir);
+        let orders = self.assignment.volumes.iter().filter(|_| self.agent.is_current);
+        let orders =
+            orders.filter(|(_, assignment)| **assignment == VolumeAction::Discard).map(|(dir, _)| dir);
         orders.filter(|dir| !is_used(dir)).cloned().collect()
     }
 
-    /// Sends a snapshot of each consistency group to the node that keeps its replica.
-    pub(super) fn send_copies(&self, fabric: &mut Fabric) {
+    /// Sends a snapshot of each consistency group to the node that holds its replica.
+    pub(super) fn replicate_volumes(&self, fabric: &mut Fabric) {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (dir, duty) in &self.page.volumes {
-            if let VolumeDuty::Send { to, copy, group, generation, idle, .. } = duty {
+        for (dir, assignment) in &self.assignment.volumes {
+            if let VolumeAction::Send { to, replica_dir, group, generation, idle, .. } = assignment {
                 let part = self.volumes.get(dir).map(|written| SnapshotPart {
-                    replica: copy.clone(),
+                    replica: replica_dir.clone(),
                     written: *written,
                     idle_generation: idle.then_some(*generation),
                 });
@@ -85,21 +87,33 @@ impl Node {
         }
         for ((_, to), parts) in groups {
             if let (Some(to), Some(parts)) = (to, parts.into_iter().collect()) {
-                self.tell(to, Peer::Copy { at_ms: fabric.now_ms + fabric.wall_ahead_ms, parts }, fabric);
+                self.send_to_peer(
+                    to,
+                    PeerMessage::VolumeSnapshot { at_ms: fabric.now_ms + fabric.wall_ahead_ms, parts },
+                    fabric,
+                );
             }
         }
     }
 
-    /// Commits a snapshot, and says so. A real connection keeps the order of snapshots; here an overtaken one is dropped.
-    pub(super) fn take_copy(&mut self, from: u64, at_ms: u64, parts: Vec<SnapshotPart>, fabric: &mut Fabric) {
+    /// Commits a snapshot to the local replica and reports it. A real connection keeps snapshots in order;
+    /// here a reordered, older one is dropped.
+    pub(super) fn on_volume_snapshot(
+        &mut self,
+        from: u64,
+        at_ms: u64,
+        parts: Vec<SnapshotPart>,
+        fabric: &mut Fabric,
+    ) {
         let keeps = |part: &SnapshotPart| {
-            let duty = self.page.volumes.get(&part.replica);
+            let assignment = self.assignment.volumes.get(&part.replica);
             let is_newer = self.volumes.get(&part.replica).is_none_or(|written| *written <= part.written);
-            is_newer && matches!(duty, Some(VolumeDuty::Keep { from: source, .. }) if *source == name(from))
+            is_newer
+                && matches!(assignment, Some(VolumeAction::Keep { from: source, .. }) if *source == name(from))
         };
         if self.up && parts.iter().all(keeps) {
             self.volumes.extend(parts.iter().map(|part| (part.replica.clone(), part.written)));
-            let stored = |SnapshotPart { replica, idle_generation, .. }| CopyReport {
+            let stored = |SnapshotPart { replica, idle_generation, .. }| ReplicaReport {
                 dir: replica,
                 outcome: ReplicationOutcome::Stored { at_ms, idle_generation },
             };
@@ -114,7 +128,7 @@ impl Node {
                 discarded_volumes,
                 copies,
             };
-            self.say(report, fabric);
+            self.send_to_scheduler(report, fabric);
         }
     }
 }

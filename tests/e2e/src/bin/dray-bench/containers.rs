@@ -1,10 +1,11 @@
-//! One container from creation to deletion, beside `runc run` of the same
-//! program in the same root file system, in turns.
+//! Benchmarks a container's lifecycle from creation to deletion, alternating with `runc run` of the same
+//! binary and root filesystem.
 
-use crate::report::{Peer, Report};
+use crate::report::{BaselineSamples, BenchReport};
 use anyhow::{Context, Result, bail, ensure};
 use container_runtime::{
-    Bundle, CgroupRoot, Container, Event, IdMap, InstanceId, LogLimits, Overrides, Runtime, build_spec,
+    Bundle, CgroupRoot, Container, IdMap, InstanceId, LogLimits, Runtime, ShimEvent, SpecOverrides,
+    build_spec,
 };
 use oci_spec::image::ImageConfiguration;
 use serde_json::{Value, json};
@@ -13,36 +14,40 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Where the measured containers' ids begin: beyond any cluster's.
-const BASE: u32 = 60_000 * 65_536;
-const PATIENCE: Duration = Duration::from_secs(20);
+/// First host ID of the containers' user namespace mapping, above the range of any cluster.
+const ID_MAP_BASE: u32 = 60_000 * 65_536;
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates, starts, waits for and deletes `count` containers.
-pub(crate) fn measure(count: u32, report: &mut Report) -> Result<()> {
+pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
     let bench = Bench::new()?;
     let with_runc = Command::new("runc").arg("--version").stdout(Stdio::null()).status().is_ok();
     if !with_runc {
-        eprintln!("runc is not installed: no baseline for containers");
+        eprintln!("runc is not installed; skipping the container baseline");
     }
     let (mut ours, mut runc) = (Vec::new(), Vec::new());
     for number in 0..count {
-        ours.push(timed(|| bench.ours(number))?);
+        ours.push(timed(|| bench.run_with_dray(number))?);
         if with_runc {
-            runc.push(timed(|| bench.runc(number))?);
+            runc.push(timed(|| bench.run_with_runc(number))?);
         }
     }
-    report.add_spread("container.create_start_delete", &ours, &[Peer { name: "runc", values: &runc }]);
+    report.add_percentiles(
+        "container.create_start_delete",
+        &ours,
+        &[BaselineSamples { name: "runc", values: &runc }],
+    );
     Ok(())
 }
 
-/// Milliseconds.
+/// Returns how long `run` takes, in milliseconds.
 fn timed(run: impl FnOnce() -> Result<()>) -> Result<f64> {
-    let began = Instant::now();
+    let started = Instant::now();
     run()?;
-    Ok(began.elapsed().as_secs_f64() * 1e3)
+    Ok(started.elapsed().as_secs_f64() * 1e3)
 }
 
-/// The two runtimes, ready to run `/bin/true`.
+/// Dray's runtime and a runc bundle, both set up to run `/bin/true`.
 struct Bench {
     dir: tempfile::TempDir,
     runtime: Runtime,
@@ -51,7 +56,7 @@ struct Bench {
 
 impl Bench {
     fn new() -> Result<Bench> {
-        let dir = tempfile::tempdir().context("a directory")?;
+        let dir = tempfile::tempdir().context("failed to create a temporary directory")?;
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711))?;
         crate::image::unpack("busybox", &dir.path().join("rootfs"))?;
         let cgroups = CgroupRoot::discover(Path::new("dray-bench"))?;
@@ -63,17 +68,17 @@ impl Bench {
 
     fn bundle(&self, number: u32) -> Result<Bundle> {
         let instance = InstanceId::new(format!("bench-{number}@1"))?;
-        let overrides = Overrides { args: Some(vec!["/bin/true".into()]), ..Overrides::default() };
+        let overrides = SpecOverrides { args: Some(vec!["/bin/true".into()]), ..SpecOverrides::default() };
         Ok(Bundle {
             spec: build_spec(&ImageConfiguration::default(), &overrides)?,
             user: None,
-            idmap: Some(IdMap::at(BASE)),
+            idmap: Some(IdMap::at(ID_MAP_BASE)),
             layers: vec![self.rootfs()],
             writable_dir: self.runtime.instance_dir(&instance),
             cgroup: self.cgroups.instance(&instance),
             link: None,
             secret_env: None,
-            role: container_runtime::Role::Alone,
+            role: container_runtime::ContainerRole::Standalone,
             logs: LogLimits::default(),
             files: Vec::new(),
             instance,
@@ -84,7 +89,7 @@ impl Bench {
         self.dir.path().join("rootfs")
     }
 
-    fn ours(&self, number: u32) -> Result<()> {
+    fn run_with_dray(&self, number: u32) -> Result<()> {
         let bundle = self.bundle(number)?;
         let container = self.runtime.create(&bundle)?;
         let events = container.events()?;
@@ -93,14 +98,18 @@ impl Bench {
         Ok(self.runtime.delete(&bundle.instance)?)
     }
 
-    fn runc(&self, number: u32) -> Result<()> {
+    fn run_with_runc(&self, number: u32) -> Result<()> {
         let mut command = Command::new("runc");
         command
             .arg("--root")
             .arg(self.dir.path().join("runc"))
             .args(["run", "--bundle"])
             .arg(self.dir.path());
-        let output = command.arg(format!("bench-{number}")).stdin(Stdio::null()).output().context("runc")?;
+        let output = command
+            .arg(format!("bench-{number}"))
+            .stdin(Stdio::null())
+            .output()
+            .context("failed to run runc")?;
         ensure!(output.status.success(), "runc: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
@@ -110,32 +119,32 @@ impl Drop for Bench {
     fn drop(&mut self) {
         for instance in self.runtime.list().unwrap_or_default() {
             if let Err(error) = self.runtime.delete(&instance) {
-                eprintln!("delete {instance}: {error}");
+                eprintln!("failed to delete {instance}: {error}");
             }
         }
         if let Err(error) = self.cgroups.cgroup().remove() {
-            eprintln!("remove the cgroup: {error}");
+            eprintln!("failed to remove the benchmark cgroup: {error}");
         }
     }
 }
 
-fn wait_for_exit(container: &Container, mut events: container_runtime::Events) -> Result<()> {
+fn wait_for_exit(container: &Container, mut events: container_runtime::ContainerEvents) -> Result<()> {
     let code = loop {
-        match events.next_within(PATIENCE)? {
-            Some(Event::Exited { exit }) => break exit.code,
-            Some(Event::State { state }) => match state.exit {
+        match events.next_within(EXIT_TIMEOUT)? {
+            Some(ShimEvent::Exited { exit }) => break exit.code,
+            Some(ShimEvent::State { state }) => match state.exit {
                 Some(exit) => break exit.code,
                 None => continue,
             },
             Some(_other) => continue,
-            None => bail!("the shim of {} ended", container.instance()),
+            None => bail!("shim of {} exited unexpectedly", container.instance()),
         }
     };
-    ensure!(code == 0, "it ended with {code}");
+    ensure!(code == 0, "container exited with code {code}");
     Ok(())
 }
 
-/// What `runc spec` writes, but for the program and the terminal.
+/// Writes the default `runc spec` config, changed to run `/bin/true` without a terminal.
 fn write_runc_config(dir: &Path) -> Result<()> {
     if Command::new("runc").arg("spec").current_dir(dir).status().is_err() {
         return Ok(());
@@ -144,5 +153,5 @@ fn write_runc_config(dir: &Path) -> Result<()> {
     let mut config: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
     config["process"]["args"] = json!(["/bin/true"]);
     config["process"]["terminal"] = json!(false);
-    std::fs::write(&path, config.to_string()).context("write runc's configuration")
+    std::fs::write(&path, config.to_string()).context("failed to write runc's config.json")
 }

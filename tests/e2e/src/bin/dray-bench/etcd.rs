@@ -1,71 +1,72 @@
-//! What etcd needs for a write: three members on this machine, like the schedulers, and each write is durable on two of them
-//! before it is answered.
+//! Baseline for scheduler writes: a three-member etcd cluster on this machine. As with the schedulers, a
+//! write is durable on two members before it is acknowledged.
 
-use crate::report::Peer;
+use crate::report::BaselineSamples;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::wait;
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How many single writes are timed.
+/// Number of individual writes to time.
 const WRITES: usize = 15;
-/// How long the members may take to elect a leader.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Three members, with everything they keep. Dropping them ends them.
-struct Members {
+/// A three-member etcd cluster and its data. Dropping it kills the members.
+struct EtcdCluster {
     dir: tempfile::TempDir,
     processes: Vec<Child>,
     endpoints: String,
 }
 
-/// What was measured; nothing if etcd doesn't run here.
+/// etcd's write latency and throughput. Empty if etcd can't run on this machine.
 #[derive(Debug, Default)]
-pub(crate) struct Writes {
-    took: Vec<f64>,
+pub(crate) struct EtcdWrites {
+    latencies_ms: Vec<f64>,
     per_s: Vec<f64>,
 }
 
-impl Writes {
-    /// Measures them; if that fails, it is told why.
-    pub(crate) fn measure() -> Writes {
+impl EtcdWrites {
+    /// Benchmarks etcd. On failure, prints the error and returns empty results.
+    pub(crate) fn measure() -> EtcdWrites {
         measure().unwrap_or_else(|error| {
-            println!("no baseline of etcd: {error:#}");
-            Writes::default()
+            println!("skipping the etcd baseline: {error:#}");
+            EtcdWrites::default()
         })
     }
 
-    /// Milliseconds that each `etcdctl put` took, its own start included.
-    pub(crate) fn took(&self) -> Peer<'_> {
-        Peer { name: "etcd", values: &self.took }
+    /// Latency of each `etcdctl put` in milliseconds, including process startup.
+    pub(crate) fn latency(&self) -> BaselineSamples<'_> {
+        BaselineSamples { name: "etcd", values: &self.latencies_ms }
     }
 
-    /// Writes per second, as `etcdctl check perf` finds with hundreds of clients.
-    pub(crate) fn per_s(&self) -> Peer<'_> {
-        Peer { name: "etcd", values: &self.per_s }
+    /// Writes per second, as measured by `etcdctl check perf` with hundreds of clients.
+    pub(crate) fn throughput(&self) -> BaselineSamples<'_> {
+        BaselineSamples { name: "etcd", values: &self.per_s }
     }
 }
 
-fn measure() -> Result<Writes> {
-    let members = Members::start()?;
-    wait::until("etcd's leader", PATIENCE, || members.ctl(&["put", "probe", "0"]).map(Some))?;
+fn measure() -> Result<EtcdWrites> {
+    let members = EtcdCluster::start()?;
+    wait::until("etcd to elect a leader", ELECTION_TIMEOUT, || {
+        members.ctl(&["put", "probe", "0"]).map(Some)
+    })?;
     let put = |number: usize| {
-        let began = Instant::now();
+        let started = Instant::now();
         members.ctl(&["put", "probe", &number.to_string()])?;
-        Ok(began.elapsed().as_secs_f64() * 1e3)
+        Ok(started.elapsed().as_secs_f64() * 1e3)
     };
-    let took = (1..=WRITES).map(put).collect::<Result<_>>()?;
-    // It calls everything below 8,000 a failure.
-    let said = members.command(&["check", "perf", "--load", "l"]).output()?;
-    let said = String::from_utf8_lossy(&said.stdout).into_owned();
-    let per_s = said.split(" writes/s").next().and_then(|before| before.rsplit(' ').next()?.parse().ok());
-    let per_s = per_s.with_context(|| format!("etcdctl check perf says {said:?}"))?;
-    Ok(Writes { took, per_s: vec![per_s] })
+    let latencies_ms = (1..=WRITES).map(put).collect::<Result<_>>()?;
+    // Ignore the exit status: `check perf` fails below 8,000 writes/s.
+    let output = members.command(&["check", "perf", "--load", "l"]).output()?;
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let per_s = output.split(" writes/s").next().and_then(|before| before.rsplit(' ').next()?.parse().ok());
+    let per_s = per_s.with_context(|| format!("unexpected output from etcdctl check perf: {output:?}"))?;
+    Ok(EtcdWrites { latencies_ms, per_s: vec![per_s] })
 }
 
-impl Members {
-    fn start() -> Result<Members> {
+impl EtcdCluster {
+    fn start() -> Result<EtcdCluster> {
         let dir = tempfile::tempdir()?;
         let free: Vec<TcpListener> =
             (0..6).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
@@ -75,7 +76,7 @@ impl Members {
         let (peers, clients) = addresses.split_at(3);
         let all: Vec<String> =
             peers.iter().enumerate().map(|(number, peer)| format!("m{number}={peer}")).collect();
-        let mut members = Members { processes: Vec::new(), endpoints: clients.join(","), dir };
+        let mut members = EtcdCluster { processes: Vec::new(), endpoints: clients.join(","), dir };
         for (number, (peer, client)) in peers.iter().zip(clients).enumerate() {
             let name = format!("m{number}");
             let mut command = Command::new("etcd");
@@ -84,7 +85,7 @@ impl Members {
             command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
             command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-            members.processes.push(command.spawn().context("etcd")?);
+            members.processes.push(command.spawn().context("failed to start etcd")?);
         }
         Ok(members)
     }
@@ -96,16 +97,16 @@ impl Members {
     }
 
     fn ctl(&self, arguments: &[&str]) -> Result<()> {
-        let output = self.command(arguments).output().context("etcdctl")?;
+        let output = self.command(arguments).output().context("failed to run etcdctl")?;
         ensure!(output.status.success(), "etcdctl: {}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(())
     }
 }
 
-impl Drop for Members {
+impl Drop for EtcdCluster {
     fn drop(&mut self) {
         for process in &mut self.processes {
-            // One that has ended by itself is no problem.
+            // The member may already have exited.
             let _ = process.kill();
             let _ = process.wait();
         }

@@ -1,69 +1,69 @@
-//! How large a cluster three schedulers carry: hollow nodes with ten tasks each, on one machine. The schedulers can't tell them
-//! from others, so sessions, assignments, reports and the log are what they would be.
+//! Benchmarks how large a cluster three schedulers can handle, using hollow nodes with ten tasks each on one
+//! machine. The schedulers can't distinguish hollow nodes from real ones, so sessions, assignments, reports
+//! and the Raft log are realistic.
 
-use crate::etcd::Writes;
-use crate::report::{Report, median, millis};
+use crate::etcd::EtcdWrites;
+use crate::report::{BenchReport, median, millis};
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::program;
+use dray_e2e::cluster::built_binary;
 use serde_json::{Value, json};
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Tasks for each node.
 const TASKS_PER_NODE: u32 = 10;
-/// Over how many workloads the tasks are spread.
+/// Number of workloads that the tasks are spread over.
 const WORKLOADS: u32 = 10;
-/// How many single changes are timed.
+/// Number of single-replica scale-ups to time.
 const CHANGES: u32 = 15;
-/// How long attaching, and placing, may take.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// Timeout for all nodes to attach, and for all tasks to be placed.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A local cluster with hollow nodes. Dropping it removes it.
-pub(crate) struct Hollow {
+/// A local cluster with hollow nodes, removed on drop.
+pub(crate) struct HollowCluster {
     dir: tempfile::TempDir,
     clusterctl: PathBuf,
 }
 
-/// Measures a cluster of so many nodes, beside what etcd needs for a write.
-pub(crate) fn measure(nodes: u32, etcd: &Writes, report: &mut Report) -> Result<()> {
-    let began = Instant::now();
-    let cluster = Hollow::new(nodes)?;
-    report.add(&format!("scale.nodes.{nodes}"), "s", began.elapsed().as_secs_f64());
+/// Benchmarks a cluster of `nodes` hollow nodes, with etcd's writes as the baseline.
+pub(crate) fn measure(nodes: u32, etcd: &EtcdWrites, report: &mut BenchReport) -> Result<()> {
+    let started = Instant::now();
+    let cluster = HollowCluster::new(nodes)?;
+    report.add(&format!("scale.nodes.{nodes}"), "s", started.elapsed().as_secs_f64());
 
     let total = nodes * TASKS_PER_NODE;
-    let began = Instant::now();
+    let started = Instant::now();
     let manifests = (0..WORKLOADS).map(|number| workload(&format!("w{number}"), total / WORKLOADS));
     cluster.apply(&manifests.collect::<Vec<_>>())?;
     let running = |workload: &Value| workload["status"]["running"].as_u64().unwrap_or_default();
     wait_for("all tasks", || Ok(count(&cluster.get("workloads")?, running) >= u64::from(total)))?;
-    let rate = f64::from(total) / began.elapsed().as_secs_f64();
-    report.add_beside(&format!("scale.assigned_per_s.{nodes}"), "1/s", rate, &[etcd.per_s()]);
+    let rate = f64::from(total) / started.elapsed().as_secs_f64();
+    report.add_compared(&format!("scale.assigned_per_s.{nodes}"), "1/s", rate, &[etcd.throughput()]);
 
     cluster.apply(&[workload("probe", 1)])?;
-    let took = (0..CHANGES).map(|change| cluster.change(change)).collect::<Result<Vec<f64>>>()?;
-    report.add_beside(&format!("scale.change.p50.{nodes}"), "ms", median(&took), &[etcd.took()]);
+    let took = (0..CHANGES).map(|change| cluster.time_scale_up(change)).collect::<Result<Vec<f64>>>()?;
+    report.add_compared(&format!("scale.change.p50.{nodes}"), "ms", median(&took), &[etcd.latency()]);
     let (leader, follower) = cluster.schedulers()?;
     report.add(&format!("scale.memory.leader.{nodes}"), "MiB", memory_mib(leader.1)?);
     report.add(&format!("scale.memory.follower.{nodes}"), "MiB", memory_mib(follower.1)?);
 
     cluster.ctl(&["local", "kill", &leader.0])?;
-    let took = cluster.change(CHANGES)?;
+    let took = cluster.time_scale_up(CHANGES)?;
     report.add(&format!("scale.failover.{nodes}"), "ms", took);
-    // All nodes attach to the new leader meanwhile.
-    let took = cluster.change(CHANGES + 1)?;
+    // This change overlaps with all nodes reattaching to the new leader.
+    let took = cluster.time_scale_up(CHANGES + 1)?;
     report.add(&format!("scale.after_failover.{nodes}"), "ms", took);
     Ok(())
 }
 
-impl Hollow {
-    pub(crate) fn new(nodes: u32) -> Result<Hollow> {
-        let cluster = Hollow { dir: tempfile::tempdir()?, clusterctl: program("clusterctl")? };
+impl HollowCluster {
+    pub(crate) fn new(nodes: u32) -> Result<HollowCluster> {
+        let cluster = HollowCluster { dir: tempfile::tempdir()?, clusterctl: built_binary("clusterctl")? };
         cluster.ctl(&["local", "up", "--nodes", "1", "--hollow", &nodes.to_string(), "--wait", "300s"])?;
         let image = dray_e2e::cluster::repository().join("target/images/busybox.tar");
         cluster.ctl(&["image", "import", &image.to_string_lossy()])?;
-        // The one that runs containers has nothing more to do here.
+        // Keep tasks off the only real node.
         cluster.ctl(&["cordon", "node-1"])?;
         wait_for("all nodes", || Ok(count(&cluster.get("nodes")?, |_| 1) > u64::from(nodes)))?;
         Ok(cluster)
@@ -87,42 +87,46 @@ impl Hollow {
 
     pub(crate) fn apply(&self, manifests: &[Value]) -> Result<()> {
         let text = manifests.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n---\n");
-        let mut child =
-            self.command(&["apply", "-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
-        child.stdin.take().context("apply takes no input")?.write_all(text.as_bytes())?;
-        ensure!(child.wait()?.success(), "apply failed");
+        let mut child = self
+            .command(&["apply", "--no-wait", "-f", "-"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()?;
+        child.stdin.take().context("stdin of clusterctl apply is not piped")?.write_all(text.as_bytes())?;
+        ensure!(child.wait()?.success(), "clusterctl apply failed");
         Ok(())
     }
 
-    /// Milliseconds from the command to the new task's running, the command's own start included.
-    fn change(&self, number: u32) -> Result<f64> {
-        let began = Instant::now();
+    /// Scales up by one replica and returns the milliseconds until the new task runs, including `clusterctl`
+    /// startup.
+    fn time_scale_up(&self, number: u32) -> Result<f64> {
+        let started = Instant::now();
         self.ctl(&["scale", "probe", "--replicas", &(number + 2).to_string(), "--wait", "--timeout", "60s"])?;
-        Ok(millis(u64::try_from(began.elapsed().as_micros())?))
+        Ok(millis(u64::try_from(started.elapsed().as_micros())?))
     }
 
-    /// Name and process of the leader, and of a follower.
+    /// Returns the name and PID of the leader and of one follower.
     fn schedulers(&self) -> Result<((String, u64), (String, u64))> {
         Ok((self.member("health", "leader")?, self.member("health", "follower")?))
     }
 
-    /// The process of a daemon.
+    /// Returns the PID of the daemon `name`.
     pub(crate) fn pid(&self, name: &str) -> Result<u64> {
         Ok(self.member("name", name)?.1)
     }
 
-    /// Name and process of the first daemon of which this is so.
+    /// Returns the name and PID of the first daemon in `local status` whose `key` equals `value`.
     fn member(&self, key: &str, value: &str) -> Result<(String, u64)> {
         let status: Value = serde_json::from_slice(&self.ctl(&["local", "status", "-o", "json"])?)?;
         let mut members = status.as_array().or_else(|| status["items"].as_array()).into_iter().flatten();
         let found = members.find(|member| member[key] == value);
-        let found = found.with_context(|| format!("no daemon has the {key} {value}"))?;
+        let found = found.with_context(|| format!("no daemon found with {key}={value}"))?;
         let name = found["name"].as_str().unwrap_or_default().to_owned();
         Ok((name, found["pid"].as_u64().unwrap_or_default()))
     }
 }
 
-impl Drop for Hollow {
+impl Drop for HollowCluster {
     fn drop(&mut self) {
         if let Err(error) = self.ctl(&["local", "down"]) {
             eprintln!("{error:#}");
@@ -132,7 +136,7 @@ impl Drop for Hollow {
 
 pub(crate) fn workload(name: &str, replicas: u32) -> Value {
     let container = json!({ "name": "main", "image": "busybox:1" });
-    let spec = json!({ "kind": "service", "replicas": replicas, "template": { "containers": [container] } });
+    let spec = json!({ "replicas": replicas, "template": { "containers": [container] } });
     json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
 }
 
@@ -141,18 +145,18 @@ fn count(list: &Value, of: impl Fn(&Value) -> u64) -> u64 {
 }
 
 fn wait_for(what: &str, is_there: impl Fn() -> Result<bool>) -> Result<()> {
-    let began = Instant::now();
+    let started = Instant::now();
     while !is_there()? {
-        ensure!(began.elapsed() < PATIENCE, "waited in vain for {what}");
+        ensure!(started.elapsed() < CONVERGENCE_TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(500));
     }
     Ok(())
 }
 
-/// The most memory that a process has had.
+/// Returns the peak resident set size of a process, in MiB.
 pub(crate) fn memory_mib(pid: u64) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let kib =
         status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse().ok());
-    kib.map(|kib: f64| kib / 1024.0).context("a process without memory")
+    kib.map(|kib: f64| kib / 1024.0).context("VmHWM not found in the process status")
 }

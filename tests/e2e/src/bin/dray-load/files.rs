@@ -1,6 +1,7 @@
-//! Files that are mapped, deleted, or rewritten all the time.
+//! File state under test: memory-mapped files, an unlinked open file, and files that are continuously
+//! rewritten.
 
-use crate::{Checked, locked, sys};
+use crate::{SelfCheck, locked, sys};
 use anyhow::{Context, Result, ensure};
 use nix::fcntl::{FcntlArg, fcntl};
 use std::fs::{self, File, OpenOptions};
@@ -13,12 +14,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const MAPPED_WORDS: usize = 256 * 1024;
-/// What is locked of a mapped file.
+/// The byte-range lock held on each mapped file.
 #[expect(
     clippy::cast_possible_truncation,
-    reason = "both are small numbers, and the C structure has them as short"
+    reason = "both constants are small, and the C struct stores them as short"
 )]
-const LOCKED: libc::flock = libc::flock {
+const RANGE_LOCK: libc::flock = libc::flock {
     l_type: libc::F_WRLCK as i16,
     l_whence: libc::SEEK_SET as i16,
     l_start: 120,
@@ -28,21 +29,21 @@ const LOCKED: libc::flock = libc::flock {
 const DELETED_BYTES: usize = 1 << 20;
 const FILES: usize = 64;
 
-/// A file that is mapped shared and writable, and locked in part, as SQLite does it.
-pub(crate) struct Mapped {
+/// A file with a shared writable mapping and a byte-range lock, as SQLite uses.
+pub(crate) struct MappedFile {
     file: File,
     words: &'static [AtomicU64],
     round: u64,
 }
 
-impl Mapped {
-    pub(crate) fn begin(path: &Path) -> Result<Mapped> {
+impl MappedFile {
+    pub(crate) fn create(path: &Path) -> Result<MappedFile> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path);
         let file = file.with_context(|| path.display().to_string())?;
         file.set_len((MAPPED_WORDS * 8) as u64)?;
         let words = sys::map_shared(&file, MAPPED_WORDS)?;
-        fcntl(&file, FcntlArg::F_SETLK(&LOCKED)).context("lock")?;
-        let mut mapped = Mapped { file, words, round: 0 };
+        fcntl(&file, FcntlArg::F_SETLK(&RANGE_LOCK)).context("failed to lock the mapped file")?;
+        let mut mapped = MappedFile { file, words, round: 0 };
         mapped.fill();
         Ok(mapped)
     }
@@ -54,44 +55,48 @@ impl Mapped {
         }
     }
 
-    /// Whether the kernel says that the file is locked through our descriptor (proc_pid_fdinfo(5)).
+    /// Returns whether proc_pid_fdinfo(5) lists the lock for this file descriptor.
     fn is_locked(&self) -> Result<bool> {
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", self.file.as_raw_fd()))?;
         Ok(info.lines().any(|line| line.starts_with("lock:") && line.ends_with(" 120 127")))
     }
 }
 
-impl Checked for Mapped {
+impl SelfCheck for MappedFile {
     fn name(&self) -> &'static str {
         "mapped file"
     }
 
     fn check(&mut self) -> Result<()> {
         let right = |(word, value): (&AtomicU64, u64)| word.load(Ordering::Relaxed) == value;
-        ensure!(self.words.iter().zip(self.round..).all(right), "not as in round {}", self.round);
-        ensure!(self.is_locked()?, "its lock is gone");
+        ensure!(
+            self.words.iter().zip(self.round..).all(right),
+            "contents differ from those written in round {}",
+            self.round
+        );
+        ensure!(self.is_locked()?, "file lock was lost");
         self.fill();
         Ok(())
     }
 }
 
-/// A file that is open and has no name.
-pub(crate) struct Deleted {
+/// A file that is open but unlinked.
+pub(crate) struct DeletedFile {
     file: File,
     round: u8,
 }
 
-impl Deleted {
-    pub(crate) fn begin() -> Result<Deleted> {
+impl DeletedFile {
+    pub(crate) fn create() -> Result<DeletedFile> {
         let path = "/tmp/deleted";
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path).context(path)?;
         fs::remove_file(path)?;
         file.write_all_at(&vec![0; DELETED_BYTES], 0)?;
-        Ok(Deleted { file, round: 0 })
+        Ok(DeletedFile { file, round: 0 })
     }
 }
 
-impl Checked for Deleted {
+impl SelfCheck for DeletedFile {
     fn name(&self) -> &'static str {
         "deleted file"
     }
@@ -99,26 +104,30 @@ impl Checked for Deleted {
     fn check(&mut self) -> Result<()> {
         let mut bytes = vec![0; DELETED_BYTES];
         self.file.read_exact_at(&mut bytes, 0)?;
-        ensure!(bytes.iter().all(|byte| *byte == self.round), "not as in round {}", self.round);
+        ensure!(
+            bytes.iter().all(|byte| *byte == self.round),
+            "contents differ from those written in round {}",
+            self.round
+        );
         self.round = self.round.wrapping_add(1);
         Ok(self.file.write_all_at(&vec![self.round; DELETED_BYTES], 0)?)
     }
 }
 
-/// A directory in which files are rewritten, appended to, replaced and deleted in turns.
+/// A directory whose files are in turn replaced by rename, overwritten in place, and deleted and recreated.
 #[derive(Clone)]
-pub(crate) struct Rewritten {
+pub(crate) struct RewrittenFiles {
     dir: PathBuf,
     file_bytes: usize,
     rounds: Arc<Mutex<Vec<u64>>>,
 }
 
-impl Rewritten {
-    /// All files are there when it returns; from then on they change.
-    pub(crate) fn begin(dir: &Path, file_bytes: usize) -> Result<Rewritten> {
+impl RewrittenFiles {
+    /// Creates all files, then starts a thread that keeps rewriting them.
+    pub(crate) fn start(dir: &Path, file_bytes: usize) -> Result<RewrittenFiles> {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         let rounds = Arc::new(Mutex::new(vec![0; FILES]));
-        let rewritten = Rewritten { dir: dir.to_owned(), file_bytes, rounds };
+        let rewritten = RewrittenFiles { dir: dir.to_owned(), file_bytes, rounds };
         (0..FILES).for_each(|number| rewritten.rewrite(number));
         let thread = rewritten.clone();
         std::thread::Builder::new().name("files".into()).spawn(move || {
@@ -130,7 +139,8 @@ impl Rewritten {
         Ok(rewritten)
     }
 
-    /// Tried until it succeeds: the disk may be full for a while. Whoever checks waits as long.
+    /// Rewrites one file, retrying until it succeeds because the disk may be temporarily full. Checks block
+    /// meanwhile.
     fn rewrite(&self, number: usize) {
         let mut rounds = locked(&self.rounds);
         rounds[number] += 1;
@@ -141,7 +151,8 @@ impl Rewritten {
     }
 }
 
-/// One round: a new file over the old one, the old one written in place, or away and written anew.
+/// Rewrites a file in one of three ways, depending on `round`: rename over it, overwrite it in place, or
+/// delete and recreate it.
 fn rewrite(dir: &Path, number: usize, content: &[u8], round: u64) -> Result<()> {
     let (path, draft) = (dir.join(number.to_string()), dir.join("draft"));
     match round % 3 {
@@ -158,9 +169,9 @@ fn rewrite(dir: &Path, number: usize, content: &[u8], round: u64) -> Result<()> 
     Ok(())
 }
 
-/// No two are alike, and none gets smaller by compression.
+/// Generates incompressible content that is unique to the file and round.
 fn content(number: usize, round: u64, bytes: usize) -> Vec<u8> {
-    // xorshift64 (Marsaglia 2003): any state but zero.
+    // xorshift64 (Marsaglia 2003). The state must not be zero.
     let mut state = (number as u64 + 1) << 32 | round;
     let mut content = Vec::with_capacity(bytes + 8);
     while content.len() < bytes {
@@ -173,7 +184,7 @@ fn content(number: usize, round: u64, bytes: usize) -> Vec<u8> {
     content
 }
 
-impl Checked for Rewritten {
+impl SelfCheck for RewrittenFiles {
     fn name(&self) -> &'static str {
         "files"
     }
@@ -185,12 +196,12 @@ impl Checked for Rewritten {
             let found = fs::read(&path).with_context(|| path.display().to_string())?;
             ensure!(
                 found == content(number, *round, self.file_bytes),
-                "{} isn't of round {round}",
+                "contents of {} differ from those written in round {round}",
                 path.display()
             );
         }
         let names = fs::read_dir(&self.dir)?.count();
-        ensure!(names == FILES, "{names} files instead of {FILES}");
+        ensure!(names == FILES, "found {names} files, expected {FILES}");
         Ok(())
     }
 }

@@ -1,7 +1,8 @@
-//! A program to be moved that holds the kernel's own objects, and knows at any moment what state each must be in.
+//! A self-checking workload for migration tests that holds kernel objects (timers, signals, IPC) and always
+//! knows their expected state.
 //!
-//! Ten times a second it looks at all of them and changes them. Every line it prints says how many things were ever
-//! wrong, so that the last line is enough to know.
+//! It checks and changes every object ten times per second. Each output line includes all failures so far, so
+//! tests only need to read the last line.
 
 mod clocks;
 mod ipc;
@@ -17,25 +18,25 @@ use std::time::Duration;
 
 const TICK: Duration = Duration::from_millis(100);
 
-/// Holds timers, queues, signals and shared memory, and checks their exact state ten times a second
+/// Hold timers, queues, signals and shared memory, and check their exact state ten times per second
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// What to hold; everything if not given
+    /// Kernel objects to hold (default: all)
     objects: Vec<String>,
 }
 
-/// Something that must be as it was left.
-trait Object {
-    /// Looks at all of it, and changes it for the next time.
+/// A kernel object that can verify its own state.
+trait KernelObject {
+    /// Verifies the object's state, and changes it for the next check.
     fn check(&mut self) -> Result<()>;
 
-    /// A figure worth printing.
-    fn figure(&self) -> Option<String> {
+    /// Returns an optional statistic to print.
+    fn stat(&self) -> Option<String> {
         None
     }
 }
 
-/// Everything it can hold.
+/// Names of all supported kernel objects.
 const ALL: [&str; 19] = [
     "monotonic",
     "boottime",
@@ -58,37 +59,37 @@ const ALL: [&str; 19] = [
     "mqueue",
 ];
 
-fn make(name: &str) -> Result<Box<dyn Object>> {
+fn create_object(name: &str) -> Result<Box<dyn KernelObject>> {
     Ok(match name {
-        "monotonic" => Box::new(clocks::Clock::begin(libc::CLOCK_MONOTONIC)?),
-        "boottime" => Box::new(clocks::Clock::begin(libc::CLOCK_BOOTTIME)?),
-        "posix-timer" => Box::new(clocks::Remaining::posix()?),
-        "itimer" => Box::new(clocks::Remaining::interval()?),
-        "timerfd" => Box::new(clocks::Beats::begin()?),
-        "timerfd-once" => Box::new(clocks::Remaining::descriptor()?),
-        "signalfd" => Box::new(signals::Queued::begin()?),
-        "pending" => Box::new(signals::Pending::begin()?),
-        "eventfd" => Box::new(queues::Counter::begin(0)?),
-        "semaphore-fd" => Box::new(queues::Counter::begin(libc::EFD_SEMAPHORE)?),
-        "epoll" => Box::new(queues::Polled::begin()?),
-        "inotify" => Box::new(queues::Watch::begin()?),
-        "pipe" => Box::new(queues::Full::begin()?),
-        "socketpair" => Box::new(queues::Passed::begin()?),
-        "memfd" => Box::new(ipc::Sealed::begin()?),
-        "sysv-sem" => Box::new(ipc::Semaphores::begin()?),
-        "sysv-shm" => Box::new(ipc::Segment::begin()?),
-        "sysv-msg" => Box::new(ipc::Messages::begin()?),
-        "mqueue" => Box::new(ipc::Posix::begin()?),
-        other => bail!("no object is called {other}; there are {}", ALL.join(", ")),
+        "monotonic" => Box::new(clocks::Clock::new(libc::CLOCK_MONOTONIC)?),
+        "boottime" => Box::new(clocks::Clock::new(libc::CLOCK_BOOTTIME)?),
+        "posix-timer" => Box::new(clocks::LongTimer::posix()?),
+        "itimer" => Box::new(clocks::LongTimer::interval()?),
+        "timerfd" => Box::new(clocks::PeriodicTimer::new()?),
+        "timerfd-once" => Box::new(clocks::LongTimer::descriptor()?),
+        "signalfd" => Box::new(signals::QueuedSignals::new()?),
+        "pending" => Box::new(signals::PendingSignal::new()?),
+        "eventfd" => Box::new(queues::EventFdCounter::new(0)?),
+        "semaphore-fd" => Box::new(queues::EventFdCounter::new(libc::EFD_SEMAPHORE)?),
+        "epoll" => Box::new(queues::EpollSet::new()?),
+        "inotify" => Box::new(queues::InotifyWatch::new()?),
+        "pipe" => Box::new(queues::FullPipe::new()?),
+        "socketpair" => Box::new(queues::PassedFd::new()?),
+        "memfd" => Box::new(ipc::SealedMemfd::new()?),
+        "sysv-sem" => Box::new(ipc::Semaphores::new()?),
+        "sysv-shm" => Box::new(ipc::Segment::new()?),
+        "sysv-msg" => Box::new(ipc::SysvQueue::new()?),
+        "mqueue" => Box::new(ipc::PosixQueue::new()?),
+        other => bail!("unknown object {other}; must be one of {}", ALL.join(", ")),
     })
 }
 
 fn main() -> Result<()> {
     let Arguments { objects } = Arguments::parse();
     let names = if objects.is_empty() { ALL.map(String::from).to_vec() } else { objects };
-    let mut held: Vec<(String, Box<dyn Object>)> = Vec::new();
+    let mut held: Vec<(String, Box<dyn KernelObject>)> = Vec::new();
     for name in names {
-        let object = make(&name).with_context(|| name.clone())?;
+        let object = create_object(&name).with_context(|| name.clone())?;
         held.push((name, object));
     }
     let mut wrong: BTreeMap<String, String> = BTreeMap::new();
@@ -98,9 +99,9 @@ fn main() -> Result<()> {
                 wrong.entry(name.clone()).or_insert_with(|| format!("tick {tick}: {error:#}"));
             }
         }
-        let figures: Vec<String> =
-            held.iter().filter_map(|(name, o)| Some(format!("{name}: {}", o.figure()?))).collect();
-        println!("tick {tick}; {}; bad {} {wrong:?}", figures.join(", "), wrong.len());
+        let stats: Vec<String> =
+            held.iter().filter_map(|(name, o)| Some(format!("{name}: {}", o.stat()?))).collect();
+        println!("tick {tick}; {}; bad {} {wrong:?}", stats.join(", "), wrong.len());
         thread::sleep(TICK);
     }
     Ok(())

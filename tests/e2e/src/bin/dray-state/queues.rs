@@ -1,6 +1,6 @@
-//! Descriptors with something in them: counters, events, bytes under way.
+//! Checks for file descriptors with pending data: eventfd, epoll, inotify, pipes and Unix sockets.
 
-use crate::{Object, sys};
+use crate::{KernelObject, sys};
 use anyhow::{Context, Result, ensure};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
@@ -10,17 +10,17 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 
-/// An eventfd whose count is known.
-pub(crate) struct Counter {
+/// An eventfd with a known count.
+pub(crate) struct EventFdCounter {
     fd: File,
     count: u64,
     is_semaphore: bool,
 }
 
-impl Counter {
-    pub(crate) fn begin(flags: libc::c_int) -> Result<Counter> {
+impl EventFdCounter {
+    pub(crate) fn new(flags: libc::c_int) -> Result<EventFdCounter> {
         let fd = sys::eventfd(5, flags)?.into();
-        Ok(Counter { fd, count: 5, is_semaphore: flags & libc::EFD_SEMAPHORE != 0 })
+        Ok(EventFdCounter { fd, count: 5, is_semaphore: flags & libc::EFD_SEMAPHORE != 0 })
     }
 
     fn take(&mut self) -> std::io::Result<u64> {
@@ -30,34 +30,34 @@ impl Counter {
     }
 }
 
-impl Object for Counter {
+impl KernelObject for EventFdCounter {
     fn check(&mut self) -> Result<()> {
         if self.is_semaphore {
             for _unit in 0..self.count {
-                ensure!(self.take()? == 1, "a semaphore gave more than one");
+                ensure!(self.take()? == 1, "semaphore eventfd returned a value other than 1");
             }
         } else {
             let count = self.take()?;
-            ensure!(count == self.count, "{count} instead of {}", self.count);
+            ensure!(count == self.count, "eventfd count is {count}, expected {}", self.count);
         }
-        ensure!(self.take().is_err(), "something was left");
+        ensure!(self.take().is_err(), "eventfd is not empty after reading its count");
         self.count = self.count % 7 + 1;
         Ok(self.fd.write_all(&self.count.to_ne_bytes())?)
     }
 }
 
-/// An epoll with a level-triggered, an edge-triggered and a one-shot descriptor.
-pub(crate) struct Polled {
+/// An epoll instance watching a level-triggered, an edge-triggered and a one-shot descriptor.
+pub(crate) struct EpollSet {
     epoll: Epoll,
     writers: Vec<PipeWriter>,
     readers: Vec<PipeReader>,
 }
 
-/// What the events carry.
+/// The user data of each epoll registration.
 const KEYS: [u64; 3] = [0x1111_2222_3333_4444, u64::MAX, 7];
 
-impl Polled {
-    pub(crate) fn begin() -> Result<Polled> {
+impl EpollSet {
+    pub(crate) fn new() -> Result<EpollSet> {
         let epoll = Epoll::new(EpollCreateFlags::empty())?;
         let (mut writers, mut readers) = (Vec::new(), Vec::new());
         for (key, more) in
@@ -69,7 +69,7 @@ impl Polled {
             readers.push(reader);
             writers.push(writer);
         }
-        Ok(Polled { epoll, writers, readers })
+        Ok(EpollSet { epoll, writers, readers })
     }
 
     fn ready(&self) -> Result<Vec<u64>> {
@@ -81,13 +81,14 @@ impl Polled {
     }
 }
 
-impl Object for Polled {
-    /// Each has a byte: all are ready once, then only the level-triggered one.
+impl KernelObject for EpollSet {
+    /// Checks that all three pipes are reported ready, then writes to each again and rearms the one-shot
+    /// descriptor.
     fn check(&mut self) -> Result<()> {
         let mut all = KEYS;
         all.sort_unstable();
         let ready = self.ready()?;
-        ensure!(ready == all, "{ready:x?} are ready instead of {all:x?}");
+        ensure!(ready == all, "epoll reported {ready:x?} as ready, expected {all:x?}");
         for (reader, writer) in self.readers.iter_mut().zip(&mut self.writers) {
             reader.read_exact(&mut [0])?;
             writer.write_all(b"x")?;
@@ -97,59 +98,62 @@ impl Object for Polled {
     }
 }
 
-/// A watched directory.
-pub(crate) struct Watch {
+/// An inotify watch on a directory.
+pub(crate) struct InotifyWatch {
     fd: File,
     number: libc::c_int,
     dir: PathBuf,
-    made: u64,
+    files_created: u64,
 }
 
-impl Watch {
-    pub(crate) fn begin() -> Result<Watch> {
+impl InotifyWatch {
+    pub(crate) fn new() -> Result<InotifyWatch> {
         let dir = PathBuf::from("/var/tmp/watched");
         std::fs::create_dir_all(&dir)?;
         let (fd, number) = sys::watch(c"/var/tmp/watched")?;
-        Ok(Watch { fd: fd.into(), number, dir, made: 0 })
+        Ok(InotifyWatch { fd: fd.into(), number, dir, files_created: 0 })
     }
 }
 
-impl Object for Watch {
-    /// A file that is made now is reported now, by the same number.
+impl KernelObject for InotifyWatch {
+    /// Checks that creating a file is reported immediately, with the original watch descriptor.
     fn check(&mut self) -> Result<()> {
-        self.made += 1;
-        let path = self.dir.join(format!("file-{:08}", self.made));
+        self.files_created += 1;
+        let path = self.dir.join(format!("file-{:08}", self.files_created));
         File::create(&path)?;
         std::fs::remove_file(&path)?;
         let mut event = [0; 32];
-        let length = self.fd.read(&mut event).context("no event")?;
+        let length = self.fd.read(&mut event).context("failed to read an inotify event")?;
         let number = i32::from_ne_bytes([event[0], event[1], event[2], event[3]]);
-        // A move came between the event and its reading, and has said so with `IN_Q_OVERFLOW`.
+        // `IN_Q_OVERFLOW` signals that a migration happened between the event and this read.
         if number == -1 {
             return Ok(());
         }
-        ensure!(length == event.len() && number == self.number, "{length} bytes, watch {number}");
+        ensure!(
+            length == event.len() && number == self.number,
+            "unexpected inotify event: {length} bytes, watch descriptor {number}"
+        );
         let name = String::from_utf8_lossy(&event[16..]);
         let name = name.trim_end_matches('\0');
-        ensure!(path.ends_with(name), "{name} instead of {}", path.display());
+        ensure!(path.ends_with(name), "inotify reported {name}, expected {}", path.display());
         Ok(())
     }
 }
 
-/// A pipe as full as it can be.
-pub(crate) struct Full {
+/// A pipe filled to capacity.
+pub(crate) struct FullPipe {
     reader: PipeReader,
     writer: PipeWriter,
     first: u32,
 }
 
-/// What a pipe holds if nobody asks for more: 64 KiB.
+/// Default pipe capacity (64 KiB), in 32-bit words.
 const PIPE_WORDS: u32 = 16_384;
 
-impl Full {
-    pub(crate) fn begin() -> Result<Full> {
+impl FullPipe {
+    pub(crate) fn new() -> Result<FullPipe> {
         let (reader, writer) = pipe()?;
-        let mut full = Full { reader, writer, first: 0 };
+        let mut full = FullPipe { reader, writer, first: 0 };
         full.write(0, PIPE_WORDS)?;
         Ok(full)
     }
@@ -160,34 +164,38 @@ impl Full {
     }
 }
 
-impl Object for Full {
-    /// What comes out went in 64 KiB ago; as much goes in.
+impl KernelObject for FullPipe {
+    /// Reads one page, checks that it matches what was written 64 KiB earlier, and refills the pipe.
     fn check(&mut self) -> Result<()> {
         let mut page = [0; 4096];
         self.reader.read_exact(&mut page)?;
         let expected: Vec<u8> = (self.first..self.first + 1024).flat_map(u32::to_ne_bytes).collect();
-        ensure!(page[..] == expected[..], "other bytes than were written at {}", self.first);
+        ensure!(
+            page[..] == expected[..],
+            "pipe contents differ from what was written at word {}",
+            self.first
+        );
         self.first += 1024;
         self.write(self.first + PIPE_WORDS - 1024, 1024)
     }
 }
 
-/// Messages between two sockets; each carries a descriptor that nobody else has.
-pub(crate) struct Passed {
+/// A Unix socket pair whose in-flight message holds the only reference to a file descriptor (`SCM_RIGHTS`).
+pub(crate) struct PassedFd {
     sender: UnixDatagram,
     receiver: UnixDatagram,
     number: u64,
 }
 
-impl Passed {
-    pub(crate) fn begin() -> Result<Passed> {
+impl PassedFd {
+    pub(crate) fn new() -> Result<PassedFd> {
         let (sender, receiver) = UnixDatagram::pair()?;
-        let passed = Passed { sender, receiver, number: 1 };
+        let passed = PassedFd { sender, receiver, number: 1 };
         passed.send()?;
         Ok(passed)
     }
 
-    /// The message says what the eventfd in it counts.
+    /// Sends an eventfd in a message whose payload is the eventfd's count.
     fn send(&self) -> Result<()> {
         let counter = sys::eventfd(u32::try_from(self.number)?, 0)?;
         let text = self.number.to_ne_bytes();
@@ -207,12 +215,12 @@ impl Passed {
             ControlMessageOwned::ScmRights(fds) => fds.first().copied(),
             _ => None,
         });
-        let file = sys::adopt(fd.context("no descriptor came")?);
+        let file = sys::adopt(fd.context("message carried no file descriptor")?);
         Ok((u64::from_ne_bytes(text), file.into()))
     }
 }
 
-impl Object for Passed {
+impl KernelObject for PassedFd {
     fn check(&mut self) -> Result<()> {
         let (number, mut counter) = self.receive()?;
         let mut count = [0; 8];
@@ -220,7 +228,7 @@ impl Object for Passed {
         let count = u64::from_ne_bytes(count);
         ensure!(
             (number, count) == (self.number, self.number),
-            "{number} and {count} instead of {}",
+            "message payload is {number} and eventfd count is {count}, expected {}",
             self.number
         );
         self.number += 1;

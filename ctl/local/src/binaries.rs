@@ -1,0 +1,45 @@
+//! Finds the binaries that a local cluster runs.
+use crate::layout::Role;
+use anyhow::{Context, Result, ensure};
+use std::path::{Path, PathBuf};
+
+/// Paths of the binaries that a local cluster runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Binaries {
+    /// The path of `dray-scheduler`.
+    pub scheduler: PathBuf,
+    /// The path of `dray-node-agent`.
+    pub agent: PathBuf,
+    /// The path of `clusterctl`.
+    pub clusterctl: PathBuf,
+    /// The path of `dray-hollow`, which simulates nodes for scalability tests. The file may be missing; only
+    /// clusters with such nodes need it.
+    pub hollow: PathBuf,
+}
+
+impl Binaries {
+    /// Locates the scheduler, node agent and other Dray binaries in the directory of the current executable.
+    pub fn next_to_current_exe() -> Result<Self> {
+        let this = std::env::current_exe().context("failed to locate the current executable")?;
+        let dir = this.parent().context("the current executable has no parent directory")?;
+        let find = |name: &str| {
+            let program = dir.join(name);
+            ensure!(
+                program.exists(),
+                "{} is missing: build it, or install it beside clusterctl",
+                program.display()
+            );
+            Ok(program)
+        };
+        let (scheduler, agent) = (find("dray-scheduler")?, find("dray-node-agent")?);
+        Ok(Self { scheduler, agent, hollow: dir.join("dray-hollow"), clusterctl: this.clone() })
+    }
+
+    pub(crate) fn of(&self, role: Role) -> Option<&Path> {
+        match role {
+            Role::Scheduler => Some(&self.scheduler),
+            Role::Node => Some(&self.agent),
+            Role::Client => Some(&self.hollow),
+        }
+    }
+}

@@ -1,0 +1,425 @@
+//! Defines the `clusterctl` command line: its subcommands and top-level help.
+
+pub(crate) mod complete;
+mod help;
+#[cfg(test)]
+mod reference;
+
+use crate::client::Client;
+use crate::cmd::context;
+use crate::cmd::{
+    apply, attach, balancer, checkpoint, cluster, commit, completion, convert, cordon, cp, debug, delete,
+    describe, diff, drain, edit, exec, explain, get, image, label, local, logs, migrate, pause, port_forward,
+    proxy, rebalance, registry, restart, rollout, run, scale, secret, stats, taint, top, version, volume,
+    wait, why,
+};
+use crate::connection::Connection;
+use crate::error::UsageError;
+use crate::output::Printer;
+use clap::{FromArgMatches, Parser, Subcommand};
+use dray_model::secret::SecretKind::{Config, Secret};
+use std::process::ExitCode;
+
+const EXAMPLES: &str = "\
+Examples:
+  # Start a cluster on this machine
+  clusterctl local up
+
+  # Deploy a manifest and wait until its tasks are ready
+  clusterctl apply -f redis.yaml
+
+  # List tasks and the nodes they run on
+  clusterctl get tasks
+
+  # Live-migrate a task to another node
+  clusterctl migrate redis-0 --to node-2
+
+  # Follow the logs of a task
+  clusterctl logs -f redis-0
+
+  # Migrate all tasks off a node
+  clusterctl drain node-1
+
+  # Show node load (tasks migrate off overloaded nodes automatically)
+  clusterctl top nodes
+
+  # Explain the placement of a task
+  clusterctl why redis-0
+
+Without --server or --socket, clusterctl uses the current context (see `clusterctl context`). The
+default context is the local cluster in $DRAY_LOCAL_DIR (/var/lib/dray/local), or else the scheduler
+service on this machine (/run/dray-scheduler/api.sock).
+
+Exit codes: 0 success, 1 failure, 2 usage error.";
+
+/// Run containers on a Dray cluster and live-migrate them between nodes
+#[derive(Debug, Parser)]
+#[command(name = "clusterctl", version, after_help = EXAMPLES, subcommand_required = true)]
+#[command(arg_required_else_help = true, max_term_width = 100, infer_subcommands = false)]
+pub(crate) struct Cli {
+    /// Options for connecting to the schedulers.
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+impl Cli {
+    /// Parses the process's arguments. Exits after printing help or a usage error.
+    pub(crate) fn from_args() -> Cli {
+        let parsed = help::command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
+        parsed.unwrap_or_else(|error| help::with_hint(error).exit())
+    }
+}
+
+/// The top-level subcommands of `clusterctl`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Create or update workloads from manifests or Compose files
+    Apply(apply::Args),
+    /// Diff manifests against the cluster, or list changes to a task's filesystem
+    Diff(diff::Args),
+    /// Convert Compose files to manifests
+    Convert(convert::Args),
+    /// Print a reference manifest with every field, its default and its valid range
+    Explain(explain::Args),
+    /// List workloads, tasks, nodes or other objects
+    #[command(visible_alias = "ls")]
+    Get(get::Args),
+    /// Show details and recent events of an object
+    Describe(describe::Args),
+    /// Delete workloads or other objects
+    #[command(visible_alias = "rm")]
+    Delete(delete::Args),
+    /// Edit a workload's manifest in the default editor
+    Edit(edit::Args),
+    /// Set the number of replicas of a workload
+    Scale(scale::Args),
+    /// Perform a rolling restart of a workload
+    Restart(restart::Args),
+    /// Manage the rollout of a workload
+    Rollout(rollout::Args),
+    /// Create and run a task from an image, like `docker run`
+    Run(run::Args),
+    /// Print the logs of a task
+    Logs(logs::Args),
+    /// Execute a command in a running container
+    Exec(exec::Args),
+    /// Attach local standard input, output and error to a running container
+    Attach(attach::Args),
+    /// Copy files between a container and the local filesystem
+    Cp(cp::Args),
+    /// Display resource usage of nodes and tasks, or the processes of a task
+    Top(top::Args),
+    /// Display the CPU, memory, network and disk usage of tasks
+    Stats(stats::Args),
+    /// Pause all processes in one or more tasks
+    Pause(pause::Args),
+    /// Unpause all processes in one or more tasks
+    Unpause(pause::Args),
+    /// Wait for tasks to exit, then print their exit codes
+    Wait(wait::Args),
+    /// Create a new image from a container's changes
+    Commit(commit::Args),
+    /// Forward local ports to a task or workload
+    PortForward(port_forward::Args),
+    /// Run a SOCKS proxy for reaching tasks and workloads by name
+    Proxy(proxy::Args),
+    /// Live-migrate running tasks to another node
+    Migrate(migrate::Args),
+    /// Cancel a migration, leaving the task on its current node
+    Cancel(migrate::CancelArgs),
+    /// Checkpoint and restore running tasks
+    Checkpoint(checkpoint::Args),
+    /// Update the labels on a node
+    Label(label::Args),
+    /// Update the taints on a node
+    Taint(taint::Args),
+    /// Mark a node as unschedulable
+    Cordon(cordon::Args),
+    /// Mark a node as schedulable
+    Uncordon(cordon::UncordonArgs),
+    /// Cordon a node and migrate all its tasks to other nodes
+    Drain(drain::Args),
+    /// Start or preview the migrations that the balancer recommends
+    Rebalance(rebalance::Args),
+    /// Show or change the settings for automatic load balancing
+    Balancer(balancer::Args),
+    /// Explain a task's placement, or the balancer's assessment of a node
+    Why(why::Args),
+    /// Manage images
+    Image(image::Args),
+    /// Manage registry credentials and connection settings
+    Registry(registry::Args),
+    /// Back up, restore and manage volumes
+    Volume(volume::Args),
+    /// Manage secrets (encrypted passwords and keys)
+    Secret(secret::Args),
+    /// Manage configs (settings and small files)
+    Config(secret::Args),
+    /// Show cluster status, bootstrap a cluster, and issue certificates
+    Cluster(cluster::Args),
+    /// Save connections to clusters under names, and switch between them
+    Context(context::Args),
+    /// Collect diagnostic information for troubleshooting
+    Debug(debug::Args),
+    /// Manage a local cluster on this machine
+    Local(local::Args),
+    /// Generate a shell completion script
+    Completion(completion::Args),
+    /// Print the client and server versions
+    Version(version::Args),
+}
+
+/// Runs the `clusterctl` subcommand given on the command line.
+pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let connection = &match cli.command {
+        // These work without a cluster, and must work with a broken configuration file.
+        Command::Context(_) | Command::Completion(_) | Command::Convert(_) | Command::Explain(_) => {
+            cli.connection
+        }
+        Command::Local(_) if cli.connection.context.is_some() => {
+            return Err(UsageError(
+                "`local` manages the cluster on this machine, and takes no --context".into(),
+            )
+            .into());
+        }
+        Command::Local(_) => cli.connection,
+        _ => crate::context::resolve(cli.connection)?,
+    };
+    match cli.command {
+        Command::Apply(args) => apply::run(&args, connection, out).await,
+        Command::Diff(args) => diff::run(&args, connection, out).await,
+        Command::Convert(args) => convert::run(&args, out),
+        Command::Explain(_) => explain::run(out),
+        Command::Get(args) => get::run(&args, &Client::new(connection)?, out).await,
+        Command::Describe(args) => describe::run(&args, &Client::new(connection)?, out).await,
+        Command::Delete(args) => delete::run(&args, connection, out).await,
+        Command::Scale(args) => scale::run(&args, &Client::new(connection)?, out).await,
+        Command::Restart(args) => restart::run(&args, &Client::new(connection)?, out).await,
+        Command::Rollout(args) => rollout::run(&args, &Client::new(connection)?, out).await,
+        Command::Run(args) => run::run(&args, &Client::new(connection)?, out).await,
+        Command::Logs(args) => logs::run(&args, &Client::new(connection)?, out).await,
+        Command::Exec(args) => exec::run(&args, &Client::new(connection)?, out).await,
+        Command::Attach(args) => attach::run(&args, &Client::new(connection)?, out).await,
+        Command::Cp(args) => cp::run(&args, &Client::new(connection)?, out).await,
+        Command::Top(args) => top::run(&args, &Client::new(connection)?, out).await,
+        Command::Stats(args) => stats::run(&args, &Client::new(connection)?, out).await,
+        Command::Wait(args) => wait::run(&args, &Client::new(connection)?, out).await,
+        Command::Commit(args) => commit::run(&args, &Client::new(connection)?, out).await,
+        Command::Pause(args) => pause::run(&args, true, &Client::new(connection)?, out).await,
+        Command::Unpause(args) => pause::run(&args, false, &Client::new(connection)?, out).await,
+        Command::Edit(args) => edit::run(&args, connection, out).await,
+        Command::PortForward(args) => port_forward::run(&args, Client::new(connection)?, out).await,
+        Command::Proxy(args) => proxy::run(&args, Client::new(connection)?, out).await,
+        Command::Migrate(args) => migrate::run(&args, &Client::new(connection)?, out).await,
+        Command::Cancel(args) => migrate::cancel(&args, &Client::new(connection)?, out).await,
+        Command::Checkpoint(args) => checkpoint::run(&args, &Client::new(connection)?, out).await,
+        Command::Label(args) => label::run(&args, &Client::new(connection)?, out).await,
+        Command::Cordon(args) => cordon::cordon(&args, &Client::new(connection)?, out).await,
+        Command::Uncordon(args) => cordon::uncordon(&args, &Client::new(connection)?, out).await,
+        Command::Drain(args) => drain::run(&args, &Client::new(connection)?, out).await,
+        Command::Rebalance(args) => rebalance::run(&args, &Client::new(connection)?, out).await,
+        Command::Balancer(args) => balancer::run(&args, &Client::new(connection)?, out).await,
+        Command::Why(args) => why::run(&args, &Client::new(connection)?, out).await,
+        Command::Taint(args) => taint::run(&args, &Client::new(connection)?, out).await,
+        Command::Image(args) => image::run(&args, &Client::new(connection)?, out).await,
+        Command::Registry(args) => registry::run(&args, &Client::new(connection)?, out).await,
+        Command::Volume(args) => volume::run(&args, &Client::new(connection)?, out).await,
+        Command::Secret(args) => secret::run(Secret, &args, &Client::new(connection)?, out).await,
+        Command::Config(args) => secret::run(Config, &args, &Client::new(connection)?, out).await,
+        Command::Cluster(args) => cluster::run(&args, connection, out).await,
+        Command::Context(args) => context::run(&args, connection, out),
+        Command::Debug(args) => debug::run(&args, connection, out).await,
+        Command::Local(args) => local::run(&args, out).await,
+        Command::Completion(args) => completion::run(&args, help::command(), out),
+        Command::Version(args) => version::run(&args, connection, out).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn cli_definition_is_valid() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_command_has_examples() {
+        fn check(command: &clap::Command, path: &str) {
+            let path = format!("{path} {}", command.get_name());
+            let leaf = !command.has_subcommands();
+            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            assert!(!leaf || help.contains("Examples:"), "no examples in {path}");
+            command.get_subcommands().for_each(|sub| check(sub, &path));
+        }
+        check(&Cli::command(), "");
+    }
+
+    const VALID_COMMAND_LINES: &[&str] = &[
+        "apply -f a.yaml -f - --dry-run --diff --wait --timeout 30s",
+        "get tasks -o wide -w -l app=redis --no-headers",
+        "get wl redis -o json",
+        "describe task/redis-0",
+        "migrate redis-0 web-1 --group --to node-2 --wait",
+        "migrate -l app=shop -g --mode precopy --downtime-budget 50ms --copy-timeout 30m --on-timeout force",
+        "migrate redis-0 --bandwidth 50Mi --dry-run -o json",
+        "delete workload redis --wait",
+        "delete -f dir",
+        "delete redis web",
+        "scale workload redis --replicas 3",
+        "scale redis --replicas 3",
+        "restart redis web --wait",
+        "rollout status web",
+        "rollout history web",
+        "rollout undo web --to 3 --wait",
+        "rollout pause web",
+        "rollout resume web",
+        "run --rm busybox:1 echo --hello",
+        "run -v /srv/photos:/photos:ro -w /photos -u 999:999 --entrypoint ls busybox:1 -l",
+        "volume export db-0/data -o x",
+        "volume import db-0/data -i x",
+        "volume backup db-0/data db-1/data -r /x --every 6h --keep 7",
+        "volume backup --all --repo s3:http://x/y",
+        "volume restore db-0/data -r /x --snapshot 4f2c --as test-0/data",
+        "run -it --rm --name x -e A=b -m 64Mi --cpus 500m busybox:1 sh -c ls",
+        "logs redis-0 -f --tail 10 --timestamps",
+        "logs redis-0 -p",
+        "run -dit busybox:1",
+        "attach box-0 -c main --detach-keys ctrl-x,x",
+        "cp -aL box-0:/etc -",
+        "diff box-0 -o json",
+        "stats web box-0 --no-stream",
+        "wait box-0 --for ready --timeout 1m",
+        "checkpoint list -w --no-headers -l app=redis",
+        "exec -it redis-0 -- sh -c ls",
+        "port-forward shop 8080:80 9090",
+        "port-forward task/shop-0 80 --address 0.0.0.0",
+        "proxy",
+        "rollout restart web --no-wait",
+        "get pods -o jsonpath={.items[*].name}",
+        "context create prod --server a:1 --cert-dir d",
+        "proxy --port 9050",
+        "exec redis-0 -- ls -l",
+        "exec -it redis-0 sh -c ls",
+        "local exec node-1 ip -br addr",
+        "local exec node-1 -- ip -br addr",
+        "migrate redis-0 --to node-2 --wait",
+        "migrate redis-0 --dry-run",
+        "cancel m-3",
+        "drain node-1 --wait --dry-run",
+        "drain node-1 --no-wait",
+        "drain node-1 --connections 5m",
+        "rebalance",
+        "rebalance --max-migrations 3 --dry-run -o json",
+        "balancer --mode consolidate --eagerness 2 --quiet-hours none",
+        "why node node-1 -o json",
+        "top tasks web",
+        "taint node node-1 gpu old-",
+        "local up --node-cpu 0.5 --node-memory 512Mi",
+        "local add-node",
+        "explain",
+        "convert -p shop --profile a --env-file b -o json",
+        "image import redis.tar --name redis:7",
+        "image list -o json",
+        "image build -t shop:2 --build-arg A=1 . -- --no-cache",
+        "registry login r.example -u alice --password-stdin --authority ca.pem --mirror a.b --mirror c.d",
+        "checkpoint create redis-0",
+        "checkpoint create task/redis-0 --name before --leave-running --base redis-0-7 --no-wait -o json",
+        "checkpoint list -o wide",
+        "checkpoint describe before",
+        "checkpoint restore before",
+        "checkpoint restore checkpoint/before --as redis-copy",
+        "checkpoint delete before after",
+        "checkpoint export before -o b.ckpt",
+        "checkpoint import b.ckpt --name before",
+        "get cp -w",
+        "cluster status",
+        "cluster init --dir d",
+        "cluster certificate --scheduler 1 --address 192.0.2.1",
+        "cluster certificate --node node-1 --address 192.0.2.11 --address 2001:db8::1",
+        "cluster certificate --user alice",
+        "debug bundle",
+        "debug bundle -o bundle.tar.gz --no-logs --timeout 5s",
+        "local up --schedulers 3 --nodes 3",
+        "local down",
+        "completion bash",
+        "version -o json",
+        "get tasks --server a:1 --server b:2,c:3 --cert-dir /c",
+    ];
+
+    #[test]
+    fn valid_command_lines_parse() {
+        for line in VALID_COMMAND_LINES {
+            let words = std::iter::once("clusterctl").chain(line.split_whitespace());
+            if let Err(error) = Cli::try_parse_from(words) {
+                panic!("{line}: {error}");
+            }
+        }
+    }
+
+    /// If an argument shared an id with a global flag, clap would assign its value to both.
+    #[test]
+    fn argument_ids_differ_from_global_flags() {
+        let top = Cli::command();
+        let mut commands: Vec<_> = top.get_subcommands().collect();
+        while let Some(command) = commands.pop() {
+            for id in command.get_arguments().map(clap::Arg::get_id) {
+                assert!(top.get_arguments().all(|global| global.get_id() != id), "{command}: {id}");
+            }
+            commands.extend(command.get_subcommands());
+        }
+    }
+
+    #[test]
+    fn invalid_command_lines_are_usage_errors() {
+        for line in [
+            "",
+            "apply",
+            "get",
+            "get tasks -o xml",
+            "get tasks -o jsonpath={.items[}",
+            "scale workload redis",
+            "scale workload redis --replicas -1",
+            "exec redis-0",
+            "port-forward shop",
+            "port-forward shop 8080:x",
+            "port-forward shop 0",
+            "migrate",
+            "logs redis-0 --tail x",
+            "logs redis-0 -f --previous",
+            "run",
+            "attach box-0 --detach-keys esc",
+            "diff box-0 -f a.yaml",
+            "wait box-0 --for ever",
+            "frobnicate",
+            "debug",
+            "cluster certificate",
+            "cluster certificate --node node-1 --user alice",
+            "cluster certificate --user alice --address 192.0.2.1",
+            "cluster certificate --user ../x",
+            "cluster certificate --scheduler 0",
+            "get tasks --timeout soon",
+            "migrate",
+            "migrate redis-0 --mode never",
+            "migrate redis-0 -l app=shop",
+            "migrate redis-0 --bandwidth fast",
+            "migrate redis-0 --bandwidth 0",
+            "migrate redis-0 --downtime-budget 0s",
+            "migrate redis-0 --copy-timeout 500us",
+            "drain node-1 --wait --no-wait",
+            "rebalance --max-migrations 0",
+            "checkpoint",
+            "checkpoint create",
+            "checkpoint export",
+            "checkpoint restore",
+        ] {
+            let words = std::iter::once("clusterctl").chain(line.split_whitespace());
+            let error = Cli::try_parse_from(words).expect_err(line);
+            assert_eq!(error.exit_code(), 2, "{line}");
+        }
+    }
+}

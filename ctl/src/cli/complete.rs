@@ -1,0 +1,76 @@
+//! Shell completion of the names of tasks, nodes and other cluster objects. An argument's placeholder in the
+//! help text, such as `TASK`, selects which names are offered.
+
+use super::Cli;
+use crate::client::Client;
+use crate::connection::Connection;
+use crate::context::{self, ClientConfig};
+use crate::object::{self, ObjectKind};
+use clap::{Arg, Command, CommandFactory, FromArgMatches};
+use clap_complete::{ArgValueCandidates, CompletionCandidate};
+use std::time::Duration;
+
+/// Timeout for fetching object names from the cluster during shell completion.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the clap definition of `clusterctl`, with shell completion candidates attached to its arguments.
+pub(crate) fn command() -> Command {
+    with_candidates(Cli::command())
+}
+
+fn with_candidates(command: Command) -> Command {
+    command.mut_args(add_candidates).mut_subcommands(with_candidates)
+}
+
+fn add_candidates(arg: Arg) -> Arg {
+    let value_name =
+        arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string).unwrap_or_default();
+    let list: Box<dyn Fn() -> Vec<String> + Send + Sync> = match value_name.as_str() {
+        "CONTEXT" => Box::new(|| {
+            ClientConfig::load()
+                .unwrap_or_default()
+                .contexts
+                .into_keys()
+                .chain([context::DEFAULT.into()])
+                .collect()
+        }),
+        "TASK|NODE" => {
+            Box::new(|| [ObjectKind::Task, ObjectKind::Node].into_iter().flat_map(names).collect())
+        }
+        name if name.contains("KIND") => Box::new(kinds_or_names),
+        name => match name.parse() {
+            Ok(kind) => Box::new(move || names(kind)),
+            Err(_) => return arg,
+        },
+    };
+    arg.add(ArgValueCandidates::new(move || list().into_iter().map(CompletionCandidate::new).collect()))
+}
+
+/// The words of the line that is being completed. The shell passes them after `--`.
+fn typed_words() -> Vec<String> {
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    words.skip_while(|word| word != "--").skip(1).collect()
+}
+
+/// Returns shell completion candidates: the object kinds (`tasks`, `nodes`, ...), or, if a kind was already
+/// typed, the names of the objects of that kind.
+fn kinds_or_names() -> Vec<String> {
+    let words = typed_words();
+    let complete_words = &words[..words.len().saturating_sub(1)];
+    match complete_words.iter().find_map(|word| word.parse().ok()) {
+        Some(kind) => names(kind),
+        None => ObjectKind::ALL.iter().map(|kind| kind.plural().to_owned()).collect(),
+    }
+}
+
+/// Fetches the names of all objects of one kind for shell completion. Returns an empty list if the cluster
+/// doesn't answer.
+fn names(kind: ObjectKind) -> Vec<String> {
+    let list = async {
+        let typed = Cli::command().ignore_errors(true).try_get_matches_from(typed_words())?;
+        let client = Client::new(&context::resolve(Connection::from_arg_matches(&typed)?)?)?;
+        anyhow::Ok(tokio::time::timeout(COMPLETION_TIMEOUT, object::list(&client, kind, "")).await??)
+    };
+    let objects = tokio::runtime::Runtime::new().ok().and_then(|runtime| runtime.block_on(list).ok());
+    objects.unwrap_or_default().iter().map(|object| object.name()).collect()
+}

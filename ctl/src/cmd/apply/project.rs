@@ -1,0 +1,203 @@
+//! The Compose-specific steps of `apply`, `diff` and `delete`: image builds, `depends_on` ordering, and
+//! checks that objects belong to the project.
+
+use crate::client::Client;
+use crate::cmd::image::build::{BuildOptions, build};
+use crate::cmd::request_id;
+use crate::manifest::{ManifestProblem, ManifestProblems, Manifests, SecretDocument};
+use crate::object::{self, Object, ObjectKind};
+use crate::output::Printer;
+use crate::wait::{WaitGoal, wait_until_ready, wait_until_started};
+use anyhow::Context;
+use dray_compose::{DependencyCondition, PROJECT_LABEL, Project};
+use dray_model::image::{PullPolicy, normalized, pinned};
+use dray_proto::v1::workloads_client::WorkloadsClient;
+use dray_proto::v1::{ApplyWorkloadResponse, Image, RestartWorkloadRequest};
+use std::collections::BTreeSet;
+use std::io::Write;
+
+/// Selects which of a Compose project's images are built.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum BuildPolicy {
+    /// Build no container images, for dry runs and diffs.
+    Never,
+    /// Build only the images that the cluster doesn't have.
+    IfMissing,
+    Always,
+}
+
+/// Prepares to apply a Compose project: checks that no unrelated object has one of its names, prints its
+/// warnings and builds its container images. Does nothing without a Compose file.
+pub(crate) async fn prepare(
+    client: &Client,
+    manifests: &mut Manifests,
+    policy: BuildPolicy,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let Some(project) = &manifests.project else { return Ok(()) };
+    check_owner(client, manifests, out).await?;
+    project.warnings.iter().for_each(|note| out.warning(note));
+    let mut done = BTreeSet::new();
+    for wanted in project.builds.iter().filter(|wanted| done.insert(&wanted.image)) {
+        let image =
+            ensure_image(client, wanted, policy, out).await.with_context(|| wanted.location.to_string())?;
+        let containers = manifests
+            .workloads
+            .iter_mut()
+            .flat_map(|document| &mut document.manifest.spec.0.template.containers);
+        for container in containers.filter(|container| container.image == wanted.image) {
+            match &image {
+                // Pin the digest in the template, so that a new build triggers a rolling update.
+                Some(image) => container.image = pinned(&image.reference, &image.digest),
+                // A dry run accepts a missing image only if the pull policy allows pulling it.
+                None => container.image_pull_policy = PullPolicy::IfNotPresent,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a Compose project if one of its workload, secret or config names is taken by an object outside the
+/// project. Warns about orphaned workloads, which are no longer in the project's files.
+pub(crate) async fn check_owner(
+    client: &Client,
+    manifests: &Manifests,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let Some(project) = &manifests.project else { return Ok(()) };
+    check_secrets(client, project, &manifests.secrets).await?;
+    let mut problems = Vec::new();
+    for object in object::list(client, ObjectKind::Workload, "").await? {
+        let Object::Workload(existing) = object else { continue };
+        let (name, is_own) = (&existing.name, existing.labels.get(PROJECT_LABEL) == Some(&project.name));
+        match project.workload(name) {
+            Some(wanted) if !is_own => problems.push(ManifestProblem::in_compose(
+                wanted.manifest.origin(""),
+                &format!("workload/{name} already exists and does not belong to this project; choose another name with --project-name"),
+            )),
+            None if is_own && !existing.deleting && !project.inactive.contains(name) => out.warning(format_args!(
+                "found orphaned workload/{name}, which is no longer in this project's files; run `clusterctl delete {name}` to remove it"
+            )),
+            Some(_) | None => {}
+        }
+    }
+    if problems.is_empty() { Ok(()) } else { Err(ManifestProblems(problems).into()) }
+}
+
+async fn check_secrets(client: &Client, project: &Project, secrets: &[SecretDocument]) -> anyhow::Result<()> {
+    for SecretDocument { id, .. } in secrets {
+        let existing = match object::get(client, ObjectKind::of_secret(id.kind), &id.name).await {
+            Err(error) if error.code() == Some(tonic::Code::NotFound) => continue,
+            existing => existing?,
+        };
+        anyhow::ensure!(
+            existing.as_secret().is_some_and(|secret| secret.project == project.name),
+            "{id} already exists and does not belong to this project; choose another name with --project-name"
+        );
+    }
+    Ok(())
+}
+
+/// Waits until a workload's `depends_on` conditions are met. `applied` holds the workloads applied so far.
+pub(crate) async fn wait_for_dependencies(
+    client: &Client,
+    workload: &dray_compose::Workload,
+    applied: &[ApplyWorkloadResponse],
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let name = workload.manifest.name();
+    for need in &workload.depends_on {
+        let mut others = applied.iter().filter_map(|response| response.workload.as_ref());
+        let Some(other) = others.find(|other| other.name == need.workload) else { continue };
+        let met = match need.condition {
+            DependencyCondition::Started => {
+                wait_until_started(client, WaitGoal::for_workload(other), out).await
+            }
+            DependencyCondition::Healthy | DependencyCondition::Completed => {
+                wait_until_ready(client, vec![WaitGoal::ready_once(other)], out).await
+            }
+        };
+        match met {
+            Err(error) if !need.required => {
+                out.warning(format_args!("starting workload/{name} although an optional dependency failed: {error:#}"))
+            }
+            met => met.with_context(|| {
+                format!(
+                    "workload/{name} and the remaining workloads were not applied: failed waiting for dependency {}",
+                    other.name
+                )
+            })?,
+        }
+    }
+    Ok(())
+}
+
+/// Reruns a Compose project's job if its last run failed. Otherwise the services that depend on it could
+/// never start.
+pub(crate) async fn retry_failed(
+    client: &Client,
+    response: &mut ApplyWorkloadResponse,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let Some(job) = &mut response.workload else { return Ok(()) };
+    if job.runs.iter().any(|run| run.number == job.revision && !run.failure.is_empty()) {
+        let request =
+            RestartWorkloadRequest { name: job.name.clone(), request_id: request_id(), ..Default::default() };
+        *job =
+            client.call(async |channel| WorkloadsClient::new(channel).restart(request.clone()).await).await?;
+        out.note(format_args!("rerunning workload/{} because its last run failed", job.name));
+    }
+    Ok(())
+}
+
+/// Whether a scheduler's warning can be hidden because it is normal for a Compose project: a network policy
+/// (`allowFrom`) names a workload that doesn't exist yet, since it is applied later.
+pub(crate) fn is_expected_warning(warning: &str, response: &ApplyWorkloadResponse) -> bool {
+    response.workload.as_ref().is_some_and(|workload| workload.labels.contains_key(PROJECT_LABEL))
+        && warning.starts_with("allowFrom: workload ")
+}
+
+/// Returns the container image for a Compose `build` section, first building it if `policy` requires. Returns
+/// `None` if the cluster lacks the image and building is disabled.
+async fn ensure_image(
+    client: &Client,
+    wanted: &dray_compose::ImageBuild,
+    policy: BuildPolicy,
+    out: &mut Printer,
+) -> anyhow::Result<Option<Image>> {
+    let name = normalized(&wanted.image);
+    let known =
+        object::list(client, ObjectKind::Image, "").await?.into_iter().find_map(|object| match object {
+            Object::Image(image) if image.reference == name => Some(image),
+            _ => None,
+        });
+    if known.is_some() && policy != BuildPolicy::Always && !wanted.always {
+        return Ok(known);
+    }
+    if policy == BuildPolicy::Never {
+        out.note(format_args!("image/{name} would be built"));
+        return Ok(known);
+    }
+    out.note(format_args!("building image/{name}"));
+    let inline = wanted
+        .inline
+        .as_deref()
+        .map(temporary_file)
+        .transpose()
+        .context("failed to write the inline Dockerfile")?;
+    let options = BuildOptions {
+        context: wanted.context.clone(),
+        dockerfile: inline.as_ref().map(|file| file.path().into()).or_else(|| wanted.dockerfile.clone()),
+        args: wanted.args.iter().map(|(name, value)| format!("{name}={value}")).collect(),
+        target: wanted.target.clone(),
+        name,
+        options: Vec::new(),
+    };
+    build(client, &options, out).await.map(Some)
+}
+
+fn temporary_file(text: &str) -> std::io::Result<tempfile::NamedTempFile> {
+    let mut file = tempfile::NamedTempFile::new()?;
+    file.write_all(text.as_bytes())?;
+    Ok(file)
+}

@@ -1,0 +1,277 @@
+//! Renders the output of `clusterctl cluster status`.
+
+use crate::object::{Object, is_running};
+use crate::output::table::plain;
+use crate::output::{Format, PrintOptions, Printer};
+use dray_proto::v1::{Liveness, SchedulerStatus, StatusResponse};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// The documented schema of `cluster status -o json`.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct StatusView<'a> {
+    kind: &'static str,
+    version: &'a str,
+    cluster_id: &'a str,
+    generation: u64,
+    /// The Raft log index that each node has seen. Present only while the cluster is on hold: read-only
+    /// because the schedulers' log lacks entries that nodes have acted on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hold: Option<&'a BTreeMap<String, u64>>,
+    /// The nodes that the schedulers refuse to serve, each with the reason.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    refused_nodes: BTreeMap<&'a str, &'a str>,
+    cluster_cidr: &'a str,
+    index: u64,
+    cluster_version: u32,
+    schedulers: Vec<SchedulerView<'a>>,
+    /// Number of nodes per agent version.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    agents: BTreeMap<&'a str, usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nodes: Option<Counts>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tasks: Option<Counts>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SchedulerView<'a> {
+    id: u64,
+    address: &'a str,
+    leader: bool,
+    reachable: bool,
+    /// Whether the scheduler is reachable and belongs to this cluster.
+    member: bool,
+    cluster_id: &'a str,
+    term: u64,
+    applied: u64,
+    version: &'a str,
+    cluster_version: u32,
+}
+
+/// The total and ready counts of nodes or tasks.
+#[derive(Clone, Copy, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Counts {
+    all: usize,
+    ready: usize,
+}
+
+impl Counts {
+    fn of(objects: &[Object], is_ready: impl Fn(&Object) -> bool) -> Counts {
+        Counts { all: objects.len(), ready: objects.iter().filter(|object| is_ready(object)).count() }
+    }
+}
+
+impl<'a> StatusView<'a> {
+    /// Builds the `cluster status` output from a status response, with node and task counts if those lists
+    /// are given.
+    pub(crate) fn of(
+        status: &'a StatusResponse,
+        nodes: Option<&'a [Object]>,
+        tasks: Option<&[Object]>,
+    ) -> StatusView<'a> {
+        let runs = |task: &Object| matches!(task, Object::Task(t) if is_running(t));
+        StatusView {
+            kind: "ClusterStatus",
+            version: &status.version,
+            cluster_id: cluster_id(status),
+            generation: status.generation,
+            hold: status.hold.as_ref().map(|hold| &hold.nodes),
+            refused_nodes: refused_nodes(status),
+            cluster_cidr: &status.cluster_cidr,
+            index: status.index,
+            cluster_version: status.cluster_version,
+            schedulers: status.schedulers.iter().map(|one| scheduler(status, one)).collect(),
+            agents: agents(nodes.unwrap_or_default()),
+            nodes: nodes.map(|nodes| Counts::of(nodes, is_ready)),
+            tasks: tasks.map(|tasks| Counts::of(tasks, runs)),
+        }
+    }
+}
+
+/// Returns the cluster ID of the responding scheduler or, if it has no data, of the first other scheduler
+/// that has one.
+fn cluster_id(status: &StatusResponse) -> &str {
+    let others = status.schedulers.iter().map(|one| &one.cluster_id);
+    std::iter::once(&status.cluster_id).chain(others).find(|id| !id.is_empty()).map_or("", String::as_str)
+}
+
+fn is_member(status: &StatusResponse, scheduler: &SchedulerStatus) -> bool {
+    scheduler.reachable && !scheduler.cluster_id.is_empty() && scheduler.cluster_id == cluster_id(status)
+}
+
+/// Returns the nodes that schedulers refuse to serve, with reasons. If the cluster has a leader, schedulers
+/// that don't belong to the cluster are ignored.
+fn refused_nodes(status: &StatusResponse) -> BTreeMap<&str, &str> {
+    let schedulers = status.schedulers.iter().filter(|one| is_member(status, one) || !has_leader(status));
+    schedulers.flat_map(|one| &one.refused_nodes).map(|(node, why)| (&**node, &**why)).collect()
+}
+
+/// Whether the responding scheduler can reach a quorum of the cluster's schedulers.
+pub(crate) fn has_quorum(status: &StatusResponse) -> bool {
+    2 * status.schedulers.iter().filter(|one| is_member(status, one)).count() > status.schedulers.len()
+}
+
+/// Whether the cluster has both a leader and a quorum.
+pub(crate) fn has_leader(status: &StatusResponse) -> bool {
+    has_quorum(status) && status.schedulers.iter().any(|one| one.leader && is_member(status, one))
+}
+
+/// Whether the cluster is fully healthy: it has a leader, isn't on hold (read-only because its Raft log is
+/// outdated), and all schedulers and nodes are available.
+pub(crate) fn is_healthy(status: &StatusResponse, nodes: &[Object]) -> bool {
+    let serves_all = status.hold.is_none() && refused_nodes(status).is_empty();
+    let is_complete = status.schedulers.iter().all(|one| is_member(status, one));
+    has_leader(status) && serves_all && is_complete && nodes.iter().all(is_ready)
+}
+
+fn is_ready(node: &Object) -> bool {
+    matches!(node, Object::Node(node) if node.liveness() == Liveness::Ready && !node.silent)
+}
+
+/// Prints the cluster status in the requested format.
+pub(crate) fn print(
+    out: &mut Printer,
+    status: &StatusResponse,
+    nodes: &[Object],
+    tasks: &[Object],
+    style: PrintOptions,
+) -> anyhow::Result<()> {
+    let view = StatusView::of(status, Some(nodes), Some(tasks));
+    match style.format {
+        Format::Data(encoding) => out.data(encoding, &view),
+        Format::Table | Format::Wide | Format::Name => {
+            Ok(out.bytes(text(&view, has_leader(status)).as_bytes())?)
+        }
+    }
+}
+
+fn scheduler<'a>(status: &StatusResponse, scheduler: &'a SchedulerStatus) -> SchedulerView<'a> {
+    SchedulerView {
+        id: scheduler.id,
+        address: &scheduler.address,
+        leader: scheduler.leader,
+        reachable: scheduler.reachable,
+        member: is_member(status, scheduler),
+        cluster_id: &scheduler.cluster_id,
+        term: scheduler.term,
+        applied: scheduler.applied,
+        version: &scheduler.version,
+        cluster_version: scheduler.cluster_version,
+    }
+}
+
+fn agents(nodes: &[Object]) -> BTreeMap<&str, usize> {
+    let mut agents = BTreeMap::new();
+    for node in nodes {
+        if let Object::Node(node) = node
+            && let Some(capabilities) = &node.capabilities
+        {
+            *agents.entry(capabilities.agent_version.as_str()).or_default() += 1;
+        }
+    }
+    agents
+}
+
+fn text(view: &StatusView<'_>, has_leader: bool) -> String {
+    let rows = view.schedulers.iter().map(|scheduler| {
+        let role = match (scheduler.reachable, scheduler.leader) {
+            (false, _) => "unreachable",
+            (true, _) if scheduler.cluster_id.is_empty() => "no data",
+            (true, _) if !scheduler.member => "other cluster",
+            (true, _) if !has_leader => "no leader",
+            (true, true) => "leader",
+            (true, false) => "follower",
+        };
+        let if_reachable = |text: String| if scheduler.reachable { text } else { "-".to_owned() };
+        vec![
+            scheduler.id.to_string(),
+            scheduler.address.to_owned(),
+            role.to_owned(),
+            if_reachable(scheduler.term.to_string()),
+            if_reachable(scheduler.applied.to_string()),
+            if_reachable(scheduler.version.to_owned()),
+            if_reachable(scheduler.cluster_version.to_string()),
+        ]
+    });
+    let mut text = plain(
+        &["SCHEDULER", "ADDRESS", "ROLE", "TERM", "APPLIED", "VERSION", "CLUSTER VERSION"],
+        rows.collect(),
+    );
+    text.extend(warnings(view).iter().map(|warning| format!("\n{warning}\n")));
+    if view.cluster_id.is_empty() {
+        return text;
+    }
+    if !has_leader {
+        let (heard, all) = (view.schedulers.iter().filter(|one| one.member).count(), view.schedulers.len());
+        text.push_str(&format!(
+            "\nno leader ({heard} of {all} schedulers reachable): the cluster is read-only\n"
+        ));
+        text.push_str(
+            "tasks keep running on nodes that can reach more than half of all nodes; on other nodes, tasks with a lease are frozen\n",
+        );
+        text.push_str("showing the last known state\n");
+    }
+    let (nodes, tasks) = (view.nodes.unwrap_or_default(), view.tasks.unwrap_or_default());
+    let agents: Vec<String> =
+        view.agents.iter().map(|(version, count)| format!("{version} ({count})")).collect();
+    text.push_str(&format!(
+        "\nnodes {} of {} ready, tasks {} of {} running\ncluster version {}, agents {}, CIDR {}, index {}\n",
+        nodes.ready,
+        nodes.all,
+        tasks.ready,
+        tasks.all,
+        view.cluster_version,
+        if agents.is_empty() { "none".into() } else { agents.join(", ") },
+        view.cluster_cidr,
+        view.index
+    ));
+    text + &format!("cluster {}, generation {}\n", view.cluster_id, view.generation)
+}
+
+/// Returns warnings about the cluster's identity or Raft log, each with its remedy.
+fn warnings(view: &StatusView<'_>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if view.cluster_id.is_empty() && view.refused_nodes.is_empty() {
+        warnings.push(
+            "no scheduler has any data; run `clusterctl cluster bootstrap` to create a new cluster".into(),
+        );
+    }
+    let non_members =
+        view.schedulers.iter().filter(|one| one.reachable && !one.member && !view.cluster_id.is_empty());
+    warnings.extend(non_members.map(|one| {
+        let has = match one.cluster_id {
+            "" => "has lost its data".into(),
+            other => format!("belongs to cluster {other}"),
+        };
+        format!(
+            "scheduler {} {has} and is not a member of cluster {}; see docs/recovery.md",
+            one.id, view.cluster_id
+        )
+    }));
+    if let Some(hold) = &view.hold {
+        let seen: Vec<String> =
+            hold.iter().map(|(node, index)| format!("\n  {node} has seen entry {index}")).collect();
+        warnings.push(format!(
+            "the cluster is ON HOLD: the schedulers' log is outdated and lacks entries that nodes have already acted on{}\n\
+            tasks keep running, but the cluster is read-only and `get` shows stale state\n\
+            restore the schedulers' latest data, or accept the data loss with `clusterctl cluster resume`; see docs/recovery.md",
+            seen.concat()
+        ));
+    }
+    let is_unreported = |(node, _): &(&&str, &&str)| view.hold.is_none_or(|hold| !hold.contains_key(**node));
+    let refused: Vec<String> = view
+        .refused_nodes
+        .iter()
+        .filter(is_unreported)
+        .map(|(node, why)| format!("\n  {node}: {why}"))
+        .collect();
+    if !refused.is_empty() {
+        let what = "these nodes are rejected by the schedulers; their containers, images and volumes are left untouched";
+        warnings.push(format!("{what}; see docs/recovery.md{}", refused.concat()));
+    }
+    warnings
+}

@@ -1,0 +1,5 @@
+//! Streaming gRPC calls that several `clusterctl` commands share.
+
+pub(crate) mod container;
+pub(crate) mod forward;
+pub(crate) mod upload;

@@ -1,0 +1,77 @@
+//! Arguments and gRPC helpers shared by the commands that operate on a single container.
+
+use crate::client::{Client, RESPONSE_BYTES_MAX};
+use crate::error::{CallError, UsageError};
+use crate::object::{ObjectKind, bare_name};
+use anyhow::Context;
+use dray_proto::v1::ContainerRef;
+use dray_proto::v1::containers_client::ContainersClient;
+use std::cell::RefCell;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Response, Status, Streaming};
+
+/// Capacity of the request channel of a bidirectional stream, in messages.
+const REQUEST_QUEUE_CAPACITY: usize = 16;
+
+/// Arguments that select one container of a task.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ContainerArgs {
+    /// Task name
+    #[arg(value_name = "TASK")]
+    task: String,
+    /// Container name, for multi-container tasks
+    #[arg(short, long, value_name = "NAME")]
+    container: Option<String>,
+}
+
+impl ContainerArgs {
+    pub(crate) fn reference(&self) -> Result<ContainerRef, UsageError> {
+        reference(&self.task, self.container.as_deref())
+    }
+}
+
+/// Output formats for results that aren't cluster objects.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum ReportFormat {
+    /// Human-readable text
+    #[default]
+    Table,
+    /// JSON
+    Json,
+}
+
+pub(crate) fn reference(task: &str, container: Option<&str>) -> Result<ContainerRef, UsageError> {
+    Ok(ContainerRef {
+        task: bare_name(ObjectKind::Task, task)?,
+        container: container.unwrap_or_default().to_owned(),
+    })
+}
+
+pub(crate) fn containers(channel: Channel) -> ContainersClient<Channel> {
+    ContainersClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+/// Opens a bidirectional streaming call. The sender is returned only after a scheduler has accepted the first
+/// message, so that no input is lost to an unresponsive scheduler.
+pub(crate) async fn open_streams<Q: Clone, A>(
+    client: &Client,
+    first: Q,
+    call: impl AsyncFn(Channel, ReceiverStream<Q>) -> Result<Response<Streaming<A>>, Status>,
+) -> anyhow::Result<(mpsc::Sender<Q>, Streaming<A>)> {
+    let sender = RefCell::new(None);
+    let attempt = async |channel| {
+        let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+        requests.try_send(first.clone()).map_err(|_| Status::internal("request queue is full"))?;
+        sender.replace(Some(requests));
+        call(channel, ReceiverStream::new(queue)).await
+    };
+    let responses = client.call(attempt).await?;
+    Ok((sender.take().context("failed to open the request stream")?, responses))
+}
+
+/// Receives the next message of a response stream, or `None` at its end.
+pub(crate) async fn next<A>(responses: &mut Streaming<A>) -> Result<Option<A>, CallError> {
+    responses.message().await.map_err(|status| CallError::Refused(status.into()))
+}

@@ -1,0 +1,219 @@
+//! Makes CRIU restore a container into the user and network namespaces of another container.
+//!
+//! The containers of a task share a network namespace. To restore a TCP connection, a process must be in the
+//! user namespace that owns that network namespace. But CRIU always creates a new user namespace: `--join-ns`
+//! takes effect only after the other namespaces are created, which then have the wrong owner. So we ptrace
+//! CRIU while it creates the container's init and rewrite that one syscall:
+//!
+//! ```text
+//! CRIU:    clone3(new user namespace, ...) is skipped -> forks --------------------------------> reaps the helper
+//! helper:                                                joins the namespaces -> clone3(...) -> is killed
+//! init:                                                                          a child of CRIU, as CRIU expects
+//! ```
+//!
+//! CRIU then writes `uid_map` and `gid_map`. The kernel rejects both writes, because the namespace already
+//! has the same maps. We fake their success and detach. If anything fails, the kernel kills CRIU before any
+//! container code has run.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::mpsc;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+
+use crate::SharedNamespaces;
+use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode, SignalMask, StopReason};
+
+/// Timeout for the thread that ptraces CRIU to report a step that should already be complete.
+const TRACER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Length of the x86-64 `syscall` instruction.
+const SYSCALL_BYTES: u64 = 2;
+
+/// The offset of `exit_signal` in `struct clone_args` (clone3(2)). The flags come first.
+const EXIT_SIGNAL_OFFSET: u64 = 32;
+
+/// Handle to the thread that ptraces CRIU to restore a container into another container's namespaces.
+#[derive(Debug)]
+pub struct NamespaceJoiner {
+    steps: mpsc::Receiver<io::Result<()>>,
+    thread: JoinHandle<()>,
+}
+
+impl NamespaceJoiner {
+    /// Starts ptracing a CRIU process that is waiting in its `pre-restore` hook. `main` is a process in the
+    /// namespaces that the restored container must join.
+    pub fn start(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<Self> {
+        let (sender, steps) = mpsc::channel();
+        let trace = move || {
+            // If the receiver is gone, the restore has already failed for another reason.
+            let _sent =
+                sender.send(ptrace::seize_with_exit_kill(criu).and_then(|()| ptrace::interrupt(criu)));
+            let _sent = sender.send(redirect_clone(criu, main, shares));
+        };
+        let joining = Self { steps, thread: thread::Builder::new().name("join".to_owned()).spawn(trace)? };
+        joining.await_step()?;
+        Ok(joining)
+    }
+
+    /// Confirms that the restored init process has joined the namespaces of the task's main container. Call
+    /// this in CRIU's `setup-namespaces` hook.
+    pub fn finish(self) -> io::Result<()> {
+        self.await_step()?;
+        self.thread.join().map_err(|_| io::Error::other("the tracing thread panicked"))
+    }
+
+    /// Returns the error of the thread that ptraces CRIU, if it has failed.
+    pub fn failure(self) -> Option<io::Error> {
+        self.steps.try_recv().ok()?.err()
+    }
+
+    fn await_step(&self) -> io::Result<()> {
+        let unexpected =
+            |_| io::Error::other("unsupported CRIU version: it does not create the init process like CRIU 4");
+        self.steps.recv_timeout(TRACER_TIMEOUT).map_err(unexpected)?
+    }
+}
+
+fn redirect_clone(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<()> {
+    ptrace::await_stop(criu)?;
+    let clone = await_clone(criu)?;
+    // CRIU would treat the helper's exit as a failure, so block signals until the helper has been reaped.
+    let mask = ptrace::signal_mask(criu)?;
+    ptrace::set_signal_mask(criu, SignalMask::MAX)?;
+    ptrace::set_registers(criu, &Registers { orig_rax: u64::MAX, ..clone })?;
+    next_syscall_stop(criu)?;
+
+    let criu = CloneTracee { pid: criu, clone };
+    let helper = criu.fork(libc::SYS_clone, [word(libc::CLONE_PTRACE | libc::SIGCHLD), 0])?;
+    helper.enter(main, shares)?;
+    let init = helper.clone_sibling()?;
+    criu.reap(&helper)?;
+
+    init.set_clone_result(0, mask)?;
+    ptrace::detach(init.pid)?;
+    criu.set_clone_result(word(init.pid), mask)?;
+    fake_id_map_write(criu.pid)?;
+    fake_id_map_write(criu.pid)?;
+    ptrace::detach(criu.pid)
+}
+
+/// Runs CRIU until it enters the clone3 call that would create a user namespace.
+fn await_clone(criu: i32) -> io::Result<Registers> {
+    loop {
+        let call = next_syscall_stop(criu)?;
+        if is_syscall_with_errno(&call, libc::SYS_clone3, libc::ENOSYS)
+            && flags(criu, &call)? & word(libc::CLONE_NEWUSER) != 0
+        {
+            return Ok(call);
+        }
+    }
+}
+
+/// Runs the ptraced CRIU until a write (to `uid_map` or `gid_map`) fails with `EPERM`, and makes that write
+/// appear to succeed.
+fn fake_id_map_write(criu: i32) -> io::Result<()> {
+    loop {
+        let call = next_syscall_stop(criu)?;
+        if is_syscall_with_errno(&call, libc::SYS_write, libc::EPERM) {
+            return ptrace::set_registers(criu, &Registers { rax: call.rdx, ..call });
+        }
+    }
+}
+
+/// Returns whether a tracee is stopped in syscall `number` with error `errno`. On syscall entry, the error is
+/// `ENOSYS`.
+fn is_syscall_with_errno(call: &Registers, number: i64, errno: i32) -> bool {
+    call.orig_rax.cast_signed() == number && call.rax.cast_signed() == -i64::from(errno)
+}
+
+/// Runs a tracee until its next syscall entry or exit.
+fn next_syscall_stop(pid: i32) -> io::Result<Registers> {
+    let mut signal = 0;
+    loop {
+        ptrace::resume(pid, ResumeMode::UntilSyscall, signal)?;
+        signal = match ptrace::await_stop(pid)? {
+            StopReason::Syscall => return ptrace::registers(pid),
+            StopReason::Trap => 0,
+            StopReason::Signal(signal) => signal,
+        };
+    }
+}
+
+/// Reads the flags of a clone3 call from the tracee's memory.
+fn flags(pid: i32, clone: &Registers) -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    memory(pid)?.read_exact_at(&mut bytes, clone.rdi)?;
+    Ok(u64::from_ne_bytes(bytes))
+}
+
+fn memory(pid: i32) -> io::Result<File> {
+    File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))
+}
+
+fn word(value: i32) -> u64 {
+    u64::from(value.cast_unsigned())
+}
+
+/// CRIU or one of its forks, ptrace-stopped just after the `syscall` instruction of CRIU's clone3 call.
+struct CloneTracee {
+    pid: i32,
+    /// CRIU's registers at its original clone3 call.
+    clone: Registers,
+}
+
+impl CloneTracee {
+    fn enter(&self, main: i32, shares: SharedNamespaces) -> io::Result<()> {
+        let process = word(self.call(libc::SYS_pidfd_open, [word(main), 0])?);
+        self.call(libc::SYS_setns, [process, word(shares.namespaces())])?;
+        self.call(libc::SYS_close, [process, 0]).map(drop)
+    }
+
+    /// Repeats CRIU's clone3 call without `CLONE_NEWUSER`. The new process is a sibling of this tracee
+    /// (`CLONE_PARENT`).
+    fn clone_sibling(&self) -> io::Result<Self> {
+        let kept = flags(self.pid, &self.clone)? & !word(libc::CLONE_NEWUSER);
+        let flags = kept | word(libc::CLONE_PARENT | libc::CLONE_PTRACE);
+        let memory = memory(self.pid)?;
+        memory.write_all_at(&flags.to_ne_bytes(), self.clone.rdi)?;
+        // With `CLONE_PARENT`, the exit signal is inherited and `exit_signal` must be zero.
+        memory.write_all_at(&[0; 8], self.clone.rdi + EXIT_SIGNAL_OFFSET)?;
+        self.fork(libc::SYS_clone3, [self.clone.rdi, self.clone.rsi])
+    }
+
+    fn fork(&self, number: i64, arguments: [u64; 2]) -> io::Result<Self> {
+        let pid = self.call(number, arguments)?;
+        ptrace::await_stop(pid)?;
+        Ok(Self { pid, clone: self.clone })
+    }
+
+    /// Kills and reaps a child of this tracee. The parent can reap it only after the tracer has seen it exit.
+    fn reap(&self, child: &Self) -> io::Result<()> {
+        kill(Pid::from_raw(child.pid), Signal::SIGKILL)?;
+        waitpid(Pid::from_raw(child.pid), Some(WaitPidFlag::__WALL))?;
+        self.call(libc::SYS_wait4, [word(child.pid), 0]).map(drop)
+    }
+
+    /// Makes the ptraced process execute a syscall with two arguments. Arguments three to five are zero.
+    fn call(&self, number: i64, [rdi, rsi]: [u64; 2]) -> io::Result<i32> {
+        let (rip, rax) = (self.clone.rip - SYSCALL_BYTES, number.cast_unsigned());
+        let call = Registers { rip, rax, orig_rax: u64::MAX, rdi, rsi, rdx: 0, r10: 0, r8: 0, ..self.clone };
+        ptrace::set_registers(self.pid, &call)?;
+        next_syscall_stop(self.pid)?;
+        let result =
+            i32::try_from(next_syscall_stop(self.pid)?.rax.cast_signed()).map_err(io::Error::other)?;
+        if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(result) }
+    }
+
+    /// Sets up the tracee as if CRIU's original clone3 call had returned `result`, and restores its signal
+    /// mask.
+    fn set_clone_result(&self, result: u64, mask: SignalMask) -> io::Result<()> {
+        ptrace::set_registers(self.pid, &Registers { rax: result, orig_rax: u64::MAX, ..self.clone })?;
+        ptrace::set_signal_mask(self.pid, mask)
+    }
+}

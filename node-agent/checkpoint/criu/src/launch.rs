@@ -1,0 +1,169 @@
+//! Locates and starts CRIU, and queries its version and features.
+
+use crate::rpc::{CriuRequest, Kind, feature_check};
+use std::path::{Path, PathBuf};
+use std::{env, fmt};
+
+use thiserror::Error;
+
+use crate::cache::{KernelCache, KernelCacheError};
+use crate::jail::{BindMode, Jail};
+use crate::session::{CriuEnvironment, CriuSession, CriuSessionError};
+
+/// Environment variable with the path of the CRIU binary. It overrides all other search locations.
+pub const CRIU_PATH_ENV: &str = "DRAY_CRIU";
+
+/// The path at which `deploy/setup-host.sh` installs CRIU.
+const CRIU_INSTALL_PATH: &str = "/opt/dray/criu/criu";
+
+/// The oldest CRIU version with the notifications and options that this crate uses.
+const CRIU_VERSION_MIN: CriuVersion = CriuVersion { major: 4, minor: 0, sublevel: 0 };
+
+/// The CRIU that is installed on this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Criu {
+    program: PathBuf,
+    cache: KernelCache,
+}
+
+/// An error locating or querying the CRIU binary.
+#[derive(Debug, Error)]
+pub enum CriuError {
+    #[error("CRIU not found (tried {tried}): run deploy/setup-host.sh or set {CRIU_PATH_ENV}")]
+    NotFound {
+        /// Comma-separated list of the paths searched for CRIU.
+        tried: String,
+    },
+    #[error("failed to query the version and features of {program}")]
+    Query {
+        program: PathBuf,
+        #[source]
+        cause: CriuSessionError,
+    },
+    #[error(
+        "{program} is CRIU {version}, but {CRIU_VERSION_MIN} or later is required: run deploy/setup-host.sh"
+    )]
+    TooOld { program: PathBuf, version: CriuVersion },
+}
+
+/// A CRIU release number, `major.minor.sublevel`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CriuVersion {
+    pub major: i32,
+    pub minor: i32,
+    pub sublevel: i32,
+}
+
+impl fmt::Display for CriuVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.major, self.minor, self.sublevel)
+    }
+}
+
+/// The version of the installed CRIU and the optional features it supports on this kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CriuInfo {
+    pub version: CriuVersion,
+    /// Whether CRIU can track dirty pages with soft-dirty bits.
+    pub track_memory: bool,
+    /// Whether CRIU can serve pages on demand after a restore (userfaultfd).
+    pub lazy_pages: bool,
+}
+
+impl Criu {
+    /// Locates the CRIU binary: the path in `DRAY_CRIU` if set, otherwise `/opt/dray/criu/criu`, then `PATH`.
+    pub fn find() -> Result<Self, CriuError> {
+        let mut tried = Vec::new();
+        for program in candidates() {
+            if program.is_file() {
+                return Ok(Self::at(program));
+            }
+            tried.push(program.display().to_string());
+        }
+        Err(CriuError::NotFound { tried: tried.join(", ") })
+    }
+
+    /// Uses the CRIU at `program`.
+    #[must_use]
+    pub fn at(program: PathBuf) -> Self {
+        Self { program, cache: KernelCache::default() }
+    }
+
+    /// Returns the path of the CRIU binary.
+    #[must_use]
+    pub fn program(&self) -> &Path {
+        &self.program
+    }
+
+    /// Populates CRIU's kernel feature cache, which saves 30 to 45 ms on every later CRIU start. Call this at
+    /// agent startup and before a restore.
+    ///
+    /// # Errors
+    /// Fails if CRIU cannot be started or the cache cannot be stored. CRIU still works without the cache,
+    /// only slower.
+    pub fn warm_cache(&mut self) -> Result<(), KernelCacheError> {
+        self.cache = KernelCache::warm(&self.program)?;
+        Ok(())
+    }
+
+    /// Starts a CRIU process with the given namespaces, cgroups and mounts. The process then waits for a
+    /// request.
+    pub fn start(&self, environment: CriuEnvironment) -> Result<CriuSession, CriuSessionError> {
+        let mut setup = environment.setup()?;
+        setup.mounts.extend(self.cache.mount());
+        CriuSession::start(&self.program, setup)
+    }
+
+    /// Starts a CRIU process in the environment `place`, confined to a minimal root filesystem. The only host
+    /// data that it can see are the paths in `shown`.
+    pub fn start_jailed(
+        &self,
+        place: CriuEnvironment,
+        shown: &[(&Path, BindMode)],
+    ) -> Result<CriuSession, CriuSessionError> {
+        let failed = |cause| CriuSessionError::Start { program: self.program.clone(), cause };
+        let mut jail = Jail::for_program(&self.program).map_err(failed)?;
+        self.cache.bind_into(&mut jail).map_err(failed)?;
+        for &(path, how) in shown {
+            jail.bind(path, path, how)
+                .map_err(|cause| CriuSessionError::Environment { path: path.to_owned(), cause })?;
+        }
+        let mut setup = place.setup()?;
+        setup.jail = Some(jail);
+        CriuSession::start(&self.program, setup)
+    }
+
+    /// Queries CRIU's version and features.
+    ///
+    /// # Errors
+    /// Fails if CRIU cannot be started or is too old.
+    pub fn describe(&self) -> Result<CriuInfo, CriuError> {
+        let query_error = |cause: CriuSessionError| CriuError::Query { program: self.program.clone(), cause };
+        let mut session = self.start(CriuEnvironment::default()).map_err(query_error)?;
+        let request = CriuRequest { keep_open: Some(true), ..CriuRequest::of(Kind::Version) };
+        let numbers = session.call(&request).map_err(query_error)?.version.unwrap_or_default();
+        let version = CriuVersion {
+            major: numbers.major,
+            minor: numbers.minor,
+            sublevel: numbers.sublevel.unwrap_or(0),
+        };
+        if version < CRIU_VERSION_MIN {
+            return Err(CriuError::TooOld { program: self.program.clone(), version });
+        }
+        let features = session.call(&feature_check()).map_err(query_error)?.features.unwrap_or_default();
+        Ok(CriuInfo {
+            version,
+            track_memory: features.mem_track.unwrap_or(false),
+            lazy_pages: features.lazy_pages.unwrap_or(false),
+        })
+    }
+}
+
+fn candidates() -> Vec<PathBuf> {
+    if let Some(named) = env::var_os(CRIU_PATH_ENV) {
+        return vec![PathBuf::from(named)];
+    }
+    let path = env::var_os("PATH").unwrap_or_default();
+    let searched = env::split_paths(&path).map(|dir| dir.join("criu"));
+    [PathBuf::from(CRIU_INSTALL_PATH)].into_iter().chain(searched).collect()
+}

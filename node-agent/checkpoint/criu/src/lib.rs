@@ -1,0 +1,31 @@
+//! Locates the CRIU binary and drives it over RPC.
+//!
+//! Each RPC session has its own `criu swrk` process and exchanges protobuf messages with it over a socket
+//! pair.
+
+mod breakpoints;
+pub mod cache;
+pub mod cgroup_attach;
+mod cgroups;
+pub mod cow;
+pub mod image;
+pub mod jail;
+pub mod join;
+pub mod launch;
+pub mod log;
+mod namespaces;
+pub mod rpc;
+pub mod session;
+mod sys;
+pub mod wire;
+
+pub use breakpoints::FastBreakpoints;
+pub use cache::{KernelCache, KernelCacheError};
+pub use cgroup_attach::FastCgroupAttach;
+pub use launch::{Criu, CriuError, CriuInfo, CriuVersion};
+pub use namespaces::SharedNamespaces;
+pub use session::{
+    CriuEnvironment, CriuEvent, CriuNotification, CriuSession, CriuSessionError, HookRefusal, HookResult,
+    refusal,
+};
+pub use sys::ChildMount;

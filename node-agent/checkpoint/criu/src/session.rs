@@ -1,0 +1,359 @@
+//! An RPC session with one CRIU process.
+//!
+//! ```text
+//! start ──► call (version, features) ──► drop
+//!      └──► run: request ─► notification ─► reply ─► ... ─► response ─► CRIU exits
+//! ```
+//!
+//! **This module never kills CRIU.** While CRIU holds a container, it ptraces the container's threads and
+//! keeps their TCP sockets in repair mode. A killed CRIU cannot undo that (see `checkpoint_fixups::sockets`). To abort
+//! a session, we close the socket: CRIU treats that as a failed hook, rolls back and exits.
+
+use checkpoint_process::error::chain;
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut, Read, Seek};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+
+use prost::Message;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{MemfdFlags, OFlags};
+use rustix::io::Errno;
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
+    SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use thiserror::Error;
+
+use crate::log::LogTail;
+use crate::rpc::{CriuRequest, CriuResponse, Kind};
+use crate::sys::{self, CgroupNamespaceSetup, ChildSetup};
+
+/// Size of the RPC receive buffer. CRIU's largest message is a few hundred bytes.
+const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
+
+/// A hook point at which CRIU pauses and waits for a reply. The names match CRIU's action scripts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CriuEvent {
+    /// During a dump: CRIU is ready and has not touched the container yet.
+    PreDump,
+    /// During a dump: CRIU has seized the threads but has not inspected them yet.
+    QueryExtFiles,
+    /// During a dump: CRIU's image files are complete and the container's threads are stopped. If the hook
+    /// returns an error, CRIU releases the threads; otherwise it kills them.
+    PostDump,
+    /// During a restore: CRIU has read its image files.
+    PreRestore,
+    /// During a CRIU restore: the container's init process exists in its namespaces and has no children yet.
+    /// Its network namespace is empty.
+    SetupNamespaces,
+    /// During a CRIU restore: the container's mounts and all its other namespaces exist.
+    PostSetupNamespaces,
+    /// During a restore: CRIU hands over the file descriptor of a pseudoterminal master.
+    OrphanPtsMaster,
+    /// During a restore: the container is fully restored but has not run yet. **This is the last chance to
+    /// abort.**
+    PostRestore,
+    /// During a restore: CRIU is about to resume the container and ignores the reply.
+    PreResume,
+    /// During a restore: the container is running.
+    PostResume,
+    /// Another CRIU hook, such as `network-lock` or `network-unlock`.
+    Other(String),
+}
+
+impl CriuEvent {
+    fn from_name(name: &str) -> Self {
+        match name {
+            "pre-dump" => Self::PreDump,
+            "query-ext-files" => Self::QueryExtFiles,
+            "post-dump" => Self::PostDump,
+            "pre-restore" => Self::PreRestore,
+            "setup-namespaces" => Self::SetupNamespaces,
+            "post-setup-namespaces" => Self::PostSetupNamespaces,
+            "orphan-pts-master" => Self::OrphanPtsMaster,
+            "post-restore" => Self::PostRestore,
+            "pre-resume" => Self::PreResume,
+            "post-resume" => Self::PostResume,
+            other => Self::Other(other.to_owned()),
+        }
+    }
+}
+
+/// A message from CRIU reporting that it has reached a hook point ([`CriuEvent`]).
+#[derive(Debug)]
+pub struct CriuNotification {
+    pub event: CriuEvent,
+    /// PID of the restored init. CRIU sends it at `setup-namespaces` and `post-restore`.
+    pub pid: Option<i32>,
+    /// A file descriptor that CRIU attached to the notification, such as a pseudoterminal master.
+    pub fd: Option<OwnedFd>,
+}
+
+/// The error with which a hook callback aborts a CRIU dump or restore.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("{reason}")]
+pub struct HookRefusal {
+    /// User-facing explanation of why the hook aborted the CRIU dump or restore.
+    pub reason: String,
+}
+
+impl HookRefusal {
+    #[must_use]
+    pub fn because(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into() }
+    }
+}
+
+/// The result of a CRIU hook: `Ok` continues the dump or restore, `Err` aborts it.
+pub type HookResult = Result<(), HookRefusal>;
+
+/// An error in an RPC session with CRIU.
+#[derive(Debug, Error)]
+pub enum CriuSessionError {
+    #[error("failed to start {program}")]
+    Start {
+        program: PathBuf,
+        #[source]
+        cause: io::Error,
+    },
+    /// A namespace, cgroup or jail path needed to start CRIU could not be opened.
+    #[error("failed to open {path} while setting up CRIU's environment")]
+    Environment {
+        path: PathBuf,
+        #[source]
+        cause: io::Error,
+    },
+    #[error("failed to communicate with CRIU")]
+    Socket(#[source] io::Error),
+    #[error("failed to decode RPC message from CRIU")]
+    Decode(#[from] prost::DecodeError),
+    /// CRIU crashed or was killed before responding. The state of the container is unknown.
+    #[error("CRIU exited without responding ({status}): {stderr}{log}")]
+    Exited {
+        /// CRIU's exit status.
+        status: String,
+        stderr: String,
+        log: LogTail,
+    },
+    /// CRIU reported a failure and rolled back its changes.
+    #[error("CRIU failed: {log}")]
+    Failed { log: LogTail },
+    /// A hook callback aborted the dump or restore, and CRIU rolled back its changes.
+    #[error("aborted in CRIU's {event:?} hook")]
+    Refused {
+        /// The CRIU hook point at which the dump or restore was aborted.
+        event: CriuEvent,
+        #[source]
+        reason: HookRefusal,
+    },
+}
+
+/// The namespaces, cgroups, descriptors and mounts with which a CRIU process starts.
+#[derive(Debug, Default)]
+pub struct CriuEnvironment {
+    /// The network namespace for CRIU, for example `/proc/4711/ns/net`.
+    pub network: Option<PathBuf>,
+    /// Cgroup directories that become the roots of CRIU's new cgroup namespace. CRIU itself stays in the
+    /// caller's cgroups.
+    pub cgroups: Vec<PathBuf>,
+    /// Descriptors that CRIU inherits, under the same numbers as in this process.
+    pub inherit: Vec<OwnedFd>,
+    /// Mounts that only CRIU sees.
+    pub mounts: Vec<sys::ChildMount>,
+}
+
+/// A running CRIU process and its RPC socket.
+#[derive(Debug)]
+pub struct CriuSession {
+    // Declared first so that the socket is closed before waiting for the child.
+    socket: Option<OwnedFd>,
+    child: Child,
+    process: OwnedFd,
+    stderr: File,
+}
+
+impl CriuEnvironment {
+    pub(super) fn setup(self) -> Result<ChildSetup, CriuSessionError> {
+        let network = self.network.map(|path| open(&path, OFlags::RDONLY)).transpose()?;
+        let cgroups = if self.cgroups.is_empty() { None } else { Some(open_cgroup_procs(&self.cgroups)?) };
+        Ok(ChildSetup { inherit: self.inherit, network, cgroups, mounts: self.mounts, jail: None })
+    }
+}
+
+/// Opens two `cgroup.procs` files per cgroup hierarchy: that of the cgroup which CRIU joins briefly to make
+/// it the root of its cgroup namespace, and that of this process's cgroup, to which CRIU then returns.
+fn open_cgroup_procs(dirs: &[PathBuf]) -> Result<CgroupNamespaceSetup, CriuSessionError> {
+    let open_procs = |dir: &Path| open(&dir.join("cgroup.procs"), OFlags::WRONLY);
+    let back = crate::cgroups::own_cgroups(dirs)
+        .map_err(|cause| CriuSessionError::Environment { path: PathBuf::from("/proc/self/cgroup"), cause })?;
+    Ok(CgroupNamespaceSetup {
+        root_procs: dirs.iter().map(|dir| open_procs(dir)).collect::<Result<_, _>>()?,
+        original_procs: back.iter().map(|dir| open_procs(dir)).collect::<Result<_, _>>()?,
+    })
+}
+
+fn open(path: &Path, flags: OFlags) -> Result<OwnedFd, CriuSessionError> {
+    rustix::fs::open(path, flags | OFlags::CLOEXEC, rustix::fs::Mode::empty())
+        .map_err(|errno| CriuSessionError::Environment { path: path.to_owned(), cause: errno.into() })
+}
+
+impl CriuSession {
+    /// Starts `program` as `criu swrk`. CRIU does nothing until it gets a request.
+    pub(super) fn start(program: &Path, mut setup: ChildSetup) -> Result<Self, CriuSessionError> {
+        let failed = |cause: io::Error| CriuSessionError::Start { program: program.to_owned(), cause };
+        let (ours, theirs) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
+                .map_err(|errno| failed(errno.into()))?;
+        let stderr = rustix::fs::memfd_create("criu-stderr", MemfdFlags::CLOEXEC)
+            .map_err(|errno| failed(errno.into()))
+            .map(File::from)?;
+        let mut command = Command::new(program);
+        command.arg("swrk").arg(theirs.as_raw_fd().to_string());
+        command.stdin(Stdio::null()).stdout(Stdio::null());
+        command.stderr(stderr.try_clone().map_err(failed)?);
+        setup.inherit.push(theirs);
+        sys::prepare(&mut command, setup);
+        let child = command.spawn().map_err(failed)?;
+        let process = Pid::from_raw(child.id().cast_signed())
+            .ok_or(Errno::SRCH)
+            .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))
+            .map_err(|errno| failed(errno.into()))?;
+        Ok(Self { socket: Some(ours), child, process, stderr })
+    }
+
+    /// Returns the PID of the CRIU process.
+    #[must_use]
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Sends CRIU a request that triggers no notifications, and returns the response.
+    pub fn call(&mut self, request: &CriuRequest) -> Result<CriuResponse, CriuSessionError> {
+        self.run(request, Path::new(""), &mut |_| Ok(()))
+    }
+
+    /// Sends `request` to CRIU, passes each notification to `hook`, and returns the final response. `log` is
+    /// the path of CRIU's log file.
+    ///
+    /// # Errors
+    /// Fails if `hook` refuses, CRIU reports a failure, or CRIU exits without responding
+    /// ([`CriuSessionError::Exited`]).
+    pub fn run(
+        &mut self,
+        request: &CriuRequest,
+        log: &Path,
+        hook: &mut dyn FnMut(CriuNotification) -> HookResult,
+    ) -> Result<CriuResponse, CriuSessionError> {
+        let mut refusal: Option<(CriuEvent, HookRefusal)> = None;
+        if self.send(request).is_err() {
+            return Err(self.exited_error(log));
+        }
+        loop {
+            let Some((response, fd)) = self.receive()? else { return Err(self.exited_error(log)) };
+            let Some(notify) = response.notify.as_ref().filter(|_| response.kind() == Kind::Notify) else {
+                return match refusal {
+                    Some((event, reason)) => Err(CriuSessionError::Refused { event, reason }),
+                    None if response.success => Ok(response),
+                    None => Err(CriuSessionError::Failed { log: LogTail::read(log) }),
+                };
+            };
+            let event = CriuEvent::from_name(notify.script());
+            let answer = hook(CriuNotification { event: event.clone(), pid: notify.pid, fd });
+            let sent = self.send(&CriuRequest::notify_reply(answer.is_ok()));
+            // Keep the first refusal as the cause. CRIU may call the hook again while rolling back.
+            refusal = refusal.or(answer.err().map(|reason| (event, reason)));
+            if sent.is_err() {
+                return Err(self.exited_error(log));
+            }
+        }
+    }
+
+    fn send(&self, request: &CriuRequest) -> Result<(), Errno> {
+        let bytes = request.encode_to_vec();
+        let socket = self.socket.as_ref().ok_or(Errno::PIPE)?;
+        let parts = [IoSlice::new(&bytes)];
+        retry(|| sendmsg(socket, &parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL)).map(drop)
+    }
+
+    /// Receives the next message, or `None` if CRIU has closed the socket or exited. Exit is checked
+    /// separately, because restored processes may keep CRIU's end of the socket open.
+    fn receive(&self) -> Result<Option<(CriuResponse, Option<OwnedFd>)>, CriuSessionError> {
+        let mut bytes = vec![0_u8; RECEIVE_BUFFER_BYTES];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let Some(socket) = &self.socket else { return Ok(None) };
+        let mut either = [PollFd::new(socket, PollFlags::IN), PollFd::new(&self.process, PollFlags::IN)];
+        retry(|| poll(&mut either, None)).map_err(|errno| CriuSessionError::Socket(errno.into()))?;
+        // A message that CRIU sent before exiting is still received.
+        if either[0].revents().is_empty() {
+            return Ok(None);
+        }
+        let received = retry(|| {
+            recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
+        });
+        let received = match received {
+            Ok(received) => received,
+            Err(Errno::CONNRESET | Errno::PIPE) => return Ok(None),
+            Err(errno) => return Err(CriuSessionError::Socket(errno.into())),
+        };
+        if received.bytes == 0 {
+            return Ok(None);
+        }
+        if received.flags.contains(ReturnFlags::TRUNC) {
+            return Err(CriuSessionError::Socket(io::Error::from(Errno::MSGSIZE)));
+        }
+        let fd = control.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
+            _ => None,
+        });
+        Ok(Some((CriuResponse::decode(&bytes[..received.bytes])?, fd)))
+    }
+
+    fn exited_error(&mut self, log: &Path) -> CriuSessionError {
+        let status = self.close_and_wait();
+        let mut stderr = String::new();
+        let read = self.stderr.rewind().and_then(|()| self.stderr.read_to_string(&mut stderr));
+        if read.is_err() || stderr.trim().is_empty() {
+            stderr.clear();
+        }
+        CriuSessionError::Exited { status, stderr, log: LogTail::read(log) }
+    }
+
+    /// Closes the RPC socket, waits for CRIU to exit on its own and returns its exit status as text.
+    fn close_and_wait(&mut self) -> String {
+        drop(self.socket.take());
+        // If another of our threads is ptracing CRIU, waiting here would consume its ptrace stops. So poll
+        // the pidfd and call wait only after CRIU has exited.
+        let mut ended = [PollFd::new(&self.process, PollFlags::IN)];
+        let _ended = retry(|| poll(&mut ended, None));
+        match self.child.wait() {
+            Ok(status) => ExitStatus::to_string(&status),
+            // The shim reaps all its children centrally and may have reaped CRIU first.
+            Err(cause) => cause.to_string(),
+        }
+    }
+}
+
+impl Drop for CriuSession {
+    fn drop(&mut self) {
+        let _status = self.close_and_wait();
+    }
+}
+
+fn retry<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
+    loop {
+        match call() {
+            Err(Errno::INTR) => {}
+            done => return done,
+        }
+    }
+}
+
+/// Converts an error and its causes into the text-only error with which a hook aborts a CRIU dump or restore.
+pub fn refusal(error: &dyn std::error::Error) -> HookRefusal {
+    HookRefusal { reason: chain(error) }
+}

@@ -1,0 +1,161 @@
+//! Per-block checksums of file content, which both the source and the target of a file transfer maintain so
+//! that only changed blocks are sent.
+//!
+//! A block's checksum is the sum of the checksums of its *pieces* (its non-hole extents); a block that is
+//! entirely a hole has none. Both the source, which reads pieces, and the target, which receives them, can
+//! therefore compute it, and a hole is distinct from written zeros. Checksums are 64-bit XXH3, so an
+//! accidental collision has a negligible probability of 2^-64.
+
+use std::ops::Range;
+
+use twox_hash::XxHash3_64;
+
+use crate::record::BLOCK_BYTES;
+
+/// Minimum size of a checksummed file block. Small enough that one changed database page causes little extra
+/// traffic.
+const BLOCK_BYTES_MIN: u64 = 16 << 10;
+
+/// Approximate number of checksummed blocks per file. Larger files get larger blocks.
+const BLOCKS_PER_FILE: u64 = 16 << 10;
+
+/// The block checksums of one file. Takes 16 bytes of memory per non-hole block, at most 0.1% of the content
+/// size.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct BlockChecksums {
+    /// The block size, a power of two that divides [`BLOCK_BYTES`].
+    bytes: u32,
+    /// Pairs of block index and checksum, sorted by index.
+    sums: Vec<(u64, u64)>,
+}
+
+impl BlockChecksums {
+    /// Creates an empty set of block checksums, with a block size suited to a file of `size` bytes. The block
+    /// size stays fixed when the file grows.
+    pub(super) fn for_file_size(size: u64) -> Self {
+        let bytes = (size / BLOCKS_PER_FILE).clamp(BLOCK_BYTES_MIN, BLOCK_BYTES as u64).next_power_of_two();
+        Self { bytes: u32::try_from(bytes).unwrap_or(u32::MAX), sums: Vec::new() }
+    }
+
+    /// Creates an empty set of block checksums with the given block size. Returns `None` if the size is
+    /// invalid.
+    pub(super) fn with_block_size(bytes: u32) -> Option<Self> {
+        let valid =
+            bytes.is_power_of_two() && (BLOCK_BYTES_MIN..=BLOCK_BYTES as u64).contains(&u64::from(bytes));
+        valid.then(|| Self { bytes, sums: Vec::new() })
+    }
+
+    pub(super) fn block_size(&self) -> u32 {
+        self.bytes
+    }
+
+    /// Returns the index of the file block that contains `offset`.
+    pub(super) fn index_of(&self, offset: u64) -> u64 {
+        offset / u64::from(self.bytes)
+    }
+
+    /// Returns the byte range that a block covers in its file.
+    pub(super) fn range(&self, number: u64) -> Range<u64> {
+        let begin = number.saturating_mul(u64::from(self.bytes));
+        begin..begin.saturating_add(u64::from(self.bytes))
+    }
+
+    pub(super) fn get(&self, number: u64) -> Option<u64> {
+        let at = self.find(number).ok()?;
+        self.sums.get(at).map(|(_, sum)| *sum)
+    }
+
+    pub(super) fn set(&mut self, number: u64, sum: Option<u64>) {
+        match (self.find(number), sum) {
+            (Ok(at), Some(sum)) => self.sums[at].1 = sum,
+            (Err(at), Some(sum)) => self.sums.insert(at, (number, sum)),
+            (Ok(at), None) => {
+                self.sums.remove(at);
+            }
+            (Err(_), None) => {}
+        }
+    }
+
+    /// Adds the checksum of a data extent to the checksum of the file block that contains it.
+    pub(super) fn add(&mut self, offset: u64, piece: &[u8]) {
+        let number = self.index_of(offset);
+        let sum = self.get(number).unwrap_or(0).wrapping_add(checksum(offset, piece));
+        self.set(number, Some(sum));
+    }
+
+    /// Removes the checksums of the given file blocks. Returns the byte range spanning the blocks that had
+    /// one, if any did.
+    pub(super) fn clear(&mut self, numbers: Range<u64>) -> Option<Range<u64>> {
+        let begin = self.sums.partition_point(|(number, _)| *number < numbers.start);
+        let end = self.sums.partition_point(|(number, _)| *number < numbers.end);
+        let cleared: Vec<_> = self.sums.drain(begin..end.max(begin)).collect();
+        let (first, last) = (cleared.first()?.0, cleared.last()?.0);
+        Some(self.range(first).start..self.range(last).end)
+    }
+
+    /// Removes the checksums of blocks beyond the file size `size`.
+    pub(super) fn truncate(&mut self, size: u64) {
+        let end = size.div_ceil(u64::from(self.bytes.max(1)));
+        self.clear(end..u64::MAX);
+    }
+
+    /// Serializes the block indices and checksums as input for a digest.
+    pub(super) fn bytes(&self) -> Vec<u8> {
+        self.sums
+            .iter()
+            .flat_map(|(number, sum)| [number.to_le_bytes(), sum.to_le_bytes()])
+            .flatten()
+            .collect()
+    }
+
+    fn find(&self, number: u64) -> Result<usize, usize> {
+        self.sums.binary_search_by_key(&number, |(number, _)| *number)
+    }
+}
+
+/// Returns the checksum of a data extent, seeded with its offset in the file.
+pub(super) fn checksum(offset: u64, piece: &[u8]) -> u64 {
+    XxHash3_64::oneshot_with_seed(offset, piece)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_files_have_larger_blocks() {
+        let lengths = [0, 100, 256 << 20, (256 << 20) + 16_384, 1 << 30, 1 << 40, u64::MAX];
+        let lengths = lengths.map(|size| BlockChecksums::for_file_size(size).block_size() >> 10);
+        assert_eq!(lengths, [16, 16, 16, 32, 64, 256, 256]);
+        for length in [0, 1, 8 << 10, 48 << 10, 512 << 10] {
+            assert_eq!(BlockChecksums::with_block_size(length), None);
+        }
+    }
+
+    #[test]
+    fn checksums_distinguish_holes_zeros_and_offsets() {
+        let of = |pieces: &[(u64, &[u8])]| {
+            let mut blocks = BlockChecksums::for_file_size(0);
+            pieces.iter().for_each(|(offset, piece)| blocks.add(*offset, piece));
+            blocks
+        };
+        let zeros = of(&[(0, &[0; 8192])]);
+        assert_ne!(zeros, of(&[]));
+        assert_ne!(zeros, of(&[(0, &[0; 4096])]));
+        assert_ne!(zeros, of(&[(4096, &[0; 8192])]));
+        assert_eq!(of(&[(0, b"a"), (8192, b"b")]), of(&[(8192, b"b"), (0, b"a")]));
+    }
+
+    #[test]
+    fn clear_returns_removed_range() {
+        let mut blocks = BlockChecksums::for_file_size(0);
+        [1, 5, 9].into_iter().for_each(|number| blocks.set(number, Some(number)));
+        assert_eq!(blocks.clear(2..5), None);
+        assert_eq!(blocks.clear(0..6), Some(16_384..6 * 16_384));
+        assert_eq!(blocks.clear(2..2), None);
+        blocks.truncate(9 * 16_384 + 1);
+        assert_eq!(blocks.get(9), Some(9));
+        blocks.truncate(9 * 16_384);
+        assert_eq!(blocks.get(9), None);
+    }
+}

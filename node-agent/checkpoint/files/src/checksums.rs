@@ -1,0 +1,51 @@
+//! Checksums a whole directory tree for the migration option `verify: contents`, without relying on file
+//! times or on state kept by the file transfer.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, openat, readlinkat, statat};
+
+use crate::record::path_of;
+use crate::root::{TreeRoot, joined, names};
+use crate::scan::size;
+use checkpoint_process::checksums::Checksums;
+
+/// Computes the checksums of a directory tree that isn't being modified. Ownership is omitted, because a
+/// checkpoint may be restored with different UIDs and GIDs.
+pub(super) fn of_tree(root: &TreeRoot, prefix: &str) -> io::Result<Checksums> {
+    let (mut sums, mut pending) = (Checksums::default(), vec![Vec::new()]);
+    while let Some(parent) = pending.pop() {
+        let directory = root.directory(&path_of(&parent))?;
+        for name in names(&directory)? {
+            let name = name?;
+            let name = OsStr::from_bytes(name.as_bytes());
+            let path = joined(&parent, name);
+            let label = format!("{prefix}/{}", path.escape_ascii());
+            let kind = add_entry(&directory, name, &label, &mut sums)
+                .map_err(|cause| io::Error::new(cause.kind(), format!("failed to read {label}: {cause}")))?;
+            pending.extend((kind == FileType::Directory).then_some(path));
+        }
+    }
+    Ok(sums)
+}
+
+fn add_entry(directory: &OwnedFd, name: &OsStr, label: &str, sums: &mut Checksums) -> io::Result<FileType> {
+    let stat = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    let (kind, mode) = (FileType::from_raw_mode(stat.st_mode), stat.st_mode);
+    if kind == FileType::RegularFile {
+        sums.add_item(label, format!("mode {mode:o} and {} bytes", size(&stat)))?;
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
+        let file = File::from(openat(directory, name, flags, Mode::empty())?);
+        sums.add_file(label, &file, 0..size(&stat), 0)?;
+    } else if kind == FileType::Symlink {
+        let target = readlinkat(directory, name, Vec::new())?;
+        sums.add_item(label, format!("a link to {}", target.as_bytes().escape_ascii()))?;
+    } else {
+        sums.add_item(label, format!("mode {mode:o}"))?;
+    }
+    Ok(kind)
+}

@@ -1,0 +1,245 @@
+//! Sends the changed parts of a file: reads all of it, and emits the blocks whose checksums differ from those
+//! of the target node's copy.
+
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::{Errno, pread};
+
+use crate::blocks::{BlockChecksums, checksum};
+use crate::frame::FrameError;
+use crate::record::{BLOCK_BYTES, Block, Hole, TreeRecord};
+
+/// Bytes of a file that are read at once. A multiple of every checksum block size, so that no block spans two
+/// reads.
+const WINDOW_BYTES: u64 = BLOCK_BYTES as u64;
+
+/// Whether all of a file was compared with the target node's copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CompareOutcome {
+    Complete,
+    /// The file shrank or the transfer round ran out of time. The target node's copy of the rest of the file
+    /// is unchanged.
+    Partial {
+        /// Size of the part of the file that wasn't compared with the target node's copy.
+        left_bytes: u64,
+    },
+}
+
+/// An error while reading a file's content or sending its changes.
+pub(super) enum ContentError {
+    Read(Errno),
+    Send(FrameError),
+}
+
+impl From<Errno> for ContentError {
+    fn from(cause: Errno) -> Self {
+        Self::Read(cause)
+    }
+}
+
+impl From<FrameError> for ContentError {
+    fn from(cause: FrameError) -> Self {
+        Self::Send(cause)
+    }
+}
+
+/// Callback that sends the file transfer records (data blocks and holes) for one file.
+pub(super) type Emit<'a> = dyn FnMut(&TreeRecord<'_>) -> Result<(), FrameError> + 'a;
+
+/// Compares one file with the block checksums of the target node's copy, to find the blocks to send.
+pub(super) struct FileDiff<'a> {
+    pub(super) file: &'a OwnedFd,
+    pub(super) size: u64,
+    /// Block checksums of the target node's copy of the file, updated as blocks are sent.
+    pub(super) blocks: &'a mut BlockChecksums,
+    /// Buffer for the window (fixed-size chunk) of the file that is being compared.
+    pub(super) buffer: &'a mut Vec<u8>,
+    /// Called before each chunk of the file is read. Returning false stops the comparison with the target
+    /// node's copy.
+    pub(super) should_continue: &'a dyn Fn() -> bool,
+}
+
+impl FileDiff<'_> {
+    /// Emits the file's changed blocks and holes.
+    pub(super) fn send(&mut self, emit: &mut Emit<'_>) -> Result<CompareOutcome, ContentError> {
+        self.blocks.truncate(self.size);
+        let ending = self.compare(emit);
+        if matches!(ending, Ok(CompareOutcome::Partial { .. }) | Err(ContentError::Read(_))) {
+            // After a truncation, the target's last block may no longer match its checksum, so turn it into a
+            // hole.
+            let last = self.size - self.size % u64::from(self.blocks.block_size());
+            self.emit_hole(last..self.size, emit)?;
+        }
+        ending
+    }
+
+    fn compare(&mut self, emit: &mut Emit<'_>) -> Result<CompareOutcome, ContentError> {
+        let mut at = 0;
+        while at < self.size {
+            if !(self.should_continue)() {
+                return Ok(CompareOutcome::Partial { left_bytes: self.size - at });
+            }
+            let data = self.next_data(at)?;
+            let window = if data == self.size { data } else { data - data % WINDOW_BYTES };
+            self.emit_hole(at..window, emit)?;
+            if window == self.size {
+                break;
+            }
+            let end = self.size.min(window + WINDOW_BYTES);
+            let Some(pieces) = self.read(window..end, data)? else {
+                return Ok(CompareOutcome::Partial { left_bytes: self.size - window });
+            };
+            self.send_window(window..end, &pieces, emit)?;
+            at = end;
+        }
+        Ok(CompareOutcome::Complete)
+    }
+
+    /// Returns the offset of the first data at or after `at`, or the file size if there is none.
+    fn next_data(&self, at: u64) -> Result<u64, Errno> {
+        match seek(self.file, SeekFrom::Data(at)) {
+            Ok(begin) => Ok(begin.min(self.size)),
+            Err(Errno::NXIO) => Ok(self.size),
+            Err(cause) => Err(cause),
+        }
+    }
+
+    /// Emits a hole record for the file blocks in `range` that hold data in the target node's copy, and
+    /// removes their checksums.
+    fn emit_hole(&mut self, range: Range<u64>, emit: &mut Emit<'_>) -> Result<(), FrameError> {
+        let length = u64::from(self.blocks.block_size());
+        let numbers = range.start.div_ceil(length)..range.end.div_ceil(length);
+        let Some(held) = self.blocks.clear(numbers) else { return Ok(()) };
+        let hole = Hole { offset: held.start, length: held.end.min(self.size) - held.start };
+        emit(&TreeRecord::Hole(hole))
+    }
+
+    /// Reads the data extents in the file range `window` into the buffer, starting at offset `data`. Returns
+    /// `None` if the file has shrunk.
+    fn read(&mut self, window: Range<u64>, data: u64) -> Result<Option<Vec<Range<u64>>>, Errno> {
+        let mut pieces = Vec::new();
+        let mut begin = data;
+        self.buffer.resize(BLOCK_BYTES, 0);
+        while begin < window.end {
+            let end = match seek(self.file, SeekFrom::Hole(begin)) {
+                Ok(end) => end.min(window.end),
+                Err(Errno::NXIO) => return Ok(None),
+                Err(cause) => return Err(cause),
+            };
+            let mut at = begin;
+            while at < end {
+                let unfilled = index(at - window.start)..index(end - window.start);
+                match pread(self.file, &mut self.buffer[unfilled], at)? {
+                    0 => return Ok(None),
+                    got => at += got as u64,
+                }
+            }
+            add_piece(&mut pieces, begin..end);
+            begin = if end < window.end { self.next_data(end)? } else { end };
+        }
+        Ok(Some(pieces))
+    }
+
+    /// Compares the blocks in the file range `window` with the target node's checksums, and sends the changed
+    /// ones.
+    fn send_window(
+        &mut self,
+        window: Range<u64>,
+        pieces: &[Range<u64>],
+        emit: &mut Emit<'_>,
+    ) -> Result<(), FrameError> {
+        let bytes = |piece: &Range<u64>| index(piece.start - window.start)..index(piece.end - window.start);
+        let mut runs = Runs::default();
+        for number in self.blocks.index_of(window.start)..=self.blocks.index_of(window.end - 1) {
+            let block = clipped(&self.blocks.range(number), &window);
+            let pieces = pieces.iter().map(|piece| clipped(piece, &block)).filter(|piece| !piece.is_empty());
+            let pieces: Vec<_> = pieces.collect();
+            let sums = pieces.iter().map(|piece| checksum(piece.start, &self.buffer[bytes(piece)]));
+            let sum = sums.reduce(u64::wrapping_add);
+            let had = self.blocks.get(number);
+            if sum != had {
+                runs.block(&block, &pieces, had.is_some());
+                self.blocks.set(number, sum);
+            }
+        }
+        runs.0.iter().try_for_each(|run| match run {
+            (Run::Data, range) => {
+                emit(&TreeRecord::Block(Block { offset: range.start, data: &self.buffer[bytes(range)] }))
+            }
+            (Run::Hole, range) => {
+                emit(&TreeRecord::Hole(Hole { offset: range.start, length: range.end - range.start }))
+            }
+        })
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Run {
+    Data,
+    Hole,
+}
+
+/// The data and hole ranges to send for one chunk of a file, with adjacent ranges merged.
+#[derive(Debug, Default)]
+struct Runs(Vec<(Run, Range<u64>)>);
+
+impl Runs {
+    /// Adds the data extents of a changed file block to the ranges to send. If the target node's copy has
+    /// data in the block (`had`), also adds the holes between them.
+    fn block(&mut self, block: &Range<u64>, pieces: &[Range<u64>], had: bool) {
+        let mut at = block.start;
+        for piece in pieces {
+            if had {
+                self.add(Run::Hole, at..piece.start);
+            }
+            self.add(Run::Data, piece.clone());
+            at = piece.end;
+        }
+        if had {
+            self.add(Run::Hole, at..block.end);
+        }
+    }
+
+    fn add(&mut self, run: Run, range: Range<u64>) {
+        match self.0.last_mut() {
+            _ if range.is_empty() => {}
+            Some((last, before)) if *last == run && before.end == range.start => before.end = range.end,
+            Some(_) | None => self.0.push((run, range)),
+        }
+    }
+}
+
+/// Appends a file's data extent, merging it with the previous one if they are adjacent, because the target
+/// node receives and checksums them as one. Extents can be adjacent if the hole between them was filled
+/// concurrently, or was preallocated space that our own read brought into the page cache.
+fn add_piece(pieces: &mut Vec<Range<u64>>, piece: Range<u64>) {
+    match pieces.last_mut() {
+        Some(last) if last.end == piece.start => last.end = piece.end,
+        Some(_) | None => pieces.push(piece),
+    }
+}
+
+fn clipped(range: &Range<u64>, to: &Range<u64>) -> Range<u64> {
+    range.start.max(to.start)..range.end.min(to.end)
+}
+
+/// Converts an offset within the file chunk being read to a buffer index.
+fn index(offset: u64) -> usize {
+    usize::try_from(offset).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn adjacent_extents_are_merged() {
+        let mut pieces = Vec::new();
+        for piece in [0..4096, 4096..4096, 4096..8192, 12_288..16_384] {
+            add_piece(&mut pieces, piece);
+        }
+        assert_eq!(pieces, [0..8192, 12_288..16_384]);
+    }
+}

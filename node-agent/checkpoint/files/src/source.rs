@@ -1,0 +1,204 @@
+//! The sending side of a directory tree transfer. The first round sends everything, and later rounds send
+//! only changes.
+//!
+//! ```text
+//! open -> live round, ... -> (the container is frozen) -> frozen round(s) -> dropped
+//! ```
+//!
+//! While the container runs, the tree changes during a round. That is no error: vanished files are skipped,
+//! shrunken files are sent partially, torn reads are sent as they are, and the next round detects all of
+//! these as changed. This relies on changes updating a file's timestamps. In three cases a file is
+//! *unsettled*, and is reread regardless of its timestamps:
+//! - it changed within [`SETTLE_SECONDS`] before the round started: a clock tick may be 10 ms, and a write
+//!   sets the timestamps before it copies its data;
+//! - it is mapped with `MAP_SHARED` (see [`super::mapped`]);
+//! - it was sent only partially.
+//!
+//! In a frozen round, any concurrent change is an error. Afterwards only CRIU is expected to change the tree:
+//! it creates links to deleted files that are still open (`link_remap`), which updates timestamps as usual.
+
+use crate::error::TreeSendError;
+use std::collections::HashMap;
+use std::io;
+use std::io::Write;
+use std::path::Path;
+
+use nix::time::{ClockId, clock_gettime};
+
+use crate::frame::FrameWriter;
+use crate::mapped::MappedFiles;
+use crate::record::{End, FORMAT, Start, TreeRecord};
+use crate::root::TreeRoot;
+use crate::round::RoundSender;
+use crate::scan::{FileStamp, Recheck, RoundPlan, TreeScan};
+use crate::tree::{NodeId, PathUsage, TreeModel};
+use crate::{FileReadStats, FileRoundStats, PendingFileChanges};
+
+/// How long after a change a file's timestamps become reliable for change detection.
+const SETTLE_SECONDS: i64 = 1;
+
+/// Whether the container can still write to a directory tree while it is being sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TreeState {
+    /// The container is running and may write to the files being sent.
+    Live,
+    /// The container is frozen and must stay so. If it is thawed, a new file transfer must be started.
+    Frozen,
+}
+
+/// Sends a directory tree to another node in rounds, each with the changes since the last. Tracking the
+/// target node's copy takes about 300 bytes of memory per file, plus 0.1% of the content size.
+#[derive(Debug)]
+pub struct TreeSender {
+    root: TreeRoot,
+    tree: TreeModel,
+    stamps: HashMap<NodeId, FileStamp>,
+    /// Number of scans of the directory tree so far.
+    scans: u32,
+    /// Number of completed file transfer rounds.
+    rounds: u32,
+    state: TreeState,
+    reading: FileReadStats,
+    poisoned: bool,
+}
+
+impl TreeSender {
+    /// Opens the directory tree at `path` for a new transfer.
+    pub fn open(path: &Path) -> Result<Self, TreeSendError> {
+        let failed = |cause| TreeSendError::Read { what: "open", path: path.to_owned(), cause };
+        TreeRoot::open(path).map_err(failed).map(Self::of)
+    }
+
+    /// Opens the tmpfs mounted at `path` in a container for a new transfer. `container` is the container's
+    /// root as seen from the host (`/proc/PID/root`), and is untrusted.
+    pub fn open_tmpfs(container: &Path, path: &Path) -> Result<Self, TreeSendError> {
+        let failed = |cause| TreeSendError::Read { what: "open", path: path.to_owned(), cause };
+        let root = TreeRoot::open_tmpfs(container, path).map_err(failed)?;
+        root.map(Self::of).ok_or_else(|| TreeSendError::NotMounted { path: path.to_owned() })
+    }
+
+    fn of(root: TreeRoot) -> Self {
+        Self {
+            root,
+            tree: TreeModel::default(),
+            stamps: HashMap::new(),
+            scans: 0,
+            rounds: 0,
+            state: TreeState::Live,
+            reading: FileReadStats::default(),
+            poisoned: false,
+        }
+    }
+
+    /// Sends one file transfer round (the changes since the last one) to `out`. `pids` are the host PIDs of
+    /// the processes that may have memory-mapped files of the directory tree.
+    ///
+    /// # Errors
+    /// Fails if the tree can't be read or transferred, if writing to `out` fails, or if the tree changes
+    /// during a frozen round. The sender is unusable afterwards.
+    pub fn send(
+        &mut self,
+        out: impl Write,
+        state: TreeState,
+        pids: &[i32],
+    ) -> Result<FileRoundStats, TreeSendError> {
+        self.round(out, state, pids, &|| true)
+    }
+
+    /// Sends one file transfer round of a running container like [`TreeSender::send`], but stops once
+    /// `should_continue` returns false, possibly in the middle of a large file. The remainder is deferred to
+    /// the next round.
+    pub fn send_while(
+        &mut self,
+        out: impl Write,
+        pids: &[i32],
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<FileRoundStats, TreeSendError> {
+        self.round(out, TreeState::Live, pids, should_continue)
+    }
+
+    fn round(
+        &mut self,
+        out: impl Write,
+        state: TreeState,
+        pids: &[i32],
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<FileRoundStats, TreeSendError> {
+        if std::mem::replace(&mut self.poisoned, true) {
+            return Err(TreeSendError::Poisoned);
+        }
+        let settled_before = (now()? - SETTLE_SECONDS, 0);
+        // List the mappings before any stat, so that writes through later mappings show in the timestamps.
+        let mapped = MappedFiles::of_processes(pids, self.root.device).map_err(TreeSendError::Mapped)?;
+        let plan = self.scan(state, &mapped)?;
+        let mut out = FrameWriter::new(out);
+        let start = Start { format: FORMAT, round: self.rounds };
+        out.record(&TreeRecord::Start(start))?;
+        let mut round = RoundSender {
+            root: &self.root,
+            tree: &mut self.tree,
+            stamps: &mut self.stamps,
+            number: self.rounds,
+            live: state == TreeState::Live,
+            settled_before,
+            mapped: &mapped,
+            link_targets: plan.link_targets,
+            out,
+            parent: None,
+            buffer: Vec::new(),
+            summary: FileRoundStats::default(),
+            reading: &mut self.reading,
+            should_continue,
+        };
+        for path in plan.remove.into_iter().rev() {
+            round.remove(path)?;
+        }
+        // Consume the plan, so that each path is freed once it is sent.
+        plan.send.into_iter().try_for_each(|path| round.send(&path))?;
+        let RoundSender { mut out, summary, .. } = round;
+        out.record(&TreeRecord::End(End { digest: self.tree.digest() }))?;
+        let stream_bytes = out.finish()?;
+        self.rounds += 1;
+        self.state = state;
+        self.poisoned = false;
+        Ok(FileRoundStats { stream_bytes, ..summary })
+    }
+
+    /// Computes content checksums of the whole directory tree, which must not be modified meanwhile. `prefix`
+    /// is prepended to each path.
+    pub fn checksums(&self, prefix: &str) -> io::Result<checkpoint_process::checksums::Checksums> {
+        super::checksums::of_tree(&self.root, prefix)
+    }
+
+    /// Returns the bytes read and time spent to detect file changes, summed over all transfer rounds.
+    #[must_use]
+    pub fn read_stats(&self) -> FileReadStats {
+        self.reading
+    }
+
+    /// Estimates what a file transfer round would send now, from file metadata only.
+    pub fn pending(&mut self) -> Result<PendingFileChanges, TreeSendError> {
+        let plan = self.scan(TreeState::Live, &MappedFiles::default())?;
+        let entries = (plan.send.len() + plan.remove.len()) as u64;
+        Ok(PendingFileChanges { entries, read_bytes: plan.read_bytes, send_bytes: plan.send_bytes })
+    }
+
+    fn scan(&mut self, state: TreeState, mapped: &MappedFiles) -> Result<RoundPlan, TreeSendError> {
+        let suspect = match (self.state, state) {
+            // The container hasn't run since the last round.
+            (TreeState::Frozen, TreeState::Frozen) => Recheck::Nothing,
+            (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) if self.root.tmpfs => Recheck::Files,
+            (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) => Recheck::Unsettled,
+        };
+        self.scans += 1;
+        let (root, tree, stamps) = (&self.root, &mut self.tree, &self.stamps);
+        let live = state == TreeState::Live;
+        let (generation, plan, seen) = (self.scans, RoundPlan::default(), PathUsage::default());
+        TreeScan { root, tree, stamps, suspect, mapped, live, generation, plan, seen }.run()
+    }
+}
+
+/// Returns the current time in seconds, from the coarse clock that the kernel uses for file timestamps.
+fn now() -> Result<i64, TreeSendError> {
+    Ok(clock_gettime(ClockId::CLOCK_REALTIME_COARSE).map_err(TreeSendError::Clock)?.tv_sec())
+}

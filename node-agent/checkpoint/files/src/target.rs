@@ -1,0 +1,131 @@
+//! The receiving side of a directory tree transfer, which applies the source's rounds.
+//!
+//! The stream is untrusted. The receiver writes only beneath its directory, never follows a symlink, and
+//! never replaces an entry implicitly: a path can refer to a different file only after it has been removed.
+//! The receiver tracks what it has created (see [`TreeModel`]) and compares that with the source's digest after
+//! each round.
+
+use crate::error::{TreeApplyError, invalid_stream};
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use rustix::fs::syncfs;
+
+use crate::FileRoundStats;
+use crate::allowed::TreePolicy;
+use crate::apply::RoundApplier;
+use crate::frame::FrameReader;
+use crate::record::{FORMAT, Start, TreeRecord, path_of};
+use crate::root::{TreeRoot, names};
+use crate::tree::TreeModel;
+
+/// Receives a directory tree from another node into a local directory, in incremental rounds.
+#[derive(Debug)]
+pub struct TreeReceiver {
+    root: TreeRoot,
+    tree: TreeModel,
+    rounds: u32,
+    poisoned: bool,
+    max_bytes: u64,
+    policy: Option<TreePolicy>,
+}
+
+impl TreeReceiver {
+    /// Prepares to receive a directory tree into `path`, which must be an empty directory. It gets the owner,
+    /// mode and extended attributes of the sent tree's root directory.
+    pub fn open(path: &Path) -> Result<Self, TreeApplyError> {
+        let failed = |what| move |cause| TreeApplyError::Io { what, path: path.to_owned(), cause };
+        let root = TreeRoot::open(path).map_err(failed("open"))?;
+        if names(root.fd()).map_err(failed("list"))?.next().is_some() {
+            return Err(TreeApplyError::NotEmpty { path: path.to_owned() });
+        }
+        Ok(Self {
+            root,
+            tree: TreeModel::default(),
+            rounds: 0,
+            poisoned: false,
+            max_bytes: u64::MAX,
+            policy: None,
+        })
+    }
+
+    /// Limits the total disk usage of the received files to `max_bytes`.
+    #[must_use]
+    pub fn with_max_bytes(self, max_bytes: u64) -> Self {
+        Self { max_bytes, ..self }
+    }
+
+    /// Rejects received files whose type, owner or extended attributes violate the given policy. Required for
+    /// every directory tree that comes from outside this node.
+    #[must_use]
+    pub fn with_policy(self, allowed: TreePolicy) -> Self {
+        Self { policy: Some(allowed), ..self }
+    }
+
+    /// Computes content checksums of the whole received directory tree. `prefix` is prepended to each path.
+    pub fn checksums(&self, prefix: &str) -> io::Result<checkpoint_process::checksums::Checksums> {
+        super::checksums::of_tree(&self.root, prefix)
+    }
+
+    /// Reads one file transfer round (the changes since the last one) from `source` and applies it to the
+    /// directory.
+    ///
+    /// # Errors
+    /// Fails if the stream is corrupt or malicious, if writing fails, or if the resulting tree differs from
+    /// the source's. The receiver is unusable afterwards.
+    pub fn apply(&mut self, source: impl Read) -> Result<FileRoundStats, TreeApplyError> {
+        if std::mem::replace(&mut self.poisoned, true) {
+            return Err(TreeApplyError::Poisoned);
+        }
+        let mut frames = FrameReader::new(source);
+        self.start(&mut frames)?;
+        let mut applier = RoundApplier::new(&self.root, &mut self.tree, self.max_bytes);
+        let mut end = None;
+        while let Some(payload) = frames.next()? {
+            if end.is_some() {
+                return invalid_stream("data after the end record");
+            }
+            let record = TreeRecord::decode(payload)?;
+            if let (TreeRecord::Entry(entry), Some(allowed)) = (&record, &self.policy)
+                && let Some(reason) = allowed.violation(entry)
+            {
+                return Err(TreeApplyError::Forbidden { path: path_of(&entry.path), reason });
+            }
+            end = applier.apply_record(record)?;
+        }
+        let Some(end) = end else { return invalid_stream("missing end record") };
+        let summary = applier.summary();
+        if self.tree.digest() != end.digest {
+            return Err(TreeApplyError::Diverged);
+        }
+        self.rounds += 1;
+        self.poisoned = false;
+        Ok(FileRoundStats { stream_bytes: frames.bytes(), ..summary })
+    }
+
+    fn start(&self, frames: &mut FrameReader<impl Read>) -> Result<(), TreeApplyError> {
+        let Some(payload) = frames.next()? else { return invalid_stream("stream is empty") };
+        match TreeRecord::decode(payload)? {
+            TreeRecord::Start(Start { format, .. }) if format != FORMAT => {
+                Err(TreeApplyError::Format { found: format })
+            }
+            TreeRecord::Start(Start { round, .. }) if round != self.rounds => {
+                Err(TreeApplyError::Round { found: round, expected: self.rounds })
+            }
+            TreeRecord::Start(_) => Ok(()),
+            TreeRecord::Remove(_)
+            | TreeRecord::Entry(_)
+            | TreeRecord::Block(_)
+            | TreeRecord::Hole(_)
+            | TreeRecord::End(_) => invalid_stream("missing start record"),
+        }
+    }
+}
+
+/// Flushes a received directory tree to disk with `syncfs`, so that it survives a power failure. This writes
+/// out all dirty data of the whole file system, so also call it between transfer rounds to keep the final
+/// call short.
+pub fn sync(tree: &Path) -> io::Result<()> {
+    Ok(syncfs(File::open(tree)?)?)
+}

@@ -1,0 +1,175 @@
+//! Records the file locks that a container's processes hold, and reacquires those that CRIU loses in a
+//! restore.
+//!
+//! A process loses all its POSIX locks (`F_SETLK`, fcntl(2)) on a file as soon as it closes any descriptor of
+//! that file. CRIU restores a process's locks before its mappings. For each mapped file, it opens another
+//! descriptor, maps the file and closes the descriptor, which drops the locks. SQLite in WAL mode, among
+//! others, locks a file that it has mapped. CRIU's dump also omits a POSIX lock that was taken through an
+//! inherited descriptor.
+//!
+//! Instead of predicting which locks CRIU loses, this module compares the locks before and after:
+//!
+//! ```text
+//! dump:    container is frozen ─► record every lock ─► dump manifest
+//! restore: post-restore, nothing has run ─► each process reacquires its missing locks ─► container runs
+//! ```
+//!
+//! After `post-restore`, CRIU closes only its own files in the container's processes. If a lock cannot be
+//! reacquired, the restore fails: an application that wrongly believes it holds a lock could corrupt its
+//! data.
+
+mod entry;
+mod take;
+
+use std::collections::BTreeMap;
+use std::panic::resume_unwind;
+use std::path::PathBuf;
+use std::thread::{self, JoinHandle};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use checkpoint_memory::dirty::processes;
+use checkpoint_process::freezer::{Freezer, FreezerError};
+use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
+pub use entry::LockEntry;
+pub use entry::{FileLock, LockAccess, LockKind};
+use take::acquire;
+
+/// A file lock that a process holds through one of its descriptors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldLock {
+    /// PID of the lock holder in the container's PID namespace.
+    pub process: u32,
+    pub fd: i32,
+    #[serde(flatten)]
+    pub lock: FileLock,
+}
+
+/// Maximum number of file locks recorded in a dump. Each duplicate of a descriptor lists all its locks again,
+/// so a container could otherwise inflate the list cheaply.
+const LOCKS_MAX: usize = 1 << 18;
+
+/// An error recording or restoring a container's file locks.
+#[derive(Debug, Error)]
+pub enum LockError {
+    #[error("failed to spawn the thread that scans file locks")]
+    Thread(#[source] io::Error),
+    #[error("failed to list the container's processes")]
+    List(#[from] FreezerError),
+    /// A process's locks in `/proc`, or CRIU's list of locks, could not be read.
+    #[error("failed to read file locks from {path}")]
+    Read {
+        path: PathBuf,
+        #[source]
+        cause: io::Error,
+    },
+    #[error("the container exceeds the limit of {LOCKS_MAX} file locks (counted once per descriptor)")]
+    TooMany,
+    #[error("process {process} held a file lock, but was not restored")]
+    Missing {
+        /// PID in the container's PID namespace.
+        process: u32,
+    },
+    #[error("failed to reacquire {lock} on {path} (descriptor {fd}) in process {process}")]
+    Reacquire {
+        /// PID in the container's PID namespace.
+        process: u32,
+        fd: i32,
+        path: PathBuf,
+        lock: FileLock,
+        #[source]
+        cause: InjectError,
+    },
+}
+
+/// A background scan of a frozen container's file locks. It runs in parallel with CRIU's dump, so it adds no
+/// freeze time.
+pub struct LockScan(io::Result<JoinHandle<Result<Vec<HeldLock>, LockError>>>);
+
+impl LockScan {
+    pub fn start(freezer: Freezer) -> Self {
+        Self(thread::Builder::new().name("locks".to_owned()).spawn(move || held_locks(&freezer)))
+    }
+
+    /// Waits for the background scan to finish and returns every file lock that the container's processes
+    /// hold.
+    pub fn finish(self) -> Result<Vec<HeldLock>, LockError> {
+        let scan = self.0.map_err(LockError::Thread)?;
+        scan.join().unwrap_or_else(|panic| resume_unwind(panic))
+    }
+}
+
+/// Lists every lock that a frozen container's processes hold. Takes about 5 microseconds per open file,
+/// whereas reading `/proc/locks` blocks for 10 ms or more.
+fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
+    let mut found = Vec::new();
+    for (process, pid) in processes(freezer)? {
+        for fd in files(pid)? {
+            found.extend(locks(pid, fd)?.into_iter().map(|lock| HeldLock { process, fd, lock }));
+            if found.len() > LOCKS_MAX {
+                return Err(LockError::TooMany);
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Makes the processes of a restored container, which must not have run yet, reacquire any file locks in
+/// `held` that they lack.
+///
+/// # Errors
+/// Fails if a lock cannot be reacquired. The container must then not be resumed.
+pub fn reacquire_lost(held: &[HeldLock], freezer: &Freezer) -> Result<(), LockError> {
+    let processes = processes(freezer)?;
+    let mut lost: BTreeMap<u32, Vec<HeldLock>> = BTreeMap::new();
+    for one in held {
+        let process = one.process;
+        let pid = *processes.get(&process).ok_or(LockError::Missing { process })?;
+        if !locks(pid, one.fd)?.contains(&one.lock) {
+            lost.entry(process).or_default().push(*one);
+        }
+    }
+    lost.iter().try_for_each(|(process, locks)| reacquire(processes[process], locks))
+}
+
+/// Lists a process's descriptors that refer to files. Empty if the process has exited.
+fn files(pid: i32) -> Result<Vec<i32>, LockError> {
+    let path = PathBuf::from(format!("/proc/{pid}/fd"));
+    let fds = match fs::read_dir(&path) {
+        Ok(fds) => fds,
+        Err(cause) if is_process_gone(&cause) => return Ok(Vec::new()),
+        Err(cause) => return Err(LockError::Read { path, cause }),
+    };
+    let is_file = |fd: &fs::DirEntry| fs::read_link(fd.path()).is_ok_and(|target| target.is_absolute());
+    Ok(fds.flatten().filter(is_file).filter_map(|fd| fd.file_name().to_str()?.parse().ok()).collect())
+}
+
+/// Lists the locks that a process holds through a descriptor (proc_pid_fdinfo(5)).
+fn locks(pid: i32, fd: i32) -> Result<Vec<FileLock>, LockError> {
+    let path = PathBuf::from(format!("/proc/{pid}/fdinfo/{fd}"));
+    match fs::read_to_string(&path) {
+        Ok(info) => Ok(LockEntry::parse_fdinfo(&info).map(|entry| entry.lock).collect()),
+        Err(cause) if is_process_gone(&cause) => Ok(Vec::new()),
+        Err(cause) => Err(LockError::Read { path, cause }),
+    }
+}
+
+fn is_process_gone(cause: &io::Error) -> bool {
+    cause.kind() == io::ErrorKind::NotFound || cause.raw_os_error() == Some(libc::ESRCH)
+}
+
+/// Makes one process acquire `locks` through syscall injection.
+fn reacquire(pid: i32, locks: &[HeldLock]) -> Result<(), LockError> {
+    let failed = |one: &HeldLock, cause| {
+        let path = fs::read_link(format!("/proc/{pid}/fd/{}", one.fd)).unwrap_or_default();
+        LockError::Reacquire { process: one.process, fd: one.fd, path, lock: one.lock, cause }
+    };
+    let take_all = |visit: &mut InjectionSession| {
+        let mut take_one =
+            |one: &HeldLock| acquire(visit, one.fd, one.lock).map_err(|cause| failed(one, cause));
+        Ok(locks.iter().try_for_each(&mut take_one))
+    };
+    inject_syscalls(pid, take_all).map_err(|cause| failed(&locks[0], cause))?
+}

@@ -1,0 +1,167 @@
+//! Preserves the controlling terminals of a container's processes across dump and restore.
+//!
+//! Only a session leader can acquire a controlling terminal; all other processes inherit theirs at fork
+//! (credentials(7)). But CRIU forks all processes first and creates the terminals afterwards. With CRIU
+//! alone, a shell's children cannot open `/dev/tty` after a restore, and a nested shell has no job control.
+//! So this module creates the terminals earlier:
+//!
+//! ```text
+//! post-dump              record:  which process has which terminal ─► dump manifest
+//! post-setup-namespaces  trace:   init creates all terminals ─► each leader acquires its own before forking
+//!                                 ─► when CRIU opens a new terminal, it gets ours and restores its settings
+//! post-restore           correct: processes release terminals they did not have; foreground groups are set
+//! ```
+//!
+//! A checkpoint without a controlling terminal skips these restore steps.
+//!
+//! The manifest is untrusted. Its numbers only select among the restored processes and the terminals that
+//! init opened with the container's own privileges. A manifest that does not match the images fails the
+//! restore.
+
+mod images;
+mod inspect;
+mod plan;
+mod syscalls;
+mod tracer;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use checkpoint_criu::CriuEvent;
+use checkpoint_process::freezer::{Freezer, FreezerError};
+use checkpoint_process::inject::{InjectError, inject_syscalls};
+use checkpoint_process::name::Name;
+pub use images::external;
+pub use inspect::{ProcessTerminals, is_terminal};
+pub use plan::TerminalBlocker;
+pub use plan::blockers;
+use tracer::TracerThread;
+
+/// A pseudoterminal of a container. PIDs and process group IDs are in the container's PID namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terminal {
+    /// The terminal's index under `/dev/pts`.
+    number: u32,
+    /// Window size: rows, columns, and width and height in pixels.
+    size: [u16; 4],
+    /// PIDs of the processes in which CRIU may open the pseudoterminal's master during a restore.
+    openers: BTreeSet<i32>,
+    session: Option<TerminalSession>,
+}
+
+/// The session of which a terminal is the controlling terminal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct TerminalSession {
+    leader: i32,
+    /// The terminal's foreground process group. `None` if that group has exited and its ID is unknown.
+    foreground: Option<i32>,
+    /// The processes that have this controlling terminal. Others in the session have released it or were
+    /// forked before it was acquired.
+    members: BTreeSet<i32>,
+}
+
+/// An error recording or restoring a container's terminals.
+#[derive(Debug, Error)]
+pub enum TerminalError {
+    #[error("failed to list the container's processes")]
+    List(#[from] FreezerError),
+    #[error("failed to inspect the terminals of the container's processes")]
+    Inspect(#[source] io::Error),
+    #[error("{0} {1}: {advice}", advice = .1.advice())]
+    Blocked(Name, TerminalBlocker),
+    #[error("failed to add terminal information to CRIU image {path}")]
+    Image {
+        path: PathBuf,
+        #[source]
+        cause: io::Error,
+    },
+    #[error("failed to trace the restored processes to restore their terminals")]
+    Trace(#[source] io::Error),
+    #[error("failed to set up the terminal of a restored process")]
+    Inject(#[from] InjectError),
+    #[error("the terminals in the dump manifest do not match the CRIU images")]
+    Mismatch,
+}
+
+/// Restores a container's controlling terminals in response to CRIU's notifications.
+pub struct TerminalRestorer {
+    terminals: Vec<Terminal>,
+    tracer: Option<TracerThread>,
+}
+
+/// Returns the terminals of a container that CRIU has just dumped, and adds the terminal information that
+/// CRIU omits to its image files.
+pub fn record(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, TerminalError> {
+    if !images::have_terminals(images) {
+        return Ok(Vec::new());
+    }
+    let processes =
+        inspect_processes(freezer.pids()?, |pid| ProcessTerminals::read(pid, &inspect::descriptors(pid)?))?;
+    if let Some((process, blocker)) = blockers(&processes).into_iter().next() {
+        return Err(TerminalError::Blocked(process, blocker));
+    }
+    let mut terminals = plan::terminals(&processes);
+    images::complete(images, &mut terminals)?;
+    Ok(terminals)
+}
+
+impl TerminalRestorer {
+    pub fn of(terminals: Vec<Terminal>) -> Self {
+        Self { terminals, tracer: None }
+    }
+
+    /// Runs the step of restoring controlling terminals that belongs to a CRIU hook. After `post-restore`, no
+    /// process is ptraced any more.
+    pub fn handle_event(
+        &mut self,
+        event: &CriuEvent,
+        init: Option<i32>,
+        cgroups: &[PathBuf],
+    ) -> Result<(), TerminalError> {
+        let controls = self.terminals.iter().any(|terminal| terminal.session.is_some());
+        if let Some(init) = init.filter(|_| controls && *event == CriuEvent::PostSetupNamespaces) {
+            self.tracer = Some(TracerThread::start(init, self.terminals.clone())?);
+        }
+        let Some(following) = self.tracer.take_if(|_| *event == CriuEvent::PostRestore) else {
+            return Ok(());
+        };
+        let slaves = following.finish()?;
+        let freezer = cgroups.iter().find_map(|dir| Freezer::at(dir).ok());
+        let freezer = freezer.ok_or_else(|| {
+            TerminalError::Inspect(io::Error::other("the container's cgroups have no freezer"))
+        })?;
+        self.correct(&inspect_processes(freezer.pids()?, |pid| ProcessTerminals::read(pid, &[]))?, &slaves)
+    }
+
+    fn correct(
+        &self,
+        processes: &[ProcessTerminals],
+        slaves: &BTreeMap<u32, OwnedFd>,
+    ) -> Result<(), TerminalError> {
+        for terminal in &self.terminals {
+            let Some((session, slave)) = terminal.session.as_ref().zip(slaves.get(&terminal.number)) else {
+                continue;
+            };
+            let corrections = plan::corrections(terminal.number, session, processes);
+            for (pid, request) in corrections.ok_or(TerminalError::Mismatch)? {
+                inject_syscalls(pid, |visit| syscalls::inject_ioctl(visit, slave, request))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads the terminal state of each process, skipping processes that have exited.
+fn inspect_processes(
+    pids: Vec<i32>,
+    read: fn(i32) -> io::Result<ProcessTerminals>,
+) -> Result<Vec<ProcessTerminals>, TerminalError> {
+    let has_ended = |cause: &io::Error| matches!(cause.raw_os_error(), Some(libc::ENOENT | libc::ESRCH));
+    let living = pids.into_iter().map(read).filter(|read| !read.as_ref().is_err_and(has_ended));
+    living.collect::<io::Result<_>>().map_err(TerminalError::Inspect)
+}

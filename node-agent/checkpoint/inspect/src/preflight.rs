@@ -1,0 +1,215 @@
+//! Preflight checks: detects what would make a migration fail, while the container is still running.
+//!
+//! [`inspect`] collects facts from the kernel and evaluates them. The checks are incomplete: an application
+//! can change state a moment later, and CRIU may still refuse the dump. But they have no false positives: a
+//! container with a [`Blocker`] can't be migrated right now. Each blocker names the problem, the affected
+//! process and a remedy.
+//!
+//! - [`PreflightReport`], [`Blocker`]: the result of the checks
+//! - [`quick_inspect`], [`confirm_blockers`], [`inspect_frozen`]: rechecks for blockers that appeared during pre-copy
+//! - [`TargetRequirements`], [`TargetCapacity`]: what the container requires and what the target node has available
+//! - [`cpu`]: the CPU features that applications may depend on
+//! - [`diag`]: unaccepted connections, which must be checked again once the container is frozen
+
+pub mod cpu;
+mod database;
+pub mod deferred;
+pub mod diag;
+mod evaluate;
+pub mod facts;
+mod frozen;
+mod multi_container;
+mod report;
+mod target;
+pub mod zombies;
+
+use checkpoint_fixups::{terminals, vfork};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use thiserror::Error;
+
+use checkpoint_process::freezer::{Freezer, FreezerError};
+use diag::AcceptQueue;
+use facts::{ContainerFacts, ProcessFacts};
+pub use frozen::inspect_frozen;
+pub use multi_container::{find_shared_open_file, have_unix_connection};
+pub use report::{Blocker, Name, PreflightReport, ProcessCondition, TargetResource, UnsupportedObject};
+pub use target::{TargetCapacity, TargetRequirements, free_bytes};
+
+/// Number of consecutive scans of a container that must find a migration blocker before it is reported.
+const SCAN_COUNT: u32 = 4;
+/// Delay between consecutive scans of a container for migration blockers.
+const SCAN_INTERVAL: Duration = Duration::from_millis(20);
+
+/// An error that prevented a container from being inspected.
+#[derive(Debug, Error)]
+pub enum PreflightError {
+    #[error("failed to list the container's processes")]
+    List(#[from] FreezerError),
+    /// The container's init process has exited or can't be inspected.
+    #[error("failed to inspect the container with init process {init}")]
+    Init {
+        /// Host PID of the init process.
+        init: i32,
+        #[source]
+        cause: io::Error,
+    },
+}
+
+/// Runs the full migration preflight checks on a container. `mounts` are the mount points that a restore will
+/// provide, as paths inside the container.
+///
+/// Transient blockers, such as a connection whose peer isn't visible yet or a process that is about to exit,
+/// aren't reported. Filtering them out takes up to 100 ms.
+///
+/// # Errors
+/// Fails if the container has exited or can't be inspected.
+pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<PreflightReport, PreflightError> {
+    scan_repeatedly(|| {
+        if let Some(report) = check_exited_main_thread(freezer)? {
+            return Ok(report);
+        }
+        let mut facts = gather(init, freezer)?;
+        add_slow_facts(&mut facts, freezer).map_err(|cause| PreflightError::Init { init, cause })?;
+        Ok(report(&facts, mounts))
+    })
+}
+
+/// Runs a single quick scan for migration blockers in a container that is about to be frozen, skipping memory
+/// usage, file locks held by outside processes and pending connections. The blockers found may be transient:
+/// see [`confirm_blockers`].
+///
+/// # Errors
+/// Fails if the container has exited or can't be inspected.
+pub fn quick_inspect(
+    init: i32,
+    freezer: &Freezer,
+    mounts: &[PathBuf],
+) -> Result<PreflightReport, PreflightError> {
+    check_exited_main_thread(freezer)?.map_or_else(|| Ok(report(&gather(init, freezer)?, mounts)), Ok)
+}
+
+fn check_exited_main_thread(freezer: &Freezer) -> Result<Option<PreflightReport>, PreflightError> {
+    let found = zombies::with_threads(&freezer.pids()?);
+    Ok(found.map(|blocker| PreflightReport { blockers: vec![blocker], ..PreflightReport::default() }))
+}
+
+/// Repeats [`quick_inspect`] and reports only the migration blockers that persist.
+///
+/// # Errors
+/// Fails if the container has exited or can't be inspected.
+pub fn confirm_blockers(
+    init: i32,
+    freezer: &Freezer,
+    mounts: &[PathBuf],
+) -> Result<PreflightReport, PreflightError> {
+    scan_repeatedly(|| quick_inspect(init, freezer, mounts))
+}
+
+/// Scans a container repeatedly and reports only the migration blockers that every scan found.
+fn scan_repeatedly(
+    scan: impl Fn() -> Result<PreflightReport, PreflightError>,
+) -> Result<PreflightReport, PreflightError> {
+    let mut report = scan()?;
+    for _scan in 1..SCAN_COUNT {
+        if report.blockers.is_empty() {
+            break;
+        }
+        thread::sleep(SCAN_INTERVAL);
+        let again = scan()?;
+        let stays = |blocker: &Blocker| report.blockers.iter().any(|before| before.is_same_as(blocker));
+        report = PreflightReport {
+            blockers: again.blockers.iter().filter(|now| stays(now)).cloned().collect(),
+            ..again
+        };
+    }
+    Ok(report)
+}
+
+fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
+    let sum = |of: fn(&ProcessFacts) -> u64| facts.processes.iter().map(of).sum();
+    let mut blockers = evaluate::find_blockers(facts, mounts);
+    blockers.extend(zombies::unrestorable(facts.processes.iter().map(|process| process.pid)));
+    blockers.extend(terminal_blockers(&facts.processes));
+    let descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
+    PreflightReport {
+        blockers,
+        processes: facts.processes.len(),
+        resident_bytes: sum(|process| process.memory.total()),
+        shared_bytes: sum(|process| process.memory.anon_shared_bytes),
+        huge_bytes: sum(|process| process.huge_bytes),
+        ghost_bytes: evaluate::ghost_bytes(&facts.processes),
+        bits32: facts.processes.iter().find(|process| process.bits32).map(|process| process.name.clone()),
+        defer_accept_ports: descriptors.filter_map(|fd| Some(fd.defer_accept?.port)).collect(),
+    }
+}
+
+fn terminal_blockers(processes: &[ProcessFacts]) -> Vec<Blocker> {
+    let read = |process: &ProcessFacts| {
+        let open = process.descriptors.iter().filter(|fd| terminals::is_terminal(&fd.link));
+        terminals::ProcessTerminals::read(process.pid, &open.map(|fd| fd.fd).collect::<Vec<_>>()).ok()
+    };
+    let blockers = terminals::blockers(&processes.iter().filter_map(read).collect::<Vec<_>>());
+    blockers.into_iter().map(|(process, cause)| Blocker::Terminal { process, cause }).collect()
+}
+
+fn gather(init: i32, freezer: &Freezer) -> Result<ContainerFacts, PreflightError> {
+    let failed = |cause| PreflightError::Init { init, cause };
+    let pids = freezer.pids()?;
+    let mut budget = facts::MemoryBudget::default();
+    let first = facts::process(init, &mut budget).map_err(failed)?;
+    // Skip processes that have exited since they were listed.
+    let process =
+        |pid: &i32| if *pid == init { Some(first.clone()) } else { facts::process(*pid, &mut budget).ok() };
+    let processes = pids.iter().filter_map(process).collect();
+    budget.check().map_err(failed)?;
+    Ok(ContainerFacts {
+        processes,
+        init: first,
+        root: fs::read_link(format!("/proc/{init}/root")).map_err(failed)?,
+        sharing: vfork::sharing_permanently(&pids),
+        mounts: facts::mounts(init).map_err(failed)?,
+        unix: diag::unix_sockets(init).map_err(failed)?,
+        half_open: BTreeSet::new(),
+        closed_peer_inodes: BTreeSet::new(),
+        waiting: Vec::new(),
+        locks: Vec::new(),
+        limit_bytes: None,
+    })
+}
+
+/// Collects the expensive information about a container that [`quick_inspect`] skips: file locks, memory
+/// usage and pending connections.
+fn add_slow_facts(facts: &mut ContainerFacts, freezer: &Freezer) -> io::Result<()> {
+    let init = facts.init.pid;
+    facts.locks = facts::locks()?;
+    facts.processes.iter_mut().for_each(|process| process.memory = facts::memory(process.pid));
+    facts.limit_bytes = facts::limit(init, freezer.dir())?;
+    facts.half_open = diag::half_open_ports(init)?;
+    let handshakes = diag::pending_sockets(init)?;
+    facts.closed_peer_inodes = handshakes.closed_peer_inodes;
+    facts.waiting = stalled_listeners(init, handshakes.waiting)?;
+    Ok(())
+}
+
+/// Returns the listeners whose accept queue holds the same connections in every scan. A single scan isn't
+/// enough, because a busy server always has some connections queued.
+fn stalled_listeners(init: i32, mut waiting: Vec<AcceptQueue>) -> io::Result<Vec<AcceptQueue>> {
+    if waiting.is_empty() {
+        return Ok(waiting);
+    }
+    let mut clients = diag::not_accepted(init)?;
+    for _scan in 1..SCAN_COUNT {
+        thread::sleep(SCAN_INTERVAL);
+        clients = &clients & &diag::not_accepted(init)?;
+    }
+    for listener in &mut waiting {
+        let here = clients.iter().filter(|(port, _)| *port == listener.address.port()).count();
+        listener.connections = u32::try_from(here).unwrap_or(u32::MAX);
+    }
+    waiting.retain(|listener| listener.connections > 0);
+    Ok(waiting)
+}

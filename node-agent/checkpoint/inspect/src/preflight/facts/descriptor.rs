@@ -1,0 +1,150 @@
+//! Collects facts about the open file descriptors of a process.
+
+use crate::proc::Fields;
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::{fs, io};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
+use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
+
+use super::{Device, MemoryBudget, deleted_bytes, device};
+use crate::preflight::database;
+use crate::preflight::deferred::DeferAcceptListener;
+use checkpoint_fixups::{locks, sockets, watches};
+use checkpoint_process::sys;
+
+/// The fdinfo field that shows `EFD_SEMAPHORE`.
+const SEMAPHORE: &str = "eventfd-semaphore";
+/// File system magic number of POSIX message queues (statfs(2)).
+const MQUEUE_MAGIC: FsWord = 0x1980_0202;
+
+/// What the pre-migration (preflight) checks know about one open file descriptor.
+#[derive(Debug, Clone, Default)]
+pub(in crate::preflight) struct Descriptor {
+    pub(in crate::preflight) fd: i32,
+    /// Target of the `/proc/PID/fd` symlink.
+    pub(in crate::preflight) link: String,
+    /// ID of the mount that contains the file.
+    pub(in crate::preflight) mount: u64,
+    /// The file's device and inode.
+    pub(in crate::preflight) file: (u64, u64),
+    /// Disk usage of the file, if it was deleted.
+    pub(in crate::preflight) deleted_bytes: Option<u64>,
+    /// Whether the file was deleted from a mount that is read-only in the container. CRIU can't recreate it
+    /// there.
+    pub(in crate::preflight) is_replaced: bool,
+    pub(in crate::preflight) device: Option<Device>,
+    /// Whether the descriptor is an eventfd created with `EFD_SEMAPHORE`. Kernels before 6.5 don't report the
+    /// flag.
+    pub(in crate::preflight) is_semaphore: bool,
+    pub(in crate::preflight) socket: Option<SocketFacts>,
+    /// File locks held through this descriptor.
+    pub(in crate::preflight) locks: Vec<locks::LockEntry>,
+    /// The open(2) flags.
+    pub(in crate::preflight) flags: i32,
+    /// The pseudoterminal's index, if the descriptor is a PTY master.
+    pub(in crate::preflight) terminal: Option<u64>,
+    /// For an inotify descriptor, the device (`major:minor`) and inode of each watched file.
+    pub(in crate::preflight) watched: BTreeSet<(String, u64)>,
+    pub(in crate::preflight) defer_accept: Option<DeferAcceptListener>,
+    pub(in crate::preflight) is_unread_netlink: bool,
+    pub(in crate::preflight) is_message_queue: bool,
+    /// Whether the file is an open SQLite database that a migration would break by changing its inode number
+    /// (see [`database`]).
+    pub(in crate::preflight) is_database: bool,
+}
+
+/// What the pre-migration (preflight) checks know about a socket.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::preflight) struct SocketFacts {
+    pub(in crate::preflight) family: i32,
+    pub(in crate::preflight) kind: i32,
+    pub(in crate::preflight) protocol: i32,
+    /// Whether the socket has an upper layer protocol (`TCP_ULP`), such as kTLS.
+    pub(in crate::preflight) has_ulp: bool,
+}
+
+/// Inspects all open file descriptors of a process for the pre-migration (preflight) checks.
+pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut MemoryBudget) -> io::Result<Vec<Descriptor>> {
+    let owner = sockets::FdOwner::open(pid)?;
+    let mut found = Vec::new();
+    for entry in fs::read_dir(base.join("fd"))? {
+        let entry = entry?;
+        let Some(fd) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
+        // Skip descriptors that were closed since they were listed.
+        let (Ok(link), Ok(meta)) = (fs::read_link(entry.path()), fs::metadata(entry.path())) else {
+            continue;
+        };
+        let info = fs::read_to_string(base.join("fdinfo").join(entry.file_name())).unwrap_or_default();
+        budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + info.len())?;
+        let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
+        let duplicate = if is_socket { owner.duplicate(fd)? } else { None };
+        let duplicate = duplicate.as_ref();
+        // The descriptor number may have been reused for a non-socket by now.
+        let socket = duplicate.and_then(|socket| socket_facts(socket).ok());
+        found.push(Descriptor {
+            fd,
+            link: link.to_string_lossy().into_owned(),
+            mount: number(&info, "mnt_id").unwrap_or(0),
+            file: (meta.dev(), meta.ino()),
+            deleted_bytes: deleted_bytes(&meta),
+            is_replaced: meta.nlink() == 0
+                && statvfs(entry.path()).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)),
+            device: device(&meta),
+            is_semaphore: number(&info, SEMAPHORE) == Some(1),
+            socket,
+            flags: i32::from_str_radix(Fields::of(&info).get("flags"), 8).unwrap_or(0),
+            terminal: number(&info, "tty-index"),
+            watched: info.lines().filter_map(watched).collect(),
+            defer_accept: duplicate.and_then(DeferAcceptListener::of),
+            is_unread_netlink: socket.is_some_and(|socket| socket.family == libc::AF_NETLINK)
+                && duplicate.is_some_and(is_readable),
+            is_message_queue: meta.is_file()
+                && statfs(entry.path()).is_ok_and(|system| system.f_type == MQUEUE_MAGIC),
+            is_database: database::would_break(pid, fd, &meta),
+            locks: locks::LockEntry::parse_fdinfo(&info).collect(),
+        });
+    }
+    Ok(found)
+}
+
+fn socket_facts(socket: &OwnedFd) -> io::Result<SocketFacts> {
+    Ok(SocketFacts {
+        family: i32::from(socket_domain(socket)?.as_raw()),
+        kind: socket_type(socket)?.as_raw().cast_signed(),
+        protocol: socket_protocol(socket)?.map_or(0, |protocol| protocol.as_raw().get().cast_signed()),
+        has_ulp: sys::has_upper_protocol(socket.as_fd()),
+    })
+}
+
+fn is_readable(socket: &OwnedFd) -> bool {
+    let mut asked = [PollFd::new(socket, PollFlags::IN)];
+    poll(&mut asked, Some(&Timespec::default())).is_ok() && asked[0].revents().contains(PollFlags::IN)
+}
+
+/// Parses the device and inode from an inotify line in fdinfo. The kernel stores the minor number in the low
+/// 20 bits of the device.
+fn watched(line: &str) -> Option<(String, u64)> {
+    watches::inode(line).map(|(device, inode)| (format!("{}:{}", device >> 20, device & 0xf_ffff), inode))
+}
+
+/// Parses a numeric field of `/proc/PID/fdinfo/FD` (proc_pid_fdinfo(5)).
+fn number(info: &str, name: &str) -> Option<u64> {
+    Fields::of(info).get(name).parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_fdinfo_fields() {
+        let info = "pos:\t0\nflags:\t04002\nmnt_id:\t16\nino:\t55\neventfd-count:                5\neventfd-id: 3\neventfd-semaphore: 1\n";
+        assert_eq!((number(info, "mnt_id"), number(info, SEMAPHORE)), (Some(16), Some(1)));
+        assert_eq!(number("pos:\t0\n", SEMAPHORE), None);
+    }
+}

@@ -1,0 +1,260 @@
+//! Post-restore verification: compares a restored container with the frozen original, and reapplies the state
+//! that CRIU loses.
+//!
+//! ```text
+//! source:  CRIU stops all threads ─► inspect ─► snapshot is sent with the CRIU images
+//! target:  CRIU is done, container frozen ─► reapply ─► inspect ─► compare ─┬─ equal: container may run
+//!                                                                           └─ different: restore fails
+//! ```
+//!
+//! Both inspections query the kernel, never CRIU or its images. [`Row`] lists what is compared.
+//!
+//! The snapshot (the recorded state of the frozen processes) is untrusted input from another node. State is
+//! therefore reapplied only inside the container and without host privileges, and the restored container is
+//! checked against this node's own security context regardless of the snapshot.
+
+mod confinement;
+mod container;
+mod contents;
+mod fifos;
+mod inspect;
+mod ipc;
+mod multicast;
+mod options;
+mod peers;
+mod reapply;
+mod snapshot;
+mod socket_files;
+mod table;
+mod timers;
+
+pub use crate::spec::VerifyMode;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use thiserror::Error;
+
+use crate::manifest::{SNAPSHOT_FILE, StdioPipes};
+use crate::spec::{DumpSpec, RestoreSpec, TcpRestoreMode};
+use crate::validation::AddedRestriction;
+use checkpoint_process::freezer::Freezer;
+use container::{BackgroundJob, Container, Side};
+use contents::ContentChecksums;
+pub use contents::has_contents;
+use inspect::Inspection;
+use snapshot::{Difference, Snapshot};
+pub use table::{Row, markdown};
+
+/// Maximum number of differences between the original and the restored container that an error message
+/// describes in detail.
+const NAMED_DIFFERENCES_MAX: usize = 3;
+
+/// The reason why a restored container couldn't be verified.
+#[derive(Debug, Error)]
+pub enum VerifyError {
+    /// The container's state couldn't be read from the kernel.
+    #[error("failed to inspect the container")]
+    Inspect(#[source] io::Error),
+    #[error("failed to read or write the verification snapshot of the frozen container")]
+    Snapshot(#[source] io::Error),
+    /// Essential state that CRIU lost couldn't be reapplied, so the container must not run.
+    #[error("failed to reapply container state that CRIU does not restore")]
+    Reapply(#[source] io::Error),
+    /// The restored container has privileges beyond its security context on this node.
+    #[error("the restored task is outside of its sandbox: {0}")]
+    Unconfined(String),
+    /// The restored container differs from the frozen one.
+    #[error("the migration would change the task: {0} (see \"Verification\" in docs/compatibility.md)")]
+    Changed(String),
+    /// The restored container's memory differs from the frozen one's.
+    #[error(transparent)]
+    Contents(#[from] checkpoint_process::checksums::ContentsDiffer),
+}
+
+/// The first phase of recording a container's state on the source node, for comparison after the restore. It
+/// runs in the background while CRIU seizes the frozen container.
+pub struct EarlyInspection(BackgroundJob<(Container, Inspection)>);
+
+/// The second phase of recording a container's state on the source node, for comparison after the restore. It
+/// runs in the background while CRIU dumps the container.
+pub struct PendingSnapshot(BackgroundJob<CapturedSnapshot>);
+
+struct CapturedSnapshot {
+    snapshot: Vec<u8>,
+    linked_sockets: BTreeSet<u64>,
+}
+
+impl EarlyInspection {
+    /// Starts recording the frozen container's memory mappings. This is safe before CRIU has stopped the
+    /// threads: a frozen thread may still complete the system call it is blocked in, but no such call changes
+    /// mappings.
+    pub fn start(init: i32, freezer: Freezer) -> Self {
+        Self(BackgroundJob::spawn(move || {
+            let container = Container::find(init, &freezer, Side::Source)?;
+            Inspection::mappings(&container).map(|look| (container, look))
+        }))
+    }
+
+    /// Records the process state that CRIU's dump will disturb, then records the rest of the container's
+    /// state in the background. CRIU must have stopped all threads.
+    pub fn finish(self, spec: &DumpSpec) -> Result<PendingSnapshot, VerifyError> {
+        // An exiting process isn't frozen and may be gone by now.
+        let early = self.0.join().ok().filter(|(container, _)| container.is_current(&spec.freezer));
+        let again = || Self::start(spec.init, spec.freezer.clone()).0.join();
+        let (container, mut look) = early.map_or_else(again, Ok).map_err(VerifyError::Inspect)?;
+        if spec.checksums {
+            // Compute checksums before CRIU continues and injects its parasite code into the processes.
+            let contents = ContentChecksums::of_source(&container).map_err(VerifyError::Inspect)?;
+            contents.write(&spec.images).map_err(VerifyError::Snapshot)?;
+        }
+        let (numbers, stdio) = (look.threads(&container).map_err(VerifyError::Inspect)?, spec.stdio);
+        Ok(PendingSnapshot(BackgroundJob::spawn(move || {
+            let has = look.processes(&container, &numbers)?.finish(&container, stdio)?;
+            Ok(CapturedSnapshot {
+                snapshot: has.encode()?,
+                linked_sockets: socket_files::linked(&has, &container)?,
+            })
+        })))
+    }
+}
+
+impl PendingSnapshot {
+    /// Waits until the container's state has been recorded, and writes this verification snapshot next to the
+    /// CRIU images.
+    pub fn finish(self, images: &Path) -> Result<(), VerifyError> {
+        let noted = self.0.join().map_err(VerifyError::Inspect)?;
+        socket_files::undelete(images, &noted.linked_sockets).map_err(VerifyError::Snapshot)?;
+        std::fs::write(images.join(SNAPSHOT_FILE), noted.snapshot).map_err(VerifyError::Snapshot)
+    }
+}
+
+/// Verifies a restore on the target node: holds the process state recorded on the source node, and the
+/// restored container to check against it.
+pub struct RestoreVerifier {
+    expected: Snapshot,
+    container: Container,
+    early: Option<BackgroundJob<Inspection>>,
+}
+
+/// Reads the verification snapshot (the process state recorded on the source node) on a background thread
+/// while CRIU restores.
+pub struct SnapshotLoader(BackgroundJob<Snapshot>);
+
+impl SnapshotLoader {
+    pub fn start(images: &Path) -> Self {
+        let file = images.join(SNAPSHOT_FILE);
+        Self(BackgroundJob::spawn(move || Snapshot::read(&file).map(reapply::clamp_limits)))
+    }
+
+    /// Waits for the process state recorded on the source node to load, and reapplies the parts that only the
+    /// restored processes themselves can set. Call this in CRIU's `post-restore` hook.
+    pub fn finish(
+        self,
+        init: i32,
+        freezer: &Freezer,
+        verify: VerifyMode,
+    ) -> Result<RestoreVerifier, VerifyError> {
+        let expected = self.0.join().map_err(VerifyError::Snapshot)?;
+        let container = Container::find(init, freezer, Side::Target).map_err(VerifyError::Inspect)?;
+        if verify != VerifyMode::WithoutCarrying {
+            socket_files::restore_paths(&expected, &container).map_err(VerifyError::Reapply)?;
+            fifos::reopen(&expected, &container);
+            reapply::restore_personalities(&expected, &container).map_err(VerifyError::Reapply)?;
+            peers::restore_listener_credentials(&expected, &container).map_err(VerifyError::Reapply)?;
+        }
+        Ok(RestoreVerifier { expected, container, early: None })
+    }
+}
+
+impl RestoreVerifier {
+    /// Starts a background inspection of the state that CRIU has restored by the end of `post-restore`.
+    pub fn start_early_inspection(&mut self, verify: VerifyMode) {
+        if self.is_compared(verify) {
+            let (container, numbers) =
+                (self.container.clone(), inspect::expected_fds(&self.expected, &self.container));
+            self.early = Some(BackgroundJob::spawn(move || {
+                Inspection::mappings(&container)?.processes(&container, &numbers)
+            }));
+        }
+    }
+
+    fn is_compared(&self, verify: VerifyMode) -> bool {
+        verify != VerifyMode::Security
+    }
+
+    /// Checks the restored container's sandbox, reapplies the state that CRIU loses, and compares the
+    /// container with the state recorded on the source node. CRIU must have finished, and the container must
+    /// be frozen.
+    pub fn verify(
+        &mut self,
+        spec: &RestoreSpec,
+        tightened: &BTreeSet<AddedRestriction>,
+    ) -> Result<(), VerifyError> {
+        let early = self.early.take();
+        let (Self { expected, container, .. }, RestoreSpec { verify, cgroups, images, .. }) = (&*self, spec);
+        if let Some(grant) = &spec.security_context
+            && let Some(excess) =
+                confinement::find_violation(container, grant, &spec.mounts).map_err(VerifyError::Inspect)?
+        {
+            return Err(VerifyError::Unconfined(excess));
+        }
+        ContentChecksums::verify(container, images)?;
+        let mut failures = reapply::ReapplyErrors::new();
+        if *verify != VerifyMode::WithoutCarrying {
+            peers::restore_peer_credentials(expected, container, cgroups).map_err(VerifyError::Reapply)?;
+            failures = reapply::reapply_all(expected, container, images).map_err(VerifyError::Reapply)?;
+        }
+        if !self.is_compared(*verify) {
+            return Ok(());
+        }
+        // Connections are closed deliberately when a saved checkpoint is restored.
+        let is_closed = |difference: &Difference<'_>| {
+            spec.connections == TcpRestoreMode::Close
+                && matches!(difference.row, Row::Sockets | Row::Queues | Row::SocketOptions)
+                && inspect::sockets::was_connection(expected, difference.subject)
+        };
+        let is_unwanted = |difference: &Difference<'_>| {
+            !difference.is_rounding()
+                && !is_closed(difference)
+                && !tightened.iter().any(|one| difference.is_due_to(one))
+        };
+        let completed = early.map(|early| {
+            let mut look = early.join()?;
+            look.threads(container)?;
+            look.finish(container, StdioPipes::default())
+        });
+        if matches!(completed, Some(Ok(has)) if !expected.missing_from(&has).any(|one| is_unwanted(&one))) {
+            return Ok(());
+        }
+        // Inspect again: the early inspection may have seen CRIU's own mappings, or missed state that was
+        // reapplied later.
+        let has = inspect::all(container).map_err(VerifyError::Inspect)?;
+        let differences: Vec<_> = expected.missing_from(&has).filter(is_unwanted).collect();
+        if differences.is_empty() {
+            Ok(())
+        } else {
+            Err(VerifyError::Changed(summary(expected, &differences, &failures)))
+        }
+    }
+}
+
+/// Describes the first few differences between the original and the restored container in detail, and lists
+/// only the categories of the rest.
+fn summary(had: &Snapshot, differences: &[Difference<'_>], failures: &reapply::ReapplyErrors) -> String {
+    let (first, others) = differences.split_at(differences.len().min(NAMED_DIFFERENCES_MAX));
+    let describe = |difference: &Difference<'_>| match failures.get(&(difference.row, difference.subject)) {
+        Some(cause) => format!("{} ({cause})", had.describe(difference)),
+        None => had.describe(difference),
+    };
+    let rows: Vec<_> =
+        others.chunk_by(|one, next| one.row == next.row).map(|same| same[0].row.to_string()).collect();
+    let more = (!others.is_empty()).then(|| format!("and {} more, in {}", others.len(), rows.join(", ")));
+    first.iter().map(describe).chain(more).collect::<Vec<_>>().join("; ")
+}
+
+/// Performs the slow once-per-process setup for listing memory mappings ahead of time.
+pub fn prepare() {
+    checkpoint_process::vmas::prepare();
+}

@@ -1,0 +1,197 @@
+//! Access to a frozen container through `/proc`, and translation between host and container PIDs, UIDs and
+//! GIDs.
+
+use crate::proc::ProcDir;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
+use std::os::fd::OwnedFd;
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+use super::snapshot::{FactSubject, Snapshot};
+use checkpoint_memory::dirty::processes;
+use checkpoint_process::freezer::Freezer;
+
+/// Maximum number of threads that inspect a container in parallel.
+const INSPECTION_THREADS_MAX: usize = 8;
+
+/// Time limit for each phase of reading a frozen container's state from the kernel. The container controls
+/// how much there is to read and stays frozen throughout.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The overflow ID that the kernel shows for a UID or GID that isn't mapped in the container.
+const NOBODY: u32 = 65534;
+
+/// Whether a container's state is being recorded on a migration's source or target node. The source omits
+/// values that it can't determine reliably; the target omits nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Source,
+    Target,
+}
+
+/// A process of the container.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Process {
+    /// PID inside the container.
+    pub(super) id: u32,
+    /// Host PID.
+    pub(super) pid: i32,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Container {
+    pub(super) side: Side,
+    pub(super) init: i32,
+    /// Sorted by PID inside the container.
+    pub(super) processes: Vec<Process>,
+    ids_by_pid: BTreeMap<i32, u32>,
+    pub(super) users: IdMap,
+    pub(super) groups: IdMap,
+}
+
+impl Container {
+    pub(super) fn find(init: i32, freezer: &Freezer, side: Side) -> io::Result<Self> {
+        let found = processes(freezer).map_err(io::Error::other)?;
+        let dir = ProcDir::of(init)?;
+        Ok(Self {
+            side,
+            init,
+            processes: found.iter().map(|(&id, &pid)| Process { id, pid }).collect(),
+            ids_by_pid: found.iter().map(|(&id, &pid)| (pid, id)).collect(),
+            users: IdMap::parse(&dir.read("uid_map")?),
+            groups: IdMap::parse(&dir.read("gid_map")?),
+        })
+    }
+
+    /// Returns whether the cgroup still contains exactly the recorded processes.
+    pub(super) fn is_current(&self, freezer: &Freezer) -> bool {
+        freezer.pids().is_ok_and(|pids| BTreeSet::from_iter(pids).iter().eq(self.ids_by_pid.keys()))
+    }
+
+    /// Translates a host PID to a container PID. Returns 0 if the process isn't in the container or has
+    /// exited.
+    pub(super) fn id_of(&self, pid: i32) -> u32 {
+        self.ids_by_pid.get(&pid).copied().unwrap_or(0)
+    }
+
+    /// Returns the host PID of the process that `subject` (a process, thread or descriptor) belongs to, or
+    /// else of the container's init.
+    pub(super) fn pid_of(&self, subject: FactSubject) -> io::Result<i32> {
+        let (FactSubject::Process(id) | FactSubject::Thread(id, _) | FactSubject::Descriptor(id, _)) =
+            subject
+        else {
+            return Ok(self.init);
+        };
+        let found = self.processes.binary_search_by_key(&id, |process| process.id);
+        found
+            .map(|at| self.processes[at].pid)
+            .map_err(|_| io::Error::other(format!("process {id} not found")))
+    }
+
+    /// Duplicates a descriptor of a container process into this process.
+    pub(super) fn fetch(&self, subject: FactSubject) -> io::Result<OwnedFd> {
+        let FactSubject::Descriptor(_, fd) = subject else { return Err(io::ErrorKind::InvalidInput.into()) };
+        Ok(pidfd_getfd(pidfd(self.pid_of(subject)?)?, fd, PidfdGetfdFlags::empty())?)
+    }
+}
+
+pub(super) fn pidfd(pid: i32) -> io::Result<OwnedFd> {
+    Ok(pidfd_open(Pid::from_raw(pid).ok_or(rustix::io::Errno::SRCH)?, PidfdFlags::empty())?)
+}
+
+/// The ID ranges of a user namespace, each as first ID inside, first ID outside and length
+/// (user_namespaces(7)).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct IdMap(pub(super) Vec<[u32; 3]>);
+
+impl IdMap {
+    fn parse(text: &str) -> Self {
+        let numbers: Vec<u32> = text.split_ascii_whitespace().filter_map(|word| word.parse().ok()).collect();
+        Self(numbers.as_chunks().0.to_vec())
+    }
+
+    pub(super) fn inside(&self, id: u32) -> u32 {
+        self.0
+            .iter()
+            .find_map(|&[inside, outside, count]| shift(id, outside, inside, count))
+            .unwrap_or(NOBODY)
+    }
+
+    pub(super) fn outside(&self, id: u32) -> Option<u32> {
+        self.0.iter().find_map(|&[inside, outside, count]| shift(id, inside, outside, count))
+    }
+}
+
+fn shift(id: u32, from: u32, to: u32, count: u32) -> Option<u32> {
+    id.checked_sub(from).filter(|offset| *offset < count).map(|offset| to + offset)
+}
+
+/// Runs `inspect_with_deadline` on all items in parallel and returns the results in item order.
+pub(super) fn inspect_each<T: Sync, R: Send>(
+    items: &[T],
+    into: &mut Snapshot,
+    inspect_with_deadline: impl Fn(&T, &mut Snapshot) -> io::Result<R> + Sync,
+) -> io::Result<Vec<R>> {
+    let (next, started) = (AtomicUsize::new(0), Instant::now());
+    let inspect_with_deadline = |item, into: &mut Snapshot| match started.elapsed() < INSPECTION_TIMEOUT {
+        true => inspect_with_deadline(item, into),
+        false => Err(io::Error::other(format!(
+            "timed out after {INSPECTION_TIMEOUT:?}: the container has too much state to inspect"
+        ))),
+    };
+    let work = |into: &mut Snapshot| -> io::Result<BTreeMap<usize, R>> {
+        let turns = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        turns
+            .take_while(|at| *at < items.len())
+            .map(|at| Ok((at, inspect_with_deadline(&items[at], into)?)))
+            .collect()
+    };
+    let help = || {
+        let mut part = Snapshot::default();
+        work(&mut part).map(|results| (results, part))
+    };
+    thread::scope(|scope| {
+        // Ignore spawn failures: fewer threads only make the inspection slower.
+        let helpers =
+            (1..items.len().min(worker_count())).map(|_| thread::Builder::new().spawn_scoped(scope, help));
+        let helpers: Vec<_> = helpers.flatten().collect();
+        let mut results = work(into)?;
+        for helper in helpers {
+            let (more, part) = helper.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+            results.extend(more);
+            into.merge(part);
+        }
+        Ok(results.into_values().collect())
+    })
+}
+
+fn worker_count() -> usize {
+    static WORKER_COUNT: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
+    *WORKER_COUNT
+        .get_or_init(|| thread::available_parallelism().map_or(1, NonZero::get).min(INSPECTION_THREADS_MAX))
+}
+
+/// Runs `work` on a temporary thread, so that `work` may change the thread's namespaces or capabilities.
+pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    thread::scope(|scope| {
+        thread::Builder::new().spawn_scoped(scope, work)?.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
+}
+
+/// A job that runs on a background thread, concurrently with CRIU.
+pub(super) struct BackgroundJob<T>(io::Result<thread::JoinHandle<io::Result<T>>>);
+
+impl<T: Send + 'static> BackgroundJob<T> {
+    pub(super) fn spawn(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Self {
+        Self(thread::Builder::new().name("snapshot".to_owned()).spawn(work))
+    }
+
+    pub(super) fn join(self) -> io::Result<T> {
+        self.0?.join().unwrap_or_else(|panic| resume_unwind(panic))
+    }
+}

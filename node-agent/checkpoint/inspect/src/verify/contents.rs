@@ -1,0 +1,249 @@
+//! Checksums of all memory of a frozen container, and of its deleted files and memfds, for `verify: contents`.
+//!
+//! The source node computes the checksums before CRIU modifies the processes and sends them with the CRIU
+//! images. The target node recomputes them from the restored processes once the pager (userfaultfd handler)
+//! has filled in every page. They therefore cover the dirty page tracker, the transfer, CRIU and the pager.
+//! Files that have a path are verified with their directory tree or volume instead.
+
+use crate::manifest::CONTENTS_FILE;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::VerifyError;
+use super::container::{Container, Process, Side};
+use crate::proc::ProcDir;
+use checkpoint_memory::dirty::maps::may_be_old_vdso;
+use checkpoint_memory::dirty::{PageBatch, PageReadError, read_pages};
+use checkpoint_process::bounded;
+use checkpoint_process::checksums::{Checksums, for_each_extent};
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+
+/// The bits of a `pagemap` entry for a page that is in memory or in swap (the kernel's pagemap.rst).
+const PRESENT_OR_SWAPPED: u64 = 0b11 << 62;
+/// How much address space one read of `pagemap` covers.
+const PAGEMAP_STEP_BYTES: u64 = 32 << 20;
+
+/// The checksums of one container's memory, deleted files and memfds.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct ContentChecksums {
+    sums: Checksums,
+    /// Container PID, start and end of each memory mapping that isn't checksummed because the source node's
+    /// kernel owns it, such as the vDSO. CRIU may rewrite these mappings on the target node.
+    skipped: Vec<(u32, u64, u64)>,
+}
+
+/// An entry of `/proc/PID/smaps` (proc_pid_smaps(5)).
+#[derive(Debug, PartialEq, Eq)]
+struct Mapping<'a> {
+    span: Span,
+    permissions: &'a str,
+    offset: u64,
+    has_file: bool,
+    name: &'a str,
+    flags: &'a str,
+    /// Whether any page of the mapping is resident or swapped. Language runtimes reserve terabytes that have
+    /// no pages.
+    is_populated: bool,
+}
+
+/// The state of one checksum pass over a container.
+struct ChecksumPass<'a> {
+    side: Side,
+    contents: &'a mut ContentChecksums,
+    /// Device, inode, offset and length of the ranges of unlinked files that were already read. Many
+    /// processes may share such a file.
+    seen: BTreeSet<[u64; 4]>,
+}
+
+impl ContentChecksums {
+    /// Computes the memory checksums of a container on a migration's source node. All of the container's
+    /// threads must be stopped.
+    pub(super) fn of_source(container: &Container) -> io::Result<Self> {
+        Self::default().read(container)
+    }
+
+    pub(super) fn write(&self, images: &Path) -> io::Result<()> {
+        fs::write(images.join(CONTENTS_FILE), serde_json::to_vec(self)?)
+    }
+
+    /// Verifies a restored container's memory against the checksums in its CRIU image directory, if there are
+    /// any.
+    pub(super) fn verify(container: &Container, images: &Path) -> Result<(), VerifyError> {
+        if !has_contents(images) {
+            return Ok(());
+        }
+        let read = || Ok(serde_json::from_str(&bounded::read_to_string(images.join(CONTENTS_FILE))?)?);
+        let Self { sums, skipped } = read().map_err(VerifyError::Snapshot)?;
+        let here =
+            Self { sums: Checksums::default(), skipped }.read(container).map_err(VerifyError::Inspect)?;
+        Ok(sums.compare(&here.sums)?)
+    }
+
+    fn read(mut self, container: &Container) -> io::Result<Self> {
+        let mut pass = ChecksumPass { side: container.side, contents: &mut self, seen: BTreeSet::new() };
+        for &process in &container.processes {
+            pass.memory(process)?;
+            pass.descriptors(process)?;
+        }
+        Ok(self)
+    }
+}
+
+/// Returns whether the CRIU image directory includes memory checksums. If so, all of the container's memory
+/// must be present before CRIU's `post-restore` hook ends, so that it can be checked.
+#[must_use]
+pub fn has_contents(images: &Path) -> bool {
+    images.join(CONTENTS_FILE).exists()
+}
+
+impl ChecksumPass<'_> {
+    fn memory(&mut self, process: Process) -> io::Result<()> {
+        let (name, pid) = (format!("the memory of process {}", process.id), process.pid);
+        self.contents.sums.add_item(&name, String::new())?;
+        let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
+        let mut pages = Ranges::new();
+        for mapping in parse(&bounded::read_to_string(format!("/proc/{pid}/smaps"))?) {
+            let Mapping { span, permissions, .. } = mapping;
+            let is_vdso = self.side == Side::Source && may_be_old_vdso(permissions, mapping.name, span);
+            if mapping.belongs_to_kernel() || is_vdso {
+                self.contents.skipped.push((process.id, span.start, span.end));
+            } else if permissions.ends_with('s') {
+                self.shared(&name, pid, &mapping)?;
+            } else {
+                if mapping.has_file && !mapping.has_flag("ht") {
+                    add_file_data(pid, &mapping, &mut pages)?;
+                }
+                if mapping.is_populated {
+                    add_populated(&pagemap, span, &mut pages)?;
+                }
+            }
+        }
+        let skipped = self.contents.skipped.iter().filter(|(id, ..)| *id == process.id);
+        skipped.for_each(|&(_, start, end)| pages.remove(Span { start, end }));
+        let mut add = |batch: PageBatch<'_>| self.contents.sums.add(&name, batch.address, batch.bytes);
+        // Unreadable pages, such as those beyond the end of a file, count as zeros.
+        match read_pages(pid, &pages, &Ranges::new(), &mut add) {
+            Ok(_) => Ok(()),
+            Err(PageReadError::Process { cause, .. } | PageReadError::Sink(cause)) => Err(cause),
+        }
+    }
+
+    /// Checksums a shared mapping by reading its backing file, because a process's page tables show only the
+    /// pages that the process has touched.
+    fn shared(&mut self, name: &str, pid: i32, mapping: &Mapping<'_>) -> io::Result<()> {
+        let Mapping { span, offset, .. } = *mapping;
+        let Some(file) = self.open_unlinked(&mapping.file_path(pid), offset, span.bytes())? else {
+            return Ok(());
+        };
+        self.contents.sums.add_file(name, &file, offset..offset.saturating_add(span.bytes()), span.start)
+    }
+
+    fn descriptors(&mut self, process: Process) -> io::Result<()> {
+        let mut fds = ProcDir::of(process.pid)?.subdir("fd")?.numeric_entries()?;
+        fds.sort_unstable();
+        for fd in fds {
+            let Some(file) = self.open_unlinked(&format!("/proc/{}/fd/{fd}", process.pid), 0, u64::MAX)?
+            else {
+                continue;
+            };
+            let name = format!("the deleted file or memfd at descriptor {fd} of process {}", process.id);
+            self.contents.sums.add_item(&name, String::new())?;
+            self.contents.sums.add_file(&name, &file, 0..u64::MAX, 0)?;
+        }
+        Ok(())
+    }
+
+    /// Opens `path` if it is an unlinked regular file and the given range hasn't been read yet.
+    fn open_unlinked(&mut self, path: &str, offset: u64, bytes: u64) -> io::Result<Option<File>> {
+        let found = fs::metadata(path)?;
+        let is_wanted = found.is_file() && found.nlink() == 0;
+        let is_new = is_wanted && self.seen.insert([found.dev(), found.ino(), offset, bytes]);
+        is_new.then(|| File::open(path)).transpose()
+    }
+}
+
+impl Mapping<'_> {
+    fn file_path(&self, pid: i32) -> String {
+        format!("/proc/{pid}/map_files/{:x}-{:x}", self.span.start, self.span.end)
+    }
+
+    /// Returns whether the mapping is the vDSO or its data, an aio(7) ring, device memory, or memory that the
+    /// kernel may drop at any time.
+    fn belongs_to_kernel(&self) -> bool {
+        ["[vdso]", "[vvar", "[vsyscall]", "[uprobes]", "/[aio]"]
+            .iter()
+            .any(|name| self.name.starts_with(name))
+            || ["io", "pf", "dp"].iter().any(|flag| self.has_flag(flag))
+    }
+
+    fn has_flag(&self, flag: &str) -> bool {
+        self.flags.split_ascii_whitespace().any(|other| other == flag)
+    }
+}
+
+/// Adds to `pages` those pages of a private file mapping that are backed by file data, so that only they are
+/// checksummed. Reading the holes of a memfd or tmpfs file would allocate them, which can exceed the task's
+/// memory limit. A mapping may also extend terabytes past the end of its file.
+fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Result<()> {
+    let (span, offset, path) = (mapping.span, mapping.offset, mapping.file_path(pid));
+    if !fs::metadata(&path)?.is_file() {
+        return Ok(());
+    }
+    for_each_extent(&File::open(path)?, offset..offset.saturating_add(span.bytes()), |data| {
+        let (start, end) = (data.start - offset, data.end.next_multiple_of(PAGE_BYTES) - offset);
+        pages.insert(Span { start: span.start + start, end: span.start + end });
+        Ok(())
+    })
+}
+
+fn parse(smaps: &str) -> Vec<Mapping<'_>> {
+    const SIZES: [&str; 4] = ["Rss", "Swap", "Private_Hugetlb", "Shared_Hugetlb"];
+    let mut all: Vec<Mapping<'_>> = Vec::new();
+    for line in smaps.lines() {
+        if let Some(mapping) = parse_header(line) {
+            all.push(mapping);
+        } else if let Some(((key, value), last)) = line.split_once(':').zip(all.last_mut()) {
+            last.is_populated |= SIZES.contains(&key) && value.trim() != "0 kB";
+            last.flags = if key == "VmFlags" { value } else { last.flags };
+        }
+    }
+    all
+}
+
+/// Parses the header line of a mapping in `/proc/PID/smaps`, such as
+/// `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh`.
+fn parse_header(line: &str) -> Option<Mapping<'_>> {
+    let (mut fields, hex) = (line.splitn(6, ' '), |digits| u64::from_str_radix(digits, 16).ok());
+    let (start, end) = fields.next()?.split_once('-')?;
+    Some(Mapping {
+        span: Span { start: hex(start)?, end: hex(end)? },
+        permissions: fields.next()?,
+        offset: hex(fields.next()?)?,
+        has_file: fields.next()? != "00:00",
+        name: fields.nth(1).unwrap_or_default().trim_start(),
+        flags: "",
+        is_populated: false,
+    })
+}
+
+/// Adds the pages of an anonymous mapping that are in memory or in swap. All others are zeros.
+fn add_populated(pagemap: &File, span: Span, pages: &mut Ranges) -> io::Result<()> {
+    let (mut start, mut entries) = (span.start, Vec::new());
+    while start < span.end {
+        let end = span.end.min(start + PAGEMAP_STEP_BYTES);
+        entries.resize(usize::try_from((end - start) / PAGE_BYTES * 8).unwrap_or(0), 0);
+        pagemap.read_exact_at(&mut entries, start / PAGE_BYTES * 8)?;
+        for (page, entry) in (start / PAGE_BYTES..).zip(entries.as_chunks::<8>().0) {
+            if u64::from_ne_bytes(*entry) & PRESENT_OR_SWAPPED != 0 {
+                pages.insert(Span { start: page * PAGE_BYTES, end: (page + 1) * PAGE_BYTES });
+            }
+        }
+        start = end;
+    }
+    Ok(())
+}

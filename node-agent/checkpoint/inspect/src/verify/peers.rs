@@ -1,0 +1,169 @@
+//! Preserves the peer credentials (PID, UID, GID) of Unix sockets (`SO_PEERCRED`, unix(7)).
+//!
+//! The kernel records the caller of `connect`, `listen` or `socketpair`. CRIU makes these calls while all
+//! processes are still root, so a server that checks credentials would see every client as root.
+//!
+//! - A **listener** updates its credentials when `listen` is called again, so its process repeats the call as
+//!   the original user.
+//! - No system call updates a **connection**, so a BPF program on the container's cgroup overrides
+//!   `SO_PEERCRED` for these sockets. The program rejects `SO_PEERGROUPS` and `SO_PEERPIDFD` on them, because
+//!   the results would be wrong.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+
+use super::Row;
+use super::container::Container;
+use super::inspect::sockets::BACKLOG;
+use super::options::Socket;
+use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
+use checkpoint_process::inject::{InjectionSession, inject_syscalls};
+use checkpoint_process::sys::socket;
+use dray_linux::bpf::{self, insn};
+
+const PEER: &str = "the peer (process, user, group)";
+const LISTENER: &str = "the listener (user, group)";
+
+const PEER_CREDENTIALS: (i32, i32) = (libc::SOL_SOCKET, libc::SO_PEERCRED);
+
+/// `struct ucred`, with IDs as seen inside the container.
+type Credentials = [u32; 3];
+
+pub(super) fn record(
+    socket: &Socket<'_>,
+    subject: FactSubject,
+    container: &Container,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    match credentials(socket.fd, container)? {
+        Some([_, user, group]) if socket.listens => {
+            into.record(Row::Peers, subject, LISTENER, join_values([user, group]))
+        }
+        Some(peer) => into.record(Row::Peers, subject, PEER, join_values(peer)),
+        None => {}
+    }
+    Ok(())
+}
+
+/// Makes each restored process call `listen` again on its Unix listeners as the original user, so that
+/// clients see the right peer credentials. The processes must still have all capabilities, as they do in
+/// CRIU's `post-restore` hook.
+pub(super) fn restore_listener_credentials(had: &Snapshot, container: &Container) -> io::Result<()> {
+    for fact in had.facts(Row::Peers).filter(|fact| fact.name == LISTENER) {
+        let (FactSubject::Descriptor(_, fd), [user, group]) = (fact.subject, fact.numbers::<u64, 2>()?)
+        else {
+            continue;
+        };
+        if [user, group] == [0, 0] {
+            continue;
+        }
+        let backlog = had.value(Row::Sockets, fact.subject, BACKLOG).unwrap_or_default();
+        let [backlog] = Fact { value: backlog, ..fact }.numbers()?;
+        let calls = [
+            (libc::SYS_setresgid, [!0, group, !0]),
+            (libc::SYS_setresuid, [!0, user, !0]),
+            (libc::SYS_listen, [fd.cast_unsigned().into(), backlog, 0]),
+            (libc::SYS_setresuid, [!0, 0, !0]),
+            (libc::SYS_setresgid, [!0, 0, !0]),
+        ];
+        let relisten = |visit: &mut InjectionSession| {
+            calls
+                .into_iter()
+                .try_for_each(|(call, [a, b, c])| visit.syscall(call, [a, b, c, 0, 0, 0]).map(drop))
+        };
+        inject_syscalls(container.pid_of(fact.subject)?, relisten).map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+/// Makes `SO_PEERCRED` on each Unix connection return the original peer credentials.
+pub(super) fn restore_peer_credentials(
+    had: &Snapshot,
+    container: &Container,
+    cgroups: &[PathBuf],
+) -> io::Result<()> {
+    let mut overrides = None;
+    for fact in had.facts(Row::Peers).filter(|fact| fact.name == PEER) {
+        let (socket, peer) = (container.fetch(fact.subject)?, fact.numbers()?);
+        if credentials(socket.as_fd(), container)? != Some(peer) {
+            let map = overrides.take().map_or_else(|| install(cgroups), Ok)?;
+            bpf::store(overrides.insert(map).as_fd(), socket.as_fd(), &peer)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns a socket's peer credentials as seen inside the container, or `None` if the socket never had a
+/// peer.
+fn credentials(socket: BorrowedFd<'_>, container: &Container) -> io::Result<Option<Credentials>> {
+    let mut bytes = [0; size_of::<Credentials>()];
+    // Detect our BPF program: it rejects a short buffer, whereas the kernel truncates the result.
+    let is_ours = socket::get(socket, PEER_CREDENTIALS, &mut bytes[..1]).is_err();
+    socket::get(socket, PEER_CREDENTIALS, &mut bytes)?;
+    Ok(match [0, 1, 2].map(|at| u32::from_ne_bytes(bytes.as_chunks().0[at])) {
+        [_, u32::MAX, _] => None,
+        stored if is_ours => Some(stored),
+        [pid, user, group] => Some([
+            container.id_of(pid.cast_signed()),
+            container.users.inside(user),
+            container.groups.inside(group),
+        ]),
+    })
+}
+
+/// Attaches the BPF program that overrides `SO_PEERCRED` to the container's cgroup, for the cgroup's
+/// lifetime. Returns the BPF map that holds each socket's replacement credentials.
+fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
+    let unified = cgroups.iter().find(|dir| dir.join("cgroup.events").exists());
+    let lacking = || {
+        io::Error::other(
+            "restoring Unix socket peer credentials requires cgroup v2, which is not mounted on this node",
+        )
+    };
+    let (cgroup, overrides) = (File::open(unified.ok_or_else(lacking)?)?, bpf::socket_storage()?);
+    bpf::attach_getsockopt_hook(cgroup.as_fd(), &program(overrides.as_raw_fd()))?;
+    Ok(overrides)
+}
+
+/// Builds the BPF getsockopt(2) hook that overrides `SO_PEERCRED`. It runs after the kernel's own handler
+/// (Documentation/bpf/prog_cgroup_sockopt.rst). Its context has three pointers (`sk`, `optval`, `optval_end`)
+/// and three integers (`level`, `optname`, `optlen`).
+fn program(overrides: i32) -> Vec<u64> {
+    use bpf::code::{
+        ADD, CALL, EXIT, IF_ABOVE, IF_EQUAL, IF_UNEQUAL, LOAD, LOAD_INT, MAP, MOVE, SET, STORE_INT,
+    };
+    const SOCKET_STORAGE_GET: i32 = 107;
+    const SO_PEERGROUPS: i32 = 59;
+    const SO_PEERPIDFD: i32 = 77;
+    // Setting `optlen` to zero keeps the kernel's result.
+    let pass =
+        [insn(SET, 0, 0, 0, 0), insn(STORE_INT, 6, 0, 32, 0), insn(SET, 0, 0, 0, 1), insn(EXIT, 0, 0, 0, 0)];
+    let refuse = [insn(SET, 0, 0, 0, 0), insn(EXIT, 0, 0, 0, 0)];
+    let copy = |at| [insn(LOAD_INT, 1, 0, at, 0), insn(STORE_INT, 2, 1, at, 0)];
+    [
+        // Pass unless the option queries the peer.
+        &[insn(MOVE, 6, 1, 0, 0), insn(LOAD_INT, 2, 6, 24, 0), insn(LOAD_INT, 7, 6, 28, 0)][..],
+        &[insn(IF_UNEQUAL, 2, 0, 3, libc::SOL_SOCKET), insn(IF_EQUAL, 7, 0, 6, libc::SO_PEERCRED)],
+        &[insn(IF_EQUAL, 7, 0, 5, SO_PEERGROUPS), insn(IF_EQUAL, 7, 0, 4, SO_PEERPIDFD)],
+        &pass,
+        // Pass unless the socket has an override.
+        &[
+            insn(MAP, 1, 1, 0, overrides),
+            0,
+            insn(LOAD, 2, 6, 0, 0),
+            insn(SET, 3, 0, 0, 0),
+            insn(SET, 4, 0, 0, 0),
+        ],
+        &[insn(CALL, 0, 0, 0, SOCKET_STORAGE_GET), insn(IF_UNEQUAL, 0, 0, 4, 0)],
+        &pass,
+        // Refuse unless the option is `SO_PEERCRED` and the buffer fits the whole result.
+        &[insn(LOAD, 2, 6, 8, 0), insn(LOAD, 3, 6, 16, 0), insn(MOVE, 4, 2, 0, 0), insn(ADD, 4, 0, 0, 12)],
+        &[insn(IF_UNEQUAL, 7, 0, 9, libc::SO_PEERCRED), insn(IF_ABOVE, 4, 3, 8, 0)],
+        &[copy(0), copy(4), copy(8)].concat(),
+        &[insn(SET, 0, 0, 0, 1), insn(EXIT, 0, 0, 0, 0)],
+        &refuse,
+    ]
+    .concat()
+}

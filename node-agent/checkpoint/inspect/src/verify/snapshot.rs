@@ -1,0 +1,235 @@
+//! A snapshot of a container's kernel state, for comparison before and after a migration. It is a set of
+//! facts: named properties such as a socket option. Does no I/O except for reading the snapshot file.
+//!
+//! Facts are text, use IDs as seen inside the container, and contain nothing specific to a node. **Their
+//! exact wording is part of the protocol**, because agents of different versions compare them. Adding a
+//! category or fact requires a new transfer protocol version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{Display, Write};
+use std::path::Path;
+use std::str::FromStr;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::Row;
+use crate::validation::AddedRestriction;
+
+/// The names under which a thread's name and a file descriptor's symlink target are recorded.
+pub(super) const NAME: &str = "name";
+pub(super) const OBJECT: &str = "object";
+
+/// Maximum number of characters of a recorded property's name or value to show in an error message.
+const SHOWN_CHARACTERS_MAX: usize = 100;
+
+/// The container, process, thread or file descriptor that a recorded property (a fact) describes. The first
+/// number in each variant is the PID inside the container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum FactSubject {
+    Container,
+    Process(u32),
+    Thread(u32, u32),
+    Descriptor(u32, i32),
+}
+
+/// One named property of a container, process, thread or descriptor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Fact<'a> {
+    pub(super) subject: FactSubject,
+    pub(super) name: &'a str,
+    pub(super) value: &'a str,
+}
+
+/// A recorded property of the original container that is missing or different in the restored one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Difference<'a> {
+    pub(super) row: Row,
+    pub(super) subject: FactSubject,
+    name: &'a str,
+    was: &'a str,
+    is: Option<&'a str>,
+}
+
+/// All recorded properties (facts) of a container's kernel state. They are stored as lines of tab-separated
+/// name and value, so that comparing a thousand equal facts takes one string comparison.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Snapshot(BTreeMap<(Row, FactSubject), String>);
+
+impl Snapshot {
+    /// Records one property of the container's state. Neither `name` nor `value` may contain a newline, and
+    /// `name` must not contain a tab.
+    pub(super) fn record(&mut self, row: Row, subject: FactSubject, name: impl Display, value: impl Display) {
+        let _strings_take_everything = writeln!(self.0.entry((row, subject)).or_default(), "{name}\t{value}");
+    }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        for (key, lines) in other.0 {
+            self.0.entry(key).and_modify(|known| known.push_str(&lines)).or_insert(lines);
+        }
+    }
+
+    /// Returns the recorded container properties in one category, such as socket options.
+    pub(super) fn facts(&self, row: Row) -> impl Iterator<Item = Fact<'_>> {
+        let entries =
+            self.0.range((row, FactSubject::Container)..).take_while(move |((of, _), _)| *of == row);
+        entries.flat_map(|(&(_, subject), lines)| {
+            pairs(lines).map(move |(name, value)| Fact { subject, name, value })
+        })
+    }
+
+    /// Removes and returns the recorded container properties in one category, such as resource limits.
+    pub(super) fn take(&mut self, row: Row) -> Self {
+        Self(self.0.extract_if(.., |(of, _), _| *of == row).collect())
+    }
+
+    pub(super) fn value(&self, row: Row, subject: FactSubject, name: &str) -> Option<&str> {
+        pairs(self.0.get(&(row, subject))?).find(|pair| pair.0 == name).map(|pair| pair.1)
+    }
+
+    /// Returns the recorded container properties that are missing or different in `other`. Extra properties
+    /// in `other` are ignored; where extras matter, a count is recorded as a property of its own.
+    pub(super) fn missing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Difference<'a>> {
+        let both = self.0.iter().map(|(key, had)| (*key, had, other.0.get(key).map_or("", String::as_str)));
+        both.filter(|(_, had, has)| had != has).flat_map(|((row, subject), had, has)| {
+            let (had, has): (BTreeSet<_>, BTreeSet<_>) = (pairs(had).collect(), pairs(has).collect());
+            let instead: BTreeMap<&str, &str> = has.difference(&had).copied().collect();
+            let lost = had.difference(&has);
+            lost.map(|&(name, was)| Difference { row, subject, name, was, is: instead.get(name).copied() })
+                .collect::<Vec<_>>()
+        })
+    }
+
+    /// Formats a difference between the original and the restored container, for example
+    /// `socket options of process 7 (nginx), descriptor 5 (socket): TCP_USER_TIMEOUT was 30000 and would be lost`.
+    pub(super) fn describe(&self, difference: &Difference<'_>) -> String {
+        let Difference { row, subject, name, was, is } = *difference;
+        let lookup = |row, subject, name| sanitize(self.value(row, subject, name).unwrap_or("?"));
+        let process =
+            |id| format!("process {id} ({})", lookup(Row::Names, FactSubject::Thread(id, id), NAME));
+        let who = match subject {
+            FactSubject::Container => "the container".to_owned(),
+            FactSubject::Thread(id, thread) if thread != id => format!("{}, thread {thread}", process(id)),
+            FactSubject::Process(id) | FactSubject::Thread(id, _) => process(id),
+            FactSubject::Descriptor(id, fd) => {
+                format!("{}, descriptor {fd} ({})", process(id), lookup(Row::Descriptors, subject, OBJECT))
+            }
+        };
+        format!(
+            "{row} of {who}: {} was {} and would be {}",
+            sanitize(name),
+            sanitize(was),
+            sanitize(is.unwrap_or("lost"))
+        )
+    }
+
+    pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
+        Ok(serde_json::to_vec(&self.0.iter().collect::<Vec<_>>())?)
+    }
+
+    /// Reads a container's recorded kernel state from its JSON file.
+    pub(super) fn read(file: &Path) -> io::Result<Self> {
+        Ok(Self(serde_json::from_slice::<Vec<_>>(&fs::read(file)?)?.into_iter().collect()))
+    }
+}
+
+impl Difference<'_> {
+    /// Returns whether this difference in a restored container is only the target node's kernel rounding a
+    /// socket timeout up to its tick length.
+    pub(super) fn is_rounding(&self) -> bool {
+        const TICK_US_MAX: i64 = 10_000;
+        let micros = |value| {
+            let [seconds, _, micros, _] =
+                Fact { subject: self.subject, name: self.name, value }.numbers::<i32, 4>().ok()?;
+            Some(i64::from(seconds) * 1_000_000 + i64::from(micros))
+        };
+        matches!(self.name, "SO_RCVTIMEO" | "SO_SNDTIMEO")
+            && micros(self.was)
+                .zip(self.is.and_then(micros))
+                .is_some_and(|(was, is)| (0..TICK_US_MAX).contains(&(is - was)))
+    }
+
+    /// Returns whether this difference in a restored container is deliberate, because validation of the CRIU
+    /// images added `restriction`.
+    pub(super) fn is_due_to(&self, restriction: &AddedRestriction) -> bool {
+        let numbers = || [Some(self.was), self.is].map(|text| text?.parse::<u64>().ok());
+        match restriction {
+            AddedRestriction::SeccompFilter => {
+                self.name == "Seccomp_filters" && matches!(numbers(), [Some(was), Some(is)] if is > was)
+            }
+            AddedRestriction::MaskedOrReadOnly(_) => false,
+        }
+    }
+}
+
+impl Fact<'_> {
+    /// Parses the recorded property's value as a whitespace-separated list.
+    pub(super) fn list<T: FromStr>(&self) -> io::Result<Vec<T>> {
+        self.value.split_ascii_whitespace().map(|word| word.parse().map_err(|_| self.malformed())).collect()
+    }
+
+    /// Parses the recorded property's value as a whitespace-separated list of exactly `N` items.
+    pub(super) fn numbers<T: FromStr, const N: usize>(&self) -> io::Result<[T; N]> {
+        self.list()?.try_into().map_err(|_| self.malformed())
+    }
+
+    pub(super) fn malformed(&self) -> io::Error {
+        io::Error::other(format!(
+            "invalid value for {} in the container state recorded before the dump: {}",
+            sanitize(self.name),
+            sanitize(self.value)
+        ))
+    }
+}
+
+/// Joins values with spaces to form the value of one recorded container property.
+pub(super) fn join_values<T: Display>(values: impl IntoIterator<Item = T>) -> String {
+    values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(" ")
+}
+
+fn pairs(lines: &str) -> impl Iterator<Item = (&str, &str)> {
+    lines.lines().filter_map(|line| line.split_once('\t'))
+}
+
+fn sanitize(text: &str) -> String {
+    let text = if text.is_empty() { "empty" } else { text };
+    text.chars().take(SHOWN_CHARACTERS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(had: &[(&str, &str)], has: &[(&str, &str)], expected: &[&str]) {
+        let [had, has] = [had, has].map(|facts| {
+            let mut snapshot = Snapshot::default();
+            snapshot.record(Row::Names, FactSubject::Thread(7, 7), NAME, "db");
+            facts
+                .iter()
+                .for_each(|(name, value)| snapshot.record(Row::Limits, FactSubject::Process(7), name, value));
+            snapshot
+        });
+        let found: Vec<_> = had.missing_from(&has).map(|difference| had.describe(&difference)).collect();
+        let wanted: Vec<_> = expected.iter().map(|end| format!("limits of process 7 (db): {end}")).collect();
+        assert_eq!(found, wanted);
+    }
+
+    #[test]
+    fn timeout_may_round_up_by_one_tick() {
+        let (row, subject, name, was) =
+            (Row::SocketOptions, FactSubject::Container, "SO_RCVTIMEO", "0 0 999000 0");
+        let afterwards = [Some("1 0 0 0"), Some("1 0 9000 0"), Some("0 0 996000 0"), None];
+        let is_rounding = |is| Difference { row, subject, name, was, is }.is_rounding();
+        assert_eq!(afterwards.map(is_rounding), [true, false, false, false]);
+    }
+
+    #[test]
+    fn describes_lost_and_changed_facts() {
+        check(&[("a", "1"), ("b", "2")], &[("b", "2"), ("c", "3"), ("a", "1")], &[]);
+        check(&[("a", "1")], &[], &["a was 1 and would be lost"]);
+        check(&[("a", "1"), ("a", "2")], &[("a", "1"), ("a", "3")], &["a was 2 and would be 3"]);
+        check(&[("a", "\x1b[2J")], &[("a", "")], &["a was  [2J and would be empty"]);
+    }
+}

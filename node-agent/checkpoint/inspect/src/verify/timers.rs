@@ -1,0 +1,65 @@
+//! Records and restores whether a timerfd is armed (timerfd_create(2)).
+//!
+//! The kernel reports zero time remaining both for a disarmed timer and for one with an unread expiration.
+//! CRIU doesn't distinguish the two: it permanently stops a periodic timer that has an unread expiration, and
+//! it fires a disarmed absolute timer.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+
+use rustix::event::PollFlags;
+
+use super::Row;
+use super::container::Side;
+use super::inspect::objects::events;
+use super::snapshot::{Fact, FactSubject, Snapshot};
+use checkpoint_process::sys::timer::{self, NEVER};
+
+const STATE: &str = "the timer";
+const REPEATING: &str = "repeating";
+const DISARMED: &str = "disarmed";
+
+/// Maximum delay between a timer's deadline and the expiration becoming readable.
+const TICK_DELAY_MAX: Duration = Duration::from_millis(2);
+
+pub(super) fn record(
+    fd: &OwnedFd,
+    is_absolute: bool,
+    (subject, side): (FactSubject, Side),
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let [interval, left] = timer::get(fd.as_fd())?;
+    if interval == NEVER && !is_absolute {
+        return Ok(());
+    }
+    let wait = if side == Side::Source || interval != NEVER { TICK_DELAY_MAX } else { Duration::ZERO };
+    if left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty() {
+        into.record(Row::Timers, subject, STATE, DISARMED);
+    } else if interval != NEVER {
+        into.record(Row::Timers, subject, STATE, REPEATING);
+    }
+    Ok(())
+}
+
+/// Returns whether this recorded property is a timerfd's armed state, which [`reapply`] restores.
+pub(super) fn can_reapply(fact: &Fact<'_>) -> bool {
+    fact.name == STATE
+}
+
+pub(super) fn reapply(fd: &OwnedFd, fact: &Fact<'_>) -> io::Result<()> {
+    let [interval, left] = timer::get(fd.as_fd())?;
+    if fact.value == DISARMED {
+        return timer::set(fd.as_fd(), libc::TFD_TIMER_ABSTIME, [interval, NEVER]);
+    }
+    if left != NEVER {
+        return Ok(());
+    }
+    // Setting a timer clears its expiration count, so save the count first.
+    let mut ticks = 1_u64.to_ne_bytes();
+    if !events(fd.as_fd(), PollFlags::IN, Duration::ZERO)?.is_empty() {
+        rustix::io::read(fd, &mut ticks)?;
+    }
+    timer::set(fd.as_fd(), 0, [interval, interval])?;
+    timer::set_ticks(fd.as_fd(), u64::from_ne_bytes(ticks))
+}

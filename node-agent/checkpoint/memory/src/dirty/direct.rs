@@ -1,0 +1,141 @@
+//! Dirty tracking for processes that use direct I/O (`O_DIRECT`, aio(7)). A device writes to their memory by
+//! DMA, which page tables don't record.
+//!
+//! The kernel marks a page dirty when it pins the page, before the read starts. A scan between that moment
+//! and the end of the read clears the mark and write-protects the page, so the device's later writes are
+//! never reported. (Pinned pages keep their soft-dirty bits, as far as the kernel can detect the pin.)
+//!
+//! Each scan of such a process therefore rechecks the pages that earlier scans found dirty, up to and
+//! including the first scan that starts [`DIRECT_READ_MAX`] later, when the read must have completed. The scan of
+//! the frozen process rechecks them too, because freezing waits for in-flight reads. The very first scan
+//! finds all pages dirty, so it is followed by a wait for in-flight reads instead.
+//!
+//! Most rechecked pages are unchanged, so they are compared with checksums of what was sent
+//! ([`super::page_checksums`]).
+//!
+//! Limitation: nothing waits for an aio request that is in flight when its process is frozen.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use checkpoint_process::bounded;
+use checkpoint_process::ranges::Ranges;
+
+/// The longest that a direct I/O read is expected to take.
+pub(super) const DIRECT_READ_MAX: Duration = Duration::from_secs(2);
+
+/// The results of dirty-page scans within this time window are merged into one batch, because there may be a
+/// hundred scans per [`DIRECT_READ_MAX`].
+const MERGE_WINDOW: Duration = Duration::from_millis(250);
+
+/// The dirty pages found by the scans within one [`MERGE_WINDOW`].
+#[derive(Debug)]
+struct DirtyBatch {
+    /// End time of the first dirty-page scan merged into this batch; `last` is that of the last one.
+    first: Instant,
+    last: Instant,
+    pages: Ranges,
+}
+
+/// The pages that recent scans found dirty, which a direct I/O read may still write to.
+#[derive(Debug, Default)]
+pub(super) struct RecentlyDirty {
+    batches: VecDeque<DirtyBatch>,
+}
+
+impl RecentlyDirty {
+    /// Returns the pages that a dirty-page scan starting at `now` must recheck, because a direct I/O read may
+    /// have written to them by DMA. Forgets pages that were found dirty too long ago for that.
+    pub(super) fn pages_to_recheck(&mut self, now: Instant) -> Ranges {
+        let again = self.batches.iter().fold(Ranges::new(), |all, found| all.union(&found.pages));
+        while self.batches.pop_front_if(|found| now.duration_since(found.last) >= DIRECT_READ_MAX).is_some() {
+        }
+        again
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.batches.is_empty()
+    }
+
+    /// Records the dirty pages found by a scan that ended at `now`.
+    pub(super) fn record(&mut self, now: Instant, written: Ranges) {
+        match self.batches.back_mut() {
+            Some(found) if now.duration_since(found.first) < MERGE_WINDOW => {
+                found.pages = found.pages.union(&written);
+                found.last = now;
+            }
+            _ => self.batches.push_back(DirtyBatch { first: now, last: now, pages: written }),
+        }
+    }
+}
+
+/// Whether the process uses direct I/O, so that a device may write to its memory. Returns false if `/proc`
+/// can't be read, which means that the process is exiting.
+pub(super) fn uses_direct_io(pid: i32) -> bool {
+    let fds = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let maps = || bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
+    fds.map(|fd| fd.path()).any(|fd| is_file(&fd) && is_direct(&read_fdinfo(&fd))) || has_aio_ring(&maps())
+}
+
+/// Whether a descriptor refers to a file path. Sockets, pipes and the like involve no DMA into process
+/// memory.
+fn is_file(fd: &Path) -> bool {
+    fs::read_link(fd).is_ok_and(|target| target.is_absolute())
+}
+
+fn read_fdinfo(fd: &Path) -> String {
+    let number = fd.file_name().unwrap_or_default();
+    let info = fd.parent().and_then(Path::parent).map(|process| process.join("fdinfo").join(number));
+    info.and_then(|info| fs::read_to_string(info).ok()).unwrap_or_default()
+}
+
+/// Whether the fdinfo text shows a file opened for reading with `O_DIRECT` (proc_pid_fdinfo(5)). Write-only
+/// files don't change memory.
+fn is_direct(info: &str) -> bool {
+    let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
+    let flags = flags.and_then(|flags| i32::from_str_radix(flags.trim(), 8).ok()).unwrap_or(0);
+    flags & libc::O_DIRECT != 0 && flags & libc::O_ACCMODE != libc::O_WRONLY
+}
+
+/// Whether `maps` contains an aio ring created by `io_setup`.
+fn has_aio_ring(maps: &str) -> bool {
+    maps.lines().any(|line| line.contains("/[aio]"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use checkpoint_process::ranges::Span;
+
+    fn page(number: u64) -> Ranges {
+        Ranges::from_iter([Span { start: number << 12, end: (number + 1) << 12 }])
+    }
+
+    #[test]
+    fn dirty_pages_are_rechecked_until_reads_complete() {
+        let (mut recent, started) = (RecentlyDirty::default(), Instant::now());
+        assert_eq!(recent.pages_to_recheck(started), Ranges::new());
+        let mut found = |at, number| recent.record(started + Duration::from_millis(at), page(number));
+        found(0, 1);
+        found(1500, 2);
+        let mut again = |ms| recent.pages_to_recheck(started + Duration::from_millis(ms));
+        assert_eq!(again(1900), page(1).union(&page(2)));
+        assert_eq!(again(2100), page(1).union(&page(2)), "one final recheck after the read has completed");
+        assert_eq!(again(2200), page(2));
+        assert_eq!(again(9000), page(2));
+        assert_eq!(again(9001), Ranges::new());
+    }
+
+    #[test]
+    fn detects_direct_io() {
+        for (flags, expected) in
+            [("0140002", true), ("02140000", true), ("0140001", false), ("0100002", false), ("x", false)]
+        {
+            assert_eq!(is_direct(&format!("pos:\t0\nflags:\t{flags}\nmnt_id:\t9\n")), expected, "{flags}");
+        }
+        assert!(has_aio_ring("7f00-7f01 rw-s 00000000 00:0e 5   /[aio] (deleted)\n"));
+        assert!(!has_aio_ring("7f00-7f01 rw-p 00000000 00:00 0\n"));
+    }
+}

@@ -1,0 +1,171 @@
+//! Finds present and dirty pages through `/proc/PID/pagemap`.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::OnceLock;
+
+use super::entries;
+use super::frames::{FrameCursor, PageFrames};
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+use checkpoint_process::sys::pagemap::{
+    PageRegion, PagemapScan, category, flag, supported_guard_category, supports_categories,
+};
+
+/// Number of regions fetched per `PAGEMAP_SCAN` call.
+const REGIONS_PER_SCAN: usize = 4096;
+
+/// An open `/proc/PID/pagemap`. After an `exec`, it still refers to the old address space.
+pub(super) struct Pagemap {
+    file: File,
+    regions: Vec<PageRegion>,
+}
+
+/// The mappings that a pagemap scan covered, with their present and dirty pages.
+#[derive(Debug, Default)]
+pub(super) struct ScannedPages {
+    pub(super) mappings: Ranges,
+    pub(super) present: Ranges,
+    pub(super) written: Ranges,
+}
+
+impl Pagemap {
+    pub(super) fn open(pid: i32) -> io::Result<Self> {
+        let file = File::open(format!("/proc/{pid}/pagemap"))?;
+        Ok(Self { file, regions: vec![PageRegion::default(); REGIONS_PER_SCAN] })
+    }
+
+    /// Adds all present pages of `span` to `found` as dirty, and returns them.
+    pub(super) fn scan_all_dirty(&mut self, span: Span, found: &mut ScannedPages) -> io::Result<Ranges> {
+        let present = self.present(span)?;
+        found.add(&present, &present);
+        Ok(present)
+    }
+
+    /// Returns the pages of `span` that have private content.
+    fn present(&mut self, span: Span) -> io::Result<Ranges> {
+        let mut present = Ranges::new();
+        if can_scan() {
+            let keep = |region: &PageRegion| present.insert(Span { start: region.start, end: region.end });
+            self.scan(present_pages(), span, keep)?;
+        } else {
+            entries::read(&self.file, span, |start, entry| {
+                if entry.is_present() {
+                    present.insert(Span { start, end: start + PAGE_BYTES });
+                }
+            })?;
+        }
+        Ok(present)
+    }
+
+    /// Adds the copy-on-write pages of a private file mapping to `found`, as present but not dirty. Writes to
+    /// them aren't tracked: write protection would leave markers in place of discarded pages, and those look
+    /// like swapped pages.
+    pub(super) fn scan_file_mapping(&mut self, span: Span, found: &mut ScannedPages) -> io::Result<()> {
+        let present = self.present(span)?;
+        if !present.is_empty() {
+            found.mappings.insert(span);
+            found.add(&present, &Ranges::new());
+        }
+        Ok(())
+    }
+
+    /// Adds the present and dirty pages of the address range `span` to `found`, and their page frame numbers
+    /// (PFNs) to `frames`. A page is dirty if its soft-dirty bit is set or its PFN has changed. Ranges that
+    /// share a `before` cursor must be in ascending order.
+    pub(super) fn scan_soft_dirty(
+        &self,
+        span: Span,
+        before: &mut FrameCursor<'_>,
+        frames: &mut PageFrames,
+        found: &mut ScannedPages,
+    ) -> io::Result<()> {
+        entries::read(&self.file, span, |start, entry| {
+            if !entry.is_present() {
+                return;
+            }
+            let page = Span { start, end: start + PAGE_BYTES };
+            found.present.insert(page);
+            if entry.is_soft_dirty() || !before.was_in(start, entry.frame()) {
+                found.written.insert(page);
+            }
+            frames.push(start, entry.frame());
+        })
+    }
+
+    /// Adds the pages of `span` to `found` and write-protects the dirty ones, atomically per page. Returns
+    /// false if part of the span isn't registered with the userfaultfd; nothing is added then, though some
+    /// pages may have been protected.
+    pub(super) fn scan_and_protect(&mut self, span: Span, found: &mut ScannedPages) -> io::Result<bool> {
+        let scan = PagemapScan {
+            flags: flag::PROTECT | flag::ALL_REGISTERED,
+            return_mask: category::WRITTEN,
+            ..present_pages()
+        };
+        let (mut present, mut written) = (Ranges::new(), Ranges::new());
+        let done = self.scan(scan, span, |region| {
+            let pages = Span { start: region.start, end: region.end };
+            present.insert(pages);
+            if region.categories & category::WRITTEN != 0 {
+                written.insert(pages);
+            }
+        });
+        match done {
+            Ok(()) => found.add(&present, &written),
+            Err(cause) if cause.raw_os_error() == Some(libc::EPERM) => return Ok(false),
+            Err(cause) => return Err(cause),
+        }
+        Ok(true)
+    }
+
+    fn scan(&mut self, scan: PagemapScan, span: Span, mut each: impl FnMut(&PageRegion)) -> io::Result<()> {
+        let mut rest = span;
+        while !rest.is_empty() {
+            let (found, end) = scan.run(self.file.as_fd(), rest, &mut self.regions)?;
+            self.regions[..found].iter().for_each(&mut each);
+            if end <= rest.start {
+                return Err(io::Error::other("PAGEMAP_SCAN made no progress"));
+            }
+            rest.start = end;
+        }
+        Ok(())
+    }
+}
+
+impl ScannedPages {
+    fn add(&mut self, present: &Ranges, written: &Ranges) {
+        present.iter().for_each(|span| self.present.insert(span));
+        written.iter().for_each(|span| self.written.insert(span));
+    }
+}
+
+/// Whether process `pid` has guard pages in `span`. Always false on kernels that don't report guard pages.
+pub(super) fn has_guard_pages(pid: i32, span: Span) -> io::Result<bool> {
+    let guard = supported_guard_category();
+    if guard == 0 {
+        return Ok(false);
+    }
+    let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
+    let scan =
+        PagemapScan { category_mask: guard, return_mask: guard, max_pages: 1, ..PagemapScan::default() };
+    let (found, _) = scan.run(pagemap.as_fd(), span, &mut [PageRegion::default()])?;
+    Ok(found > 0)
+}
+
+/// Builds a `PAGEMAP_SCAN` query for pages with private content, which excludes file-backed pages, the zero
+/// page and guard pages.
+fn present_pages() -> PagemapScan {
+    let unwanted = category::FILE | category::ZERO | supported_guard_category();
+    PagemapScan {
+        category_inverted: unwanted,
+        category_mask: unwanted,
+        category_anyof_mask: category::PRESENT | category::SWAPPED,
+        return_mask: category::PRESENT,
+        ..PagemapScan::default()
+    }
+}
+
+fn can_scan() -> bool {
+    static CAN: OnceLock<bool> = OnceLock::new();
+    *CAN.get_or_init(|| supports_categories(category::PRESENT))
+}

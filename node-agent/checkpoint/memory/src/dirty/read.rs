@@ -1,0 +1,226 @@
+//! Copies pages out of a process.
+
+use std::fs::File;
+use std::io::{self, IoSliceMut};
+use std::os::unix::fs::FileExt;
+
+use nix::sys::uio::{RemoteIoVec, process_vm_readv};
+use nix::unistd::Pid;
+use thiserror::Error;
+
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+
+/// The size of a page in bytes.
+pub(super) const PAGE: usize = size(PAGE_BYTES);
+
+/// Maximum number of bytes per read of another process's memory.
+const BATCH_BYTES: u64 = 1 << 20;
+
+/// Maximum number of address ranges per process_vm_readv(2) call (`IOV_MAX`).
+const BATCH_RANGES_MAX: usize = 1024;
+
+/// An all-zero page, for comparison.
+const ZEROS: [u8; PAGE] = [0; PAGE];
+
+/// A run of contiguous pages and their content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PageBatch<'a> {
+    /// The address of the first page.
+    pub address: u64,
+    /// The content of the memory pages. It includes all-zero pages only for file mappings; elsewhere they are
+    /// skipped.
+    pub bytes: &'a [u8],
+}
+
+impl<'a> PageBatch<'a> {
+    /// Iterates over the address and content of each page.
+    pub(super) fn pages(self) -> impl Iterator<Item = (u64, &'a [u8])> {
+        (self.address..).step_by(PAGE).zip(self.bytes.chunks_exact(PAGE))
+    }
+}
+
+/// The outcome of [`read_pages`] for each requested page.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PageReadOutcome {
+    /// The memory pages that were read and passed to the caller's `sink` callback.
+    pub delivered: Ranges,
+    /// The all-zero pages, which weren't passed to the caller's `sink` callback. The migration's target node
+    /// must discard any copy it has.
+    pub zero: Ranges,
+    /// The pages that couldn't be read. In a running process they were unmapped meanwhile: pass them to
+    /// [`super::DirtyPageTracker::mark_dirty`]. In a frozen process they indicate an error.
+    pub unread: Ranges,
+}
+
+/// An error from [`read_pages`].
+#[derive(Debug, Error)]
+pub enum PageReadError<E> {
+    #[error("failed to read the memory of process {pid}")]
+    Process {
+        pid: i32,
+        #[source]
+        cause: io::Error,
+    },
+    /// The caller's callback for receiving the pages returned an error.
+    #[error("failed to deliver memory pages")]
+    Sink(#[source] E),
+}
+
+impl<E> PageReadError<E> {
+    /// Whether the read failed because the process has exited.
+    #[must_use]
+    pub fn process_exited(&self) -> bool {
+        match self {
+            Self::Process { cause, .. } => is_process_gone(cause),
+            Self::Sink(_) => false,
+        }
+    }
+}
+
+/// Whether an I/O error means that the process has exited.
+pub(super) fn is_process_gone(cause: &io::Error) -> bool {
+    matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+        || cause.raw_os_error() == Some(libc::ESRCH)
+}
+
+/// Copies `pages` of the process with host PID `pid` to `sink`. Zero pages are skipped, except in the file
+/// mappings `files`, where the underlying file may have different content.
+///
+/// # Errors
+/// Fails if the process has exited or `sink` fails.
+pub fn read_pages<E>(
+    pid: i32,
+    pages: &Ranges,
+    files: &Ranges,
+    sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
+) -> Result<PageReadOutcome, PageReadError<E>> {
+    let memory =
+        File::open(format!("/proc/{pid}/mem")).map_err(|cause| PageReadError::Process { pid, cause })?;
+    let mut reader = Reader { pid, memory, buffer: vec![0; size(BATCH_BYTES)] };
+    let mut read = PageReadOutcome::default();
+    let mut pieces = pages.iter().flat_map(pieces).peekable();
+    while pieces.peek().is_some() {
+        let mut left = BATCH_BYTES;
+        let mut batch = Vec::new();
+        while batch.len() < BATCH_RANGES_MAX
+            && let Some(piece) = pieces.next_if(|piece| piece.bytes() <= left)
+        {
+            left -= piece.bytes();
+            batch.push(piece);
+        }
+        let unread = reader.fill(&batch).map_err(|cause| PageReadError::Process { pid, cause })?;
+        read.deliver(&batch, &reader.buffer, (&unread, files), sink)?;
+    }
+    Ok(read)
+}
+
+/// Splits a range into pieces of at most [`BATCH_BYTES`].
+fn pieces(span: Span) -> impl Iterator<Item = Span> {
+    let starts = (span.start..span.end).step_by(size(BATCH_BYTES));
+    starts.map(move |start| Span { start, end: span.end.min(start + BATCH_BYTES) })
+}
+
+/// Classification of a page after a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PageKind {
+    Content,
+    Zero,
+    Unread,
+}
+
+impl PageReadOutcome {
+    fn deliver<E>(
+        &mut self,
+        batch: &[Span],
+        mut content: &[u8],
+        known: (&Ranges, &Ranges),
+        sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
+    ) -> Result<(), PageReadError<E>> {
+        for span in batch {
+            for (kind, run) in runs(*span, content, known) {
+                let (bytes, rest) = content.split_at(size(run.bytes()));
+                content = rest;
+                match kind {
+                    PageKind::Content => {
+                        sink(PageBatch { address: run.start, bytes }).map_err(PageReadError::Sink)?;
+                        self.delivered.insert(run);
+                    }
+                    PageKind::Zero => self.zero.insert(run),
+                    PageKind::Unread => self.unread.insert(run),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Groups the pages of `span` into contiguous ranges of the same kind: with content, zero or unreadable.
+/// `content` starts at the span's first page.
+fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<(PageKind, Span)> {
+    let mut runs: Vec<(PageKind, Span)> = Vec::new();
+    for (start, page) in (span.start..span.end).step_by(PAGE).zip(content.chunks_exact(PAGE)) {
+        let kind = match page == ZEROS {
+            _ if unread.contains(start) => PageKind::Unread,
+            true if !files.contains(start) => PageKind::Zero,
+            true | false => PageKind::Content,
+        };
+        match runs.last_mut() {
+            Some((last, run)) if *last == kind => run.end += PAGE_BYTES,
+            _ => runs.push((kind, Span { start, end: start + PAGE_BYTES })),
+        }
+    }
+    runs
+}
+
+struct Reader {
+    pid: i32,
+    memory: File,
+    buffer: Vec<u8>,
+}
+
+impl Reader {
+    /// Reads the address ranges in `batch` from the process's memory into the buffer, back to back. Returns
+    /// the unreadable pages.
+    fn fill(&mut self, batch: &[Span]) -> io::Result<Ranges> {
+        let total: usize = batch.iter().map(|span| size(span.bytes())).sum();
+        let remote: Vec<RemoteIoVec> = batch
+            .iter()
+            .map(|span| RemoteIoVec { base: size(span.start), len: size(span.bytes()) })
+            .collect();
+        let mut local = [IoSliceMut::new(&mut self.buffer[..total])];
+        let mut unread = Ranges::new();
+        if process_vm_readv(Pid::from_raw(self.pid), &mut local, &remote) != Ok(total) {
+            // A page is protected or unmapped. Reads from `/proc/PID/mem` ignore page protection.
+            let mut rest = self.buffer.as_mut_slice();
+            for span in batch {
+                let (into, behind) = rest.split_at_mut(size(span.bytes()));
+                rest = behind;
+                copy(&self.memory, *span, into, &mut unread)?;
+            }
+        }
+        Ok(unread)
+    }
+}
+
+/// Reads a range from `/proc/PID/mem`, falling back to single pages if part of it is unreadable.
+fn copy(memory: &File, span: Span, into: &mut [u8], unread: &mut Ranges) -> io::Result<()> {
+    if memory.read_exact_at(into, span.start).is_ok() {
+        return Ok(());
+    }
+    for (start, page) in (span.start..span.end).step_by(PAGE).zip(into.chunks_exact_mut(PAGE)) {
+        match memory.read_exact_at(page, start) {
+            Ok(()) => {}
+            Err(cause) if cause.raw_os_error() == Some(libc::EIO) => {
+                unread.insert(Span { start, end: start + PAGE_BYTES });
+            }
+            Err(cause) => return Err(cause),
+        }
+    }
+    Ok(())
+}
+
+/// Converts an address or size to `usize`.
+#[expect(clippy::cast_possible_truncation, reason = "this crate is for 64-bit machines")]
+const fn size(bytes: u64) -> usize {
+    bytes as usize
+}

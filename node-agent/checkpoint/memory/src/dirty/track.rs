@@ -1,0 +1,175 @@
+//! Dirty-page scans across all processes of a container.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+use std::{io, thread};
+
+use super::direct::{DIRECT_READ_MAX, RecentlyDirty, uses_direct_io};
+use super::process::{ProcessIdentity, sharing_address_space};
+use super::shared::SharedMemory;
+use super::tracked::TrackedProcess;
+use super::{DirtyPageTracker, MemoryScan, PageBatch, ProcessScan, ScanError, TrackingEngine};
+use checkpoint_process::freezer::Freezer;
+use checkpoint_process::ranges::Ranges;
+
+impl DirtyPageTracker {
+    /// Creates a dirty-page tracker for the processes in the cgroup of `freezer`.
+    #[must_use]
+    pub fn new(engine: TrackingEngine, freezer: Freezer) -> Self {
+        Self {
+            engine,
+            freezer,
+            with_files: false,
+            tracked: BTreeMap::new(),
+            exited: Vec::new(),
+            shared: SharedMemory::default(),
+        }
+    }
+
+    /// Makes the dirty-page tracker also cover copy-on-write pages in private file mappings.
+    #[must_use]
+    pub fn with_files(self) -> Self {
+        Self { with_files: true, ..self }
+    }
+
+    /// Returns the private file mappings of process `pid`, or an empty set if they aren't tracked.
+    #[must_use]
+    pub fn files(&self, pid: i32) -> Ranges {
+        self.tracked.get(&pid).map(|tracked| tracked.files.clone()).unwrap_or_default()
+    }
+
+    /// Finds the present pages, and those dirtied since the last scan. The first scan reports all pages as
+    /// dirty, and takes [`DIRECT_READ_MAX`] longer if a process uses direct I/O. The container may be running or
+    /// frozen; if it was frozen before the scan started, the result is exact and complete.
+    ///
+    /// # Errors
+    /// Fails if the processes can't be listed, or a frozen process can't be scanned. Processes that exit
+    /// during the scan are omitted.
+    pub fn scan(&mut self) -> Result<MemoryScan, ScanError> {
+        let mut scan = self.scan_dirty_bits()?;
+        self.compare(&mut scan)?;
+        Ok(scan)
+    }
+
+    /// Runs the fast first phase of a dirty-page scan, which collects the kernel's dirty bits. Call
+    /// [`DirtyPageTracker::compare`] next, or the following scan reports the same pages again. If the
+    /// container was frozen, it must stay frozen until then, but CRIU may dump it meanwhile.
+    pub fn scan_dirty_bits(&mut self) -> Result<MemoryScan, ScanError> {
+        let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
+        let mut pids = self.freezer.pids().map_err(ScanError::List)?;
+        let sharing = sharing_address_space(&pids);
+        pids.retain(|pid| !sharing.contains(pid));
+        let mut before = std::mem::take(&mut self.tracked);
+        let is_first = before.is_empty();
+        let previous_pids: Vec<u32> = before.values().map(|tracked| tracked.identity.process).collect();
+        let mut scan = MemoryScan::default();
+        for pid in pids {
+            let known = before.remove(&pid);
+            match self.scan_process(pid, known, frozen) {
+                Ok(None) => {}
+                Ok(Some((tracked, found))) => {
+                    self.tracked.insert(pid, tracked);
+                    scan.processes.push(found);
+                }
+                Err(cause) if frozen => return Err(ScanError::Process { pid, cause }),
+                // The process has just exited.
+                Err(_) => {}
+            }
+        }
+        if is_first {
+            self.wait_for_direct_reads();
+        }
+        self.shared.assign_segments(&mut scan.processes);
+        scan.is_exact = frozen;
+        let here = |process: u32| scan.processes.iter().any(|found| found.process == process);
+        self.exited.extend(previous_pids);
+        self.exited.retain(|number| !here(*number));
+        scan.exited.clone_from(&self.exited);
+        Ok(scan)
+    }
+
+    /// Runs the slow second phase of a dirty-page scan, which reads and checksums all pages whose writes the
+    /// kernel doesn't track, and adds the changed ones to `scan`.
+    ///
+    /// # Errors
+    /// Fails if the shared memory of a frozen container can't be read.
+    pub fn compare(&mut self, scan: &mut MemoryScan) -> Result<(), ScanError> {
+        self.exited.clear();
+        for found in &mut scan.processes {
+            if let Some(tracked) = self.tracked.get_mut(&found.pid) {
+                (tracked.is_reported, tracked.pending_dirty) = (true, Ranges::new());
+                let unmarked = std::mem::take(&mut tracked.unmarked).intersect(&found.present);
+                let changed = tracked.sums.changed(found.pid, &unmarked.subtract(&found.written));
+                found.written = found.written.union(&changed);
+            }
+        }
+        scan.compare_time = self.shared.compare(&mut scan.processes, scan.is_exact)?;
+        Ok(())
+    }
+
+    /// Makes the next scan report `pages` of process `pid` as dirty again. Used for pages that couldn't be
+    /// read.
+    pub fn mark_dirty(&mut self, pid: i32, pages: &Ranges) {
+        if let Some(tracked) = self.tracked.get_mut(&pid) {
+            tracked.pending_dirty = tracked.pending_dirty.union(pages);
+        }
+    }
+
+    /// Records that pages of process `pid` were sent to the migration's target node, so that later dirty-page
+    /// scans can compare checksums against them.
+    pub fn record_sent(&mut self, pid: i32, batch: PageBatch<'_>) {
+        self.shared.record_sent(pid, batch);
+        if let Some(tracked) = self.tracked.get_mut(&pid) {
+            tracked.record_sent(batch);
+        }
+    }
+
+    /// Records that `pages` of process `pid` are zero, and therefore absent on the migration's target node.
+    pub fn record_zero(&mut self, pid: i32, pages: &Ranges) {
+        self.shared.record_zero(pid, pages);
+        if let Some(tracked) = self.tracked.get_mut(&pid) {
+            tracked.record_zero(pages);
+        }
+    }
+
+    /// Waits for in-flight direct I/O reads after the first dirty-page scan. Without the wait, the next scan
+    /// would have to recheck every page that the first found dirty, so all memory would be sent a second
+    /// time.
+    fn wait_for_direct_reads(&mut self) {
+        let mut recent = self.tracked.values_mut().map(|tracked| &mut tracked.recent);
+        if recent.any(|recent| !recent.is_empty()) {
+            thread::sleep(DIRECT_READ_MAX);
+            self.tracked.values_mut().for_each(|tracked| tracked.recent = RecentlyDirty::default());
+        }
+    }
+
+    fn scan_process(
+        &self,
+        pid: i32,
+        known: Option<TrackedProcess>,
+        frozen: bool,
+    ) -> io::Result<Option<(TrackedProcess, ProcessScan)>> {
+        let Some(identity) = ProcessIdentity::read(pid)? else { return Ok(None) };
+        let known = known.filter(|known| known.identity == identity);
+        let fresh = known.as_ref().is_none_or(|known| !known.is_reported);
+        let mut tracked = known.unwrap_or_else(|| TrackedProcess::new(identity));
+        let started = Instant::now();
+        let Some(mut found) = tracked.scan(self.engine, pid, fresh, frozen)? else { return Ok(None) };
+        if self.with_files {
+            tracked.scan_file_mappings(pid, &mut found)?;
+        }
+        tracked.unmarked =
+            tracked.unmarked.union(&tracked.recent.pages_to_recheck(started)).union(&tracked.files);
+        let written = found.written.union(&tracked.pending_dirty.intersect(&found.present));
+        // The scan has cleared the kernel's dirty bits, so remember the pages until `compare` completes the
+        // scan.
+        tracked.pending_dirty = written.clone();
+        // A direct read that was in flight when the pages were protected has either completed or is still
+        // detectable now.
+        if !frozen && uses_direct_io(pid) {
+            tracked.recent.record(Instant::now(), found.written);
+        }
+        let (process, mappings, present) = (identity.process, found.mappings, found.present);
+        Ok(Some((tracked, ProcessScan { process, pid, fresh, mappings, present, written })))
+    }
+}

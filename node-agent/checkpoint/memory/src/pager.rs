@@ -1,0 +1,271 @@
+//! The pager populates a restored container's memory lazily, while the container is already running.
+//!
+//! CRIU restores the processes with empty mappings and keeps them stopped. The pager then takes over their
+//! page faults with userfaultfd(2). A thread that touches a missing page, directly or in a syscall, blocks
+//! until the pager has filled that page from the [page store](crate::pages). In the background, the pager
+//! fills all other pages in ascending address order.
+//!
+//! ```text
+//! start ─► attaching ─► Ready ─► serving, filling ─► Filled
+//!              └── Failed: nothing may run   └── Failed: kill the container
+//! ```
+//!
+//! The pager is a small process forked by the shim. **A process must never see zeros instead of its memory
+//! contents, even if the pager dies.** The pager therefore shares the shim's file descriptor table: the
+//! userfaultfds stay open as long as the shim lives, so a faulting thread blocks, if necessary until it is
+//! killed. If the shim dies, the container is killed too. The pager exits when all memory is filled or all
+//! processes have exited.
+//!
+//! In a post-copy migration, the node agent fetches the pages that the store lacks ([`supply`]). While no
+//! agent is connected, threads that need those pages block.
+//!
+//! Known limitation: one race can't be detected. A thread in `mremap` is preempted after releasing the
+//! address space lock but before queuing its userfaultfd event. Meanwhile another thread forks, or remaps
+//! other memory to the same addresses and away again. The kernel then reports the second event before the
+//! first.
+//!
+//! The kernel also sends no event for guard pages (`MADV_GUARD_INSTALL`). A page that becomes a guard page
+//! before it is filled stays one. If the guard is also removed before the fill, the page gets its old content
+//! where the application expects zeros.
+
+mod absent;
+mod attach;
+mod fetch;
+mod missing;
+mod present;
+mod serve;
+mod space;
+pub mod supply;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::mem::ManuallyDrop;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Instant;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
+use rustix::process::{
+    Pid, PidfdFlags, Resource, Rlimit, WaitId, WaitIdOptions, getrlimit, pidfd_open, setrlimit, waitid,
+};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::dirty::process::container_pid;
+use crate::pages::{ProcessPages, SealedStore, UnsealError};
+use checkpoint_process::error::chain;
+use checkpoint_process::sys::fork::{Forked, exit_now, fork_sharing_descriptors, hand_over};
+
+use absent::AbsentPages;
+pub use attach::AttachError;
+use attach::{Attached, RestoredProcess};
+use fetch::Fetcher;
+pub use serve::ServeError;
+use serve::{FaultServer, PagerStats};
+
+/// Maximum size of an encoded [`PagerReport`].
+const REPORT_BYTES_MAX: usize = 4096;
+
+/// Number of file descriptors that the pager (userfaultfd handler) leaves free for the container's shim,
+/// whose descriptor table it shares. The shim needs them to accept node agent connections, without which
+/// missing pages would never arrive.
+const SHIM_RESERVED_FDS: u64 = 64;
+
+/// A handle to a running pager, held by the process that started it. The pager is the process that fills a
+/// restored container's memory through userfaultfd.
+#[derive(Debug)]
+pub struct Pager {
+    process: OwnedFd,
+    reports: OwnedFd,
+    finished: bool,
+}
+
+/// A status report from the pager (the process that fills a restored container's memory) to the container's
+/// shim.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "report", rename_all = "kebab-case")]
+pub enum PagerReport {
+    /// The pager (userfaultfd handler) is handling the page faults of all restored processes, so the
+    /// container may run.
+    Ready,
+    /// All of the restored container's memory is filled, and the pager (userfaultfd handler) has exited.
+    Filled {
+        /// Number of memory pages copied into the restored processes.
+        pages: u64,
+        /// Number of page faults handled.
+        faults: u64,
+        /// Milliseconds from the `Ready` report until all memory was filled.
+        ms: u64,
+    },
+    /// The pager (userfaultfd handler) has failed and exited. The container must not start or continue
+    /// running.
+    Failed { message: String },
+}
+
+/// The pager process, which fills a restored container's memory, couldn't be started.
+#[derive(Debug, Error)]
+#[error("failed to start the pager, which loads the restored container's memory")]
+pub struct PagerStartError(#[source] io::Error);
+
+/// A fatal error in the pager process, which fills a restored container's memory.
+#[derive(Debug, Error)]
+enum PagerError {
+    #[error(transparent)]
+    Store(#[from] UnsealError),
+    #[error("failed to open /dev/userfaultfd")]
+    Device(#[source] io::Error),
+    #[error(transparent)]
+    Attach(#[from] AttachError),
+    #[error(transparent)]
+    Serve(#[from] ServeError),
+}
+
+impl Pager {
+    /// Starts a pager (userfaultfd handler process) for a restored container that hasn't run yet. `pids` are
+    /// host PIDs, and may include processes that have no pages in `store`. The caller must be
+    /// single-threaded.
+    ///
+    /// # Errors
+    /// Fails only if the pager process can't be created. All later failures arrive as a [`PagerReport`].
+    pub fn start(store: SealedStore, pids: Vec<i32>) -> Result<Self, PagerStartError> {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let (reports, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
+            .map_err(|errno| PagerStartError(errno.into()))?;
+        match fork_sharing_descriptors().map_err(PagerStartError)? {
+            Forked::Child => {
+                // The child must not return, because the stack frames above belong to the parent.
+                let ended = catch_unwind(AssertUnwindSafe(|| run_pager(store, &pids, &theirs)));
+                drop(theirs);
+                exit_now(i32::from(ended.is_err()))
+            }
+            Forked::Parent(process) => {
+                // The descriptor table is shared, and the child owns and closes these descriptors.
+                std::mem::forget((store, theirs));
+                Ok(Self { process, reports, finished: false })
+            }
+        }
+    }
+
+    /// Passes the pager (userfaultfd handler) a connection to the node agent, which fetches missing pages
+    /// from the source node. Replaces any previous connection. Must be called by the process that started the
+    /// pager.
+    ///
+    /// # Errors
+    /// Fails if the pager has exited.
+    pub fn connect(&self, connection: OwnedFd) -> io::Result<()> {
+        // If the send fails, the descriptor stays open until the shared descriptor table is closed.
+        send(&self.reports, &hand_over(connection).to_ne_bytes(), SendFlags::NOSIGNAL)?;
+        Ok(())
+    }
+
+    /// Returns the descriptors to poll. When one is readable, [`Pager::report`] may return a report.
+    #[must_use]
+    pub fn descriptors(&self) -> [BorrowedFd<'_>; 2] {
+        [self.reports.as_fd(), self.process.as_fd()]
+    }
+
+    /// Returns the next status report from the pager (userfaultfd handler) without blocking. `Filled` or
+    /// `Failed` is the last one.
+    pub fn report(&mut self) -> Option<PagerReport> {
+        if self.finished {
+            return None;
+        }
+        // Check for exit first, so that a report sent just before exiting isn't missed.
+        let ended = self.has_exited();
+        let report = match self.receive() {
+            None if !ended => return None,
+            None => PagerReport::Failed {
+                message: "the pager, which loads the restored container's memory, was killed".to_owned(),
+            },
+            Some(report) => report,
+        };
+        if report != PagerReport::Ready {
+            self.finished = true;
+            // The pager exits after its final report, and nobody else reaps it.
+            let _ended = waitid(WaitId::PidFd(self.process.as_fd()), WaitIdOptions::EXITED);
+        }
+        Some(report)
+    }
+
+    fn has_exited(&self) -> bool {
+        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+        poll(&mut [PollFd::new(&self.process, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
+    }
+
+    fn receive(&self) -> Option<PagerReport> {
+        let mut bytes = [0; REPORT_BYTES_MAX];
+        let (length, _) = recv(&self.reports, &mut bytes, RecvFlags::DONTWAIT).ok()?;
+        serde_json::from_slice(bytes.get(..length)?).ok()
+    }
+}
+
+/// The main function of the forked pager process, which fills the restored container's memory.
+fn run_pager(store: SealedStore, pids: &[i32], reports: &OwnedFd) {
+    // The name only serves `ps` and similar tools, so failure is harmless.
+    let _named = nix::sys::prctl::set_name(c"dray-pager");
+    reserve_shim_descriptors();
+    let report =
+        fill(store, pids, reports).unwrap_or_else(|error| PagerReport::Failed { message: chain(&error) });
+    send_report(reports, &report);
+}
+
+/// Lowers the `RLIMIT_NOFILE` of the pager (userfaultfd handler) to reserve file descriptors for the
+/// container's shim. The two processes share a descriptor table, but not the limit.
+fn reserve_shim_descriptors() {
+    let limit = getrlimit(Resource::Nofile);
+    let current = limit.current.map(|all| all - SHIM_RESERVED_FDS.min(all / 2));
+    // Best effort: on failure, the shim merely has fewer descriptors available.
+    let _spared = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
+}
+
+fn fill(store: SealedStore, pids: &[i32], reports: &OwnedFd) -> Result<PagerReport, PagerError> {
+    // Drop the server only once no page is missing: closing its userfaultfds would turn missing pages into
+    // zeros.
+    let mut server = ManuallyDrop::new(attach(store, pids, reports)?);
+    send_report(reports, &PagerReport::Ready);
+    let begun = Instant::now();
+    let PagerStats { pages, faults } = server.run()?;
+    let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+    drop(ManuallyDrop::into_inner(server));
+    Ok(PagerReport::Filled { pages, faults, ms })
+}
+
+/// Takes over the page faults of all restored processes, before any of them runs.
+fn attach<'a>(store: SealedStore, pids: &[i32], shim: &'a OwnedFd) -> Result<FaultServer<'a>, PagerError> {
+    let mut store = store.unseal()?;
+    let device =
+        File::options().read(true).write(true).open("/dev/userfaultfd").map_err(PagerError::Device)?;
+    let number = |pid: i32| container_pid(pid).ok().flatten();
+    let processes: BTreeMap<u32, i32> = pids.iter().filter_map(|pid| Some((number(*pid)?, *pid))).collect();
+    let mut fetcher = Fetcher::new(AbsentPages::of(&store.processes), shim);
+    let mut attached = Vec::new();
+    for (number, stored) in std::mem::take(&mut store.processes) {
+        let pid = *processes.get(&number).ok_or(AttachError::Missing { process: number })?;
+        let process = RestoredProcess { container_pid: number, pid };
+        attached.push((process, process.attach(device.as_fd(), &stored)?, stored));
+    }
+    let eager_extents = |(_, attached, stored): &(RestoredProcess, Attached, ProcessPages)| {
+        let extents = attached.eager.iter().flat_map(|span| stored.pages.within(span));
+        extents.collect::<Vec<_>>()
+    };
+    fetcher.fetch(&store, &attached.iter().flat_map(eager_extents).collect::<Vec<_>>())?;
+    let complete =
+        |(process, attached, stored): (RestoredProcess, _, _)| process.complete(attached, &stored, &store);
+    let spaces = attached.into_iter().map(complete).collect::<Result<_, _>>()?;
+    let open = |pid| pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok();
+    let processes = pids.iter().filter_map(|pid| open(*pid)).collect();
+    Ok(FaultServer::new(store, fetcher, spaces, processes))
+}
+
+fn send_report(reports: &OwnedFd, report: &PagerReport) {
+    let mut bytes = serde_json::to_vec(report).unwrap_or_default();
+    if bytes.len() > REPORT_BYTES_MAX {
+        let message =
+            "failed to load the restored container's memory (error message too long to report)".to_owned();
+        bytes = serde_json::to_vec(&PagerReport::Failed { message }).unwrap_or_default();
+    }
+    // If the send fails, the shim is gone and so is the container.
+    let _sent = send(reports, &bytes, SendFlags::NOSIGNAL);
+}

@@ -1,0 +1,206 @@
+//! Attaches the pager (page fault handler) to a restored process that hasn't run yet, by registering its
+//! memory with a userfaultfd.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+
+use thiserror::Error;
+
+use crate::dirty::maps::{private_anonymous, private_file_mappings, segments};
+use crate::pages::{Extents, ProcessPages, UnsealedStore};
+use checkpoint_process::bounded;
+use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use checkpoint_process::ranges::{Ranges, Span};
+use checkpoint_process::sys::uffd::{self, Uffd};
+
+use super::present::Presence;
+use super::space::AddressSpace;
+
+/// Bytes per write to `/proc/PID/mem` when overwriting pages that already exist in a restored process.
+const WRITE_CHUNK_BYTES: usize = 64 << 10;
+
+/// An error while attaching the pager (userfaultfd handler) to a restored process. The process must not run.
+#[derive(Debug, Error)]
+pub enum AttachError {
+    /// Memory pages were received for a process that wasn't restored.
+    #[error("received memory pages for process {process}, but it was not restored")]
+    Missing {
+        /// PID in the container.
+        process: u32,
+    },
+    /// Memory pages were received for an address at which the restored process has no suitable mapping.
+    #[error(
+        "received memory pages for process {process} at {address:#x}, but it has no suitable mapping there"
+    )]
+    NotMapped {
+        /// PID in the container.
+        process: u32,
+        /// Address of the first unmapped page.
+        address: u64,
+    },
+    /// Injecting the syscalls that create the userfaultfd failed.
+    #[error("failed to create a userfaultfd in process {process}")]
+    Inject {
+        /// PID in the container.
+        process: u32,
+        #[source]
+        cause: InjectError,
+    },
+    /// A syscall on the process's memory failed.
+    #[error("failed to {step} of process {process}")]
+    Step {
+        /// The operation that failed, as a verb phrase.
+        step: &'static str,
+        /// PID in the container.
+        process: u32,
+        #[source]
+        cause: io::Error,
+    },
+}
+
+/// A restored process whose page faults the pager (userfaultfd handler) takes over.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RestoredProcess {
+    /// PID in the container.
+    pub(super) container_pid: u32,
+    /// PID on the host.
+    pub(super) pid: i32,
+}
+
+/// The userfaultfd of a restored process, and the address ranges that are registered with it.
+pub(super) struct Attached {
+    uffd: Uffd,
+    registered: Ranges,
+    /// Pages that must be filled before the process runs, because they won't fault: either the restore or the
+    /// kernel has already touched them, or their mapping isn't registered with the userfaultfd.
+    pub(super) eager: Ranges,
+}
+
+impl RestoredProcess {
+    /// Registers the restored process's address ranges that have pages in the page store with a new
+    /// userfaultfd, so that a thread touching a missing page blocks until the page is filled. Shared memory
+    /// isn't registered, because other processes and children that map it would see zeros. Neither are file
+    /// mappings, where the kernel would read missing pages from the file.
+    pub(super) fn attach(
+        &self,
+        device: BorrowedFd<'_>,
+        stored: &ProcessPages,
+    ) -> Result<Attached, AttachError> {
+        let maps = bounded::read_to_string(format!("/proc/{}/maps", self.pid))
+            .map_err(self.step("read the mappings"))?;
+        let memory: Ranges = private_anonymous(&maps).into_iter().collect();
+        let shared = segments(&maps).into_iter().map(|segment| segment.span);
+        let unregistered: Ranges = shared.chain(private_file_mappings(&maps)).collect();
+        let pages: Ranges = stored.pages.iter().map(|extent| extent.span).collect();
+        if let Some(lost) = pages.subtract(&memory).subtract(&unregistered).iter().next() {
+            return Err(AttachError::NotMapped { process: self.container_pid, address: lost.start });
+        }
+        let fd = inject_syscalls(self.pid, |visit| new_uffd(visit, device));
+        let fd = fd.map_err(|cause| AttachError::Inject { process: self.container_pid, cause })?;
+        let carried = stored.excluded.intersect(&memory);
+        let uffd = Uffd::new(fd).map_err(self.step("enable the userfaultfd events"))?;
+        let (registered, others) = self.register(&uffd, &carried, &stored.pages)?;
+        let eager = self.present(&carried)?.union(&others).union(&pages.intersect(&unregistered));
+        Ok(Attached { uffd, registered, eager })
+    }
+
+    /// Fills the pages that must be present before the restored process runs. They must already have arrived
+    /// in the page store.
+    pub(super) fn complete(
+        &self,
+        attached: Attached,
+        stored: &ProcessPages,
+        store: &UnsealedStore,
+    ) -> Result<(Uffd, AddressSpace), AttachError> {
+        let mut missing = stored.pages.clone();
+        let memory = self.memory()?;
+        for span in attached.eager.iter() {
+            self.overwrite(&memory, span, &missing, store)?;
+            missing.remove(span);
+        }
+        Ok((attached.uffd, AddressSpace::new(missing, attached.registered)))
+    }
+
+    /// Registers the mappings that have pages in the page store with the userfaultfd. Returns the registered
+    /// ranges, and the stored pages in mappings that userfaultfd doesn't support (droppable mappings, shadow
+    /// stacks), which must be filled before the process runs.
+    fn register(
+        &self,
+        uffd: &Uffd,
+        carried: &Ranges,
+        stored: &Extents,
+    ) -> Result<(Ranges, Ranges), AttachError> {
+        let (mut ours, mut others) = (Ranges::new(), Ranges::new());
+        for span in carried.iter().filter(|span| stored.within(*span).next().is_some()) {
+            match uffd.register(span) {
+                Ok(()) => ours.insert(span),
+                Err(cause) if cause.raw_os_error() == Some(libc::EINVAL) => {
+                    stored.within(span).for_each(|extent| others.insert(extent.span));
+                }
+                Err(cause) => return Err(self.step("register the memory")(cause)),
+            }
+        }
+        Ok((ours, others))
+    }
+
+    /// Returns the pages in `ranges` that are already present in the process.
+    fn present(&self, ranges: &Ranges) -> Result<Ranges, AttachError> {
+        let find = || {
+            let presence = Presence::open(self.pid)?;
+            let mut found = Ranges::new();
+            ranges.iter().try_for_each(|span| presence.find(span, &mut found))?;
+            Ok(found)
+        };
+        find().map_err(self.step("find the present pages"))
+    }
+
+    fn memory(&self) -> Result<File, AttachError> {
+        let opened = File::options().write(true).open(format!("/proc/{}/mem", self.pid));
+        opened.map_err(self.step("open the memory"))
+    }
+
+    /// Overwrites pages that already exist in the restored process with their content from the page store.
+    /// Writes through `/proc/PID/mem` work regardless of page protection: the kernel copies private pages on
+    /// write, and the shared mappings are writable.
+    fn overwrite(
+        &self,
+        memory: &File,
+        present: Span,
+        stored: &Extents,
+        store: &UnsealedStore,
+    ) -> Result<(), AttachError> {
+        for start in (present.start..present.end).step_by(WRITE_CHUNK_BYTES) {
+            let piece = Span { start, end: present.end.min(start + WRITE_CHUNK_BYTES as u64) };
+            let mut content = vec![0_u8; usize::try_from(piece.bytes()).unwrap_or_default()];
+            for extent in stored.within(piece) {
+                let at = usize::try_from(extent.span.start - start).unwrap_or_default();
+                let bytes = usize::try_from(extent.span.bytes()).unwrap_or_default();
+                let part = &mut content[at..at + bytes];
+                store.read(extent.offset, part).map_err(self.step("read the stored memory"))?;
+            }
+            memory.write_all_at(&content, start).map_err(self.step("overwrite the present pages"))?;
+        }
+        Ok(())
+    }
+
+    fn step(&self, step: &'static str) -> impl FnOnce(io::Error) -> AttachError {
+        let process = self.container_pid;
+        move |cause| AttachError::Step { step, process, cause }
+    }
+}
+
+/// Creates a userfaultfd by injecting syscalls into the restored process, because a userfaultfd is bound to
+/// the address space of its creator. The permission comes from `device`, an open `/dev/userfaultfd`.
+fn new_uffd(visit: &mut InjectionSession, device: BorrowedFd<'_>) -> Result<OwnedFd, InjectError> {
+    let device = visit.install_fd(device)?;
+    let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK).unsigned_abs();
+    let made =
+        visit.syscall(libc::SYS_ioctl, [u64::from(device.unsigned_abs()), uffd::NEW, flags.into(), 0, 0, 0]);
+    visit.close(device)?;
+    let number = i32::try_from(made?).unwrap_or(-1);
+    let fetched = visit.duplicate_fd(number);
+    visit.close(number)?;
+    fetched
+}

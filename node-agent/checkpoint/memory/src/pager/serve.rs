@@ -1,0 +1,319 @@
+//! The main loop of the pager (userfaultfd handler), which handles a restored container's page faults and
+//! fills all other pages in the background.
+
+mod copy;
+mod events;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::time::Instant;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use thiserror::Error;
+
+use crate::pages::{Extent, UnsealedStore};
+use checkpoint_process::ranges::{PAGE_BYTES, Span};
+use checkpoint_process::sys::uffd::Uffd;
+
+use super::fetch::Fetcher;
+use super::space::{AddressSpace, FAULT_WINDOW_BYTES, FaultAction};
+use copy::{FillOutcome, OUT_OF_MEMORY_TIMEOUT, classify, fill_error};
+use events::{PRUNE_THRESHOLD_MIN, memory_budget};
+
+/// Bytes of restored memory to fill in the background between checks for page faults. This bounds a fault's
+/// latency.
+const CHUNK_BYTES: u64 = 128 << 10;
+
+/// How long the page fault handling loop waits for events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PollTimeout {
+    /// Don't wait, because there is more work to do.
+    None,
+    /// Wait briefly before retrying an operation that the kernel temporarily rejected.
+    Short,
+    /// Wait for pages to arrive from the source node, because there is no other work.
+    Long,
+}
+
+impl PollTimeout {
+    fn time(self) -> Timespec {
+        let tv_nsec = match self {
+            PollTimeout::None => 0,
+            PollTimeout::Short => 200_000,
+            PollTimeout::Long => 100_000_000,
+        };
+        Timespec { tv_sec: 0, tv_nsec }
+    }
+}
+
+/// A fatal error while filling a restored container's memory. The container can't continue running.
+#[derive(Debug, Error)]
+pub enum ServeError {
+    #[error("failed to access the store of received memory pages")]
+    Store(#[source] io::Error),
+    #[error("failed to read page fault events")]
+    ReadEvents(#[source] io::Error),
+    /// The kernel refused to copy a page into the restored process.
+    #[error("failed to load the restored process's memory at {address:#x}")]
+    Fill {
+        address: u64,
+        #[source]
+        cause: io::Error,
+    },
+    /// The memory pages that remain on the migration's source node can no longer be fetched.
+    #[error("the container's memory is lost: {0}")]
+    Lost(String),
+    /// The container stayed out of memory for longer than [`OUT_OF_MEMORY_TIMEOUT`].
+    #[error("failed to load memory pages: the container was out of memory for {} s", OUT_OF_MEMORY_TIMEOUT.as_secs())]
+    NoMemory,
+    /// The bookkeeping of the pager (userfaultfd handler) exceeded its memory budget. It has a budget because
+    /// it isn't charged to the container's memory limit.
+    #[error(
+        "the userfaultfd handler exceeded its memory budget: the container forked or changed its mappings too often before its memory was loaded"
+    )]
+    TooManyChanges,
+}
+
+/// Counts the pages that the pager (userfaultfd handler) has filled and the page faults it has handled.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct PagerStats {
+    /// Number of memory pages copied into the restored processes.
+    pub(super) pages: u64,
+    /// Number of page faults handled.
+    pub(super) faults: u64,
+}
+
+/// The address space of a restored process, while its pages are being filled through userfaultfd.
+struct Client {
+    uffd: Uffd,
+    space: AddressSpace,
+    /// Addresses of unhandled page faults. A set, because a thread that receives a signal repeats its fault.
+    faults: BTreeSet<u64>,
+    /// The address that the background filling of pages has reached. As far as known, all missing pages below
+    /// it must still be fetched from the source node.
+    cursor: u64,
+    /// Whether pages have arrived or been remapped since `cursor`, the position of the background fill, was
+    /// last reset.
+    is_cursor_stale: bool,
+    /// Whether another process needs the same pages from the page store because of a `fork`.
+    shares_store: bool,
+    /// Whether the process is blocked in `fork`, because no file descriptor is free for the child's
+    /// userfaultfd.
+    stuck: bool,
+    gone: bool,
+}
+
+impl Client {
+    fn new(uffd: Uffd, space: AddressSpace, shares_store: bool) -> Self {
+        Self {
+            uffd,
+            space,
+            faults: BTreeSet::new(),
+            cursor: 0,
+            is_cursor_stale: false,
+            shares_store,
+            stuck: false,
+            gone: false,
+        }
+    }
+}
+
+/// The state of the page fault handling loop: all restored address spaces, and the sources of their pages.
+pub(super) struct FaultServer<'a> {
+    store: UnsealedStore,
+    fetcher: Fetcher<'a>,
+    clients: Vec<Client>,
+    /// Pidfds of the restored processes.
+    processes: Vec<OwnedFd>,
+    /// Pages that have just arrived from the source node, by their addresses there. Most are still mapped at
+    /// those addresses.
+    fetched: Vec<Span>,
+    /// Whether an operation failed temporarily and must be retried.
+    needs_retry: bool,
+    /// Once this many address spaces are being filled, those of exited processes are looked for and dropped.
+    prune_threshold: usize,
+    /// Limit on the memory usage of the pager (userfaultfd handler) process itself.
+    budget_bytes: u64,
+    buffer: Vec<u8>,
+    stats: PagerStats,
+    out_of_memory_since: Option<Instant>,
+}
+
+impl<'a> FaultServer<'a> {
+    pub(super) fn new(
+        store: UnsealedStore,
+        fetcher: Fetcher<'a>,
+        spaces: Vec<(Uffd, AddressSpace)>,
+        processes: Vec<OwnedFd>,
+    ) -> Self {
+        let budget_bytes = memory_budget(spaces.iter().map(|(_, space)| space.missing_bytes()).sum());
+        let client = |(uffd, space)| Client::new(uffd, space, false);
+        let clients = spaces.into_iter().map(client).collect();
+        let buffer = vec![0; usize::try_from(CHUNK_BYTES.max(FAULT_WINDOW_BYTES)).unwrap_or_default()];
+        let fetched = Vec::new();
+        let stats = PagerStats::default();
+        Self {
+            store,
+            fetcher,
+            clients,
+            processes,
+            fetched,
+            needs_retry: false,
+            prune_threshold: PRUNE_THRESHOLD_MIN,
+            budget_bytes,
+            buffer,
+            stats,
+            out_of_memory_since: None,
+        }
+    }
+
+    /// Copies pages into the restored processes until none is missing or all processes have exited.
+    pub(super) fn run(&mut self) -> Result<PagerStats, ServeError> {
+        let mut pause = PollTimeout::None;
+        loop {
+            self.clients.retain(|client| !client.gone && !client.space.is_filled());
+            if self.clients.is_empty() || (pause != PollTimeout::None && self.all_exited()) {
+                return Ok(self.stats);
+            }
+            self.needs_retry = false;
+            self.poll_events(pause)?;
+            let answered = self.handle_faults()?;
+            let filled = self.fill_fetched()? || self.fill_some()?;
+            pause = match (answered && filled, filled || self.needs_retry || !self.fetcher.has_absent_pages())
+            {
+                (true, _) => PollTimeout::None,
+                (false, true) => PollTimeout::Short,
+                (false, false) => PollTimeout::Long,
+            };
+        }
+    }
+
+    /// Whether all restored processes have exited. Their descendants are covered too, because they die with
+    /// the container's init.
+    fn all_exited(&self) -> bool {
+        let ended = |process| {
+            let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+            poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
+        };
+        self.processes.iter().all(ended)
+    }
+
+    /// Handles all pending page faults. Returns whether all were resolved.
+    fn handle_faults(&mut self) -> Result<bool, ServeError> {
+        let mut all = true;
+        for at in 0..self.clients.len() {
+            for address in std::mem::take(&mut self.clients[at].faults) {
+                if self.handle_fault(at, address)? {
+                    self.stats.faults += 1;
+                } else {
+                    self.clients[at].faults.insert(address);
+                    all = false;
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// Handles one page fault. Returns false if it must be retried.
+    fn handle_fault(&mut self, at: usize, address: u64) -> Result<bool, ServeError> {
+        let client = &self.clients[at];
+        let page = Span { start: address, end: address + PAGE_BYTES };
+        let verdict = match client.space.fault_action(address) {
+            FaultAction::Copy(extent) => {
+                let parts = self.fetcher.present(extent);
+                let Some(extent) = parts.into_iter().find(|part| !part.within(page).span.is_empty()) else {
+                    self.fetcher.request_urgent(extent);
+                    return Ok(false);
+                };
+                match self.copy(at, extent)? {
+                    // Some neighboring pages can't be filled, so try the faulting page alone.
+                    FillOutcome::MappingChanged => self.copy(at, extent.within(page))?,
+                    verdict => verdict,
+                }
+            }
+            FaultAction::Zero => client
+                .uffd
+                .zero(address)
+                .map_or_else(|stopped| classify(stopped.cause), |()| FillOutcome::Filled),
+            FaultAction::Later => FillOutcome::Retry,
+        };
+        match verdict {
+            FillOutcome::Filled | FillOutcome::MappingChanged => {
+                // The page may have been present already, or be unmapped. Wake the thread so that it retries
+                // the access.
+                let _gone = self.clients[at].uffd.wake(page);
+                Ok(true)
+            }
+            FillOutcome::ProcessGone => {
+                self.clients[at].gone = true;
+                Ok(true)
+            }
+            FillOutcome::Retry | FillOutcome::OutOfMemory => {
+                self.needs_retry = true;
+                Ok(false)
+            }
+            FillOutcome::Unexpected => Err(fill_error(address, Errno::INVAL)),
+        }
+    }
+
+    /// Copies the pages that have just arrived from the source node into the restored processes. Returns
+    /// whether there were any.
+    fn fill_fetched(&mut self) -> Result<bool, ServeError> {
+        let fetched = std::mem::take(&mut self.fetched);
+        for (at, span) in (0..self.clients.len()).flat_map(|at| fetched.iter().map(move |span| (at, *span))) {
+            for extent in self.clients[at].space.missing_in(span) {
+                for part in self.fetcher.present(extent) {
+                    self.fill(at, part)?;
+                }
+            }
+        }
+        Ok(!fetched.is_empty())
+    }
+
+    /// Fills one chunk of missing pages in the background. Returns whether it made progress.
+    fn fill_some(&mut self) -> Result<bool, ServeError> {
+        for at in 0..self.clients.len() {
+            if let Some(next) = self.next(at)
+                && self.fill(at, next)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the next missing pages of an address space that have already arrived in the page store.
+    fn next(&mut self, at: usize) -> Option<Extent> {
+        let client = &mut self.clients[at];
+        if !self.fetcher.has_absent_pages() {
+            client.cursor = 0;
+        }
+        while let Some(next) = client.space.next(client.cursor, CHUNK_BYTES).filter(|_| !client.gone) {
+            if let Some(part) = self.fetcher.present(next).first() {
+                return Some(*part);
+            }
+            client.cursor = next.span.end;
+        }
+        None
+    }
+
+    /// Copies the pages of `extent` from the page store into a restored process. Returns whether that
+    /// succeeded.
+    fn fill(&mut self, at: usize, extent: Extent) -> Result<bool, ServeError> {
+        let verdict = match self.copy(at, extent)? {
+            FillOutcome::MappingChanged => self.copy_page_by_page(at, extent)?,
+            verdict => verdict,
+        };
+        match verdict {
+            FillOutcome::Filled => return Ok(true),
+            FillOutcome::ProcessGone => self.clients[at].gone = true,
+            FillOutcome::Retry | FillOutcome::MappingChanged | FillOutcome::OutOfMemory => {
+                self.needs_retry = true
+            }
+            FillOutcome::Unexpected => return Err(fill_error(extent.span.start, Errno::INVAL)),
+        }
+        Ok(false)
+    }
+}

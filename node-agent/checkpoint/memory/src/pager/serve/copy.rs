@@ -1,0 +1,110 @@
+//! Copies pages from the page store into a process with `UFFDIO_COPY`.
+
+use std::time::{Duration, Instant};
+
+use rustix::io::Errno;
+
+use crate::pages::Extent;
+use checkpoint_process::ranges::{PAGE_BYTES, Span};
+use checkpoint_process::sys::uffd::FillError;
+
+use super::{FaultServer, ServeError};
+
+/// How long to retry copying pages into a restored container while it is out of memory. This gives the OOM
+/// killer time to free some.
+pub(super) const OUT_OF_MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The outcome of an attempt to copy pages into a restored process through userfaultfd.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FillOutcome {
+    /// The pages are now present in the restored process.
+    Filled,
+    /// A pending userfaultfd event must be read first.
+    Retry,
+    /// Some of the pages are no longer registered with the userfaultfd, or they span several mappings.
+    MappingChanged,
+    /// The process has exited or called `exec`.
+    ProcessGone,
+    /// The container is out of memory.
+    OutOfMemory,
+    /// The kernel returned an unexpected error.
+    Unexpected,
+}
+
+impl FaultServer<'_> {
+    /// Copies a range of pages into a restored process one at a time, skipping those that are no longer
+    /// registered with its userfaultfd.
+    pub(super) fn copy_page_by_page(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
+        for page in pages(extent.span) {
+            match self.copy(at, extent.within(page))? {
+                FillOutcome::Filled => {}
+                FillOutcome::MappingChanged => self.clients[at].space.mark_done(page),
+                other => return Ok(other),
+            }
+        }
+        Ok(FillOutcome::Filled)
+    }
+
+    /// Copies a range of pages from the page store into a restored process, stopping at the first page that
+    /// the kernel rejects.
+    pub(super) fn copy(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
+        let client = &mut self.clients[at];
+        let bytes = usize::try_from(extent.span.bytes()).unwrap_or_default().min(self.buffer.len());
+        let buffer = &mut self.buffer[..bytes];
+        self.store.read(extent.offset, buffer).map_err(ServeError::Store)?;
+        let end = extent.span.start + bytes as u64;
+        let mut start = extent.span.start;
+        let mut verdict = FillOutcome::Filled;
+        while start < end && verdict == FillOutcome::Filled {
+            let from = usize::try_from(start - extent.span.start).unwrap_or_default();
+            let (done, result) = match client.uffd.copy(start, &buffer[from..]) {
+                Ok(()) => (end - start, FillOutcome::Filled),
+                // Partial copy. The next attempt returns the error that stopped it.
+                Err(FillError { done, .. }) if done > 0 => (done, FillOutcome::Filled),
+                Err(FillError { cause: Errno::EXIST, .. }) => (PAGE_BYTES, FillOutcome::Filled),
+                Err(FillError { cause, .. }) => (0, classify(cause)),
+            };
+            start += done;
+            self.stats.pages += done / PAGE_BYTES;
+            verdict = result;
+        }
+        let filled = Span { start: extent.span.start, end: start };
+        client.space.mark_done(filled);
+        if !client.shares_store && !filled.is_empty() {
+            let bytes = usize::try_from(filled.bytes()).unwrap_or_default();
+            self.store.discard(extent.offset, bytes).map_err(ServeError::Store)?;
+        }
+        self.check_out_of_memory(verdict)?;
+        Ok(verdict)
+    }
+
+    fn check_out_of_memory(&mut self, verdict: FillOutcome) -> Result<(), ServeError> {
+        if verdict != FillOutcome::OutOfMemory {
+            self.out_of_memory_since = None;
+            return Ok(());
+        }
+        let since = *self.out_of_memory_since.get_or_insert_with(Instant::now);
+        if since.elapsed() > OUT_OF_MEMORY_TIMEOUT { Err(ServeError::NoMemory) } else { Ok(()) }
+    }
+}
+
+fn pages(span: Span) -> impl Iterator<Item = Span> {
+    (span.start / PAGE_BYTES..span.end / PAGE_BYTES)
+        .map(|page| Span { start: page * PAGE_BYTES, end: (page + 1) * PAGE_BYTES })
+}
+
+/// Classifies an error from `UFFDIO_COPY` or `UFFDIO_ZEROPAGE` (ioctl_userfaultfd(2)).
+pub(super) fn classify(cause: Errno) -> FillOutcome {
+    match cause {
+        Errno::EXIST => FillOutcome::Filled,
+        Errno::AGAIN | Errno::INTR => FillOutcome::Retry,
+        Errno::NOENT => FillOutcome::MappingChanged,
+        Errno::SRCH => FillOutcome::ProcessGone,
+        Errno::NOMEM => FillOutcome::OutOfMemory,
+        _ => FillOutcome::Unexpected,
+    }
+}
+
+pub(super) fn fill_error(address: u64, errno: Errno) -> ServeError {
+    ServeError::Fill { address, cause: errno.into() }
+}

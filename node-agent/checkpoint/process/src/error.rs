@@ -1,0 +1,16 @@
+//! Error formatting.
+
+use std::error::Error;
+
+/// Formats an error and its causes as one line, for sending to another process.
+#[must_use]
+pub fn chain(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        text.push_str(": ");
+        text.push_str(&error.to_string());
+        cause = error.source();
+    }
+    text
+}

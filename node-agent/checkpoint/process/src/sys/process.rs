@@ -1,0 +1,25 @@
+//! Compares address spaces (kcmp(2)) and controls System V shared memory segments (shmctl(2)).
+
+use std::cmp::Ordering;
+use std::io;
+
+/// Compares the address spaces of two processes. Returns `Equal` if they share one; otherwise the order is
+/// arbitrary but stable.
+pub fn compare_memory(one: i32, other: i32) -> io::Result<Ordering> {
+    const KCMP_VM: libc::c_int = 1;
+    // SAFETY: the call takes five integers and accesses no memory in this process.
+    let order = unsafe { libc::syscall(libc::SYS_kcmp, one, other, KCMP_VM, 0, 0) };
+    match order {
+        0 => Ok(Ordering::Equal),
+        1 => Ok(Ordering::Less),
+        2 => Ok(Ordering::Greater),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Runs a shmctl(2) command that takes no argument on a System V shared memory segment.
+pub fn control_segment(id: i32, command: i32) -> io::Result<()> {
+    // SAFETY: with a null buffer, the call accesses no memory in this process.
+    nix::errno::Errno::result(unsafe { libc::shmctl(id, command, std::ptr::null_mut()) })?;
+    Ok(())
+}

@@ -1,0 +1,104 @@
+//! Lists a process's memory mappings (VMAs) and their flags without walking its page tables.
+//!
+//! CRIU reads `/proc/PID/smaps` only for the `VmFlags` line of each mapping. To produce the other lines, the
+//! kernel visits every page, which adds 30 to 50 ms of freeze time per GiB. `/proc/PID/maps` is cheap and has
+//! everything except the flags. This module reads the flags from the kernel's VMA list with a BPF iterator
+//! and appends them to the lines of `maps`.
+//!
+//! Flag names aren't a stable kernel interface, so the result is first checked against this process's real
+//! `smaps`. In case of any doubt (no BPF, an unknown flag, mismatched mappings), this module returns an error
+//! and CRIU reads the real file.
+
+use std::fs;
+use std::io;
+use std::sync::OnceLock;
+
+pub mod btf;
+mod flags;
+mod walk;
+
+use crate::bounded;
+pub use flags::VM_FLAG_NAMES;
+pub use walk::Vma;
+use walk::VmaWalker;
+
+/// The only mapping in `maps` that is missing from the process's VMA list, because it belongs to the kernel.
+const VSYSCALL: &str = "[vsyscall]";
+
+/// Loads and self-tests the BPF iterator that lists memory mappings. This is slow the first time, so call it
+/// before a container is frozen.
+pub fn prepare() {
+    walker();
+}
+
+/// Synthesizes the parts of a process's `smaps` that CRIU needs.
+pub fn smaps(pid: i32) -> io::Result<String> {
+    let walker = walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?;
+    compose(pid, walker)
+}
+
+/// Lists a process's mappings without file names, which account for most of the cost of reading `maps`.
+pub fn list(pid: i32) -> io::Result<Vec<Vma>> {
+    walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?.walk(pid)
+}
+
+fn walker() -> Option<&'static VmaWalker> {
+    static WALKER: OnceLock<Option<VmaWalker>> = OnceLock::new();
+    WALKER.get_or_init(|| VmaWalker::load().ok().filter(|walker| self_test(walker).unwrap_or(false))).as_ref()
+}
+
+fn compose(pid: i32, walker: &VmaWalker) -> io::Result<String> {
+    let maps = bounded::read_to_string(format!("/proc/{pid}/maps"))?;
+    let mut mappings = walker.walk(pid)?.into_iter();
+    let mut text = String::with_capacity(maps.len() * 2);
+    for line in maps.lines() {
+        let names = if line.ends_with(VSYSCALL) {
+            "ex ".to_owned()
+        } else {
+            let mapping = mappings.next().filter(|mapping| line.starts_with(&mapping.addresses()));
+            mapping.and_then(|mapping| flags::names(mapping.flags)).ok_or_else(mismatch_error)?
+        };
+        text.extend([line, "\nVmFlags: ", &names, "\n"]);
+    }
+    if mappings.next().is_some() { Err(mismatch_error()) } else { Ok(text) }
+}
+
+/// Returns whether the synthesized `smaps` of this process matches the kernel's. Retries, because other
+/// threads may change the mappings concurrently.
+fn self_test(walker: &VmaWalker) -> io::Result<bool> {
+    let me = std::process::id().cast_signed();
+    for _ in 0..5 {
+        let real = fs::read_to_string("/proc/self/smaps")?;
+        let is_wanted = |line: &&str| line.starts_with("VmFlags:") || line.contains('-');
+        let wanted: Vec<&str> = real.lines().filter(is_wanted).map(str::trim_end).collect();
+        if let Ok(ours) = compose(me, walker)
+            && ours.lines().map(str::trim_end).eq(wanted)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn mismatch_error() -> io::Error {
+    io::Error::other("the mappings from the BPF iterator do not match /proc/PID/maps")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs only as root on a kernel with BTF. All supported kernels have the VMA iterator.
+    #[test]
+    fn iterator_passes_self_test() {
+        if fs::exists("/sys/kernel/btf/vmlinux").unwrap() && nix::unistd::geteuid().is_root() {
+            VmaWalker::load().unwrap();
+            assert!(walker().is_some());
+        }
+    }
+
+    #[test]
+    fn missing_process_is_an_error() {
+        assert!(smaps(i32::MAX).is_err());
+    }
+}

@@ -1,0 +1,8 @@
+//! Wrappers for Linux facilities that several crates share: BPF, clocks, atomic file writes, `mountinfo` and
+//! perf events.
+
+pub mod bpf;
+pub mod clock;
+pub mod file;
+pub mod mountinfo;
+pub mod perf;

@@ -1,0 +1,302 @@
+//! Buffers the packets of a task that is frozen for a migration, and delivers them when it resumes, on this
+//! node or another.
+//!
+//! Dropping the packets would cost more time than the freeze itself. *Incoming:* the peer's TCP would back
+//! off and retransmit long after the instance resumes. So the task's MAC is pointed at the buffer port, and
+//! its frames queue in a packet socket's kernel buffer, without any thread running. *Outgoing*, while the
+//! instance is blocked: a restored socket's first packet needs an ARP reply, and a lost ARP request is
+//! retried only after a second. This module answers such requests itself, since the MAC is derived from the
+//! IP address.
+//!
+//! ```text
+//!   source: buffer incoming ---> (freeze, block) -+-> committed: relay to the tunnel for a while, then forward there
+//!                                                 +-> aborted: unblock, then release to the instance
+//!   target: buffer outgoing ---> (restore) -------+-> committed: unblock, then release to the bridge
+//! ```
+//!
+//! If the agent dies, the buffered frames are lost and TCP retransmits them, which is slower but still
+//! correct.
+
+use crate::node::{BUFFER_PORT, NodeNetwork};
+use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+use crate::address::{Mac, host_end_name};
+use crate::arp::ArpRequest;
+use crate::netlink::LinkError;
+use crate::netns::NetNsError;
+use crate::sys::PacketSocket;
+
+/// Size of the socket buffer that holds one frozen task's packets. The kernel doubles it for its own
+/// bookkeeping.
+const BUFFER_BYTES: i32 = 4 << 20;
+
+/// How often the thread that forwards packets to a migrated task's new node checks, while idle, whether it
+/// was canceled.
+const RELAY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A buffer for the Ethernet frames sent to a task while it is frozen.
+#[derive(Debug)]
+pub struct IncomingBuffer {
+    buffer: PacketBuffer,
+    address: Ipv4Addr,
+}
+
+/// A buffer for the Ethernet frames that a task sends while its network traffic is blocked.
+#[derive(Debug)]
+pub struct OutgoingBuffer {
+    buffer: PacketBuffer,
+    /// Interface index of the host end of the task's veth pair.
+    link: u32,
+}
+
+impl IncomingBuffer {
+    /// The IP address of the task whose incoming packets are buffered.
+    pub fn address(&self) -> Ipv4Addr {
+        self.address
+    }
+}
+
+/// A packet socket that buffers Ethernet frames, with the name of their task for error messages.
+#[derive(Debug)]
+struct PacketBuffer {
+    socket: PacketSocket,
+    owner: String,
+}
+
+/// The numbers of Ethernet frames delivered and lost when a task's buffered packets were sent on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReleaseStats {
+    /// Number of buffered Ethernet frames delivered.
+    pub frames: u32,
+    /// Number of Ethernet frames that overflowed the buffer or could not be sent. Their senders have to
+    /// retransmit them.
+    pub lost: u32,
+}
+
+/// An error while buffering or delivering a frozen task's packets.
+#[derive(Debug, thiserror::Error)]
+pub enum PacketBufferError {
+    /// The packet socket could not be opened.
+    #[error("failed to open a packet buffer for {owner}")]
+    Open {
+        /// The task whose packets were to be buffered, by IP address or instance ID.
+        owner: String,
+        #[source]
+        cause: io::Error,
+    },
+    #[error("failed to read the packet buffer of {owner}")]
+    Read {
+        /// The task whose packets are buffered, by IP address or instance ID.
+        owner: String,
+        #[source]
+        cause: io::Error,
+    },
+    /// Looking up a network interface or updating a forwarding entry failed.
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    /// The node's network namespace could not be entered.
+    #[error(transparent)]
+    Namespace(#[from] NetNsError),
+}
+
+impl NodeNetwork {
+    /// Opens a buffer for a task's incoming packets without redirecting any traffic yet. Call this before the
+    /// task is frozen.
+    pub fn prepare_incoming(&self, address: Ipv4Addr) -> Result<IncomingBuffer, PacketBufferError> {
+        let buffer = self.open_buffer(self.buffer_peer(), Some(Mac::of(address)), address.to_string())?;
+        Ok(IncomingBuffer { buffer, address })
+    }
+
+    /// Redirects all Ethernet frames on this node that are addressed to a task into its packet buffer.
+    pub async fn start_buffering_incoming(&self, incoming: &IncomingBuffer) -> Result<(), PacketBufferError> {
+        self.cancel_relay(incoming.address).await;
+        Ok(self.steer(Mac::of(incoming.address), self.buffer_port(), BUFFER_PORT).await?)
+    }
+
+    /// Delivers the buffered packets to a task instance on this node. Unblock its network traffic first.
+    pub async fn release_to_instance(
+        &self,
+        incoming: IncomingBuffer,
+        instance: &str,
+    ) -> Result<ReleaseStats, PacketBufferError> {
+        let link = self.netlink().get(&host_end_name(instance)).await?;
+        incoming.buffer.release(link.index)
+    }
+
+    /// Forwards a migrated task's buffered packets, and those that arrive within `duration`, to its new node.
+    /// Other nodes learn of the migration slightly later, and what they send here meanwhile would be lost.
+    /// Afterwards the kernel forwards the packets to wherever the task is by then. Stops immediately if the
+    /// task migrates back.
+    pub async fn relay_to_node(
+        &self,
+        incoming: IncomingBuffer,
+        node: Ipv4Addr,
+        duration: Duration,
+    ) -> Result<ReleaseStats, PacketBufferError> {
+        let IncomingBuffer { buffer, address } = incoming;
+        let ended = Arc::new(AtomicBool::new(false));
+        {
+            let mut relays = self.relays.lock().await;
+            if self.node_of(address).await.is_none() {
+                self.set_endpoint(address, node).await?;
+            }
+            relays.insert(address, ended.clone());
+        }
+        let (tunnel, deadline, until) = (self.tunnel(), Instant::now() + duration, ended.clone());
+        let relay = move || buffer.relay(tunnel, deadline, &until);
+        let lost =
+            |cause| PacketBufferError::Read { owner: address.to_string(), cause: io::Error::other(cause) };
+        let (buffer, released) = tokio::task::spawn_blocking(relay).await.map_err(lost)??;
+        // Hold the lock, so that a task that migrates back now updates the forwarding entry after this relay
+        // does.
+        let mut relays = self.relays.lock().await;
+        if !ended.load(Ordering::Acquire) {
+            relays.remove(&address);
+            self.resume_forwarding(address).await?;
+            return buffer.release_more(tunnel, released);
+        }
+        buffer.finish(released)
+    }
+
+    /// Stops forwarding a task's packets to the node it had migrated to, because it is migrating back to this
+    /// node.
+    pub(crate) async fn cancel_relay(&self, address: Ipv4Addr) {
+        if let Some(ended) = self.relays.lock().await.remove(&address) {
+            ended.store(true, Ordering::Release);
+        }
+    }
+
+    /// Sends the buffered packets of a task that isn't on this node into the VXLAN tunnel, and resumes normal
+    /// forwarding for it.
+    pub async fn release_to_tunnel(
+        &self,
+        incoming: IncomingBuffer,
+    ) -> Result<ReleaseStats, PacketBufferError> {
+        self.resume_forwarding(incoming.address).await?;
+        incoming.buffer.release(self.tunnel())
+    }
+
+    /// Starts buffering the packets that a task instance sends while its network traffic is blocked.
+    pub async fn buffer_outgoing(&self, instance: &str) -> Result<OutgoingBuffer, PacketBufferError> {
+        let link = self.netlink().get(&host_end_name(instance)).await?;
+        let buffer = self.open_buffer(link.index, None, instance.to_owned())?;
+        Ok(OutgoingBuffer { buffer, link: link.index })
+    }
+
+    /// Sends a task's buffered outgoing packets. Unblock its network traffic first, so that replies can reach
+    /// it.
+    pub fn release_outgoing(&self, outgoing: OutgoingBuffer) -> Result<ReleaseStats, PacketBufferError> {
+        let OutgoingBuffer { buffer, link } = outgoing;
+        buffer.release_with(ReleaseStats::default(), |socket, frame| match ArpRequest::parse(frame) {
+            // Answer ARP directly so that existing connections resume. The next packet is forwarded, or waits
+            // for an endpoint lookup.
+            Some(request) => socket.send(link, &request.reply()),
+            None => socket.send(self.bridge(), frame),
+        })
+    }
+
+    fn open_buffer(
+        &self,
+        link: u32,
+        mac: Option<Mac>,
+        owner: String,
+    ) -> Result<PacketBuffer, PacketBufferError> {
+        match self.namespace().run(|| PacketSocket::capture(link, mac, BUFFER_BYTES))? {
+            Ok(socket) => Ok(PacketBuffer { socket, owner }),
+            Err(cause) => Err(PacketBufferError::Open { owner, cause }),
+        }
+    }
+}
+
+impl PacketBuffer {
+    /// Sends all buffered Ethernet frames out of a network interface, oldest first. Stops buffering
+    /// beforehand, because a fast sender could otherwise keep the buffer from ever draining.
+    fn release(self, link: u32) -> Result<ReleaseStats, PacketBufferError> {
+        self.release_more(link, ReleaseStats::default())
+    }
+
+    fn release_more(self, link: u32, released: ReleaseStats) -> Result<ReleaseStats, PacketBufferError> {
+        self.release_with(released, |socket, frame| socket.send(link, frame))
+    }
+
+    /// Stops buffering and passes every buffered Ethernet frame to `send`.
+    fn release_with(
+        self,
+        mut released: ReleaseStats,
+        send: impl Fn(&PacketSocket, &[u8]) -> io::Result<()>,
+    ) -> Result<ReleaseStats, PacketBufferError> {
+        self.socket.stop_receiving().map_err(|cause| self.read_error(cause))?;
+        while self.send_next(&send, &mut released)? {}
+        self.finish(released)
+    }
+
+    /// Passes the oldest buffered Ethernet frame to `send`. Returns `false` if the buffer was empty.
+    fn send_next(
+        &self,
+        send: impl Fn(&PacketSocket, &[u8]) -> io::Result<()>,
+        released: &mut ReleaseStats,
+    ) -> Result<bool, PacketBufferError> {
+        let Some(frame) = self.socket.receive().map_err(|cause| self.read_error(cause))? else {
+            return Ok(false);
+        };
+        match send(&self.socket, &frame) {
+            Ok(()) => released.frames += 1,
+            Err(_) => released.lost += 1,
+        }
+        Ok(true)
+    }
+
+    /// Forwards arriving Ethernet frames to the network interface `link` until the deadline passes or
+    /// `canceled` is set.
+    fn relay(
+        self,
+        link: u32,
+        deadline: Instant,
+        canceled: &AtomicBool,
+    ) -> Result<(Self, ReleaseStats), PacketBufferError> {
+        let mut released = ReleaseStats::default();
+        while !canceled.load(Ordering::Acquire) {
+            let more = self.send_next(|socket, frame| socket.send(link, frame), &mut released)?;
+            let Some(left) = deadline.checked_duration_since(Instant::now()) else { break };
+            if !more {
+                self.wait(left.min(RELAY_POLL_INTERVAL))?;
+            }
+        }
+        Ok((self, released))
+    }
+
+    /// Waits until an Ethernet frame arrives or the timeout expires.
+    fn wait(&self, most: Duration) -> Result<(), PacketBufferError> {
+        let mut waiting = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
+        let most = PollTimeout::try_from(most).unwrap_or(PollTimeout::MAX);
+        match poll(&mut waiting, most) {
+            Ok(_) | Err(Errno::EINTR) => Ok(()),
+            Err(errno) => Err(self.read_error(errno.into())),
+        }
+    }
+
+    fn finish(self, mut released: ReleaseStats) -> Result<ReleaseStats, PacketBufferError> {
+        released.lost += self.socket.dropped().map_err(|cause| self.read_error(cause))?;
+        close_in_background(self.socket);
+        Ok(released)
+    }
+
+    fn read_error(&self, cause: io::Error) -> PacketBufferError {
+        PacketBufferError::Read { owner: self.owner.clone(), cause }
+    }
+}
+
+/// Closes a packet socket on another thread, because closing blocks for 6 to 20 ms until no CPU can still be
+/// using it.
+fn close_in_background(socket: PacketSocket) {
+    // If the thread can't be spawned, the socket is dropped and closed here.
+    drop(thread::Builder::new().name("close".to_owned()).spawn(move || drop(socket)));
+}

@@ -1,0 +1,133 @@
+//! Process handles based on pidfds, which are safe against PID reuse.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
+use rustix::process::{
+    Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
+};
+
+use crate::state::ProcessId;
+
+/// A process referenced by a pidfd. The descriptor becomes readable when the process exits.
+#[derive(Debug)]
+pub struct ProcessHandle {
+    id: ProcessId,
+    pidfd: OwnedFd,
+}
+
+impl AsFd for ProcessHandle {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.pidfd.as_fd()
+    }
+}
+
+impl ProcessHandle {
+    /// Opens the process identified by `id`. Returns `None` if it has exited, even if its PID has been
+    /// reused.
+    pub fn open(id: ProcessId) -> io::Result<Option<Self>> {
+        let Some(pid) = Pid::from_raw(id.pid) else { return Ok(None) };
+        let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
+            Err(rustix::io::Errno::SRCH) => return Ok(None),
+            pidfd => pidfd?,
+        };
+        // Read the start time after opening the pidfd: if it matches, the pidfd refers to the right process.
+        Ok((start_ticks(id.pid) == Some(id.start_ticks)).then_some(Self { id, pidfd }))
+    }
+
+    /// The PID in the host's PID namespace.
+    #[must_use]
+    pub fn pid(&self) -> i32 {
+        self.id.pid
+    }
+
+    /// Opens the process's network namespace. Safe against PID reuse.
+    ///
+    /// # Errors
+    /// Fails if the process has exited.
+    pub fn open_netns(&self) -> io::Result<OwnedFd> {
+        let namespace = std::fs::File::open(format!("/proc/{}/ns/net", self.id.pid))?;
+        // If the process is still running, the PID cannot have been reused before the open.
+        let ended = || poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&Timespec::default()));
+        if retry_on_intr(ended)? == 0 { Ok(namespace.into()) } else { Err(rustix::io::Errno::SRCH.into()) }
+    }
+
+    /// Sends SIGKILL. Does nothing if the process has exited.
+    pub fn kill(&self) -> io::Result<()> {
+        match pidfd_send_signal(&self.pidfd, Signal::KILL) {
+            Err(rustix::io::Errno::SRCH) => Ok(()),
+            sent => Ok(sent?),
+        }
+    }
+
+    /// Waits for the process to exit, and reaps it if it is the caller's child. Returns `false` on timeout.
+    pub fn wait(&self, timeout: Duration) -> io::Result<bool> {
+        let limit = Timespec::try_from(timeout).map_err(|_too_long| io::ErrorKind::InvalidInput)?;
+        let poll = || poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&limit));
+        if retry_on_intr(poll)? == 0 {
+            return Ok(false);
+        }
+        match waitid(WaitId::PidFd(self.pidfd.as_fd()), WaitIdOptions::EXITED | WaitIdOptions::NOHANG) {
+            Ok(_) | Err(rustix::io::Errno::CHILD) => Ok(true),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+}
+
+impl ProcessId {
+    /// Identifies the process that currently has `pid`, if any.
+    pub(crate) fn of(pid: i32) -> Option<Self> {
+        Some(Self { pid, start_ticks: start_ticks(pid)? })
+    }
+}
+
+fn start_ticks(pid: i32) -> Option<u64> {
+    Some(procfs::process::Process::new(pid).ok()?.stat().ok()?.starttime)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt as _;
+
+    #[test]
+    fn detects_pid_reuse() {
+        let me =
+            ProcessId::of(i32::try_from(std::process::id()).expect("a pid")).expect("own process exists");
+        assert!(ProcessHandle::open(me).expect("open").is_some());
+        let earlier = ProcessId { start_ticks: me.start_ticks - 1, ..me };
+        assert!(ProcessHandle::open(earlier).expect("open").is_none());
+    }
+
+    #[test]
+    fn handles_non_utf8_process_name() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let program = dir.path().join(OsStr::from_bytes(b"\xff) R"));
+        std::os::unix::fs::symlink("/bin/sleep", &program).expect("a link");
+        let mut child = std::process::Command::new(program).arg("100").spawn().expect("spawn");
+        let found = ProcessId::of(i32::try_from(child.id()).expect("a pid"));
+        child.kill().expect("kill");
+        child.wait().expect("wait");
+        assert!(found.is_some());
+    }
+
+    #[test]
+    #[expect(clippy::zombie_processes, reason = "the test reaps the child through its pidfd")]
+    fn wait_reaps_child() {
+        let child = std::process::Command::new("/bin/sleep").arg("100").spawn().expect("spawn");
+        let id = ProcessId::of(i32::try_from(child.id()).expect("a pid")).expect("runs");
+        let process = ProcessHandle::open(id).expect("open").expect("runs");
+        assert!(!process.wait(Duration::ZERO).expect("wait"));
+        assert!(process.open_netns().is_ok());
+        process.kill().expect("kill");
+        assert!(process.wait(Duration::from_secs(5)).expect("wait"));
+        assert_eq!(ProcessId::of(id.pid), None, "the child was not reaped");
+        let recycled =
+            ProcessHandle { id: ProcessId { pid: std::process::id().cast_signed(), ..id }, ..process };
+        assert!(recycled.open_netns().is_err(), "opened the namespace of a process that reused the PID");
+    }
+}

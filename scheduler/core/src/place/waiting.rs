@@ -1,0 +1,137 @@
+//! Explains why a task is pending. The reason is computed on demand and never written to the Raft log,
+//! because it changes whenever a node joins, leaves or fills up.
+
+use crate::checkpoints::start_source;
+use crate::place::{ClusterSnapshot, Constraints, Horizon, Ranking, TaskRequirements};
+use crate::replication::{FailoverBlocker, VolumeGroup};
+use crate::state::State;
+use dray_model::ids::{CheckpointName, WorkloadName};
+use dray_model::{Task, Workload};
+use std::collections::BTreeMap;
+
+/// Explains why tasks are pending, for many tasks in the same cluster state. A workload's tasks are usually
+/// pending for the same reason, so the reason is cached per workload.
+#[derive(Debug)]
+pub struct PendingReasons<'a> {
+    state: &'a State,
+    common: BTreeMap<&'a WorkloadName, Option<String>>,
+}
+
+impl<'a> PendingReasons<'a> {
+    pub fn new(state: &'a State) -> PendingReasons<'a> {
+        PendingReasons { state, common: BTreeMap::new() }
+    }
+
+    /// Returns why a task isn't running: the message from its node, or the reason why it has no node. May be
+    /// empty.
+    pub fn of(&mut self, task: &'a Task) -> String {
+        if !self.state.is_waiting(task) {
+            return task.observed.message.clone();
+        }
+        let is_common = task.node.is_none() && task.restore.is_none() && task.suspended.is_none();
+        let why = match is_common {
+            true => self
+                .common
+                .entry(&task.id.workload)
+                .or_insert_with(|| pending_reason(self.state, task))
+                .clone(),
+            false => pending_reason(self.state, task),
+        };
+        why.unwrap_or_else(|| task.observed.message.clone())
+    }
+}
+
+/// Returns why a single task isn't running. May be empty.
+pub fn reason(state: &State, task: &Task) -> String {
+    PendingReasons::new(state).of(task)
+}
+
+/// Returns how many more tasks of a job may start under its `parallelism`. `None` means no limit.
+pub(crate) fn remaining_parallelism(state: &State, workload: &Workload) -> Option<usize> {
+    let job = workload.spec.job.as_ref()?;
+    let runs = |task: &&Task| !state.is_vacant(task) && !state.is_done(task);
+    let running = state.desired_tasks_of(workload).filter(runs).count();
+    Some(usize::try_from(job.parallelism).unwrap_or(usize::MAX).saturating_sub(running))
+}
+
+/// Explains why a task is pending. Returns `None` if the task is about to be placed.
+pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
+    if let Some(checkpoint) = &task.suspended {
+        return Some(suspended_reason(state, checkpoint));
+    }
+    let workload = state.workload(&task.id.workload)?;
+    if let Some(job) =
+        workload.spec.job.as_ref().filter(|_| remaining_parallelism(state, workload) == Some(0))
+    {
+        return Some(format!("queued: the job's parallelism is {}", job.parallelism));
+    }
+    let needs =
+        TaskRequirements::to_start(state, &task.id, &workload.spec, &start_source(state, task, workload));
+    if let Some(home) = needs.pinned.as_ref().filter(|home| !state.is_ready(&home.node)) {
+        let volume = home.volume.as_ref().map(|volume| format!(" and holds volume {volume}"));
+        let failover = failover_hint(state, task).unwrap_or_default();
+        return Some(format!(
+            "waiting for {}, which is lost{}{failover}",
+            home.node,
+            volume.unwrap_or_default()
+        ));
+    }
+    let mut snapshot = ClusterSnapshot::new(state);
+    let constraints = Constraints::new(&snapshot, &workload.name, needs);
+    let waits_for = |node| format!("waiting for tasks to leave {node}");
+    if let Some((node, when)) = constraints.reserve_nominated(&mut snapshot, task) {
+        return (when != Horizon::Now).then(|| waits_for(node));
+    }
+    if state.nodes().values().any(|node| constraints.check(&snapshot, node, Horizon::Now).is_ok()) {
+        return None;
+    }
+    snapshot.remove_stopping();
+    if let Some(node) = constraints.reserve_after_departures(&mut snapshot) {
+        return Some(waits_for(node));
+    }
+    let volume = constraints.needs.pinned.as_ref().and_then(|home| home.volume.as_ref());
+    let remedy = volume.map(|volume| {
+        format!("; run `clusterctl volume move {volume} --to NODE` to start it on another node")
+    });
+    Some(format!(
+        "unschedulable: {}{}",
+        Ranking::new(&snapshot, constraints).tally(),
+        remedy.unwrap_or_default()
+    ))
+}
+
+/// Returns a message suffix that explains why a task with replicated volumes hasn't failed over, and what the
+/// user can do.
+fn failover_hint(state: &State, task: &Task) -> Option<String> {
+    let group = VolumeGroup::of_slot(state, &task.id)
+        .filter(|group| group.policy().is_some() || group.has_replicas())?;
+    let blocker = match group.failover() {
+        Ok(replica) => {
+            let (node, task) = (&replica.node, &task.id);
+            return Some(format!(
+                "; run `clusterctl volume failover {task}` to fail over to the replica on {node} now"
+            ));
+        }
+        Err(blocker) => blocker,
+    };
+    let remedy = match blocker {
+        FailoverBlocker::TooFarBehind { .. } => {
+            format!("; run `clusterctl volume failover {}` to accept the data loss", task.id)
+        }
+        FailoverBlocker::NoCompleteReplica => "; run `clusterctl get volumes` to check for older data".into(),
+        FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
+    };
+    Some(format!(", and {blocker}{remedy}"))
+}
+
+fn suspended_reason(state: &State, checkpoint: &CheckpointName) -> String {
+    if state.checkpoint(checkpoint).is_some_and(|found| !found.deleted) {
+        return format!(
+            "stopped by checkpoint {checkpoint}; run `clusterctl checkpoint restore {checkpoint}` to resume it"
+        );
+    }
+    format!(
+        "stopped by checkpoint {checkpoint}, which was deleted; restore another checkpoint of the task, or scale its workload \
+        down and up again"
+    )
+}

@@ -1,0 +1,322 @@
+"""Processes that are hard to migrate. The arguments name the functions to run.
+
+Each function acquires a resource. A generator function then yields, and may check the resource on each iteration of the main loop.
+"""
+import ctypes, fcntl, itertools, mmap, os, resource, select, shutil, signal, socket, sqlite3, sys, threading, time
+
+libc = ctypes.CDLL(None)
+libc.mmap.restype = ctypes.c_void_p
+BLOCK = bytes(range(256)) * 256
+kept = []
+
+
+def child(work):
+    pid = os.fork()
+    if pid == 0:
+        try:
+            work()
+        finally:
+            os._exit(1)
+    return pid
+
+
+def connection(host="127.0.0.1"):
+    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as server:
+        return socket.create_connection(server.getsockname()[:2]), server.accept()[0]
+
+
+def stream(host, pause):
+    """Sends numbered blocks over loopback. If the reader pauses, the sender always has unsent data."""
+    sender, receiver = connection(host)
+    numbered = lambda: (number.to_bytes(8, "big") + BLOCK for number in itertools.count())
+    child(lambda: any(sender.sendall(block) or time.sleep(pause) for block in numbered()))
+    reader = receiver.makefile("rb")
+    for number, block in enumerate(numbered()):
+        assert reader.read(len(block)) == block
+        if number % 50 == 0:
+            yield
+
+
+def loopback():
+    asks, answers = connection()
+    asks.sendall(b"last")
+    asks.shutdown(socket.SHUT_WR)
+    for _ in zip(stream("127.0.0.1", 0), stream("::1", 0), stream("127.0.0.1", 0.003)):
+        answers.sendall(b"x")
+        assert (asks.recv(1), answers.recv(9, socket.MSG_PEEK | socket.MSG_WAITALL)) == (b"x", b"last")
+        yield
+
+
+def locks():
+    """A daemon has inherited a lock from a parent that has exited. Another lock is on a mapped file of the writable layer."""
+    inherited, mapped = open("/tmp/inherited", "w"), open("/tmp/mapped", "w+")
+    os.waitpid(child(lambda: fcntl.flock(inherited, fcntl.LOCK_EX)), 0)
+    mapped.truncate(4096)
+    kept.append(mmap.mmap(mapped.fileno(), 4096))
+    fcntl.lockf(mapped, fcntl.LOCK_EX, 1, 120)
+    while True:
+        assert all("WRITE" in open(f"/proc/self/fdinfo/{file.fileno()}").read() for file in (inherited, mapped))
+        yield
+
+
+def closed_peers():
+    pairs = [socket.socketpair(type=kind) for kind in (socket.SOCK_STREAM, socket.SOCK_SEQPACKET, socket.SOCK_DGRAM)]
+    for _, peer in pairs:
+        peer.send(b"last")
+        peer.close()
+    while True:
+        assert all(end.recv(9, socket.MSG_PEEK) == b"last" for end, _ in pairs)
+        yield
+
+
+def spawns():
+    """Three processes are nearly always in vfork(2): each child opens a FIFO before it calls exec."""
+    def spawn(fifo):
+        while True:
+            pid = os.posix_spawn("/bin/true", ["true"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, fifo, os.O_RDONLY, 0)])
+            assert os.waitpid(pid, 0)[1] == 0
+
+    def let_pass():
+        for fifo in itertools.cycle(fifos):
+            os.close(os.open(fifo, os.O_RDWR))
+            time.sleep(0.01)
+
+    fifos = [f"/tmp/fifo-{number}" for number in range(3)]
+    for fifo in fifos:
+        os.mkfifo(fifo)
+        child(lambda: spawn(fifo))
+    child(let_pass)
+    while True:
+        assert os.waitpid(-1, os.WNOHANG) == (0, 0)
+        yield
+
+
+def silent_client(seconds=7):
+    """The client connects when /tmp/connect appears, and sends data when /tmp/speak appears."""
+    server = socket.create_server(("127.0.0.1", 7070))
+    server.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, seconds)
+    child(lambda: (peer := server.accept()[0]).send(peer.recv(1)) and time.sleep(9999))
+    while seconds < 60 and not os.path.exists("/tmp/connect"):
+        yield
+    client = socket.create_connection(("127.0.0.1", 7070))
+    while not os.path.exists("/tmp/speak"):
+        yield
+    client.send(b"x")
+    assert client.recv(1) == b"x"
+
+
+def long_silence():
+    return silent_client(600)
+
+
+def closed_sender():
+    sender, receiver = connection()
+    sender.setblocking(False)
+    sender.send(BLOCK * 64)
+    sender.close()
+    kept.append(receiver)
+
+
+def database(path="/tmp/rows.db"):
+    kept.append(sqlite3.connect(path))
+    kept[-1].execute("create table rows(number)")
+
+
+def packet_pipe():
+    os.pipe2(os.O_DIRECT)
+
+
+def mapped_socket():
+    kept.append(connection())
+    libc.mmap(None, ctypes.c_size_t(4096), mmap.PROT_READ, mmap.MAP_SHARED, kept[-1][0].fileno(), ctypes.c_long(0))
+
+
+def shared_memory():
+    CLONE_VM = 0x100
+    kept.append(ctypes.create_string_buffer(65536))
+    libc.clone(libc.pause, ctypes.byref(kept[-1], 65000), CLONE_VM | signal.SIGCHLD, None)
+
+
+def netlink():
+    kept.append(socket.socket(socket.AF_NETLINK, socket.SOCK_RAW))
+    # An empty message that asks for an acknowledgement.
+    kept[-1].send(bytes([16, 0, 0, 0, 1, 0, 5, 0]) + bytes(8))
+
+
+def terminal():
+    terminals = [os.open("/dev/ptmx", os.O_RDWR) for _ in range(1002)]
+    for fd in terminals[:-1]:
+        os.close(fd)
+
+
+def message_queue():
+    libc.mq_open(b"/queue", os.O_CREAT | os.O_RDWR, 0o600, None)
+
+
+def tracer():
+    PTRACE_SEIZE = 0x4206
+    libc.ptrace(PTRACE_SEIZE, child(signal.pause), None, None)
+
+
+def signals():
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])
+    for _ in range(10_001):
+        signal.pthread_kill(threading.get_ident(), signal.SIGRTMIN)
+
+
+def no_files(limit=0):
+    # The limit also caps a user's in-flight SCM_RIGHTS descriptors, and other tests' tasks share the root UID, so switch users.
+    child(lambda: os.setuid(4711) or os.closerange(3, 99) or resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit)) or signal.pause())
+
+
+def few_files():
+    no_files(7)
+
+
+def deleted_watch(path="/tmp/watched"):
+    kept.append(open(path, "w"))
+    libc.inotify_add_watch(libc.inotify_init(), path.encode(), 2)
+    os.remove(path)
+
+
+def watch_in_volume():
+    deleted_watch("/data/watched")
+
+
+def in_volume():
+    database("/data/rows.db")
+    rows = kept[-1]
+    while True:
+        rows.executescript("pragma synchronous=off; insert into rows values(1)")
+        yield
+
+
+def named_sender():
+    receiver, sender = (socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(2))
+    receiver.bind("/tmp/receiver"), sender.bind("/tmp/sender"), sender.sendto(b"x", "/tmp/receiver")
+    while True:
+        assert receiver.recvfrom(1, socket.MSG_PEEK) == (b"x", "/tmp/sender")
+        yield
+
+
+def urgent_byte():
+    sender, receiver = connection()
+    sender.send(b"!", socket.MSG_OOB), select.select([], [], [receiver])
+    while True:
+        assert receiver.recv(1, socket.MSG_OOB | socket.MSG_PEEK) == b"!"
+        yield
+
+
+def unused_fifo():
+    """A FIFO that has never had a writer does not report EOF."""
+    os.mkfifo("/tmp/fifo")
+    reader = os.open("/tmp/fifo", os.O_NONBLOCK)
+    while True:
+        assert not any(select.select([reader], [], [], 0))
+        yield
+
+
+def hard_links():
+    """Two processes run one binary through different hard links, as in Docker's busybox image."""
+    shutil.copy(sys.executable, "/tmp/one"), os.link("/tmp/one", "/tmp/two")
+    for name in "/tmp/one", "/tmp/two":
+        os.posix_spawn(name, [sys.executable, "-Sc", "import signal; signal.pause()"], {})
+
+
+def dotnet_watch():
+    IN_MODIFY, IN_EXCL_UNLINK = 2, 1 << 26
+    assert libc.inotify_add_watch(libc.inotify_init(), b"/usr", IN_MODIFY | IN_EXCL_UNLINK) > 0
+
+
+def busy_watch():
+    """Watches directories of its volume, and writes there, so that freezing the volume takes a while."""
+    os.mkdir("/data/conf")
+    for _ in range(100):
+        watching = libc.inotify_init()
+        assert libc.inotify_add_watch(watching, b"/data/conf", 2) > 0
+    log = os.open("/data/log", os.O_WRONLY | os.O_CREAT)
+    for number in itertools.count():
+        os.pwrite(log, os.urandom(100_000), number % 50 * 100_000)
+        with open("/data/conf/file", "w") as file:
+            file.write("x")
+        assert select.select([watching], [], [], 5)[0] and os.read(watching, 4096)
+        yield
+
+
+def open_namespaces():
+    kinds = ["net", "uts", "ipc", "mnt", "pid", "user"]
+    opened = {kind: os.open(f"/proc/self/ns/{kind}", os.O_RDONLY) for kind in kinds}
+    while True:
+        assert all(os.readlink(f"/proc/self/fd/{fd}") == os.readlink(f"/proc/self/ns/{kind}") for kind, fd in opened.items())
+        yield
+
+
+def exited_main_thread():
+    child(lambda: threading.Thread(target=time.sleep, args=[9999]).start() or libc.syscall(60, 0))
+
+
+def replaced_link():
+    os.remove("/dev/stdout"), os.symlink("/proc/1/fd/1", "/dev/stdout")
+
+
+def jailed_listener():
+    """Only a chrooted process holds the listening socket, whose file was renamed, as in HAProxy."""
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("/tmp/draft"), listener.listen(), os.rename("/tmp/draft", "/tmp/admin")
+        child(lambda: os.chroot("/usr") or any(listener.accept()[0].close() for _ in itertools.count()))
+    while True:
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect("/tmp/admin"), client.recv(1)
+        yield
+
+
+def thread_of_32_bits():
+    """The code is: push 0x23; push PAGE + 9; retfq; and then a loop."""
+    PAGE = 0x10000
+    libc.mmap(ctypes.c_void_p(PAGE), 4096, 7, 0x32, -1, 0)
+    ctypes.memmove(PAGE, bytes.fromhex("6a23 6809000100 48cb f390 ebfc"), 13)
+    threading.Thread(target=ctypes.CFUNCTYPE(None)(PAGE)).start()
+
+
+def pending_stop():
+    pid = child(signal.pause)
+    os.kill(pid, signal.SIGSTOP), os.waitpid(pid, os.WUNTRACED), os.kill(pid, signal.SIGTSTP)
+
+
+def forged_vdso():
+    """Makes a vDSO symbol point outside the vDSO."""
+    libc.getauxval.restype = ctypes.c_void_p
+    vdso = libc.getauxval(33)
+    offset = ctypes.cast(ctypes.CDLL("linux-vdso.so.1")["__vdso_getcpu"], ctypes.c_void_p).value - vdso
+    with open("/proc/self/mem", "wb") as memory:
+        os.pwrite(memory.fileno(), ctypes.string_at(vdso, 2048).replace(offset.to_bytes(8, "little"), b"\xf0" * 8), vdso)
+
+
+def socket_behind_link(owner=0):
+    os.symlink("../usr/./lib", "/tmp/run"), os.lchown("/tmp/run", owner, 0)
+    kept.append(socket.socket(socket.AF_UNIX))
+    kept[-1].bind("/tmp/run/socket")
+
+
+def socket_behind_users_link():
+    socket_behind_link(1000)
+
+
+def late_ghost():
+    while not os.path.exists("/tmp/ghost"):
+        yield
+    fd = os.open("/tmp/ghost", os.O_RDWR)
+    os.remove("/tmp/ghost")
+    os.posix_fallocate(fd, 0, 257 << 20)
+
+
+def changed_root():
+    os.chroot("/tmp")
+
+
+checks = [globals()[name]() or iter(()) for name in sys.argv[1:]]
+for number in itertools.count():
+    for check in checks:
+        next(check, None)
+    print(number, flush=True)
+    time.sleep(0.1)
