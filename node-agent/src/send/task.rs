@@ -7,7 +7,6 @@ use crate::instance::{
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::files::TreeSender;
-use container_checkpoint::manifest::stdio_pipes;
 use container_checkpoint::preflight::{
     Blocker, PreflightReport, TargetRequirements, confirm_blockers, find_shared_open_file,
     have_unix_connection, inspect, inspect_frozen, quick_inspect,
@@ -113,7 +112,7 @@ impl DumpCandidate {
             images: dump_dir(machine, id),
             logs,
             mounts: state.externals.iter().map(|external| external.path.clone()).collect(),
-            stdio: stdio_pipes(init)?,
+            stdio: state.stdio,
             log_level,
             shares: None,
             checksums: false,

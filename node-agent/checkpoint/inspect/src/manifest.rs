@@ -27,7 +27,9 @@ const MANIFEST_FILE: &str = "dray.json";
 /// and reads.
 const FORMAT_VERSION: u32 = 1;
 
-/// Inode numbers of the stdin, stdout and stderr pipes. `None` for a stream that is not a pipe.
+/// Inode numbers of the stdin, stdout and stderr pipes that the shim created. `None` for a stream without a pipe.
+///
+/// They can't be read from init's descriptors 0 to 2, which the application may redirect at any time.
 pub type StdioPipes = [Option<u64>; 3];
 
 /// CRIU's external resource key for a PID namespace that belongs to another container.
@@ -121,23 +123,6 @@ impl DumpManifest {
             Some(path) => Err(DumpManifestError::MountMissing { path: path.clone() }),
         }
     }
-}
-
-/// Returns the pipes that are currently the stdin, stdout and stderr of process `pid`. The application may
-/// have closed or replaced them, so the container's shim (its parent process), which created the pipes, is
-/// the more reliable source.
-pub fn stdio_pipes(pid: i32) -> io::Result<StdioPipes> {
-    let mut pipes = StdioPipes::default();
-    for (fd, pipe) in pipes.iter_mut().enumerate() {
-        let link = match fs::read_link(format!("/proc/{pid}/fd/{fd}")) {
-            Ok(link) => link,
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => continue,
-            Err(cause) => return Err(cause),
-        };
-        let inode = link.to_str().and_then(|link| link.strip_prefix("pipe:[")?.strip_suffix(']'));
-        *pipe = inode.and_then(|inode| inode.parse::<u64>().ok());
-    }
-    Ok(pipes)
 }
 
 /// Returns the key that identifies an external mount to CRIU in both dump and restore: the path, with

@@ -120,8 +120,10 @@ impl SoakWorkloads {
 /// consecutive.
 fn wait_for_shell_count(cluster: &Cluster, before: u64) -> Result<u64> {
     wait::until("the shell's counter to advance", PROGRESS_TIMEOUT, || {
-        let log = cluster.ctl(&["logs", "shell-0", "--tail", "20"])?;
-        Ok(check_consecutive(log.lines())?.filter(|last| *last > before))
+        let log = cluster.ctl_output(&["logs", "shell-0", "--tail", "20"], b"")?;
+        let last = check_consecutive(String::from_utf8_lossy(&log.stdout).lines())?;
+        ensure!(last > Some(before), "no number above {before} in {log:?}");
+        Ok(last)
     })
 }
 

@@ -4,7 +4,7 @@
 use crate::THREE_MACHINES;
 use anyhow::{Context, Result, anyhow, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
 use dray_e2e::wait;
 use std::io::{BufRead, BufReader};
@@ -150,6 +150,27 @@ fn check_previous_log(cluster: &Cluster, target: &str) -> Result<()> {
     cluster.migrate_and_wait("fast-0", target)?;
     ensure!(previous()? == before, "the previous log changed during migration");
     wait_for_more_lines(cluster).map(drop)
+}
+
+/// A shell's stdout is a file for a moment whenever it runs `echo >file`, so PID 1's descriptors don't identify
+/// the log's pipes.
+#[test]
+fn output_survives_migration_while_init_is_redirected() -> Result<()> {
+    with_cluster("logs-redirect", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+        cluster.import("busybox")?;
+        let writer = "until [ -e /go ]; do sleep 0.1; done; echo out; echo err >&2; sleep 999";
+        cluster.apply(&shell("away", 1, &format!("({writer}) & exec 2>&1 >/dev/null; : >/ready; wait")))?;
+        let source = cluster.wait_running("away-0")?.node;
+        let exec = |command, path| cluster.ctl(&["exec", "away-0", "--", command, path]).map(drop);
+        wait::until_ok("the redirection", WAIT_TIMEOUT, || exec("rm", "/ready"))?;
+        cluster.migrate_and_wait("away-0", if source == "node-1" { "node-2" } else { "node-1" })?;
+        exec("touch", "/go")?;
+        wait::until_ok("each line on its own stream", WAIT_TIMEOUT, || {
+            let log = cluster.ctl_output(&["logs", "away-0"], b"")?;
+            ensure!(log.stdout == b"out\n" && log.stderr == b"err\n", "{log:?}");
+            Ok(())
+        })
+    })
 }
 
 #[test]
