@@ -14,8 +14,7 @@ TRACES ?= ../shared/traces
 
 BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p dray-e2e
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
-DEMO := -p dray-scheduler -p dray-node-agent -p clusterctl -p dray-e2e \
-	--bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
+DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
 .PHONY: help setup images demo sim soak test test-all campaigns test-upgrade test-vm programs lint check bench replay book clean
 
@@ -29,9 +28,9 @@ images: setup ## build the example images in target/images
 	examples/images/build.sh
 	examples/images/build.sh python
 
-demo: images ## load balancing, live migration of Redis and PostgreSQL under load, and a leader failover
-	cargo build --locked --release $(DEMO)
-	target/release/dray-demo
+demo: images ## load balancing, live migration of Redis and PostgreSQL under load, and a leader failover (RELEASE=1 for an optimized build)
+	cargo build --locked $(if $(RELEASE),--release) --workspace $(DEMO)
+	target/$(if $(RELEASE),release,debug)/dray-demo
 
 sim: ## ten thousand runs of the simulated cluster (SEEDS=N, FIRST=SEED for others)
 	cargo build --locked --release -p dray-sim
@@ -39,15 +38,16 @@ sim: ## ten thousand runs of the simulated cluster (SEEDS=N, FIRST=SEED for othe
 
 soak: images ## migrations of mixed workloads, each with a random fault (N=MIGRATIONS, FIRST=SEED)
 	cargo build --locked --release $(BINARIES)
-	target/release/dray-soak --moves $(or $(N),50) --first $(or $(FIRST),1)
+	target/release/dray-soak --migrations $(or $(N),50) --first $(or $(FIRST),1)
 
 test: images ## run every test: unit, simulation, end to end
 	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl htpasswd:apache2-utils
 	tests/run.sh
 
-test-all: test test-upgrade programs campaigns test-vm ## everything, also what takes hours
+test-all: test test-upgrade programs sim soak campaigns test-vm ## everything, also what takes hours
 
-campaigns: images ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages
+campaigns: images ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; fault coverage of the simulation
+	cargo test --locked --release -p dray-sim -- --ignored campaign_
 	cargo build --locked --release $(BINARIES)
 	cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_
 

@@ -5,13 +5,15 @@ use std::time::{Duration, Instant};
 
 /// Minimum delay between polls. Slow probes get a longer delay, to leave CPU time for the system under test.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// The delay between polls grows with the time already waited, up to this.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Polls until `probe` returns a value. An error from `probe` counts as "not yet".
 ///
 /// # Errors
-/// Times out after `limit`, with `what` and the last probe error in the message.
+/// Times out after `timeout`, with `what` and the last probe error in the message.
 pub fn until<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let deadline = Instant::now() + timeout;
+    let waiting = Instant::now();
     loop {
         let started = Instant::now();
         let why_not = match probe() {
@@ -19,14 +21,15 @@ pub fn until<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Result
             Ok(None) => String::from("condition not met"),
             Err(error) => format!("{error:#}"),
         };
-        if Instant::now() >= deadline {
+        if waiting.elapsed() >= timeout {
             bail!("timed out after {} s waiting for {what}: {why_not}", timeout.as_secs_f32());
         }
-        std::thread::sleep(MIN_POLL_INTERVAL.max(started.elapsed() * 2));
+        let backoff = (waiting.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+        std::thread::sleep(backoff.max(started.elapsed() * 2));
     }
 }
 
-/// Polls until `check` succeeds. After `limit`, fails with the last error.
+/// Polls until `check` succeeds. After `timeout`, fails with the last error.
 pub fn until_ok(what: &str, timeout: Duration, mut check: impl FnMut() -> Result<()>) -> Result<()> {
     until(what, timeout, || check().map(Some))
 }

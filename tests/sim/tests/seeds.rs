@@ -1,32 +1,35 @@
-//! Runs the simulation for 220 seeds (or `DRAY_SEEDS`, such as 10000), and for every seed that has ever
-//! failed.
+//! Runs the simulation for a few seeds and for every seed that has ever failed. `make campaigns` runs enough
+//! seeds to cover every fault.
 
 use dray_sim::failpoints::{FaultAction, Injection};
 use dray_sim::{RunStats, Sweep, run, sweep};
 use std::ops::Range;
 
-const DEFAULT_SEEDS: u64 = 220;
+const BATCH_SEEDS: u64 = 220;
 /// Maximum number of seed batches to run until the required failpoints are covered.
 const BATCHES_MAX: u64 = 3;
 
 /// Seeds that failed in the past, one per line, each with a description of the bug.
 const REGRESSIONS: &str = include_str!("../regressions");
 
-/// No seed violates an invariant, and the seeds together reach the expected coverage.
 #[test]
 fn seeds_keep_invariants() {
-    let seeds = std::env::var("DRAY_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_SEEDS);
-    let mut total = run_seeds(1..seeds + 1);
-    if seeds < DEFAULT_SEEDS {
-        return;
-    }
+    let total = run_seeds(1..31);
+    assert!(total.committed > 0 && total.aborted > 0 && total.writes > 0, "{total:?}");
+}
+
+/// No seed violates an invariant, and the seeds together reach the expected coverage.
+#[test]
+#[ignore = "takes minutes without optimization"]
+fn campaign_seeds_cover_all_faults() {
+    let mut total = run_seeds(1..BATCH_SEEDS + 1);
     assert_coverage(&total);
     // Which failpoints the migrations reach is random, so more seeds are sometimes needed.
     for block in 1..BATCHES_MAX {
         if uncovered_injection(&total).is_none() {
             break;
         }
-        total = total.plus(run_seeds(block * seeds + 1..(block + 1) * seeds + 1));
+        total = total.plus(run_seeds(block * BATCH_SEEDS + 1..(block + 1) * BATCH_SEEDS + 1));
     }
     assert_eq!(uncovered_injection(&total), None, "\n{}", total.injections);
 }

@@ -5,9 +5,9 @@ use dray_e2e::cluster::repository;
 use dray_e2e::soak::Soak;
 
 #[test]
-fn fifty_migrations_with_random_faults() -> Result<()> {
+fn a_dozen_migrations_with_random_faults() -> Result<()> {
     let soak =
-        Soak { name: "soak", first_seed: 1, migrations: 50, output_dir: repository().join("target/soak") };
+        Soak { name: "soak", first_seed: 1, migrations: 12, output_dir: repository().join("target/soak") };
     let tally = soak.run(&mut |_| {})?;
     println!("{}\n{}", tally.table(), tally.summary());
     let failures = tally.failures.iter().map(|failure| format!("seed {}: {}", failure.seed, failure.message));

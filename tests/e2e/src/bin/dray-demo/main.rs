@@ -33,6 +33,11 @@ fn run() -> Result<()> {
     interrupt::teardown_on_signal(NAME)?;
     let started = Instant::now();
     let log = |text: &str| println!("[{:5.1} s] {text}", started.elapsed().as_secs_f32());
+    log(if cfg!(debug_assertions) {
+        "debug build: freezes take about twice as long as with `make demo RELEASE=1`"
+    } else {
+        "release build"
+    });
     let balanced = balancing::run(NAME, &log)?;
     log("clusterctl local up: starting a cluster of 3 schedulers and 3 nodes");
     let mut results = Vec::new();

@@ -14,12 +14,12 @@ use std::process::ExitCode;
 /// Run random migrations with random fault injection
 #[derive(Debug, Parser)]
 #[command(
-    after_help = "Examples:\n  dray-soak --moves 1000\n  dray-soak --first 4711 --moves 1    # reproduce one migration"
+    after_help = "Examples:\n  dray-soak --migrations 1000\n  dray-soak --first 4711 --migrations 1    # reproduce one migration"
 )]
 struct Arguments {
     /// Number of migrations
     #[arg(long, default_value_t = 50)]
-    moves: u64,
+    migrations: u64,
     /// Seed of the first migration; each later migration uses the next seed
     #[arg(long, default_value_t = 1)]
     first: u64,
@@ -44,10 +44,14 @@ fn run(arguments: &Arguments) -> Result<()> {
     interrupt::teardown_on_signal(name)?;
     let keep = arguments.keep.clone().unwrap_or_else(|| repository().join("target/soak"));
     std::fs::create_dir_all(&keep).with_context(|| keep.display().to_string())?;
-    let soak =
-        Soak { name, first_seed: arguments.first, migrations: arguments.moves, output_dir: keep.clone() };
+    let soak = Soak {
+        name,
+        first_seed: arguments.first,
+        migrations: arguments.migrations,
+        output_dir: keep.clone(),
+    };
     let terminal = std::io::stderr().is_terminal();
-    let tally = soak.run(&mut |tally| progress(tally, arguments.moves, terminal))?;
+    let tally = soak.run(&mut |tally| progress(tally, arguments.migrations, terminal))?;
     println!("\n{}\n{}", tally.table(), tally.summary());
     let report = keep.join("totals.json");
     std::fs::write(&report, serde_json::to_vec_pretty(&tally.json())?)
