@@ -30,7 +30,7 @@ use crate::namespaces::IdmapNamespace;
 use crate::pidfd::ProcessHandle;
 use crate::rootfs;
 use crate::state::{ProcessId, ShimState};
-use crate::sys::exit_now;
+use dray_linux::fork::exit_now;
 
 /// The capabilities that the file copy helper process keeps in the container's user namespace.
 const HELPER_CAPABILITIES: [Capability; 4] =

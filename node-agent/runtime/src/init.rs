@@ -37,9 +37,10 @@ use crate::process::{LaunchError, ResolvedCommand};
 use crate::protocol::Refusal;
 use crate::rootfs::{MountStep, MountSteps, Rootfs};
 use crate::state::ExternalMount;
-use crate::sys::{close_all_but, default_signal_actions, exit_now};
+use crate::sys::{close_all_but, default_signal_actions};
 use crate::terminal::{TerminalSize, open_terminal};
 use container_checkpoint::chain;
+use dray_linux::fork::exit_now;
 
 use assemble::AssembleError;
 

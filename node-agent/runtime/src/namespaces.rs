@@ -13,7 +13,8 @@ use rustix::process::{WaitId, WaitIdOptions, waitid};
 use thiserror::Error;
 
 use crate::bundle::IdMap;
-use crate::sys::{CloneOptions, Forked, clone3, exit_now, send_signal};
+use crate::sys::send_signal;
+use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 
 /// An error from creating or mapping a user namespace.
 #[derive(Debug, Error)]
@@ -100,8 +101,7 @@ impl AsFd for IdmapNamespace {
 impl IdmapNamespace {
     /// Creates a user namespace with the mapping `idmap`.
     pub(crate) fn new(idmap: IdMap) -> Result<Self, NamespaceError> {
-        let options =
-            CloneOptions { namespaces: u64::from(libc::CLONE_NEWUSER.cast_unsigned()), cgroup: None };
+        let options = CloneOptions { flags: u64::from(libc::CLONE_NEWUSER.cast_unsigned()), cgroup: None };
         let (pid, holder) = match clone3(&options).map_err(NamespaceError::Clone)? {
             Forked::Parent(pid, pidfd) => (pid, NamespaceHolder(pidfd)),
             Forked::Child => wait_to_be_killed(),

@@ -1,8 +1,5 @@
 //! Syscalls that have no safe wrapper. This is the only unsafe code in the crate.
-#![expect(
-    unsafe_code,
-    reason = "clone3, fork and mount_setattr have no safe wrapper; this file is the one place"
-)]
+#![expect(unsafe_code, reason = "these system calls have no safe wrapper; this file is the one place")]
 
 use std::ffi::CStr;
 use std::io;
@@ -12,84 +9,10 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use rustix::net::{AddressFamily, SocketType};
 use seccompiler::BpfProgramRef;
 
-/// Options for [`clone3`].
-#[derive(Debug, Default)]
-pub(crate) struct CloneOptions<'a> {
-    /// `CLONE_NEW*` flags, and `CLONE_PARENT`.
-    pub namespaces: u64,
-    /// A cgroup v2 directory to create the child in (`CLONE_INTO_CGROUP`).
-    pub cgroup: Option<BorrowedFd<'a>>,
-}
-
-/// The result of [`clone3`] in each of the two processes.
-#[derive(Debug)]
-pub(crate) enum Forked {
-    Child,
-    /// Returned in the parent, with the child's PID and pidfd.
-    Parent(i32, OwnedFd),
-}
-
-/// `struct clone_args`, clone3(2).
-#[repr(C)]
-#[derive(Default)]
-struct CloneArgs {
-    flags: u64,
-    pidfd: u64,
-    child_tid: u64,
-    parent_tid: u64,
-    exit_signal: u64,
-    stack: u64,
-    stack_size: u64,
-    tls: u64,
-    set_tid: u64,
-    set_tid_size: u64,
-    cgroup: u64,
-}
-
-const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
-
-/// Forks into new namespaces. The caller must be single-threaded, like the shim and the exec helper.
-pub(crate) fn clone3(options: &CloneOptions<'_>) -> io::Result<Forked> {
-    let mut pidfd: RawFd = -1;
-    let into = options.cgroup.map_or(0, |_| CLONE_INTO_CGROUP);
-    let args = CloneArgs {
-        flags: options.namespaces | into | widen(libc::CLONE_PIDFD),
-        pidfd: (&raw mut pidfd) as u64,
-        // With CLONE_PARENT the exit signal is inherited and must not be set.
-        exit_signal: if options.namespaces & widen(libc::CLONE_PARENT) == 0 {
-            widen(libc::SIGCHLD)
-        } else {
-            0
-        },
-        cgroup: options.cgroup.map_or(0, |fd| widen(fd.as_raw_fd())),
-        ..CloneArgs::default()
-    };
-    // SAFETY: `args` is a live clone_args of the given size, and `pidfd` is a live i32. With no stack and no
-    // CLONE_VM, the child gets a copy of this memory, as after fork. The process is single-threaded
-    // (`dispatch` runs before any thread is spawned), so the copy contains no lock held by a missing thread.
-    let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of::<CloneArgs>()) };
-    match i32::try_from(pid) {
-        Ok(0) => Ok(Forked::Child),
-        // SAFETY: clone3 returned a pid, so it stored a new file descriptor that nobody else owns.
-        Ok(pid) if pid > 0 => Ok(Forked::Parent(pid, unsafe { OwnedFd::from_raw_fd(pidfd) })),
-        _failed => Err(io::Error::last_os_error()),
-    }
-}
-
-fn widen(value: i32) -> u64 {
-    u64::from(value.cast_unsigned())
-}
-
-/// Exits immediately, without running destructors or flushing buffers. For use in a forked child.
-pub(crate) fn exit_now(code: i32) -> ! {
-    // SAFETY: _exit never returns and touches no memory of ours.
-    unsafe { libc::_exit(code) }
-}
-
 /// Closes all file descriptors except stdio and `kept`. For a forked child about to enter a container, where
 /// a path such as `/proc/self/fd/5` would expose any open descriptor.
 ///
-/// Afterwards the child must not use or drop any other descriptor, and must end with an exec or [`exit_now`].
+/// Afterwards the child must not use or drop any other descriptor, and must end with an exec or `exit_now`.
 pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut kept: Vec<u32> = kept.iter().map(|fd| fd.as_raw_fd().cast_unsigned()).collect();
     kept.sort_unstable();

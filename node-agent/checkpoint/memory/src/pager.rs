@@ -56,7 +56,8 @@ use thiserror::Error;
 use crate::dirty::process::container_pid;
 use crate::pages::{ProcessPages, SealedStore, UnsealError};
 use checkpoint_process::error::chain;
-use checkpoint_process::sys::fork::{Forked, exit_now, fork_sharing_descriptors, hand_over};
+use checkpoint_process::sys::fork::hand_over;
+use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 
 use absent::AbsentPages;
 pub use attach::AttachError;
@@ -133,14 +134,16 @@ impl Pager {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (reports, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
             .map_err(|errno| PagerStartError(errno.into()))?;
-        match fork_sharing_descriptors().map_err(PagerStartError)? {
+        // The pager shares the descriptor table, so it must touch only descriptors that it owns.
+        let options = CloneOptions { flags: libc::CLONE_FILES.cast_unsigned().into(), cgroup: None };
+        match clone3(&options).map_err(PagerStartError)? {
             Forked::Child => {
                 // The child must not return, because the stack frames above belong to the parent.
                 let ended = catch_unwind(AssertUnwindSafe(|| run_pager(store, &pids, &theirs)));
                 drop(theirs);
                 exit_now(i32::from(ended.is_err()))
             }
-            Forked::Parent(process) => {
+            Forked::Parent(_, process) => {
                 // The descriptor table is shared, and the child owns and closes these descriptors.
                 std::mem::forget((store, theirs));
                 Ok(Self { process, reports, finished: false })

@@ -184,7 +184,7 @@ pub(crate) struct CgroupJoiner {
 }
 
 impl CgroupJoiner {
-    /// The v2 cgroup directory to clone the process into. See [`crate::sys::CloneOptions`].
+    /// The v2 cgroup directory to clone the process into. See [`dray_linux::fork::CloneOptions`].
     pub(crate) fn v2_dir(&self) -> Option<BorrowedFd<'_>> {
         self.v2_dir.as_ref().map(AsFd::as_fd)
     }

@@ -27,11 +27,10 @@ use crate::pidfd::ProcessHandle;
 use crate::process::{LaunchError, ResolvedCommand};
 use crate::protocol::Refusal;
 use crate::state::exit_of;
-use crate::sys::{
-    CloneOptions, Forked, clone3, close_all_but, default_signal_actions, exit_now, send_signal, take_stdin,
-};
+use crate::sys::{close_all_but, default_signal_actions, send_signal, take_stdin};
 use crate::terminal::open_terminal;
 use container_checkpoint::{Freezer, chain};
+use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 
 /// Timeout for an exec command to exit after it has been killed.
 const KILL_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
@@ -158,7 +157,7 @@ impl Launcher<'_> {
     ) -> Result<(RunningCommand, Option<OwnedFd>), HelperError> {
         let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
         let (ours, theirs) = pair.map_err(|errno| step("create a socket pair")(errno.into()))?;
-        let options = CloneOptions { namespaces: 0, cgroup: entry.v2_dir() };
+        let options = CloneOptions { flags: 0, cgroup: entry.v2_dir() };
         match clone3(&options).map_err(step("fork"))? {
             Forked::Child => {
                 drop(ours);

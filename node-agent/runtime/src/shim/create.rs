@@ -20,8 +20,8 @@ use crate::namespaces::{NamespaceError, container_flags, map_ids, open_user_name
 use crate::protocol::Refusal;
 use crate::rootfs::{self, MountAction, MountStep, RootfsError};
 use crate::state::ExternalMount;
-use crate::sys::{CloneOptions, Forked, clone3};
 use container_checkpoint::chain;
+use dray_linux::fork::{CloneOptions, Forked, clone3};
 
 /// Timeout for each setup step of a container's init process, which reads the container image's files from a
 /// possibly slow disk.
@@ -113,7 +113,7 @@ fn fork_init(
     let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
     let (ours, theirs) = pair.map_err(|errno| failed("create a socket pair")(errno.into()))?;
     let entry = bundle.cgroup.open_joiner()?;
-    let options = CloneOptions { namespaces: container_flags(bundle.idmap), cgroup: entry.v2_dir() };
+    let options = CloneOptions { flags: container_flags(bundle.idmap), cgroup: entry.v2_dir() };
     let forked = main.map_or_else(|| clone3(&options), |main| main.fork(&options));
     match forked.map_err(failed("create namespaces"))? {
         Forked::Parent(pid, pidfd) => Ok((pid, pidfd, Channel::new(ours))),

@@ -14,7 +14,7 @@ use crate::bundle::ContainerRole;
 use crate::client::Container;
 use crate::pidfd::ProcessHandle;
 use crate::state::read_state;
-use crate::sys::{CloneOptions, Forked, clone3, exit_now};
+use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 
 /// The main container whose namespaces a secondary container joins.
 #[derive(Debug)]
@@ -68,11 +68,9 @@ impl MainContainer {
         set_dumpable(false)?;
         let shared = self.shares.namespaces();
         setns(&self.init, CloneFlags::from_bits_retain(shared))?;
-        let own = options.namespaces & !u64::from(shared.cast_unsigned());
-        let forked = clone3(&CloneOptions {
-            namespaces: own | u64::from(libc::CLONE_PARENT.cast_unsigned()),
-            ..*options
-        })?;
+        let own = options.flags & !u64::from(shared.cast_unsigned());
+        let forked =
+            clone3(&CloneOptions { flags: own | u64::from(libc::CLONE_PARENT.cast_unsigned()), ..*options })?;
         // Orphans must be reparented within their container, because CRIU dumps a container as one process
         // tree.
         if matches!(forked, Forked::Child)
