@@ -1,5 +1,5 @@
-//! Resolves which schedulers to connect to, and with which certificates, from flags, environment variables
-//! and local sockets.
+//! Finds the schedulers to connect to, and the certificates to use. `context::resolve` has already filled in
+//! the flags from the environment and the current context.
 
 use clap::Args;
 use dray_local::{DEFAULT_DIR, sockets};
@@ -89,7 +89,11 @@ pub(crate) struct HostEnv<'a> {
 }
 
 impl Connection {
-    /// Resolves the schedulers to connect to from flags, then environment variables, then local sockets.
+    pub(crate) fn has_address(&self) -> bool {
+        self.socket.is_some() || !self.server.is_empty()
+    }
+
+    /// Returns the schedulers that the flags name, or else those on this machine.
     pub(crate) fn endpoints(&self) -> Result<Endpoints, EndpointsError> {
         self.endpoints_in(&HostEnv { variable: &variable, sockets: &sockets, exists: &|path| path.exists() })
     }
@@ -102,16 +106,7 @@ impl Connection {
 
     fn local_dir_in(&self, variable: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
         let local = local_dir(variable);
-        let variable = |name| variable(name).filter(|_| self.context.is_none());
-        let by_variable = || variable("DRAY_SOCKET").map(PathBuf::from);
-        let meant = match &self.socket {
-            Some(socket) => socket.starts_with(&local),
-            None if !self.server.is_empty() => false,
-            None => match by_variable() {
-                Some(socket) => socket.starts_with(&local),
-                None => variable("DRAY_SERVER").is_none(),
-            },
-        };
+        let meant = self.socket.as_ref().map_or(self.server.is_empty(), |socket| socket.starts_with(&local));
         meant.then_some(local)
     }
 
@@ -131,15 +126,6 @@ impl Connection {
         }
         if !self.server.is_empty() {
             return self.with_certificates(self.server.clone(), &local, host);
-        }
-        // `--context default` has no address, but still overrides the environment.
-        let variable = |name| (host.variable)(name).filter(|_| self.context.is_none());
-        if let Some(socket) = variable("DRAY_SOCKET") {
-            return Ok(Endpoints::Sockets(vec![socket.into()]));
-        }
-        if let Some(servers) = variable("DRAY_SERVER") {
-            let servers = servers.split(',').map(|server| server.trim().to_owned()).collect();
-            return self.with_certificates(servers, &local, host);
         }
         let mut sockets = (host.sockets)(&local);
         sockets.extend(Some(PathBuf::from(SYSTEM_SOCKET)).filter(|path| (host.exists)(path)));
@@ -186,6 +172,10 @@ fn local_dir(variable: &dyn Fn(&str) -> Option<String>) -> PathBuf {
 mod tests {
     use super::*;
 
+    fn resolved(flags: &Connection, variable: &dyn Fn(&str) -> Option<String>) -> Connection {
+        crate::context::resolve_with(flags.clone(), variable, || Ok(Default::default())).unwrap()
+    }
+
     fn decide(flags: &Connection, variables: &[(&str, &str)], there: &[&str]) -> String {
         let around = HostEnv {
             variable: &|name| variables.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned()),
@@ -195,7 +185,7 @@ mod tests {
             },
             exists: &|path| there.contains(&path.to_str().unwrap()),
         };
-        match flags.endpoints_in(&around) {
+        match resolved(flags, around.variable).endpoints_in(&around) {
             Ok(Endpoints::Sockets(paths)) => format!("{paths:?}"),
             Ok(Endpoints::Servers { servers, files }) => format!("{servers:?} {}", files.key.display()),
             Err(error) => error.to_string().lines().next().unwrap().into(),
@@ -271,7 +261,7 @@ mod tests {
             let all = [variables, &[("DRAY_LOCAL_DIR", "/l")]].concat();
             let variable =
                 |name: &str| all.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
-            let found = flags.local_dir_in(&variable);
+            let found = resolved(&flags, &variable).local_dir_in(&variable);
             assert_eq!(found, local.then(|| PathBuf::from("/l")), "{flags:?} {variables:?}");
         }
     }

@@ -3,9 +3,10 @@
 use crate::connection::{Connection, variable};
 use crate::output::yaml;
 use anyhow::{Context as _, Result};
+use dray_linux::file::replace_file;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 /// Name of the built-in connection context, which selects whichever cluster runs on this machine.
@@ -32,23 +33,26 @@ pub(crate) struct ClusterContext {
     pub(crate) socket: Option<PathBuf>,
 }
 
-/// Fills in unset connection flags from the selected context (saved connection settings, like a kubeconfig
-/// context).
+/// Fills in unset connection flags from the environment or the selected context.
 pub(crate) fn resolve(flags: Connection) -> Result<Connection> {
     resolve_with(flags, &variable, ClientConfig::load)
 }
 
 /// Resolves connection settings: flags override environment variables, which override the current context. So
 /// a script that specifies a cluster never reaches the one that the user last switched to.
-fn resolve_with(
-    flags: Connection,
+pub(crate) fn resolve_with(
+    mut flags: Connection,
     variable: &dyn Fn(&str) -> Option<String>,
     load: impl FnOnce() -> Result<ClientConfig>,
 ) -> Result<Connection> {
-    let has_address = flags.socket.is_some() || !flags.server.is_empty();
     let is_set = |name| variable(name).is_some();
+    if flags.context.is_none() && !flags.has_address() {
+        flags.socket = variable("DRAY_SOCKET").map(PathBuf::from);
+        let servers = variable("DRAY_SERVER").filter(|_| flags.socket.is_none());
+        flags.server = servers.iter().flat_map(|list| list.split(',')).map(|one| one.trim().into()).collect();
+    }
     let named = match flags.context.clone() {
-        None if has_address || is_set("DRAY_SOCKET") || is_set("DRAY_SERVER") => return Ok(flags),
+        None if flags.has_address() => return Ok(flags),
         named => named.or_else(|| variable("DRAY_CONTEXT")),
     };
     if named.is_none() && is_set("DRAY_LOCAL_DIR") {
@@ -59,7 +63,7 @@ fn resolve_with(
     let is_overridden = flags.socket.is_some() || (flags.context.is_none() && is_set("DRAY_CERT_DIR"));
     let cert_dir = flags.cert_dir.clone().or(context.cert_dir.filter(|_| !is_overridden));
     let flags = Connection { cert_dir, ..flags };
-    Ok(if has_address {
+    Ok(if flags.has_address() {
         flags
     } else {
         Connection { server: context.servers, socket: context.socket, ..flags }
@@ -83,11 +87,8 @@ impl ClientConfig {
         let path =
             std::path::absolute(path().context("no place for the configuration: set HOME or DRAY_CONFIG")?)?;
         let save = || {
-            let dir = path.parent().context("not a file")?;
-            std::fs::create_dir_all(dir)?;
-            let mut file = tempfile::NamedTempFile::new_in(dir)?;
-            file.write_all(yaml(self)?.as_bytes())?;
-            file.persist(&path)?;
+            std::fs::create_dir_all(path.parent().context("not a file")?)?;
+            replace_file(&path, yaml(self)?.as_bytes())?;
             anyhow::Ok(())
         };
         save().with_context(|| format!("failed to write {}", path.display()))
@@ -125,7 +126,7 @@ mod tests {
             (Connection::default(), ("", ""), Some("p")),
             (Connection::default(), ("DRAY_CONTEXT", "test"), Some("t")),
             (Connection::default(), ("DRAY_LOCAL_DIR", "/l"), Some("")),
-            (Connection::default(), ("DRAY_SERVER", "s"), Some("")),
+            (Connection::default(), ("DRAY_SERVER", "s"), Some("s")),
             (named("test"), ("DRAY_SERVER", "s"), Some("t")),
             (named(DEFAULT), ("", ""), Some("")),
             (named("typo"), ("", ""), None),

@@ -18,23 +18,23 @@ pub(super) const TOPICS: [(&str, &str); 7] = [
 
 /// Commands of kubectl and docker (separated by spaces), and what to run instead.
 const EQUIVALENTS: &[(&str, &str)] = &[
-    ("ps", "clusterctl get tasks"),
-    ("replace up compose stack", "clusterctl apply -f FILE"),
-    ("create", "clusterctl apply -f FILE` or `clusterctl secret create"),
-    ("ls list", "clusterctl get KIND"),
-    ("system", "clusterctl image prune` or `clusterctl cluster status"),
-    ("down", "clusterctl delete -f FILE"),
-    ("patch set autoscale expose annotate update", "clusterctl edit WORKLOAD"),
-    ("stop start kill", "clusterctl scale WORKLOAD --replicas N"),
-    ("inspect", "clusterctl describe KIND NAME"),
-    ("events", "clusterctl get events"),
-    ("images pull push build tag rmi load save", "clusterctl image --help"),
-    ("login logout", "clusterctl registry login HOST"),
-    ("cluster-info info", "clusterctl cluster status"),
-    ("api-resources", "clusterctl get --help"),
-    ("use-context set-context", "clusterctl context use NAME"),
-    ("get-contexts current-context current view", "clusterctl context list"),
-    ("move", "clusterctl migrate TASK"),
+    ("ps", "`clusterctl get tasks`"),
+    ("replace up compose stack", "`clusterctl apply -f FILE`"),
+    ("create", "`clusterctl apply -f FILE` or `clusterctl secret create`"),
+    ("ls list", "`clusterctl get KIND`"),
+    ("system", "`clusterctl image prune` or `clusterctl cluster status`"),
+    ("down", "`clusterctl delete -f FILE`"),
+    ("patch set autoscale expose annotate update", "`clusterctl edit WORKLOAD`"),
+    ("stop start kill", "`clusterctl scale WORKLOAD --replicas N`"),
+    ("inspect", "`clusterctl describe KIND NAME`"),
+    ("events", "`clusterctl get events`"),
+    ("images pull push build tag rmi load save", "`clusterctl image --help`"),
+    ("login logout", "`clusterctl registry login HOST`"),
+    ("cluster-info info", "`clusterctl cluster status`"),
+    ("api-resources", "`clusterctl get --help`"),
+    ("use-context set-context", "`clusterctl context use NAME`"),
+    ("get-contexts current-context current view", "`clusterctl context list`"),
+    ("move", "`clusterctl migrate TASK`"),
 ];
 
 /// Returns the clap definition of `clusterctl` with a custom `--help` template. The template lists the
@@ -82,7 +82,7 @@ pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
     };
     let hint = match error.kind() {
         ErrorKind::InvalidSubcommand => {
-            lookup(EQUIVALENTS, ContextKind::InvalidSubcommand).map(|line| format!("use `{line}`"))
+            lookup(EQUIVALENTS, ContextKind::InvalidSubcommand).map(|commands| format!("use {commands}"))
         }
         ErrorKind::UnknownArgument => lookup(FLAG_HINTS, ContextKind::InvalidArg).map(String::from),
         _ => None,
