@@ -21,11 +21,10 @@ mod suggest;
 mod types;
 
 pub(crate) use compose::ComposeArgs;
-pub(crate) use parse::ManifestStatus;
 pub(crate) use problem::{ManifestProblem, ManifestProblems};
 pub(crate) use secret::SecretDocument;
 pub(crate) use spec::ManifestSpec;
-pub(crate) use types::{API_VERSION, Manifest};
+pub(crate) use types::{API_VERSION, Manifest, ManifestStatus};
 
 use dray_model::validate::{schedule_violations, violations};
 use index::FieldIndex;
@@ -38,9 +37,6 @@ use std::sync::Arc;
 #[derive(Debug, Clone)]
 pub(crate) struct WorkloadDocument {
     pub(crate) manifest: Manifest,
-    /// The version of the workload in the cluster that the manifest is based on, if it came from
-    /// `get -o yaml`.
-    pub(crate) status: ManifestStatus,
     source: Arc<ManifestFile>,
     index: FieldIndex,
 }
@@ -92,13 +88,9 @@ impl Manifests {
                     problems.extend(validate(&document));
                     self.workloads.push(*document);
                 }
-                Ok(ParsedDocument::Secret(secret))
-                    if self.secrets.iter().any(|other| other.id == secret.id) =>
-                {
-                    problems.push(ManifestProblem::in_file(
-                        &source.name,
-                        &format!("{} is already defined", secret.id),
-                    ));
+                Ok(ParsedDocument::Secret(secret)) if self.secrets.iter().any(|one| one.id == secret.id) => {
+                    let problem = format!("{} is already defined", secret.id);
+                    problems.push(ManifestProblem::in_file(&source.name, &problem));
                 }
                 Ok(ParsedDocument::Secret(secret)) => self.secrets.push(secret),
                 Err(found) => problems.extend(found),
@@ -112,10 +104,8 @@ impl Manifests {
 fn validate(document: &WorkloadDocument) -> Vec<ManifestProblem> {
     let manifest = &document.manifest;
     let version = (manifest.api_version != API_VERSION).then(|| {
-        document.problem(
-            "apiVersion",
-            &format!("unsupported version {:?}: must be {API_VERSION}", manifest.api_version),
-        )
+        let problem = format!("unsupported version {:?}: must be {API_VERSION}", manifest.api_version);
+        document.problem("apiVersion", &problem)
     });
     let mut found = violations(&manifest.metadata.name, &manifest.metadata.labels, &manifest.spec.0);
     found.extend(schedule_violations(&manifest.spec.0));

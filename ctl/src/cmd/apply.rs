@@ -161,7 +161,7 @@ async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Printer) ->
     project::prepare(&client, &mut manifests, BuildPolicy::Never, out).await?;
     let Manifests { workloads: mut documents, secrets, .. } = manifests;
     // Clear the etag so that a stale manifest can still be diffed.
-    documents.iter_mut().for_each(|document| document.status = ManifestStatus::default());
+    documents.iter_mut().for_each(|document| document.manifest.status = ManifestStatus::default());
     let responses = validate(&client, &documents, &secrets).await?;
     let mut differs = false;
     for document in &secrets {
@@ -291,7 +291,7 @@ fn request(document: &WorkloadDocument) -> ApplyWorkloadRequest {
         name: manifest.metadata.name.clone(),
         labels: manifest.metadata.labels.clone(),
         spec: Some(manifest.spec.0.clone().into()),
-        etag: document.status.etag.clone(),
+        etag: document.manifest.status.etag.clone(),
         request_id: request_id(),
         ..Default::default()
     }
@@ -314,7 +314,7 @@ fn problems(document: &WorkloadDocument, error: &CallError) -> Option<Vec<Manife
         let problem = format!(
             "workload/{} has been modified since this manifest was read (at revision {}); run `clusterctl diff` to \
              see the changes, or remove `status` to apply it anyway",
-            document.manifest.metadata.name, document.status.revision
+            document.manifest.metadata.name, document.manifest.status.revision
         );
         return Some(vec![document.problem("status.etag", &problem)]);
     }

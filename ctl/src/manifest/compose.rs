@@ -49,12 +49,9 @@ impl Manifests {
         let mut problems = Vec::new();
         for manifest in project.secrets.iter().chain(project.public_manifests()) {
             let name = manifest.origin("").file.name.clone();
+            let compose_origin = Some(manifest.clone());
             match serde_json::to_string_pretty(manifest) {
-                Ok(text) => problems.extend(self.add(&Arc::new(ManifestFile {
-                    name,
-                    text,
-                    compose_origin: Some(manifest.clone()),
-                }))),
+                Ok(text) => problems.extend(self.add(&Arc::new(ManifestFile { name, text, compose_origin }))),
                 Err(error) => problems.push(ManifestProblem::in_file(&name, &error.to_string())),
             }
         }

@@ -4,7 +4,7 @@
 use dray_model::duration;
 use dray_model::health::{Health, Probe, ProbeCheck, Scheme};
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{Error, MapAccess, Visitor};
+use serde::de::{Error, Expected, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -127,16 +127,11 @@ impl RawProbe {
 pub(super) mod probe {
     use super::*;
 
-    pub(in super::super) fn serialize<S: Serializer>(
-        probe: &Option<Probe>,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(probe: &Option<Probe>, to: S) -> Result<S::Ok, S::Error> {
         probe.as_ref().map(RawProbe::from_probe).serialize(to)
     }
 
-    pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<Option<Probe>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Probe>, D::Error> {
         RawProbe::deserialize(from)?.into_probe().map(Some)
     }
 }
@@ -163,20 +158,13 @@ impl<'de> Visitor<'de> for ProbeOrNone {
     }
 
     fn visit_str<E: Error>(self, word: &str) -> Result<Health, E> {
-        if word == NONE {
-            Ok(Health::Off)
-        } else {
-            Err(E::custom(format!("invalid value {word:?}: expected {self}")))
+        match word {
+            NONE => Ok(Health::Off),
+            _ => Err(E::custom(format!("invalid value {word:?}: expected {}", &self as &dyn Expected))),
         }
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Health, A::Error> {
         RawProbe::deserialize(MapAccessDeserializer::new(map))?.into_probe().map(Health::Probe)
-    }
-}
-
-impl fmt::Display for ProbeOrNone {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.expecting(f)
     }
 }

@@ -93,13 +93,12 @@ impl FieldIndex {
 
     fn path(&self, mut at: usize) -> String {
         let mut path = String::new();
-        while self.nodes[at].step != PathSegment::Root {
-            let step = match &self.nodes[at].step {
-                PathSegment::Root => String::new(),
-                PathSegment::Key(key) => format!(".{key}"),
-                PathSegment::Item(n) => format!("[{n}]"),
-            };
-            path.insert_str(0, &step);
+        loop {
+            match &self.nodes[at].step {
+                PathSegment::Root => break,
+                PathSegment::Key(key) => path.insert_str(0, &format!(".{key}")),
+                PathSegment::Item(n) => path.insert_str(0, &format!("[{n}]")),
+            }
             at = self.nodes[at].parent;
         }
         path.strip_prefix('.').unwrap_or(&path).to_owned()
@@ -117,12 +116,8 @@ pub(super) fn documents(source: &ManifestFile) -> Result<Vec<FieldIndex>, Manife
     let mut builder = Builder::default();
     for event in Parser::new_from_str(&source.text) {
         let (event, span) = event.map_err(|error| {
-            ManifestProblem::at(
-                source,
-                marker_position(error.marker()),
-                "",
-                &format!("invalid YAML: {}", error.info()),
-            )
+            let problem = format!("invalid YAML: {}", error.info());
+            ManifestProblem::at(source, marker_position(error.marker()), "", &problem)
         })?;
         builder.event(&event, &span);
         if builder.count > NODES_MAX {
@@ -164,15 +159,12 @@ impl Builder {
             Event::Scalar(text, _, _, _) => self.scalar(text, span),
             Event::Alias(_) => self.scalar("*", span),
             Event::SequenceStart(..) => {
-                let open =
-                    self.node(span, false).map_or(OpenCollection::Key, |node| OpenCollection::Items(node, 0));
-                self.open.push(open);
+                let node = self.node(span, false);
+                self.open.push(node.map_or(OpenCollection::Key, |node| OpenCollection::Items(node, 0)));
             }
             Event::MappingStart(..) => {
-                let open = self
-                    .node(span, false)
-                    .map_or(OpenCollection::Key, |node| OpenCollection::Fields(node, None));
-                self.open.push(open);
+                let node = self.node(span, false);
+                self.open.push(node.map_or(OpenCollection::Key, |node| OpenCollection::Fields(node, None)));
             }
             Event::SequenceEnd | Event::MappingEnd => {
                 self.open.pop();

@@ -4,8 +4,8 @@
 use super::index::{self, FieldIndex};
 use super::problem::{ManifestProblem, SourcePosition};
 use super::source::ManifestFile;
-use super::types::{ManifestKind, WorkloadMetadata};
-use super::{Manifest, ManifestSpec, SecretDocument, WorkloadDocument, hints, secret, suggest};
+use super::types::ManifestKind;
+use super::{Manifest, SecretDocument, WorkloadDocument, hints, secret, suggest};
 use dray_model::secret::SecretKind;
 use dray_model::validate::Violation;
 use serde::Deserialize;
@@ -44,17 +44,11 @@ fn document(source: &Arc<ManifestFile>, index: FieldIndex) -> Result<ParsedDocum
         };
         return checked.map(ParsedDocument::Secret).map_err(|violation| vec![problem(violation)]);
     }
-    let RawWorkload { api_version, kind, metadata, mut spec, status } = read(&text).map_err(explained)?;
-    for container in spec.0.template.containers.iter_mut().filter(|container| container.name.is_empty()) {
-        container.name.clone_from(&metadata.name);
+    let mut manifest: Manifest = read(&text).map_err(explained)?;
+    for container in manifest.spec.0.template.containers.iter_mut().filter(|one| one.name.is_empty()) {
+        container.name.clone_from(&manifest.metadata.name);
     }
-    let manifest = Manifest { api_version, kind, metadata, spec };
-    Ok(ParsedDocument::Workload(Box::new(WorkloadDocument {
-        manifest,
-        status,
-        source: Arc::clone(source),
-        index,
-    })))
+    Ok(ParsedDocument::Workload(Box::new(WorkloadDocument { manifest, source: Arc::clone(source), index })))
 }
 
 /// Deserializes a YAML document. Enum values may be written in any letter case: when serde rejects one, its
@@ -92,12 +86,8 @@ fn place_of(error: &Error) -> Option<SourcePosition> {
 /// stops at its first error, so the user would otherwise see them one at a time.
 fn problems(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Vec<ManifestProblem> {
     let hinted = index.keys().filter_map(|(path, place)| {
-        Some(ManifestProblem::at(
-            source,
-            place,
-            &path,
-            &format!("unknown field; {}", hints::for_field(&path)?),
-        ))
+        let problem = format!("unknown field; {}", hints::for_field(&path)?);
+        Some(ManifestProblem::at(source, place, &path, &problem))
     });
     let first = explain(source, index, error);
     std::iter::once(first.clone()).chain(hinted.filter(|problem| *problem != first)).collect()
@@ -107,31 +97,6 @@ fn problems(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Vec<Man
 #[derive(Deserialize)]
 struct KindHeader {
     kind: ManifestKind,
-}
-
-/// A workload manifest as written by a user or by `get -o yaml`. The latter adds a `status` that identifies
-/// which version of the workload was fetched.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-struct RawWorkload {
-    api_version: String,
-    kind: ManifestKind,
-    metadata: WorkloadMetadata,
-    spec: ManifestSpec,
-    #[serde(default)]
-    status: ManifestStatus,
-}
-
-/// The part of `status` in `get -o yaml` output that identifies which version of the workload was fetched.
-/// Other status fields are ignored.
-#[derive(Debug, Clone, Default, Deserialize)]
-pub(crate) struct ManifestStatus {
-    /// Version tag that changes with every write to the workload.
-    #[serde(default)]
-    pub(crate) etag: String,
-    /// Revision of the workload's template.
-    #[serde(default)]
-    pub(crate) revision: u64,
 }
 
 /// Resource limits for the YAML parser. Expanded aliases count toward the limits.
@@ -158,7 +123,7 @@ fn explain(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Manifest
     let error = innermost(error);
     let place = place_of(error).unwrap_or(SourcePosition { line: index.line, column: 1 });
     let value = || index.field_of_value(place).unwrap_or_default();
-    let (field, problem) = match error {
+    let (field, mut problem) = match error {
         Error::SerdeUnknownField { field, expected, .. } => {
             let path = index.field_of_key(place).unwrap_or_else(|| field.clone());
             let advice = hints::for_field(&path).map_or_else(|| hint(field, expected), String::from);
@@ -186,12 +151,10 @@ fn explain(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Manifest
         other => (value(), UserMessageFormatter.format_message(other).into_owned()),
     };
     let is_wrong_type = matches!(error, Error::SerdeInvalidType { .. } | Error::Unexpected { .. });
-    match hints::example(&field).filter(|_| is_wrong_type) {
-        Some(example) => {
-            ManifestProblem::at(source, place, &field, &format!("{problem}; for example `{example}`"))
-        }
-        None => ManifestProblem::at(source, place, &field, &problem),
+    if is_wrong_type && let Some(example) = hints::example(&field) {
+        problem += &format!("; for example `{example}`");
     }
+    ManifestProblem::at(source, place, &field, &problem)
 }
 
 /// Builds the error for a missing required manifest field, positioned at the YAML mapping that should contain

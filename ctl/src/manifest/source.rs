@@ -49,29 +49,15 @@ impl ManifestFile {
 
 /// Reads each `-f` argument: a file, a directory, or `-` for standard input.
 pub(super) fn read(files: &[String]) -> (Vec<ManifestFile>, Vec<ManifestProblem>) {
-    let (mut sources, mut problems) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
     for name in files {
-        let paths = match paths(name) {
-            Ok(paths) => paths,
-            Err(problem) => {
-                problems.push(problem);
-                continue;
-            }
-        };
-        for path in paths {
-            let (shown, text) = if name == STDIN {
-                (display_name(name).to_owned(), read_all("stdin", io::stdin()))
-            } else {
-                let shown = path.display().to_string();
-                (shown.clone(), read_file(&shown, &path))
-            };
-            match text {
-                Ok(text) => sources.push(ManifestFile { name: shown, text, compose_origin: None }),
-                Err(problem) => problems.push(problem),
-            }
+        match paths(name) {
+            Ok(paths) => results.extend(paths.iter().map(|path| read_file(path))),
+            Err(problem) => results.push(Err(problem)),
         }
     }
-    (sources, problems)
+    let problems = results.iter().filter_map(|result| result.as_ref().err().cloned()).collect();
+    (results.into_iter().flatten().collect(), problems)
 }
 
 /// Returns the name that messages use for a `-f` argument.
@@ -104,10 +90,15 @@ fn paths(name: &str) -> Result<Vec<PathBuf>, ManifestProblem> {
     Ok(found)
 }
 
-fn read_file(name: &str, path: &Path) -> Result<String, ManifestProblem> {
-    let file = File::open(path)
-        .map_err(|cause| ManifestProblem::in_file(name, &format!("failed to open file: {cause}")))?;
-    read_all(name, file)
+fn read_file(path: &Path) -> Result<ManifestFile, ManifestProblem> {
+    let name = display_name(&path.to_string_lossy()).to_owned();
+    let text = if path.as_os_str() == STDIN {
+        read_all(&name, io::stdin())?
+    } else {
+        let unreadable = |cause| ManifestProblem::in_file(&name, &format!("failed to open file: {cause}"));
+        read_all(&name, File::open(path).map_err(unreadable)?)?
+    };
+    Ok(ManifestFile { name, text, compose_origin: None })
 }
 
 fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
@@ -116,10 +107,8 @@ fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
         .read_to_end(&mut bytes)
         .map_err(|cause| ManifestProblem::in_file(name, &format!("failed to read: {cause}")))?;
     if bytes.len() as u64 > MANIFEST_SIZE_MAX {
-        return Err(ManifestProblem::in_file(
-            name,
-            &format!("file exceeds the manifest size limit of {} MiB", MANIFEST_SIZE_MAX >> 20),
-        ));
+        let problem = format!("file exceeds the manifest size limit of {} MiB", MANIFEST_SIZE_MAX >> 20);
+        return Err(ManifestProblem::in_file(name, &problem));
     }
     let text = String::from_utf8(bytes).map_err(|error| {
         let line =

@@ -1,9 +1,9 @@
-//! Manifest syntax of a workload spec: field names, enum values and defaults.
+//! Manifest syntax of a workload spec: field names and defaults.
 //!
 //! Each private type is a serde `remote` definition for the type of the same name in [`dray_model`]. Serde
 //! reads and writes the model type directly, so no conversion is needed, and the compiler reports any field
-//! or variant that is missing here. The Raft log uses the model's own names, so changing this file can't
-//! change the log format.
+//! that is missing here. The Raft log uses the model's own field names, so changing this file can't
+//! change the log format. Enum values are spelled the same in both, so enums have no definition here.
 
 use super::{health, sources};
 use dray_model::duration;
@@ -66,7 +66,7 @@ list!(host_paths, spec::HostPath, "HostPath");
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "spec::WorkloadSpec", deny_unknown_fields, rename_all = "camelCase")]
 struct WorkloadSpec {
-    #[serde(rename = "type", default = "service", with = "WorkloadKind")]
+    #[serde(rename = "type", default = "service")]
     kind: spec::WorkloadKind,
     #[serde(default = "one")]
     replicas: u32,
@@ -74,7 +74,7 @@ struct WorkloadSpec {
     template: spec::Template,
     #[serde(default, with = "MigrationPolicy")]
     migration: spec::MigrationPolicy,
-    #[serde(default, with = "node_loss", skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     on_node_loss: Option<spec::NodeLossPolicy>,
     #[serde(default, with = "checkpoint", skip_serializing_if = "Option::is_none")]
     checkpoint: Option<spec::CheckpointPolicy>,
@@ -93,9 +93,9 @@ struct WorkloadSpec {
     cron: Option<CronPolicy>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     allow_from: Option<BTreeSet<WorkloadName>>,
-    #[serde(default, with = "Egress")]
+    #[serde(default)]
     egress: spec::Egress,
-    #[serde(default, with = "SessionAffinity")]
+    #[serde(default)]
     session_affinity: spec::SessionAffinity,
     #[serde(default, skip_serializing_if = "is_default")]
     unready_fallback: bool,
@@ -107,36 +107,12 @@ struct WorkloadSpec {
     autoscaling: Option<Autoscaling>,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::Egress", rename_all = "lowercase")]
-enum Egress {
-    All,
-    None,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::SessionAffinity", rename_all = "lowercase")]
-enum SessionAffinity {
-    None,
-    #[serde(rename = "clientIP")]
-    ClientIp,
-}
-
 fn service() -> spec::WorkloadKind {
     spec::WorkloadKind::Service
 }
 
 fn one() -> u32 {
     1
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::WorkloadKind", rename_all = "lowercase")]
-enum WorkloadKind {
-    Service,
-    Daemon,
-    Job,
-    Cron,
 }
 
 mod disruption_budget {
@@ -163,63 +139,37 @@ mod template {
     use super::*;
 
     pub(super) fn serialize<S: Serializer>(template: &spec::Template, to: S) -> Result<S::Ok, S::Error> {
-        let spec::Template {
-            containers,
-            restart,
-            stop_signal,
-            termination_grace_period,
-            node_selector,
-            affinity,
-            topology_spread,
-            tolerations,
-            counted_resources,
-            share_process_namespace,
-        } = template.clone();
-        let (init_containers, containers) = containers.into_iter().partition(|container| container.is_init);
-        Template {
+        let (init_containers, containers) = template.containers.iter().cloned().partition(|one| one.is_init);
+        let raw = Template {
             init_containers,
             containers,
-            restart,
-            stop_signal,
-            termination_grace_period,
-            node_selector,
-            affinity,
-            topology_spread,
-            tolerations,
-            counted_resources,
-            share_process_namespace,
-        }
-        .serialize(to)
+            restart: template.restart.clone(),
+            stop_signal: template.stop_signal.clone(),
+            termination_grace_period: template.termination_grace_period,
+            node_selector: template.node_selector.clone(),
+            affinity: template.affinity.clone(),
+            topology_spread: template.topology_spread.clone(),
+            tolerations: template.tolerations.clone(),
+            counted_resources: template.counted_resources.clone(),
+            share_process_namespace: template.share_process_namespace,
+        };
+        raw.serialize(to)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<spec::Template, D::Error> {
-        let Template {
-            init_containers,
-            containers,
-            restart,
-            stop_signal,
-            termination_grace_period,
-            node_selector,
-            affinity,
-            topology_spread,
-            tolerations,
-            counted_resources,
-            share_process_namespace,
-        } = Template::deserialize(from)?;
-        let init =
-            init_containers.into_iter().map(|container| spec::Container { is_init: true, ..container });
-        let containers = init.chain(containers).collect();
+        let raw = Template::deserialize(from)?;
+        let init = raw.init_containers.into_iter().map(|one| spec::Container { is_init: true, ..one });
         Ok(spec::Template {
-            containers,
-            restart,
-            stop_signal,
-            termination_grace_period,
-            node_selector,
-            affinity,
-            topology_spread,
-            tolerations,
-            counted_resources,
-            share_process_namespace,
+            containers: init.chain(raw.containers).collect(),
+            restart: raw.restart,
+            stop_signal: raw.stop_signal,
+            termination_grace_period: raw.termination_grace_period,
+            node_selector: raw.node_selector,
+            affinity: raw.affinity,
+            topology_spread: raw.topology_spread,
+            tolerations: raw.tolerations,
+            counted_resources: raw.counted_resources,
+            share_process_namespace: raw.share_process_namespace,
         })
     }
 }
@@ -289,7 +239,7 @@ struct Container {
     init: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     depends_on: Vec<String>,
-    #[serde(default, with = "PullPolicy", skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     image_pull_policy: image::PullPolicy,
     #[serde(default, skip_serializing_if = "is_default")]
     stdin: bool,
@@ -340,14 +290,6 @@ struct HostPath {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "image::PullPolicy", rename_all = "camelCase")]
-enum PullPolicy {
-    IfNotPresent,
-    Always,
-    Never,
-}
-
-#[derive(Serialize, Deserialize)]
 #[serde(remote = "sandbox::Tmpfs", deny_unknown_fields, rename_all = "camelCase")]
 struct Tmpfs {
     mount_path: String,
@@ -372,17 +314,10 @@ struct Port {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     name: String,
     port: u16,
-    #[serde(default, with = "Protocol")]
+    #[serde(default)]
     protocol: spec::Protocol,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     publish: Option<u16>,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::Protocol", rename_all = "lowercase")]
-enum Protocol {
-    Tcp,
-    Udp,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -413,7 +348,6 @@ struct Quantities {
     rename_all = "camelCase"
 )]
 struct RestartPolicy {
-    #[serde(with = "RestartMode")]
     mode: spec::RestartMode,
     #[serde(with = "duration")]
     backoff: Duration,
@@ -424,14 +358,6 @@ struct RestartPolicy {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::RestartMode", rename_all = "camelCase")]
-enum RestartMode {
-    Always,
-    OnFailure,
-    Never,
-}
-
-#[derive(Serialize, Deserialize)]
 #[serde(
     remote = "spec::MigrationPolicy",
     default = "spec::MigrationPolicy::default",
@@ -439,44 +365,17 @@ enum RestartMode {
     rename_all = "camelCase"
 )]
 struct MigrationPolicy {
-    #[serde(with = "MigrationMode")]
     mode: spec::MigrationMode,
     #[serde(with = "duration")]
     downtime_budget: Duration,
     #[serde(with = "duration")]
     timeout: Duration,
-    #[serde(with = "OnTimeout")]
     on_timeout: spec::OnTimeout,
     #[serde(skip_serializing_if = "Option::is_none")]
     bandwidth: Option<MemoryBytes>,
-    #[serde(with = "Verification", skip_serializing_if = "dray_model::is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     verify: spec::Verification,
     automatic: bool,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::Verification", rename_all = "lowercase")]
-enum Verification {
-    State,
-    Contents,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::MigrationMode", rename_all = "lowercase")]
-enum MigrationMode {
-    Auto,
-    PreCopy,
-    StopCopy,
-    PostCopy,
-    Never,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::OnTimeout", rename_all = "lowercase")]
-enum OnTimeout {
-    Cancel,
-    Force,
-    PostCopy,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -491,24 +390,19 @@ struct CheckpointPolicy {
 /// Generates a serde `with` module for an `Option` of a policy type from another crate, which uses serde's
 /// `remote` derive.
 macro_rules! optional {
-    ($module:ident, $policy:ty, $description:literal) => {
+    ($module:ident, $item:ty, $description:literal) => {
         mod $module {
             use super::*;
 
             #[derive(Serialize, Deserialize)]
             #[serde(transparent)]
-            struct Item(#[serde(with = $description)] $policy);
+            struct Item(#[serde(with = $description)] $item);
 
-            pub(super) fn serialize<S: Serializer>(
-                policy: &Option<$policy>,
-                to: S,
-            ) -> Result<S::Ok, S::Error> {
-                policy.clone().map(Item).serialize(to)
+            pub(super) fn serialize<S: Serializer>(item: &Option<$item>, to: S) -> Result<S::Ok, S::Error> {
+                item.clone().map(Item).serialize(to)
             }
 
-            pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-                from: D,
-            ) -> Result<Option<$policy>, D::Error> {
+            pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<$item>, D::Error> {
                 Ok(Option::<Item>::deserialize(from)?.map(|item| item.0))
             }
         }
@@ -518,7 +412,6 @@ macro_rules! optional {
 optional!(checkpoint, spec::CheckpointPolicy, "CheckpointPolicy");
 optional!(job, JobPolicy, "Job");
 optional!(cron, CronPolicy, "Cron");
-optional!(node_loss, spec::NodeLossPolicy, "NodeLossPolicy");
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "JobPolicy", default = "JobPolicy::default", deny_unknown_fields, rename_all = "camelCase")]
@@ -537,19 +430,12 @@ struct Cron {
     schedule: String,
     #[serde(default = "CronPolicy::default_time_zone")]
     time_zone: String,
-    #[serde(default, with = "ConcurrencyPolicy")]
+    #[serde(default)]
     concurrency_policy: job_policy::ConcurrencyPolicy,
     #[serde(default = "CronPolicy::default_starting_deadline", with = "duration")]
     starting_deadline: Duration,
     #[serde(default)]
     suspended: bool,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "job_policy::ConcurrencyPolicy", rename_all = "lowercase")]
-enum ConcurrencyPolicy {
-    Forbid,
-    Replace,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -560,37 +446,13 @@ enum ConcurrencyPolicy {
     rename_all = "camelCase"
 )]
 struct UpdatePolicy {
-    #[serde(with = "Order")]
     order: update::UpdateOrder,
     parallelism: u32,
     #[serde(with = "duration")]
     min_ready: Duration,
     #[serde(with = "duration")]
     progress_deadline: Duration,
-    #[serde(with = "OnFailure")]
     on_failure: update::OnFailure,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "update::UpdateOrder", rename_all = "camelCase")]
-enum Order {
-    StopFirst,
-    StartFirst,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "update::OnFailure", rename_all = "lowercase")]
-enum OnFailure {
-    Rollback,
-    Pause,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "spec::NodeLossPolicy", rename_all = "lowercase")]
-enum NodeLossPolicy {
-    Restart,
-    Wait,
-    Restore,
 }
 
 #[cfg(test)]

@@ -3,12 +3,8 @@
 /// Returns the known name closest to `written`, or `None` if no name is close enough.
 pub(super) fn nearest<'k>(written: &str, known: &[&'k str]) -> Option<&'k str> {
     let limit = 1 + written.chars().count() / 4;
-    let distance = |name: &str| {
-        strsim::osa_distance(
-            &written.chars().take(64).collect::<String>().to_lowercase(),
-            &name.to_lowercase(),
-        )
-    };
+    let lowercase = written.chars().take(64).collect::<String>().to_lowercase();
+    let distance = |name: &str| strsim::osa_distance(&lowercase, &name.to_lowercase());
     let best = known.iter().copied().min_by_key(|name| distance(name))?;
     let prefix = written.len() > 2 && (best.starts_with(written) || written.starts_with(best));
     (distance(best) <= limit || prefix).then_some(best)

@@ -423,7 +423,8 @@ fn manifest_reference_covers_every_field() {
         let has = |field: &str| described.iter().any(|known| *known == field);
         let asks = CHECKS.iter().any(|check| has(check));
         for field in known.split('`').skip(1).step_by(2).filter(|field| !asks || !CHECKS.contains(field)) {
-            assert!(has(field), "{place} lacks {field}");
+            // Users don't write `status`; `get -o yaml` adds it.
+            assert!(has(field) || (place.is_empty() && field == "status"), "{place} lacks {field}");
         }
     }
 }

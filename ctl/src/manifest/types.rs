@@ -16,6 +16,21 @@ pub(crate) struct Manifest {
     pub(crate) kind: ManifestKind,
     pub(crate) metadata: WorkloadMetadata,
     pub(crate) spec: ManifestSpec,
+    /// The version of the workload in the cluster that the manifest is based on, if it came from
+    /// `get -o yaml`.
+    #[serde(default, skip_serializing)]
+    pub(crate) status: ManifestStatus,
+}
+
+/// The part of `status` in `get -o yaml` output that identifies which version of the workload was fetched.
+/// Other status fields are ignored.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct ManifestStatus {
+    /// Version tag that changes with every write to the workload.
+    pub(crate) etag: String,
+    /// Revision of the workload's template.
+    pub(crate) revision: u64,
 }
 
 /// The kind of object that a manifest defines.
