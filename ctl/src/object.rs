@@ -40,7 +40,7 @@ mod volume;
 mod workload;
 
 pub(crate) use checkpoint::checkpoint_stats;
-pub(crate) use migration::{MigrationParamsView, MigrationView, positive};
+pub(crate) use migration::params_view;
 pub(crate) use node::cpu;
 pub(crate) use target::{ObjectSelection, bare_name, known_kinds};
 pub(crate) use task::{is_ready, is_running, status as task_status, tasks_of};
@@ -49,6 +49,8 @@ pub(crate) use workload::{is_job, runs};
 use crate::client::Client;
 use crate::error::CallError;
 use crate::manifest::API_VERSION;
+use crate::output::View;
+use crate::output::enum_name::title;
 use dray_proto::v1::watch_response::Object as Received;
 use dray_proto::v1::{GetRequest, ListRequest, WatchRequest, WatchResponse};
 use serde::{Serialize, Serializer};
@@ -161,11 +163,8 @@ pub(crate) trait ApiObject {
         None
     }
 
-    /// Returns the object's representation for `-o json` and `-o yaml`. [`crate::render::view`] defines the
-    /// conventions.
-    fn view(&self) -> impl Serialize
-    where
-        Self: Sized;
+    /// Returns the object's fields for `-o json` and `-o yaml`.
+    fn view(&self) -> View<'_>;
 
     /// The API object's name, unique within its kind.
     fn name(&self) -> String;
@@ -280,17 +279,6 @@ macro_rules! kinds {
                 match self { $(Object::$kind(object) => object),+ }
             }
         }
-
-        impl Serialize for Object {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                match self {
-                    $(Object::$kind(object) => {
-                        let (kind, body) = (stringify!($kind), object.view());
-                        Document { api_version: API_VERSION, kind, body }.serialize(serializer)
-                    }),+
-                }
-            }
-        }
     };
 }
 
@@ -315,14 +303,18 @@ pub(crate) async fn last_known(
     list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: true }).await
 }
 
-/// The JSON or YAML envelope of an API object: `apiVersion` and `kind`, followed by its fields.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Document<T> {
-    api_version: &'static str,
-    kind: &'static str,
-    #[serde(flatten)]
-    body: T,
+impl Object {
+    /// Returns the object's JSON or YAML document: `apiVersion` and `kind`, followed by its fields.
+    pub(crate) fn document(&self) -> View<'_> {
+        let kind = title(self.kind().singular());
+        View::default().field("apiVersion", API_VERSION).field("kind", kind).merge(self.view())
+    }
+}
+
+impl Serialize for Object {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        self.document().serialize(to)
+    }
 }
 
 impl ObjectKind {

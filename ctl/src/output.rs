@@ -14,8 +14,10 @@ pub(crate) mod table;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod text;
+mod view;
 
 pub(crate) use format::{Encoding, Format};
+pub(crate) use view::View;
 
 use crate::error::UsageError;
 use dray_proto::v1::Stream;

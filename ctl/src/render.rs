@@ -24,7 +24,7 @@ impl Printer {
         match (style.format, objects) {
             (Format::Table | Format::Wide, _) => self.bytes(table(objects, style).as_bytes())?,
             (Format::Data(encoding), [object]) if single => self.data(encoding, object)?,
-            (Format::Data(encoding), _) => self.data(encoding, &view::ListView::of(objects))?,
+            (Format::Data(encoding), _) => self.data(encoding, &view::list(objects))?,
             (Format::Name, _) => {
                 for object in objects {
                     self.line(format_args!("{}/{}", object.kind().singular(), object.name()))?;

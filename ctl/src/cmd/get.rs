@@ -9,7 +9,6 @@ use crate::error::{CallError, UsageError};
 use crate::object::{self, Object, ObjectKind, ObjectSelection, known_kinds};
 use crate::output::{Encoding, Format, PrintOptions, Printer, table};
 use crate::render;
-use crate::render::view;
 use crate::watch::{Watch, WatchEvent};
 use dray_linux::clock::unix_ms;
 use filter::ObjectFilter;
@@ -205,14 +204,15 @@ async fn follow(
             false if !was_shown => continue,
             true | false => {}
         }
+        let change = || object.document().omit_empty("removed", &removed);
         match style.format {
             Format::Table | Format::Wide => columns.row(out, &object, removed)?,
-            Format::Data(Encoding::Json) => out.json_line(&view::ChangeView { object: &object, removed })?,
+            Format::Data(Encoding::Json) => out.json_line(&change())?,
             Format::Data(Encoding::Yaml) => {
                 out.line("---")?;
-                out.yaml(&view::ChangeView { object: &object, removed })?;
+                out.yaml(&change())?;
             }
-            Format::Data(jsonpath) => out.data(jsonpath, &view::ChangeView { object: &object, removed })?,
+            Format::Data(jsonpath) => out.data(jsonpath, &change())?,
             Format::Name => {
                 let gone = if removed { " removed" } else { "" };
                 out.line(format_args!("{}/{}{gone}", object.kind().singular(), object.name()))?;

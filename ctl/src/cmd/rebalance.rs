@@ -6,7 +6,7 @@ use super::{EXIT_INTERRUPTED, request_id};
 use crate::client::Client;
 use crate::output::text::count;
 use crate::output::{Format, Printer, table};
-use crate::render::view::RebalanceView;
+use crate::render::view;
 use crate::wait::WaitFlags;
 use dray_proto::v1::balancer_client::BalancerClient;
 use dray_proto::v1::{LoadShares, RebalanceRequest, RebalanceResponse};
@@ -77,7 +77,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     }
     match args.output {
         Format::Table | Format::Wide => {}
-        Format::Data(encoding) => out.data(encoding, &RebalanceView::of(&plan))?,
+        Format::Data(encoding) => out.data(encoding, &view::rebalance(&plan))?,
         Format::Name => {
             plan.migrations.iter().try_for_each(|m| out.line(format_args!("migration/{}", m.name)))?
         }

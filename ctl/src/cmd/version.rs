@@ -3,9 +3,10 @@
 use super::cluster::status;
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::output::{Format, Printer};
-use serde::Serialize;
+use crate::output::{Format, Printer, View};
 use std::process::ExitCode;
+
+const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 const EXAMPLES: &str = "\
 Examples:
@@ -20,31 +21,19 @@ pub(crate) struct Args {
     output: Format,
 }
 
-/// The documented output schema of `version -o json`.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct VersionView {
-    client: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    server: Option<String>,
-}
-
-impl VersionView {
-    /// Combines the `clusterctl` version with the scheduler's version, if one responded.
-    pub(super) fn of(server: Option<String>) -> VersionView {
-        VersionView { client: env!("CARGO_PKG_VERSION").into(), server }
-    }
+/// The output of `version -o json`: the `clusterctl` version, and the scheduler's if one responded.
+pub(super) fn view(server: Option<&str>) -> View<'_> {
+    View::default().field("client", CLIENT_VERSION).optional("server", server)
 }
 
 /// Runs `clusterctl version`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let versions = VersionView::of(server_version(connection).await.ok());
+    let server = server_version(connection).await.ok();
     match args.output {
-        Format::Data(encoding) => out.data(encoding, &versions)?,
+        Format::Data(encoding) => out.data(encoding, &view(server.as_deref()))?,
         Format::Table | Format::Wide | Format::Name => {
-            out.line(format_args!("client {}", versions.client))?;
-            let server = versions.server.as_deref().unwrap_or("not reachable");
-            out.line(format_args!("server {server}"))?;
+            out.line(format_args!("client {CLIENT_VERSION}"))?;
+            out.line(format_args!("server {}", server.as_deref().unwrap_or("not reachable")))?;
         }
     }
     Ok(ExitCode::SUCCESS)

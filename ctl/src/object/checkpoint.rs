@@ -1,5 +1,6 @@
 //! Display of checkpoints: point-in-time snapshots of a task's state.
 
+use super::workload::spec_view;
 use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
 use crate::manifest::ManifestSpec;
 use crate::output::describe::{fields, section, timestamp_with_age};
@@ -8,11 +9,9 @@ use crate::output::escape::printable;
 use crate::output::migration::reason;
 use crate::output::table::pairs;
 use crate::output::text::{age, bytes, if_known, micros, rfc3339};
-use crate::output::yaml;
-use dray_model::spec::Labels;
+use crate::output::{View, yaml};
 use dray_proto::v1::checkpoints_client::CheckpointsClient;
 use dray_proto::v1::{self as wire, CheckpointPhase, DeleteCheckpointRequest};
-use serde::Serialize;
 
 impl ApiObject for wire::Checkpoint {
     fn info() -> KindInfo {
@@ -38,27 +37,22 @@ impl ApiObject for wire::Checkpoint {
 
     requests!(Checkpoint, CheckpointsClient, checkpoints);
 
-    fn view(&self) -> impl Serialize {
-        let file = self.file.as_ref();
-        CheckpointView {
-            name: &self.name,
-            phase: enum_name::checkpoint_phase(self.phase()),
-            failure: &self.failure,
-            reason: enum_name::origin(self.reason()),
-            node: &self.node,
-            epoch: self.epoch,
-            leave_running: self.leave_running,
-            subject: self.subject.as_ref().map(SubjectView::from),
-            file: file.map(|file| FileView {
-                digest: &file.digest,
-                size_bytes: file.size_bytes,
-                at: rfc3339(file.at_ms),
-            }),
-            // Statistics exist only once the checkpoint file does.
-            stats: file.and(self.stats).map(CheckpointStatsView::from),
-            holders: &self.holders,
-            created_at: rfc3339(self.created_ms),
-        }
+    fn view(&self) -> View<'_> {
+        // Statistics exist only once the checkpoint file does.
+        let stats = self.file.as_ref().and(self.stats);
+        View::default()
+            .field("name", &self.name)
+            .field("phase", enum_name::of(self.phase()))
+            .omit_empty("failure", &self.failure)
+            .field("reason", enum_name::of(self.reason()))
+            .field("node", &self.node)
+            .field("epoch", self.epoch)
+            .field("leaveRunning", self.leave_running)
+            .optional("subject", self.subject.as_ref().map(subject_view))
+            .optional("file", self.file.as_ref().map(file_view))
+            .optional("stats", stats.map(stats_view))
+            .field("holders", &self.holders)
+            .field("createdAt", rfc3339(self.created_ms))
     }
 
     fn name(&self) -> String {
@@ -76,7 +70,7 @@ impl ApiObject for wire::Checkpoint {
             if_known(file.size_bytes, bytes),
             if_known(stats.freeze_us, micros),
             self.holders.len().to_string(),
-            enum_name::origin(self.reason()).to_owned(),
+            enum_name::of(self.reason()),
             age(self.created_ms, now_ms),
         ];
         let digest = file.digest.strip_prefix("sha256:").unwrap_or(&file.digest);
@@ -103,7 +97,7 @@ impl ApiObject for wire::Checkpoint {
             ("Image", subject.image_digest.clone()),
             ("Status", status(self)),
             ("Failure", reason(&self.failure).to_owned()),
-            ("Reason", enum_name::origin(self.reason()).to_owned()),
+            ("Reason", enum_name::of(self.reason())),
             ("Base", subject.base.clone()),
             (
                 "Task after checkpoint",
@@ -154,7 +148,7 @@ impl ApiObject for wire::Checkpoint {
 
 /// Formats a checkpoint's phase, with `,lost` appended if no remaining node has its file.
 fn status(checkpoint: &wire::Checkpoint) -> String {
-    let phase = title(enum_name::checkpoint_phase(checkpoint.phase()));
+    let phase = title(enum_name::of(checkpoint.phase()));
     let lost = checkpoint.phase() == CheckpointPhase::Ready && checkpoint.holders.is_empty();
     if lost { format!("{phase},lost") } else { phase }
 }
@@ -173,83 +167,28 @@ pub(crate) fn checkpoint_stats(checkpoint: &wire::Checkpoint) -> String {
     known.map(|(name, text)| format!("{name} {text}")).collect::<Vec<_>>().join(", ")
 }
 
-/// The `-o json` and `-o yaml` representation of a checkpoint.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct CheckpointView<'a> {
-    name: &'a str,
-    phase: &'static str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    failure: &'a str,
-    reason: &'static str,
-    node: &'a str,
-    epoch: u64,
-    leave_running: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    subject: Option<SubjectView<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    file: Option<FileView<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    stats: Option<CheckpointStatsView>,
-    holders: &'a [String],
-    created_at: String,
+fn subject_view(subject: &wire::CheckpointSubject) -> View<'_> {
+    View::default()
+        .field("task", &subject.task)
+        .omit_empty("labels", &subject.labels)
+        .field("revision", subject.revision)
+        .field("ip", &subject.ip)
+        .omit_empty("imageDigest", &subject.image_digest)
+        .omit_empty("base", &subject.base)
+        .optional("spec", spec_view(subject.spec.as_ref()))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct SubjectView<'a> {
-    task: &'a str,
-    #[serde(skip_serializing_if = "Labels::is_empty")]
-    labels: &'a Labels,
-    revision: u64,
-    ip: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    image_digest: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    base: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    spec: Option<ManifestSpec>,
+fn file_view(file: &wire::CheckpointFile) -> View<'_> {
+    View::default()
+        .field("digest", &file.digest)
+        .field("sizeBytes", file.size_bytes)
+        .field("at", rfc3339(file.at_ms))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct FileView<'a> {
-    digest: &'a str,
-    size_bytes: u64,
-    at: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct CheckpointStatsView {
-    memory_bytes: u64,
-    content_bytes: u64,
-    freeze_us: u64,
-    duration_us: u64,
-}
-
-impl<'a> From<&'a wire::CheckpointSubject> for SubjectView<'a> {
-    fn from(subject: &'a wire::CheckpointSubject) -> Self {
-        SubjectView {
-            task: &subject.task,
-            labels: &subject.labels,
-            revision: subject.revision,
-            ip: &subject.ip,
-            image_digest: &subject.image_digest,
-            base: &subject.base,
-            // A spec that fails to convert comes from a newer scheduler, so omit it.
-            spec: subject.spec.clone().and_then(|spec| spec.try_into().ok()),
-        }
-    }
-}
-
-impl From<wire::CheckpointStats> for CheckpointStatsView {
-    fn from(stats: wire::CheckpointStats) -> Self {
-        CheckpointStatsView {
-            memory_bytes: stats.memory_bytes,
-            content_bytes: stats.content_bytes,
-            freeze_us: stats.freeze_us,
-            duration_us: stats.took_us,
-        }
-    }
+fn stats_view(stats: wire::CheckpointStats) -> View<'static> {
+    View::default()
+        .field("memoryBytes", stats.memory_bytes)
+        .field("contentBytes", stats.content_bytes)
+        .field("freezeUs", stats.freeze_us)
+        .field("durationUs", stats.took_us)
 }

@@ -2,13 +2,13 @@
 
 use super::{ApiObject, Cells, KindInfo, ObjectKind, RpcResult, Watch};
 use crate::client::RESPONSE_BYTES_MAX;
+use crate::output::View;
 use crate::output::describe::fields;
 use crate::output::enum_name::{self, title};
 use crate::output::text::{age, if_known, rfc3339};
 use dray_proto::v1::cluster_client::ClusterClient;
 use dray_proto::v1::watch_response::Object as Received;
 use dray_proto::v1::{self as wire, ListRequest};
-use serde::Serialize;
 use tonic::transport::Channel;
 
 impl ApiObject for wire::Event {
@@ -38,18 +38,17 @@ impl ApiObject for wire::Event {
         if let Received::Event(event) = object { Some(event) } else { None }
     }
 
-    fn view(&self) -> impl Serialize {
-        EventView {
-            index: self.index,
-            at: rfc3339(self.at_ms),
-            level: enum_name::level(self.level()),
-            object: &self.object,
-            reason: &self.reason,
-            message: &self.message,
-            by: &self.by,
-            count: self.repeats + 1,
-            first_at: if_known(self.first_ms, rfc3339),
-        }
+    fn view(&self) -> View<'_> {
+        View::default()
+            .field("index", self.index)
+            .field("at", rfc3339(self.at_ms))
+            .field("level", enum_name::of(self.level()))
+            .field("object", &self.object)
+            .field("reason", &self.reason)
+            .field("message", &self.message)
+            .omit_empty("by", &self.by)
+            .field("count", self.repeats + 1)
+            .omit_empty("firstAt", &if_known(self.first_ms, rfc3339))
     }
 
     /// Events have no names, so this returns the event's index number.
@@ -64,7 +63,7 @@ impl ApiObject for wire::Event {
         };
         let narrow = vec![
             age(self.at_ms, now_ms) + &repeated,
-            title(enum_name::level(self.level())),
+            title(enum_name::of(self.level())),
             self.reason.clone(),
             self.object.clone(),
             self.by.clone(),
@@ -88,21 +87,4 @@ impl ApiObject for wire::Event {
     fn texts_mut(&mut self) -> Vec<&mut String> {
         vec![&mut self.message]
     }
-}
-
-/// The `-o json` and `-o yaml` representation of an event.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct EventView<'a> {
-    index: u64,
-    at: String,
-    level: &'static str,
-    object: &'a str,
-    reason: &'a str,
-    message: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    by: &'a str,
-    count: u64,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    first_at: String,
 }

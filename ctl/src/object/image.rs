@@ -2,12 +2,12 @@
 
 use super::{ApiObject, Cells, KindInfo, RpcResult};
 use crate::client::RESPONSE_BYTES_MAX;
+use crate::output::View;
 use crate::output::describe::{fields, timestamp_with_age};
 use crate::output::text::{age, bytes, rfc3339};
 use dray_model::image::{name, normalized};
 use dray_proto::v1::images_client::ImagesClient;
 use dray_proto::v1::{self as wire, DeleteImageRequest, ListRequest};
-use serde::Serialize;
 use tonic::transport::Channel;
 
 impl ApiObject for wire::Image {
@@ -34,14 +34,13 @@ impl ApiObject for wire::Image {
         Ok(client.list(request).await?.map(|all| all.images))
     }
 
-    fn view(&self) -> impl Serialize {
-        ImageView {
-            reference: &self.reference,
-            digest: &self.digest,
-            size_bytes: self.size_bytes,
-            nodes: &self.nodes,
-            imported_at: rfc3339(self.imported_ms),
-        }
+    fn view(&self) -> View<'_> {
+        View::default()
+            .field("reference", &self.reference)
+            .field("digest", &self.digest)
+            .field("sizeBytes", self.size_bytes)
+            .field("nodes", &self.nodes)
+            .field("importedAt", rfc3339(self.imported_ms))
     }
 
     fn name(&self) -> String {
@@ -74,15 +73,4 @@ impl ApiObject for wire::Image {
             ("Imported", timestamp_with_age(self.imported_ms, now_ms)),
         ]))
     }
-}
-
-/// The `-o json` and `-o yaml` representation of a container image.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ImageView<'a> {
-    reference: &'a str,
-    digest: &'a str,
-    size_bytes: u64,
-    nodes: &'a [String],
-    imported_at: String,
 }

@@ -1,6 +1,7 @@
 //! Display of live migrations of tasks between nodes.
 
 use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
+use crate::output::View;
 use crate::output::describe::{fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
 use crate::output::escape::printable;
@@ -12,7 +13,6 @@ use crate::output::table::plain;
 use crate::output::text::{age, bytes, if_known, micros, rfc3339, rfc3339_micros, span};
 use dray_proto::v1::migrations_client::MigrationsClient;
 use dray_proto::v1::{self as wire, MigrationPhase};
-use serde::Serialize;
 
 impl ApiObject for wire::Migration {
     fn info() -> KindInfo {
@@ -41,8 +41,30 @@ impl ApiObject for wire::Migration {
 
     requests!(Migration, MigrationsClient, migrations);
 
-    fn view(&self) -> impl Serialize {
-        MigrationView::from(self)
+    fn view(&self) -> View<'_> {
+        View::default()
+            .field("name", &self.name)
+            .omit_empty("group", &self.group)
+            .field("task", &self.task)
+            .field("source", &self.source)
+            .field("target", &self.target)
+            .field("epoch", self.epoch)
+            .field("phase", enum_name::of(self.phase()))
+            .field("reason", &self.reason)
+            .omit_empty("failure", &self.failure)
+            .field("params", params_view(self.params.unwrap_or_default()))
+            .field("forced", self.forced)
+            .optional("progress", self.progress.map(progress_view))
+            .list("history", self.history.iter().map(phase_view))
+            .list("rounds", self.rounds.iter().map(round_view))
+            .list("steps", self.steps.iter().map(step_view))
+            .field("bytes", self.bytes)
+            .field("sent", sent_view(self.sent.unwrap_or_default()))
+            .field("frozenBytes", self.frozen_bytes)
+            .field("memoryBytes", self.memory_bytes)
+            .field("freezeUs", self.freeze_us)
+            .field("throttlePercent", self.throttle_percent)
+            .omit_empty("deadline", &if_known(self.deadline_ms, rfc3339))
     }
 
     fn name(&self) -> String {
@@ -57,7 +79,7 @@ impl ApiObject for wire::Migration {
             self.task.clone(),
             self.source.clone(),
             self.target.clone(),
-            title(enum_name::migration_phase(self.phase())),
+            title(enum_name::of(self.phase())),
             if rounds == 0 { String::new() } else { rounds.to_string() },
             if_known(progress.remaining_bytes, bytes),
             per_second(progress.bandwidth_bytes_per_s),
@@ -67,7 +89,7 @@ impl ApiObject for wire::Migration {
             age(self.history.first().map_or(0, |time| time.at_ms), now_ms),
         ];
         let more = vec![
-            enum_name::engine(self.params.unwrap_or_default().engine()).to_owned(),
+            enum_name::of(self.params.unwrap_or_default().engine()),
             per_second(progress.dirty_bytes_per_s),
             percent(progress.throttle_percent.max(self.throttle_percent)),
             if_known(self.memory_bytes, bytes),
@@ -87,7 +109,7 @@ impl ApiObject for wire::Migration {
             ("Source", self.source.clone()),
             ("Target", self.target.clone()),
             ("Epoch", format!("{} to {}", self.epoch, self.epoch.saturating_add(1))),
-            ("Phase", title(enum_name::migration_phase(self.phase()))),
+            ("Phase", title(enum_name::of(self.phase()))),
             ("Reason", self.reason.clone()),
             ("Failure", reason(&self.failure).to_owned()),
             ("Started", timestamp_with_age(self.history.first().map_or(0, |time| time.at_ms), now_ms)),
@@ -181,188 +203,54 @@ fn elapsed(migration: &wire::Migration, now_ms: u64) -> String {
     span(ended_ms.unwrap_or(now_ms).saturating_sub(began_ms))
 }
 
-/// The `-o json` and `-o yaml` representation of a migration.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct MigrationView<'a> {
-    name: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    group: &'a str,
-    task: &'a str,
-    source: &'a str,
-    target: &'a str,
-    epoch: u64,
-    phase: &'static str,
-    reason: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    failure: &'a str,
-    params: MigrationParamsView,
-    forced: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    progress: Option<ProgressView>,
-    history: Vec<PhaseTimeView>,
-    rounds: Vec<RoundView>,
-    steps: Vec<StepView<'a>>,
-    bytes: u64,
-    sent: BytesView,
-    frozen_bytes: u64,
-    memory_bytes: u64,
-    freeze_us: u64,
-    throttle_percent: u32,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    deadline: String,
-}
-
 /// The JSON and YAML representation of migration parameters.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct MigrationParamsView {
-    mode: &'static str,
-    engine: &'static str,
-    downtime_budget_ms: u64,
-    timeout_ms: u64,
-    on_timeout: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    bandwidth_bytes_per_second: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    verify: Option<&'static str>,
+pub(crate) fn params_view(params: wire::MigrationParams) -> View<'static> {
+    View::default()
+        .field("mode", enum_name::lowercase(params.mode()))
+        .field("engine", enum_name::of(params.engine()))
+        .field("downtimeBudgetMs", params.downtime_budget_ms)
+        .field("timeoutMs", params.timeout_ms)
+        .field("onTimeout", enum_name::lowercase(params.on_timeout()))
+        .omit_empty("bandwidthBytesPerSecond", &params.bandwidth_bytes_per_s)
+        .optional("verify", (params.verify() == wire::Verification::Contents).then_some("contents"))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ProgressView {
-    round: u32,
-    sent: BytesView,
-    remaining_bytes: u64,
-    dirty_bytes_per_second: u64,
-    bandwidth_bytes_per_second: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    estimated_freeze_us: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    estimated_memory_us: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    estimated_files_us: Option<u64>,
-    throttle_percent: u32,
+fn progress_view(progress: wire::TransferStatus) -> View<'static> {
+    View::default()
+        .field("round", progress.round)
+        .field("sent", sent_view(progress.sent.unwrap_or_default()))
+        .field("remainingBytes", progress.remaining_bytes)
+        .field("dirtyBytesPerSecond", progress.dirty_bytes_per_s)
+        .field("bandwidthBytesPerSecond", progress.bandwidth_bytes_per_s)
+        .omit_empty("estimatedFreezeUs", &progress.estimated_freeze_us)
+        .omit_empty("estimatedMemoryUs", &progress.estimated_memory_us)
+        .omit_empty("estimatedFilesUs", &progress.estimated_files_us)
+        .field("throttlePercent", progress.throttle_percent)
 }
 
-#[derive(Serialize)]
-struct BytesView {
-    memory: u64,
-    files: u64,
-    checkpoint: u64,
+fn sent_view(sent: wire::TransferBytes) -> View<'static> {
+    View::default()
+        .field("memory", sent.memory)
+        .field("files", sent.files)
+        .field("checkpoint", sent.checkpoint)
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct PhaseTimeView {
-    phase: &'static str,
-    at: String,
+fn phase_view(time: &wire::PhaseTime) -> View<'_> {
+    View::default().field("phase", enum_name::of(time.phase())).field("at", rfc3339(time.at_ms))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct RoundView {
-    number: u32,
-    sent_bytes: u64,
-    dirty_bytes: u64,
-    duration_us: u64,
+fn round_view(round: &wire::PreCopyRound) -> View<'_> {
+    View::default()
+        .field("number", round.number)
+        .field("sentBytes", round.sent_bytes)
+        .field("dirtyBytes", round.dirty_bytes)
+        .field("durationUs", round.took_us)
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct StepView<'a> {
-    side: &'static str,
-    name: &'a str,
-    started_at: String,
-    duration_us: u64,
-}
-
-/// Maps zero, which means unknown, to `None`.
-pub(crate) fn positive(value: u64) -> Option<u64> {
-    Some(value).filter(|value| *value > 0)
-}
-
-impl From<wire::MigrationParams> for MigrationParamsView {
-    fn from(params: wire::MigrationParams) -> Self {
-        MigrationParamsView {
-            mode: enum_name::migration_mode(params.mode()),
-            engine: enum_name::engine(params.engine()),
-            downtime_budget_ms: params.downtime_budget_ms,
-            timeout_ms: params.timeout_ms,
-            on_timeout: enum_name::on_timeout(params.on_timeout()),
-            bandwidth_bytes_per_second: positive(params.bandwidth_bytes_per_s),
-            verify: (params.verify() == wire::Verification::Contents).then_some("contents"),
-        }
-    }
-}
-
-impl From<wire::TransferBytes> for BytesView {
-    fn from(bytes: wire::TransferBytes) -> Self {
-        BytesView { memory: bytes.memory, files: bytes.files, checkpoint: bytes.checkpoint }
-    }
-}
-
-impl From<wire::TransferStatus> for ProgressView {
-    fn from(progress: wire::TransferStatus) -> Self {
-        ProgressView {
-            round: progress.round,
-            sent: progress.sent.unwrap_or_default().into(),
-            remaining_bytes: progress.remaining_bytes,
-            dirty_bytes_per_second: progress.dirty_bytes_per_s,
-            bandwidth_bytes_per_second: progress.bandwidth_bytes_per_s,
-            estimated_freeze_us: positive(progress.estimated_freeze_us),
-            estimated_memory_us: positive(progress.estimated_memory_us),
-            estimated_files_us: positive(progress.estimated_files_us),
-            throttle_percent: progress.throttle_percent,
-        }
-    }
-}
-
-impl From<&wire::PreCopyRound> for RoundView {
-    fn from(round: &wire::PreCopyRound) -> Self {
-        RoundView {
-            number: round.number,
-            sent_bytes: round.sent_bytes,
-            dirty_bytes: round.dirty_bytes,
-            duration_us: round.took_us,
-        }
-    }
-}
-
-impl<'a> From<&'a wire::Migration> for MigrationView<'a> {
-    fn from(migration: &'a wire::Migration) -> Self {
-        let history = migration.history.iter();
-        let history = history
-            .map(|t| PhaseTimeView { phase: enum_name::migration_phase(t.phase()), at: rfc3339(t.at_ms) });
-        let steps = migration.steps.iter().map(|step| StepView {
-            side: enum_name::side(step.side()),
-            name: &step.name,
-            started_at: rfc3339_micros(step.started_us),
-            duration_us: step.took_us,
-        });
-        MigrationView {
-            name: &migration.name,
-            group: &migration.group,
-            task: &migration.task,
-            source: &migration.source,
-            target: &migration.target,
-            epoch: migration.epoch,
-            phase: enum_name::migration_phase(migration.phase()),
-            reason: &migration.reason,
-            failure: &migration.failure,
-            params: migration.params.unwrap_or_default().into(),
-            forced: migration.forced,
-            progress: migration.progress.map(Into::into),
-            history: history.collect(),
-            rounds: migration.rounds.iter().map(Into::into).collect(),
-            steps: steps.collect(),
-            bytes: migration.bytes,
-            sent: migration.sent.unwrap_or_default().into(),
-            frozen_bytes: migration.frozen_bytes,
-            memory_bytes: migration.memory_bytes,
-            freeze_us: migration.freeze_us,
-            throttle_percent: migration.throttle_percent,
-            deadline: positive(migration.deadline_ms).map(rfc3339).unwrap_or_default(),
-        }
-    }
+fn step_view(step: &wire::MigrationStep) -> View<'_> {
+    View::default()
+        .field("side", enum_name::of(step.side()))
+        .field("name", &step.name)
+        .field("startedAt", rfc3339_micros(step.started_us))
+        .field("durationUs", step.took_us)
 }

@@ -1,14 +1,13 @@
 //! Display of nodes: the machines that run tasks.
 
 use super::{ApiObject, Cells, Deletion, KindInfo, ObjectKind};
+use crate::output::View;
 use crate::output::describe::{fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
 use crate::output::table::{pairs, plain};
 use crate::output::text::{age, bytes, cpu_cores, rfc3339, share};
-use dray_model::spec::Labels;
 use dray_proto::v1::nodes_client::NodesClient;
 use dray_proto::v1::{self as wire, DeleteNodeRequest};
-use serde::Serialize;
 
 impl ApiObject for wire::Node {
     fn info() -> KindInfo {
@@ -39,37 +38,34 @@ impl ApiObject for wire::Node {
 
     requests!(Node, NodesClient, nodes);
 
-    fn view(&self) -> impl Serialize {
-        let capabilities = self.capabilities.as_ref().map(|c| CapabilitiesView {
-            kernel: &c.kernel,
-            criu: &c.criu,
-            cgroup: &c.cgroup,
-            agent_version: &c.agent_version,
-            cpus: c.cpus,
-        });
-        NodeView {
-            name: &self.name,
-            labels: &self.labels,
-            liveness: enum_name::liveness(self.liveness()),
-            cordoned: self.cordoned,
-            draining: self.draining,
-            deleting: self.deleting,
-            silent: self.silent,
-            disk_pressure: self.disk_pressure,
-            capacity: self.capacity.as_ref().into(),
-            reserved: self.used.as_ref().into(),
-            used: self
-                .measured
-                .map(|used| UsedView { cpu_millis: used.cpu_millis(), memory_bytes: used.memory_bytes() }),
-            taints: &self.taints,
-            tasks: self.tasks,
-            peer_address: &self.peer_address,
-            underlay_ip: &self.underlay_ip,
-            overlay_ip: &self.overlay_ip,
-            capabilities: capabilities.unwrap_or_default(),
-            registered_at: rfc3339(self.registered_ms),
-            since: rfc3339(self.since_ms),
-        }
+    fn view(&self) -> View<'_> {
+        let about = self.capabilities.clone().unwrap_or_default();
+        let capabilities = View::default()
+            .field("kernel", about.kernel)
+            .field("criu", about.criu)
+            .field("cgroup", about.cgroup)
+            .field("agentVersion", about.agent_version)
+            .field("cpus", about.cpus);
+        View::default()
+            .field("name", &self.name)
+            .omit_empty("labels", &self.labels)
+            .field("liveness", enum_name::of(self.liveness()))
+            .field("cordoned", self.cordoned)
+            .field("draining", self.draining)
+            .field("deleting", self.deleting)
+            .omit_empty("silent", &self.silent)
+            .omit_empty("diskPressure", &self.disk_pressure)
+            .field("capacity", resources_view(self.capacity.unwrap_or_default()))
+            .field("reserved", resources_view(self.used.unwrap_or_default()))
+            .optional("used", self.measured.map(usage_view))
+            .omit_empty("taints", &self.taints)
+            .field("tasks", self.tasks)
+            .field("peerAddress", &self.peer_address)
+            .field("underlayIp", &self.underlay_ip)
+            .field("overlayIp", &self.overlay_ip)
+            .field("capabilities", capabilities)
+            .field("registeredAt", rfc3339(self.registered_ms))
+            .field("since", rfc3339(self.since_ms))
     }
 
     fn name(&self) -> String {
@@ -152,7 +148,7 @@ impl ApiObject for wire::Node {
 
 /// Formats a node's status in kubectl's style, such as `Ready,Cordoned`.
 fn status(node: &wire::Node) -> String {
-    let mut status = if node.silent { "Silent".into() } else { title(enum_name::liveness(node.liveness())) };
+    let mut status = if node.silent { "Silent".into() } else { title(enum_name::of(node.liveness())) };
     if node.deleting {
         status.push_str(",Deleting");
     } else if node.draining {
@@ -174,72 +170,10 @@ pub(crate) fn cpu(millis: u64) -> String {
     dray_model::CpuMillis(millis).to_string()
 }
 
-/// The `-o json` and `-o yaml` representation of a node.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct NodeView<'a> {
-    name: &'a str,
-    #[serde(skip_serializing_if = "Labels::is_empty")]
-    labels: &'a Labels,
-    liveness: &'static str,
-    cordoned: bool,
-    draining: bool,
-    deleting: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    silent: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    disk_pressure: bool,
-    capacity: ResourcesView,
-    reserved: ResourcesView,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    used: Option<UsedView>,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    taints: &'a [String],
-    tasks: u32,
-    peer_address: &'a str,
-    underlay_ip: &'a str,
-    overlay_ip: &'a str,
-    capabilities: CapabilitiesView<'a>,
-    registered_at: String,
-    since: String,
+fn usage_view(amounts: wire::Quantities) -> View<'static> {
+    View::default().field("cpuMillis", amounts.cpu_millis()).field("memoryBytes", amounts.memory_bytes())
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ResourcesView {
-    cpu_millis: u64,
-    memory_bytes: u64,
-    pids: u64,
-    /// Disk space for volumes.
-    disk_bytes: u64,
-}
-
-/// A node's measured resource usage.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct UsedView {
-    cpu_millis: u64,
-    memory_bytes: u64,
-}
-
-#[derive(Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct CapabilitiesView<'a> {
-    kernel: &'a str,
-    criu: &'a str,
-    cgroup: &'a str,
-    agent_version: &'a str,
-    cpus: u32,
-}
-
-impl From<Option<&wire::Quantities>> for ResourcesView {
-    fn from(amounts: Option<&wire::Quantities>) -> Self {
-        let amounts = amounts.copied().unwrap_or_default();
-        ResourcesView {
-            cpu_millis: amounts.cpu_millis(),
-            memory_bytes: amounts.memory_bytes(),
-            pids: amounts.pids(),
-            disk_bytes: amounts.disk_bytes(),
-        }
-    }
+fn resources_view(amounts: wire::Quantities) -> View<'static> {
+    usage_view(amounts).field("pids", amounts.pids()).field("diskBytes", amounts.disk_bytes())
 }

@@ -2,12 +2,12 @@
 
 use super::{ApiObject, Cells, Deletion, KindInfo, Object, ObjectKind, RpcResult};
 use crate::client::RESPONSE_BYTES_MAX;
+use crate::output::View;
 use crate::output::describe::{fields, timestamp_with_age};
 use crate::output::text::{age, rfc3339};
 use dray_model::secret;
 use dray_proto::v1::secrets_client::SecretsClient;
 use dray_proto::v1::{self as wire, DeleteSecretRequest, ListRequest, ListSecretsRequest, SecretKind};
-use serde::Serialize;
 use tonic::transport::Channel;
 
 const CONFIG: i32 = SecretKind::Config as i32;
@@ -65,15 +65,13 @@ impl<const KIND: i32> ApiObject for OfKind<KIND> {
         Ok(answer.map(|all| all.secrets.into_iter().map(OfKind).collect()))
     }
 
-    fn view(&self) -> impl Serialize {
-        let wire::Secret { name, keys, users, created_ms, changed_ms, .. } = &self.0;
-        SecretView {
-            name,
-            keys,
-            used_by: users,
-            created_at: rfc3339(*created_ms),
-            changed_at: rfc3339(*changed_ms),
-        }
+    fn view(&self) -> View<'_> {
+        View::default()
+            .field("name", &self.0.name)
+            .field("keys", &self.0.keys)
+            .field("usedBy", &self.0.users)
+            .field("createdAt", rfc3339(self.0.created_ms))
+            .field("changedAt", rfc3339(self.0.changed_ms))
     }
 
     fn name(&self) -> String {
@@ -97,15 +95,4 @@ impl<const KIND: i32> ApiObject for OfKind<KIND> {
             ("Changed", timestamp_with_age(self.0.changed_ms, now_ms)),
         ]))
     }
-}
-
-/// The `-o json` and `-o yaml` representation of a secret or config.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct SecretView<'a> {
-    name: &'a str,
-    keys: &'a [String],
-    used_by: &'a [String],
-    created_at: String,
-    changed_at: String,
 }

@@ -3,15 +3,14 @@
 use super::{ApiObject, Cells, DebugPriority, KindInfo, Object, ObjectKind};
 use crate::client::Client;
 use crate::error::CallError;
+use crate::output::View;
 use crate::output::describe::{fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
 use crate::output::table::{pairs, plain};
 use crate::output::text::{age, bytes, rfc3339};
 use dray_model::image::name;
-use dray_model::spec::Labels;
 use dray_proto::v1::tasks_client::TasksClient;
 use dray_proto::v1::{self as wire, TaskPhase, TransferPhase};
-use serde::Serialize;
 
 impl ApiObject for wire::Task {
     fn info() -> KindInfo {
@@ -27,37 +26,35 @@ impl ApiObject for wire::Task {
 
     requests!(Task, TasksClient, tasks);
 
-    fn view(&self) -> impl Serialize {
-        TaskView {
-            name: &self.id,
-            workload: &self.workload,
-            slot: self.slot,
-            labels: &self.labels,
-            image: &self.image,
-            pulling: self
-                .image_progress
-                .map(|now| PullingView { done_bytes: now.done_bytes, total_bytes: now.total_bytes }),
-            revision: self.revision,
-            epoch: self.epoch,
-            ip: &self.ip,
-            mac: &self.mac,
-            node: &self.node,
-            desired: enum_name::desired(self.desired()),
-            phase: enum_name::task_phase(self.phase()),
-            ready: is_ready(self),
-            paused: self.paused,
-            frozen: self.transfer_phase() == TransferPhase::Frozen,
-            node_silent: self.silent,
-            message: &self.message,
-            restarts: self.restarts,
-            last_exit: self.last_exit.map(ExitView::of),
-            containers: self.containers.iter().map(ContainerView::of).collect(),
-            migration: &self.migration,
-            restore: &self.restore,
-            suspended: &self.suspended,
-            created_at: rfc3339(self.created_ms),
-            since: rfc3339(self.since_ms),
-        }
+    fn view(&self) -> View<'_> {
+        let containers: Vec<_> = self.containers.iter().map(container_view).collect();
+        View::default()
+            .field("name", &self.id)
+            .field("workload", &self.workload)
+            .field("slot", self.slot)
+            .omit_empty("labels", &self.labels)
+            .field("image", &self.image)
+            .optional("pulling", self.image_progress.map(pull_view))
+            .field("revision", self.revision)
+            .field("epoch", self.epoch)
+            .field("ip", &self.ip)
+            .field("mac", &self.mac)
+            .omit_empty("node", &self.node)
+            .field("desired", enum_name::of(self.desired()))
+            .field("phase", enum_name::of(self.phase()))
+            .field("ready", is_ready(self))
+            .omit_empty("paused", &self.paused)
+            .omit_empty("frozen", &(self.transfer_phase() == TransferPhase::Frozen))
+            .omit_empty("nodeSilent", &self.silent)
+            .omit_empty("message", &self.message)
+            .field("restarts", self.restarts)
+            .optional("lastExit", self.last_exit.map(exit_view))
+            .optional("containers", (!containers.is_empty()).then_some(containers))
+            .omit_empty("migration", &self.migration)
+            .omit_empty("restore", &self.restore)
+            .omit_empty("suspended", &self.suspended)
+            .field("createdAt", rfc3339(self.created_ms))
+            .field("since", rfc3339(self.since_ms))
     }
 
     fn name(&self) -> String {
@@ -104,7 +101,7 @@ impl ApiObject for wire::Task {
             ("Status", status(self)),
             ("Message", self.remark(now_ms)),
             ("Since", timestamp_with_age(self.since_ms, now_ms)),
-            ("Desired state", title(enum_name::desired(self.desired()))),
+            ("Desired state", title(enum_name::of(self.desired()))),
             ("Node", if self.node.is_empty() { "<none>".into() } else { self.node.clone() }),
             ("IP", self.ip.clone()),
             ("MAC", self.mac.clone()),
@@ -187,7 +184,7 @@ fn container_state(container: &wire::ContainerStatus) -> &'static str {
 
 /// Formats a task's STATUS column: phase, readiness, migration in progress and exit code.
 pub(crate) fn status(task: &wire::Task) -> String {
-    let mut status = title(enum_name::task_phase(task.phase()));
+    let mut status = title(enum_name::of(task.phase()));
     if task.phase() == TaskPhase::Running {
         match (task.pause_requested, task.paused) {
             _ if task.silent => status = "Unknown".into(),
@@ -252,106 +249,25 @@ pub(crate) fn is_ready(task: &wire::Task) -> bool {
 }
 
 /// Progress of the image pull that a task is waiting for.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct PullingView {
-    done_bytes: u64,
-    total_bytes: u64,
+fn pull_view(progress: wire::ImageProgress) -> View<'static> {
+    View::default().field("doneBytes", progress.done_bytes).field("totalBytes", progress.total_bytes)
 }
 
-/// The `-o json` and `-o yaml` representation of a task.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct TaskView<'a> {
-    name: &'a str,
-    workload: &'a str,
-    slot: u32,
-    #[serde(skip_serializing_if = "Labels::is_empty")]
-    labels: &'a Labels,
-    image: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pulling: Option<PullingView>,
-    revision: u64,
-    epoch: u64,
-    ip: &'a str,
-    mac: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    node: &'a str,
-    desired: &'static str,
-    phase: &'static str,
-    ready: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    paused: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    frozen: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    node_silent: bool,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    message: &'a str,
-    restarts: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    last_exit: Option<ExitView>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    containers: Vec<ContainerView<'a>>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    migration: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    restore: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    suspended: &'a str,
-    created_at: String,
-    since: String,
+fn container_view(container: &wire::ContainerStatus) -> View<'_> {
+    View::default()
+        .field("name", &container.name)
+        .field("image", &container.image)
+        .field("init", container.init)
+        .field("state", container_state(container))
+        .field("ready", container.ready)
+        .optional("lastExit", container.last_exit.map(exit_view))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ContainerView<'a> {
-    name: &'a str,
-    image: &'a str,
-    init: bool,
-    state: &'static str,
-    ready: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    last_exit: Option<ExitView>,
-}
-
-impl ContainerView<'_> {
-    fn of(container: &wire::ContainerStatus) -> ContainerView<'_> {
-        ContainerView {
-            name: &container.name,
-            image: &container.image,
-            init: container.init,
-            state: container_state(container),
-            ready: container.ready,
-            last_exit: container.last_exit.map(ExitView::of),
-        }
-    }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ExitView {
-    code: i32,
-    #[serde(skip_serializing_if = "is_zero")]
-    signal: i32,
-    oom_killed: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    node_oom: bool,
-    at: String,
-}
-
-impl ExitView {
-    fn of(exit: wire::Exit) -> ExitView {
-        ExitView {
-            code: exit.code,
-            signal: exit.signal,
-            oom_killed: exit.oom_killed,
-            node_oom: exit.node_oom,
-            at: rfc3339(exit.at_ms),
-        }
-    }
-}
-
-fn is_zero(number: &i32) -> bool {
-    *number == 0
+fn exit_view(exit: wire::Exit) -> View<'static> {
+    View::default()
+        .field("code", exit.code)
+        .omit_empty("signal", &exit.signal)
+        .field("oomKilled", exit.oom_killed)
+        .omit_empty("nodeOom", &exit.node_oom)
+        .field("at", rfc3339(exit.at_ms))
 }

@@ -2,12 +2,12 @@
 
 use super::{ApiObject, Cells, KindInfo, ObjectKind, RpcResult};
 use crate::client::RESPONSE_BYTES_MAX;
+use crate::output::View;
 use crate::output::describe::{fields, timestamp_with_age};
-use crate::output::text::{age, bytes, rfc3339};
+use crate::output::text::{age, bytes, if_known, rfc3339};
 use dray_model::MemoryBytes;
 use dray_proto::v1::volumes_client::VolumesClient;
 use dray_proto::v1::{self as wire, DeleteVolumeRequest, ListRequest};
-use serde::Serialize;
 use tonic::transport::Channel;
 
 impl ApiObject for wire::Volume {
@@ -34,38 +34,27 @@ impl ApiObject for wire::Volume {
         Ok(client.list(request).await?.map(|all| all.volumes))
     }
 
-    fn view(&self) -> impl Serialize {
-        VolumeView {
-            name: &self.name,
-            node: &self.node,
-            size_bytes: self.size_bytes,
-            task: Some(self.task.as_str()).filter(|task| !task.is_empty()),
-            created_at: rfc3339(self.created_ms),
-            directory: &self.dir,
-            replica: Some(&self.replica_node).filter(|node| !node.is_empty()).map(|node| ReplicaView {
-                node,
-                at: Some(self.replica_ms).filter(|ms| *ms > 0).map(rfc3339),
-                directory: &self.replica_dir,
-                in_sync: self.replica_in_sync,
-            }),
-            retired_replica: self.retired_replica.as_ref().map(|replica| ReplicaView {
-                node: &replica.node,
-                at: Some(rfc3339(replica.at_ms)),
-                directory: &replica.dir,
-                in_sync: false,
-            }),
-            replication_error: &self.replication_error,
-            reserved_bytes: self.reserved_bytes,
-            usage: self.usage.map(|usage| UsageView {
-                size_bytes: usage.size_bytes,
-                used_bytes: usage.used_bytes,
-                free_bytes: usage.free_bytes,
-                used_inodes: usage.used_inodes,
-                free_inodes: usage.free_inodes,
-            }),
-            destination: &self.destination,
-            project: &self.project,
-        }
+    fn view(&self) -> View<'_> {
+        let retired = self.retired_replica.as_ref().map(|one| {
+            View::default()
+                .field("node", &one.node)
+                .field("at", rfc3339(one.at_ms))
+                .field("directory", &one.dir)
+        });
+        View::default()
+            .field("name", &self.name)
+            .field("node", &self.node)
+            .field("sizeBytes", self.size_bytes)
+            .omit_empty("task", &self.task)
+            .field("createdAt", rfc3339(self.created_ms))
+            .field("directory", &self.dir)
+            .optional("replica", (!self.replica_node.is_empty()).then(|| replica_view(self)))
+            .optional("retiredReplica", retired)
+            .omit_empty("replicationError", &self.replication_error)
+            .field("reservedBytes", self.reserved_bytes)
+            .optional("usage", self.usage.map(usage_view))
+            .omit_empty("destination", &self.destination)
+            .omit_empty("project", &self.project)
     }
 
     fn name(&self) -> String {
@@ -133,43 +122,6 @@ impl ApiObject for wire::Volume {
     }
 }
 
-/// The `-o json` and `-o yaml` representation of a volume.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct VolumeView<'a> {
-    name: &'a str,
-    node: &'a str,
-    size_bytes: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    task: Option<&'a str>,
-    created_at: String,
-    directory: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    replica: Option<ReplicaView<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retired_replica: Option<ReplicaView<'a>>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    replication_error: &'a str,
-    reserved_bytes: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    usage: Option<UsageView>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    destination: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    project: &'a str,
-}
-
-/// A volume's space and inode usage.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct UsageView {
-    size_bytes: u64,
-    used_bytes: u64,
-    free_bytes: u64,
-    used_inodes: u64,
-    free_inodes: u64,
-}
-
 /// Formats a volume's size, followed by the requested size if an expansion is pending.
 fn size(volume: &wire::Volume) -> String {
     let wanted = MemoryBytes(volume.size_bytes);
@@ -186,20 +138,6 @@ fn used(used: u64, free: u64, text: fn(u64) -> String) -> String {
 /// Formats usage as a percentage, rounded up like `df`.
 fn percent(used: u64, free: u64) -> String {
     format!("{}%", used.saturating_mul(100).div_ceil(used.saturating_add(free).max(1)))
-}
-
-/// The JSON and YAML representation of a volume replica.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ReplicaView<'a> {
-    node: &'a str,
-    /// When the volume snapshot that this replica holds was taken. Unset until the first replication
-    /// completes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    at: Option<String>,
-    directory: &'a str,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    in_sync: bool,
 }
 
 /// Formats the location and age of a volume's replicas.
@@ -224,4 +162,23 @@ impl ReplicaSummary for wire::Volume {
             (false, false) => format!("{replicas} (failing)"),
         }
     }
+}
+
+/// A volume's replica. `at` is the time of the snapshot that it holds, and is omitted until the first
+/// replication completes.
+fn replica_view(volume: &wire::Volume) -> View<'_> {
+    View::default()
+        .field("node", &volume.replica_node)
+        .omit_empty("at", &if_known(volume.replica_ms, rfc3339))
+        .field("directory", &volume.replica_dir)
+        .omit_empty("inSync", &volume.replica_in_sync)
+}
+
+fn usage_view(usage: wire::VolumeUsage) -> View<'static> {
+    View::default()
+        .field("sizeBytes", usage.size_bytes)
+        .field("usedBytes", usage.used_bytes)
+        .field("freeBytes", usage.free_bytes)
+        .field("usedInodes", usage.used_inodes)
+        .field("freeInodes", usage.free_inodes)
 }

@@ -4,13 +4,11 @@ use super::{ApiObject, Cells, Deletion, KindInfo, ObjectKind, cpu};
 use crate::manifest::ManifestSpec;
 use crate::output::describe::{fields, section, timestamp_with_age};
 use crate::output::table::{pairs, plain};
-use crate::output::text::{age, bytes, rfc3339, span};
-use crate::output::{enum_name, yaml};
-use dray_model::spec::Labels;
+use crate::output::text::{age, bytes, if_known, rfc3339, span};
+use crate::output::{View, enum_name, yaml};
 use dray_proto::v1 as wire;
 use dray_proto::v1::DeleteWorkloadRequest;
 use dray_proto::v1::workloads_client::WorkloadsClient;
-use serde::Serialize;
 
 impl ApiObject for wire::Workload {
     fn info() -> KindInfo {
@@ -33,26 +31,27 @@ impl ApiObject for wire::Workload {
 
     requests!(Workload, WorkloadsClient, workloads);
 
-    fn view(&self) -> impl Serialize {
-        WorkloadView {
-            metadata: MetadataView { name: &self.name, labels: &self.labels },
-            // A spec that fails to convert comes from a newer scheduler, so omit it.
-            spec: self.spec.clone().and_then(|spec| spec.try_into().ok()),
-            status: WorkloadStatusView {
-                running: self.running,
-                ready: ready(self),
-                updated: self.updated,
-                wanted: self.wanted,
-                revision: self.revision,
-                update: update(self),
-                runs: self.runs.iter().map(RunView::of).collect(),
-                next_run_at: known_time(self.next_run_ms),
-                address: &self.service_ip,
-                etag: &self.etag,
-                deleting: self.deleting,
-                created_at: rfc3339(self.created_ms),
-            },
-        }
+    /// The workload's manifest and status, which can be edited and applied again.
+    fn view(&self) -> View<'_> {
+        let metadata = View::default().field("name", &self.name).omit_empty("labels", &self.labels);
+        let runs: Vec<_> = self.runs.iter().map(run_view).collect();
+        let status = View::default()
+            .field("running", self.running)
+            .field("ready", ready(self))
+            .field("updated", self.updated)
+            .field("wanted", self.wanted)
+            .field("revision", self.revision)
+            .omit_empty("update", &update(self))
+            .optional("runs", (!runs.is_empty()).then_some(runs))
+            .omit_empty("nextRunAt", &if_known(self.next_run_ms, rfc3339))
+            .omit_empty("address", &self.service_ip)
+            .field("etag", &self.etag)
+            .field("deleting", self.deleting)
+            .field("createdAt", rfc3339(self.created_ms));
+        View::default()
+            .field("metadata", metadata)
+            .optional("spec", spec_view(self.spec.as_ref()))
+            .field("status", status)
     }
 
     fn name(&self) -> String {
@@ -66,7 +65,7 @@ impl ApiObject for wire::Workload {
         let sum = |of: fn(wire::Quantities) -> Option<u64>| {
             lasting().map(requested).filter_map(of).reduce(u64::saturating_add)
         };
-        let kind = enum_name::workload_kind(spec.kind());
+        let kind = enum_name::of(spec.kind());
         let is_suspended = spec.cron.as_ref().is_some_and(|cron| cron.suspended);
         let doing = match () {
             () if self.deleting => Some("deleting"),
@@ -75,7 +74,7 @@ impl ApiObject for wire::Workload {
         };
         let narrow = vec![
             self.name.clone(),
-            doing.map_or_else(|| kind.into(), |doing| format!("{kind},{doing}")),
+            doing.map_or_else(|| kind.clone(), |doing| format!("{kind},{doing}")),
             if is_job(self) {
                 format!("{}/{}", self.succeeded, spec.replicas)
             } else {
@@ -97,12 +96,12 @@ impl ApiObject for wire::Workload {
         let mut text = fields(&[
             ("Name", self.name.clone()),
             ("Labels", pairs(&self.labels)),
-            ("Type", enum_name::workload_kind(spec.kind()).into()),
+            ("Type", enum_name::of(spec.kind())),
             ("Revision", self.revision.to_string()),
             ("Tasks", tasks(self)),
             ("Service IP", self.service_ip.clone()),
             ("Ports", ports(&spec)),
-            ("Next run", known_time(self.next_run_ms)),
+            ("Next run", if_known(self.next_run_ms, rfc3339)),
             ("Update", update(self)),
             ("Deleting", if self.deleting { "yes".into() } else { String::new() }),
             ("Created", timestamp_with_age(self.created_ms, now_ms)),
@@ -177,10 +176,6 @@ pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
     text
 }
 
-fn known_time(ms: u64) -> String {
-    if ms == 0 { String::new() } else { rfc3339(ms) }
-}
-
 /// Returns a workload's desired number of tasks.
 fn wanted(workload: &wire::Workload) -> u32 {
     let replicas = workload.spec.as_ref().map_or(0, |spec| spec.replicas);
@@ -226,71 +221,18 @@ fn requested(container: &wire::Container) -> wire::Quantities {
     }
 }
 
-/// The JSON and YAML representation of a workload: its manifest and status. Can be edited and applied again.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct WorkloadView<'a> {
-    metadata: MetadataView<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    spec: Option<ManifestSpec>,
-    status: WorkloadStatusView<'a>,
+/// Converts a spec to manifest syntax. A spec that fails to convert comes from a newer scheduler, and is omitted.
+pub(super) fn spec_view(spec: Option<&wire::WorkloadSpec>) -> Option<ManifestSpec> {
+    spec?.clone().try_into().ok()
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct MetadataView<'a> {
-    name: &'a str,
-    #[serde(skip_serializing_if = "Labels::is_empty")]
-    labels: &'a Labels,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct RunView<'a> {
-    number: u64,
-    result: &'static str,
-    started_at: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    ended_at: String,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    failed_task: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    failure: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    log_tail: &'a str,
-}
-
-impl RunView<'_> {
-    fn of(run: &wire::JobRun) -> RunView<'_> {
-        RunView {
-            number: run.number,
-            result: run_state(run),
-            started_at: rfc3339(run.started_ms),
-            ended_at: known_time(run.ended_ms),
-            failed_task: &run.failed_task,
-            failure: &run.failure,
-            log_tail: &run.last_logs,
-        }
-    }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct WorkloadStatusView<'a> {
-    running: u32,
-    ready: u32,
-    updated: u32,
-    wanted: u32,
-    revision: u64,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    update: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    runs: Vec<RunView<'a>>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    next_run_at: String,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    address: &'a str,
-    etag: &'a str,
-    deleting: bool,
-    created_at: String,
+fn run_view(run: &wire::JobRun) -> View<'_> {
+    View::default()
+        .field("number", run.number)
+        .field("result", run_state(run))
+        .field("startedAt", rfc3339(run.started_ms))
+        .omit_empty("endedAt", &if_known(run.ended_ms, rfc3339))
+        .omit_empty("failedTask", &run.failed_task)
+        .omit_empty("failure", &run.failure)
+        .omit_empty("logTail", &run.last_logs)
 }

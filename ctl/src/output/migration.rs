@@ -44,13 +44,13 @@ pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
 /// Formats migration parameters on one line.
 pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
     let mut parts = vec![
-        format!("mode {}", enum_name::migration_mode(params.mode())),
-        format!("engine {}", enum_name::engine(params.engine())),
+        format!("mode {}", enum_name::lowercase(params.mode())),
+        format!("engine {}", enum_name::of(params.engine())),
         format!("downtime budget {}", manifest_duration(params.downtime_budget_ms)),
         format!(
             "timeout {}, then {}",
             manifest_duration(params.timeout_ms),
-            enum_name::on_timeout(params.on_timeout())
+            enum_name::lowercase(params.on_timeout())
         ),
     ];
     if params.bandwidth_bytes_per_s > 0 {
@@ -136,7 +136,7 @@ pub(crate) fn phases(migration: &wire::Migration) -> String {
     let rows = history.iter().zip(ends).map(|(time, end)| {
         let at = span(time.at_ms.saturating_sub(started));
         let took = end.map(|end| span(end.saturating_sub(time.at_ms))).unwrap_or_default();
-        vec![enum_name::migration_phase(time.phase()).to_owned(), at, took]
+        vec![enum_name::of(time.phase()), at, took]
     });
     plain(&["PHASE", "START", "DURATION"], rows.collect())
 }
@@ -164,7 +164,7 @@ pub(crate) fn steps(migration: &wire::Migration) -> String {
             wire::Side::Target => migration.target.clone(),
             wire::Side::Unspecified => String::new(),
         };
-        vec![enum_name::side(step.side()).to_owned(), node, step.name.clone(), micros(step.took_us)]
+        vec![enum_name::of(step.side()), node, step.name.clone(), micros(step.took_us)]
     };
     let rows: Vec<_> = migration.steps.iter().map(row).collect();
     if rows.is_empty() { String::new() } else { plain(&["SIDE", "NODE", "STEP", "DURATION"], rows) }

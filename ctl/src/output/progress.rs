@@ -233,10 +233,10 @@ impl DisplayState {
 /// Formats entry `i` of a migration's history: the phase name and the time since the previous phase.
 fn phase_line(migration: &Migration, i: usize) -> String {
     let time = &migration.history[i];
-    let phase = enum_name::migration_phase(time.phase());
+    let phase = enum_name::of(time.phase());
     match i.checked_sub(1).and_then(|i| migration.history.get(i)) {
         Some(before) => format!("{phase:<10} {:>9}", span(time.at_ms.saturating_sub(before.at_ms))),
-        None => phase.to_owned(),
+        None => phase,
     }
 }
 

@@ -11,7 +11,7 @@ use super::tail;
 use crate::client::Client;
 use crate::cmd::cluster::status;
 use crate::cmd::describe::latest_related;
-use crate::cmd::version::VersionView;
+use crate::cmd::version;
 use crate::connection::Connection;
 use crate::error::CallError;
 use crate::object::{self, Object, ObjectKind};
@@ -19,7 +19,6 @@ use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::render;
 use crate::render::status::StatusView;
-use crate::render::view::ListView;
 use anyhow::{Context, Result};
 use dray_linux::clock::unix_ms;
 use dray_local::Cluster;
@@ -133,7 +132,7 @@ impl<'a> BundleCollector<'a> {
                 None
             }
         };
-        self.version(status.as_ref().map(|status| status.version.clone()))?;
+        self.version(status.as_ref().map(|status| status.version.as_str()))?;
         self.fetch_lists(clients).await;
         self.redact_lists();
         self.add_status(status.as_ref())?;
@@ -144,8 +143,8 @@ impl<'a> BundleCollector<'a> {
 
     /// Adds the client and server versions to the support bundle. This file doesn't count toward
     /// `files_collected`, because it is written even if the cluster is unreachable.
-    fn version(&mut self, server: Option<String>) -> Result<()> {
-        self.archive.add("version.json", &json(&VersionView::of(server))?)
+    fn version(&mut self, server: Option<&str>) -> Result<()> {
+        self.archive.add("version.json", &json(&version::view(server))?)
     }
 
     async fn fetch_lists(&mut self, clients: &Clients) {
@@ -181,7 +180,7 @@ impl<'a> BundleCollector<'a> {
     fn add_lists(&mut self) -> Result<()> {
         for (kind, objects) in std::mem::take(&mut self.lists) {
             self.parts.objects += objects.len();
-            self.add(&format!("{}.json", kind.plural()), &json(&ListView::of(&objects))?)?;
+            self.add(&format!("{}.json", kind.plural()), &json(&render::view::list(&objects))?)?;
             self.lists.push((kind, objects));
         }
         Ok(())

@@ -7,7 +7,7 @@ use crate::cmd::request_id;
 use crate::output::migration::format_params;
 use crate::output::text::{bytes, count, manifest_duration, micros};
 use crate::output::{Format, Printer, enum_name, table};
-use crate::render::view::PreflightView;
+use crate::render::view;
 use dray_proto::v1::migrations_client::MigrationsClient;
 use dray_proto::v1::preflight_finding::Severity;
 use dray_proto::v1::{
@@ -41,7 +41,7 @@ pub(super) async fn run(
         // Each task can migrate individually, but only the scheduler knows whether they can as a group.
         create_group(args, tasks, target, client, true).await?;
     }
-    let views: Vec<_> = responses.iter().map(|(task, answer)| PreflightView::of(task, answer)).collect();
+    let views: Vec<_> = responses.iter().map(|(task, answer)| view::preflight(task, answer)).collect();
     match (args.output, views.as_slice()) {
         (Format::Data(encoding), [view]) => out.data(encoding, view)?,
         (Format::Data(encoding), views) => out.data(encoding, &views)?,
@@ -68,11 +68,7 @@ fn show(out: &mut Printer, task: &str, response: &PreflightMigrationResponse) ->
         out.line(format_args!("  {line}"))?;
     }
     let rows = response.findings.iter().map(|finding| {
-        vec![
-            enum_name::severity(finding.severity()).to_owned(),
-            finding.check.clone(),
-            finding.message.clone(),
-        ]
+        vec![enum_name::of(finding.severity()), finding.check.clone(), finding.message.clone()]
     });
     let rows: Vec<_> = rows.collect();
     if !rows.is_empty() {
