@@ -14,7 +14,7 @@ use crate::cmd::{
     wait, why,
 };
 use crate::connection::Connection;
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::output::Printer;
 use clap::{FromArgMatches, Parser, Subcommand};
 use dray_model::secret::SecretKind::{Config, Secret};
@@ -179,10 +179,7 @@ pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode>
             cli.connection
         }
         Command::Local(_) if cli.connection.context.is_some() => {
-            return Err(UsageError(
-                "`local` manages the cluster on this machine, and takes no --context".into(),
-            )
-            .into());
+            bail_usage!("`local` manages the cluster on this machine, and takes no --context");
         }
         Command::Local(_) => cli.connection,
         _ => crate::context::resolve(cli.connection)?,

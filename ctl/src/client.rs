@@ -119,7 +119,7 @@ impl Client {
                 Err(status) => status,
             };
             let Some(reason) = RetryReason::of(&status) else {
-                return Err(CallError::Refused(status.into()));
+                return Err(CallError::from(status));
             };
             round.tried.push(FailedAttempt { scheduler: place.name.clone(), reason, status });
             self.current.set((self.current.get() + 1) % self.schedulers.len());
@@ -192,17 +192,7 @@ impl RetryReason {
                 root_cause(status).map(|_| RetryReason::Unreachable)
             }
             Code::FailedPrecondition => leader_hint(status).map(|_| RetryReason::Transient),
-            Code::Ok
-            | Code::InvalidArgument
-            | Code::NotFound
-            | Code::AlreadyExists
-            | Code::PermissionDenied
-            | Code::ResourceExhausted
-            | Code::Aborted
-            | Code::OutOfRange
-            | Code::Unimplemented
-            | Code::DataLoss
-            | Code::Unauthenticated => None,
+            _ => None,
         }
     }
 }
@@ -237,9 +227,7 @@ impl RetryRound {
         let places = self.tried.iter().map(|tried| (tried.scheduler.clone(), why(tried))).collect();
         let answer = self.tried.into_iter().find(|tried| tried.reason != RetryReason::Unreachable);
         match answer {
-            Some(answer) if answer.status.code() != Code::DeadlineExceeded => {
-                CallError::Refused(answer.status.into())
-            }
+            Some(answer) if answer.status.code() != Code::DeadlineExceeded => answer.status.into(),
             Some(_) | None => CallError::Unreachable { tried: places },
         }
     }

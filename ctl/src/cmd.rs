@@ -44,7 +44,7 @@ pub(crate) mod volume;
 pub(crate) mod wait;
 pub(crate) mod why;
 
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::{Format, PrintOptions};
 use dray_linux::clock::unix_ms;
@@ -73,11 +73,7 @@ fn workloads(args: &[String], verb: &str) -> anyhow::Result<Vec<String>> {
     let ObjectSelection { kind, names } =
         ObjectSelection::parse_with_default_kind(ObjectKind::Workload, args)?;
     if kind != ObjectKind::Workload {
-        return Err(UsageError(format!(
-            "only workloads can be {verb}, not objects of kind {}",
-            kind.singular()
-        ))
-        .into());
+        bail_usage!("only workloads can be {verb}, not objects of kind {}", kind.singular());
     }
     Ok(names)
 }

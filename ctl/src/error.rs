@@ -1,7 +1,6 @@
 //! Errors of API requests, formatted for users.
 
 use dray_proto::status::details;
-use std::fmt;
 use tonic::{Code, Status};
 
 /// The error of a failed API request.
@@ -19,8 +18,8 @@ pub(crate) enum CallError {
         tried: Vec<(String, String)>,
     },
     /// The cluster rejected the request.
-    #[error(transparent)]
-    Refused(#[from] Refusal),
+    #[error("{}", describe(.0))]
+    Refused(Box<Status>),
 }
 
 impl CallError {
@@ -28,95 +27,58 @@ impl CallError {
     pub(crate) fn code(&self) -> Option<Code> {
         match self {
             CallError::Unreachable { .. } => None,
-            CallError::Refused(refusal) => Some(refusal.0.code()),
+            CallError::Refused(status) => Some(status.code()),
         }
     }
-}
 
-/// A gRPC error status from the cluster, displayed as a user-facing message.
-#[derive(Debug)]
-pub(crate) struct Refusal(pub(crate) Box<Status>);
-
-impl From<Status> for Refusal {
-    fn from(status: Status) -> Refusal {
-        Refusal(Box::new(status))
+    /// Whether the cluster rejected the request with this machine-readable reason, such as `ImageInUse`.
+    pub(crate) fn has_reason(&self, reason: &str) -> bool {
+        matches!(self, CallError::Refused(status) if details(status).reason == reason)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl From<Status> for CallError {
+    fn from(status: Status) -> CallError {
+        CallError::Refused(Box::new(status))
+    }
+}
 
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let details = details(&self.0);
-        let reason = if details.reason.is_empty() { code_name(self.0.code()) } else { &details.reason };
-        match details.violations.as_slice() {
-            [] => write!(f, "{} ({reason})", self.0.message())?,
-            [only] => write!(f, "{}: {} ({reason})", only.field, only.problem)?,
-            violations => {
-                write!(f, "the request is invalid ({reason}):")?;
-                for violation in violations {
-                    write!(f, "\n  {}: {}", violation.field, violation.problem)?;
-                }
-            }
+/// Formats a gRPC error status from the cluster for users.
+fn describe(status: &Status) -> String {
+    let details = details(status);
+    let reason = if details.reason.is_empty() { format!("{:?}", status.code()) } else { details.reason };
+    let problem = match details.violations.as_slice() {
+        [] => format!("{} ({reason})", status.message()),
+        [only] => format!("{}: {} ({reason})", only.field, only.problem),
+        several => {
+            let lines: String = several.iter().map(|v| format!("\n  {}: {}", v.field, v.problem)).collect();
+            format!("the request is invalid ({reason}):{lines}")
         }
-        hint(self.0.code()).map_or(Ok(()), |hint| write!(f, "\n{hint}"))
-    }
-}
-
-/// Returns the name of a gRPC status code.
-fn code_name(code: Code) -> &'static str {
-    match code {
-        Code::Ok => "Ok",
-        Code::Cancelled => "Cancelled",
-        Code::Unknown => "Unknown",
-        Code::InvalidArgument => "InvalidArgument",
-        Code::DeadlineExceeded => "DeadlineExceeded",
-        Code::NotFound => "NotFound",
-        Code::AlreadyExists => "AlreadyExists",
-        Code::PermissionDenied => "PermissionDenied",
-        Code::ResourceExhausted => "ResourceExhausted",
-        Code::FailedPrecondition => "FailedPrecondition",
-        Code::Aborted => "Aborted",
-        Code::OutOfRange => "OutOfRange",
-        Code::Unimplemented => "Unimplemented",
-        Code::Internal => "Internal",
-        Code::Unavailable => "Unavailable",
-        Code::DataLoss => "DataLoss",
-        Code::Unauthenticated => "Unauthenticated",
-    }
-}
-
-/// Returns a hint for status codes whose remedy isn't obvious.
-fn hint(code: Code) -> Option<&'static str> {
-    match code {
+    };
+    let hint = match status.code() {
         Code::Unauthenticated => {
-            Some("hint: use a user certificate signed by this cluster's CA (--cert-dir, or --cert and --key)")
+            "use a user certificate signed by this cluster's CA (--cert-dir, or --cert and --key)"
         }
-        Code::Unimplemented => Some(
-            "hint: the scheduler is older than clusterctl and does not support this request; see `clusterctl version`",
-        ),
-        Code::Ok
-        | Code::Cancelled
-        | Code::Unknown
-        | Code::InvalidArgument
-        | Code::DeadlineExceeded
-        | Code::NotFound
-        | Code::AlreadyExists
-        | Code::PermissionDenied
-        | Code::ResourceExhausted
-        | Code::FailedPrecondition
-        | Code::Aborted
-        | Code::OutOfRange
-        | Code::Internal
-        | Code::Unavailable
-        | Code::DataLoss => None,
-    }
+        Code::Unimplemented => {
+            "the scheduler is older than clusterctl and does not support this request; see `clusterctl version`"
+        }
+        _ => return problem,
+    };
+    format!("{problem}\nhint: {hint}")
 }
 
 /// A command-line usage error. `clusterctl` exits with code 2.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct UsageError(pub(crate) String);
+
+/// Returns early with a [`UsageError`], like `anyhow::bail!`.
+macro_rules! bail_usage {
+    ($($message:tt)+) => {
+        return Err($crate::error::UsageError(format!($($message)+)).into())
+    };
+}
+pub(crate) use bail_usage;
 
 #[cfg(test)]
 mod tests {
@@ -138,7 +100,7 @@ mod tests {
             (ValidationError::field("task", "is bad").into(), "task: is bad (Invalid)"),
             (two.into(), "the request is invalid (Invalid):\n  a: is bad\n  b[0]: is bad"),
         ] {
-            assert_eq!(CallError::from(Refusal::from(status)).to_string(), text);
+            assert_eq!(CallError::from(status).to_string(), text);
         }
     }
 }

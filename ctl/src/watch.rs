@@ -4,7 +4,7 @@
 //! still has the log from that index, all objects are resent, preceded by [`WatchEvent::Restarted`].
 
 use crate::client::{Client, RetryPolicy};
-use crate::error::{CallError, UsageError};
+use crate::error::{CallError, bail_usage};
 use crate::object::{self, Object, ObjectKind};
 use dray_proto::v1::watch_response::Object as Received;
 use dray_proto::v1::{WatchRequest, WatchResponse};
@@ -68,7 +68,7 @@ impl<'a> Watch<'a> {
         workloads: Vec<String>,
     ) -> anyhow::Result<Watch<'a>> {
         let Some(open) = kind.watch() else {
-            return Err(UsageError(format!("watching {} is not supported", kind.plural())).into());
+            bail_usage!("watching {} is not supported", kind.plural());
         };
         let selector = selector.to_owned();
         let mut watch =
@@ -83,7 +83,7 @@ impl<'a> Watch<'a> {
             let Some(stream) = &mut self.stream else {
                 match self.connect(RetryPolicy::UntilTimeout).await {
                     Ok(stream) => self.stream = Some(stream),
-                    Err(CallError::Refused(refusal)) => self.handle_stream_error(*refusal.0).await?,
+                    Err(CallError::Refused(status)) => self.handle_stream_error(*status).await?,
                     Err(error) => return Err(error),
                 }
                 if !self.synced {
@@ -114,7 +114,7 @@ impl<'a> Watch<'a> {
         loop {
             match self.connect(RetryPolicy::UntilTimeout).await {
                 Err(CallError::Unreachable { .. }) => {}
-                Err(CallError::Refused(refusal)) if Client::is_retryable(&refusal.0) => {}
+                Err(CallError::Refused(status)) if Client::is_retryable(&status) => {}
                 Ok(_) | Err(CallError::Refused(_)) => return,
             }
         }
@@ -144,7 +144,7 @@ impl<'a> Watch<'a> {
         if status.code() == Code::OutOfRange {
             self.synced = false;
         } else if !Client::is_retryable(&status) {
-            return Err(CallError::Refused(status.into()));
+            return Err(CallError::from(status));
         }
         self.pause().await;
         Ok(())

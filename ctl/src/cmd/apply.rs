@@ -9,7 +9,7 @@ mod project_volumes;
 use super::{dry_suffix, request_id, secret, style};
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::error::{CallError, Refusal};
+use crate::error::CallError;
 use crate::manifest::{
     self, ComposeArgs, ManifestProblem, ManifestProblems, ManifestStatus, Manifests, SecretDocument,
     WorkloadDocument,
@@ -304,7 +304,7 @@ async fn send(client: &Client, request: ApplyWorkloadRequest) -> Result<ApplyWor
 /// Converts the error of a rejected apply request into per-field errors in the manifest. Returns `None` if
 /// the error isn't caused by the manifest.
 fn problems(document: &WorkloadDocument, error: &CallError) -> Option<Vec<ManifestProblem>> {
-    let CallError::Refused(Refusal(status)) = error else { return None };
+    let CallError::Refused(status) = error else { return None };
     let details = details(status);
     let found: Vec<_> = details.violations.iter().map(|v| document.problem(&v.field, &v.problem)).collect();
     if !found.is_empty() {

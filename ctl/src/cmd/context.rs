@@ -2,7 +2,7 @@
 
 use crate::connection::Connection;
 use crate::context::{ClientConfig, ClusterContext, DEFAULT};
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::output::{Format, Printer, table};
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -93,7 +93,7 @@ fn from_flags(flags: &Connection) -> Result<ClusterContext> {
             Ok(ClusterContext { socket: absolute(socket)?, ..Default::default() })
         }
         _ => {
-            Err(UsageError("a context needs either --server and --cert-dir, or only --socket".into()).into())
+            bail_usage!("a context needs either --server and --cert-dir, or only --socket")
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use super::EXIT_INTERRUPTED;
 use crate::client::Client;
-use crate::error::UsageError;
+use crate::error::{UsageError, bail_usage};
 use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::output::progress::DownloadProgress;
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     let warnings = match (args.remote(&args.source)?, args.remote(&args.destination)?) {
         (Some(from), None) => download(args.clone(), from, client, out).await,
         (None, Some(to)) => unless_interrupted(upload(args.clone(), to, client, out)).await,
-        _ => return Err(UsageError("exactly one of source and destination must be TASK:PATH".into()).into()),
+        _ => bail_usage!("exactly one of source and destination must be TASK:PATH"),
     };
     let Some(warnings) =
         warnings.with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?
@@ -89,7 +89,7 @@ impl Args {
         match text.split_once(':').filter(|(task, _)| !task.is_empty() && !task.contains('/')) {
             None => Ok(None),
             Some((task, "")) => {
-                Err(UsageError(format!("missing path after the colon (for example, {task}:/tmp)")))
+                bail_usage!("missing path after the colon (for example, {task}:/tmp)")
             }
             Some((task, path)) => Ok(Some((reference(task, self.container.as_deref())?, path.to_owned()))),
         }
@@ -127,10 +127,7 @@ async fn download(
     out: &Printer,
 ) -> anyhow::Result<Option<Vec<String>>> {
     if args.destination == "-" && io::stdout().is_terminal() {
-        return Err(UsageError(
-            "refusing to write a tar archive to a terminal; redirect the output or specify a path".into(),
-        )
-        .into());
+        bail_usage!("refusing to write a tar archive to a terminal; redirect the output or specify a path");
     }
     let request = CopyOutRequest { container: Some(container), path, follow_link: args.follow_link };
     let mut responses =

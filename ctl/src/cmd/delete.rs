@@ -4,7 +4,7 @@ use super::apply::project;
 use super::{dry_suffix, request_id};
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::error::{CallError, UsageError};
+use crate::error::{CallError, bail_usage};
 use crate::manifest::{self, ComposeArgs, Manifests};
 use crate::object::{self, Deletion, Object, ObjectKind, ObjectSelection};
 use crate::output::Printer;
@@ -147,10 +147,7 @@ async fn check_unambiguous(client: &Client, args: &[String]) -> anyhow::Result<(
     match object::get(client, ObjectKind::Workload, &first.to_ascii_lowercase()).await {
         Ok(_) => {
             let choices = format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.singular());
-            Err(UsageError(format!(
-                "{first:?} is ambiguous: it is both a workload and an object kind; use {choices}"
-            ))
-            .into())
+            bail_usage!("{first:?} is ambiguous: it is both a workload and an object kind; use {choices}")
         }
         Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
         Err(error) => Err(error.into()),
@@ -182,11 +179,7 @@ pub(super) async fn delete_objects(
     let Some(delete) = kind.facts().delete else {
         let can = ObjectKind::ALL.iter().filter(|kind| kind.facts().delete.is_some());
         let can = can.map(|kind| kind.plural()).collect::<Vec<_>>().join(", ");
-        return Err(UsageError(format!(
-            "cannot delete objects of kind {}; supported kinds: {can}",
-            kind.singular()
-        ))
-        .into());
+        bail_usage!("cannot delete objects of kind {}; supported kinds: {can}", kind.singular());
     };
     let (mut deleted, mut code) = (Vec::new(), ExitCode::SUCCESS);
     for name in target.names.iter().cloned() {
@@ -239,14 +232,14 @@ fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(Object
         return Ok((ObjectSelection { kind: ObjectKind::Workload, names }, secrets));
     }
     if args.compose != ComposeArgs::default() {
-        return Err(UsageError("--project-name, --profile and --env-file require -f".into()).into());
+        bail_usage!("--project-name, --profile and --env-file require -f");
     }
     let target = ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target)?;
     if args.force && target.kind != ObjectKind::Node {
-        return Err(UsageError("--force applies only to nodes".into()).into());
+        bail_usage!("--force applies only to nodes");
     }
     if args.volumes && target.kind != ObjectKind::Workload {
-        return Err(UsageError("--volumes applies only to workloads".into()).into());
+        bail_usage!("--volumes applies only to workloads");
     }
     Ok((target, Vec::new()))
 }

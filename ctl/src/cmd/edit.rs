@@ -3,7 +3,7 @@
 use super::{apply, workloads};
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::object::Object;
 use crate::object::{self, ObjectKind};
 use crate::output::{Printer, yaml};
@@ -39,7 +39,7 @@ pub(crate) struct Args {
 /// Runs `clusterctl edit`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let [name] = &workloads(&args.target, "edited")?[..] else {
-        return Err(UsageError("only one workload can be edited at a time".into()).into());
+        bail_usage!("only one workload can be edited at a time");
     };
     // The manifest includes the workload's etag, which lets `apply` detect concurrent changes.
     let before = yaml(&object::get(&Client::new(connection)?, ObjectKind::Workload, name).await?)?;

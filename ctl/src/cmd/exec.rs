@@ -1,7 +1,7 @@
 //! `exec`: runs a command in a task's container, optionally with a TTY.
 
 use crate::client::Client;
-use crate::error::{CallError, UsageError};
+use crate::error::{CallError, bail_usage};
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::stream::container::open_streams;
@@ -98,7 +98,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         size: terminal_size().filter(|_| tty),
     };
     if start.command.first().is_none_or(String::is_empty) {
-        return Err(UsageError("a command is required: `clusterctl exec TASK COMMAND`".into()).into());
+        bail_usage!("a command is required: `clusterctl exec TASK COMMAND`");
     }
     let call = async |channel, requests| TasksClient::new(channel).exec(requests).await;
     let (requests, output) =
@@ -153,7 +153,7 @@ async fn relay(
         // Cancel-safe: a partial message stays in the stream, and an unreceived signal stays pending.
         tokio::select! {
             response = output.message() => {
-                let Some(response) = response.map_err(|status| CallError::Refused(status.into())).context(CONNECTION_LOST)? else {
+                let Some(response) = response.map_err(CallError::from).context(CONNECTION_LOST)? else {
                     anyhow::bail!(CONNECTION_LOST);
                 };
                 if let Some(code) = show(response, out)? {

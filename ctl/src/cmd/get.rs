@@ -5,7 +5,7 @@ mod filter;
 use super::cluster::client_without_quorum;
 use super::style;
 use crate::client::Client;
-use crate::error::{CallError, UsageError};
+use crate::error::{CallError, bail_usage};
 use crate::object::{self, Object, ObjectKind, ObjectSelection, known_kinds};
 use crate::output::{Encoding, Format, PrintOptions, Printer, table};
 use crate::render;
@@ -92,10 +92,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 async fn show_all(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let ListOptions { output, watch, selector, no_headers } = &args.listing;
     if *watch || args.filter != ObjectFilter::default() {
-        return Err(UsageError(
-            "`get all` can't watch or filter; name one kind, as in `get tasks -w`".into(),
-        )
-        .into());
+        bail_usage!("`get all` can't watch or filter; name one kind, as in `get tasks -w`");
     }
     let mut lists = Vec::new();
     for kind in [ObjectKind::Workload, ObjectKind::Task, ObjectKind::Volume] {
@@ -133,7 +130,7 @@ async fn show(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     if !target.names.is_empty() && !args.selector.is_empty() {
-        return Err(UsageError("names cannot be combined with --selector".into()).into());
+        bail_usage!("names cannot be combined with --selector");
     }
     let style = PrintOptions { headers: !args.no_headers, ..style(args.output) };
     if args.watch {

@@ -3,7 +3,7 @@
 use super::cordon::node_request;
 use super::dry_suffix;
 use crate::client::Client;
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::output::Printer;
 use dray_proto::v1::LabelNodeRequest;
 use dray_proto::v1::nodes_client::NodesClient;
@@ -45,7 +45,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             (Some((key, value)), _) => drop(request.set.insert(key.into(), value.into())),
             (None, Some(key)) => request.remove.push(key.into()),
             (None, None) => {
-                return Err(UsageError(format!("invalid label {label:?}: must be KEY=VALUE or KEY-")).into());
+                bail_usage!("invalid label {label:?}: must be KEY=VALUE or KEY-");
             }
         }
     }

@@ -3,7 +3,7 @@
 mod lines;
 
 use crate::client::{ATTEMPT_TIMEOUT, Client, RetryPolicy};
-use crate::error::{CallError, UsageError};
+use crate::error::{CallError, bail_usage};
 use crate::object::{self, Object, ObjectKind, bare_name};
 use crate::output::text::rfc3339;
 use crate::output::{Printer, is_terminal};
@@ -16,7 +16,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Streaming};
 
 /// Delay before reopening a log stream that has closed.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
@@ -120,7 +120,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 async fn tasks_by_selector(client: &Client, selector: &str) -> anyhow::Result<Vec<String>> {
     let tasks = object::list(client, ObjectKind::Task, selector).await?;
     if tasks.is_empty() {
-        return Err(UsageError(format!("no tasks match the selector {selector}")).into());
+        bail_usage!("no tasks match the selector {selector}");
     }
     Ok(tasks.iter().map(|task| task.name()).collect())
 }
@@ -237,7 +237,7 @@ impl<'a> LogPrinter<'a> {
                 Ok(Some(response)) => response,
                 Ok(None) => return Ok(()),
                 Err(status) if self.args.follow && Client::is_retryable(&status) => return Ok(()),
-                Err(status) => return Err(CallError::Refused(status.into()).into()),
+                Err(status) => return Err(CallError::from(status).into()),
             };
             response.lines.iter().try_for_each(|line| self.print(line))?;
             // Resume the next stream where this one left off.
@@ -274,9 +274,9 @@ pub(super) async fn read(
 ) -> Result<(), CallError> {
     let open = async |channel| TasksClient::new(channel).logs(request.clone()).await;
     let mut stream = client.call(open).await?;
-    let broken = |status: Status| CallError::Refused(status.into());
+
     let mut lines = LineAssembler::default();
-    while let Some(response) = stream.message().await.map_err(broken)? {
+    while let Some(response) = stream.message().await? {
         response.lines.iter().filter_map(|piece| lines.add(piece)).for_each(&mut *each);
     }
     lines.finish().for_each(each);

@@ -7,7 +7,7 @@ mod start;
 
 use super::{EXIT_INTERRUPTED, request_id, style};
 use crate::client::Client;
-use crate::error::{CallError, Refusal, UsageError};
+use crate::error::{CallError, bail_usage};
 use crate::object::{self, Object, ObjectKind, bare_name};
 use crate::output::{Format, Printer};
 use crate::wait::WaitFlags;
@@ -188,15 +188,11 @@ impl MigrationParamsArgs {
 /// Replaces the API field names in a migration's validation error with the corresponding flags, such as
 /// `--mode` for `policy.mode`.
 fn with_flag_names(error: CallError) -> CallError {
-    let CallError::Refused(Refusal(status)) = &error else { return error };
+    let CallError::Refused(status) = &error else { return error };
     let named = details(status).violations.into_iter();
     let violations: Vec<_> =
         named.map(|v| Violation { field: flag_for_field(&v.field).to_owned(), problem: v.problem }).collect();
-    if violations.is_empty() {
-        error
-    } else {
-        CallError::Refused(Status::from(ValidationError { violations }).into())
-    }
+    if violations.is_empty() { error } else { Status::from(ValidationError { violations }).into() }
 }
 
 fn flag_for_field(field: &str) -> &str {
@@ -300,7 +296,7 @@ async fn tasks(args: &Args, target: &str, client: &Client) -> anyhow::Result<Vec
     let mut running = object::list(client, ObjectKind::Task, selector).await?;
     running.retain(|object| matches!(object, Object::Task(task) if task.phase() == wire::TaskPhase::Running));
     if running.is_empty() {
-        return Err(UsageError(format!("no running tasks match the selector {selector}")).into());
+        bail_usage!("no running tasks match the selector {selector}");
     }
     let elsewhere = |object: &Object| matches!(object, Object::Task(task) if task.node != target);
     Ok(running.iter().filter(|object| elsewhere(object)).map(|object| object.name()).collect())

@@ -1,7 +1,7 @@
 //! `port-forward`: forwards local ports to a task or workload.
 
 use crate::client::Client;
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::object::{self, ObjectKind, ObjectSelection};
 use crate::output::Printer;
 use crate::stream::forward::Tunnel;
@@ -70,7 +70,7 @@ fn target_name(target: &str) -> anyhow::Result<String> {
         ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &[target.to_owned()])?;
     match (kind, names.into_iter().next()) {
         (ObjectKind::Workload | ObjectKind::Task, Some(name)) => Ok(name),
-        _ => Err(UsageError(format!("invalid target {target:?}: must be a task or workload")).into()),
+        _ => bail_usage!("invalid target {target:?}: must be a task or workload"),
     }
 }
 

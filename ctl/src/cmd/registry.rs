@@ -4,7 +4,7 @@
 mod docker;
 
 use crate::client::{Client, RetryPolicy};
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::output::{Format, Printer, table};
 use anyhow::Context;
 use clap::Subcommand;
@@ -152,7 +152,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
         password,
     };
     if registry == (Registry { host: host.clone(), ..Registry::default() }) {
-        return Err(UsageError("no settings specified; use --username or another flag".into()).into());
+        bail_usage!("no settings specified; use --username or another flag");
     }
     let request = LoginRequest { registry: Some(registry), replace: args.replace };
     let send = async |channel| RegistriesClient::new(channel).login(request.clone()).await;
@@ -175,10 +175,7 @@ fn password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> {
         return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(UsageError(
-            "cannot prompt for a password without a terminal; use --password-stdin".into(),
-        )
-        .into());
+        bail_usage!("cannot prompt for a password without a terminal; use --password-stdin");
     }
     out.error_bytes(b"Password: ")?;
     let password = crate::terminal::read_hidden();

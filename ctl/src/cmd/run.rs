@@ -8,7 +8,7 @@ mod docker;
 
 use super::{EXIT_INTERRUPTED, delete, exec, logs, request_id};
 use crate::client::Client;
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::object::{self, Object, ObjectKind, ObjectSelection, task_status};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
@@ -119,10 +119,9 @@ impl Args {
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let name = args.name.clone().unwrap_or_else(|| generate_name(&args.image));
     if let Ok(Object::Workload(_)) = object::get(client, ObjectKind::Workload, &name).await {
-        return Err(UsageError(format!(
+        bail_usage!(
             "workload {name} already exists; choose another --name, or run `clusterctl delete {name}`"
-        ))
-        .into());
+        );
     }
     let request = ApplyWorkloadRequest {
         name: name.clone(),

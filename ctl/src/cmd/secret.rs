@@ -6,7 +6,7 @@ mod values;
 use super::delete::{self, DeleteOptions};
 use super::{dry_suffix, request_id, style};
 use crate::client::Client;
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::manifest::SecretDocument;
 use crate::object::{self, ObjectSelection};
 use crate::output::{Format, Printer, enum_name};
@@ -185,10 +185,7 @@ async fn list(
 async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     if source.key.is_none() {
         let SecretId { kind, name } = source.id;
-        return Err(UsageError(format!(
-            "a key is required: {name}/KEY; run `clusterctl {kind} ls` to list the keys"
-        ))
-        .into());
+        bail_usage!("a key is required: {name}/KEY; run `clusterctl {kind} ls` to list the keys");
     }
     let request = wire::SecretSource::from(source);
     let content =

@@ -3,7 +3,7 @@
 pub(super) mod usage;
 
 use crate::client::Client;
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::output::text::{bytes, span};
 use crate::output::{Printer, table};
 use crate::stream::container::{ContainerArgs, ReportFormat, containers};
@@ -59,10 +59,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             return usage::tasks(client, name, args.output, out).await.map(|()| ExitCode::SUCCESS);
         }
         (_, Some(_)) => {
-            return Err(UsageError(
-                "expected `top nodes [NODE]`, `top tasks [WORKLOAD]` or `top TASK`".into(),
-            )
-            .into());
+            bail_usage!("expected `top nodes [NODE]`, `top tasks [WORKLOAD]` or `top TASK`");
         }
         (_, None) => {}
     }

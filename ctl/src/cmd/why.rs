@@ -2,7 +2,7 @@
 //! (which migrates tasks off overloaded nodes).
 
 use crate::client::Client;
-use crate::error::UsageError;
+use crate::error::bail_usage;
 use crate::object::{self, ObjectKind, ObjectSelection};
 use crate::output::{Printer, describe};
 use crate::stream::container::ReportFormat;
@@ -49,7 +49,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             if is_node { Subject::Node(names.concat()) } else { Subject::Task(names.concat()) }
         }
         ObjectSelection { .. } => {
-            return Err(UsageError("exactly one task or node is required".into()).into());
+            bail_usage!("exactly one task or node is required");
         }
     };
     let request = ExplainRequest { subject: Some(subject) };

@@ -1,7 +1,7 @@
 //! Parses the command-line arguments that select API objects by kind and name, such as `task/redis-0`.
 
 use super::ObjectKind;
-use crate::error::UsageError;
+use crate::error::{UsageError, bail_usage};
 
 /// Kubernetes resource names that are accepted as aliases of Dray's object kinds.
 const KUBERNETES_ALIASES: [(&str, ObjectKind); 4] = [
@@ -34,7 +34,7 @@ impl std::str::FromStr for ObjectKind {
         let lower = text.to_ascii_lowercase();
         let is_in = |names: &str| names.split(' ').any(|name| name == lower);
         if let Some(advice) = kubernetes_hint(text) {
-            return Err(UsageError(format!("Dray has no {text:?}: {advice}")));
+            bail_usage!("Dray has no {text:?}: {advice}");
         }
         let alias = KUBERNETES_ALIASES.iter().find(|(names, _)| is_in(names)).map(|(_, kind)| *kind);
         let found = alias
@@ -58,7 +58,7 @@ impl ObjectSelection {
     /// Parses `KIND [NAME...]` or `KIND/NAME...`.
     pub(crate) fn parse(args: &[String]) -> Result<ObjectSelection, UsageError> {
         let Some((first, rest)) = args.split_first() else {
-            return Err(UsageError("a resource type is required, e.g. `tasks` or `task redis-0`".into()));
+            bail_usage!("a resource type is required, e.g. `tasks` or `task redis-0`");
         };
         let Some((kind, _)) = first.split_once('/') else {
             return Ok(ObjectSelection { kind: first.parse()?, names: rest.to_vec() });
@@ -100,7 +100,7 @@ impl ObjectSelection {
     pub(crate) fn parse_named(args: &[String]) -> Result<ObjectSelection, UsageError> {
         let target = ObjectSelection::parse(args)?;
         if target.names.is_empty() {
-            return Err(UsageError(format!("{0} name is required: `{0} NAME`", target.kind.singular())));
+            bail_usage!("{0} name is required: `{0} NAME`", target.kind.singular());
         }
         Ok(target)
     }

@@ -73,5 +73,5 @@ pub(crate) async fn open_streams<Q: Clone, A>(
 
 /// Receives the next message of a response stream, or `None` at its end.
 pub(crate) async fn next<A>(responses: &mut Streaming<A>) -> Result<Option<A>, CallError> {
-    responses.message().await.map_err(|status| CallError::Refused(status.into()))
+    Ok(responses.message().await?)
 }

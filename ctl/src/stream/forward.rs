@@ -38,7 +38,7 @@ impl Tunnel {
             Ok(responses)
         };
         let responses = client.call_with(RetryPolicy::FailFast, Some(ATTEMPT_TIMEOUT), call).await?;
-        let closed = || CallError::Refused(Status::aborted("connection closed immediately").into());
+        let closed = || Status::aborted("connection closed immediately");
         Ok(Tunnel { requests: sender.take().ok_or_else(closed)?, responses })
     }
 

@@ -60,7 +60,7 @@ async fn receive(mut chunks: Streaming<CheckpointChunk>, path: &Path, out: &Prin
     let mut file = file.with_context(writing)?;
     let receiving = DownloadProgress::new(out);
     let mut size = 0;
-    while let Some(chunk) = chunks.message().await.map_err(|status| CallError::Refused(status.into()))? {
+    while let Some(chunk) = chunks.message().await.map_err(CallError::from)? {
         file.write_all(&chunk.data).await.with_context(writing)?;
         size += chunk.data.len() as u64;
         receiving.set_received(size);

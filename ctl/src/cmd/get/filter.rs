@@ -1,6 +1,6 @@
 //! Client-side filters for the objects that `get` receives from a scheduler.
 
-use crate::error::UsageError;
+use crate::error::{UsageError, bail_usage};
 use crate::object::{Object, ObjectKind, ObjectSelection};
 use dray_model::ids::TaskId;
 use dray_proto::v1::Event;
@@ -28,14 +28,14 @@ impl ObjectFilter {
     /// shorthand for `get events --for task/web-0`, so such names are moved from `target` into the filter.
     pub(super) fn resolve_for(mut self, target: &mut ObjectSelection) -> Result<ObjectFilter, UsageError> {
         if self.node.is_some() && target.kind != ObjectKind::Task {
-            return Err(UsageError("--node applies only to tasks".into()));
+            bail_usage!("--node applies only to tasks");
         }
         if target.kind == ObjectKind::Event {
             for name in target.names.extract_if(.., |name| name.contains('/')) {
                 self.objects.push(event_object(&name)?);
             }
         } else if !self.objects.is_empty() || self.since.is_some() || self.by.is_some() {
-            return Err(UsageError("--for, --since and --by apply only to events".into()));
+            bail_usage!("--for, --since and --by apply only to events");
         }
         Ok(self)
     }

@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::cmd::EXIT_INTERRUPTED;
-use crate::error::{CallError, UsageError};
+use crate::error::{CallError, bail_usage};
 use crate::output::Printer;
 use crate::output::progress::DownloadProgress;
 use crate::output::text::bytes;
@@ -38,10 +38,7 @@ pub(super) struct Args {
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let Some(path) = args.output.as_ref().filter(|path| *path != Path::new("-")) else {
         if std::io::stdout().is_terminal() {
-            return Err(UsageError(
-                "refusing to write an archive to a terminal; use -o FILE or redirect the output".into(),
-            )
-            .into());
+            bail_usage!("refusing to write an archive to a terminal; use -o FILE or redirect the output");
         }
         return write(client, &args.reference, std::io::stdout(), out).await.map(|_| ExitCode::SUCCESS);
     };
@@ -73,7 +70,7 @@ pub(super) async fn write(
     let open = async |channel| ImagesClient::new(channel).export(GetRequest { name: reference.into() }).await;
     let mut chunks = client.call(open).await?;
     let (receiving, mut size) = (DownloadProgress::new(out), 0);
-    while let Some(chunk) = chunks.message().await.map_err(|status| CallError::Refused(status.into()))? {
+    while let Some(chunk) = chunks.message().await.map_err(CallError::from)? {
         to.write_all(&chunk.data).and_then(|()| to.flush()).context("failed to write the image archive")?;
         size += chunk.data.len() as u64;
         receiving.set_received(size);

@@ -2,10 +2,9 @@
 
 use crate::client::Client;
 use crate::cmd::{dry_suffix, request_id};
-use crate::error::{CallError, UsageError};
+use crate::error::bail_usage;
 use crate::object::{self, ObjectKind};
 use crate::output::Printer;
-use dray_proto::status::details;
 use dray_proto::v1::DeleteImageRequest;
 use dray_proto::v1::images_client::ImagesClient;
 
@@ -40,7 +39,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     for reference in images.iter().map(|image| image.name()).filter(|name| !name.contains('@')) {
         let request = DeleteImageRequest { reference, request_id: request_id(), validate_only };
         match client.call(async |channel| ImagesClient::new(channel).delete(request.clone()).await).await {
-            Err(CallError::Refused(refusal)) if details(&refusal.0).reason == "ImageInUse" => {}
+            Err(error) if error.has_reason("ImageInUse") => {}
             deleted => {
                 out.line(format_args!("image/{} deleted{}", deleted?.reference, dry_suffix(validate_only)))?;
                 found = true;
@@ -50,10 +49,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     if !found {
         out.note("No unused images found.");
     } else if !args.force && !args.dry_run {
-        return Err(UsageError(
-            "no images were deleted; use --force to delete the images listed above".into(),
-        )
-        .into());
+        bail_usage!("no images were deleted; use --force to delete the images listed above");
     }
     Ok(())
 }

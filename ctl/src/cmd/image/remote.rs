@@ -10,7 +10,6 @@ use crate::output::text::bytes;
 use crate::output::{Format, Printer, table};
 use anyhow::Context;
 use dray_model::image::{PullPolicy, is_host};
-use dray_proto::status::details;
 use dray_proto::v1::image_event::Event;
 use dray_proto::v1::registries_client::RegistriesClient;
 use dray_proto::v1::{CopyImageRequest, Image, ImageEvent, ImageProgress, PullRequest, SearchRequest};
@@ -114,8 +113,8 @@ pub(crate) async fn ensure_image(
     };
     let request = PullRequest { reference: image.into(), if_missing, ..PullRequest::default() };
     let Err(error) = pull_one(client, &request, out).await else { return Ok(()) };
-    match error.downcast_ref() {
-        Some(CallError::Refused(refusal)) if details(&refusal.0).reason == "NoNodeYet" => {
+    match error.downcast_ref::<CallError>() {
+        Some(refusal) if refusal.has_reason("NoNodeYet") => {
             out.warning(format_args!(
                 "skipped the pull because the cluster has no nodes yet; run `clusterctl image pull {image}` after a node joins"
             ));
@@ -191,7 +190,7 @@ async fn follow(mut events: Streaming<ImageEvent>, what: &str, out: &mut Printer
     let mut line = Spinner::new(out);
     let mut next_line = Instant::now();
     loop {
-        let next = events.message().await.map_err(|status| CallError::Refused(status.into()))?;
+        let next = events.message().await.map_err(CallError::from)?;
         match next.context("the scheduler closed the stream unexpectedly; try again")?.event {
             Some(Event::Done(image)) => return Ok(image),
             Some(Event::Note(note)) => line.print_above(out, &format!("{what}: {}", printable(&note, ""))),

@@ -2,7 +2,7 @@
 
 use super::{aborted, format_route};
 use crate::client::Client;
-use crate::error::{CallError, Refusal};
+use crate::error::CallError;
 use crate::object::{Object, ObjectKind};
 use crate::output::migration::{migration_stats, phases, reason, rounds, steps};
 use crate::output::progress::MigrationDisplay;
@@ -97,8 +97,7 @@ async fn watch_progress(
             WatchEvent::Updated(_) | WatchEvent::Removed(_) | WatchEvent::Synced | WatchEvent::Restarted => {}
         }
     }
-    let missing =
-        |name| CallError::Refused(Refusal::from(Status::not_found(format!("migration {name} not found"))));
+    let missing = |name| CallError::from(Status::not_found(format!("migration {name} not found")));
     let found = names.iter().map(|name| last.remove(*name).ok_or_else(|| missing(name)));
     Ok(found.collect::<Result<_, _>>()?)
 }

@@ -7,7 +7,7 @@ use super::file::{print_imported, receive, send};
 use super::list;
 use super::snapshots::{BackupGroup, ResticSnapshot, RetentionPolicy, select_backup};
 use crate::client::Client;
-use crate::error::UsageError;
+use crate::error::{UsageError, bail_usage};
 use crate::output::Printer;
 use crate::output::text::bytes;
 use anyhow::{Context, bail, ensure};
@@ -264,9 +264,7 @@ async fn ensure_repository(args: &BackupArgs, out: &mut Printer) -> anyhow::Resu
     };
     ensure!(why.contains(RESTIC_NO_REPOSITORY), "failed to open repository {shown}: {why}");
     if !args.init {
-        let problem =
-            format!("repository {shown} not found; if the location is correct, use --init to create it");
-        return Err(UsageError(problem).into());
+        bail_usage!("repository {shown} not found; if the location is correct, use --init to create it");
     }
     wait_for_success(&mut start(restic(repo).args(["init", "--quiet"]))?)
         .await
@@ -303,11 +301,9 @@ fn restic(repo: &str) -> Command {
 
 fn start(command: &mut Command) -> anyhow::Result<Child> {
     match command.spawn() {
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(UsageError(
+        Err(error) if error.kind() == ErrorKind::NotFound => bail_usage!(
             "restic or setpriv not found; run `apt install restic util-linux`, or see https://restic.net"
-                .into(),
-        )
-        .into()),
+        ),
         started => started.context("failed to start restic"),
     }
 }

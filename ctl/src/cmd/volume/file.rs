@@ -100,7 +100,7 @@ pub(super) async fn receive(
     let open = async |channel| VolumesClient::new(channel).export(GetRequest { name: name.to_owned() }).await;
     let mut chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
     let (receiving, mut size) = (DownloadProgress::new(out), 0);
-    let broken = |status: tonic::Status| CallError::Refused(status.into());
+    let broken = CallError::from;
     while let Some(chunk) =
         chunks.message().await.map_err(broken).with_context(|| format!("failed to export {name}"))?
     {
