@@ -42,7 +42,7 @@ mod workload;
 pub(crate) use checkpoint::checkpoint_stats;
 pub(crate) use migration::params_view;
 pub(crate) use node::cpu;
-pub(crate) use target::{ObjectSelection, bare_name, known_kinds};
+pub(crate) use target::{ObjectSelection, bare_name, bare_names, known_kinds};
 pub(crate) use task::{is_ready, is_running, status as task_status, tasks_of};
 pub(crate) use workload::{is_job, runs};
 
@@ -57,7 +57,7 @@ use serde::{Serialize, Serializer};
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use tonic::transport::Channel;
-use tonic::{Response, Status, Streaming};
+use tonic::{Code, Response, Status, Streaming};
 
 /// The Rust type of each object kind. The API has one message for both secrets and configs, so those two are
 /// newtypes.
@@ -259,12 +259,7 @@ macro_rules! kinds {
 
         /// Fetches the API object with this kind and name.
         pub(crate) async fn get(client: &Client, kind: ObjectKind, name: &str) -> Result<Object, CallError> {
-            let request = || GetRequest { name: name.to_owned() };
-            match kind {
-                $(ObjectKind::$kind => {
-                    client.call(|channel| <wire::$kind>::get(channel, request())).await.map(Object::$kind)
-                }),+
-            }
+            match kind { $(ObjectKind::$kind => get_as(client, name).await.map(Object::$kind)),+ }
         }
 
         impl Deref for Object {
@@ -283,6 +278,25 @@ macro_rules! kinds {
 }
 
 kinds![Workload, Task, Node, Migration, Checkpoint, Image, Volume, Secret, Config, Event];
+
+/// Fetches the API object of type `T` with this name.
+pub(crate) async fn get_as<T: ApiObject>(client: &Client, name: &str) -> Result<T, CallError> {
+    client.call(|channel| T::get(channel, GetRequest { name: name.to_owned() })).await
+}
+
+/// Like [`get_as`], but returns `None` if the object doesn't exist.
+pub(crate) async fn find<T: ApiObject>(client: &Client, name: &str) -> Result<Option<T>, CallError> {
+    match get_as(client, name).await {
+        Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Lists the API objects of type `T` that match a label selector.
+pub(crate) async fn list_as<T: ApiObject>(client: &Client, selector: &str) -> Result<Vec<T>, CallError> {
+    let request = ListRequest { label_selector: selector.to_owned(), last_known: false };
+    client.call(|channel| T::list(channel, request.clone())).await
+}
 
 /// Lists the API objects of a kind that match a label selector.
 pub(crate) async fn list(

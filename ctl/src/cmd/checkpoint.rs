@@ -7,7 +7,7 @@ use super::delete::{self, DeleteOptions};
 use super::{dry_suffix, get, request_id, style};
 use crate::client::Client;
 use crate::cmd::describe;
-use crate::object::{Object, ObjectKind, ObjectSelection, bare_name};
+use crate::object::{Object, ObjectKind, ObjectSelection, bare_name, bare_names};
 use crate::output::{Format, Printer};
 use crate::wait::WaitFlags;
 use crate::wait::{wait_until_restored, with_timeout};
@@ -147,7 +147,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         Command::Create(args) => return create::run(args, client, out).await,
         Command::List(listing) => return get::list(ObjectKind::Checkpoint, listing, client, out).await,
         Command::Describe { names } => {
-            describe::describe_objects(client, ObjectKind::Checkpoint, &checkpoint_names(names)?, out).await?
+            let names = bare_names(ObjectKind::Checkpoint, names)?;
+            describe::describe_objects(client, ObjectKind::Checkpoint, &names, out).await?
         }
         Command::Restore { name, as_workload, wait, dry_run } => {
             let task = restore(client, name, as_workload, *dry_run, out).await?;
@@ -157,8 +158,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             }
         }
         Command::Delete { names, dry_run } => {
-            let checkpoints =
-                ObjectSelection { kind: ObjectKind::Checkpoint, names: checkpoint_names(names)? };
+            let names = bare_names(ObjectKind::Checkpoint, names)?;
+            let checkpoints = ObjectSelection { kind: ObjectKind::Checkpoint, names };
             let how = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
             return Ok(delete::delete_objects(client, &checkpoints, how, out).await?.1);
         }
@@ -171,10 +172,6 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn checkpoint_names(names: &[String]) -> anyhow::Result<Vec<String>> {
-    Ok(names.iter().map(|name| bare_name(ObjectKind::Checkpoint, name)).collect::<Result<_, _>>()?)
 }
 
 async fn restore(

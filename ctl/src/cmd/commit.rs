@@ -2,14 +2,14 @@
 
 use super::{EXIT_INTERRUPTED, pause, style};
 use crate::client::{Client, RetryPolicy};
-use crate::object::{self, Object, ObjectKind};
+use crate::object::{self, Object};
 use crate::output::progress::Spinner;
 use crate::output::text::bytes;
 use crate::output::{Format, Printer};
 use crate::stream::container::{ContainerArgs, containers};
 use crate::wait::unless_interrupted;
 use anyhow::Context;
-use dray_proto::v1::{CommitRequest, Image, TaskPhase};
+use dray_proto::v1::{CommitRequest, Image, Task, TaskPhase};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -46,10 +46,8 @@ pub(crate) struct Args {
 /// Runs `clusterctl commit`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let task = args.container.reference()?.task;
-    let found = object::get(client, ObjectKind::Task, &task).await?;
-    let runs =
-        matches!(found, Object::Task(task) if task.phase() == TaskPhase::Running && !task.pause_requested);
-    let pauses = runs && !args.no_pause;
+    let found: Task = object::get_as(client, &task).await?;
+    let pauses = found.phase() == TaskPhase::Running && !found.pause_requested && !args.no_pause;
     let made = unless_interrupted(async {
         if pauses {
             pause::set_paused(client, &task, true, out).await?;

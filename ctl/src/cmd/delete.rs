@@ -101,19 +101,11 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     for SecretId { kind, name } in secrets {
         // In a dry run the workloads still use their secrets, so the schedulers would reject the deletion.
         if args.dry_run {
-            out.line(format_args!(
-                "{kind}/{name} deleted, unless another workload uses it{}",
-                dry_suffix(true)
-            ))?;
+            out.line(format_args!("{kind}/{name} deleted, unless another workload uses it (dry run)"))?;
             continue;
         }
-        let (_, ended) = delete_objects(
-            &client,
-            &ObjectSelection { kind: ObjectKind::of_secret(kind), names: vec![name] },
-            options,
-            out,
-        )
-        .await?;
+        let secret = ObjectSelection { kind: ObjectKind::of_secret(kind), names: vec![name] };
+        let (_, ended) = delete_objects(&client, &secret, options, out).await?;
         if ended != ExitCode::SUCCESS {
             code = ended;
         }
@@ -167,6 +159,13 @@ pub(super) struct DeleteOptions {
     pub(super) ignore_not_found: bool,
 }
 
+impl DeleteOptions {
+    fn request(self, name: &str) -> Deletion {
+        let DeleteOptions { dry_run, force, volumes, .. } = self;
+        Deletion { name: name.to_owned(), force, volumes, request_id: request_id(), validate_only: dry_run }
+    }
+}
+
 /// Deletes objects and returns the deleted ones. If a deletion is rejected, prints the error and continues
 /// with the rest. The caller prints the result for kinds that are deleted asynchronously (see [`is_deleted_asynchronously`]).
 pub(super) async fn delete_objects(
@@ -182,10 +181,8 @@ pub(super) async fn delete_objects(
         bail_usage!("cannot delete objects of kind {}; supported kinds: {can}", kind.singular());
     };
     let (mut deleted, mut code) = (Vec::new(), ExitCode::SUCCESS);
-    for name in target.names.iter().cloned() {
-        let (request_id, validate_only) = (request_id(), options.dry_run);
-        let request =
-            Deletion { name, force: options.force, volumes: options.volumes, request_id, validate_only };
+    for name in &target.names {
+        let request = options.request(name);
         match client.call(|channel| delete(channel, request.clone())).await {
             Ok(name) if is_deleted_asynchronously(kind) && !options.dry_run => deleted.push(name),
             Ok(name) => {
@@ -208,15 +205,11 @@ pub(super) async fn delete_quietly(
     options: DeleteOptions,
 ) -> Result<(), CallError> {
     let Some(delete) = target.kind.facts().delete else { return Ok(()) };
-    for name in target.names.iter().cloned() {
-        let (force, volumes) = (options.force, options.volumes);
-        let request =
-            Deletion { name, force, volumes, request_id: request_id(), validate_only: options.dry_run };
+    for name in &target.names {
+        let request = options.request(name);
         match client.call(|channel| delete(channel, request.clone())).await {
-            Err(error) if !(options.ignore_not_found && error.code() == Some(Code::NotFound)) => {
-                return Err(error);
-            }
-            Ok(_) | Err(_) => {}
+            Err(error) if options.ignore_not_found && error.code() == Some(Code::NotFound) => {}
+            deleted => drop(deleted?),
         }
     }
     Ok(())
@@ -274,10 +267,8 @@ pub(super) async fn wait_until_deleted(
                 }
                 Ok(_) => {
                     let why = delay_reason(client, target.kind, name).await?;
-                    waiting.set_message(
-                        out,
-                        format!("{}/{name}: waiting for termination{why}", target.kind.singular()),
-                    );
+                    let kind = target.kind.singular();
+                    waiting.set_message(out, format!("{kind}/{name}: waiting for termination{why}"));
                 }
                 Err(error) if error.code() == Some(Code::NotFound) => break,
                 Err(error) => return Err(error.into()),

@@ -4,7 +4,7 @@ use super::cordon::node_request;
 use super::{EXIT_INTERRUPTED, dry_suffix};
 use crate::client::Client;
 use crate::connections;
-use crate::object::{self, Object, ObjectKind};
+use crate::object::{self, ApiObject, Object, ObjectKind};
 use crate::output::migration::{is_finished, migration_stats, reason};
 use crate::output::progress::{Spinner, current_activity};
 use crate::output::{Printer, table};
@@ -13,7 +13,7 @@ use crate::wait::{unless_interrupted, with_timeout};
 use crate::watch::{Watch, WatchEvent};
 use dray_proto::v1::nodes_client::NodesClient;
 use dray_proto::v1::{
-    BlockedTask, DrainResponse, Liveness, Migration, MigrationPhase, NodeRequest, TaskPhase,
+    BlockedTask, DrainResponse, Event, Liveness, Migration, MigrationPhase, Node, NodeRequest, TaskPhase,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -192,12 +192,9 @@ async fn until_empty(
             let plan = refresh_plan(client, node).await?;
             drain.blocked = names(&plan.blocked);
             if plan.migrating.is_empty() {
-                let found = object::get(client, ObjectKind::Node, node).await?;
-                let is_lost = matches!(found, Object::Node(found) if found.liveness() == Liveness::Lost);
-                return Ok(DrainOutcome {
-                    remaining: plan.blocked,
-                    lost: if is_lost { drain.unmigrated() } else { Vec::new() },
-                });
+                let is_lost = object::get_as::<Node>(client, node).await?.liveness() == Liveness::Lost;
+                let lost = if is_lost { drain.unmigrated() } else { Vec::new() };
+                return Ok(DrainOutcome { remaining: plan.blocked, lost });
             }
         }
         if drain.is_synced() {
@@ -209,18 +206,11 @@ async fn until_empty(
 /// Fetches which tasks a drain would still migrate and which are blocked, with a dry-run drain request. Fails
 /// if the node has been uncordoned.
 async fn refresh_plan(client: &Client, node: &str) -> anyhow::Result<DrainResponse> {
-    if let Object::Node(found) = object::get(client, ObjectKind::Node, node).await?
-        && !found.draining
-    {
-        let events = object::list(client, ObjectKind::Event, "").await?;
-        let user =
-            events.iter().rev().filter(|event| event.is_part_of(ObjectKind::Node, node)).find_map(|event| {
-                match event {
-                    Object::Event(event) if event.reason == "Uncordoned" => Some(event.by.as_str()),
-                    _ => None,
-                }
-            });
-        let user = user.filter(|user| !user.is_empty()).unwrap_or("an unknown user");
+    if !object::get_as::<Node>(client, node).await?.draining {
+        let events = object::list_as::<Event>(client, "").await?;
+        let uncordon =
+            events.iter().rfind(|e| e.is_part_of(ObjectKind::Node, node) && e.reason == "Uncordoned");
+        let user = uncordon.filter(|event| !event.by.is_empty()).map_or("an unknown user", |event| &event.by);
         anyhow::bail!("drain of node/{node} was canceled: the node was uncordoned by {user}");
     }
     drain(client, &node_request(node, true)?).await

@@ -1,10 +1,9 @@
 //! `edit`: opens a workload's manifest in an editor and applies the saved result.
 
-use super::{apply, workloads};
+use super::{EXIT_INTERRUPTED, apply, workloads};
 use crate::client::Client;
-use crate::connection::Connection;
+use crate::connection::{Connection, variable};
 use crate::error::bail_usage;
-use crate::object::Object;
 use crate::object::{self, ObjectKind};
 use crate::output::{Printer, yaml};
 use crate::wait::unless_interrupted;
@@ -53,13 +52,11 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         out.line(format_args!("workload/{name} unchanged"))?;
         return Ok(ExitCode::SUCCESS);
     }
-    let applied = async {
-        edited?;
-        unless_interrupted(apply::run(&apply::Args::for_file(&path), connection, out))
-            .await?
-            .context("interrupted")
-    }
-    .await;
+    let applied = match edited {
+        Ok(()) => unless_interrupted(apply::run(&apply::Args::for_file(&path), connection, out)).await,
+        Err(error) => Err(error),
+    };
+    let applied = applied.and_then(|code| code.context("interrupted"));
     match &applied {
         Ok(_) => std::fs::remove_file(&path)?,
         Err(_) => out.note(format_args!(
@@ -68,17 +65,14 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         )),
     }
     let code = applied?;
-    let client = Client::new(connection)?;
-    if args.wait.is_enabled()
-        && let Object::Workload(workload) = object::get(&client, ObjectKind::Workload, name).await?
-    {
-        // The editor's Ctrl-C handler is still installed.
-        let wait = wait_until_ready(&client, vec![WaitGoal::after_apply(&workload)], out);
-        return Ok(unless_interrupted(wait)
-            .await?
-            .map_or(ExitCode::from(super::EXIT_INTERRUPTED), |()| code));
+    if !args.wait.is_enabled() {
+        return Ok(code);
     }
-    Ok(code)
+    let client = Client::new(connection)?;
+    let goal = WaitGoal::after_apply(&object::get_as(&client, name).await?);
+    // The editor's Ctrl-C handler is still installed.
+    let ready = unless_interrupted(wait_until_ready(&client, vec![goal], out)).await?;
+    Ok(ready.map_or(ExitCode::from(EXIT_INTERRUPTED), |()| code))
 }
 
 /// Writes a manifest to a new temporary file that only this user can read. The caller removes the file.
@@ -90,22 +84,13 @@ pub(super) fn write_temp_manifest(name: &str, manifest: &str) -> anyhow::Result<
 }
 
 async fn open_editor(path: &Path) -> anyhow::Result<()> {
-    let chosen = ["VISUAL", "EDITOR"]
-        .into_iter()
-        .filter_map(|name| std::env::var(name).ok())
-        .find(|text| !text.is_empty());
-    let editor = chosen.unwrap_or_else(|| "vi".into());
+    let editor = variable("VISUAL").or_else(|| variable("EDITOR")).unwrap_or_else(|| "vi".into());
     // Ignore Ctrl-C while the editor is running.
     let _ignored = signal(SignalKind::interrupt())?;
     // Run through a shell, because the variable may contain arguments.
     let mut shell = tokio::process::Command::new("sh");
-    let status = shell
-        .arg("-c")
-        .arg(format!("{editor} \"$0\""))
-        .arg(path)
-        .status()
-        .await
-        .context("failed to run sh to launch the editor")?;
+    shell.arg("-c").arg(format!("{editor} \"$0\"")).arg(path);
+    let status = shell.status().await.context("failed to run sh to launch the editor")?;
     ensure!(
         status.success(),
         "editor `{editor}` failed ({status}); set $VISUAL or $EDITOR to use a different one"

@@ -122,6 +122,20 @@ pub(super) async fn list(
     show(ObjectSelection { kind, names: Vec::new() }, &ObjectFilter::default(), args, client, out).await
 }
 
+/// Prints all objects of a kind, for `list` subcommands that have only `--output`, such as `image list`.
+pub(super) async fn print_all(
+    client: &Client,
+    kind: ObjectKind,
+    format: Format,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let all = object::list(client, kind, "").await?;
+    if all.is_empty() && format.is_human_readable() {
+        out.note(format_args!("No {} found.", kind.plural()));
+    }
+    out.objects(&all, style(format), false)
+}
+
 async fn show(
     target: ObjectSelection,
     filter: &ObjectFilter,

@@ -11,9 +11,9 @@ mod remote;
 pub(crate) use remote::ensure_image;
 
 use super::delete::{self, DeleteOptions};
-use super::style;
+use super::{get, style};
 use crate::client::{Client, RetryPolicy};
-use crate::object::{self, Object, ObjectKind, ObjectSelection};
+use crate::object::{Object, ObjectKind, ObjectSelection};
 use crate::output::progress::UploadProgress;
 use crate::output::text::bytes;
 use crate::output::{Format, Printer};
@@ -164,13 +164,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             let images = import(client, file, name, out).await?;
             report(out, images, "imported", *output)?;
         }
-        Command::List { output } => {
-            let images = object::list(client, ObjectKind::Image, "").await?;
-            if images.is_empty() && output.is_human_readable() {
-                out.note("No images found.");
-            }
-            out.objects(&images, style(*output), false)?;
-        }
+        Command::List { output } => get::print_all(client, ObjectKind::Image, *output, out).await?,
         Command::Delete { references, dry_run } => {
             let images = ObjectSelection { kind: ObjectKind::Image, names: references.clone() };
             let how = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };

@@ -4,7 +4,7 @@ mod lines;
 
 use crate::client::{ATTEMPT_TIMEOUT, Client, RetryPolicy};
 use crate::error::{CallError, bail_usage};
-use crate::object::{self, Object, ObjectKind, bare_name};
+use crate::object::{self, ObjectKind, bare_name};
 use crate::output::text::rfc3339;
 use crate::output::{Printer, is_terminal};
 use dray_model::ids::TaskId;
@@ -16,7 +16,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
-use tonic::{Code, Streaming};
+use tonic::Streaming;
 
 /// Delay before reopening a log stream that has closed.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
@@ -285,12 +285,8 @@ pub(super) async fn read(
 
 /// Whether a task has exited, stopped or been deleted, so that its log is complete.
 async fn is_terminated(client: &Client, task: &str) -> Result<bool, CallError> {
-    let has_ended = |task: &Task| matches!(task.phase(), TaskPhase::Exited | TaskPhase::Stopped);
-    match object::get(client, ObjectKind::Task, task).await {
-        Ok(found) => Ok(matches!(found, Object::Task(task) if has_ended(&task))),
-        Err(error) if error.code() == Some(Code::NotFound) => Ok(true),
-        Err(error) => Err(error),
-    }
+    let task = object::find::<Task>(client, task).await?;
+    Ok(task.is_none_or(|task| matches!(task.phase(), TaskPhase::Exited | TaskPhase::Stopped)))
 }
 
 /// Prints why `logs -f` is waiting for a task's log, suppressing repeats of the same reason.

@@ -8,7 +8,7 @@ mod start;
 use super::{EXIT_INTERRUPTED, request_id, style};
 use crate::client::Client;
 use crate::error::{CallError, bail_usage};
-use crate::object::{self, Object, ObjectKind, bare_name};
+use crate::object::{self, Object, ObjectKind, bare_name, bare_names};
 use crate::output::{Format, Printer};
 use crate::wait::WaitFlags;
 use clap::ValueEnum;
@@ -287,19 +287,14 @@ fn show(args: &Args, migrations: Vec<Migration>, out: &mut Printer) -> anyhow::R
 /// on the target node.
 async fn tasks(args: &Args, target: &str, client: &Client) -> anyhow::Result<Vec<String>> {
     let Some(selector) = &args.selector else {
-        return Ok(args
-            .tasks
-            .iter()
-            .map(|task| bare_name(ObjectKind::Task, task))
-            .collect::<Result<_, _>>()?);
+        return Ok(bare_names(ObjectKind::Task, &args.tasks)?);
     };
-    let mut running = object::list(client, ObjectKind::Task, selector).await?;
-    running.retain(|object| matches!(object, Object::Task(task) if task.phase() == wire::TaskPhase::Running));
+    let mut running = object::list_as::<wire::Task>(client, selector).await?;
+    running.retain(|task| task.phase() == wire::TaskPhase::Running);
     if running.is_empty() {
         bail_usage!("no running tasks match the selector {selector}");
     }
-    let elsewhere = |object: &Object| matches!(object, Object::Task(task) if task.node != target);
-    Ok(running.iter().filter(|object| elsewhere(object)).map(|object| object.name()).collect())
+    Ok(running.into_iter().filter(|task| task.node != target).map(|task| task.id).collect())
 }
 
 /// Formats a migration's task and nodes: `redis-0 from node-1 to node-2`.

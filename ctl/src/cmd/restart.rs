@@ -2,7 +2,7 @@
 
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
-use crate::object::{self, Object, ObjectKind};
+use crate::object;
 use crate::output::Printer;
 use crate::wait::WaitFlags;
 use crate::wait::{WaitGoal, wait_until_ready};
@@ -61,9 +61,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 
 /// Pulls the images of the workload's containers that have `imagePullPolicy: always`.
 async fn pull(client: &Client, name: &str, out: &mut Printer) -> anyhow::Result<()> {
-    let Object::Workload(workload) = object::get(client, ObjectKind::Workload, name).await? else {
-        return Ok(());
-    };
+    let workload: wire::Workload = object::get_as(client, name).await?;
     let template = workload.spec.and_then(|spec| spec.template).unwrap_or_default();
     for container in template.containers.iter().filter(|c| c.image_pull_policy() == wire::PullPolicy::Always)
     {

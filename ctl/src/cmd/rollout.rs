@@ -2,8 +2,7 @@
 
 use super::{dry_suffix, request_id, restart, workloads};
 use crate::client::Client;
-use crate::error::CallError;
-use crate::object::{self, Object, ObjectKind, is_job, runs};
+use crate::object::{self, is_job, runs};
 use crate::output::Printer;
 use crate::output::table::plain;
 use crate::output::text::age;
@@ -125,10 +124,7 @@ fn workload_name(arg: &str, done: &str) -> anyhow::Result<String> {
 }
 
 async fn find(client: &Client, arg: &str) -> anyhow::Result<Workload> {
-    match object::get(client, ObjectKind::Workload, &workload_name(arg, "updated")?).await? {
-        Object::Workload(workload) => Ok(workload),
-        other => anyhow::bail!("{} is not a workload", other.name()),
-    }
+    Ok(object::get_as(client, &workload_name(arg, "updated")?).await?)
 }
 
 async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
@@ -157,9 +153,7 @@ async fn set_paused(arg: &str, paused: bool, client: &Client, out: &mut Printer)
     let name = workload_name(arg, if paused { "paused" } else { "resumed" })?;
     let request =
         PauseUpdateRequest { name: name.clone(), paused, request_id: request_id(), validate_only: false };
-    let hold = async |channel| WorkloadsClient::new(channel).pause_update(request.clone()).await;
-    let held: Result<Workload, CallError> = client.call(hold).await;
-    held?;
+    client.call(async |channel| WorkloadsClient::new(channel).pause_update(request.clone()).await).await?;
     out.line(format_args!("workload/{name} {}", if paused { "paused" } else { "resumed" }))?;
     Ok(())
 }

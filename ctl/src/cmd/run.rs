@@ -118,7 +118,7 @@ impl Args {
 /// Runs `clusterctl run` and returns the container's exit code.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let name = args.name.clone().unwrap_or_else(|| generate_name(&args.image));
-    if let Ok(Object::Workload(_)) = object::get(client, ObjectKind::Workload, &name).await {
+    if object::get(client, ObjectKind::Workload, &name).await.is_ok() {
         bail_usage!(
             "workload {name} already exists; choose another --name, or run `clusterctl delete {name}`"
         );
@@ -178,12 +178,9 @@ async fn attach(args: &Args, name: &str, client: &Client, out: &mut Printer) -> 
         followed = logs::run(&follow, client, out) => followed?,
         never = watch_exit(client, name, &task, &mut last_exit) => match never {},
     };
-    let code = match object::get(client, ObjectKind::Task, &task).await {
-        Ok(Object::Task(ended)) if !ended.suspended.is_empty() => Some(0),
-        Ok(Object::Task(ended)) => ended.last_exit.map(|exit| exit.code).or(last_exit.map(|exit| exit.code)),
-        Ok(_) => anyhow::bail!("{task} is not a task"),
-        Err(error) if error.code() == Some(tonic::Code::NotFound) => last_exit.map(|exit| exit.code),
-        Err(error) => return Err(error.into()),
+    let code = match object::find::<Task>(client, &task).await? {
+        Some(ended) if !ended.suspended.is_empty() => Some(0),
+        ended => ended.and_then(|ended| ended.last_exit).or(last_exit).map(|exit| exit.code),
     };
     let code = code.with_context(|| {
         format!("task/{task} was stopped or deleted before its node reported an exit code")

@@ -4,7 +4,7 @@
 mod values;
 
 use super::delete::{self, DeleteOptions};
-use super::{dry_suffix, request_id, style};
+use super::{dry_suffix, get, request_id, style};
 use crate::client::Client;
 use crate::error::bail_usage;
 use crate::manifest::SecretDocument;
@@ -121,7 +121,9 @@ pub(crate) async fn run(
         Command::Create(put) => (put, PutMode::Create),
         Command::Set { put, replace: true } => (put, PutMode::Replace),
         Command::Set { put, replace: false } => (put, PutMode::Merge),
-        Command::List { output } => return list(listed, *output, client, out).await,
+        Command::List { output } => {
+            return get::print_all(client, listed, *output, out).await.map(|()| ExitCode::SUCCESS);
+        }
         Command::Show { reference } => return show(SecretRef::new(kind, reference), client, out).await,
         Command::Delete { names } => {
             let target = ObjectSelection { kind: listed, names: names.clone() };
@@ -166,20 +168,6 @@ pub(super) fn report(
 ) -> std::io::Result<()> {
     out.line(format_args!("{id} {}{}", enum_name::change(response.change()), dry_suffix(dry_run)))?;
     response.effects.iter().try_for_each(|effect| out.line(format_args!("  {effect}")))
-}
-
-async fn list(
-    kind: object::ObjectKind,
-    format: Format,
-    client: &Client,
-    out: &mut Printer,
-) -> anyhow::Result<ExitCode> {
-    let all = object::list(client, kind, "").await?;
-    if all.is_empty() && format.is_human_readable() {
-        out.note(format_args!("No {} found.", kind.plural()));
-    }
-    out.objects(&all, style(format), false)?;
-    Ok(ExitCode::SUCCESS)
 }
 
 async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {

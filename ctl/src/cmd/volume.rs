@@ -6,7 +6,7 @@ mod snapshots;
 
 use super::{dry_suffix, request_id};
 use crate::client::Client;
-use crate::object::{self, Object, ObjectKind};
+use crate::object;
 use crate::output::Printer;
 use crate::wait::with_timeout;
 use anyhow::{Context, ensure};
@@ -243,8 +243,5 @@ pub(super) async fn move_to(
 
 /// Lists all volumes in the cluster.
 pub(super) async fn list(client: &Client) -> anyhow::Result<Vec<Volume>> {
-    let all = object::list(client, ObjectKind::Volume, "").await?.into_iter();
-    Ok(all
-        .filter_map(|object| if let Object::Volume(volume) = object { Some(volume) } else { None })
-        .collect())
+    Ok(object::list_as(client, "").await?)
 }

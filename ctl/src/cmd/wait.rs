@@ -12,7 +12,6 @@ use dray_proto::v1::{Task, TaskPhase};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use tonic::Code;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -57,12 +56,10 @@ enum Condition {
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Result<ExitCode> {
     let mut tasks = Vec::new();
     for name in &args.tasks {
-        match object::get(client, ObjectKind::Task, &bare_name(ObjectKind::Task, name)?).await {
-            Ok(Object::Task(task)) => tasks.push(task),
-            Err(error) if args.condition != Condition::Delete || error.code() != Some(Code::NotFound) => {
-                return Err(error.into());
-            }
-            Ok(_) | Err(_) => {}
+        let name = bare_name(ObjectKind::Task, name)?;
+        match args.condition {
+            Condition::Delete => tasks.extend(object::find::<Task>(client, &name).await?),
+            Condition::Exit | Condition::Ready => tasks.push(object::get_as(client, &name).await?),
         }
     }
     let judge = |first: &Task, now: Option<&Task>| match args.condition {

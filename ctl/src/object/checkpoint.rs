@@ -1,7 +1,7 @@
 //! Display of checkpoints: point-in-time snapshots of a task's state.
 
 use super::workload::spec_view;
-use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
+use super::{ApiObject, Cells, DebugPriority, Deletion, KindInfo, ObjectKind};
 use crate::manifest::ManifestSpec;
 use crate::output::describe::{fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
@@ -21,15 +21,10 @@ impl ApiObject for wire::Checkpoint {
             wide_columns: &["BASE", "STORED ON", "MEMORY", "DURATION", "DIGEST", "FAILURE"],
             related: &[ObjectKind::Event],
             max_listed: 10,
-            delete: Some(|channel, deletion| {
-                let (name, request_id, validate_only) =
-                    (deletion.name, deletion.request_id, deletion.validate_only);
+            delete: Some(|channel, Deletion { name, request_id, validate_only, .. }| {
                 let request = DeleteCheckpointRequest { name, request_id, validate_only };
-                Box::pin(async move {
-                    Ok(CheckpointsClient::new(channel)
-                        .delete(request)
-                        .await?
-                        .map(|checkpoint| checkpoint.name))
+                Box::pin(async {
+                    Ok(CheckpointsClient::new(channel).delete(request).await?.map(|one| one.name))
                 })
             }),
         }

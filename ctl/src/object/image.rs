@@ -1,6 +1,6 @@
 //! Display of container images.
 
-use super::{ApiObject, Cells, KindInfo, RpcResult};
+use super::{ApiObject, Cells, Deletion, KindInfo, RpcResult};
 use crate::client::RESPONSE_BYTES_MAX;
 use crate::output::View;
 use crate::output::describe::{fields, timestamp_with_age};
@@ -18,12 +18,10 @@ impl ApiObject for wire::Image {
             wide_columns: &["STORED ON"],
             related: &[],
             max_listed: usize::MAX,
-            delete: Some(|channel, deletion| {
-                let (reference, request_id, validate_only) =
-                    (deletion.name, deletion.request_id, deletion.validate_only);
-                let request = DeleteImageRequest { reference, request_id, validate_only };
-                Box::pin(async move {
-                    Ok(ImagesClient::new(channel).delete(request).await?.map(|image| image.reference))
+            delete: Some(|channel, Deletion { name, request_id, validate_only, .. }| {
+                let request = DeleteImageRequest { reference: name, request_id, validate_only };
+                Box::pin(async {
+                    Ok(ImagesClient::new(channel).delete(request).await?.map(|one| one.reference))
                 })
             }),
         }

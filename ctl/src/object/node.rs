@@ -26,12 +26,9 @@ impl ApiObject for wire::Node {
             wide_columns: &["ADDRESS", "KERNEL", "CRIU", "CGROUP", "AGENT", "LABELS"],
             related: &[ObjectKind::Task, ObjectKind::Volume, ObjectKind::Event],
             max_listed: usize::MAX,
-            delete: Some(|channel, deletion| {
-                let Deletion { name, force, request_id, validate_only, .. } = deletion;
+            delete: Some(|channel, Deletion { name, force, request_id, validate_only, .. }| {
                 let request = DeleteNodeRequest { name, force, request_id, validate_only };
-                Box::pin(
-                    async move { Ok(NodesClient::new(channel).delete(request).await?.map(|node| node.name)) },
-                )
+                Box::pin(async { Ok(NodesClient::new(channel).delete(request).await?.map(|one| one.name)) })
             }),
         }
     }

@@ -115,6 +115,11 @@ pub(crate) fn bare_name(kind: ObjectKind, text: &str) -> Result<String, UsageErr
     }
 }
 
+/// Applies [`bare_name`] to each argument.
+pub(crate) fn bare_names(kind: ObjectKind, args: &[String]) -> Result<Vec<String>, UsageError> {
+    args.iter().map(|arg| bare_name(kind, arg)).collect()
+}
+
 /// Lists all API object kinds with their short names: `workloads (wl), tasks (t), ...`.
 pub(crate) fn known_kinds() -> String {
     let known = ObjectKind::ALL.iter().map(|kind| {

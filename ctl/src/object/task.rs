@@ -1,6 +1,6 @@
 //! Display of tasks: the replicas of workloads.
 
-use super::{ApiObject, Cells, DebugPriority, KindInfo, Object, ObjectKind};
+use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
 use crate::client::Client;
 use crate::error::CallError;
 use crate::output::View;
@@ -229,9 +229,8 @@ pub(crate) fn status(task: &wire::Task) -> String {
 
 /// Lists the tasks of a workload.
 pub(crate) async fn tasks_of(client: &Client, workload: &str) -> Result<Vec<wire::Task>, CallError> {
-    let all = super::list(client, ObjectKind::Task, "").await?.into_iter();
-    let theirs = all.filter(|task| task.is_part_of(ObjectKind::Workload, workload));
-    Ok(theirs.filter_map(|task| if let Object::Task(task) = task { Some(task) } else { None }).collect())
+    let all = super::list_as::<wire::Task>(client, "").await?;
+    Ok(all.into_iter().filter(|task| task.workload == workload).collect())
 }
 
 /// Whether a task's processes are currently executing as far as the cluster knows: not paused, frozen or on a

@@ -1,6 +1,6 @@
 //! Display of volumes: the persistent storage of tasks.
 
-use super::{ApiObject, Cells, KindInfo, ObjectKind, RpcResult};
+use super::{ApiObject, Cells, Deletion, KindInfo, ObjectKind, RpcResult};
 use crate::client::RESPONSE_BYTES_MAX;
 use crate::output::View;
 use crate::output::describe::{fields, timestamp_with_age};
@@ -18,13 +18,9 @@ impl ApiObject for wire::Volume {
             wide_columns: &["DIRECTORY"],
             related: &[],
             max_listed: usize::MAX,
-            delete: Some(|channel, deletion| {
-                let (name, request_id, validate_only) =
-                    (deletion.name, deletion.request_id, deletion.validate_only);
+            delete: Some(|channel, Deletion { name, request_id, validate_only, .. }| {
                 let request = DeleteVolumeRequest { name, request_id, validate_only };
-                Box::pin(async move {
-                    Ok(VolumesClient::new(channel).delete(request).await?.map(|volume| volume.name))
-                })
+                Box::pin(async { Ok(VolumesClient::new(channel).delete(request).await?.map(|one| one.name)) })
             }),
         }
     }

@@ -18,12 +18,11 @@ impl ApiObject for wire::Workload {
             wide_columns: &["SERVICE IP", "PORTS", "IMAGE", "CPU", "MEMORY", "LABELS"],
             related: &[ObjectKind::Task, ObjectKind::Volume, ObjectKind::Event],
             max_listed: usize::MAX,
-            delete: Some(|channel, deletion| {
-                let Deletion { name, volumes, request_id, validate_only, .. } = deletion;
-                let etag = String::new();
-                let request = DeleteWorkloadRequest { name, etag, request_id, validate_only, volumes };
-                Box::pin(async move {
-                    Ok(WorkloadsClient::new(channel).delete(request).await?.map(|workload| workload.name))
+            delete: Some(|channel, Deletion { name, volumes, request_id, validate_only, .. }| {
+                let request =
+                    DeleteWorkloadRequest { name, etag: String::new(), request_id, validate_only, volumes };
+                Box::pin(async {
+                    Ok(WorkloadsClient::new(channel).delete(request).await?.map(|one| one.name))
                 })
             }),
         }

@@ -5,14 +5,14 @@ use crate::client::Client;
 use crate::cmd::image::build::{BuildOptions, build};
 use crate::cmd::request_id;
 use crate::manifest::{ManifestProblem, ManifestProblems, Manifests, SecretDocument};
-use crate::object::{self, Object, ObjectKind};
+use crate::object::{self, ObjectKind};
 use crate::output::Printer;
 use crate::wait::{WaitGoal, wait_until_ready, wait_until_started};
 use anyhow::Context;
 use dray_compose::{DependencyCondition, PROJECT_LABEL, Project};
 use dray_model::image::{PullPolicy, normalized, pinned};
 use dray_proto::v1::workloads_client::WorkloadsClient;
-use dray_proto::v1::{ApplyWorkloadResponse, Image, RestartWorkloadRequest};
+use dray_proto::v1::{ApplyWorkloadResponse, Image, RestartWorkloadRequest, Workload};
 use std::collections::BTreeSet;
 use std::io::Write;
 
@@ -67,8 +67,7 @@ pub(crate) async fn check_owner(
     let Some(project) = &manifests.project else { return Ok(()) };
     check_secrets(client, project, &manifests.secrets).await?;
     let mut problems = Vec::new();
-    for object in object::list(client, ObjectKind::Workload, "").await? {
-        let Object::Workload(existing) = object else { continue };
+    for existing in object::list_as::<Workload>(client, "").await? {
         let (name, is_own) = (&existing.name, existing.labels.get(PROJECT_LABEL) == Some(&project.name));
         match project.workload(name) {
             Some(wanted) if !is_own => problems.push(ManifestProblem::in_compose(
@@ -166,11 +165,7 @@ async fn ensure_image(
     out: &mut Printer,
 ) -> anyhow::Result<Option<Image>> {
     let name = normalized(&wanted.image);
-    let known =
-        object::list(client, ObjectKind::Image, "").await?.into_iter().find_map(|object| match object {
-            Object::Image(image) if image.reference == name => Some(image),
-            _ => None,
-        });
+    let known = object::list_as::<Image>(client, "").await?.into_iter().find(|image| image.reference == name);
     if known.is_some() && policy != BuildPolicy::Always && !wanted.always {
         return Ok(known);
     }

@@ -2,12 +2,11 @@
 //! only the source node can thaw the task, which may take minutes.
 
 use crate::client::Client;
-use crate::object::{self, Object, ObjectKind, is_running, task_status};
+use crate::object::{self, is_running, task_status};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use dray_proto::v1::{Migration, Task, TransferPhase};
 use std::time::Duration;
-use tonic::Code;
 
 const THAW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -25,7 +24,7 @@ pub(super) async fn wait_until_released(
             && task.migration.is_empty()
             && !task.silent
     };
-    while task(client, migration).await?.is_some_and(is_held) {
+    while object::find::<Task>(client, &migration.task).await?.is_some_and(is_held) {
         waiting.set_message(
             out,
             format!("{}: waiting for {} to resume the task", migration.task, migration.source),
@@ -37,7 +36,9 @@ pub(super) async fn wait_until_released(
 
 /// Describes a task's state after its migration was aborted, such as `is still running on node-1`.
 pub(super) async fn describe_task_state(client: &Client, migration: &Migration) -> anyhow::Result<String> {
-    let Some(task) = task(client, migration).await? else { return Ok("was deleted".into()) };
+    let Some(task) = object::find::<Task>(client, &migration.task).await? else {
+        return Ok("was deleted".into());
+    };
     let began_ms = migration.history.first().map_or(0, |time| time.at_ms);
     let is_same_run =
         task.epoch == migration.epoch && task.last_exit.is_none_or(|exit| exit.at_ms < began_ms);
@@ -46,12 +47,4 @@ pub(super) async fn describe_task_state(client: &Client, migration: &Migration) 
         (true, false) => format!("is running on {}, but has since been restarted or migrated", task.node),
         (false, _) => format!("is {} on {}", task_status(&task), task.node),
     })
-}
-
-async fn task(client: &Client, migration: &Migration) -> anyhow::Result<Option<Task>> {
-    match object::get(client, ObjectKind::Task, &migration.task).await {
-        Ok(Object::Task(task)) => Ok(Some(task)),
-        Err(error) if error.code() != Some(Code::NotFound) => Err(error.into()),
-        Ok(_) | Err(_) => Ok(None),
-    }
 }

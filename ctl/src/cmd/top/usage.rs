@@ -2,7 +2,7 @@
 //! the scheduler uses for load balancing.
 
 use crate::client::{Client, RESPONSE_BYTES_MAX};
-use crate::object::{self, Object, ObjectKind};
+use crate::object::{self, ObjectKind};
 use crate::output::text::{bytes, cpu_cores, share};
 use crate::output::{Printer, table};
 use crate::stream::container::ReportFormat;
@@ -30,16 +30,15 @@ pub(super) async fn nodes(
     output: ReportFormat,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let all = match name {
-        Some(name) => vec![object::get(client, ObjectKind::Node, name).await?],
-        None => object::list(client, ObjectKind::Node, "").await?,
+    let all: Vec<Node> = match name {
+        Some(name) => vec![object::get_as(client, name).await?],
+        None => object::list_as(client, "").await?,
     };
-    let all = all.iter().filter_map(|node| if let Object::Node(node) = node { Some(node) } else { None });
     match output {
         ReportFormat::Table => {
-            Ok(out.bytes(table::plain(&NODE_COLUMNS, all.map(node_row).collect()).as_bytes())?)
+            Ok(out.bytes(table::plain(&NODE_COLUMNS, all.iter().map(node_row).collect()).as_bytes())?)
         }
-        ReportFormat::Json => out.json(&json!({ "items": all.map(node_view).collect::<Vec<_>>() })),
+        ReportFormat::Json => out.json(&json!({ "items": all.iter().map(node_view).collect::<Vec<_>>() })),
     }
 }
 
