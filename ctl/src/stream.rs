@@ -1,5 +1,6 @@
 //! Streaming gRPC calls that several `clusterctl` commands share.
 
 pub(crate) mod container;
+pub(crate) mod download;
 pub(crate) mod forward;
 pub(crate) mod upload;

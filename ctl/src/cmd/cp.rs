@@ -6,7 +6,7 @@ use crate::client::Client;
 use crate::error::{UsageError, bail_usage};
 use crate::output::Printer;
 use crate::output::escape::printable;
-use crate::output::progress::DownloadProgress;
+use crate::output::progress::TransferProgress;
 use crate::stream::container::{containers, next, open_streams, reference};
 use crate::wait::unless_interrupted;
 use anyhow::Context;
@@ -135,15 +135,13 @@ async fn download(
     let (chunks, queue) = mpsc::channel::<Bytes>(8);
     let archive = SyncIoBridge::new(StreamReader::new(ReceiverStream::new(queue).map(io::Result::Ok)));
     let storing = spawn_blocking(move || args.store(archive, top_name(&request.path)));
-    let received = unless_interrupted(receive(&mut responses, chunks, DownloadProgress::new(out))).await;
+    let received = unless_interrupted(receive(&mut responses, chunks, TransferProgress::new(out))).await;
     // Join the thread even after an error or Ctrl-C, so that it removes its partial file.
     let stored = storing.await?;
     let Some(mut warnings) = received? else { return Ok(None) };
-    warnings.extend(
-        stored?
-            .iter()
-            .map(|path| format!("skipped {}: devices and named pipes are not copied", path.display())),
-    );
+    for path in stored? {
+        warnings.push(format!("skipped {}: devices and named pipes are not copied", path.display()));
+    }
     Ok(Some(warnings))
 }
 
@@ -152,16 +150,14 @@ async fn download(
 async fn receive(
     responses: &mut Streaming<CopyResponse>,
     chunks: mpsc::Sender<Bytes>,
-    progress: DownloadProgress,
+    mut progress: TransferProgress,
 ) -> anyhow::Result<Vec<String>> {
-    let mut total = 0;
     loop {
         let chunk = match next_response(responses).await? {
             ResponseMessage::Chunk(chunk) => chunk,
             ResponseMessage::Done(done) => return Ok(done.warnings),
         };
-        total += chunk.len() as u64;
-        progress.set_received(total);
+        progress.add(&chunk);
         if chunks.send(chunk).await.is_err() {
             return Ok(Vec::new());
         }
@@ -180,7 +176,7 @@ async fn upload(
     let call = async |channel, requests| containers(channel).copy_in(requests).await;
     let (requests, mut responses) =
         open_streams(client, CopyInRequest { message: Some(Message::Start(start)) }, call).await?;
-    let chunks = ChunkWriter { requests: requests.clone(), progress: DownloadProgress::new(out), total: 0 };
+    let chunks = ChunkWriter { requests: requests.clone(), progress: TransferProgress::new(out) };
     let sending = async {
         match spawn_blocking(move || args.load(BufWriter::with_capacity(CHUNK_BYTES, chunks))).await? {
             // If the node closed the stream, its response has the reason.
@@ -204,8 +200,7 @@ async fn next_response(responses: &mut Streaming<CopyResponse>) -> anyhow::Resul
 /// A [`Write`] adapter that uploads its input to the container in chunks.
 struct ChunkWriter {
     requests: mpsc::Sender<CopyInRequest>,
-    progress: DownloadProgress,
-    total: u64,
+    progress: TransferProgress,
 }
 
 impl Write for ChunkWriter {
@@ -213,8 +208,7 @@ impl Write for ChunkWriter {
         let part = &bytes[..bytes.len().min(CHUNK_BYTES)];
         let request = CopyInRequest { message: Some(Message::Chunk(part.to_vec().into())) };
         self.requests.blocking_send(request).map_err(|_| io::ErrorKind::ConnectionAborted)?;
-        self.total += part.len() as u64;
-        self.progress.set_received(self.total);
+        self.progress.add(part);
         Ok(part.len())
     }
 

@@ -12,22 +12,19 @@ pub(crate) use remote::ensure_image;
 
 use super::delete::{self, DeleteOptions};
 use super::{get, style};
-use crate::client::{Client, RetryPolicy};
+use crate::client::Client;
 use crate::object::{Object, ObjectKind, ObjectSelection};
-use crate::output::progress::UploadProgress;
 use crate::output::text::bytes;
 use crate::output::{Format, Printer};
-use crate::stream::upload::{ProgressCallback, file_chunks};
-use anyhow::Context;
+use crate::stream::upload;
 use clap::Subcommand;
 use dray_proto::v1::images_client::ImagesClient;
 use dray_proto::v1::import_image_request::Message;
 use dray_proto::v1::{CopyImageRequest, Image, ImportImageRequest, ImportStart};
-use futures::{Stream, StreamExt};
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
-use tokio::fs::File;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -177,39 +174,17 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 /// Uploads a container image archive to the cluster. If the scheduler fails during the upload, the upload
 /// restarts on another scheduler.
 async fn import(client: &Client, path: &Path, name: &str, out: &Printer) -> anyhow::Result<Vec<Image>> {
-    let reading = || format!("failed to read {}", path.display());
-    let about = std::fs::metadata(path).with_context(reading)?;
-    anyhow::ensure!(
-        about.is_file(),
-        "{} is not a regular file; to import a directory, archive it with tar first",
-        path.display()
-    );
-    anyhow::ensure!(about.len() > 0, "{} is empty", path.display());
-    std::fs::File::open(path).with_context(reading)?;
+    anyhow::ensure!(!path.is_dir(), "{} is a directory; archive it with tar first", path.display());
+    let size_bytes = upload::checked_size(path)?;
     // Ignore parse errors: the node reports what is wrong with the archive.
     let names = if name.is_empty() { names::in_archive(path).unwrap_or_default() } else { Vec::new() };
-    let start = ImportStart { reference: name.to_owned(), size_bytes: about.len(), names };
-    let sending = UploadProgress::new(out, about.len());
-    let sent: ProgressCallback = Arc::new(sending.counter());
-    let send = async |channel| {
-        let file = File::open(path).await?;
-        ImagesClient::new(channel).import(messages(start.clone(), file, Arc::clone(&sent))).await
+    let start = ImportStart { reference: name.to_owned(), size_bytes, names };
+    let import = async |channel, chunks: BoxStream<'static, _>| {
+        let messages = tokio_stream::once(Message::Start(start.clone())).chain(chunks.map(Message::Chunk));
+        let requests = messages.map(|message| ImportImageRequest { message: Some(message) });
+        ImagesClient::new(channel).import(requests).await
     };
-    let response = client.call_with(RetryPolicy::FailFast, None, send).await;
-    Ok(response.with_context(|| format!("failed to import {}", path.display()))?.images)
-}
-
-/// Builds the gRPC request stream that uploads a container image archive: the name and size, followed by the
-/// file's chunks.
-fn messages(
-    start: ImportStart,
-    file: File,
-    sent: ProgressCallback,
-) -> impl Stream<Item = ImportImageRequest> + Send + 'static {
-    let message = |message| ImportImageRequest { message: Some(message) };
-    let begin = futures::stream::once(std::future::ready(message(Message::Start(start))));
-    // Read errors can be dropped: the scheduler detects the short upload.
-    begin.chain(file_chunks(file, sent, drop).map(move |chunk| message(Message::Chunk(chunk))))
+    Ok(upload::send(client, (path, size_bytes), import, out).await?.images)
 }
 
 /// Prints the container images that a command produced. Human-readable output includes the verb `done`, such

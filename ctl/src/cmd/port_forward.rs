@@ -119,7 +119,7 @@ async fn serve(listener: TcpListener, client: Rc<Client>, to: String, port: u16)
             match Tunnel::open(&client, &to, port).await {
                 Ok(line) => line.relay(stream).await,
                 Err(error) => {
-                    eprintln!("failed to connect to port {port} of {to}: {:#}", anyhow::Error::from(error))
+                    eprintln!("failed to connect to port {port} of {to}: {error:#}")
                 }
             }
         });

@@ -73,7 +73,7 @@ async fn serve(client: &Client, stream: TcpStream) -> anyhow::Result<()> {
         }
         Err(error) => {
             proto.reply_error(&ReplyError::HostUnreachable).await?;
-            Err(anyhow::Error::from(error).context(format!("failed to connect to port {port} of {name}")))
+            Err(error.context(format!("failed to connect to port {port} of {name}")))
         }
     }
 }

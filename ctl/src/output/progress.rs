@@ -5,6 +5,7 @@ use super::Printer;
 use super::enum_name;
 use super::migration::{format_progress, is_in_postcopy};
 use super::text::{bytes, manifest_duration, span};
+use bytes::Bytes;
 use dray_proto::v1::{Migration, MigrationPhase};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::collections::BTreeMap;
@@ -12,35 +13,43 @@ use std::time::Duration;
 
 /// Interval between spinner frames.
 const SPINNER_INTERVAL: Duration = Duration::from_millis(80);
+const SPINNER_TEMPLATE: &str = "{spinner} {wide_msg}";
 
-fn style(template: &str) -> ProgressStyle {
-    // A malformed template is a bug, but the default style still works.
-    ProgressStyle::with_template(template)
-        .unwrap_or_else(|_| ProgressStyle::default_bar())
-        .tick_strings(&["⠋", "⠙", "⠹", "⠸", "⠼", "⠴", "⠦", "⠧", "⠇", "⠏", "✓"])
+/// An animated line on the terminal, which is erased when it is dropped.
+struct LiveLine(ProgressBar);
+
+impl LiveLine {
+    fn start(bar: ProgressBar, template: &str) -> LiveLine {
+        // A malformed template is a bug, but the default style still works.
+        let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+        bar.set_style(style.tick_strings(&["⠋", "⠙", "⠹", "⠸", "⠼", "⠴", "⠦", "⠧", "⠇", "⠏", "✓"]));
+        bar.enable_steady_tick(SPINNER_INTERVAL);
+        LiveLine(bar)
+    }
+}
+
+impl Drop for LiveLine {
+    fn drop(&mut self) {
+        self.0.finish_and_clear();
+    }
 }
 
 /// A spinner with a message that describes what the command is waiting for.
 pub(crate) struct Spinner {
-    bar: Option<ProgressBar>,
+    bar: Option<LiveLine>,
     message: String,
 }
 
 impl Spinner {
     /// Starts a spinner, which is drawn only if stderr is a terminal.
     pub(crate) fn new(out: &Printer) -> Spinner {
-        let bar = out.is_live().then(|| {
-            let bar = ProgressBar::new_spinner().with_style(style("{spinner} {wide_msg}"));
-            bar.enable_steady_tick(SPINNER_INTERVAL);
-            bar
-        });
+        let bar = out.is_live().then(|| LiveLine::start(ProgressBar::new_spinner(), SPINNER_TEMPLATE));
         Spinner { bar, message: String::new() }
     }
 
     /// Starts a spinner at the bottom of a multi-line progress display.
     pub(crate) fn within(lines: &MultiProgress) -> Spinner {
-        let bar = lines.add(ProgressBar::new_spinner().with_style(style("{spinner} {wide_msg}")));
-        bar.enable_steady_tick(SPINNER_INTERVAL);
+        let bar = LiveLine::start(lines.add(ProgressBar::new_spinner()), SPINNER_TEMPLATE);
         Spinner { bar: Some(bar), message: String::new() }
     }
 
@@ -51,7 +60,7 @@ impl Spinner {
         }
         out.awaited.clone_from(&text);
         match &self.bar {
-            Some(bar) => bar.set_message(text.clone()),
+            Some(LiveLine(bar)) => bar.set_message(text.clone()),
             None => out.note(&text),
         }
         self.message = text;
@@ -69,88 +78,55 @@ impl Spinner {
     /// Prints a permanent line above the spinner.
     pub(crate) fn print_above(&mut self, out: &mut Printer, text: &str) {
         match &self.bar {
-            Some(bar) => bar.suspend(|| out.note(text)),
+            Some(LiveLine(bar)) => bar.suspend(|| out.note(text)),
             None => out.note(text),
         }
     }
 }
 
-impl Drop for Spinner {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
+/// Counts the bytes of an upload or download, and shows them if stderr is a terminal.
+pub(crate) struct TransferProgress {
+    bar: Option<LiveLine>,
+    pub(crate) bytes: u64,
+}
+
+impl TransferProgress {
+    /// Starts a byte counter for a transfer of unknown size.
+    pub(crate) fn new(out: &Printer) -> TransferProgress {
+        let template = "{spinner} {binary_bytes} {binary_bytes_per_sec}";
+        let bar = out.is_live().then(|| LiveLine::start(ProgressBar::new_spinner(), template));
+        TransferProgress { bar, bytes: 0 }
+    }
+
+    pub(crate) fn add(&mut self, chunk: &[u8]) {
+        self.bytes += chunk.len() as u64;
+        if let Some(LiveLine(bar)) = &self.bar {
+            bar.set_position(self.bytes);
         }
     }
 }
 
 /// A progress bar for a file upload.
-pub(crate) struct UploadProgress {
-    bar: Option<ProgressBar>,
-}
+pub(crate) struct UploadProgress(Option<LiveLine>);
 
 impl UploadProgress {
     /// Starts a progress bar for an upload of `total` bytes.
     pub(crate) fn new(out: &Printer, total: u64) -> UploadProgress {
         let template = "{spinner} {bar:30} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {msg}";
-        let bar = out.is_live().then(|| {
-            let bar = ProgressBar::new(total).with_style(style(template));
-            bar.enable_steady_tick(SPINNER_INTERVAL);
-            bar
-        });
-        UploadProgress { bar }
+        UploadProgress(out.is_live().then(|| LiveLine::start(ProgressBar::new(total), template)))
     }
 
-    /// Returns a callback that takes the total number of bytes sent so far.
-    pub(crate) fn counter(&self) -> impl Fn(u64) + Send + Sync + 'static {
-        let bar = self.bar.clone();
-        move |sent| {
+    /// Returns a callback for each chunk of one attempt to upload the file.
+    pub(crate) fn counter(&self) -> impl FnMut(&Bytes) + Send + use<> {
+        let (bar, mut sent) = (self.0.as_ref().map(|line| line.0.clone()), 0);
+        move |chunk| {
+            sent += chunk.len() as u64;
             if let Some(bar) = &bar {
                 bar.set_position(sent);
                 if Some(sent) == bar.length() {
                     bar.set_message("unpacking");
                 }
             }
-        }
-    }
-}
-
-impl Drop for UploadProgress {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
-    }
-}
-
-/// A progress indicator for a download of unknown size.
-pub(crate) struct DownloadProgress {
-    bar: Option<ProgressBar>,
-}
-
-impl DownloadProgress {
-    /// Starts the download indicator at zero bytes.
-    pub(crate) fn new(out: &Printer) -> DownloadProgress {
-        let bar = out.is_live().then(|| {
-            let bar = ProgressBar::new_spinner();
-            let bar = bar.with_style(style("{spinner} {binary_bytes} {binary_bytes_per_sec}"));
-            bar.enable_steady_tick(SPINNER_INTERVAL);
-            bar
-        });
-        DownloadProgress { bar }
-    }
-
-    /// Sets the total number of bytes received so far.
-    pub(crate) fn set_received(&self, received: u64) {
-        if let Some(bar) = &self.bar {
-            bar.set_position(received);
-        }
-    }
-}
-
-impl Drop for DownloadProgress {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
         }
     }
 }

@@ -1,18 +1,14 @@
 //! Tunnels local connections to task ports through a scheduler.
 
-use crate::client::{ATTEMPT_TIMEOUT, Client, RetryPolicy};
-use crate::error::CallError;
+use super::container::open_streams;
+use crate::client::Client;
 use dray_proto::v1::forward_request::Message;
 use dray_proto::v1::tasks_client::TasksClient;
 use dray_proto::v1::{ForwardRequest, ForwardResponse, ForwardStart};
-use std::cell::RefCell;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Streaming;
 
-/// Capacity, in messages, of the queue of port-forwarded data on its way to the task.
-const REQUEST_QUEUE_CAPACITY: usize = 16;
 /// Maximum number of data bytes per gRPC message.
 const CHUNK_BYTES: usize = 32 << 10;
 
@@ -24,22 +20,17 @@ pub(crate) struct Tunnel {
 
 impl Tunnel {
     /// Connects to a port of a task, or of one of a workload's tasks.
-    pub(crate) async fn open(client: &Client, to: &str, port: u16) -> Result<Tunnel, CallError> {
-        let sender = RefCell::new(None);
-        let call = async |channel| {
-            let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-            let start = ForwardStart { to: to.to_owned(), port: port.into() };
-            let first = ForwardRequest { message: Some(Message::Start(start)) };
-            requests.try_send(first).map_err(|_| Status::internal("request queue is full"))?;
-            sender.replace(Some(requests));
-            let mut responses = TasksClient::new(channel).forward(ReceiverStream::new(queue)).await?;
+    pub(crate) async fn open(client: &Client, to: &str, port: u16) -> anyhow::Result<Tunnel> {
+        let start = ForwardStart { to: to.to_owned(), port: port.into() };
+        let call = async |channel, requests| {
+            let mut responses = TasksClient::new(channel).forward(requests).await?;
             // The first response confirms that the task accepted the connection.
             let _open = responses.get_mut().message().await?;
             Ok(responses)
         };
-        let responses = client.call_with(RetryPolicy::FailFast, Some(ATTEMPT_TIMEOUT), call).await?;
-        let closed = || Status::aborted("connection closed immediately");
-        Ok(Tunnel { requests: sender.take().ok_or_else(closed)?, responses })
+        let first = ForwardRequest { message: Some(Message::Start(start)) };
+        let (requests, responses) = open_streams(client, first, call).await?;
+        Ok(Tunnel { requests, responses })
     }
 
     /// Copies data between `stream` and the task until both directions are closed.

@@ -1,32 +1,51 @@
-//! Splits a file into chunks for upload to a scheduler.
+//! Uploads a local file to a scheduler.
 
+use crate::client::{Client, RetryPolicy};
+use crate::object::RpcResult;
+use crate::output::Printer;
+use crate::output::progress::UploadProgress;
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
-use std::future::ready;
-use std::sync::Arc;
-use tokio::fs::File;
+use futures::stream::BoxStream;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use tokio_stream::StreamExt;
 use tokio_util::io::ReaderStream;
+use tonic::transport::Channel;
 
 /// Number of file bytes per gRPC message.
 const UPLOAD_CHUNK_BYTES: usize = 1 << 20;
 
-/// Progress callback, called with the total number of bytes sent so far.
-pub(crate) type ProgressCallback = Arc<dyn Fn(u64) + Send + Sync>;
+/// Checks that a file is regular, readable and not empty, and returns its size in bytes.
+pub(crate) fn checked_size(path: &Path) -> Result<u64> {
+    let reading = || format!("failed to read {}", path.display());
+    let metadata = std::fs::metadata(path).with_context(reading)?;
+    ensure!(metadata.is_file(), "{} is not a regular file", path.display());
+    ensure!(metadata.len() > 0, "{} is empty", path.display());
+    std::fs::File::open(path).with_context(reading)?;
+    Ok(metadata.len())
+}
 
-/// Streams a file in chunks. On a read error, calls `on_error` and ends the stream early; the scheduler
-/// detects the truncated upload.
-pub(crate) fn file_chunks(
-    file: File,
-    on_progress: ProgressCallback,
-    on_error: impl Fn(std::io::Error) + Send + 'static,
-) -> impl Stream<Item = Bytes> + Send + 'static {
-    let mut total = 0;
-    ReaderStream::with_capacity(file, UPLOAD_CHUNK_BYTES)
-        .map(move |chunk| chunk.map_err(&on_error))
-        .take_while(|chunk| ready(chunk.is_ok()))
-        .filter_map(|chunk| ready(chunk.ok()))
-        .inspect(move |chunk: &Bytes| {
-            total += chunk.len() as u64;
-            on_progress(total);
-        })
+/// Streams a file of `size` bytes to the RPC `import`. If the scheduler fails during the upload, the upload
+/// restarts on another scheduler.
+pub(crate) async fn send<T>(
+    client: &Client,
+    (path, size): (&Path, u64),
+    import: impl AsyncFn(Channel, BoxStream<'static, Bytes>) -> RpcResult<T>,
+    out: &Printer,
+) -> Result<T> {
+    let progress = UploadProgress::new(out, size);
+    // A request stream can't return an error. It ends early, and the scheduler rejects the truncated upload.
+    let read_error = Arc::new(OnceLock::new());
+    let attempt = async |channel| {
+        let (read_error, mut count) = (Arc::clone(&read_error), progress.counter());
+        let chunks = ReaderStream::with_capacity(tokio::fs::File::open(path).await?, UPLOAD_CHUNK_BYTES)
+            .map_while(move |chunk| chunk.inspect(&mut count).map_err(|error| read_error.set(error)).ok());
+        import(channel, Box::pin(chunks)).await
+    };
+    let imported = client.call_with(RetryPolicy::FailFast, None, attempt).await;
+    if let Some(error) = read_error.get() {
+        bail!("failed to read {}: {error}", path.display());
+    }
+    imported.with_context(|| format!("failed to import {}", path.display()))
 }

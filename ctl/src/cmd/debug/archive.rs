@@ -9,29 +9,19 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use tempfile::TempPath;
 
-/// File mode of the support bundle's archive and of the files in it: accessible only to the owner.
+/// File mode of the files in the support bundle's archive: accessible only to the owner.
 const ARCHIVE_MODE: u32 = 0o600;
 
 /// A `tar.gz` archive that is being written.
 pub(super) struct BundleArchive {
     tar: tar::Builder<GzEncoder<File>>,
-    temp: TempFile,
+    temp: TempPath,
     destination: PathBuf,
     root_dir: String,
     now_s: u64,
-}
-
-/// A temporary file that is removed on drop, unless it has been renamed.
-struct TempFile(PathBuf);
-
-impl Drop for TempFile {
-    fn drop(&mut self) {
-        // The file may already have been renamed.
-        let _ = fs::remove_file(&self.0);
-    }
 }
 
 impl BundleArchive {
@@ -41,10 +31,10 @@ impl BundleArchive {
         if to.symlink_metadata().is_ok() {
             return already_exists(to);
         }
-        let name = format!(".{top}-{}.partial", uuid::Uuid::new_v4());
-        let temp = TempFile(to.with_file_name(name));
-        let file = File::options().write(true).create_new(true).mode(ARCHIVE_MODE).open(&temp.0);
-        let file = file.with_context(|| format!("failed to create {}", temp.0.display()))?;
+        // `tempfile` creates files with mode 0600.
+        let (dir, prefix) = (to.with_file_name("."), format!(".{top}-"));
+        let temp = tempfile::Builder::new().prefix(&prefix).suffix(".partial").tempfile_in(dir);
+        let (file, temp) = temp.with_context(|| format!("failed to create {}", to.display()))?.into_parts();
         let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
         Ok(BundleArchive { tar, temp, destination: to.to_owned(), root_dir: top.to_owned(), now_s })
     }
@@ -56,7 +46,7 @@ impl BundleArchive {
         header.set_mtime(self.now_s);
         header.set_size(content.len() as u64);
         let added = self.tar.append_data(&mut header, Path::new(&self.root_dir).join(name), content);
-        added.with_context(|| format!("failed to add {name} to {}", self.temp.0.display()))
+        added.with_context(|| format!("failed to add {name} to {}", self.temp.display()))
     }
 
     /// Syncs the archive to disk and renames it into place. Returns its size in bytes.
@@ -68,8 +58,8 @@ impl BundleArchive {
             file.sync_all()?;
             Ok(file.metadata()?.len())
         };
-        let size = written().with_context(|| format!("failed to write {}", temp.0.display()))?;
-        rename_no_replace(&temp.0, &destination)?;
+        let size = written().with_context(|| format!("failed to write {}", temp.display()))?;
+        rename_no_replace(&temp, &destination)?;
         Ok(size)
     }
 }

@@ -2,10 +2,12 @@
 
 use crate::client::Client;
 use crate::cmd::EXIT_INTERRUPTED;
-use crate::error::{CallError, bail_usage};
+use crate::error::bail_usage;
 use crate::output::Printer;
-use crate::output::progress::DownloadProgress;
+use crate::output::progress::TransferProgress;
 use crate::output::text::bytes;
+use crate::stream::container::next;
+use crate::stream::download;
 use crate::wait::unless_interrupted;
 use anyhow::Context;
 use dray_proto::v1::GetRequest;
@@ -48,13 +50,10 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         "{} is not a regular file; specify one, or omit -o to write to stdout",
         path.display()
     );
-    let writing = || format!("failed to write {}", path.display());
-    let part = tempfile::NamedTempFile::new_in(path.with_file_name(".")).with_context(writing)?;
-    let Some(size) = unless_interrupted(write(client, &args.reference, part.as_file(), out)).await? else {
-        return Ok(ExitCode::from(EXIT_INTERRUPTED));
-    };
-    part.as_file().sync_all().with_context(writing)?;
-    part.persist(path).with_context(writing)?;
+    let saved = download::to_file(path, async |file| {
+        write(client, &args.reference, file.try_clone().await?.into_std().await, out).await
+    });
+    let Some(size) = unless_interrupted(saved).await? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
     out.line(format_args!("image/{} exported: {}, {}", args.reference, path.display(), bytes(size)))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -69,11 +68,10 @@ pub(super) async fn write(
 ) -> anyhow::Result<u64> {
     let open = async |channel| ImagesClient::new(channel).export(GetRequest { name: reference.into() }).await;
     let mut chunks = client.call(open).await?;
-    let (receiving, mut size) = (DownloadProgress::new(out), 0);
-    while let Some(chunk) = chunks.message().await.map_err(CallError::from)? {
+    let mut progress = TransferProgress::new(out);
+    while let Some(chunk) = next(&mut chunks).await? {
         to.write_all(&chunk.data).and_then(|()| to.flush()).context("failed to write the image archive")?;
-        size += chunk.data.len() as u64;
-        receiving.set_received(size);
+        progress.add(&chunk.data);
     }
-    Ok(size)
+    Ok(progress.bytes)
 }

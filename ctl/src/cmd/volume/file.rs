@@ -1,21 +1,22 @@
 //! `volume export` and `volume import`: stream volumes to and from files, stdout or stdin.
 
 use crate::client::{Client, RetryPolicy};
-use crate::error::CallError;
 use crate::output::Printer;
-use crate::output::progress::DownloadProgress;
+use crate::output::progress::TransferProgress;
 use crate::output::text::bytes;
+use crate::stream::container::next;
+use crate::stream::download;
 use crate::wait::unless_interrupted;
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use dray_proto::v1::import_volume_request::Message;
 use dray_proto::v1::volumes_client::VolumesClient;
 use dray_proto::v1::{GetRequest, ImportVolumeRequest, Volume};
 use futures::stream::{self, Stream};
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
-use tokio::fs::{File, OpenOptions};
+use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Maximum number of volume bytes per gRPC message.
@@ -36,19 +37,8 @@ pub(super) async fn export(
         receive(client, name, &mut dup_as_file(&std::io::stdout())?, out).await?;
         return Ok(());
     };
-    let part = PathBuf::from(format!("{}.part-{}", path.display(), std::process::id()));
-    let writing = || format!("failed to write {}", part.display());
-    let mut file = OpenOptions::new();
-    let file = file.write(true).create_new(true).mode(0o600).open(&part).await;
-    let mut file = file.with_context(writing)?;
-    let received = unless_interrupted(receive(client, name, &mut file, out)).await;
-    let Ok(Some(size)) = received else {
-        // A partial export is unusable.
-        let _ = std::fs::remove_file(&part);
-        return received.and_then(|_| bail!("interrupted; no file was written"));
-    };
-    file.sync_all().await.with_context(writing)?;
-    std::fs::rename(&part, path).with_context(|| format!("failed to create {}", path.display()))?;
+    let saved = download::to_file(path, async |file| receive(client, name, file, out).await);
+    let size = unless_interrupted(saved).await?.context("interrupted; no file was written")?;
     Ok(out.line(format_args!("volume/{name} exported: {}, {}", path.display(), bytes(size)))?)
 }
 
@@ -64,15 +54,11 @@ pub(super) async fn import(
     file: Option<&Path>,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let volumes = match file {
-        Some(path) => {
-            let file =
-                File::open(path).await.with_context(|| format!("failed to open {}", path.display()))?;
-            send(client, name, file).await?
-        }
-        None => send(client, name, dup_as_file(&std::io::stdin())?).await?,
+    let from = match file {
+        Some(path) => File::open(path).await.with_context(|| format!("failed to open {}", path.display()))?,
+        None => dup_as_file(&std::io::stdin())?,
     };
-    print_imported(name, &volumes, out)
+    print_imported(name, &send(client, name, from).await?, out)
 }
 
 /// Prints the names of the imported volumes, and how to attach them if the requested name was unavailable.
@@ -99,20 +85,14 @@ pub(super) async fn receive(
 ) -> anyhow::Result<u64> {
     let open = async |channel| VolumesClient::new(channel).export(GetRequest { name: name.to_owned() }).await;
     let mut chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
-    let (receiving, mut size) = (DownloadProgress::new(out), 0);
-    let broken = CallError::from;
-    while let Some(chunk) =
-        chunks.message().await.map_err(broken).with_context(|| format!("failed to export {name}"))?
-    {
+    let mut progress = TransferProgress::new(out);
+    while let Some(chunk) = next(&mut chunks).await.with_context(|| format!("failed to export {name}"))? {
         to.write_all(&chunk.data).await.context("failed to write the volume data")?;
-        size += chunk.data.len() as u64;
-        receiving.set_received(size);
+        progress.add(&chunk.data);
     }
     to.flush().await.context("failed to write the volume data")?;
-    if size == 0 {
-        bail!("failed to export {name}: the scheduler sent no data");
-    }
-    Ok(size)
+    ensure!(progress.bytes > 0, "failed to export {name}: the scheduler sent no data");
+    Ok(progress.bytes)
 }
 
 /// The input of a volume upload, shared between the retries of the request. Only one attempt can take it,

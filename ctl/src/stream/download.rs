@@ -1,0 +1,45 @@
+//! Saves a download under its final name only once it is complete.
+
+use anyhow::{Context, Result};
+use std::path::Path;
+use tokio::fs::File;
+use tokio::io::AsyncWriteExt;
+
+/// Lets `write` fill a temporary file next to `path`, then syncs the file and renames it to `path`. Only the
+/// owner can read the file, because exports may contain secrets. The temporary file is removed if `write`
+/// fails or the future is dropped.
+pub(crate) async fn to_file<T>(path: &Path, write: impl AsyncFnOnce(&mut File) -> Result<T>) -> Result<T> {
+    let writing = || format!("failed to write {}", path.display());
+    let (dir, name) = (path.with_file_name("."), path.file_name().unwrap_or_default());
+    let part = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(dir);
+    let (file, part) = part.with_context(writing)?.into_parts();
+    let mut file = File::from_std(file);
+    let written = write(&mut file).await?;
+    // `sync_all` doesn't report the failure of a buffered write; `flush` does.
+    file.flush().await.with_context(writing)?;
+    file.sync_all().await.with_context(writing)?;
+    part.persist(path).with_context(writing)?;
+    Ok(written)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    #[tokio::test]
+    async fn only_a_complete_download_leaves_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, files) = (dir.path().join("a.ckpt"), || std::fs::read_dir(dir.path()).unwrap().count());
+        assert!(to_file::<()>(&path, async |_| anyhow::bail!("connection lost")).await.is_err());
+        let mut interrupted = Box::pin(to_file::<()>(&path, async |_| std::future::pending().await));
+        assert!(futures::poll!(&mut interrupted).is_pending());
+        assert_eq!(files(), 1);
+        drop(interrupted);
+        assert_eq!(files(), 0);
+
+        to_file(&path, async |file| Ok(file.write_all(b"data").await?)).await.unwrap();
+        assert_eq!((files(), std::fs::read(&path).unwrap()), (1, b"data".to_vec()));
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+}
