@@ -43,7 +43,7 @@ pub(crate) use checkpoint::checkpoint_stats;
 pub(crate) use migration::params_view;
 pub(crate) use node::cpu;
 pub(crate) use target::{ObjectSelection, bare_name, bare_names, known_kinds};
-pub(crate) use task::{is_ready, is_running, status as task_status, tasks_of};
+pub(crate) use task::{is_ready, is_running, status as task_status, status_message, tasks_of};
 pub(crate) use workload::{is_job, runs};
 
 use crate::client::Client;

@@ -94,6 +94,15 @@ impl Printer {
         writeln!(self.out, "{text}")
     }
 
+    /// Prints a table to stdout.
+    pub(crate) fn table(
+        &mut self,
+        heading: &[&str],
+        rows: impl IntoIterator<Item = Vec<String>>,
+    ) -> io::Result<()> {
+        self.bytes(table::plain(heading, rows.into_iter().collect()).as_bytes())
+    }
+
     /// Writes raw bytes to stdout and flushes.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(bytes)?;

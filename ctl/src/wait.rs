@@ -4,7 +4,7 @@
 mod min_ready;
 
 use crate::client::Client;
-use crate::object::{Object, ObjectKind, is_job, is_ready, task_status};
+use crate::object::{Object, ObjectKind, is_job, is_ready, status_message, task_status};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::output::text::rfc3339;
@@ -175,11 +175,7 @@ impl WaitGoal {
     }
 
     fn has_started(&self, seen: &ObservedState) -> bool {
-        let mine = seen
-            .tasks
-            .values()
-            .filter(|task| task.workload == self.workload && task.revision >= self.revision);
-        let started = mine.filter(|task| {
+        let started = self.updated_tasks(&seen.tasks).filter(|task| {
             matches!(task.phase(), TaskPhase::Running | TaskPhase::Backoff | TaskPhase::Exited)
         });
         started.count() >= self.desired_tasks(seen) as usize
@@ -207,8 +203,12 @@ impl WaitGoal {
     }
 
     fn ready(&self, tasks: &BTreeMap<String, Task>) -> usize {
-        let mine = tasks.values().filter(|task| task.workload == self.workload);
-        mine.filter(|task| task.revision >= self.revision && is_ready(task)).count()
+        self.updated_tasks(tasks).filter(|task| is_ready(task)).count()
+    }
+
+    /// Returns the workload's tasks at the awaited revision or later. Those of earlier revisions will be replaced.
+    fn updated_tasks<'a>(&self, tasks: &'a BTreeMap<String, Task>) -> impl Iterator<Item = &'a Task> {
+        tasks.values().filter(|task| task.workload == self.workload && task.revision >= self.revision)
     }
 
     /// Returns the reason if the workload can no longer reach the awaited state, such as a failed job run or
@@ -288,24 +288,19 @@ impl WaitGoal {
             return None;
         }
         let is_crash_looping = |task: &&Task| {
-            task.workload == self.workload
-                // A task of an earlier revision will be replaced.
-                && task.revision >= self.revision
-                && (task.phase() == TaskPhase::Backoff || has_crashed_sidecar(task))
+            (task.phase() == TaskPhase::Backoff || has_crashed_sidecar(task))
                 && task.restarts >= CRASH_LOOP_RESTARTS
         };
-        if let Some(Task { id, message, .. }) = seen.tasks.values().find(is_crash_looping) {
+        if let Some(Task { id, message, .. }) = self.updated_tasks(&seen.tasks).find(is_crash_looping) {
             return Some(format!(
                 "task/{id} keeps exiting after it starts: {message}; see `clusterctl logs {id}`"
             ));
         }
         let cannot_start = |task: &&Task| {
-            task.workload == self.workload
-                && task.revision >= self.revision
-                && task.phase() == TaskPhase::Failed
+            task.phase() == TaskPhase::Failed
                 && seen.failing.get(&task.id).is_some_and(|since| since.elapsed() >= START_TIMEOUT)
         };
-        if let Some(Task { id, message, .. }) = seen.tasks.values().find(cannot_start) {
+        if let Some(Task { id, message, .. }) = self.updated_tasks(&seen.tasks).find(cannot_start) {
             return Some(format!("task/{id} failed to start: {message}"));
         }
         let policy = workload.spec.as_ref().and_then(|spec| spec.update).unwrap_or_default();
@@ -338,11 +333,10 @@ impl WaitGoal {
                 None => format!("workload/{name}: next run starts at {}", rfc3339(job.next_run_ms)),
             };
         }
-        let update = match seen.workloads.get(name).and_then(|workload| workload.rollout) {
-            _ if self.revision == 0 => "",
-            Some(_) if ready == wanted as usize => "; waiting for the last task to stay ready for `minReady`",
-            Some(_) | None => "",
-        };
+        let has_rollout = seen.workloads.get(name).is_some_and(|workload| workload.rollout.is_some());
+        let is_settling = self.revision > 0 && has_rollout && ready == wanted as usize;
+        let update =
+            if is_settling { "; waiting for the last task to stay ready for `minReady`" } else { "" };
         // During a rollout, tasks of the previous revision may be ready too, so count "updated" tasks.
         let ready_as = if self.is_rolling_out(seen) { "updated" } else { "ready" };
         format!("workload/{name}: {ready} of {wanted} {ready_as}{update}{}", why.unwrap_or_default())
@@ -493,11 +487,7 @@ fn restore_failure(task: &Task, waited: Duration, failing: Duration) -> Option<S
 /// Returns a progress message for a task that is being restored, or `None` once it is running.
 fn restore_progress(task: &Task) -> Option<String> {
     // The `restore` field holds the checkpoint name until the restored task has run.
-    if task.phase() == TaskPhase::Running && task.restore.is_empty() {
-        return None;
-    }
-    let why = if task.message.is_empty() { String::new() } else { format!(": {}", task.message) };
-    Some(format!("task/{} is {}{why}", task.id, task_status(task)))
+    (task.phase() != TaskPhase::Running || !task.restore.is_empty()).then(|| status_message(task))
 }
 
 /// Whether a task is running but unready because one of its containers is waiting to restart.

@@ -6,6 +6,7 @@
 use crate::client::{Client, RetryPolicy};
 use crate::error::{CallError, bail_usage};
 use crate::object::{self, Object, ObjectKind};
+use anyhow::Result;
 use dray_proto::v1::watch_response::Object as Received;
 use dray_proto::v1::{WatchRequest, WatchResponse};
 use std::time::Duration;
@@ -32,9 +33,8 @@ pub(crate) struct Watch<'a> {
     client: &'a Client,
     kind: ObjectKind,
     open: object::Watch,
-    selector: String,
-    /// Restricts the watch to these workloads or their tasks. If empty, all objects of the kind are watched.
-    workloads: Vec<String>,
+    /// Selects the objects to watch.
+    request: WatchRequest,
     stream: Option<Streaming<WatchResponse>>,
     /// Raft log index of the last completely received change, after which a broken watch resumes. Zero until
     /// the initial list has arrived.
@@ -44,12 +44,9 @@ pub(crate) struct Watch<'a> {
 
 impl<'a> Watch<'a> {
     /// Opens a watch, which first reports all existing objects that match `selector`.
-    pub(crate) async fn open(
-        client: &'a Client,
-        kind: ObjectKind,
-        selector: &str,
-    ) -> anyhow::Result<Watch<'a>> {
-        Watch::open_some(client, kind, selector, Vec::new()).await
+    pub(crate) async fn open(client: &'a Client, kind: ObjectKind, selector: &str) -> Result<Watch<'a>> {
+        Watch::open_with(client, kind, WatchRequest { label_selector: selector.into(), ..Default::default() })
+            .await
     }
 
     /// Opens a watch restricted to the given workloads or their tasks.
@@ -57,22 +54,15 @@ impl<'a> Watch<'a> {
         client: &'a Client,
         kind: ObjectKind,
         workloads: Vec<String>,
-    ) -> anyhow::Result<Watch<'a>> {
-        Watch::open_some(client, kind, "", workloads).await
+    ) -> Result<Watch<'a>> {
+        Watch::open_with(client, kind, WatchRequest { workloads, ..Default::default() }).await
     }
 
-    async fn open_some(
-        client: &'a Client,
-        kind: ObjectKind,
-        selector: &str,
-        workloads: Vec<String>,
-    ) -> anyhow::Result<Watch<'a>> {
+    async fn open_with(client: &'a Client, kind: ObjectKind, request: WatchRequest) -> Result<Watch<'a>> {
         let Some(open) = kind.watch() else {
             bail_usage!("watching {} is not supported", kind.plural());
         };
-        let selector = selector.to_owned();
-        let mut watch =
-            Watch { client, kind, open, selector, workloads, stream: None, after: 0, synced: false };
+        let mut watch = Watch { client, kind, open, request, stream: None, after: 0, synced: false };
         watch.stream = Some(watch.connect(RetryPolicy::FailFast).await?);
         Ok(watch)
     }
@@ -152,12 +142,7 @@ impl<'a> Watch<'a> {
 
     async fn connect(&self, retry: RetryPolicy) -> Result<Streaming<WatchResponse>, CallError> {
         let after_index = if self.synced { self.after } else { 0 };
-        let request = || WatchRequest {
-            label_selector: self.selector.clone(),
-            after_index,
-            workloads: self.workloads.clone(),
-        };
-        let open = |channel| (self.open)(channel, request());
+        let open = |channel| (self.open)(channel, WatchRequest { after_index, ..self.request.clone() });
         self.client.call_with(retry, Some(crate::client::ATTEMPT_TIMEOUT), open).await
     }
 }

@@ -17,8 +17,7 @@ use crate::manifest::{
 use crate::object::Object;
 use crate::output::{Format, Printer, enum_name};
 use crate::render::diff;
-use crate::wait::WaitFlags;
-use crate::wait::{WaitGoal, wait_until_ready};
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 use dray_compose::Project;
 use dray_proto::status::details;
 use dray_proto::v1::workloads_client::WorkloadsClient;

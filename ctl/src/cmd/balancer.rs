@@ -51,31 +51,22 @@ pub(crate) struct Args {
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum Mode {
     /// Migrate tasks to relieve contention and enforce placement constraints
-    Auto,
+    Auto = BalancerMode::Auto as isize,
     /// Only report recommended migrations as events
-    Suggest,
+    Suggest = BalancerMode::Suggest as isize,
     /// Migrate tasks only on `drain`, `migrate` and `rebalance`
-    Off,
+    Off = BalancerMode::Off as isize,
     /// Like auto, but also pack tasks onto as few nodes as possible
-    Consolidate,
+    Consolidate = BalancerMode::Consolidate as isize,
 }
 
 /// Runs `clusterctl balancer`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let mode = args.mode.map_or(BalancerMode::Unspecified, |mode| match mode {
-        Mode::Auto => BalancerMode::Auto,
-        Mode::Suggest => BalancerMode::Suggest,
-        Mode::Off => BalancerMode::Off,
-        Mode::Consolidate => BalancerMode::Consolidate,
-    });
+    let mode = args.mode.map_or(BalancerMode::Unspecified as i32, |mode| mode as i32);
     let quiet_hours =
         args.quiet_hours.as_ref().map(|text| if text == "none" { String::new() } else { text.clone() });
-    let change = ConfigureBalancerRequest {
-        mode: mode.into(),
-        eagerness: args.eagerness,
-        quiet_hours,
-        ..Default::default()
-    };
+    let change =
+        ConfigureBalancerRequest { mode, eagerness: args.eagerness, quiet_hours, ..Default::default() };
     let request = (change != ConfigureBalancerRequest::default())
         .then(|| ConfigureBalancerRequest { request_id: request_id(), ..change });
     let call = async |channel| match &request {

@@ -1,10 +1,9 @@
 //! `clusterctl commit`: creates a container image from a container's filesystem changes.
 
-use super::{EXIT_INTERRUPTED, pause, style};
+use super::{EXIT_INTERRUPTED, image, pause};
 use crate::client::{Client, RetryPolicy};
-use crate::object::{self, Object};
+use crate::object;
 use crate::output::progress::Spinner;
-use crate::output::text::bytes;
 use crate::output::{Format, Printer};
 use crate::stream::container::{ContainerArgs, containers};
 use crate::wait::unless_interrupted;
@@ -63,16 +62,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     };
     unpaused.with_context(|| format!("{task} may still be paused; try `clusterctl unpause {task}`"))?;
     let Some(image) = made? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
-    if args.output.is_human_readable() {
-        out.line(format_args!(
-            "image/{} committed: {}, {}",
-            image.reference,
-            image.digest,
-            bytes(image.size_bytes)
-        ))?;
-    } else {
-        out.objects(&[Object::Image(image)], style(args.output), true)?;
-    }
+    image::report(out, vec![image], "committed", args.output)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -3,7 +3,7 @@
 use crate::connection::Connection;
 use crate::context::{ClientConfig, ClusterContext, DEFAULT};
 use crate::error::bail_usage;
-use crate::output::{Format, Printer, table};
+use crate::output::{Format, Printer};
 use anyhow::{Result, ensure};
 use serde_json::json;
 use std::process::ExitCode;
@@ -111,8 +111,8 @@ fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> 
         Format::Name => all.try_for_each(|(name, _)| out.line(name))?,
         Format::Table | Format::Wide => {
             let mark = |name| if name == config.current() { "*" } else { "" };
-            let rows = all.map(|(name, endpoint)| vec![mark(name).into(), name.into(), endpoint]).collect();
-            out.bytes(table::plain(&["CURRENT", "NAME", "ENDPOINT"], rows).as_bytes())?;
+            let rows = all.map(|(name, endpoint)| vec![mark(name).into(), name.into(), endpoint]);
+            out.table(&["CURRENT", "NAME", "ENDPOINT"], rows)?;
         }
     }
     Ok(())

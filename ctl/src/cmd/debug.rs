@@ -16,6 +16,7 @@ mod report;
 mod select;
 mod tail;
 
+use super::EXIT_INTERRUPTED;
 use crate::connection::Connection;
 use crate::output::Printer;
 use crate::output::text::{bytes, rfc3339};
@@ -29,8 +30,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Exit codes after Ctrl-C and SIGTERM, by shell convention (128 + signal).
-const EXIT_INTERRUPTED: u8 = 130;
+/// The exit code after SIGTERM: 128 + the signal number, by shell convention.
 const EXIT_TERMINATED: u8 = 143;
 
 #[derive(Debug, clap::Args)]
@@ -109,10 +109,10 @@ async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Printer) -
         out.warning(missing);
     }
     ensure!(collected.files_collected > 0, "failed to collect any data; {} was not written", to.display());
-    let CollectedBundle { archive, parts, logs, .. } = collected;
+    let CollectedBundle { archive, parts, .. } = collected;
     let size = archive.finish()?;
     out.line(format_args!("wrote {} ({}): {parts}", to.display(), bytes(size)))?;
-    if logs {
+    if parts.task_logs > 0 {
         out.note(
             "the bundle includes task logs, which may contain your users' data (use --no-logs to exclude them)",
         );

@@ -8,8 +8,7 @@ use crate::object::{self, ApiObject, Object, ObjectKind};
 use crate::output::migration::{is_finished, migration_stats, reason};
 use crate::output::progress::{Spinner, current_activity};
 use crate::output::{Printer, table};
-use crate::wait::WaitFlags;
-use crate::wait::{unless_interrupted, with_timeout};
+use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
 use crate::watch::{Watch, WatchEvent};
 use dray_proto::v1::nodes_client::NodesClient;
 use dray_proto::v1::{
@@ -221,6 +220,7 @@ fn names(blocked: &[BlockedTask]) -> BTreeSet<String> {
 }
 
 /// The progress of a drain, built from the task and migration watches.
+#[derive(Default)]
 struct DrainTracker<'a> {
     node: &'a str,
     /// Tasks that can't be migrated.
@@ -240,16 +240,7 @@ struct DrainTracker<'a> {
 
 impl DrainTracker<'_> {
     fn new<'a>(node: &'a str, blocked: &[BlockedTask]) -> DrainTracker<'a> {
-        DrainTracker {
-            node,
-            blocked: names(blocked),
-            on_node: BTreeSet::new(),
-            reassigned: BTreeSet::new(),
-            migrated: BTreeSet::new(),
-            migrations: BTreeMap::new(),
-            tasks_synced: false,
-            migrations_synced: false,
-        }
+        DrainTracker { node, blocked: names(blocked), ..Default::default() }
     }
 
     fn task(&mut self, change: WatchEvent) {

@@ -289,6 +289,6 @@ impl WatchTable {
         if !first.is_empty() {
             return out.bytes(render::table(&first, self.style).as_bytes());
         }
-        out.bytes(table::plain(if self.style.headers { &heading } else { &[] }, rows).as_bytes())
+        out.table(if self.style.headers { &heading } else { &[] }, rows)
     }
 }

@@ -189,7 +189,12 @@ async fn import(client: &Client, path: &Path, name: &str, out: &Printer) -> anyh
 
 /// Prints the container images that a command produced. Human-readable output includes the verb `done`, such
 /// as "imported".
-fn report(out: &mut Printer, images: Vec<Image>, done: &str, format: Format) -> anyhow::Result<()> {
+pub(super) fn report(
+    out: &mut Printer,
+    images: Vec<Image>,
+    done: &str,
+    format: Format,
+) -> anyhow::Result<()> {
     match format {
         Format::Table | Format::Wide => {
             for Image { reference, digest, size_bytes, .. } in images {

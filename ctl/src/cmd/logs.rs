@@ -51,7 +51,7 @@ receive the raw bytes. On a terminal, colors are kept and other control characte
 Logs migrate with their task, and `logs -f` continues on the new node. Only tasks that exist when
 the command starts are followed. A partial line may not appear until it is complete.";
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Task or workload name
@@ -83,16 +83,7 @@ pub(crate) struct Args {
 impl Args {
     /// Returns the arguments equivalent to `logs -f TASK`.
     pub(super) fn follow(task: String) -> Args {
-        Args {
-            task: Some(task),
-            selector: None,
-            container: None,
-            follow: true,
-            tail: None,
-            since: None,
-            timestamps: false,
-            previous: false,
-        }
+        Args { task: Some(task), follow: true, ..Args::default() }
     }
 }
 
@@ -207,7 +198,7 @@ impl<'a> LogPrinter<'a> {
     }
 
     async fn copy_all(&mut self) -> anyhow::Result<()> {
-        let mut waiting = WaitNotice::default();
+        let mut last_notice = String::new();
         let mut retry = RetryPolicy::FailFast;
         loop {
             let open = async |channel| TasksClient::new(channel).logs(self.request.clone()).await;
@@ -217,7 +208,11 @@ impl<'a> LogPrinter<'a> {
                 Err(error @ CallError::Refused(_))
                     if self.args.follow && retry == RetryPolicy::UntilTimeout =>
                 {
-                    waiting.show(&mut self.out.borrow_mut(), &error.to_string());
+                    let notice = format!("waiting: {error}");
+                    if notice != last_notice {
+                        self.out.borrow_mut().note(&notice);
+                        last_notice = notice;
+                    }
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -287,17 +282,4 @@ pub(super) async fn read(
 async fn is_terminated(client: &Client, task: &str) -> Result<bool, CallError> {
     let task = object::find::<Task>(client, task).await?;
     Ok(task.is_none_or(|task| matches!(task.phase(), TaskPhase::Exited | TaskPhase::Stopped)))
-}
-
-/// Prints why `logs -f` is waiting for a task's log, suppressing repeats of the same reason.
-#[derive(Debug, Default)]
-struct WaitNotice(String);
-
-impl WaitNotice {
-    fn show(&mut self, out: &mut Printer, why: &str) {
-        if self.0 != why {
-            out.note(format_args!("waiting: {why}"));
-            self.0 = why.to_owned();
-        }
-    }
 }

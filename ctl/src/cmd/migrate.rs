@@ -112,10 +112,10 @@ struct MigrationParamsArgs {
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Verification {
     /// Compare the kernel state of the restored processes with that of the originals
-    State,
+    State = wire::Verification::State as isize,
     /// Also compare checksums of all memory, files and volumes on the source and target nodes. The task stays
     /// frozen while both nodes read them
-    Contents,
+    Contents = wire::Verification::Contents as isize,
 }
 
 /// Parses a duration of at least 1 ms. Zero is rejected because in a request it means "use the workload's
@@ -133,24 +133,24 @@ fn parse_bandwidth(text: &str) -> Result<MemoryBytes, String> {
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Mode {
     /// Use the best memory transfer mode that both the source and the target node support
-    Auto,
+    Auto = wire::MigrationMode::Auto as isize,
     /// Copy memory while the task runs, then freeze it to copy the remainder
-    Precopy,
+    Precopy = wire::MigrationMode::PreCopy as isize,
     /// Freeze the task while all memory is copied
-    Stopcopy,
+    Stopcopy = wire::MigrationMode::StopCopy as isize,
     /// Copy memory once, resume the task on the target, then fetch the remaining pages. If the source fails
     /// before they are all fetched, the task loses its memory and is restarted
-    Postcopy,
+    Postcopy = wire::MigrationMode::PostCopy as isize,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum OnTimeout {
     /// Cancel the migration, leaving the task on its current node
-    Cancel,
+    Cancel = wire::OnTimeout::Cancel as isize,
     /// Freeze the task for as long as it takes to copy the remaining data, even beyond the downtime budget
-    Force,
+    Force = wire::OnTimeout::Force as isize,
     /// Switch to post-copy: resume the task on the target and fetch the remaining pages (see --mode)
-    Postcopy,
+    Postcopy = wire::OnTimeout::PostCopy as isize,
 }
 
 impl MigrationParamsArgs {
@@ -158,29 +158,15 @@ impl MigrationParamsArgs {
         let millis = |time: Option<Duration>| {
             time.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
         };
-        let mode = self.mode.map_or(wire::MigrationMode::Unspecified, |mode| match mode {
-            Mode::Auto => wire::MigrationMode::Auto,
-            Mode::Precopy => wire::MigrationMode::PreCopy,
-            Mode::Stopcopy => wire::MigrationMode::StopCopy,
-            Mode::Postcopy => wire::MigrationMode::PostCopy,
-        });
-        let on_timeout = self.on_timeout.map_or(wire::OnTimeout::Unspecified, |what| match what {
-            OnTimeout::Cancel => wire::OnTimeout::Cancel,
-            OnTimeout::Force => wire::OnTimeout::Force,
-            OnTimeout::Postcopy => wire::OnTimeout::PostCopy,
-        });
-        let verify = self.verify.map_or(wire::Verification::Unspecified, |what| match what {
-            Verification::State => wire::Verification::State,
-            Verification::Contents => wire::Verification::Contents,
-        });
+        // Zero means that the workload's setting applies.
         MigrationPolicy {
             automatic: None,
-            mode: mode.into(),
+            mode: self.mode.map_or(0, |mode| mode as i32),
             timeout_ms: millis(self.copy_timeout),
             downtime_budget_ms: millis(self.downtime_budget),
-            on_timeout: on_timeout.into(),
+            on_timeout: self.on_timeout.map_or(0, |action| action as i32),
             bandwidth_bytes_per_s: self.bandwidth.unwrap_or_default().0,
-            verify: verify.into(),
+            verify: self.verify.map_or(0, |what| what as i32),
         }
     }
 }

@@ -107,9 +107,7 @@ fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Res
         ]
         .concat()
     });
-    out.bytes(
-        table::plain(&["NODE", "CPU", "CPU AFTER", "MEMORY", "MEMORY AFTER"], loads.collect()).as_bytes(),
-    )?;
+    out.table(&["NODE", "CPU", "CPU AFTER", "MEMORY", "MEMORY AFTER"], loads)?;
     match (plan.migrations.len(), plan.blocked.len()) {
         (0, 0) => out.line("\nno migrations planned: no task would benefit enough to justify the cost")?,
         (0, blocked) => out.line(format_args!(

@@ -5,7 +5,7 @@ mod docker;
 
 use crate::client::{Client, RetryPolicy};
 use crate::error::bail_usage;
-use crate::output::{Format, Printer, table};
+use crate::output::{Format, Printer};
 use anyhow::Context;
 use clap::Subcommand;
 use dray_model::image::{DOCKER_HUB, registry_name};
@@ -211,7 +211,7 @@ async fn list(client: &Client, format: Format, out: &mut Printer) -> anyhow::Res
         Format::Table | Format::Wide if all.is_empty() => out.note("No registries configured."),
         Format::Table | Format::Wide => {
             let heading = ["HOST", "USER", "PROTOCOL", "AUTHORITIES", "KEYS", "MIRRORS", "PROXY"];
-            out.bytes(table::plain(&heading, all.iter().map(row).collect()).as_bytes())?;
+            out.table(&heading, all.iter().map(row))?;
         }
     }
     Ok(())

@@ -4,7 +4,6 @@ use super::{dry_suffix, request_id, restart, workloads};
 use crate::client::Client;
 use crate::object::{self, is_job, runs};
 use crate::output::Printer;
-use crate::output::table::plain;
 use crate::output::text::age;
 use crate::wait::{WaitFlags, WaitGoal, format_failure, wait_until_ready};
 use clap::Subcommand;
@@ -177,8 +176,8 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
             revision_status(workload, known),
         ]
     };
-    let rows = workload.revisions.iter().map(row).collect();
-    out.bytes(plain(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows).as_bytes())?;
+    let rows = workload.revisions.iter().map(row);
+    out.table(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows)?;
     for failed in workload.revisions.iter().filter(|known| !known.last_logs.is_empty()) {
         out.line(format_args!("\nrevision {}: {}", failed.number, format_failure(failed)))?;
     }

@@ -9,10 +9,10 @@ mod docker;
 use super::{EXIT_INTERRUPTED, delete, exec, logs, request_id};
 use crate::client::Client;
 use crate::error::bail_usage;
-use crate::object::{self, Object, ObjectKind, ObjectSelection, task_status};
+use crate::object::{self, Object, ObjectKind, ObjectSelection, status_message};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
-use crate::wait::unless_interrupted;
+use crate::wait::{unless_interrupted, with_timeout};
 use crate::watch::{Watch, WatchEvent};
 use anyhow::Context;
 use dray_model::image::PullPolicy;
@@ -140,12 +140,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     };
     applied.warnings.iter().for_each(|warning| out.warning(warning));
     if args.detach {
-        if let Err(why) =
-            crate::wait::with_timeout(client, "waiting for the container to start", out, async |out| {
-                wait_until_started(client, &name, out).await
-            })
-            .await?
-        {
+        let started = async |out: &mut Printer| wait_until_started(client, &name, out).await;
+        if let Err(why) = with_timeout(client, "waiting for the container to start", out, started).await? {
             out.warning(format_args!("failed to start the container of workload/{name}: {why}"));
             return Ok(ExitCode::from(EXIT_CANNOT_START));
         }
@@ -223,11 +219,6 @@ async fn wait_until_started(
             _ => waiting.set_message(out, status_message(&task)),
         }
     }
-}
-
-pub(super) fn status_message(task: &Task) -> String {
-    let why = if task.message.is_empty() { String::new() } else { format!(": {}", task.message) };
-    format!("task/{} is {}{why}", task.id, task_status(task))
 }
 
 /// Deletes the workload, which stops the container and removes its logs. Failure is only a warning.

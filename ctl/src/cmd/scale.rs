@@ -3,8 +3,7 @@
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
 use crate::output::Printer;
-use crate::wait::WaitFlags;
-use crate::wait::{WaitGoal, wait_until_ready};
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 use dray_proto::v1::ScaleWorkloadRequest;
 use dray_proto::v1::workloads_client::WorkloadsClient;
 use std::process::ExitCode;

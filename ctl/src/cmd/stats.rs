@@ -2,8 +2,8 @@
 //! from two samples.
 
 use crate::client::Client;
+use crate::output::Printer;
 use crate::output::text::bytes;
-use crate::output::{Printer, table};
 use crate::stream::container::{ReportFormat, containers};
 use dray_proto::v1::{ContainerStats, StatsRequest};
 use serde::Serialize;
@@ -92,12 +92,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         tokio::time::sleep(STATS_INTERVAL).await;
         let now = client.call(sample).await?;
         let views = views(&before.containers, &now.containers);
-        show(
-            args,
-            &views,
-            &table::plain(&COLUMNS, views.iter().map(ContainerStatsView::row).collect()),
-            out,
-        )?;
+        show(args, &views, out)?;
         now.warnings.iter().for_each(|warning| {
             out.warning(format_args!("statistics are missing for some tasks: {warning}"))
         });
@@ -108,14 +103,14 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     }
 }
 
-fn show(args: &Args, views: &[impl Serialize], table: &str, out: &mut Printer) -> anyhow::Result<()> {
+fn show(args: &Args, views: &[ContainerStatsView<'_>], out: &mut Printer) -> anyhow::Result<()> {
     if args.output == ReportFormat::Json {
         return out.json_line(&BTreeMap::from([("items", views)]));
     }
     if !args.no_stream && out.is_live() && std::io::stdout().is_terminal() {
         out.bytes(CLEAR_SCREEN)?;
     }
-    Ok(out.bytes(table.as_bytes())?)
+    Ok(out.table(&COLUMNS, views.iter().map(ContainerStatsView::row))?)
 }
 
 fn views<'a>(before: &'a [ContainerStats], now: &'a [ContainerStats]) -> Vec<ContainerStatsView<'a>> {

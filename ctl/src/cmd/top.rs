@@ -4,8 +4,8 @@ pub(super) mod usage;
 
 use crate::client::Client;
 use crate::error::bail_usage;
+use crate::output::Printer;
 use crate::output::text::{bytes, span};
-use crate::output::{Printer, table};
 use crate::stream::container::{ContainerArgs, ReportFormat, containers};
 use dray_proto::v1::ContainerProcess;
 use serde_json::json;
@@ -65,9 +65,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     }
     let all = client.call(async |channel| containers(channel).top(wanted.clone()).await).await?.processes;
     match args.output {
-        ReportFormat::Table => {
-            out.bytes(table::plain(&COLUMNS, all.into_iter().map(row).collect()).as_bytes())?
-        }
+        ReportFormat::Table => out.table(&COLUMNS, all.into_iter().map(row))?,
         ReportFormat::Json => out.json(&json!({ "items": all.iter().map(view).collect::<Vec<_>>() }))?,
     }
     Ok(ExitCode::SUCCESS)

@@ -178,11 +178,8 @@ pub(super) async fn attach(
         request_id: request_id(),
         validate_only: dry_run,
     };
-    let attached = client.call(|channel| {
-        let request = request.clone();
-        async move { VolumesClient::new(channel).attach(request).await }
-    });
-    let volume = attached.await?;
+    let volume =
+        client.call(async |channel| VolumesClient::new(channel).attach(request.clone()).await).await?;
     let dry = dry_suffix(dry_run);
     Ok(out.line(format_args!("volume/{name} attached as {} on {}{dry}", volume.name, volume.node))?)
 }

@@ -109,18 +109,14 @@ pub(super) async fn wait_for_tasks<T>(
     judge: impl Fn(&Task, Option<&Task>) -> Result<Option<T>>,
     out: &mut Printer,
 ) -> Result<Vec<T>> {
-    let mut watch = Watch::of_workloads(
-        client,
-        ObjectKind::Task,
-        tasks.iter().map(|task| task.workload.clone()).collect(),
-    )
-    .await?;
+    let workloads = tasks.iter().map(|task| task.workload.clone()).collect();
+    let mut watch = Watch::of_workloads(client, ObjectKind::Task, workloads).await?;
     let mut waiting = Spinner::new(out);
     let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
     let (mut known, mut is_synced) = (BTreeMap::new(), false);
     while let Some(open) = results.iter().position(Option::is_none) {
         if let Some(task) = known.get(&tasks[open].id).filter(|_| is_synced) {
-            waiting.set_message(out, super::run::status_message(task));
+            waiting.set_message(out, object::status_message(task));
         }
         match watch.next().await? {
             WatchEvent::Updated(Object::Task(task)) => drop(known.insert(task.id.clone(), task)),

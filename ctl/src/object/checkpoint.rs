@@ -3,9 +3,8 @@
 use super::workload::spec_view;
 use super::{ApiObject, Cells, DebugPriority, Deletion, KindInfo, ObjectKind};
 use crate::manifest::ManifestSpec;
-use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::describe::{failure_log, fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
-use crate::output::escape::printable;
 use crate::output::migration::reason;
 use crate::output::table::pairs;
 use crate::output::text::{age, bytes, if_known, micros, rfc3339};
@@ -106,10 +105,7 @@ impl ApiObject for wire::Checkpoint {
             ("Nodes", self.holders.join(", ")),
             ("Statistics", checkpoint_stats(self)),
         ]);
-        let log: Vec<&str> = self.failure.lines().skip(1).collect();
-        if !log.is_empty() {
-            text.push_str(&section("Log", &printable(&log.join("\n"), "\n\t")));
-        }
+        text.push_str(&failure_log(&self.failure));
         if let Some(spec) = subject.spec {
             text.push_str(&section("Spec", &yaml(&ManifestSpec::try_from(spec)?)?));
         }

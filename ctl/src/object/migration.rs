@@ -2,9 +2,8 @@
 
 use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
 use crate::output::View;
-use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::describe::{failure_log, fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
-use crate::output::escape::printable;
 use crate::output::migration::{
     format_params, format_progress, is_finished, is_in_postcopy, migration_stats, per_second, percent,
     phases, reason, rounds, steps,
@@ -127,11 +126,7 @@ impl ApiObject for wire::Migration {
                 text.push_str(&section(heading, &rows));
             }
         }
-        let log: Vec<&str> = self.failure.lines().skip(1).collect();
-        if !log.is_empty() {
-            text.push_str(&section("Log", &printable(&log.join("\n"), "\n\t")));
-        }
-        Ok(text)
+        Ok(text + &failure_log(&self.failure))
     }
 
     fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {

@@ -23,26 +23,24 @@ const KUBERNETES_HINTS: [(&str, &str); 4] = [
     ("namespace namespaces ns", "group workloads by labels, and select them with `-l`"),
 ];
 
-fn kubernetes_hint(word: &str) -> Option<&'static str> {
+/// Finds the row of a table whose space-separated names include `word`, ignoring case.
+fn lookup<T: Copy>(table: &[(&str, T)], word: &str) -> Option<T> {
     let has_word = |names: &str| names.split(' ').any(|name| name.eq_ignore_ascii_case(word));
-    KUBERNETES_HINTS.iter().find(|(names, _)| has_word(names)).map(|(_, advice)| *advice)
+    table.iter().find(|(names, _)| has_word(names)).map(|(_, value)| *value)
 }
 
 impl std::str::FromStr for ObjectKind {
     type Err = UsageError;
     fn from_str(text: &str) -> Result<ObjectKind, UsageError> {
         let lower = text.to_ascii_lowercase();
-        let is_in = |names: &str| names.split(' ').any(|name| name == lower);
-        if let Some(advice) = kubernetes_hint(text) {
+
+        if let Some(advice) = lookup(&KUBERNETES_HINTS, text) {
             bail_usage!("Dray has no {text:?}: {advice}");
         }
-        let alias = KUBERNETES_ALIASES.iter().find(|(names, _)| is_in(names)).map(|(_, kind)| *kind);
-        let found = alias
-            .or(ObjectKind::ALL.iter().copied().find(|kind| kind.facts().names.contains(&lower.as_str())));
-        found.ok_or_else(|| {
-            let known = known_kinds();
-            UsageError(format!("unknown resource type {text:?}; valid types: {known}"))
-        })
+        let own = ObjectKind::ALL.iter().copied().find(|kind| kind.facts().names.contains(&lower.as_str()));
+        let unknown =
+            || UsageError(format!("unknown resource type {text:?}; valid types: {}", known_kinds()));
+        lookup(&KUBERNETES_ALIASES, text).or(own).ok_or_else(unknown)
     }
 }
 
@@ -86,7 +84,7 @@ impl ObjectSelection {
                 .is_ok_and(|parsed| args.len() > 1 || parsed.facts().names[..2].contains(&word.as_str()))
         };
         // `service web` is two workloads only if it is written as `workload service web`.
-        let is_foreign_kind = |word| args.len() > 1 && kubernetes_hint(word).is_some();
+        let is_foreign_kind = |word| args.len() > 1 && lookup(&KUBERNETES_HINTS, word).is_some();
         let has_kind =
             args.first().is_some_and(|first| first.contains('/') || is_kind(first) || is_foreign_kind(first));
         if has_kind {

@@ -227,6 +227,12 @@ pub(crate) fn status(task: &wire::Task) -> String {
     status
 }
 
+/// Formats a task's status as a progress message: `task/web-0 is Pending: no node has enough memory`.
+pub(crate) fn status_message(task: &wire::Task) -> String {
+    let why = if task.message.is_empty() { String::new() } else { format!(": {}", task.message) };
+    format!("task/{} is {}{why}", task.id, status(task))
+}
+
 /// Lists the tasks of a workload.
 pub(crate) async fn tasks_of(client: &Client, workload: &str) -> Result<Vec<wire::Task>, CallError> {
     let all = super::list_as::<wire::Task>(client, "").await?;

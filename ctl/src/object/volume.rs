@@ -65,7 +65,7 @@ impl ApiObject for wire::Volume {
             self.usage.map(|usage| percent(usage.used_inodes, usage.free_inodes)).unwrap_or_default(),
             self.node.clone(),
             self.task.clone(),
-            self.replica_summary(now_ms),
+            replica_summary(self, now_ms),
             age(self.created_ms, now_ms),
         ];
         (narrow, vec![self.dir.clone()])
@@ -76,26 +76,20 @@ impl ApiObject for wire::Volume {
             "" => "<none> (retained until deleted)".to_owned(),
             task => task.to_owned(),
         };
+        let space = self.usage.map(|usage| used(usage.used_bytes, usage.free_bytes, bytes));
+        let inodes = self.usage.map(|usage| used(usage.used_inodes, usage.free_inodes, |n| n.to_string()));
         Ok(fields(&[
             ("Name", self.name.clone()),
             ("Size", size(self)),
             ("Reserved", MemoryBytes(self.reserved_bytes).to_string()),
-            (
-                "Used",
-                self.usage.map(|usage| used(usage.used_bytes, usage.free_bytes, bytes)).unwrap_or_default(),
-            ),
-            (
-                "Inodes",
-                self.usage
-                    .map(|usage| used(usage.used_inodes, usage.free_inodes, |n| n.to_string()))
-                    .unwrap_or_default(),
-            ),
+            ("Used", space.unwrap_or_default()),
+            ("Inodes", inodes.unwrap_or_default()),
             ("Node", self.node.clone()),
             ("Migrating to", self.destination.clone()),
             ("Project", self.project.clone()),
             ("Directory", format!("volumes/{} in the node's data directory", self.dir)),
             ("Used by", used_by),
-            ("Replica", self.replica_summary(now_ms)),
+            ("Replica", replica_summary(self, now_ms)),
             ("Replication error", self.replication_error.clone()),
             ("Created", timestamp_with_age(self.created_ms, now_ms)),
         ]))
@@ -107,13 +101,7 @@ impl ApiObject for wire::Volume {
             ObjectKind::Task => task == name,
             ObjectKind::Node => self.node == name,
             ObjectKind::Workload => task.rsplit_once('-').is_some_and(|(workload, _)| workload == name),
-            ObjectKind::Migration
-            | ObjectKind::Checkpoint
-            | ObjectKind::Image
-            | ObjectKind::Secret
-            | ObjectKind::Config
-            | ObjectKind::Volume
-            | ObjectKind::Event => false,
+            _ => false,
         }
     }
 }
@@ -137,26 +125,20 @@ fn percent(used: u64, free: u64) -> String {
 }
 
 /// Formats the location and age of a volume's replicas.
-trait ReplicaSummary {
-    fn replica_summary(&self, now_ms: u64) -> String;
-}
-
-impl ReplicaSummary for wire::Volume {
-    fn replica_summary(&self, now_ms: u64) -> String {
-        let current = match (self.replica_node.as_str(), self.replica_ms) {
-            ("", _) => None,
-            (node, 0) => Some(format!("{node}, initializing")),
-            (node, _) if self.replica_in_sync => Some(format!("{node}, in sync")),
-            (node, ms) => Some(format!("{node}, {} old", age(ms, now_ms))),
-        };
-        let retired =
-            self.retired_replica.iter().map(|one| format!("{}, {} old", one.node, age(one.at_ms, now_ms)));
-        let replicas = current.into_iter().chain(retired).collect::<Vec<_>>().join("; ");
-        match (self.replication_error.is_empty(), replicas.is_empty()) {
-            (true, _) => replicas,
-            (false, true) => "none (failing)".into(),
-            (false, false) => format!("{replicas} (failing)"),
-        }
+fn replica_summary(volume: &wire::Volume, now_ms: u64) -> String {
+    let current = match (volume.replica_node.as_str(), volume.replica_ms) {
+        ("", _) => None,
+        (node, 0) => Some(format!("{node}, initializing")),
+        (node, _) if volume.replica_in_sync => Some(format!("{node}, in sync")),
+        (node, ms) => Some(format!("{node}, {} old", age(ms, now_ms))),
+    };
+    let retired =
+        volume.retired_replica.iter().map(|one| format!("{}, {} old", one.node, age(one.at_ms, now_ms)));
+    let replicas = current.into_iter().chain(retired).collect::<Vec<_>>().join("; ");
+    match (volume.replication_error.is_empty(), replicas.is_empty()) {
+        (true, _) => replicas,
+        (false, true) => "none (failing)".into(),
+        (false, false) => format!("{replicas} (failing)"),
     }
 }
 

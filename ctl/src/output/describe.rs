@@ -1,5 +1,6 @@
 //! Renders the output of `clusterctl describe`.
 
+use super::escape::printable;
 use super::table::plain;
 use super::text::{age, rfc3339};
 
@@ -18,4 +19,10 @@ pub(crate) fn section(heading: &str, text: &str) -> String {
 /// Formats a timestamp and its age. Returns an empty string for 0, which means unknown.
 pub(crate) fn timestamp_with_age(ms: u64, now_ms: u64) -> String {
     if ms == 0 { String::new() } else { format!("{} ({} ago)", rfc3339(ms), age(ms, now_ms)) }
+}
+
+/// Renders the log excerpt that follows the first line of a failure message, if there is one.
+pub(crate) fn failure_log(failure: &str) -> String {
+    let log: Vec<&str> = failure.lines().skip(1).collect();
+    if log.is_empty() { String::new() } else { section("Log", &printable(&log.join("\n"), "\n\t")) }
 }

@@ -2,7 +2,7 @@
 
 use super::enum_name;
 use super::table::plain;
-use super::text::{bytes, count, if_known, manifest_duration, micros, span};
+use super::text::{bytes, count, if_known, join_known, manifest_duration, micros, span};
 use dray_proto::v1 as wire;
 use dray_proto::v1::MigrationPhase;
 
@@ -43,54 +43,31 @@ pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
 
 /// Formats migration parameters on one line.
 pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
-    let mut parts = vec![
+    let (timeout, on_timeout) = (manifest_duration(params.timeout_ms), params.on_timeout());
+    join_known([
         format!("mode {}", enum_name::lowercase(params.mode())),
         format!("engine {}", enum_name::of(params.engine())),
         format!("downtime budget {}", manifest_duration(params.downtime_budget_ms)),
-        format!(
-            "timeout {}, then {}",
-            manifest_duration(params.timeout_ms),
-            enum_name::lowercase(params.on_timeout())
-        ),
-    ];
-    if params.bandwidth_bytes_per_s > 0 {
-        parts.push(format!("bandwidth limit {}", per_second(params.bandwidth_bytes_per_s)));
-    }
-    if params.verify() == wire::Verification::Contents {
-        parts.push("contents verified".to_owned());
-    }
-    parts.join(", ")
+        format!("timeout {timeout}, then {}", enum_name::lowercase(on_timeout)),
+        if_known(params.bandwidth_bytes_per_s, |rate| format!("bandwidth limit {}", per_second(rate))),
+        if params.verify() == wire::Verification::Contents { "contents verified" } else { "" }.into(),
+    ])
 }
 
 /// Formats the progress of a migration's transfer on one line.
 pub(crate) fn format_progress(progress: &wire::TransferStatus) -> String {
     let sent = progress.sent.unwrap_or_default();
-    let mut parts = vec![format!("round {}", progress.round)];
-    for (value, word) in [
-        (sent.memory, "of memory sent"),
-        (sent.files, "of files sent"),
-        (progress.remaining_bytes, "remaining"),
-    ] {
-        if value > 0 {
-            parts.push(format!("{} {word}", bytes(value)));
-        }
-    }
-    for (rate, word) in [(progress.bandwidth_bytes_per_s, "sent"), (progress.dirty_bytes_per_s, "dirtied")] {
-        if rate > 0 {
-            parts.push(format!("{} {word}", per_second(rate)));
-        }
-    }
-    if progress.estimated_freeze_us > 0 {
-        parts.push(format!(
-            "estimated freeze {}{}",
-            micros(progress.estimated_freeze_us),
-            freeze_breakdown(progress)
-        ));
-    }
-    if progress.throttle_percent > 0 {
-        parts.push(format!("throttled by {}", percent(progress.throttle_percent)));
-    }
-    parts.join(", ")
+    let estimate = |us| format!("estimated freeze {}{}", micros(us), freeze_breakdown(progress));
+    join_known([
+        format!("round {}", progress.round),
+        if_known(sent.memory, |amount| format!("{} of memory sent", bytes(amount))),
+        if_known(sent.files, |amount| format!("{} of files sent", bytes(amount))),
+        if_known(progress.remaining_bytes, |amount| format!("{} remaining", bytes(amount))),
+        if_known(progress.bandwidth_bytes_per_s, |rate| format!("{} sent", per_second(rate))),
+        if_known(progress.dirty_bytes_per_s, |rate| format!("{} dirtied", per_second(rate))),
+        if_known(progress.estimated_freeze_us, estimate),
+        if_known(progress.throttle_percent.into(), |percent| format!("throttled by {percent}%")),
+    ])
 }
 
 /// Formats the estimated freeze time's split between memory and files, larger part first.
@@ -105,26 +82,14 @@ fn freeze_breakdown(progress: &wire::TransferStatus) -> String {
 
 /// Formats a migration's statistics on one line.
 pub(crate) fn migration_stats(migration: &wire::Migration) -> String {
-    let mut parts = Vec::new();
-    if migration.freeze_us > 0 {
-        parts.push(format!("freeze {}", micros(migration.freeze_us)));
-    }
-    if migration.bytes > 0 {
-        parts.push(format!("sent {}", bytes(migration.bytes)));
-    }
-    if migration.frozen_bytes > 0 {
-        parts.push(format!("{} of it while frozen", bytes(migration.frozen_bytes)));
-    }
-    if !migration.rounds.is_empty() {
-        parts.push(count(migration.rounds.len(), "round"));
-    }
-    if migration.memory_bytes > 0 {
-        parts.push(format!("memory {}", bytes(migration.memory_bytes)));
-    }
-    if migration.throttle_percent > 0 {
-        parts.push(format!("throttled by {}", percent(migration.throttle_percent)));
-    }
-    parts.join(", ")
+    join_known([
+        if_known(migration.freeze_us, |us| format!("freeze {}", micros(us))),
+        if_known(migration.bytes, |amount| format!("sent {}", bytes(amount))),
+        if_known(migration.frozen_bytes, |amount| format!("{} of it while frozen", bytes(amount))),
+        if_known(migration.rounds.len() as u64, |rounds| count(rounds, "round")),
+        if_known(migration.memory_bytes, |amount| format!("memory {}", bytes(amount))),
+        if_known(migration.throttle_percent.into(), |percent| format!("throttled by {percent}%")),
+    ])
 }
 
 /// Renders a table of a migration's phases with the start offset and duration of each. The last phase has no

@@ -82,8 +82,13 @@ pub(crate) fn share(part: u64, whole: u64, text: fn(u64) -> String) -> String {
 }
 
 /// Formats a number with `text`, or returns an empty string for zero, which means unknown.
-pub(crate) fn if_known(value: u64, text: fn(u64) -> String) -> String {
+pub(crate) fn if_known(value: u64, text: impl FnOnce(u64) -> String) -> String {
     if value == 0 { String::new() } else { text(value) }
+}
+
+/// Joins the parts that aren't empty with commas.
+pub(crate) fn join_known(parts: impl IntoIterator<Item = String>) -> String {
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats microseconds in a suitable unit: `850 us`, `12.3 ms`, `312 ms`, `4.21 s`.

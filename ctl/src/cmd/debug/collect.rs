@@ -58,8 +58,6 @@ pub(super) struct CollectedBundle {
     pub(super) missing: Vec<String>,
     /// Number of files collected from the cluster.
     pub(super) files_collected: usize,
-    /// Whether the support bundle contains task logs.
-    pub(super) logs: bool,
 }
 
 /// Two API clients for the same cluster: one with the normal timeout, and one with a short timeout for use
@@ -113,7 +111,7 @@ impl<'a> BundleCollector<'a> {
             self.archive.add("errors.txt", format!("{errors}\n").as_bytes())?;
         }
         let BundleCollector { archive, parts, missing, files_collected, .. } = self;
-        Ok(CollectedBundle { archive, parts, missing, files_collected, logs: parts.task_logs > 0 })
+        Ok(CollectedBundle { archive, parts, missing, files_collected })
     }
 
     /// Adds the cluster status, the object lists, `describe` output and task logs to the support bundle,

@@ -3,7 +3,7 @@
 use crate::client::{Client, RESPONSE_BYTES_MAX};
 use crate::output::describe::fields;
 use crate::output::text::bytes;
-use crate::output::{Format, Printer, table};
+use crate::output::{Format, Printer};
 use dray_proto::v1::images_client::ImagesClient;
 use dray_proto::v1::{GetRequest, Image};
 use serde::Serialize;
@@ -80,10 +80,9 @@ pub(super) async fn history(args: &Args, client: &Client, out: &mut Printer) -> 
             .iter()
             .filter(|step| !step.layer.is_empty())
             .try_for_each(|step| out.line(&step.layer))?),
-        Format::Table | Format::Wide => Ok(out.bytes(
-            table::plain(&["LAYER", "SIZE", "CREATED", "CREATED BY"], steps.iter().map(row).collect())
-                .as_bytes(),
-        )?),
+        Format::Table | Format::Wide => {
+            Ok(out.table(&["LAYER", "SIZE", "CREATED", "CREATED BY"], steps.iter().map(row))?)
+        }
     }
 }
 

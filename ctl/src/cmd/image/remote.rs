@@ -7,7 +7,7 @@ use crate::error::CallError;
 use crate::output::escape::printable;
 use crate::output::progress::Spinner;
 use crate::output::text::bytes;
-use crate::output::{Format, Printer, table};
+use crate::output::{Format, Printer};
 use anyhow::Context;
 use dray_model::image::{PullPolicy, is_host};
 use dray_proto::v1::image_event::Event;
@@ -170,8 +170,7 @@ pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Printer
         Format::Name => found.iter().try_for_each(|one| out.line(one.name.escape_debug()))?,
         Format::Table | Format::Wide if found.is_empty() => out.note("No results found."),
         Format::Table | Format::Wide => {
-            let rows = found.into_iter().map(|one| vec![one.name, one.description]).collect();
-            out.bytes(table::plain(&["NAME", "DESCRIPTION"], rows).as_bytes())?;
+            out.table(&["NAME", "DESCRIPTION"], found.into_iter().map(|one| vec![one.name, one.description]))?
         }
     }
     Ok(())

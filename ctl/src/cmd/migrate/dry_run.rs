@@ -1,18 +1,15 @@
 //! `migrate --dry-run`: reports migration blockers and the estimated cost of a migration.
 
-use super::start::create_group;
+use super::start::{create_group, request};
 use super::{Args, with_flag_names};
 use crate::client::Client;
-use crate::cmd::request_id;
 use crate::output::migration::format_params;
 use crate::output::text::{bytes, count, manifest_duration, micros};
-use crate::output::{Format, Printer, enum_name, table};
+use crate::output::{Format, Printer, enum_name};
 use crate::render::view;
 use dray_proto::v1::migrations_client::MigrationsClient;
 use dray_proto::v1::preflight_finding::Severity;
-use dray_proto::v1::{
-    CreateMigrationRequest, MigrationEstimate, MigrationParams, PreflightMigrationResponse, TrackingEngine,
-};
+use dray_proto::v1::{MigrationEstimate, MigrationParams, PreflightMigrationResponse, TrackingEngine};
 use std::process::ExitCode;
 
 /// Checks whether each task can be migrated and, with `--group`, whether they can be migrated together.
@@ -26,20 +23,14 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let mut responses = Vec::new();
     for task in tasks {
-        let request = CreateMigrationRequest {
-            task: task.clone(),
-            target: target.to_owned(),
-            request_id: request_id(),
-            validate_only: true,
-            policy: Some(args.params.policy()),
-        };
+        let request = request(args, task, target);
         let ask = async |channel| MigrationsClient::new(channel).preflight(request.clone()).await;
         responses.push((task.as_str(), client.call(ask).await.map_err(with_flag_names)?));
     }
     let blocked = responses.iter().any(|(_, answer)| is_blocked(answer));
     if args.group && !blocked {
         // Each task can migrate individually, but only the scheduler knows whether they can as a group.
-        create_group(args, tasks, target, client, true).await?;
+        create_group(args, tasks, target, client).await?;
     }
     let views: Vec<_> = responses.iter().map(|(task, answer)| view::preflight(task, answer)).collect();
     match (args.output, views.as_slice()) {
@@ -72,7 +63,7 @@ fn show(out: &mut Printer, task: &str, response: &PreflightMigrationResponse) ->
     });
     let rows: Vec<_> = rows.collect();
     if !rows.is_empty() {
-        out.bytes(table::plain(&["SEVERITY", "CHECK", "FINDING"], rows).as_bytes())?;
+        out.table(&["SEVERITY", "CHECK", "FINDING"], rows)?;
     }
     Ok(())
 }

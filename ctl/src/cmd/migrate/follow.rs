@@ -4,7 +4,7 @@ use super::{aborted, format_route};
 use crate::client::Client;
 use crate::error::CallError;
 use crate::object::{Object, ObjectKind};
-use crate::output::migration::{migration_stats, phases, reason, rounds, steps};
+use crate::output::migration::{is_finished, migration_stats, phases, reason, rounds, steps};
 use crate::output::progress::MigrationDisplay;
 use crate::output::text::micros;
 use crate::output::{Format, Printer};
@@ -81,7 +81,7 @@ async fn watch_progress(
         // Cancel-safe: `next` holds no change across an await.
         let change = match tokio::time::timeout(CLEANUP_TIMEOUT, watch.next()).await {
             Ok(change) => change.context("failed to watch the migration")?,
-            Err(_) if all(names, &last, only_cleanup_remains) => break,
+            Err(_) if all(names, &last, is_finished) => break,
             Err(_) => continue,
         };
         match change {
@@ -108,11 +108,6 @@ fn all(names: &[&str], last: &BTreeMap<String, Migration>, condition: fn(&Migrat
 
 fn is_cleaned_or_aborted(migration: &Migration) -> bool {
     matches!(migration.phase(), MigrationPhase::Cleaned | MigrationPhase::Aborted)
-}
-
-/// Whether the migration is complete except possibly for cleanup on the source node.
-fn only_cleanup_remains(migration: &Migration) -> bool {
-    crate::output::migration::is_finished(migration)
 }
 
 /// Prints a one-line outcome of a migration. With `wide`, first prints tables of its phases, pre-copy rounds,
@@ -148,16 +143,7 @@ async fn summary(
                 "{source} has not removed the task's files yet; it will clean them up later"
             ));
         }
-        MigrationPhase::Unspecified
-        | MigrationPhase::Requested
-        | MigrationPhase::Reserved
-        | MigrationPhase::Prepared
-        | MigrationPhase::PreCopy
-        | MigrationPhase::Converged
-        | MigrationPhase::Frozen
-        | MigrationPhase::Restored
-        | MigrationPhase::Committed
-        | MigrationPhase::Cleaned => {}
+        _ => {}
     }
     let frozen = match migration.freeze_us {
         0 => String::new(),

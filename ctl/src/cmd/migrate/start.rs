@@ -27,7 +27,7 @@ pub(super) async fn start_migrations(
     client: &Client,
 ) -> anyhow::Result<StartedMigrations> {
     if args.group {
-        let migrations = create_group(args, tasks, target, client, false).await?;
+        let migrations = create_group(args, tasks, target, client).await?;
         return Ok(StartedMigrations { migrations, refused: Vec::new() });
     }
     let mut started = StartedMigrations::default();
@@ -71,14 +71,19 @@ impl StartedMigrations {
     }
 }
 
-async fn create(args: &Args, task: &str, target: &str, client: &Client) -> Result<Migration, CallError> {
-    let request = CreateMigrationRequest {
+/// Builds the request that migrates one task or, with `--dry-run`, checks whether it can migrate.
+pub(super) fn request(args: &Args, task: &str, target: &str) -> CreateMigrationRequest {
+    CreateMigrationRequest {
         task: task.to_owned(),
         target: target.to_owned(),
         request_id: request_id(),
-        validate_only: false,
+        validate_only: args.dry_run,
         policy: Some(args.params.policy()),
-    };
+    }
+}
+
+async fn create(args: &Args, task: &str, target: &str, client: &Client) -> Result<Migration, CallError> {
+    let request = request(args, task, target);
     let create = async |channel| MigrationsClient::new(channel).create(request.clone()).await;
     client.call(create).await.map_err(with_flag_names)
 }
@@ -89,13 +94,12 @@ pub(super) async fn create_group(
     tasks: &[String],
     target: &str,
     client: &Client,
-    validate_only: bool,
 ) -> Result<Vec<Migration>, CallError> {
     let request = CreateMigrationGroupRequest {
         tasks: tasks.to_vec(),
         target: target.to_owned(),
         request_id: request_id(),
-        validate_only,
+        validate_only: args.dry_run,
         policy: Some(args.params.policy()),
     };
     let create = async |channel| MigrationsClient::new(channel).create_group(request.clone()).await;

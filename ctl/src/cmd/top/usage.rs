@@ -35,9 +35,7 @@ pub(super) async fn nodes(
         None => object::list_as(client, "").await?,
     };
     match output {
-        ReportFormat::Table => {
-            Ok(out.bytes(table::plain(&NODE_COLUMNS, all.iter().map(node_row).collect()).as_bytes())?)
-        }
+        ReportFormat::Table => Ok(out.table(&NODE_COLUMNS, all.iter().map(node_row))?),
         ReportFormat::Json => out.json(&json!({ "items": all.iter().map(node_view).collect::<Vec<_>>() })),
     }
 }
