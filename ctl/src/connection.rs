@@ -111,51 +111,37 @@ impl Connection {
     }
 
     fn endpoints_in(&self, host: &HostEnv<'_>) -> Result<Endpoints, EndpointsError> {
-        let has_certificate =
-            [&self.cert_dir, &self.ca, &self.cert, &self.key].into_iter().any(Option::is_some);
-        match self.choose(host)? {
-            Endpoints::Sockets(_) if has_certificate => Err(EndpointsError::UnusedCertificates),
-            endpoints => Ok(endpoints),
-        }
-    }
-
-    fn choose(&self, host: &HostEnv<'_>) -> Result<Endpoints, EndpointsError> {
         let local = local_dir(host.variable);
-        if let Some(socket) = &self.socket {
-            return Ok(Endpoints::Sockets(vec![socket.clone()]));
-        }
-        if !self.server.is_empty() {
-            return self.with_certificates(self.server.clone(), &local, host);
-        }
-        let mut sockets = (host.sockets)(&local);
-        sockets.extend(Some(PathBuf::from(SYSTEM_SOCKET)).filter(|path| (host.exists)(path)));
+        let sockets = match &self.socket {
+            Some(socket) => vec![socket.clone()],
+            None if self.server.is_empty() => {
+                let system = Some(PathBuf::from(SYSTEM_SOCKET)).filter(|path| (host.exists)(path));
+                (host.sockets)(&local).into_iter().chain(system).collect()
+            }
+            None => return self.servers(Some(local.join("admin")).filter(|dir| (host.exists)(dir))),
+        };
         if sockets.is_empty() {
             return Err(EndpointsError::NoCluster { local: local.display().to_string() });
+        }
+        if [&self.cert_dir, &self.ca, &self.cert, &self.key].into_iter().any(Option::is_some) {
+            return Err(EndpointsError::UnusedCertificates);
         }
         Ok(Endpoints::Sockets(sockets))
     }
 
-    /// Resolves each certificate file for `servers` from its flag, then the certificate directory, then the local
-    /// cluster's admin directory.
-    fn with_certificates(
-        &self,
-        servers: Vec<String>,
-        local: &Path,
-        host: &HostEnv<'_>,
-    ) -> Result<Endpoints, EndpointsError> {
-        let admin = Some(local.join("admin")).filter(|dir| (host.exists)(dir));
-        let named = self.cert_dir.clone().or_else(|| (host.variable)("DRAY_CERT_DIR").map(PathBuf::from));
-        let context = named.or(admin);
+    /// Returns the `--server` addresses. Each certificate file comes from its flag, else from the certificate
+    /// directory, else from the local cluster's `admin_dir`.
+    fn servers(&self, admin_dir: Option<PathBuf>) -> Result<Endpoints, EndpointsError> {
+        let dir = self.cert_dir.clone().or(admin_dir);
         let file = |flag: &Option<PathBuf>, name: &str| {
-            let inside = || context.as_ref().map(|dir| dir.join(name));
-            flag.clone().or_else(inside).ok_or(EndpointsError::NoCertificates)
+            flag.clone().or_else(|| Some(dir.as_ref()?.join(name))).ok_or(EndpointsError::NoCertificates)
         };
         let files = tls::CertificateFiles {
             ca: file(&self.ca, "ca.pem")?,
             cert: file(&self.cert, "cert.pem")?,
             key: file(&self.key, "key.pem")?,
         };
-        Ok(Endpoints::Servers { servers, files })
+        Ok(Endpoints::Servers { servers: self.server.clone(), files })
     }
 }
 

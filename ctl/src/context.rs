@@ -45,29 +45,27 @@ pub(crate) fn resolve_with(
     variable: &dyn Fn(&str) -> Option<String>,
     load: impl FnOnce() -> Result<ClientConfig>,
 ) -> Result<Connection> {
-    let is_set = |name| variable(name).is_some();
     if flags.context.is_none() && !flags.has_address() {
         flags.socket = variable("DRAY_SOCKET").map(PathBuf::from);
         let servers = variable("DRAY_SERVER").filter(|_| flags.socket.is_none());
         flags.server = servers.iter().flat_map(|list| list.split(',')).map(|one| one.trim().into()).collect();
     }
-    let named = match flags.context.clone() {
-        None if flags.has_address() => return Ok(flags),
-        named => named.or_else(|| variable("DRAY_CONTEXT")),
-    };
-    if named.is_none() && is_set("DRAY_LOCAL_DIR") {
-        return Ok(flags);
-    }
-    let config = load()?;
-    let context = config.get(named.as_deref().unwrap_or(config.current()))?;
-    let is_overridden = flags.socket.is_some() || (flags.context.is_none() && is_set("DRAY_CERT_DIR"));
-    let cert_dir = flags.cert_dir.clone().or(context.cert_dir.filter(|_| !is_overridden));
-    let flags = Connection { cert_dir, ..flags };
-    Ok(if flags.has_address() {
-        flags
+    let name = flags.context.clone().or_else(|| variable("DRAY_CONTEXT").filter(|_| !flags.has_address()));
+    let context = if name.is_none() && (flags.has_address() || variable("DRAY_LOCAL_DIR").is_some()) {
+        ClusterContext::default()
     } else {
-        Connection { server: context.servers, socket: context.socket, ..flags }
-    })
+        let config = load()?;
+        config.get(name.as_deref().unwrap_or(config.current()))?
+    };
+    let saved_dir = context.cert_dir.filter(|_| flags.socket.is_none());
+    if !flags.has_address() {
+        (flags.server, flags.socket) = (context.servers, context.socket);
+    }
+    let uses_tls = flags.socket.is_none() && !flags.server.is_empty();
+    let env_dir = variable("DRAY_CERT_DIR").filter(|_| uses_tls).map(PathBuf::from);
+    let cert_dir = if flags.context.is_some() { saved_dir.or(env_dir) } else { env_dir.or(saved_dir) };
+    flags.cert_dir = flags.cert_dir.or(cert_dir);
+    Ok(flags)
 }
 
 impl ClientConfig {
@@ -135,6 +133,23 @@ mod tests {
             let variable = |asked: &str| (asked == name).then(|| value.to_owned());
             let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?));
             assert_eq!(resolved.ok().map(|flags| flags.server.concat()).as_deref(), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn cert_dir_variable_wins_over_the_current_context_but_not_over_a_named_one() {
+        let file =
+            "{currentContext: prod, contexts: {prod: {servers: [p], certDir: /p}, test: {servers: [t]}}}";
+        let variable = |name: &str| (name == "DRAY_CERT_DIR").then(|| "/e".to_owned());
+        for (context, expected) in [
+            (None, Some("/e")),
+            (Some("prod"), Some("/p")),
+            (Some("test"), Some("/e")),
+            (Some(DEFAULT), None),
+        ] {
+            let flags = Connection { context: context.map(String::from), ..Default::default() };
+            let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).unwrap();
+            assert_eq!(resolved.cert_dir, expected.map(PathBuf::from), "{context:?}");
         }
     }
 }
