@@ -111,17 +111,17 @@ impl Client {
         let deadline = Instant::now() + self.timeout.unwrap_or(DEFAULT_REQUEST_TIMEOUT);
         let mut round = RetryRound::default();
         loop {
-            let place = &self.schedulers[self.current.get()];
+            let scheduler = &self.schedulers[self.current.get()];
             let left = deadline.saturating_duration_since(Instant::now());
             let limit = attempt.map(|limit| limit.min(left)).or(self.timeout.map(|_| left));
-            let status = match with_timeout(limit, request(place.channel.clone())).await {
+            let status = match with_timeout(limit, request(scheduler.channel.clone())).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
             let Some(reason) = RetryReason::of(&status) else {
                 return Err(CallError::from(status));
             };
-            round.tried.push(FailedAttempt { scheduler: place.name.clone(), reason, status });
+            round.tried.push(FailedAttempt { scheduler: scheduler.name.clone(), reason, status });
             self.current.set((self.current.get() + 1) % self.schedulers.len());
             if round.tried.len() < self.schedulers.len() {
                 continue;
@@ -224,11 +224,11 @@ impl RetryRound {
         let why = |tried: &FailedAttempt| {
             root_cause(&tried.status).unwrap_or_else(|| tried.status.message().into())
         };
-        let places = self.tried.iter().map(|tried| (tried.scheduler.clone(), why(tried))).collect();
-        let answer = self.tried.into_iter().find(|tried| tried.reason != RetryReason::Unreachable);
-        match answer {
-            Some(answer) if answer.status.code() != Code::DeadlineExceeded => answer.status.into(),
-            Some(_) | None => CallError::Unreachable { tried: places },
+        let errors = self.tried.iter().map(|tried| (tried.scheduler.clone(), why(tried))).collect();
+        let responded = self.tried.into_iter().find(|tried| tried.reason != RetryReason::Unreachable);
+        match responded {
+            Some(responded) if responded.status.code() != Code::DeadlineExceeded => responded.status.into(),
+            Some(_) | None => CallError::Unreachable { tried: errors },
         }
     }
 }
@@ -243,7 +243,7 @@ mod tests {
         let broken = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let mut lost = Status::new(Code::Unavailable, "transport error");
         lost.set_source(std::sync::Arc::new(broken));
-        for (status, trouble) in [
+        for (status, reason) in [
             (lost, Some(RetryReason::Unreachable)),
             (with_reason(Code::Unavailable, "NoLeader", "election"), Some(RetryReason::Transient)),
             (not_leader(Some("10.77.0.1:7000")), Some(RetryReason::Transient)),
@@ -253,7 +253,7 @@ mod tests {
             (Status::internal("a defect"), None),
             (Status::not_found("no such task"), None),
         ] {
-            assert_eq!(RetryReason::of(&status), trouble, "{status:?}");
+            assert_eq!(RetryReason::of(&status), reason, "{status:?}");
         }
     }
 

@@ -82,8 +82,9 @@ impl ClientConfig {
 
     /// Writes the `clusterctl` configuration file atomically.
     pub(crate) fn save(&self) -> Result<()> {
-        let path =
-            std::path::absolute(path().context("no place for the configuration: set HOME or DRAY_CONFIG")?)?;
+        let path = std::path::absolute(
+            path().context("cannot locate the configuration file; set HOME or DRAY_CONFIG")?,
+        )?;
         let save = || {
             std::fs::create_dir_all(path.parent().context("not a file")?)?;
             replace_file(&path, yaml(self)?.as_bytes())?;

@@ -11,7 +11,7 @@ pub(crate) enum CallError {
         "unable to connect to any scheduler; tried:{}\n\
         if the schedulers are running, they may have lost quorum: see `clusterctl cluster status`\n\
         check that the cluster is running (`clusterctl local status`), or specify another scheduler with --server HOST:PORT or --socket PATH",
-        .tried.iter().map(|(place, trouble)| format!("\n  {place}: {trouble}")).collect::<String>()
+        .tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect::<String>()
     )]
     Unreachable {
         /// The address of each scheduler tried, and its error.

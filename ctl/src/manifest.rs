@@ -118,8 +118,8 @@ fn duplicates(documents: &[WorkloadDocument]) -> Vec<ManifestProblem> {
     let mut seen = BTreeMap::new();
     let mut problems = Vec::new();
     for document in documents {
-        let place = document.index.position("metadata.name");
-        let at = format!("{}:{}", document.source.name, place.line);
+        let position = document.index.position("metadata.name");
+        let at = format!("{}:{}", document.source.name, position.line);
         if let Some(first) = seen.get(&document.manifest.metadata.name) {
             let problem = format!("{:?} is already defined at {first}", document.manifest.metadata.name);
             problems.push(document.problem("metadata.name", &problem));

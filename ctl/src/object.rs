@@ -11,7 +11,7 @@ macro_rules! requests {
         async fn list(channel: super::Channel, request: super::ListRequest) -> super::RpcResult<Vec<Self>> {
             let mut client =
                 $client::new(channel).max_decoding_message_size(crate::client::RESPONSE_BYTES_MAX);
-            Ok(client.list(request).await?.map(|answer| answer.$all))
+            Ok(client.list(request).await?.map(|response| response.$all))
         }
 
         async fn get(channel: super::Channel, request: super::GetRequest) -> super::RpcResult<Self> {
@@ -226,7 +226,7 @@ macro_rules! kinds {
             pub(crate) const ALL: &[ObjectKind] = &[$(ObjectKind::$kind),+];
 
             /// Returns the names, table columns and other static metadata of this API object kind.
-            pub(crate) fn facts(self) -> KindInfo {
+            pub(crate) fn info(self) -> KindInfo {
                 match self { $(ObjectKind::$kind => <wire::$kind>::info()),+ }
             }
 
@@ -334,11 +334,11 @@ impl Serialize for Object {
 impl ObjectKind {
     /// The kind's name in the singular, as in `task/redis-0`.
     pub(crate) fn singular(self) -> &'static str {
-        self.facts().names[0]
+        self.info().names[0]
     }
 
     /// The kind's name in the plural, as in `get tasks`.
     pub(crate) fn plural(self) -> &'static str {
-        self.facts().names[1]
+        self.info().names[1]
     }
 }

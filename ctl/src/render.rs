@@ -51,9 +51,9 @@ pub(crate) fn table(objects: &[Object], style: PrintOptions) -> String {
 
 /// Returns the column headers for an object kind.
 pub(crate) fn heading(kind: ObjectKind, wide: bool) -> Vec<&'static str> {
-    let facts = kind.facts();
-    let more = if wide { facts.wide_columns } else { &[] };
-    [facts.columns, more].concat()
+    let info = kind.info();
+    let more = if wide { info.wide_columns } else { &[] };
+    [info.columns, more].concat()
 }
 
 /// Returns an API object's table cells, with `-` for empty ones.

@@ -113,7 +113,9 @@ async fn follow(
         if let Some(code) = code {
             return Ok(code);
         }
-        session = Session::reopen(client, wanted).await.context("failed to reattach")?;
+        session = Session::reopen(client, wanted)
+            .await
+            .context("failed to reattach to the container after a migration or a lost connection")?;
         out.note(
             "\r\n[Reattached after a migration or a lost connection. Recent input may have been lost; \
              run `clusterctl logs` for the full output.]\r",

@@ -109,7 +109,9 @@ async fn bootstrap(
 }
 
 async fn explain_resume(client: &Client) -> anyhow::Result<ExitCode> {
-    let Some(hold) = status(client).await?.hold else { anyhow::bail!("the cluster is not on hold") };
+    let Some(hold) = status(client).await?.hold else {
+        anyhow::bail!("the cluster is not on hold, so there is nothing to resume")
+    };
     let nodes: Vec<String> = hold.nodes.into_keys().collect();
     anyhow::bail!(
         "resuming rolls all nodes back to the older Raft log: on {}, tasks that have since started or migrated will be \
@@ -139,8 +141,8 @@ pub(super) async fn client_without_quorum(client: &Client) -> Option<Client> {
 /// one that knows a leader, else one that sees a quorum, with ties broken by the highest Raft log index.
 async fn most_up_to_date(client: &Client) -> Option<(Client, StatusResponse)> {
     let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
-    let answers = client.call_each(STATUS_TIMEOUT, ask).await;
-    answers.into_iter().max_by_key(|(_, status)| (has_leader(status), has_quorum(status), status.index))
+    let responses = client.call_each(STATUS_TIMEOUT, ask).await;
+    responses.into_iter().max_by_key(|(_, status)| (has_leader(status), has_quorum(status), status.index))
 }
 
 async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {

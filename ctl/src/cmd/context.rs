@@ -86,7 +86,7 @@ fn from_flags(flags: &Connection) -> Result<ClusterContext> {
     let absolute = |path| std::path::absolute(path).map(Some);
     match (flags.server.as_slice(), &flags.cert_dir, &flags.socket) {
         ([_, ..], Some(dir), None) if !has_files => {
-            ensure!(dir.join("ca.pem").exists(), "{} has no ca.pem", dir.display());
+            ensure!(dir.join("ca.pem").exists(), "certificate directory {} has no ca.pem", dir.display());
             Ok(ClusterContext { servers: flags.server.clone(), cert_dir: absolute(dir)?, socket: None })
         }
         ([], None, Some(socket)) if !has_files => {

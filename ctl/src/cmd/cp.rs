@@ -194,7 +194,7 @@ async fn upload(
 }
 
 async fn next_response(responses: &mut Streaming<CopyResponse>) -> anyhow::Result<ResponseMessage> {
-    next(responses).await?.and_then(|answer| answer.message).context("connection lost; retry the copy")
+    next(responses).await?.and_then(|response| response.message).context("connection lost; retry the copy")
 }
 
 /// A [`Write`] adapter that uploads its input to the container in chunks.

@@ -174,8 +174,8 @@ pub(super) async fn delete_objects(
     out: &mut Printer,
 ) -> anyhow::Result<(ObjectSelection, ExitCode)> {
     let kind = target.kind;
-    let Some(delete) = kind.facts().delete else {
-        let can = ObjectKind::ALL.iter().filter(|kind| kind.facts().delete.is_some());
+    let Some(delete) = kind.info().delete else {
+        let can = ObjectKind::ALL.iter().filter(|kind| kind.info().delete.is_some());
         let can = can.map(|kind| kind.plural()).collect::<Vec<_>>().join(", ");
         bail_usage!("cannot delete objects of kind {}; supported kinds: {can}", kind.singular());
     };
@@ -203,7 +203,7 @@ pub(super) async fn delete_quietly(
     target: &ObjectSelection,
     options: DeleteOptions,
 ) -> Result<(), CallError> {
-    let Some(delete) = target.kind.facts().delete else { return Ok(()) };
+    let Some(delete) = target.kind.info().delete else { return Ok(()) };
     for name in &target.names {
         let request = options.request(name);
         match client.call(|channel| delete(channel, request.clone())).await {

@@ -56,10 +56,10 @@ pub(super) async fn describe_objects(
         out.bytes(render::describe(&object, &parts, unix_ms())?.as_bytes())?;
         out.bytes(usage(client, &object).await.unwrap_or_default().as_bytes())?;
         if kind == ObjectKind::Node
-            && let Ok(passing) = connections::routed_through(client, name).await
+            && let Ok(routed) = connections::routed_through(client, name).await
         {
-            let passing = connections::summary(&passing);
-            out.line(format_args!("External connections: {}", passing.unwrap_or_else(|| "none".into())))?;
+            let routed = connections::summary(&routed);
+            out.line(format_args!("External connections: {}", routed.unwrap_or_else(|| "none".into())))?;
         }
     }
     Ok(())
@@ -86,7 +86,7 @@ async fn usage(client: &Client, object: &Object) -> Option<String> {
 /// Fetches the objects related to `whole`, such as a workload's tasks and events.
 async fn related_objects(client: &Client, whole: &Object) -> anyhow::Result<Vec<(ObjectKind, Vec<Object>)>> {
     let mut parts = Vec::new();
-    for &kind in whole.kind().facts().related {
+    for &kind in whole.kind().info().related {
         let all = object::list(client, kind, "").await?;
         parts.push((kind, latest_related(whole, kind, &all)));
     }
@@ -98,7 +98,7 @@ async fn related_objects(client: &Client, whole: &Object) -> anyhow::Result<Vec<
 pub(super) fn latest_related(whole: &Object, kind: ObjectKind, all: &[Object]) -> Vec<Object> {
     let (whole_kind, name) = (whole.kind(), whole.name());
     let parts = all.iter().rev().filter(|part| part.is_part_of(whole_kind, &name));
-    let mut latest: Vec<Object> = parts.take(kind.facts().max_listed).cloned().collect();
+    let mut latest: Vec<Object> = parts.take(kind.info().max_listed).cloned().collect();
     latest.reverse();
     latest
 }

@@ -118,10 +118,10 @@ async fn wait_for_connections(
     let mut waiting = Spinner::new(out);
     loop {
         // If the agent is gone, so are the connections.
-        let Ok(passing) = connections::routed_through(client, node).await else {
+        let Ok(routed) = connections::routed_through(client, node).await else {
             return Ok(ExitCode::SUCCESS);
         };
-        let Some(left) = connections::summary(&passing) else { return Ok(ExitCode::SUCCESS) };
+        let Some(left) = connections::summary(&routed) else { return Ok(ExitCode::SUCCESS) };
         let left = format!("external connections still routed through {node}: {left}");
         if Instant::now() >= ends {
             drop(waiting);

@@ -235,7 +235,7 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
 
 async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut Printer) -> Result<()> {
     let start = Instant::now();
-    let programs = Binaries::next_to_current_exe()?;
+    let binaries = Binaries::next_to_current_exe()?;
     if options.labels.is_some() && Cluster::open(dir)?.is_some() {
         out.warning(
             "--label takes effect when the agent restarts; use `clusterctl label node` to change a label immediately",
@@ -247,7 +247,7 @@ async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut 
     let mut waiting = Spinner::new(out);
     let mut on_progress = |text| waiting.set_message(out, text);
     let up = async {
-        let cluster = Cluster::up(dir, options, &programs, &mut on_progress).await?;
+        let cluster = Cluster::up(dir, options, &binaries, &mut on_progress).await?;
         cluster.until_ready(timeout, &mut on_progress).await.map(|()| cluster)
     };
     let cluster =
@@ -265,8 +265,8 @@ async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut 
 
 fn take_down(dir: &Path, keep_data: bool, out: &mut Printer) -> Result<()> {
     let mut waiting = Spinner::new(out);
-    let leave = if keep_data { Retain::Data } else { Retain::Nothing };
-    dray_local::tear_down(dir, leave, &mut |text| waiting.set_message(out, format!("removing {text}")))
+    let retain = if keep_data { Retain::Data } else { Retain::Nothing };
+    dray_local::tear_down(dir, retain, &mut |text| waiting.set_message(out, format!("removing {text}")))
         .context("failed to fully remove the local cluster; run `clusterctl local down` again")
 }
 

@@ -238,8 +238,8 @@ async fn follow_or_show(
     }
     if !quiet {
         for migration in &migrations {
-            let begun = if args.wait.is_enabled() { "" } else { " started" };
-            out.line(format_args!("migration/{}{begun}: {}", migration.name, format_route(migration)))?;
+            let started = if args.wait.is_enabled() { "" } else { " started" };
+            out.line(format_args!("migration/{}{started}: {}", migration.name, format_route(migration)))?;
         }
     }
     if follows { follow(args, &migrations, client, out).await } else { Ok(ExitCode::SUCCESS) }
@@ -248,11 +248,11 @@ async fn follow_or_show(
 /// Shows the progress of migrations until they finish, then prints the results.
 async fn follow(
     args: &Args,
-    begun: &[Migration],
+    started: &[Migration],
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let Some(ended) = follow::wait_until_finished(begun, client, out).await? else {
+    let Some(ended) = follow::wait_until_finished(started, client, out).await? else {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     let code = follow::exit_code(&ended);

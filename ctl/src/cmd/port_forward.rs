@@ -117,7 +117,7 @@ async fn serve(listener: TcpListener, client: Rc<Client>, to: String, port: u16)
         let (client, to) = (client.clone(), to.clone());
         spawn_local(async move {
             match Tunnel::open(&client, &to, port).await {
-                Ok(line) => line.relay(stream).await,
+                Ok(tunnel) => tunnel.relay(stream).await,
                 Err(error) => {
                     eprintln!("failed to connect to port {port} of {to}: {error:#}")
                 }

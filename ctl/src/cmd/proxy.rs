@@ -66,9 +66,9 @@ async fn serve(client: &Client, stream: TcpStream) -> anyhow::Result<()> {
         TargetAddr::Ip(address) => (address.ip().to_string(), address.port()),
     };
     match Tunnel::open(client, &name, port).await {
-        Ok(line) => {
+        Ok(tunnel) => {
             let stream = proto.reply_success(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))).await?;
-            line.relay(stream).await;
+            tunnel.relay(stream).await;
             Ok(())
         }
         Err(error) => {

@@ -74,16 +74,16 @@ impl FieldIndex {
         matching.min_by_key(|(_, rest)| rest.len())
     }
 
-    /// Returns the path of the field whose value starts at `place`, or else of the field whose key does.
-    pub(super) fn field_of_value(&self, place: SourcePosition) -> Option<String> {
-        let value = self.nodes.iter().position(|node| node.value == place);
-        value.map(|i| self.path(i)).or_else(|| self.field_of_key(place))
+    /// Returns the path of the field whose value starts at `position`, or else of the field whose key does.
+    pub(super) fn field_of_value(&self, position: SourcePosition) -> Option<String> {
+        let value = self.nodes.iter().position(|node| node.value == position);
+        value.map(|i| self.path(i)).or_else(|| self.field_of_key(position))
     }
 
-    /// Returns the path of the field whose key starts at `place`.
-    pub(super) fn field_of_key(&self, place: SourcePosition) -> Option<String> {
+    /// Returns the path of the field whose key starts at `position`.
+    pub(super) fn field_of_key(&self, position: SourcePosition) -> Option<String> {
         // Of two duplicate keys, report the later one.
-        self.nodes.iter().rposition(|node| node.key == Some(place)).map(|i| self.path(i))
+        self.nodes.iter().rposition(|node| node.key == Some(position)).map(|i| self.path(i))
     }
 
     /// Returns the field path and source position of every key in the YAML document.
@@ -202,8 +202,8 @@ impl Builder {
                 (*parent, PathSegment::Item(*next - 1), None)
             }
             Some(OpenCollection::Fields(parent, key @ Some(_))) => {
-                let (name, place) = key.take()?;
-                (*parent, PathSegment::Key(name), Some(place))
+                let (name, position) = key.take()?;
+                (*parent, PathSegment::Key(name), Some(position))
             }
             Some(OpenCollection::Fields(_, key @ None)) => {
                 // A sequence or mapping as a key: its value follows.

@@ -68,14 +68,14 @@ fn read<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
 fn respelled(text: &str, error: &Error) -> Option<String> {
     let Error::SerdeUnknownVariant { variant, expected, .. } = error else { return None };
     let canonical = expected.iter().find(|name| name.eq_ignore_ascii_case(variant) && **name != variant)?;
-    let place = place_of(error)?;
-    let line: usize = text.split_inclusive('\n').take(place.line - 1).map(str::len).sum();
-    let (before, rest) = text.split_at(line + text[line..].char_indices().nth(place.column - 1)?.0);
+    let position = position_of(error)?;
+    let line: usize = text.split_inclusive('\n').take(position.line - 1).map(str::len).sum();
+    let (before, rest) = text.split_at(line + text[line..].char_indices().nth(position.column - 1)?.0);
     let is_here = rest.trim_start_matches(['"', '\'']).starts_with(variant);
     is_here.then(|| before.to_owned() + &rest.replacen(variant, canonical, 1))
 }
 
-fn place_of(error: &Error) -> Option<SourcePosition> {
+fn position_of(error: &Error) -> Option<SourcePosition> {
     let count = |number| usize::try_from(number).unwrap_or(1).max(1);
     error
         .location()
@@ -85,9 +85,9 @@ fn place_of(error: &Error) -> Option<SourcePosition> {
 /// Returns the parser's error, plus an error for every unsupported manifest field that has a hint. The parser
 /// stops at its first error, so the user would otherwise see them one at a time.
 fn problems(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Vec<ManifestProblem> {
-    let hinted = index.keys().filter_map(|(path, place)| {
+    let hinted = index.keys().filter_map(|(path, position)| {
         let problem = format!("unknown field; {}", hints::for_field(&path)?);
-        Some(ManifestProblem::at(source, place, &path, &problem))
+        Some(ManifestProblem::at(source, position, &path, &problem))
     });
     let first = explain(source, index, error);
     std::iter::once(first.clone()).chain(hinted.filter(|problem| *problem != first)).collect()
@@ -121,18 +121,18 @@ fn options() -> serde_saphyr::Options {
 /// Converts a YAML parser error into a user-facing error that names the manifest field.
 fn explain(source: &ManifestFile, index: &FieldIndex, error: &Error) -> ManifestProblem {
     let error = innermost(error);
-    let place = place_of(error).unwrap_or(SourcePosition { line: index.line, column: 1 });
-    let value = || index.field_of_value(place).unwrap_or_default();
+    let position = position_of(error).unwrap_or(SourcePosition { line: index.line, column: 1 });
+    let value = || index.field_of_value(position).unwrap_or_default();
     let (field, mut problem) = match error {
         Error::SerdeUnknownField { field, expected, .. } => {
-            let path = index.field_of_key(place).unwrap_or_else(|| field.clone());
+            let path = index.field_of_key(position).unwrap_or_else(|| field.clone());
             let advice = hints::for_field(&path).map_or_else(|| hint(field, expected), String::from);
             (path, format!("unknown field; {advice}"))
         }
-        Error::SerdeMissingField { field, .. } => return missing(source, index, place, field),
+        Error::SerdeMissingField { field, .. } => return missing(source, index, position, field),
         Error::DuplicateMappingKey { key, .. } => {
             let key = key.clone().unwrap_or_default();
-            (index.field_of_key(place).unwrap_or(key), "duplicate field".into())
+            (index.field_of_key(position).unwrap_or(key), "duplicate field".into())
         }
         Error::SerdeUnknownVariant { variant, expected, .. } => {
             let advice =
@@ -143,7 +143,7 @@ fn explain(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Manifest
         | Error::SerdeInvalidValue { unexpected, expected, .. } => {
             (value(), format!("expected {expected}, got {unexpected}"))
         }
-        Error::InvalidScalar { .. } if source.ends_at(place) => (value(), "missing value".into()),
+        Error::InvalidScalar { .. } if source.ends_at(position) => (value(), "missing value".into()),
         Error::InvalidScalar { ty, .. } => (value(), format!("expected {}", describe_scalar(ty))),
         Error::Unexpected { expected, .. } => (value(), format!("expected {}", describe_shape(expected))),
         Error::NullIntoString { .. } => (value(), "missing value; use \"\" for an empty string".into()),
@@ -154,15 +154,20 @@ fn explain(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Manifest
     if is_wrong_type && let Some(example) = hints::example(&field) {
         problem += &format!("; for example `{example}`");
     }
-    ManifestProblem::at(source, place, &field, &problem)
+    ManifestProblem::at(source, position, &field, &problem)
 }
 
 /// Builds the error for a missing required manifest field, positioned at the YAML mapping that should contain
 /// it.
-fn missing(source: &ManifestFile, index: &FieldIndex, place: SourcePosition, field: &str) -> ManifestProblem {
-    let parent = match index.field_of_key(place) {
+fn missing(
+    source: &ManifestFile,
+    index: &FieldIndex,
+    position: SourcePosition,
+    field: &str,
+) -> ManifestProblem {
+    let parent = match index.field_of_key(position) {
         Some(key) => index::parent(&key).to_owned(),
-        None => index.field_of_value(place).unwrap_or_default(),
+        None => index.field_of_value(position).unwrap_or_default(),
     };
     let path = if parent.is_empty() { field.to_owned() } else { format!("{parent}.{field}") };
     ManifestProblem::at(source, index.position(&parent), &path, "missing required field")

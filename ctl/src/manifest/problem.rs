@@ -31,18 +31,18 @@ impl ManifestProblem {
 
     /// Creates an error at a position in a Compose file. It doesn't quote the source line, because Compose
     /// files often contain passwords.
-    pub(crate) fn in_compose(place: &dray_compose::SourceLocation, problem: &str) -> ManifestProblem {
-        let at = match place.line {
-            0 => place.file.name.clone(),
-            line => format!("{}:{line}:{}", place.file.name, place.column),
+    pub(crate) fn in_compose(position: &dray_compose::SourceLocation, problem: &str) -> ManifestProblem {
+        let at = match position.line {
+            0 => position.file.name.clone(),
+            line => format!("{}:{line}:{}", position.file.name, position.column),
         };
-        ManifestProblem { at, field: place.field.clone(), problem: problem.into(), snippet: None }
+        ManifestProblem { at, field: position.field.clone(), problem: problem.into(), snippet: None }
     }
 
     /// Creates an error at a line and column of a manifest file.
     pub(super) fn at(
         source: &ManifestFile,
-        place: SourcePosition,
+        position: SourcePosition,
         field: &str,
         problem: &str,
     ) -> ManifestProblem {
@@ -50,13 +50,13 @@ impl ManifestProblem {
             return ManifestProblem::in_compose(manifest.origin(field), problem);
         }
         ManifestProblem {
-            at: format!("{}:{}:{}", source.name, place.line, place.column),
+            at: format!("{}:{}:{}", source.name, position.line, position.column),
             field: field.into(),
             problem: problem.into(),
             snippet: source
-                .line(place.line)
+                .line(position.line)
                 .filter(|_| !source.may_hold_secret())
-                .map(|line| snippet(line, place)),
+                .map(|line| snippet(line, position)),
         }
     }
 }
@@ -95,14 +95,14 @@ impl fmt::Display for ManifestProblems {
 }
 
 /// Renders a source line with carets under the problem's column. Long lines are cropped.
-fn snippet(line: &str, place: SourcePosition) -> String {
+fn snippet(line: &str, position: SourcePosition) -> String {
     const WIDTH: usize = 100;
-    let first = place.column.saturating_sub(WIDTH / 2).max(1);
+    let first = position.column.saturating_sub(WIDTH / 2).max(1);
     let shown: String = line.chars().skip(first - 1).take(WIDTH).collect();
     let shown = sanitize(&shown.replace('\t', " "));
-    let number = place.line.to_string();
-    let mark = " ".repeat(place.column - first);
-    let length = word_length(line, place.column);
+    let number = position.line.to_string();
+    let mark = " ".repeat(position.column - first);
+    let length = word_length(line, position.column);
     format!("  {number} | {shown}\n  {} | {mark}{}", " ".repeat(number.len()), "^".repeat(length))
 }
 

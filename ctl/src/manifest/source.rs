@@ -24,9 +24,10 @@ pub(crate) struct ManifestFile {
 }
 
 impl ManifestFile {
-    /// Whether the rest of the line from `place` is empty or only a comment.
-    pub(super) fn ends_at(&self, place: SourcePosition) -> bool {
-        let rest: String = self.line(place.line).unwrap_or_default().chars().skip(place.column - 1).collect();
+    /// Whether the rest of the line from `position` is empty or only a comment.
+    pub(super) fn ends_at(&self, position: SourcePosition) -> bool {
+        let rest: String =
+            self.line(position.line).unwrap_or_default().chars().skip(position.column - 1).collect();
         let rest = rest.trim_start_matches([':', ' ']);
         rest.is_empty() || rest.starts_with('#')
     }

@@ -61,8 +61,8 @@ impl<const KIND: i32> ApiObject for OfKind<KIND> {
 
     async fn list(channel: Channel, _: ListRequest) -> RpcResult<Vec<Self>> {
         let mut client = SecretsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let answer = client.list(ListSecretsRequest { kind: KIND }).await?;
-        Ok(answer.map(|all| all.secrets.into_iter().map(OfKind).collect()))
+        let response = client.list(ListSecretsRequest { kind: KIND }).await?;
+        Ok(response.map(|all| all.secrets.into_iter().map(OfKind).collect()))
     }
 
     fn view(&self) -> View<'_> {

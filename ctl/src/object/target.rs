@@ -37,7 +37,7 @@ impl std::str::FromStr for ObjectKind {
         if let Some(advice) = lookup(&KUBERNETES_HINTS, text) {
             bail_usage!("Dray has no {text:?}: {advice}");
         }
-        let own = ObjectKind::ALL.iter().copied().find(|kind| kind.facts().names.contains(&lower.as_str()));
+        let own = ObjectKind::ALL.iter().copied().find(|kind| kind.info().names.contains(&lower.as_str()));
         let unknown =
             || UsageError(format!("unknown resource type {text:?}; valid types: {}", known_kinds()));
         lookup(&KUBERNETES_ALIASES, text).or(own).ok_or_else(unknown)
@@ -66,7 +66,9 @@ impl ObjectSelection {
             Some((other, name)) if other.parse::<ObjectKind>()? == kind && !name.is_empty() => {
                 Ok(name.to_owned())
             }
-            Some(_) | None => Err(UsageError(format!("{word:?}: expected {}/NAME", kind.singular()))),
+            Some(_) | None => {
+                Err(UsageError(format!("invalid argument {word:?}: expected {}/NAME", kind.singular())))
+            }
         });
         Ok(ObjectSelection { kind, names: names.collect::<Result<_, _>>()? })
     }
@@ -81,7 +83,7 @@ impl ObjectSelection {
     ) -> Result<ObjectSelection, UsageError> {
         let is_kind = |word: &String| {
             word.parse::<ObjectKind>()
-                .is_ok_and(|parsed| args.len() > 1 || parsed.facts().names[..2].contains(&word.as_str()))
+                .is_ok_and(|parsed| args.len() > 1 || parsed.info().names[..2].contains(&word.as_str()))
         };
         // `service web` is two workloads only if it is written as `workload service web`.
         let is_foreign_kind = |word| args.len() > 1 && lookup(&KUBERNETES_HINTS, word).is_some();
@@ -121,7 +123,7 @@ pub(crate) fn bare_names(kind: ObjectKind, args: &[String]) -> Result<Vec<String
 /// Lists all API object kinds with their short names: `workloads (wl), tasks (t), ...`.
 pub(crate) fn known_kinds() -> String {
     let known = ObjectKind::ALL.iter().map(|kind| {
-        let [_, plural, short] = kind.facts().names;
+        let [_, plural, short] = kind.info().names;
         format!("{plural} ({short})")
     });
     known.collect::<Vec<_>>().join(", ")

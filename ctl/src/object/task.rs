@@ -93,7 +93,7 @@ impl ApiObject for wire::Task {
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let exit = self.last_exit.map(|exit| exit_text(&exit, now_ms));
-        let facts = fields(&[
+        let summary = fields(&[
             ("Name", self.id.clone()),
             ("Workload", format!("{} (revision {})", self.workload, self.revision)),
             ("Labels", pairs(&self.labels)),
@@ -112,7 +112,7 @@ impl ApiObject for wire::Task {
             ("Suspended by", self.suspended.clone()),
             ("Created", timestamp_with_age(self.created_ms, now_ms)),
         ]);
-        Ok(facts + &containers(self, now_ms))
+        Ok(summary + &containers(self, now_ms))
     }
 
     fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {

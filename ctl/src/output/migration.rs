@@ -37,8 +37,9 @@ pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
     let params = migration.params.unwrap_or_default();
     let postcopy_enabled =
         params.mode() == wire::MigrationMode::PostCopy || params.on_timeout() == wire::OnTimeout::PostCopy;
-    let carried = !matches!(params.engine(), wire::TrackingEngine::None | wire::TrackingEngine::Unspecified);
-    migration.phase() == MigrationPhase::Resumed && postcopy_enabled && carried
+    let tracks_memory =
+        !matches!(params.engine(), wire::TrackingEngine::None | wire::TrackingEngine::Unspecified);
+    migration.phase() == MigrationPhase::Resumed && postcopy_enabled && tracks_memory
 }
 
 /// Formats migration parameters on one line.

@@ -47,8 +47,8 @@ impl Tunnel {
             }
         };
         let downstream = async {
-            while let Ok(Some(answer)) = self.responses.message().await {
-                if to.write_all(&answer.data).await.is_err() {
+            while let Ok(Some(response)) = self.responses.message().await {
+                if to.write_all(&response.data).await.is_err() {
                     return;
                 }
             }

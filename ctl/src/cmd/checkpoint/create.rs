@@ -57,20 +57,20 @@ pub(crate) struct Args {
 
 /// Runs `clusterctl checkpoint create`.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let begun = start(args, client).await?;
+    let started = start(args, client).await?;
     if args.dry_run || !args.wait.is_enabled() {
         let how = if args.dry_run { "can be created" } else { "started" };
         if args.output.is_human_readable() {
-            let (name, task, node) = (&begun.name, task(&begun), &begun.node);
+            let (name, task, node) = (&started.name, task(&started), &started.node);
             // The name in a dry-run response isn't the one that a real checkpoint would get.
             let what = if args.dry_run { "a checkpoint".into() } else { format!("checkpoint/{name}") };
             out.line(format_args!("{what} {how}: {task} on {node}"))?;
         } else {
-            show(begun, args.output, out)?;
+            show(started, args.output, out)?;
         }
         return Ok(ExitCode::SUCCESS);
     }
-    follow(args, &begun, client, out).await
+    follow(args, &started, client, out).await
 }
 
 async fn start(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
@@ -88,13 +88,13 @@ async fn start(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
 
 async fn follow(
     args: &Args,
-    begun: &Checkpoint,
+    started: &Checkpoint,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let name = &begun.name;
+    let name = &started.name;
     let what = format!("waiting for checkpoint/{name} (still in progress)");
-    let over = with_timeout(client, &what, out, async |out| wait_until_finished(client, begun, out).await);
+    let over = with_timeout(client, &what, out, async |out| wait_until_finished(client, started, out).await);
     let Some(ended) = unless_interrupted(over).await? else {
         out.note(format_args!(
             "checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint delete {name}`"
@@ -113,22 +113,22 @@ async fn follow(
 /// Shows progress until the checkpoint is ready or has failed.
 async fn wait_until_finished(
     client: &Client,
-    begun: &Checkpoint,
+    started: &Checkpoint,
     out: &mut Printer,
 ) -> anyhow::Result<Checkpoint> {
     let mut watch = Watch::open(client, ObjectKind::Checkpoint, "").await?;
     let mut waiting = Spinner::new(out);
-    let (mut seen, gone) = (false, || anyhow::anyhow!("checkpoint/{} was deleted", begun.name));
+    let (mut seen, gone) = (false, || anyhow::anyhow!("checkpoint/{} was deleted", started.name));
     loop {
         match watch.next().await.context("failed to watch the checkpoint")? {
-            WatchEvent::Updated(Object::Checkpoint(checkpoint)) if checkpoint.name == begun.name => {
+            WatchEvent::Updated(Object::Checkpoint(checkpoint)) if checkpoint.name == started.name => {
                 seen = true;
                 match progress_message(&checkpoint) {
                     Some(text) => waiting.set_message(out, text),
                     None => return Ok(checkpoint),
                 }
             }
-            WatchEvent::Removed(object) if object.name() == begun.name => return Err(gone()),
+            WatchEvent::Removed(object) if object.name() == started.name => return Err(gone()),
             WatchEvent::Synced if !seen => return Err(gone()),
             WatchEvent::Restarted => seen = false,
             WatchEvent::Updated(_) | WatchEvent::Removed(_) | WatchEvent::Synced => {}

@@ -209,7 +209,7 @@ impl<'a> BundleCollector<'a> {
 
     fn parts_of(&self, whole: &Object) -> Vec<(ObjectKind, Vec<Object>)> {
         let latest = |kind| latest_related(whole, kind, self.list(kind).unwrap_or_default());
-        whole.kind().facts().related.iter().map(|&kind| (kind, latest(kind))).collect()
+        whole.kind().info().related.iter().map(|&kind| (kind, latest(kind))).collect()
     }
 
     async fn task_logs(&mut self, client: &Client) -> Result<()> {

@@ -15,7 +15,7 @@ pub(super) fn objects_to_describe(objects: &[Object]) -> (Vec<&Object>, usize) {
     // Among equally ranked objects, the newest come first.
     let ranked = objects.iter().rev().map(|object| (object.debug_priority(), object));
     take_top(
-        ranked.filter(|(interest, _)| *interest != DebugPriority::Settled).collect(),
+        ranked.filter(|(priority, _)| *priority != DebugPriority::Settled).collect(),
         MAX_DESCRIBED_PER_KIND,
     )
 }
@@ -31,9 +31,9 @@ pub(super) fn tasks_to_log(tasks: &[Object]) -> (Vec<&Task>, usize) {
 }
 
 fn take_top<T>(mut ranked: Vec<(DebugPriority, T)>, limit: usize) -> (Vec<T>, usize) {
-    ranked.sort_by_key(|(interest, _)| *interest);
+    ranked.sort_by_key(|(priority, _)| *priority);
     let left_out = ranked.len().saturating_sub(limit);
-    (ranked.into_iter().take(limit).map(|(_, thing)| thing).collect(), left_out)
+    (ranked.into_iter().take(limit).map(|(_, item)| item).collect(), left_out)
 }
 
 #[cfg(test)]

@@ -206,7 +206,7 @@ async fn save_with(program: &str, arguments: &[&str]) -> anyhow::Result<Anonymou
     command.args(arguments).stdin(Stdio::null()).stdout(archive.0.try_clone()?).stderr(Stdio::piped());
     let output =
         command.spawn().with_context(|| format!("failed to run {program}"))?.wait_with_output().await?;
-    ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(archive)
 }
 
@@ -215,7 +215,7 @@ async fn send(client: &Client, archive: &AnonymousFile, name: &str, out: &Printe
     images
         .with_context(|| format!("failed to upload image {name}"))?
         .pop()
-        .context("the import returned no image")
+        .context("the cluster found no image in the uploaded archive")
 }
 
 /// An unlinked temporary file, which disappears when this process exits.

@@ -27,17 +27,17 @@ pub(super) async fn run(
         let ask = async |channel| MigrationsClient::new(channel).preflight(request.clone()).await;
         responses.push((task.as_str(), client.call(ask).await.map_err(with_flag_names)?));
     }
-    let blocked = responses.iter().any(|(_, answer)| is_blocked(answer));
+    let blocked = responses.iter().any(|(_, response)| is_blocked(response));
     if args.group && !blocked {
         // Each task can migrate individually, but only the scheduler knows whether they can as a group.
         create_group(args, tasks, target, client).await?;
     }
-    let views: Vec<_> = responses.iter().map(|(task, answer)| view::preflight(task, answer)).collect();
+    let views: Vec<_> = responses.iter().map(|(task, response)| view::preflight(task, response)).collect();
     match (args.output, views.as_slice()) {
         (Format::Data(encoding), [view]) => out.data(encoding, view)?,
         (Format::Data(encoding), views) => out.data(encoding, &views)?,
         (Format::Table | Format::Wide | Format::Name, _) => {
-            responses.iter().try_for_each(|(task, answer)| show(out, task, answer))?;
+            responses.iter().try_for_each(|(task, response)| show(out, task, response))?;
         }
     }
     Ok(if blocked { ExitCode::FAILURE } else { ExitCode::SUCCESS })

@@ -22,11 +22,11 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Shows progress until all migrations have finished. Returns `None` on Ctrl-C.
 pub(in crate::cmd) async fn wait_until_finished(
-    begun: &[Migration],
+    started: &[Migration],
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<Option<Vec<Migration>>> {
-    let names: Vec<&str> = begun.iter().map(|migration| migration.name.as_str()).collect();
+    let names: Vec<&str> = started.iter().map(|migration| migration.name.as_str()).collect();
     let what = format!("waiting for migration/{} (still in progress)", names.join(", "));
     let over = with_timeout(client, &what, out, async |out| {
         let ended = watch_progress(client, &names, out).await?;
@@ -37,7 +37,7 @@ pub(in crate::cmd) async fn wait_until_finished(
     });
     let ended = unless_interrupted(over).await?;
     if ended.is_none() {
-        for migration in begun {
+        for migration in started {
             let name = &migration.name;
             out.note(format_args!(
                 "migration/{name} is still in progress: {}; run `clusterctl cancel {name}` to cancel it, \

@@ -58,7 +58,7 @@ fn run_credential_helper(helper: &str, key: &str) -> Result<Value> {
     // Ignore write errors: if the helper exits early, its output is reported below.
     let _ = child.stdin.take().map(|mut input| input.write_all(key.as_bytes()));
     let output = child.wait_with_output()?;
-    ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stdout).trim());
+    ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stdout).trim());
     serde_json::from_slice(&output.stdout).with_context(|| format!("{program} returned invalid JSON"))
 }
 

@@ -47,7 +47,10 @@ impl Args {
         }
         let mut entries = SecretEntries::new();
         for (key, value) in pairs {
-            ensure!(entries.insert(key.clone(), value).is_none(), "duplicate key {key:?}");
+            ensure!(
+                entries.insert(key.clone(), value).is_none(),
+                "duplicate key {key:?}; specify each key only once"
+            );
         }
         Ok(entries)
     }
