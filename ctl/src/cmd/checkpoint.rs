@@ -164,7 +164,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         }
         Command::Export { name, output } => {
             let name = bare_name(ObjectKind::Checkpoint, name)?;
-            file::export(client, &name, output.as_deref(), out).await?;
+            return file::export(client, &name, output.as_deref(), out).await;
         }
         Command::Import { file, name, output } => {
             file::import(client, file, name.as_deref(), *output, out).await?;

@@ -2,12 +2,14 @@
 
 use super::show;
 use crate::client::{Client, RetryPolicy};
+use crate::cmd::EXIT_INTERRUPTED;
 use crate::error::UsageError;
 use crate::output::progress::TransferProgress;
 use crate::output::text::bytes;
 use crate::output::{Format, Printer};
 use crate::stream::container::next;
 use crate::stream::{download, upload};
+use crate::wait::unless_interrupted;
 use anyhow::Context;
 use dray_model::ids::is_label;
 use dray_proto::v1::checkpoints_client::CheckpointsClient;
@@ -16,6 +18,7 @@ use dray_proto::v1::{CheckpointChunk, GetRequest, ImportCheckpointRequest};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt;
 use tonic::Streaming;
@@ -30,7 +33,7 @@ pub(super) async fn export(
     name: &str,
     path: Option<&Path>,
     out: &mut Printer,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<ExitCode> {
     let path =
         path.map_or_else(|| PathBuf::from(format!("{name}.{CHECKPOINT_EXTENSION}")), Path::to_path_buf);
     anyhow::ensure!(!path.is_dir(), "{} is a directory; specify a file", path.display());
@@ -40,9 +43,12 @@ pub(super) async fn export(
     };
     // No timeout: the node may have to assemble the file first.
     let chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
-    let size = download::to_file(&path, async |file| receive(chunks, file, out).await).await;
-    let size = size.with_context(|| format!("failed to export checkpoint/{name}"))?;
-    Ok(out.line(format_args!("checkpoint/{name} exported: {}, {}", path.display(), bytes(size)))?)
+    let saved = download::to_file(&path, async |file| receive(chunks, file, out).await);
+    let saved =
+        unless_interrupted(saved).await.with_context(|| format!("failed to export checkpoint/{name}"))?;
+    let Some(size) = saved else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
+    out.line(format_args!("checkpoint/{name} exported: {}, {}", path.display(), bytes(size)))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Writes a downloaded checkpoint to a file, and returns its size in bytes.
