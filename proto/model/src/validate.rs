@@ -12,13 +12,15 @@ pub use kinds::schedule_violations;
 pub use secrets::{SECRET_BYTES_MAX, secret_violations};
 
 use crate::ids::is_label;
-use crate::resources::{Quantities, ResourceAmounts};
+use crate::resources::{CpuMillis, MemoryBytes, Quantities, ResourceAmounts};
 use crate::selector::Labels;
 use crate::signal::signal_number;
-use crate::spec::{Container, MigrationPolicy, Template, WorkloadSpec};
+use crate::spec::{Container, MigrationPolicy, Template, VolumeMount, WorkloadSpec};
 use crate::update::UpdatePolicy;
+use humantime::format_duration;
 use serde::{Deserialize, Serialize};
-use std::fmt;
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -39,6 +41,10 @@ pub const CHECKPOINTS_MAX: u32 = 100;
 /// Lowest allowed bandwidth limit for a migration, in bytes per second.
 pub const BANDWIDTH_MIN: u64 = 1 << 20;
 
+const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_hours(1);
+const DAY: Duration = Duration::from_hours(24);
+
 /// A validation error for one field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Violation {
@@ -48,269 +54,205 @@ pub struct Violation {
     pub problem: String,
 }
 
-impl fmt::Display for Violation {
+impl Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.field, self.problem)
     }
 }
 
-/// Collects the violations found during validation.
-#[derive(Default)]
-struct Violations(Vec<Violation>);
+/// Collects the violations in the fields of one object of a manifest.
+struct Violations<'a> {
+    /// What is prepended to field names: the object's path and a dot, or nothing for the manifest's root.
+    prefix: String,
+    all: &'a mut Vec<Violation>,
+}
 
-impl Violations {
-    fn check(&mut self, is_valid: bool, field: impl Into<String>, problem: impl Into<String>) {
+impl Violations<'_> {
+    /// Returns the violations that `validate` finds.
+    fn collect(prefix: &str, validate: impl FnOnce(&mut Violations<'_>)) -> Vec<Violation> {
+        let mut all = Vec::new();
+        validate(&mut Violations { prefix: prefix.into(), all: &mut all });
+        all
+    }
+
+    /// Returns the collector for the object in `field`.
+    fn within(&mut self, field: impl Display) -> Violations<'_> {
+        Violations { prefix: format!("{}{field}.", self.prefix), all: self.all }
+    }
+
+    fn add(&mut self, field: impl Display, problem: impl Into<String>) {
+        self.all.push(Violation { field: format!("{}{field}", self.prefix), problem: problem.into() });
+    }
+
+    fn check(&mut self, is_valid: bool, field: impl Display, problem: impl Into<String>) {
         if !is_valid {
-            self.0.push(Violation { field: field.into(), problem: problem.into() });
+            self.add(field, problem);
+        }
+    }
+
+    fn check_name(&mut self, name: &str) {
+        let problem = format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
+        self.check(is_label(name), "name", problem);
+    }
+
+    fn check_range<T: PartialOrd + Display>(&mut self, field: &str, value: T, range: RangeInclusive<T>) {
+        let problem = format!("{value} is out of range: use {} to {}", range.start(), range.end());
+        self.check(range.contains(&value), field, problem);
+    }
+
+    fn check_duration(&mut self, field: &str, value: Duration, range: RangeInclusive<Duration>) {
+        let [text, least, most] = [value, *range.start(), *range.end()].map(format_duration);
+        self.check(range.contains(&value), field, format!("{text} is out of range: use {least} to {most}"));
+    }
+
+    fn check_mount_path(&mut self, field: &str, path: &str) {
+        if let Some(problem) = mount_path_problem(path) {
+            self.add(field, problem);
         }
     }
 }
 
 /// Validates a workload. Returns no violations if it may be applied.
 pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Violation> {
-    let mut found = Violations::default();
-    // Task ids append a dash and up to ten digits, and must be valid host names.
-    found.check(
-        is_label(name) && name.len() <= 52,
-        "metadata.name",
-        format!("invalid name {name:?}: must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a letter or digit"),
-    );
-    check_labels(&mut found, "metadata.labels", labels);
-    found.check(
-        spec.replicas <= REPLICAS_MAX,
-        "spec.replicas",
-        format!("{} exceeds the maximum of {REPLICAS_MAX}", spec.replicas),
-    );
-    check_policy(&mut found, "spec.migration.", &spec.migration);
-    check_checkpoints(&mut found, spec);
-    check_update(&mut found, spec.update);
-    check_hosts(&mut found, spec);
-    kinds::check_kind(&mut found, spec);
-    placement::check_placement(&mut found, name, spec);
-    check_template(&mut found, &spec.template);
-    found.0
+    Violations::collect("", |found| {
+        // Task ids append a dash and up to ten digits, and must be valid host names.
+        let rule =
+            "must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a letter or digit";
+        let is_valid = is_label(name) && name.len() <= 52;
+        found.check(is_valid, "metadata.name", format!("invalid name {name:?}: {rule}"));
+        check_labels(&mut found.within("metadata.labels"), labels);
+        let problem = format!("{} exceeds the maximum of {REPLICAS_MAX}", spec.replicas);
+        found.check(spec.replicas <= REPLICAS_MAX, "spec.replicas", problem);
+        check_policy(&mut found.within("spec.migration"), &spec.migration);
+        if let Some(policy) = spec.checkpoint {
+            found.check_duration("spec.checkpoint.interval", policy.interval, SECOND..=30 * DAY);
+            found.check_range("spec.checkpoint.keep", policy.keep, 1..=CHECKPOINTS_MAX);
+        }
+        check_update(&mut found.within("spec.update"), spec.update);
+        check_hosts(&mut found.within("spec.hostAliases"), spec);
+        kinds::check_kind(&mut found.within("spec"), spec);
+        placement::check_placement(&mut found.within("spec"), name, spec);
+        check_template(found, &spec.template);
+    })
 }
 
-fn check_hosts(found: &mut Violations, spec: &WorkloadSpec) {
+fn check_hosts(found: &mut Violations<'_>, spec: &WorkloadSpec) {
     let is_part = |part: &str| (1..=63).contains(&part.len()) && part.bytes().all(is_label_byte);
     for (name, meaning) in &spec.host_aliases {
-        let field = format!("spec.hostAliases.{name}");
         let is_name = name.len() <= 253 && name.split('.').all(is_part) && *name == name.to_lowercase();
-        found.check(is_name, &field, format!("invalid host name {name:?}: use a-z, 0-9, '-', '_' and '.'"));
+        found.check(is_name, name, format!("invalid host name {name:?}: use a-z, 0-9, '-', '_' and '.'"));
         let is_known = is_label(meaning) || meaning.parse::<std::net::Ipv4Addr>().is_ok();
-        found.check(is_known, &field, format!("{meaning:?} must be a workload, a task or an IPv4 address"));
+        found.check(is_known, name, format!("{meaning:?} must be a workload, a task or an IPv4 address"));
     }
 }
 
-fn check_update(found: &mut Violations, policy: UpdatePolicy) {
-    let second = Duration::from_secs(1);
-    found.check(
-        (1..=REPLICAS_MAX).contains(&policy.parallelism),
-        "spec.update.parallelism",
-        format!("{} is out of range: use 1 to {REPLICAS_MAX}", policy.parallelism),
-    );
-    check_duration(found, "spec.update.minReady", policy.min_ready, Duration::ZERO, 3600 * second);
-    check_duration(found, "spec.update.progressDeadline", policy.progress_deadline, second, 86_400 * second);
-    found.check(
-        policy.min_ready < policy.progress_deadline,
-        "spec.update.minReady",
-        format!(
-            "must be less than progressDeadline ({})",
-            humantime::format_duration(policy.progress_deadline)
-        ),
-    );
-}
-
-fn check_checkpoints(found: &mut Violations, spec: &WorkloadSpec) {
-    if let Some(policy) = spec.checkpoint {
-        let second = Duration::from_secs(1);
-        check_duration(found, "spec.checkpoint.interval", policy.interval, second, 30 * 86_400 * second);
-        found.check(
-            (1..=CHECKPOINTS_MAX).contains(&policy.keep),
-            "spec.checkpoint.keep",
-            format!("{} is out of range: use 1 to {CHECKPOINTS_MAX}", policy.keep),
-        );
-    }
+fn check_update(found: &mut Violations<'_>, policy: UpdatePolicy) {
+    found.check_range("parallelism", policy.parallelism, 1..=REPLICAS_MAX);
+    found.check_duration("minReady", policy.min_ready, Duration::ZERO..=HOUR);
+    found.check_duration("progressDeadline", policy.progress_deadline, SECOND..=DAY);
+    let problem =
+        format!("must be less than progressDeadline ({})", format_duration(policy.progress_deadline));
+    found.check(policy.min_ready < policy.progress_deadline, "minReady", problem);
 }
 
 /// Validates a migration policy. `prefix` is prepended to the field names.
 pub fn policy_violations(prefix: &str, policy: &MigrationPolicy) -> Vec<Violation> {
-    let mut found = Violations::default();
-    check_policy(&mut found, prefix, policy);
-    found.0
+    Violations::collect(prefix, |found| check_policy(found, policy))
 }
 
-fn check_policy(found: &mut Violations, prefix: &str, policy: &MigrationPolicy) {
-    let (milli, second) = (Duration::from_millis(1), Duration::from_secs(1));
-    let (budget, timeout) = (policy.downtime_budget, policy.timeout);
-    check_duration(found, &format!("{prefix}timeout"), timeout, second, 86_400 * second);
-    check_duration(found, &format!("{prefix}downtimeBudget"), budget, milli, 3600 * second);
-    found.check(
-        budget < timeout,
-        format!("{prefix}downtimeBudget"),
-        format!(
-            "{} must be less than the timeout ({})",
-            humantime::format_duration(budget),
-            humantime::format_duration(timeout)
-        ),
-    );
-    if let Some(bandwidth) = policy.bandwidth {
-        found.check(
-            bandwidth.0 >= BANDWIDTH_MIN,
-            format!("{prefix}bandwidth"),
-            format!("{bandwidth} per second is too low: must be at least 1Mi"),
-        );
+fn check_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
+    found.check_duration("timeout", policy.timeout, SECOND..=DAY);
+    found.check_duration("downtimeBudget", policy.downtime_budget, Duration::from_millis(1)..=HOUR);
+    let [budget, timeout] = [policy.downtime_budget, policy.timeout].map(format_duration);
+    let problem = format!("{budget} must be less than the timeout ({timeout})");
+    found.check(policy.downtime_budget < policy.timeout, "downtimeBudget", problem);
+    if let Some(bandwidth) = policy.bandwidth.filter(|bandwidth| bandwidth.0 < BANDWIDTH_MIN) {
+        found.add("bandwidth", format!("{bandwidth} per second is too low: must be at least 1Mi"));
     }
 }
 
-fn check_template(found: &mut Violations, template: &Template) {
-    multi_container::check_containers(found, template);
-    let (none, hour) = (Duration::ZERO, Duration::from_secs(3600));
-    let some = Duration::from_millis(10);
-    check_duration(
-        found,
-        "spec.template.terminationGracePeriod",
-        template.termination_grace_period,
-        none,
-        hour,
-    );
-    check_duration(found, "spec.template.restart.backoff", template.restart.backoff, some, hour);
-    check_duration(
-        found,
-        "spec.template.restart.backoffMax",
-        template.restart.backoff_max,
-        template.restart.backoff.max(some),
-        hour,
-    );
+fn check_template(root: &mut Violations<'_>, template: &Template) {
+    multi_container::check_containers(root, template);
+    let found = &mut root.within("spec.template");
+    found.check_duration("terminationGracePeriod", template.termination_grace_period, Duration::ZERO..=HOUR);
+    let (restart, least) = (&template.restart, Duration::from_millis(10));
+    found.check_duration("restart.backoff", restart.backoff, least..=HOUR);
+    found.check_duration("restart.backoffMax", restart.backoff_max, restart.backoff.max(least)..=HOUR);
     if let Some(signal) = &template.stop_signal {
-        found.check(
-            signal_number(signal).is_some(),
-            "spec.template.stopSignal",
-            format!("invalid signal {signal:?}: use SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64"),
-        );
+        let problem =
+            format!("invalid signal {signal:?}: use SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64");
+        found.check(signal_number(signal).is_some(), "stopSignal", problem);
     }
-    check_labels(found, "spec.template.nodeSelector", &template.node_selector);
+    check_labels(&mut found.within("nodeSelector"), &template.node_selector);
     for (i, container) in template.containers.iter().enumerate() {
-        check_container(found, &template.container_path(i), container);
+        check_container(&mut root.within(template.container_path(i)), container);
     }
 }
 
-fn check_container(found: &mut Violations, path: &str, container: &Container) {
+fn check_container(found: &mut Violations<'_>, container: &Container) {
+    found.check_name(&container.name);
+    let image = &container.image;
     found.check(
-        is_label(&container.name),
-        format!("{path}.name"),
-        format!("invalid name {:?}: must be 1 to 63 characters of a-z, 0-9 and '-'", container.name),
-    );
-    found.check(
-        is_reference(&container.image),
-        format!("{path}.image"),
-        format!("invalid image reference {:?}: expected name:tag", container.image),
+        is_reference(image),
+        "image",
+        format!("invalid image reference {image:?}: expected name:tag"),
     );
     for (field, texts) in [("command", &container.command), ("args", &container.args)] {
         for (i, text) in texts.iter().enumerate() {
-            found.check(!text.contains('\0'), format!("{path}.{field}[{i}]"), "contains a NUL byte");
+            found.check(!text.contains('\0'), format!("{field}[{i}]"), "contains a NUL byte");
         }
     }
-    found.check(
-        container.command.first().is_none_or(|word| !word.is_empty()),
-        format!("{path}.command[0]"),
-        "must not be empty",
-    );
-    check_env(found, path, container);
-    check_ports(found, path, container);
+    found.check(!container.command.first().is_some_and(String::is_empty), "command[0]", "must not be empty");
+    check_env(found, container);
+    check_ports(found, container);
     if let Some(dir) = &container.working_dir {
-        found.check(
-            dir.starts_with('/') && !dir.contains('\0'),
-            format!("{path}.workingDir"),
-            format!("{dir:?} is not an absolute path"),
-        );
+        let is_absolute = dir.starts_with('/') && !dir.contains('\0');
+        found.check(is_absolute, "workingDir", format!("{dir:?} is not an absolute path"));
     }
-    check_resources(found, path, container);
-    check_volumes(found, path, container);
-    check_host_paths(found, path, container);
-    health::check_health(found, path, container);
-    sandbox::check_sandbox(found, path, container);
-    secrets::check_sources(found, path, container);
-}
-
-/// Minimum volume size. An ext4 file system needs space for its own metadata.
-const VOLUME_BYTES_MIN: u64 = 16 << 20;
-/// Valid range of a volume's replication interval.
-const REPLICATION_INTERVAL_RANGE: RangeInclusive<Duration> =
-    Duration::from_secs(5)..=Duration::from_secs(86_400);
-/// Maximum volume size.
-const VOLUME_BYTES_MAX: u64 = 64 << 40;
-
-fn check_volumes(found: &mut Violations, path: &str, container: &Container) {
+    check_resources(&mut found.within("resources"), container);
     for (i, volume) in container.volumes.iter().enumerate() {
-        let (field, before) = (format!("{path}.volumes[{i}]"), &container.volumes[..i]);
-        let name = &volume.name;
-        found.check(
-            is_label(name),
-            format!("{field}.name"),
-            format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'"),
-        );
-        let twice = before.iter().any(|other| other.name == *name);
-        found.check(!twice, format!("{field}.name"), format!("{name:?} is listed twice"));
-        if let Some(problem) = mount_path_problem(&volume.mount_path) {
-            found.check(false, format!("{field}.mountPath"), problem);
-        }
-        let size = volume.size.0;
-        found.check(
-            (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size),
-            format!("{field}.size"),
-            format!("{} is out of range: use 16Mi to 64Ti", volume.size),
-        );
-        found.check(
-            (1..=2).contains(&volume.replicas),
-            format!("{field}.replicas"),
-            format!("{} is out of range: use 1, or 2 to keep a replica on another node", volume.replicas),
-        );
-        found.check(
-            REPLICATION_INTERVAL_RANGE.contains(&volume.replication_interval),
-            format!("{field}.replicationInterval"),
-            format!(
-                "{} is out of range: use 5s to 1day",
-                humantime::format_duration(volume.replication_interval)
-            ),
-        );
-        found.check(
-            volume.max_lag.is_none() || volume.replicas > 1,
-            format!("{field}.maxLag"),
-            "applies only to replicated volumes: set `replicas: 2`",
-        );
-        found.check(
-            volume.max_lag.is_none_or(|max_lag| max_lag > volume.replication_interval),
-            format!("{field}.maxLag"),
-            format!(
-                "must be longer than replicationInterval ({})",
-                humantime::format_duration(volume.replication_interval)
-            ),
-        );
-        found.check(
-            (1..=size).contains(&volume.reserved_bytes()) || volume.reserve.is_none(),
-            format!("{field}.reserve"),
-            format!("must be greater than 0 and at most the volume's size ({})", volume.size),
-        );
-        let clash = before.iter().find(|other| paths_overlap(&other.mount_path, &volume.mount_path));
-        let problem = clash.map(|other| format!("overlaps with the mount at {:?}", other.mount_path));
-        found.check(clash.is_none(), format!("{field}.mountPath"), problem.unwrap_or_default());
+        check_volume(&mut found.within(format!("volumes[{i}]")), volume, &container.volumes[..i]);
+    }
+    check_host_paths(found, container);
+    health::check_health(found, container);
+    sandbox::check_sandbox(found, container);
+    secrets::check_sources(found, container);
+}
+
+/// Valid range of a volume's size. An ext4 file system needs space for its own metadata.
+const VOLUME_SIZES: RangeInclusive<MemoryBytes> = MemoryBytes(16 << 20)..=MemoryBytes(64 << 40);
+
+fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, before: &[VolumeMount]) {
+    let VolumeMount { name, mount_path, size, replicas, replication_interval, max_lag, .. } = volume;
+    found.check_name(name);
+    found.check(before.iter().all(|other| other.name != *name), "name", format!("{name:?} is listed twice"));
+    found.check_mount_path("mountPath", mount_path);
+    found.check_range("size", *size, VOLUME_SIZES);
+    let problem = format!("{replicas} is out of range: use 1, or 2 to keep a replica on another node");
+    found.check((1..=2).contains(replicas), "replicas", problem);
+    found.check_duration("replicationInterval", *replication_interval, 5 * SECOND..=DAY);
+    if let Some(max_lag) = max_lag {
+        found.check(*replicas > 1, "maxLag", "applies only to replicated volumes: set `replicas: 2`");
+        let problem =
+            format!("must be longer than replicationInterval ({})", format_duration(*replication_interval));
+        found.check(max_lag > replication_interval, "maxLag", problem);
+    }
+    let problem = format!("must be greater than 0 and at most the volume's size ({size})");
+    found.check(volume.reserve.is_none_or(|reserve| (1..=size.0).contains(&reserve.0)), "reserve", problem);
+    if let Some(other) = before.iter().find(|other| paths_overlap(&other.mount_path, mount_path)) {
+        found.add("mountPath", format!("overlaps with the mount at {:?}", other.mount_path));
     }
 }
 
-fn check_host_paths(found: &mut Violations, path: &str, container: &Container) {
-    let volumes = container.volumes.iter().map(|volume| volume.mount_path.as_str());
-    let mut mounted: Vec<&str> = volumes.collect();
+fn check_host_paths(found: &mut Violations<'_>, container: &Container) {
+    let mut mounted: Vec<_> = container.volumes.iter().map(|volume| &volume.mount_path).collect();
     for (i, wanted) in container.host_paths.iter().enumerate() {
-        let field = format!("{path}.hostPaths[{i}]");
-        for (name, text) in [("path", &wanted.path), ("mountPath", &wanted.mount_path)] {
-            if let Some(problem) = mount_path_problem(text) {
-                found.check(false, format!("{field}.{name}"), problem);
-            }
+        let mut found = found.within(format!("hostPaths[{i}]"));
+        found.check_mount_path("path", &wanted.path);
+        found.check_mount_path("mountPath", &wanted.mount_path);
+        if let Some(other) = mounted.iter().find(|other| paths_overlap(other, &wanted.mount_path)) {
+            found.add("mountPath", format!("overlaps with the mount at {other:?}"));
         }
-        let clash = mounted.iter().find(|other| paths_overlap(other, &wanted.mount_path));
-        let problem = clash.map(|other| format!("overlaps with the mount at {other:?}"));
-        found.check(clash.is_none(), format!("{field}.mountPath"), problem.unwrap_or_default());
         mounted.push(&wanted.mount_path);
     }
 }
@@ -337,121 +279,72 @@ fn paths_overlap(one: &str, other: &str) -> bool {
     long.strip_prefix(short).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-fn check_env(found: &mut Violations, path: &str, container: &Container) {
-    let mut seen = std::collections::BTreeSet::new();
+fn check_env(found: &mut Violations<'_>, container: &Container) {
+    let mut seen = BTreeSet::new();
     for (i, var) in container.env.iter().enumerate() {
-        let named = !var.name.is_empty() && !var.name.contains(['=', '\0']);
-        found.check(
-            named,
-            format!("{path}.env[{i}].name"),
-            format!("invalid environment variable name {:?}", var.name),
-        );
-        found.check(!var.value.contains('\0'), format!("{path}.env[{i}].value"), "contains a NUL byte");
-        found.check(
-            seen.insert(&var.name),
-            format!("{path}.env[{i}].name"),
-            format!("{:?} is set twice", var.name),
-        );
+        let mut found = found.within(format!("env[{i}]"));
+        let is_named = !var.name.is_empty() && !var.name.contains(['=', '\0']);
+        found.check(is_named, "name", format!("invalid environment variable name {:?}", var.name));
+        found.check(!var.value.contains('\0'), "value", "contains a NUL byte");
+        found.check(seen.insert(&var.name), "name", format!("{:?} is set twice", var.name));
     }
 }
 
-fn check_ports(found: &mut Violations, path: &str, container: &Container) {
-    let mut seen = std::collections::BTreeSet::new();
+fn check_ports(found: &mut Violations<'_>, container: &Container) {
+    let (mut listening, mut published) = (BTreeSet::new(), BTreeSet::new());
     for (i, port) in container.ports.iter().enumerate() {
-        found.check(port.port > 0, format!("{path}.ports[{i}].port"), "must be between 1 and 65535");
-        let twice = !seen.insert((port.port, port.protocol == crate::spec::Protocol::Tcp));
-        found.check(!twice, format!("{path}.ports[{i}].port"), format!("{} is listed twice", port.port));
-        if let Some(publish) = port.publish {
-            let before = &container.ports[..i];
-            let twice =
-                before.iter().any(|other| (other.publish, other.protocol) == (port.publish, port.protocol));
-            let field = format!("{path}.ports[{i}].publish");
-            found.check(publish > 0, &field, "must be between 1 and 65535");
-            found.check(!twice, &field, format!("{publish} is listed twice"));
+        let mut found = found.within(format!("ports[{i}]"));
+        let numbers = [("port", Some(port.port), &mut listening), ("publish", port.publish, &mut published)];
+        for (field, number, seen) in numbers {
+            let Some(number) = number else { continue };
+            found.check(number > 0, field, "must be between 1 and 65535");
+            found.check(seen.insert((number, port.protocol)), field, format!("{number} is listed twice"));
         }
-        found.check(
-            port.name.is_empty() || is_label(&port.name),
-            format!("{path}.ports[{i}].name"),
-            format!("invalid name {:?}: must be 1 to 63 characters of a-z, 0-9 and '-'", port.name),
-        );
+        if !port.name.is_empty() {
+            found.check_name(&port.name);
+        }
     }
 }
 
-fn check_resources(found: &mut Violations, path: &str, container: &Container) {
+fn check_resources(found: &mut Violations<'_>, container: &Container) {
     let resources = &container.resources;
-    for (field, amounts) in [("requests", &resources.requests), ("limits", &resources.limits)] {
-        check_quantities(found, &format!("{path}.resources.{field}"), amounts);
-    }
+    check_quantities(&mut found.within("requests"), resources.requests);
+    check_quantities(&mut found.within("limits"), resources.limits);
     let (asked, most) = (ResourceAmounts::from(resources.requests), ResourceAmounts::from(resources.limits));
     for (name, asked, most) in [
         ("cpu", asked.cpu_millis, most.cpu_millis),
         ("memory", asked.memory_bytes, most.memory_bytes),
         ("pids", asked.pids, most.pids),
     ] {
-        found.check(
-            most == 0 || asked <= most,
-            format!("{path}.resources.requests.{name}"),
-            format!("must not exceed limits.{name}"),
-        );
+        let fits = most == 0 || asked <= most;
+        found.check(fits, format!("requests.{name}"), format!("must not exceed limits.{name}"));
     }
 }
 
-fn check_quantities(found: &mut Violations, path: &str, amounts: &Quantities) {
+fn check_quantities(found: &mut Violations<'_>, amounts: Quantities) {
     if let Some(cpu) = amounts.cpu {
-        found.check(
-            (1..=CPU_MAX).contains(&cpu.0),
-            format!("{path}.cpu"),
-            format!("{cpu} is out of range: use 1m to {}", CPU_MAX / 1000),
-        );
+        found.check_range("cpu", cpu, CpuMillis(1)..=CpuMillis(CPU_MAX));
     }
     if let Some(memory) = amounts.memory {
-        found.check(
-            (MEMORY_MIN..=MEMORY_MAX).contains(&memory.0),
-            format!("{path}.memory"),
-            format!("{memory} is out of range: use 4Mi to 64Ti"),
-        );
+        found.check_range("memory", memory, MemoryBytes(MEMORY_MIN)..=MemoryBytes(MEMORY_MAX));
     }
     if let Some(pids) = amounts.pids {
-        found.check(
-            (1..=PIDS_MAX).contains(&pids),
-            format!("{path}.pids"),
-            format!("{pids} is out of range: use 1 to {PIDS_MAX}"),
-        );
+        found.check_range("pids", pids, 1..=PIDS_MAX);
     }
-}
-
-fn check_duration(found: &mut Violations, field: &str, value: Duration, least: Duration, most: Duration) {
-    found.check(
-        (least..=most).contains(&value),
-        field,
-        format!(
-            "{} is out of range: use {} to {}",
-            humantime::format_duration(value),
-            humantime::format_duration(least),
-            humantime::format_duration(most)
-        ),
-    );
 }
 
 /// Validates the labels of a node.
 pub fn label_violations(labels: &Labels) -> Vec<Violation> {
-    let mut found = Violations::default();
-    check_labels(&mut found, "labels", labels);
-    found.0
+    Violations::collect("labels.", |found| check_labels(found, labels))
 }
 
-fn check_labels(found: &mut Violations, path: &str, labels: &Labels) {
+fn check_labels(found: &mut Violations<'_>, labels: &Labels) {
+    const CHARACTERS: &str = "63 characters of a-z, A-Z, 0-9, '-', '_' and '.'";
     for (key, value) in labels {
-        found.check(
-            is_label_key(key),
-            format!("{path}.{key}"),
-            "label name must be 1 to 63 characters of a-z, A-Z, 0-9, '-', '_' and '.', after an optional prefix and '/'",
-        );
-        found.check(
-            value.len() <= 63 && value.bytes().all(is_label_byte),
-            format!("{path}.{key}"),
-            format!("invalid label value {value:?}: must be at most 63 characters of a-z, A-Z, 0-9, '-', '_' and '.'"),
-        );
+        let problem = format!("label name must be 1 to {CHARACTERS}, after an optional prefix and '/'");
+        found.check(is_label_key(key), key, problem);
+        let problem = format!("invalid label value {value:?}: must be at most {CHARACTERS}");
+        found.check(value.len() <= 63 && value.bytes().all(is_label_byte), key, problem);
     }
 }
 

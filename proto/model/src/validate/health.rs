@@ -1,106 +1,78 @@
 //! Validates a container's probes.
 
-use super::{Violations, check_duration};
+use super::{DAY, HOUR, Violations};
 use crate::health::{Health, Probe, ProbeCheck};
 use crate::spec::Container;
+use humantime::format_duration;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT_MIN: Duration = Duration::from_millis(10);
-const HOUR: Duration = Duration::from_secs(3600);
 const HEADERS_MAX: usize = 32;
 const FAILURES_MAX: u32 = 100;
 /// Maximum length of an HTTP path, a header name or value, or a gRPC service name, in bytes.
 const TEXT_MAX: usize = 1024;
 
-pub(super) fn check_health(found: &mut Violations, path: &str, container: &Container) {
+pub(super) fn check_health(found: &mut Violations<'_>, container: &Container) {
     if let Some(Health::Probe(probe)) = &container.healthcheck {
-        check_probe(found, &format!("{path}.healthcheck"), probe);
+        check_probe(&mut found.within("healthcheck"), probe);
     }
-    for (field, probe) in
-        [("readinessProbe", &container.readiness_probe), ("livenessProbe", &container.liveness_probe)]
-    {
-        probe.iter().for_each(|probe| check_probe(found, &format!("{path}.{field}"), probe));
+    if let Some(probe) = &container.readiness_probe {
+        check_probe(&mut found.within("readinessProbe"), probe);
+    }
+    if let Some(probe) = &container.liveness_probe {
+        check_probe(&mut found.within("livenessProbe"), probe);
     }
 }
 
-fn check_probe(found: &mut Violations, path: &str, probe: &Probe) {
-    check_probe_action(found, path, &probe.check);
-    check_duration(found, &format!("{path}.interval"), probe.interval, PROBE_INTERVAL_MIN, HOUR);
-    let longer = probe.timeout > probe.interval;
-    found.check(
-        !longer,
-        format!("{path}.timeout"),
-        format!(
-            "{} must not be longer than the interval ({})",
-            humantime::format_duration(probe.timeout),
-            humantime::format_duration(probe.interval)
-        ),
-    );
-    if !longer {
-        check_duration(found, &format!("{path}.timeout"), probe.timeout, PROBE_TIMEOUT_MIN, HOUR);
+fn check_probe(found: &mut Violations<'_>, probe: &Probe) {
+    check_probe_action(found, &probe.check);
+    found.check_duration("interval", probe.interval, PROBE_INTERVAL_MIN..=HOUR);
+    if probe.timeout > probe.interval {
+        let [timeout, interval] = [probe.timeout, probe.interval].map(format_duration);
+        found.add("timeout", format!("{timeout} must not be longer than the interval ({interval})"));
+    } else {
+        found.check_duration("timeout", probe.timeout, PROBE_TIMEOUT_MIN..=HOUR);
     }
-    found.check(
-        (1..=FAILURES_MAX).contains(&probe.failure_threshold),
-        format!("{path}.failureThreshold"),
-        format!("{} is out of range: use 1 to {FAILURES_MAX}", probe.failure_threshold),
-    );
-    check_duration(found, &format!("{path}.startPeriod"), probe.start_period, Duration::ZERO, 24 * HOUR);
+    found.check_range("failureThreshold", probe.failure_threshold, 1..=FAILURES_MAX);
+    found.check_duration("startPeriod", probe.start_period, Duration::ZERO..=DAY);
 }
 
-fn check_probe_action(found: &mut Violations, path: &str, check: &ProbeCheck) {
-    let mut check_port = |kind: &str, port: u16| {
-        found.check(port > 0, format!("{path}.{kind}.port"), "must be between 1 and 65535")
-    };
+fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
+    let mut check_port = |field, port: u16| found.check(port > 0, field, "must be between 1 and 65535");
+    let is_word = |text: &str| text.len() <= TEXT_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
     match check {
-        ProbeCheck::Http { port, path: asked, scheme: _, headers } => {
-            check_port("http", *port);
-            check_headers(found, &format!("{path}.http.headers"), headers);
-            let fine = asked.starts_with('/') && asked.len() <= TEXT_MAX;
-            found.check(
-                fine && asked.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#'),
-                format!("{path}.http.path"),
-                format!("invalid path {asked:?}: must start with / and contain no spaces, such as /healthz"),
-            );
+        ProbeCheck::Http { port, path, scheme: _, headers } => {
+            check_port("http.port", *port);
+            check_headers(found, "http.headers", headers);
+            let problem =
+                format!("invalid path {path:?}: must start with / and contain no spaces, such as /healthz");
+            found.check(path.starts_with('/') && is_word(path) && !path.contains('#'), "http.path", problem);
         }
-        ProbeCheck::Tcp { port } => check_port("tcp", *port),
+        ProbeCheck::Tcp { port } => check_port("tcp.port", *port),
         ProbeCheck::Exec { command } => {
-            let named = command.first().is_some_and(|program| !program.is_empty());
-            found.check(named, format!("{path}.exec.command"), "must not be empty");
-            let fine = command.iter().all(|word| !word.contains('\0'));
-            found.check(fine, format!("{path}.exec.command"), "contains a NUL byte");
+            let is_named = command.first().is_some_and(|program| !program.is_empty());
+            found.check(is_named, "exec.command", "must not be empty");
+            found.check(command.iter().all(|arg| !arg.contains('\0')), "exec.command", "contains a NUL byte");
         }
         ProbeCheck::Grpc { port, service } => {
-            check_port("grpc", *port);
-            let fine = service.len() <= TEXT_MAX && service.bytes().all(|byte| byte.is_ascii_graphic());
-            found.check(
-                fine,
-                format!("{path}.grpc.service"),
-                format!("invalid gRPC service name {service:?}"),
-            );
+            check_port("grpc.port", *port);
+            found.check(is_word(service), "grpc.service", format!("invalid gRPC service name {service:?}"));
         }
     }
 }
 
 /// Validates HTTP headers: names must be tokens, and values must have no control characters (RFC 9110, 5.1
 /// and 5.5).
-fn check_headers(found: &mut Violations, path: &str, headers: &BTreeMap<String, String>) {
-    found.check(headers.len() <= HEADERS_MAX, path, format!("has more than {HEADERS_MAX} headers"));
+fn check_headers(found: &mut Violations<'_>, field: &str, headers: &BTreeMap<String, String>) {
+    found.check(headers.len() <= HEADERS_MAX, field, format!("has more than {HEADERS_MAX} headers"));
+    let is_token_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+    let is_text_byte = |byte: u8| byte == b' ' || byte.is_ascii_graphic();
     for (name, value) in headers {
-        let is_token =
-            name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte));
-        found.check(
-            is_token && (1..=TEXT_MAX).contains(&name.len()),
-            path,
-            format!("invalid header name {name:?}"),
-        );
-        let is_text =
-            value.len() <= TEXT_MAX && value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
-        found.check(
-            is_text,
-            path,
-            format!("the value of {name:?} must be printable ASCII, at most {TEXT_MAX} bytes"),
-        );
+        let is_token = (1..=TEXT_MAX).contains(&name.len()) && name.bytes().all(is_token_byte);
+        found.check(is_token, field, format!("invalid header name {name:?}"));
+        let problem = format!("the value of {name:?} must be printable ASCII, at most {TEXT_MAX} bytes");
+        found.check(value.len() <= TEXT_MAX && value.bytes().all(is_text_byte), field, problem);
     }
 }

@@ -1,91 +1,62 @@
 //! Validates the settings that depend on a workload's type: jobs, schedules and disruption budgets.
 
-use super::{REPLICAS_MAX, Violation, Violations, check_duration};
+use super::{DAY, REPLICAS_MAX, SECOND, Violation, Violations};
 use crate::job::JobPolicy;
 use crate::schedule::{Schedule, ScheduleError};
 use crate::spec::{WorkloadKind, WorkloadSpec};
 use crate::update::UpdateOrder;
 use std::time::Duration;
 
-const SECOND: Duration = Duration::from_secs(1);
-const DAY: Duration = Duration::from_secs(86_400);
 /// One year as humantime defines it, so that it is formatted as `1year`.
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
-pub(super) fn check_kind(found: &mut Violations, spec: &WorkloadSpec) {
-    let (kind, ends) = (spec.kind, spec.kind.is_job());
-    found.check(spec.job.is_none() || ends, "spec.job", "is only allowed for `type: job` and `type: cron`");
-    found.check(
-        spec.cron.is_none() || kind == WorkloadKind::Cron,
-        "spec.cron",
-        "is only allowed for `type: cron`",
-    );
-    found.check(
-        spec.cron.is_some() || kind != WorkloadKind::Cron,
-        "spec.cron",
-        "is required for `type: cron`: for example, `cron: { schedule: \"30 3 * * *\" }`",
-    );
-    if let Some(job) = spec.job.as_ref().filter(|_| ends) {
+pub(super) fn check_kind(found: &mut Violations<'_>, spec: &WorkloadSpec) {
+    let (is_job, is_cron) = (spec.kind.is_job(), spec.kind == WorkloadKind::Cron);
+    found.check(spec.job.is_none() || is_job, "job", "is only allowed for `type: job` and `type: cron`");
+    found.check(spec.cron.is_none() || is_cron, "cron", "is only allowed for `type: cron`");
+    let problem = "is required for `type: cron`: for example, `cron: { schedule: \"30 3 * * *\" }`";
+    found.check(spec.cron.is_some() || !is_cron, "cron", problem);
+    if let Some(job) = spec.job.as_ref().filter(|_| is_job) {
         check_job(found, job, spec.replicas);
     }
-    let is_deleted = spec.job.as_ref().is_some_and(|job| job.ttl_after_finished.is_some());
-    found.check(
-        !is_deleted || spec.cron.is_none(),
-        "spec.job.ttlAfterFinished",
-        "is not allowed for `type: cron`: it would delete the schedule, and only the last run is kept anyway",
-    );
     if let Some(cron) = &spec.cron {
-        check_duration(found, "spec.cron.startingDeadline", cron.starting_deadline, SECOND, 30 * DAY);
+        found.check(
+            spec.job.as_ref().is_none_or(|job| job.ttl_after_finished.is_none()),
+            "job.ttlAfterFinished",
+            "is not allowed for `type: cron`: it would delete the schedule, and only the last run is kept anyway",
+        );
+        found.check_duration("cron.startingDeadline", cron.starting_deadline, SECOND..=30 * DAY);
     }
-    found.check(
-        kind != WorkloadKind::Daemon || spec.replicas == 1,
-        "spec.replicas",
-        "is not allowed for a daemon, which runs one task on each eligible node",
-    );
+    let problem = "is not allowed for a daemon, which runs one task on each eligible node";
+    found.check(spec.kind != WorkloadKind::Daemon || spec.replicas == 1, "replicas", problem);
     check_disruptions(found, spec);
 }
 
-fn check_job(found: &mut Violations, job: &JobPolicy, replicas: u32) {
-    for (field, number) in
-        [("spec.job.completions", job.completions), ("spec.job.parallelism", job.parallelism)]
-    {
-        found.check(
-            (1..=REPLICAS_MAX).contains(&number),
-            field,
-            format!("{number} is out of range: use 1 to {REPLICAS_MAX}"),
-        );
-    }
+fn check_job(found: &mut Violations<'_>, job: &JobPolicy, replicas: u32) {
+    found.check_range("job.completions", job.completions, 1..=REPLICAS_MAX);
+    found.check_range("job.parallelism", job.parallelism, 1..=REPLICAS_MAX);
     // Once defaults are filled in, `replicas` equals `completions`.
-    found.check(
-        replicas == 1 || replicas == job.completions,
-        "spec.replicas",
-        "is not allowed for a job: use `job: { completions: ... }` instead",
-    );
+    let problem = "is not allowed for a job: use `job: { completions: ... }` instead";
+    found.check(replicas == 1 || replicas == job.completions, "replicas", problem);
     if let Some(deadline) = job.active_deadline {
-        check_duration(found, "spec.job.activeDeadline", deadline, SECOND, YEAR);
+        found.check_duration("job.activeDeadline", deadline, SECOND..=YEAR);
     }
-    if let Some(ttl_after_finished) = job.ttl_after_finished {
-        check_duration(found, "spec.job.ttlAfterFinished", ttl_after_finished, Duration::ZERO, YEAR);
+    if let Some(ttl) = job.ttl_after_finished {
+        found.check_duration("job.ttlAfterFinished", ttl, Duration::ZERO..=YEAR);
     }
 }
 
-fn check_disruptions(found: &mut Violations, spec: &WorkloadSpec) {
-    let starts_first = spec.update.order == UpdateOrder::StartFirst;
-    found.check(
-        !starts_first || spec.kind == WorkloadKind::Service,
-        "spec.update.order",
-        "`startFirst` is only allowed for `type: service`",
-    );
-    found.check(
-        !starts_first || !spec.template.has_volumes(),
-        "spec.update.order",
-        "`startFirst` is not allowed with volumes, which the old task must release first: use `stopFirst`",
-    );
-    found.check(
-        spec.max_unavailable != Some(0) || starts_first || spec.kind.is_job(),
-        "spec.disruptionBudget.maxUnavailable",
-        "0 would prevent any task from being replaced: use 1, or `update: { order: startFirst }`",
-    );
+fn check_disruptions(found: &mut Violations<'_>, spec: &WorkloadSpec) {
+    if spec.update.order == UpdateOrder::StartFirst {
+        let problem = "`startFirst` is only allowed for `type: service`";
+        found.check(spec.kind == WorkloadKind::Service, "update.order", problem);
+        let problem = "`startFirst` is not allowed with volumes, which the old task must release first: use `stopFirst`";
+        found.check(!spec.template.has_volumes(), "update.order", problem);
+    } else if spec.max_unavailable == Some(0) && !spec.kind.is_job() {
+        let problem =
+            "0 would prevent any task from being replaced: use 1, or `update: { order: startFirst }`";
+        found.add("disruptionBudget.maxUnavailable", problem);
+    }
 }
 
 /// Validates a workload's cron schedule. This runs when a user submits the spec, not when the Raft log is

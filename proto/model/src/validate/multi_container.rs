@@ -8,7 +8,7 @@ use crate::spec::{Container, Template, VolumeMount};
 /// Maximum length of a container name in a multi-container task. The name becomes part of directory names.
 const CONTAINER_NAME_MAX: usize = 40;
 
-pub(super) fn check_containers(found: &mut Violations, template: &Template) {
+pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) {
     let (all, field) = (&template.containers, "spec.template.containers");
     found.check(
         all.len() <= CONTAINERS_MAX,
@@ -21,26 +21,23 @@ pub(super) fn check_containers(found: &mut Violations, template: &Template) {
     );
     found.check(all.iter().any(|container| !container.is_init), field, "must have at least one container");
     for (i, container) in all.iter().enumerate().take(CONTAINERS_MAX) {
-        let path = template.container_path(i);
-        check_dependencies(found, &path, template, i);
+        let found = &mut found.within(template.container_path(i));
+        check_dependencies(found, template, i);
         if all.len() == 1 {
             continue;
         }
-        found.check(
-            container.name.len() <= CONTAINER_NAME_MAX,
-            format!("{path}.name"),
-            format!("must be at most {CONTAINER_NAME_MAX} characters in a multi-container task"),
-        );
+        let problem = format!("must be at most {CONTAINER_NAME_MAX} characters in a multi-container task");
+        found.check(container.name.len() <= CONTAINER_NAME_MAX, "name", problem);
         if container.is_init {
-            check_init(found, &path, container);
+            check_init(found, container);
         }
-        all[..i].iter().for_each(|earlier| check_pair(found, &path, container, earlier));
+        all[..i].iter().for_each(|earlier| check_pair(found, container, earlier));
     }
 }
 
 /// Validates a container's `dependsOn` list against the start order: sidecars start in manifest order, and
 /// the main container starts last.
-fn check_dependencies(found: &mut Violations, path: &str, template: &Template, index: usize) {
+fn check_dependencies(found: &mut Violations<'_>, template: &Template, index: usize) {
     let (container, main) = (&template.containers[index], &template.container().name);
     for (i, name) in container.depends_on.iter().enumerate() {
         let position = template.containers.iter().position(|other| other.name == *name && !other.is_init);
@@ -55,11 +52,11 @@ fn check_dependencies(found: &mut Violations, path: &str, template: &Template, i
             }
             Some(_) => continue,
         };
-        found.check(false, format!("{path}.dependsOn[{i}]"), problem);
+        found.add(format!("dependsOn[{i}]"), problem);
     }
 }
 
-fn check_init(found: &mut Violations, path: &str, container: &Container) {
+fn check_init(found: &mut Violations<'_>, container: &Container) {
     let has_probe = matches!(container.healthcheck, Some(Health::Probe(_)));
     for (field, is_set) in [
         ("healthcheck", has_probe),
@@ -67,39 +64,31 @@ fn check_init(found: &mut Violations, path: &str, container: &Container) {
         ("livenessProbe", container.liveness_probe.is_some()),
         ("ports", !container.ports.is_empty()),
     ] {
-        found.check(
-            !is_set,
-            format!("{path}.{field}"),
-            "is not allowed on an init container, which exits before the task serves traffic",
-        );
+        let problem = "is not allowed on an init container, which exits before the task serves traffic";
+        found.check(!is_set, field, problem);
     }
 }
 
-fn check_pair(found: &mut Violations, path: &str, container: &Container, earlier: &Container) {
+fn check_pair(found: &mut Violations<'_>, container: &Container, earlier: &Container) {
     let other = &earlier.name;
-    found.check(container.name != *other, format!("{path}.name"), format!("{other:?} is listed twice"));
+    found.check(container.name != *other, "name", format!("{other:?} is listed twice"));
     for (i, port) in container.ports.iter().enumerate() {
         let mut theirs = earlier.ports.iter().filter(|theirs| theirs.protocol == port.protocol);
         let problem =
             format!("container {other} already uses this port, and the containers share one network");
-        found.check(
-            theirs.clone().all(|theirs| theirs.port != port.port),
-            format!("{path}.ports[{i}].port"),
-            &problem,
-        );
+        let is_free = theirs.clone().all(|theirs| theirs.port != port.port);
+        found.check(is_free, format!("ports[{i}].port"), &problem);
         let is_free = port.publish.is_none() || theirs.all(|theirs| theirs.publish != port.publish);
-        found.check(is_free, format!("{path}.ports[{i}].publish"), problem);
+        found.check(is_free, format!("ports[{i}].publish"), problem);
     }
     let settings = |v: &VolumeMount| (v.size, v.reserve, v.replicas, v.replication_interval, v.max_lag);
     for (i, volume) in container.volumes.iter().enumerate() {
-        let agrees = earlier
-            .volumes
-            .iter()
-            .all(|theirs| theirs.name != volume.name || settings(theirs) == settings(volume));
+        let mut same = earlier.volumes.iter().filter(|theirs| theirs.name == volume.name);
+        let agrees = same.all(|theirs| settings(theirs) == settings(volume));
         let problem = format!(
             "container {other} mounts the same volume: size, reserve, replicas, replicationInterval and maxLag must match"
         );
-        found.check(agrees, format!("{path}.volumes[{i}]"), problem);
+        found.check(agrees, format!("volumes[{i}]"), problem);
     }
 }
 
@@ -115,10 +104,9 @@ mod tests {
             more
         };
         let containers = [("one", first), ("two", second)].map(container);
-        let mut found = Violations::default();
-        check_containers(&mut found, &serde_json::from_value(json!({"containers": containers})).unwrap());
-        let fields: Vec<_> =
-            found.0.iter().map(|one| one.field.trim_start_matches("spec.template.")).collect();
+        let template = serde_json::from_value(json!({"containers": containers})).unwrap();
+        let found = Violations::collect("", |found| check_containers(found, &template));
+        let fields: Vec<_> = found.iter().map(|one| one.field.trim_start_matches("spec.template.")).collect();
         assert_eq!(fields, expected);
     }
 

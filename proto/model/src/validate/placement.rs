@@ -1,7 +1,7 @@
 //! Validates a workload's placement rules and autoscaling settings. Problems that depend on the cluster's
 //! current nodes are not checked here; the scheduler warns about them instead.
 
-use super::{REPLICAS_MAX, Violations, check_duration, is_label_key};
+use super::{DAY, REPLICAS_MAX, Violations, is_label_key};
 use crate::placement::{Affinity, Autoscaling};
 use crate::selector::{Selector, contradiction};
 use crate::spec::{Template, WorkloadKind, WorkloadSpec};
@@ -12,62 +12,45 @@ const RULES_MAX: usize = 16;
 /// Maximum length of a node label selector, in bytes.
 const SELECTOR_BYTES_MAX: usize = 1024;
 
-pub(super) fn check_placement(found: &mut Violations, name: &str, spec: &WorkloadSpec) {
+pub(super) fn check_placement(found: &mut Violations<'_>, name: &str, spec: &WorkloadSpec) {
     let template = &spec.template;
-    check_affinity(found, name, &template.affinity);
-    check_keys(found, template);
+    check_affinity(&mut found.within("template.affinity"), name, &template.affinity);
+    check_keys(&mut found.within("template"), template);
     // Skip oversized lists and selectors: they are rejected anyway, and would be slow to compare.
     let required = template.affinity.nodes.iter().take(RULES_MAX).filter_map(|rule| rule.require.as_ref());
     let required: Vec<_> = required.filter(|one| is_short(one)).collect();
     if let Some(key) = contradiction(&template.node_selector, &required) {
-        found.check(
-            false,
-            "spec.template.affinity.nodes",
-            format!("no value of the label {key} satisfies both `nodeSelector` and every `require`"),
-        );
+        let problem =
+            format!("no value of the label {key} satisfies both `nodeSelector` and every `require`");
+        found.add("template.affinity.nodes", problem);
     }
-    let has_neighbors = template.affinity.names_workloads();
-    for (field, is_used) in
-        [("affinity", has_neighbors), ("topologySpread", !template.topology_spread.is_empty())]
-    {
-        found.check(
-            spec.kind != WorkloadKind::Daemon || !is_used,
-            format!("spec.template.{field}"),
-            "a daemon runs one task on each eligible node, so only node label rules are allowed",
-        );
+    if spec.kind == WorkloadKind::Daemon {
+        let problem = "a daemon runs one task on each eligible node, so only node label rules are allowed";
+        found.check(!template.affinity.names_workloads(), "template.affinity", problem);
+        found.check(template.topology_spread.is_empty(), "template.topologySpread", problem);
     }
     if let Some(autoscaling) = &spec.autoscaling {
-        found.check(
-            spec.kind == WorkloadKind::Service,
-            "spec.autoscaling",
-            "is only allowed for `type: service`",
-        );
-        check_autoscaling(found, autoscaling);
+        found.check(spec.kind == WorkloadKind::Service, "autoscaling", "is only allowed for `type: service`");
+        check_autoscaling(&mut found.within("autoscaling"), autoscaling);
     }
 }
 
-fn check_affinity(found: &mut Violations, name: &str, affinity: &Affinity) {
+fn check_affinity(found: &mut Violations<'_>, name: &str, affinity: &Affinity) {
     for (i, rule) in affinity.nodes.iter().enumerate() {
-        let field = format!("spec.template.affinity.nodes[{i}]");
-        found.check(
-            rule.require.is_some() != rule.prefer.is_some(),
-            &field,
-            "must have exactly one of `require` and `prefer`",
-        );
-        found.check(
-            rule.require.iter().chain(&rule.prefer).all(is_short),
-            &field,
-            format!("is longer than {SELECTOR_BYTES_MAX} bytes"),
-        );
+        let field = format!("nodes[{i}]");
+        let has_one = rule.require.is_some() != rule.prefer.is_some();
+        found.check(has_one, &field, "must have exactly one of `require` and `prefer`");
+        let fits = rule.require.iter().chain(&rule.prefer).all(is_short);
+        found.check(fits, &field, format!("is longer than {SELECTOR_BYTES_MAX} bytes"));
     }
     for partner in &affinity.with {
-        let field = "spec.template.affinity.with";
-        found.check(!affinity.away_from.contains(partner), field, format!("{partner} is also in `awayFrom`"));
         found.check(
-            partner.as_str() != name,
-            field,
-            format!("{partner} is this workload: list only other workloads"),
+            !affinity.away_from.contains(partner),
+            "with",
+            format!("{partner} is also in `awayFrom`"),
         );
+        let problem = format!("{partner} is this workload: list only other workloads");
+        found.check(partner.as_str() != name, "with", problem);
     }
 }
 
@@ -75,7 +58,7 @@ fn is_short(selector: &Selector) -> bool {
     selector.to_string().len() <= SELECTOR_BYTES_MAX
 }
 
-fn check_keys(found: &mut Violations, template: &Template) {
+fn check_keys(found: &mut Violations<'_>, template: &Template) {
     let keys: [(&str, Vec<&String>); 3] = [
         ("topologySpread", template.topology_spread.iter().map(|spread| &spread.key).collect()),
         ("tolerations", template.tolerations.iter().collect()),
@@ -84,55 +67,28 @@ fn check_keys(found: &mut Violations, template: &Template) {
     let Affinity { nodes, with, away_from } = &template.affinity;
     let lengths = keys.iter().map(|(field, keys)| (*field, keys.len()));
     for (field, length) in lengths.chain([("affinity", nodes.len() + with.len() + away_from.len())]) {
-        found.check(
-            length <= RULES_MAX,
-            format!("spec.template.{field}"),
-            format!("has more than {RULES_MAX} entries"),
-        );
+        found.check(length <= RULES_MAX, field, format!("has more than {RULES_MAX} entries"));
     }
     for (field, keys) in &keys {
         for (i, key) in keys.iter().enumerate().take(RULES_MAX) {
-            let field = format!("spec.template.{field}");
-            found.check(
-                is_label_key(key),
-                &field,
-                format!("invalid name {key:?}: use a label key such as `gpu` or `zone`"),
-            );
-            found.check(!keys[..i].contains(key), &field, format!("{key:?} is listed twice"));
+            let problem = format!("invalid name {key:?}: use a label key such as `gpu` or `zone`");
+            found.check(is_label_key(key), field, problem);
+            found.check(!keys[..i].contains(key), field, format!("{key:?} is listed twice"));
         }
     }
 }
 
-fn check_autoscaling(found: &mut Violations, autoscaling: &Autoscaling) {
+fn check_autoscaling(found: &mut Violations<'_>, autoscaling: &Autoscaling) {
     let Autoscaling { min_replicas, max_replicas, target_cpu, scale_down_delay } = *autoscaling;
-    let field = |name: &str| format!("spec.autoscaling.{name}");
-    found.check(
-        min_replicas >= 1,
-        field("minReplicas"),
-        "must be at least 1: without a task there is no usage to scale on",
-    );
-    found.check(
-        min_replicas <= max_replicas,
-        field("minReplicas"),
-        format!("{min_replicas} exceeds maxReplicas ({max_replicas})"),
-    );
-    found.check(
-        max_replicas <= REPLICAS_MAX,
-        field("maxReplicas"),
-        format!("{max_replicas} exceeds the maximum of {REPLICAS_MAX}"),
-    );
-    found.check(
-        target_cpu.0 > 0,
-        field("targetCpu"),
-        "must be greater than 0: set the target CPU usage per task, such as 500m",
-    );
-    check_duration(
-        found,
-        &field("scaleDownDelay"),
-        scale_down_delay,
-        Duration::ZERO,
-        Duration::from_secs(86_400),
-    );
+    let problem = "must be at least 1: without a task there is no usage to scale on";
+    found.check(min_replicas >= 1, "minReplicas", problem);
+    let problem = format!("{min_replicas} exceeds maxReplicas ({max_replicas})");
+    found.check(min_replicas <= max_replicas, "minReplicas", problem);
+    let problem = format!("{max_replicas} exceeds the maximum of {REPLICAS_MAX}");
+    found.check(max_replicas <= REPLICAS_MAX, "maxReplicas", problem);
+    let problem = "must be greater than 0: set the target CPU usage per task, such as 500m";
+    found.check(target_cpu.0 > 0, "targetCpu", problem);
+    found.check_duration("scaleDownDelay", scale_down_delay, Duration::ZERO..=DAY);
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Validates a container's limits, tmpfs mounts and security context.
 
-use super::{MEMORY_MAX, Violations, mount_path_problem};
+use super::{MEMORY_MAX, Violations};
 use crate::resources::MemoryBytes;
 use crate::sandbox::SecurityContext;
 use crate::spec::Container;
@@ -40,67 +40,55 @@ const FORBIDDEN_CAPABILITIES: [(&str, &str); 4] = [
     ),
 ];
 
-pub(super) fn check_sandbox(found: &mut Violations, path: &str, container: &Container) {
+pub(super) fn check_sandbox(found: &mut Violations<'_>, container: &Container) {
     if let Some(count) = container.ulimits.nofile {
-        let problem = format!("{count} is out of range: use {} to {}", OPEN_FILES.start(), OPEN_FILES.end());
-        found.check(OPEN_FILES.contains(&count), format!("{path}.ulimits.nofile"), problem);
+        found.check_range("ulimits.nofile", count, OPEN_FILES);
     }
-    check_size(found, format!("{path}.shmSize"), container.shm_size);
-    check_io(found, &format!("{path}.ioLimits"), container);
-    check_tmpfs(found, path, container);
-    check_capabilities(found, path, &container.security_context);
+    check_size(found, "shmSize", container.shm_size);
+    check_io(found, container);
+    check_tmpfs(found, container);
+    check_capabilities(&mut found.within("securityContext.capabilities"), &container.security_context);
 }
 
-fn check_io(found: &mut Violations, path: &str, container: &Container) {
+fn check_io(found: &mut Violations<'_>, container: &Container) {
     let io = container.io_limits;
     for (field, rate) in [("readBps", io.read_bps), ("writeBps", io.write_bps)] {
         let problem = format!("is too low: use at least {IO_BPS_MIN}, or omit it for no limit");
-        found.check(rate.is_none_or(|rate| rate >= IO_BPS_MIN), format!("{path}.{field}"), problem);
+        found.check(rate.is_none_or(|rate| rate >= IO_BPS_MIN), format!("ioLimits.{field}"), problem);
     }
     for (field, rate) in [("readIops", io.read_iops), ("writeIops", io.write_iops)] {
         let problem = format!("is too low: use at least {IOPS_MIN}, or omit it for no limit");
-        found.check(rate.is_none_or(|rate| rate >= IOPS_MIN), format!("{path}.{field}"), problem);
+        found.check(rate.is_none_or(|rate| rate >= IOPS_MIN), format!("ioLimits.{field}"), problem);
     }
-    let applies = crate::is_default(&io) || !container.volumes.is_empty();
-    found.check(
-        applies,
-        path,
-        "applies only to volumes, and this container has none: add a volume, or remove the limit",
-    );
+    let problem = "applies only to volumes, and this container has none: add a volume, or remove the limit";
+    found.check(crate::is_default(&io) || !container.volumes.is_empty(), "ioLimits", problem);
 }
 
-fn check_size(found: &mut Violations, field: String, size: Option<MemoryBytes>) {
+fn check_size(found: &mut Violations<'_>, field: &str, size: Option<MemoryBytes>) {
     if let Some(size) = size {
-        let fits = (TMPFS_BYTES_MIN..=MEMORY_MAX).contains(&size.0);
-        found.check(fits, field, format!("{size} is out of range: use 4Ki to 64Ti"));
+        found.check_range(field, size, MemoryBytes(TMPFS_BYTES_MIN)..=MemoryBytes(MEMORY_MAX));
     }
 }
 
-fn check_tmpfs(found: &mut Violations, path: &str, container: &Container) {
-    found.check(
-        container.tmpfs.len() <= TMPFS_MAX,
-        format!("{path}.tmpfs"),
-        format!("has more than {TMPFS_MAX} entries"),
-    );
+fn check_tmpfs(found: &mut Violations<'_>, container: &Container) {
+    found.check(container.tmpfs.len() <= TMPFS_MAX, "tmpfs", format!("has more than {TMPFS_MAX} entries"));
     let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
     let mut taken: Vec<_> = volumes.chain(container.host_paths.iter().map(|host| &host.mount_path)).collect();
     for (i, tmpfs) in container.tmpfs.iter().enumerate().take(TMPFS_MAX) {
-        let problem = match &tmpfs.mount_path {
-            dir if dir == "/dev/shm" => {
-                Some("/dev/shm is mounted in every container: set its size with `shmSize`".into())
-            }
-            dir if taken.contains(&dir) => {
-                Some(format!("{dir:?} is already a mount point: choose another path"))
-            }
-            dir => mount_path_problem(dir),
-        };
-        found.check(problem.is_none(), format!("{path}.tmpfs[{i}].mountPath"), problem.unwrap_or_default());
-        check_size(found, format!("{path}.tmpfs[{i}].size"), tmpfs.size);
-        taken.push(&tmpfs.mount_path);
+        let (found, dir) = (&mut found.within(format!("tmpfs[{i}]")), &tmpfs.mount_path);
+        if dir == "/dev/shm" {
+            found.add("mountPath", "/dev/shm is mounted in every container: set its size with `shmSize`");
+        } else if taken.contains(&dir) {
+            found.add("mountPath", format!("{dir:?} is already a mount point: choose another path"));
+        } else {
+            found.check_mount_path("mountPath", dir);
+        }
+        check_size(found, "size", tmpfs.size);
+        taken.push(dir);
     }
 }
 
-fn check_capabilities(found: &mut Violations, path: &str, security: &SecurityContext) {
+fn check_capabilities(found: &mut Violations<'_>, security: &SecurityContext) {
     let refusal = |name: &str| {
         FORBIDDEN_CAPABILITIES.iter().find(|(names, _)| contains_capability(names, name)).map(|(_, why)| why)
     };
@@ -109,15 +97,11 @@ fn check_capabilities(found: &mut Violations, path: &str, security: &SecurityCon
     for (i, name) in security.capabilities.add.iter().enumerate() {
         let problem = refusal(name)
             .map_or_else(|| unknown(name), |why| format!("capability {name} is not allowed: {why}"));
-        found.check(
-            contains_capability(ALLOWED_CAPABILITIES, name),
-            format!("{path}.securityContext.capabilities.add[{i}]"),
-            problem,
-        );
+        found.check(contains_capability(ALLOWED_CAPABILITIES, name), format!("add[{i}]"), problem);
     }
     for (i, name) in security.capabilities.drop.iter().enumerate() {
         let is_known = contains_capability(ALLOWED_CAPABILITIES, name) || refusal(name).is_some();
-        found.check(is_known, format!("{path}.securityContext.capabilities.drop[{i}]"), unknown(name));
+        found.check(is_known, format!("drop[{i}]"), unknown(name));
     }
 }
 
@@ -162,9 +146,9 @@ mod tests {
         ] {
             container["name"] = "main".into();
             container["image"] = "redis:7".into();
-            let mut found = Violations::default();
-            check_sandbox(&mut found, "", &serde_json::from_value(container).unwrap());
-            let message: String = found.0.iter().map(ToString::to_string).collect();
+            let container = serde_json::from_value(container).unwrap();
+            let found = Violations::collect(".", |found| check_sandbox(found, &container));
+            let message: String = found.iter().map(ToString::to_string).collect();
             assert!(message.starts_with(expected) && message.is_empty() == expected.is_empty(), "{message}");
         }
     }

@@ -19,7 +19,10 @@ const KEY_RULE: &str =
 
 /// Validates a secret. Returns no violations if it may be stored.
 pub fn secret_violations(id: &SecretId, entries: &SecretEntries) -> Vec<Violation> {
-    let mut found = Violations::default();
+    Violations::collect("", |found| check_secret(found, id, entries))
+}
+
+fn check_secret(found: &mut Violations<'_>, id: &SecretId, entries: &SecretEntries) {
     let name = &id.name;
     match id.kind {
         SecretKind::Secret | SecretKind::Config => {
@@ -28,11 +31,8 @@ pub fn secret_violations(id: &SecretId, entries: &SecretEntries) -> Vec<Violatio
         }
         SecretKind::Registry => {
             let is_host = (1..=255).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
-            found.check(
-                is_host,
-                "metadata.name",
-                format!("invalid registry {name:?}: expected HOST or HOST:PORT"),
-            );
+            let problem = format!("invalid registry {name:?}: expected HOST or HOST:PORT");
+            found.check(is_host, "metadata.name", problem);
         }
     }
     // An invalid key is often a misplaced secret value, so the message doesn't echo it.
@@ -42,13 +42,12 @@ pub fn secret_violations(id: &SecretId, entries: &SecretEntries) -> Vec<Violatio
     let problem =
         format!("is larger than {} KiB: put large files into an image or a volume", SECRET_BYTES_MAX >> 10);
     found.check(bytes <= SECRET_BYTES_MAX, "data", problem);
-    found.0
 }
 
-pub(super) fn check_sources(found: &mut Violations, path: &str, container: &Container) {
+pub(super) fn check_sources(found: &mut Violations<'_>, container: &Container) {
     for (i, variable) in container.env.iter().enumerate() {
         let Some(source) = &variable.source else { continue };
-        let field = format!("{path}.env[{i}].{}", source.id.kind);
+        let field = format!("env[{i}].{}", source.id.kind);
         check_source(found, &field, source);
         found.check(
             source.key.is_some(),
@@ -58,19 +57,15 @@ pub(super) fn check_sources(found: &mut Violations, path: &str, container: &Cont
         found.check(variable.value.is_empty(), &field, "cannot be combined with `value`: remove one of them");
     }
     let problem = format!("has more than {FILES_MAX} entries: mount several keys as one directory");
-    found.check(container.files.len() <= FILES_MAX, format!("{path}.files"), problem);
+    found.check(container.files.len() <= FILES_MAX, "files", problem);
     for (i, file) in container.files.iter().enumerate().take(FILES_MAX) {
-        let field = format!("{path}.files[{i}]");
-        check_source(found, &format!("{field}.{}", file.source.id.kind), &file.source);
+        let found = &mut found.within(format!("files[{i}]"));
+        check_source(found, &file.source.id.kind.to_string(), &file.source);
         if let Some(problem) = mount_path_problem(&file.path).or_else(|| mount_conflict(container, i)) {
-            found.check(false, format!("{field}.path"), problem);
+            found.add("path", problem);
         }
-        found.check(file.mode <= 0o777, format!("{field}.mode"), "must be between \"0000\" and \"0777\"");
-        found.check(
-            file.uid.max(file.gid) <= 65_535,
-            format!("{field}.owner"),
-            "UID and GID must be between 0 and 65535",
-        );
+        found.check(file.mode <= 0o777, "mode", "must be between \"0000\" and \"0777\"");
+        found.check(file.uid.max(file.gid) <= 65_535, "owner", "UID and GID must be between 0 and 65535");
     }
 }
 
@@ -87,7 +82,7 @@ fn mount_conflict(container: &Container, index: usize) -> Option<String> {
     Some(format!("{path:?} and {other:?} would hide each other: choose another path"))
 }
 
-fn check_source(found: &mut Violations, field: &str, source: &SecretRef) {
+fn check_source(found: &mut Violations<'_>, field: &str, source: &SecretRef) {
     found.check(source.id.kind != SecretKind::Registry, field, "containers cannot use registry credentials");
     found.check(is_label(&source.id.name), field, format!("{:?}: {NAME_RULE}", source.id.name));
     found.check(source.key.as_deref().is_none_or(is_key), field, KEY_RULE);
