@@ -1,5 +1,6 @@
 //! Identifier types, valid by construction.
 
+use crate::text::string_conversions;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -66,24 +67,13 @@ macro_rules! name {
             }
         }
 
-        text_id!($type);
-    };
-}
-
-macro_rules! text_id {
-    ($type:ident) => {
-        impl TryFrom<String> for $type {
-            type Error = IdError;
-            fn try_from(text: String) -> Result<Self, IdError> {
-                text.parse()
+        impl fmt::Display for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(&self.0)
             }
         }
 
-        impl From<$type> for String {
-            fn from(id: $type) -> String {
-                id.to_string()
-            }
-        }
+        string_conversions!($type);
     };
 }
 
@@ -98,24 +88,6 @@ name! {
 name! {
     /// A checkpoint's name; unique in the cluster.
     CheckpointName
-}
-
-impl fmt::Display for WorkloadName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
-    }
-}
-
-impl fmt::Display for NodeName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
-    }
-}
-
-impl fmt::Display for CheckpointName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
-    }
 }
 
 /// A task's fencing epoch. It is incremented whenever a node is granted the right to run the task.
@@ -166,7 +138,7 @@ impl fmt::Display for TaskId {
     }
 }
 
-text_id!(TaskId);
+string_conversions!(TaskId);
 
 macro_rules! number {
     ($(#[$doc:meta])* $type:ident, $prefix:literal, $error:ident) => {
@@ -189,7 +161,7 @@ macro_rules! number {
             }
         }
 
-        text_id!($type);
+        string_conversions!($type);
     };
 }
 
@@ -217,10 +189,8 @@ impl FromStr for InstanceId {
     fn from_str(text: &str) -> Result<Self, IdError> {
         let bad = || IdError::Instance { text: text.into() };
         let (task, epoch) = text.split_once('@').ok_or_else(bad)?;
-        Ok(InstanceId {
-            task: task.parse().map_err(|_| bad())?,
-            epoch: Epoch(epoch.parse().map_err(|_| bad())?),
-        })
+        let epoch = Epoch(epoch.parse().map_err(|_| bad())?);
+        Ok(InstanceId { task: task.parse().map_err(|_| bad())?, epoch })
     }
 }
 
@@ -230,7 +200,7 @@ impl fmt::Display for InstanceId {
     }
 }
 
-text_id!(InstanceId);
+string_conversions!(InstanceId);
 
 #[cfg(test)]
 mod tests {

@@ -32,6 +32,7 @@ pub mod selector;
 pub mod signal;
 pub mod spec;
 pub mod task;
+mod text;
 pub mod update;
 pub mod usage;
 pub mod validate;

@@ -32,16 +32,6 @@ enum Scalar {
     Text(String),
 }
 
-impl fmt::Display for Scalar {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Scalar::Whole(n) => n.fmt(f),
-            Scalar::Fraction(n) => n.fmt(f),
-            Scalar::Text(t) => t.fmt(f),
-        }
-    }
-}
-
 /// Parses a decimal with up to three places into thousandths, exactly.
 fn thousandths(text: &str) -> Option<u128> {
     let (whole, places) = text.split_once('.').unwrap_or((text, ""));
@@ -111,11 +101,15 @@ impl fmt::Display for MemoryBytes {
 }
 
 macro_rules! scalar {
-    ($type:ident, $error:ident) => {
+    ($type:ident) => {
         impl TryFrom<Scalar> for $type {
             type Error = QuantityError;
             fn try_from(scalar: Scalar) -> Result<Self, QuantityError> {
-                scalar.to_string().parse()
+                match scalar {
+                    Scalar::Whole(number) => number.to_string().parse(),
+                    Scalar::Fraction(number) => number.to_string().parse(),
+                    Scalar::Text(text) => text.parse(),
+                }
             }
         }
         impl From<$type> for String {
@@ -125,8 +119,8 @@ macro_rules! scalar {
         }
     };
 }
-scalar!(CpuMillis, Cpu);
-scalar!(MemoryBytes, Memory);
+scalar!(CpuMillis);
+scalar!(MemoryBytes);
 
 /// Resource requests or limits. An unset field means no request or no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

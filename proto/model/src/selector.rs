@@ -1,5 +1,6 @@
 //! Label selectors: `key=value`, `key!=value`, `key`, `!key`, `key in (a,b)`, `key notin (a,b)`, joined by commas.
 
+use crate::text::string_conversions;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,12 +19,14 @@ pub struct Selector {
 #[error("invalid selector requirement {0:?}: expected key=value, key!=value, key, !key or key in (a,b)")]
 pub struct SelectorError(String);
 
+/// One condition on one label.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Requirement {
-    In(String, Vec<String>),
-    NotIn(String, Vec<String>),
-    Exists(String),
-    Absent(String),
+struct Requirement {
+    key: String,
+    /// The values that match. With `None`, the label matches if it is present.
+    values: Option<Vec<String>>,
+    /// Whether the label must not match, as in `!=`, `notin` and `!key`.
+    is_negated: bool,
 }
 
 impl FromStr for Selector {
@@ -43,18 +46,7 @@ impl FromStr for Selector {
     }
 }
 
-impl TryFrom<String> for Selector {
-    type Error = SelectorError;
-    fn try_from(text: String) -> Result<Selector, SelectorError> {
-        text.parse()
-    }
-}
-
-impl From<Selector> for String {
-    fn from(selector: Selector) -> String {
-        selector.text
-    }
-}
+string_conversions!(Selector);
 
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -65,7 +57,7 @@ impl fmt::Display for Selector {
 impl Selector {
     /// Whether `labels` meets every requirement of the selector.
     pub fn selects(&self, labels: &Labels) -> bool {
-        self.requirements.iter().all(|requirement| requirement.admits(labels.get(requirement.key())))
+        self.requirements.iter().all(|requirement| requirement.admits(labels.get(&requirement.key)))
     }
 }
 
@@ -74,11 +66,9 @@ impl Selector {
 pub(crate) fn contradiction<'a>(fixed: &Labels, selectors: &[&'a Selector]) -> Option<&'a String> {
     let all = || selectors.iter().flat_map(|selector| &selector.requirements);
     let can_hold = |key: &String| {
-        let rules: Vec<_> = all().filter(|rule| rule.key() == key).collect();
+        let rules: Vec<_> = all().filter(|rule| rule.key == *key).collect();
         let holds = |value: Option<&String>| rules.iter().all(|rule| rule.admits(value));
-        let listed = rules
-            .iter()
-            .find_map(|rule| if let Requirement::In(_, values) = rule { Some(values) } else { None });
+        let listed = rules.iter().find_map(|rule| rule.values.as_ref().filter(|_| !rule.is_negated));
         match (fixed.get(key), listed) {
             (Some(value), _) => holds(Some(value)),
             (None, Some(values)) => values.iter().any(|value| holds(Some(value))),
@@ -86,47 +76,33 @@ pub(crate) fn contradiction<'a>(fixed: &Labels, selectors: &[&'a Selector]) -> O
             (None, None) => holds(None) || holds(Some(&",".into())),
         }
     };
-    all().map(Requirement::key).collect::<BTreeSet<_>>().into_iter().find(|key| !can_hold(key))
+    all().map(|rule| &rule.key).collect::<BTreeSet<_>>().into_iter().find(|key| !can_hold(key))
 }
 
 impl Requirement {
     fn parse(text: &str) -> Result<Requirement, SelectorError> {
-        let (requirement, key) = if let Some((key, values)) = listed(text, " in") {
-            (Requirement::In(key.into(), values), key)
+        let (key, values, is_negated) = if let Some((key, values)) = listed(text, " in") {
+            (key, Some(values), false)
         } else if let Some((key, values)) = listed(text, " notin") {
-            (Requirement::NotIn(key.into(), values), key)
+            (key, Some(values), true)
         } else if let Some((key, value)) = text.split_once("!=") {
-            (Requirement::NotIn(key.into(), vec![value.into()]), key)
+            (key, Some(vec![value.into()]), true)
         } else if let Some((key, value)) = text.split_once('=') {
-            (Requirement::In(key.into(), vec![value.trim_start_matches('=').into()]), key)
-        } else if let Some(key) = text.strip_prefix('!') {
-            (Requirement::Absent(key.into()), key)
+            (key, Some(vec![value.trim_start_matches('=').into()]), false)
         } else {
-            (Requirement::Exists(text.into()), text)
+            (text.strip_prefix('!').unwrap_or(text), None, text.starts_with('!'))
         };
         let fine = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
         if key.is_empty() || !key.chars().all(fine) {
             return Err(SelectorError(text.into()));
         }
-        Ok(requirement)
-    }
-
-    fn key(&self) -> &String {
-        let (Requirement::In(key, _)
-        | Requirement::NotIn(key, _)
-        | Requirement::Exists(key)
-        | Requirement::Absent(key)) = self;
-        key
+        Ok(Requirement { key: key.into(), values, is_negated })
     }
 
     /// Whether this selector requirement is met when its label has `value`, or is absent if `None`.
     fn admits(&self, value: Option<&String>) -> bool {
-        match self {
-            Requirement::In(_, values) => value.is_some_and(|value| values.contains(value)),
-            Requirement::NotIn(_, values) => !value.is_some_and(|value| values.contains(value)),
-            Requirement::Exists(_) => value.is_some(),
-            Requirement::Absent(_) => value.is_none(),
-        }
+        let matches = value.is_some_and(|value| self.values.as_ref().is_none_or(|all| all.contains(value)));
+        matches != self.is_negated
     }
 }
 

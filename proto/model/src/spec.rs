@@ -39,7 +39,7 @@ pub struct WorkloadSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<CheckpointPolicy>,
     /// Rolling update settings.
-    #[serde(default, skip_serializing_if = "UpdatePolicy::is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub update: UpdatePolicy,
     /// The disruption budget: how many tasks may be unavailable at once because of drains, updates and
     /// rebalancing. `None` means no limit.

@@ -72,7 +72,7 @@ pub enum DesiredState {
 }
 
 /// The observed state of a task under its current fencing epoch, as its node reports it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
     pub phase: TaskPhase,
     /// When the task entered its phase, in Unix milliseconds.
@@ -121,19 +121,7 @@ pub enum TransferPhase {
 impl TaskStatus {
     /// The status of a task that is not placed on any node.
     pub fn pending(since_ms: u64, message: impl Into<String>) -> TaskStatus {
-        TaskStatus {
-            phase: TaskPhase::Pending,
-            since_ms,
-            message: message.into(),
-            restarts: 0,
-            last_exit: None,
-            unready: false,
-            containers: Vec::new(),
-            paused: false,
-            last_transition_ms: 0,
-            transfer_phase: TransferPhase::Idle,
-            retry_ms: 0,
-        }
+        TaskStatus { phase: TaskPhase::Pending, since_ms, message: message.into(), ..TaskStatus::default() }
     }
 
     /// Whether the task is running and ready to serve.
@@ -149,9 +137,10 @@ impl TaskStatus {
 ///                |           |-> Exited
 ///                +-> Failed  +-> Stopping -> Stopped
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TaskPhase {
     /// The task is not placed on a node.
+    #[default]
     Pending,
     /// The node is fetching the image and setting up the container.
     Preparing,

@@ -39,13 +39,6 @@ impl Default for UpdatePolicy {
     }
 }
 
-impl UpdatePolicy {
-    /// Whether all update settings have their default values.
-    pub fn is_default(&self) -> bool {
-        *self == UpdatePolicy::default()
-    }
-}
-
 /// Whether a rolling update stops an old task before or after its replacement is ready.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -5,6 +5,7 @@
 //! node that stores the volume.
 
 use crate::ids::{Epoch, IdError, MigrationId, NodeName, TaskId, is_label};
+use crate::text::string_conversions;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -65,18 +66,7 @@ impl fmt::Display for VolumeId {
     }
 }
 
-impl TryFrom<String> for VolumeId {
-    type Error = IdError;
-    fn try_from(text: String) -> Result<Self, IdError> {
-        text.parse()
-    }
-}
-
-impl From<VolumeId> for String {
-    fn from(id: VolumeId) -> String {
-        id.to_string()
-    }
-}
+string_conversions!(VolumeId);
 
 /// The name of a volume's directory on a node's disk, such as `db-0.data.1766289600123@3`.
 ///
@@ -97,23 +87,25 @@ impl VolumeDir {
     /// The volume's directory on the target of a migration.
     #[must_use]
     pub fn for_migration(&self, migration: MigrationId) -> VolumeDir {
-        let volume = self.0.split('@').next().unwrap_or_default();
-        VolumeDir(format!("{volume}@{migration}"))
+        self.with_suffix(&migration.to_string())
     }
 
     /// The directory name for a volume replica. `entry` is the index of the Raft log entry that creates the
     /// replica.
     #[must_use]
     pub fn for_replica(&self, entry: u64) -> VolumeDir {
-        let volume = self.0.split('@').next().unwrap_or_default();
-        VolumeDir(format!("{volume}@c-{entry}"))
+        self.with_suffix(&format!("c-{entry}"))
     }
 
     /// The directory of an imported volume. `number` must be different for each import.
     #[must_use]
     pub fn for_import(&self, number: u64) -> VolumeDir {
-        let volume = self.0.split('@').next().unwrap_or_default();
-        VolumeDir(format!("{volume}@i-{number}"))
+        self.with_suffix(&format!("i-{number}"))
+    }
+
+    /// Replaces the part after `@`.
+    fn with_suffix(&self, suffix: &str) -> VolumeDir {
+        VolumeDir(format!("{}@{suffix}", self.0.split('@').next().unwrap_or_default()))
     }
 
     /// The id of the volume that this directory was created for. The volume may have been renamed since.
@@ -151,18 +143,7 @@ impl fmt::Display for VolumeDir {
     }
 }
 
-impl TryFrom<String> for VolumeDir {
-    type Error = IdError;
-    fn try_from(text: String) -> Result<Self, IdError> {
-        text.parse()
-    }
-}
-
-impl From<VolumeDir> for String {
-    fn from(dir: VolumeDir) -> String {
-        dir.0
-    }
-}
+string_conversions!(VolumeDir);
 
 /// A volume as it is stored in the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -53,16 +53,9 @@ impl Workload {
     /// The task ordinals (slots) that the workload should fill, in order. Empty while the workload is being
     /// deleted.
     pub fn slots(&self) -> Vec<u32> {
-        if self.deleting {
-            return Vec::new();
-        }
         match self.spec.kind {
-            WorkloadKind::Service => (0..self.spec.replicas.saturating_add(self.surge())).collect(),
-            WorkloadKind::Daemon => self.daemon_slots.keys().copied().collect(),
-            WorkloadKind::Job | WorkloadKind::Cron if self.has_active_run() => {
-                (0..self.spec.replicas).collect()
-            }
-            WorkloadKind::Job | WorkloadKind::Cron => Vec::new(),
+            WorkloadKind::Daemon => self.daemon_slots.keys().copied().filter(|_| !self.deleting).collect(),
+            WorkloadKind::Service | WorkloadKind::Job | WorkloadKind::Cron => (0..self.wanted()).collect(),
         }
     }
 
