@@ -21,28 +21,58 @@ pub use spec::{checked_workload, overrides_from_wire, template_from_wire};
 pub use usage::{histories_from_wire, histories_to_wire, report_from_wire, report_with_histories};
 
 use dray_model::validate::Violation;
+use std::fmt::Display;
+use std::str::FromStr;
 
-/// Implements the conversions for a protobuf enum whose `UNSPECIFIED` value is an error.
+/// Implements the conversions between a model enum and the protobuf enum of the same name. `UNSPECIFIED` is
+/// either an error (`required "field"`) or the model's `default`. A variant whose protobuf name differs comes
+/// last, as `; Model = Wire`.
 macro_rules! enumeration {
-    ($model:ty, $wire:ident, $field:literal, { $($variant:ident = $on_wire:ident),+ }) => {
-        impl From<$model> for wire::$wire {
-            fn from(value: $model) -> Self {
-                match value { $(<$model>::$variant => wire::$wire::$on_wire),+ }
+    ($name:ident, required $field:literal, $variants:tt) => {
+        enumeration!(@ $name, Err(ValidationError::field($field, "is required")), $variants);
+    };
+    ($name:ident, default, $variants:tt) => {
+        enumeration!(@ $name, Ok($name::default()), $variants);
+    };
+    (@ $name:ident, $unspecified:expr, { $($variant:ident),+ $(; $renamed:ident = $on_wire:ident)? }) => {
+        impl From<$name> for wire::$name {
+            fn from(value: $name) -> Self {
+                match value { $($name::$variant => Self::$variant,)+ $($name::$renamed => Self::$on_wire)? }
             }
         }
 
-        impl TryFrom<wire::$wire> for $model {
-            type Error = $crate::convert::ValidationError;
-            fn try_from(value: wire::$wire) -> Result<Self, $crate::convert::ValidationError> {
+        impl TryFrom<wire::$name> for $name {
+            type Error = ValidationError;
+            fn try_from(value: wire::$name) -> Result<Self, ValidationError> {
                 match value {
-                    wire::$wire::Unspecified => Err($crate::convert::ValidationError::field($field, "is required")),
-                    $(wire::$wire::$on_wire => Ok(<$model>::$variant)),+
+                    wire::$name::Unspecified => $unspecified,
+                    $(wire::$name::$variant => Ok(Self::$variant),)+
+                    $(wire::$name::$on_wire => Ok(Self::$renamed),)?
                 }
             }
         }
     };
 }
 use enumeration;
+
+/// Implements the conversions between a model struct and the protobuf message of the same name, if both have
+/// exactly the listed fields.
+macro_rules! same_fields {
+    ($name:ident { $($field:ident),+ }) => {
+        impl From<$name> for wire::$name {
+            fn from(value: $name) -> Self {
+                Self { $($field: value.$field),+ }
+            }
+        }
+
+        impl From<wire::$name> for $name {
+            fn from(value: wire::$name) -> Self {
+                Self { $($field: value.$field),+ }
+            }
+        }
+    };
+}
+use same_fields;
 
 /// A protobuf message that failed validation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -65,12 +95,18 @@ fn required<T>(value: Option<T>, field: &str) -> Result<T, ValidationError> {
 }
 
 /// Parses a string field, or returns an error that names it.
-fn parsed<T>(text: &str, field: &str) -> Result<T, ValidationError>
-where
-    T: std::str::FromStr,
-    T::Err: std::fmt::Display,
-{
+fn parsed<T: FromStr<Err: Display>>(text: &str, field: &str) -> Result<T, ValidationError> {
     text.parse().map_err(|e: T::Err| ValidationError::field(field, format!("{text:?}: {e}")))
+}
+
+/// Parses an optional string field. An empty string becomes `None`.
+fn optional<T: FromStr<Err: Display>>(text: &str, field: &str) -> Result<Option<T>, ValidationError> {
+    if text.is_empty() { Ok(None) } else { parsed(text, field).map(Some) }
+}
+
+/// Returns `None` for zero or an empty string, which mean unset on the wire.
+fn if_set<T: Default + PartialEq>(value: T) -> Option<T> {
+    (value != T::default()).then_some(value)
 }
 
 /// Converts each message of a repeated field.
@@ -78,20 +114,12 @@ fn each<W, M: TryFrom<W, Error = ValidationError>>(list: Vec<W>) -> Result<Vec<M
     list.into_iter().map(M::try_from).collect()
 }
 
-/// Decodes a protobuf enum, rejecting unknown values and `UNSPECIFIED`.
-fn known<E: TryFrom<i32>>(number: i32, field: &str) -> Result<E, ValidationError> {
-    let unknown = || ValidationError::field(field, format!("unsupported value {number}"));
-    if number == 0 {
-        return Err(unknown());
-    }
-    E::try_from(number).map_err(|_| unknown())
-}
-
-/// Decodes a required protobuf enum into the model's enum.
+/// Decodes a protobuf enum into the model's enum, rejecting unknown values.
 fn enumerated<W, M>(number: i32, field: &str) -> Result<M, ValidationError>
 where
     W: TryFrom<i32>,
     M: TryFrom<W, Error = ValidationError>,
 {
-    M::try_from(known::<W>(number, field)?)
+    let unknown = |_| ValidationError::field(field, format!("unsupported value {number}"));
+    M::try_from(W::try_from(number).map_err(unknown)?)
 }

@@ -1,7 +1,6 @@
 //! Conversions for the messages between schedulers and agents.
 
-use super::checkpoint::optional;
-use super::{ValidationError, each, enumerated, parsed, required, template_from_wire};
+use super::{ValidationError, each, enumerated, optional, parsed, required, template_from_wire};
 use crate::v1 as wire;
 use crate::v1::volume_action::Action;
 use dray_model::assignment::{
@@ -13,7 +12,9 @@ use dray_model::multi_container::CONTAINERS_MAX;
 use dray_model::task::ContainerStatus;
 use dray_model::{ClusterId, LogPosition, VolumeDir};
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::Ipv4Addr;
+use std::str::FromStr;
 use std::sync::Arc;
 
 /// Maximum length of a container image reference or digest, in bytes.
@@ -33,6 +34,7 @@ impl From<wire::LogPosition> for LogPosition {
 
 impl From<TaskAssignment> for wire::TaskAssignment {
     fn from(t: TaskAssignment) -> Self {
+        let images = t.secondary_images.into_iter().map(|(name, image)| (name, image.into()));
         wire::TaskAssignment {
             task: t.task.into(),
             epoch: t.epoch.0,
@@ -41,11 +43,7 @@ impl From<TaskAssignment> for wire::TaskAssignment {
             ip: t.ip.to_string(),
             desired: wire::DesiredState::from(t.desired).into(),
             image: t.image.map(Into::into),
-            secondary_images: t
-                .secondary_images
-                .into_iter()
-                .map(|(name, image)| (name, image.into()))
-                .collect(),
+            secondary_images: images.collect(),
             on_node_loss: wire::NodeLossPolicy::from(t.on_node_loss).into(),
             restarts: t.restarts,
             restore: t.restore.map(String::from).unwrap_or_default(),
@@ -114,28 +112,25 @@ fn volume_action_to_wire((dir, assignment): (VolumeDir, VolumeAction)) -> wire::
     wire::VolumeAction { dir: dir.into(), action: Some(assignment) }
 }
 
-fn volume_actions_from_wire(
-    assignments: Vec<wire::VolumeAction>,
-) -> Result<Vec<(VolumeDir, VolumeAction)>, ValidationError> {
-    let assignment = |message: wire::VolumeAction| {
-        let assignment = match required(message.action, "volumes.action")? {
-            Action::Discard(_) => VolumeAction::Discard,
-            Action::Send(send) => VolumeAction::Send {
-                node: parsed(&send.node, "volumes.node")?,
-                to: parsed(&send.to, "volumes.to")?,
-                replica_dir: parsed(&send.replica_dir, "volumes.replica_dir")?,
-                interval_ms: send.interval_ms,
-                group: parsed(&send.group, "volumes.group")?,
-                generation: send.generation,
-                idle: send.idle,
-            },
-            Action::Keep(keep) => {
-                VolumeAction::Keep { from: parsed(&keep.from, "volumes.from")?, size_bytes: keep.size_bytes }
-            }
-        };
-        Ok((parsed(&message.dir, "volumes.dir")?, assignment))
+fn volume_action_from_wire(
+    message: wire::VolumeAction,
+) -> Result<(VolumeDir, VolumeAction), ValidationError> {
+    let assignment = match required(message.action, "volumes.action")? {
+        Action::Discard(_) => VolumeAction::Discard,
+        Action::Send(send) => VolumeAction::Send {
+            node: parsed(&send.node, "volumes.node")?,
+            to: parsed(&send.to, "volumes.to")?,
+            replica_dir: parsed(&send.replica_dir, "volumes.replica_dir")?,
+            interval_ms: send.interval_ms,
+            group: parsed(&send.group, "volumes.group")?,
+            generation: send.generation,
+            idle: send.idle,
+        },
+        Action::Keep(keep) => {
+            VolumeAction::Keep { from: parsed(&keep.from, "volumes.from")?, size_bytes: keep.size_bytes }
+        }
     };
-    assignments.into_iter().map(assignment).collect()
+    Ok((parsed(&message.dir, "volumes.dir")?, assignment))
 }
 
 impl From<ImageAssignment> for wire::ImageAssignment {
@@ -220,7 +215,7 @@ impl TryFrom<wire::Assignment> for Assignment {
             peers: a.peers.iter().map(peer_from_wire).collect::<Result<_, _>>()?,
             images: images.into_iter().map(|i| (i.reference.clone(), i)).collect(),
             checkpoints: checkpoints.into_iter().map(|c| (c.checkpoint.clone(), c)).collect(),
-            volumes: volume_actions_from_wire(a.volumes)?.into_iter().collect(),
+            volumes: a.volumes.into_iter().map(volume_action_from_wire).collect::<Result<_, _>>()?,
         })
     }
 }
@@ -241,15 +236,11 @@ fn split<K: ToString, V>(changes: BTreeMap<K, Option<V>>) -> (Vec<(K, V)>, Vec<S
 
 /// Merges the protobuf lists of changed entries and removed keys into one map of a node's assignment diff.
 /// The inverse of [`split`].
-fn join<K, V>(
-    changed: Vec<(K, V)>,
+fn join<K: Ord + FromStr<Err: Display>, V>(
+    changed: BTreeMap<K, V>,
     removed: &[String],
     field: &str,
-) -> Result<BTreeMap<K, Option<V>>, ValidationError>
-where
-    K: Ord + std::str::FromStr,
-    K::Err: std::fmt::Display,
-{
+) -> Result<BTreeMap<K, Option<V>>, ValidationError> {
     let mut changes: BTreeMap<K, Option<V>> = changed.into_iter().map(|(k, v)| (k, Some(v))).collect();
     for key in removed {
         changes.insert(parsed(key, field)?, None);
@@ -291,27 +282,28 @@ impl From<AssignmentDiff> for wire::AssignmentDiff {
 impl TryFrom<wire::AssignmentDiff> for AssignmentDiff {
     type Error = ValidationError;
     fn try_from(d: wire::AssignmentDiff) -> Result<Self, ValidationError> {
-        let tasks: Vec<TaskAssignment> = each(d.tasks)?;
-        let migrations: Vec<MigrationAssignment> = each(d.migrations)?;
-        let images: Vec<ImageAssignment> = each(d.images)?;
-        let checkpoints: Vec<CheckpointAssignment> = each(d.checkpoints)?;
-        let routes = d.routes.iter().map(route_from_wire).collect::<Result<_, _>>()?;
-        let peers = d.peers.iter().map(peer_from_wire).collect::<Result<_, _>>()?;
-        let tasks = tasks.into_iter().map(|t| (t.task.clone(), t)).collect();
-        let migrations = migrations.into_iter().map(|m| (m.migration, m)).collect();
-        let images = images.into_iter().map(|i| (i.reference.clone(), i)).collect();
-        let checkpoints = checkpoints.into_iter().map(|c| (c.checkpoint.clone(), c)).collect();
+        let changed = Assignment::try_from(wire::Assignment {
+            generation: d.generation,
+            position: d.position,
+            tasks: d.tasks,
+            migrations: d.migrations,
+            routes: d.routes,
+            peers: d.peers,
+            images: d.images,
+            checkpoints: d.checkpoints,
+            volumes: d.volumes,
+        })?;
         Ok(AssignmentDiff {
             base: d.base,
-            generation: d.generation,
-            position: d.position.map(Into::into),
-            tasks: join(tasks, &d.removed_tasks, "removed_tasks")?,
-            migrations: join(migrations, &d.removed_migrations, "removed_migrations")?,
-            routes: join(routes, &d.removed_routes, "removed_routes")?,
-            peers: join(peers, &d.removed_peers, "removed_peers")?,
-            images: join(images, &d.removed_images, "removed_images")?,
-            checkpoints: join(checkpoints, &d.removed_checkpoints, "removed_checkpoints")?,
-            volumes: join(volume_actions_from_wire(d.volumes)?, &d.removed_volumes, "removed_volumes")?,
+            generation: changed.generation,
+            position: changed.position,
+            tasks: join(changed.tasks, &d.removed_tasks, "removed_tasks")?,
+            migrations: join(changed.migrations, &d.removed_migrations, "removed_migrations")?,
+            routes: join(changed.routes, &d.removed_routes, "removed_routes")?,
+            peers: join(changed.peers, &d.removed_peers, "removed_peers")?,
+            images: join(changed.images, &d.removed_images, "removed_images")?,
+            checkpoints: join(changed.checkpoints, &d.removed_checkpoints, "removed_checkpoints")?,
+            volumes: join(changed.volumes, &d.removed_volumes, "removed_volumes")?,
         })
     }
 }
@@ -406,13 +398,8 @@ impl TryFrom<wire::ReplicaReport> for ReplicaReport {
 }
 
 impl From<ImageReport> for wire::ImageReport {
-    fn from(r: ImageReport) -> Self {
-        wire::ImageReport {
-            reference: r.reference,
-            digest: r.digest,
-            size_bytes: r.size_bytes,
-            removed: r.removed,
-        }
+    fn from(ImageReport { reference, digest, size_bytes, removed }: ImageReport) -> Self {
+        wire::ImageReport { reference, digest, size_bytes, removed }
     }
 }
 
@@ -424,11 +411,7 @@ impl TryFrom<wire::ImageReport> for ImageReport {
         if !is_name(&r.reference) || !is_name(&r.digest) {
             return Err(ValidationError::field("images", "contains an invalid image reference or digest"));
         }
-        Ok(ImageReport {
-            reference: r.reference,
-            digest: r.digest,
-            size_bytes: r.size_bytes,
-            removed: r.removed,
-        })
+        let wire::ImageReport { reference, digest, size_bytes, removed } = r;
+        Ok(ImageReport { reference, digest, size_bytes, removed })
     }
 }

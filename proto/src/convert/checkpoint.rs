@@ -1,7 +1,7 @@
 //! Protobuf conversions for checkpoints, the schedulers' checkpoint assignments to agents, and the agents'
 //! reports.
 
-use super::{ValidationError, enumeration, parsed, required};
+use super::{ValidationError, enumeration, if_set, optional, parsed, required, same_fields};
 use crate::v1 as wire;
 use crate::v1::checkpoint_assignment::Action as WireAction;
 use crate::v1::checkpoint_report::Event as WireEvent;
@@ -11,8 +11,8 @@ use dray_model::checkpoint::{
 };
 use dray_model::ids::Epoch;
 
-enumeration!(CheckpointPhase, CheckpointPhase, "phase", { Taking = Taking, Ready = Ready, Failed = Failed });
-enumeration!(CheckpointOrigin, CheckpointOrigin, "reason", { User = User, Policy = Policy, Import = Import });
+enumeration!(CheckpointPhase, required "phase", { Taking, Ready, Failed });
+enumeration!(CheckpointOrigin, required "reason", { User, Policy, Import });
 
 impl From<CheckpointSubject> for wire::CheckpointSubject {
     fn from(s: CheckpointSubject) -> Self {
@@ -37,54 +37,15 @@ impl TryFrom<wire::CheckpointSubject> for CheckpointSubject {
             spec: required(s.spec, "subject.spec")?.try_into()?,
             revision: s.revision,
             ip: parsed(&s.ip, "subject.ip")?,
-            image_digest: Some(s.image_digest).filter(|digest| !digest.is_empty()),
+            image_digest: if_set(s.image_digest),
             base: optional(&s.base, "subject.base")?,
         })
     }
 }
 
-/// Parses an optional string field. An empty string becomes `None`.
-pub(super) fn optional<T>(text: &str, field: &str) -> Result<Option<T>, ValidationError>
-where
-    T: std::str::FromStr,
-    T::Err: std::fmt::Display,
-{
-    if text.is_empty() { Ok(None) } else { parsed(text, field).map(Some) }
-}
+same_fields!(CheckpointFile { digest, size_bytes, at_ms });
 
-impl From<CheckpointFile> for wire::CheckpointFile {
-    fn from(f: CheckpointFile) -> Self {
-        wire::CheckpointFile { digest: f.digest, size_bytes: f.size_bytes, at_ms: f.at_ms }
-    }
-}
-
-impl From<wire::CheckpointFile> for CheckpointFile {
-    fn from(f: wire::CheckpointFile) -> Self {
-        CheckpointFile { digest: f.digest, size_bytes: f.size_bytes, at_ms: f.at_ms }
-    }
-}
-
-impl From<CheckpointStats> for wire::CheckpointStats {
-    fn from(f: CheckpointStats) -> Self {
-        wire::CheckpointStats {
-            memory_bytes: f.memory_bytes,
-            content_bytes: f.content_bytes,
-            freeze_us: f.freeze_us,
-            took_us: f.took_us,
-        }
-    }
-}
-
-impl From<wire::CheckpointStats> for CheckpointStats {
-    fn from(f: wire::CheckpointStats) -> Self {
-        CheckpointStats {
-            memory_bytes: f.memory_bytes,
-            content_bytes: f.content_bytes,
-            freeze_us: f.freeze_us,
-            took_us: f.took_us,
-        }
-    }
-}
+same_fields!(CheckpointStats { memory_bytes, content_bytes, freeze_us, took_us });
 
 impl From<Checkpoint> for wire::Checkpoint {
     fn from(c: Checkpoint) -> Self {

@@ -1,7 +1,6 @@
 //! Protobuf conversions for endpoint subscriptions, endpoint updates and the service catalog.
 
-use super::checkpoint::optional;
-use super::{ValidationError, parsed};
+use super::{ValidationError, optional, parsed};
 use crate::v1 as wire;
 use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
@@ -52,18 +51,13 @@ impl TryFrom<wire::EndpointUpdateResponse> for EndpointUpdate {
     type Error = ValidationError;
     fn try_from(response: wire::EndpointUpdateResponse) -> Result<Self, ValidationError> {
         let nodes = response.routes.iter().map(|route| {
-            let node = Some(&route.underlay_ip).filter(|node| !node.is_empty());
-            let node = node.map(|node| parsed(node, "routes.underlay_ip")).transpose()?;
+            let node = optional(&route.underlay_ip, "routes.underlay_ip")?;
             Ok((parsed(&route.ip, "routes.ip")?, node))
         });
         let catalog = response.catalog.map(TryInto::try_into).transpose()?;
         let position = response.position.map(Into::into);
-        Ok(EndpointUpdate {
-            index: response.index,
-            position,
-            nodes: nodes.collect::<Result<_, ValidationError>>()?,
-            catalog,
-        })
+        let nodes = nodes.collect::<Result<_, ValidationError>>()?;
+        Ok(EndpointUpdate { index: response.index, position, nodes, catalog })
     }
 }
 
@@ -73,17 +67,11 @@ impl From<CatalogChange> for wire::CatalogChange {
         let removed = removed.map(|(name, _)| name.to_string()).collect();
         let services =
             change.services.into_iter().filter_map(|(name, service)| Some(service_to_wire(name, service?)));
-        let nodes = change.nodes.map(|nodes| wire::NodeAddresses {
-            nodes: nodes
-                .into_iter()
-                .map(|(underlay, CatalogNode { ip, public_key, mtu })| wire::CatalogNode {
-                    underlay_ip: underlay.to_string(),
-                    ip: ip.to_string(),
-                    public_key,
-                    mtu,
-                })
-                .collect(),
-        });
+        let node = |(underlay, CatalogNode { ip, public_key, mtu }): (Ipv4Addr, CatalogNode)| {
+            wire::CatalogNode { underlay_ip: underlay.to_string(), ip: ip.to_string(), public_key, mtu }
+        };
+        let nodes =
+            change.nodes.map(|all| wire::NodeAddresses { nodes: all.into_iter().map(node).collect() });
         wire::CatalogChange { full: change.is_full, services: services.collect(), removed, nodes }
     }
 }
@@ -119,9 +107,8 @@ impl TryFrom<wire::CatalogChange> for CatalogChange {
             let known = CatalogNode { ip, public_key: node.public_key, mtu: node.mtu };
             Ok((parsed(&node.underlay_ip, "catalog.nodes.underlay_ip")?, known))
         };
-        let nodes = change
-            .nodes
-            .map(|known| known.nodes.into_iter().map(node).collect::<Result<_, ValidationError>>());
+        let nodes =
+            change.nodes.map(|all| all.nodes.into_iter().map(node).collect::<Result<_, ValidationError>>());
         Ok(CatalogChange { is_full: change.full, services, nodes: nodes.transpose()? })
     }
 }

@@ -1,11 +1,16 @@
 //! Conversions for container probes. A zero interval or timeout on the wire means the default.
 
-use super::ValidationError;
 use super::spec::{duration, millis};
+use super::{ValidationError, enumeration, if_set};
 use crate::v1 as wire;
 use dray_model::health::{Health, Probe, ProbeCheck, Scheme};
 use std::time::Duration;
 use wire::probe::Check as WireCheck;
+
+/// The field that errors name. A probe doesn't know which container and field it belongs to.
+const FIELD: &str = "spec.template.containers[0].healthcheck";
+
+enumeration!(Scheme, default, { Http, Https });
 
 impl From<Health> for wire::Health {
     fn from(health: Health) -> Self {
@@ -23,10 +28,7 @@ impl TryFrom<wire::Health> for Health {
         match health.health {
             Some(wire::health::Health::Off(_)) => Ok(Health::Off),
             Some(wire::health::Health::Probe(probe)) => Ok(Health::Probe(probe.try_into()?)),
-            None => Err(ValidationError::field(
-                "spec.template.containers[0].healthcheck",
-                "has a missing or unsupported probe type",
-            )),
+            None => Err(unsupported_probe()),
         }
     }
 }
@@ -35,11 +37,8 @@ impl From<Probe> for wire::Probe {
     fn from(probe: Probe) -> Self {
         let check = match probe.check {
             ProbeCheck::Http { port, path, scheme, headers } => {
-                let scheme = match scheme {
-                    Scheme::Http => wire::Scheme::Http,
-                    Scheme::Https => wire::Scheme::Https,
-                };
-                WireCheck::Http(wire::HttpCheck { port: port.into(), path, scheme: scheme.into(), headers })
+                let scheme = wire::Scheme::from(scheme).into();
+                WireCheck::Http(wire::HttpCheck { port: port.into(), path, scheme, headers })
             }
             ProbeCheck::Tcp { port } => WireCheck::Tcp(wire::TcpCheck { port: port.into() }),
             ProbeCheck::Exec { command } => WireCheck::Exec(wire::ExecCheck { command }),
@@ -62,37 +61,28 @@ impl TryFrom<wire::Probe> for Probe {
     fn try_from(probe: wire::Probe) -> Result<Self, ValidationError> {
         let check = match probe.check {
             Some(WireCheck::Http(http)) => {
-                let scheme = match http.scheme() {
-                    wire::Scheme::Unspecified | wire::Scheme::Http => Scheme::Http,
-                    wire::Scheme::Https => Scheme::Https,
-                };
+                let scheme = http.scheme().try_into()?;
                 ProbeCheck::Http { port: port(http.port)?, path: http.path, scheme, headers: http.headers }
             }
             Some(WireCheck::Tcp(tcp)) => ProbeCheck::Tcp { port: port(tcp.port)? },
             Some(WireCheck::Exec(exec)) => ProbeCheck::Exec { command: exec.command },
             Some(WireCheck::Grpc(grpc)) => ProbeCheck::Grpc { port: port(grpc.port)?, service: grpc.service },
-            None => {
-                let problem = "has a missing or unsupported probe type";
-                return Err(ValidationError::field("spec.template.containers[0].healthcheck", problem));
-            }
+            None => return Err(unsupported_probe()),
         };
         Ok(Probe {
             check,
             interval: duration(probe.interval_ms, Probe::DEFAULT_INTERVAL),
             timeout: duration(probe.timeout_ms, Probe::DEFAULT_TIMEOUT),
-            failure_threshold: if probe.failure_threshold == 0 {
-                Probe::DEFAULT_FAILURE_THRESHOLD
-            } else {
-                probe.failure_threshold
-            },
+            failure_threshold: if_set(probe.failure_threshold).unwrap_or(Probe::DEFAULT_FAILURE_THRESHOLD),
             start_period: probe.start_period_ms.map_or(Probe::DEFAULT_START_PERIOD, Duration::from_millis),
         })
     }
 }
 
 fn port(number: u32) -> Result<u16, ValidationError> {
-    let invalid = |_| {
-        ValidationError::field("spec.template.containers[0].healthcheck", format!("invalid port {number}"))
-    };
-    u16::try_from(number).map_err(invalid)
+    u16::try_from(number).map_err(|_| ValidationError::field(FIELD, format!("invalid port {number}")))
+}
+
+fn unsupported_probe() -> ValidationError {
+    ValidationError::field(FIELD, "has a missing or unsupported probe type")
 }

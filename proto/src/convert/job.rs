@@ -1,12 +1,12 @@
 //! Conversions for jobs, their schedules and their runs.
 
-use super::ValidationError;
-use super::spec::{defaulting, duration, enumerated, millis};
+use super::spec::{duration, millis};
+use super::{ValidationError, enumerated, enumeration, if_set};
 use crate::v1 as wire;
 use dray_model::job::{ConcurrencyPolicy, CronPolicy, JobPolicy, JobRun};
 use std::time::Duration;
 
-defaulting!(ConcurrencyPolicy, ConcurrencyPolicy, Ok(Self::default()), { Forbid, Replace });
+enumeration!(ConcurrencyPolicy, default, { Forbid, Replace });
 
 impl From<JobPolicy> for wire::JobPolicy {
     fn from(policy: JobPolicy) -> Self {
@@ -24,7 +24,7 @@ impl From<wire::JobPolicy> for JobPolicy {
         JobPolicy {
             completions: policy.completions.max(1),
             parallelism: policy.parallelism.max(1),
-            active_deadline: Some(policy.active_deadline_ms).filter(|ms| *ms > 0).map(Duration::from_millis),
+            active_deadline: if_set(policy.active_deadline_ms).map(Duration::from_millis),
             ttl_after_finished: policy.ttl_after_finished_ms.map(Duration::from_millis),
         }
     }
@@ -45,14 +45,11 @@ impl From<CronPolicy> for wire::CronPolicy {
 impl TryFrom<wire::CronPolicy> for CronPolicy {
     type Error = ValidationError;
     fn try_from(policy: wire::CronPolicy) -> Result<Self, ValidationError> {
-        let zone = Some(policy.time_zone).filter(|zone| !zone.is_empty());
+        let field = "spec.cron.concurrencyPolicy";
         Ok(CronPolicy {
             schedule: policy.schedule,
-            time_zone: zone.unwrap_or_else(CronPolicy::default_time_zone),
-            concurrency_policy: enumerated::<wire::ConcurrencyPolicy, _>(
-                policy.concurrency_policy,
-                "spec.cron.concurrencyPolicy",
-            )?,
+            time_zone: if_set(policy.time_zone).unwrap_or_else(CronPolicy::default_time_zone),
+            concurrency_policy: enumerated::<wire::ConcurrencyPolicy, _>(policy.concurrency_policy, field)?,
             starting_deadline: duration(policy.starting_deadline_ms, CronPolicy::default_starting_deadline()),
             suspended: policy.suspended,
         })
@@ -61,17 +58,8 @@ impl TryFrom<wire::CronPolicy> for CronPolicy {
 
 impl From<(u64, JobRun)> for wire::JobRun {
     fn from((number, run): (u64, JobRun)) -> Self {
-        let (failed_task, failure, last_logs) = run
-            .failure
-            .map(|failure| (failure.task.into(), failure.reason, failure.last_logs))
-            .unwrap_or_default();
-        wire::JobRun {
-            number,
-            started_ms: run.started_ms,
-            ended_ms: run.ended_ms.unwrap_or_default(),
-            failed_task,
-            failure,
-            last_logs,
-        }
+        let (failed_task, failure, last_logs) = super::update::failure_to_wire(run.failure);
+        let (started_ms, ended_ms) = (run.started_ms, run.ended_ms.unwrap_or_default());
+        wire::JobRun { number, started_ms, ended_ms, failed_task, failure, last_logs }
     }
 }

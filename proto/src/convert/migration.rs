@@ -1,6 +1,6 @@
 //! Conversions for migrations: the record, parameters, statistics and agent reports.
 
-use super::{ValidationError, each, enumerated, enumeration, known, parsed, required};
+use super::{ValidationError, each, enumerated, enumeration, if_set, parsed, required, same_fields};
 use crate::v1 as wire;
 use dray_model::assignment::{MigrationAssignment, MigrationReport};
 use dray_model::ids::MigrationId;
@@ -8,17 +8,13 @@ use dray_model::migration::{
     FreezeTrigger, Migration, MigrationParams, MigrationPhase, MigrationStats, MigrationStep, Milestone,
     PhaseTime, PreCopyRound, Side, TrackingEngine, TransferBytes, TransferStatus,
 };
-use dray_model::spec::{MigrationMode, OnTimeout};
 
-enumeration!(Side, Side, "side", { Source = Source, Target = Target });
-enumeration!(TrackingEngine, TrackingEngine, "engine", {
-    None = None, SoftDirty = SoftDirty, WriteProtect = WriteProtect
-});
-enumeration!(FreezeTrigger, FreezeTrigger, "freeze", { WhenReady = WhenReady, Wait = Wait, Now = Now });
-enumeration!(MigrationPhase, MigrationPhase, "phase", {
-    Requested = Requested, Reserved = Reserved, Prepared = Prepared, PreCopy = PreCopy,
-    Converged = Converged, Frozen = Frozen, Restored = Restored, Committed = Committed, Resumed = Resumed,
-    Filled = Filled, Cleaned = Cleaned, Aborted = Aborted
+enumeration!(Side, required "side", { Source, Target });
+enumeration!(TrackingEngine, required "engine", { None, SoftDirty, WriteProtect });
+enumeration!(FreezeTrigger, required "freeze", { WhenReady, Wait, Now });
+enumeration!(MigrationPhase, required "phase", {
+    Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed, Resumed, Filled, Cleaned,
+    Aborted
 });
 
 impl From<MigrationParams> for wire::MigrationParams {
@@ -38,16 +34,18 @@ impl From<MigrationParams> for wire::MigrationParams {
 impl TryFrom<wire::MigrationParams> for MigrationParams {
     type Error = ValidationError;
     fn try_from(params: wire::MigrationParams) -> Result<Self, ValidationError> {
-        let mode: wire::MigrationMode = known(params.mode, "params.mode")?;
-        let on_timeout: wire::OnTimeout = known(params.on_timeout, "params.on_timeout")?;
+        // Unlike a user's policy, the parameters of a migration have no defaults.
+        let mode = required(if_set(params.mode), "params.mode")?;
+        let on_timeout = required(if_set(params.on_timeout), "params.on_timeout")?;
+        let verify = required(if_set(params.verify), "params.verify")?;
         Ok(MigrationParams {
-            mode: MigrationMode::try_from(mode)?,
+            mode: enumerated::<wire::MigrationMode, _>(mode, "params.mode")?,
             engine: enumerated::<wire::TrackingEngine, _>(params.engine, "params.engine")?,
             downtime_budget_ms: params.downtime_budget_ms,
             timeout_ms: params.timeout_ms,
-            on_timeout: OnTimeout::try_from(on_timeout)?,
-            bandwidth_bytes_per_s: Some(params.bandwidth_bytes_per_s).filter(|bytes| *bytes > 0),
-            verify: enumerated::<wire::Verification, _>(params.verify, "params.verify")?,
+            on_timeout: enumerated::<wire::OnTimeout, _>(on_timeout, "params.on_timeout")?,
+            bandwidth_bytes_per_s: if_set(params.bandwidth_bytes_per_s),
+            verify: enumerated::<wire::Verification, _>(verify, "params.verify")?,
         })
     }
 }
@@ -82,44 +80,14 @@ impl TryFrom<wire::MigrationAssignment> for MigrationAssignment {
             params: required(m.params, "params")?.try_into()?,
             freeze: enumerated::<wire::FreezeTrigger, _>(m.freeze, "freeze")?,
             peer_lost: m.peer_lost,
-            deadline_ms: Some(m.deadline_ms).filter(|ms| *ms > 0),
+            deadline_ms: if_set(m.deadline_ms),
         })
     }
 }
 
-impl From<TransferBytes> for wire::TransferBytes {
-    fn from(b: TransferBytes) -> Self {
-        wire::TransferBytes { memory: b.memory, files: b.files, checkpoint: b.checkpoint }
-    }
-}
+same_fields!(TransferBytes { memory, files, checkpoint });
 
-impl From<wire::TransferBytes> for TransferBytes {
-    fn from(b: wire::TransferBytes) -> Self {
-        TransferBytes { memory: b.memory, files: b.files, checkpoint: b.checkpoint }
-    }
-}
-
-impl From<PreCopyRound> for wire::PreCopyRound {
-    fn from(r: PreCopyRound) -> Self {
-        wire::PreCopyRound {
-            number: r.number,
-            sent_bytes: r.sent_bytes,
-            dirty_bytes: r.dirty_bytes,
-            took_us: r.took_us,
-        }
-    }
-}
-
-impl From<wire::PreCopyRound> for PreCopyRound {
-    fn from(r: wire::PreCopyRound) -> Self {
-        PreCopyRound {
-            number: r.number,
-            sent_bytes: r.sent_bytes,
-            dirty_bytes: r.dirty_bytes,
-            took_us: r.took_us,
-        }
-    }
-}
+same_fields!(PreCopyRound { number, sent_bytes, dirty_bytes, took_us });
 
 impl From<TransferStatus> for wire::TransferStatus {
     fn from(p: TransferStatus) -> Self {
@@ -167,25 +135,16 @@ impl TryFrom<wire::MigrationProgress> for (MigrationId, TransferStatus) {
 }
 
 impl From<MigrationStep> for wire::MigrationStep {
-    fn from(step: MigrationStep) -> Self {
-        wire::MigrationStep {
-            side: wire::Side::from(step.side).into(),
-            name: step.name,
-            started_us: step.started_us,
-            took_us: step.took_us,
-        }
+    fn from(MigrationStep { side, name, started_us, took_us }: MigrationStep) -> Self {
+        wire::MigrationStep { side: wire::Side::from(side).into(), name, started_us, took_us }
     }
 }
 
 impl TryFrom<wire::MigrationStep> for MigrationStep {
     type Error = ValidationError;
     fn try_from(step: wire::MigrationStep) -> Result<Self, ValidationError> {
-        Ok(MigrationStep {
-            side: enumerated::<wire::Side, _>(step.side, "side")?,
-            name: step.name,
-            started_us: step.started_us,
-            took_us: step.took_us,
-        })
+        let wire::MigrationStep { side, name, started_us, took_us } = step;
+        Ok(MigrationStep { side: enumerated::<wire::Side, _>(side, "side")?, name, started_us, took_us })
     }
 }
 
@@ -241,7 +200,8 @@ fn milestone_to_wire(milestone: Milestone) -> (wire::Milestone, String) {
 }
 
 fn milestone_from_wire(number: i32, failure: String) -> Result<Milestone, ValidationError> {
-    match known::<wire::Milestone>(number, "milestone")? {
+    let unknown = |_| ValidationError::field("milestone", format!("unsupported value {number}"));
+    match wire::Milestone::try_from(number).map_err(unknown)? {
         wire::Milestone::Unspecified => Err(ValidationError::field("milestone", "is required")),
         wire::Milestone::Prepared => Ok(Milestone::Prepared),
         wire::Milestone::PreCopy => Ok(Milestone::PreCopy),

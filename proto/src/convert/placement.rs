@@ -1,14 +1,14 @@
 //! Conversions for placement rules, autoscaling and the balancer's settings.
 
 use super::spec::millis;
-use super::{ValidationError, enumeration, parsed};
+use super::{ValidationError, enumeration, parsed, same_fields};
 use crate::v1 as wire;
 use dray_model::CpuMillis;
 use dray_model::balancer::{BalancerMode, BalancerSettings};
 use dray_model::placement::{Affinity, Autoscaling, NodeAffinity, TopologySpread};
 use std::time::Duration;
 
-enumeration!(BalancerMode, BalancerMode, "mode", { Auto = Auto, Suggest = Suggest, Off = Off, Consolidate = Consolidate });
+enumeration!(BalancerMode, required "mode", { Auto, Suggest, Off, Consolidate });
 
 impl From<BalancerSettings> for wire::BalancerSettings {
     fn from(settings: BalancerSettings) -> Self {
@@ -51,17 +51,7 @@ impl TryFrom<wire::Affinity> for Affinity {
     }
 }
 
-impl From<TopologySpread> for wire::TopologySpread {
-    fn from(TopologySpread { key, strict }: TopologySpread) -> Self {
-        wire::TopologySpread { key, strict }
-    }
-}
-
-impl From<wire::TopologySpread> for TopologySpread {
-    fn from(wire::TopologySpread { key, strict }: wire::TopologySpread) -> Self {
-        TopologySpread { key, strict }
-    }
-}
+same_fields!(TopologySpread { key, strict });
 
 impl From<Autoscaling> for wire::Autoscaling {
     fn from(policy: Autoscaling) -> Self {

@@ -1,25 +1,25 @@
 //! Conversions for tasks, nodes, images and events.
 
-use super::{ValidationError, enumeration, parsed};
+use super::{ValidationError, enumeration, parsed, same_fields};
 use crate::v1 as wire;
 use dray_model::CpuFeatures;
+use dray_model::event::{Event, EventLevel};
 use dray_model::ids::NodeName;
+use dray_model::image::Image;
 use dray_model::node::{Capabilities, Liveness, Node, NodeInfo};
 use dray_model::resources::ResourceAmounts;
 use dray_model::task::{DesiredState, Exit, Task, TaskPhase, TransferPhase};
 use dray_model::validate::{CPU_MAX, MEMORY_MAX};
-use dray_model::{event, image};
 
-enumeration!(DesiredState, DesiredState, "desired", { Run = Run, Stop = Stop });
-enumeration!(Liveness, Liveness, "liveness", { Ready = Ready, Lost = Lost });
-enumeration!(event::EventLevel, EventLevel, "level", { Info = Info, Warning = Warning });
-enumeration!(TaskPhase, TaskPhase, "phase", {
-    Pending = Pending, Preparing = Preparing, Running = Running, BackOff = Backoff, Stopping = Stopping,
-    Exited = Exited, Failed = Failed, Stopped = Stopped, Unknown = Unknown
+enumeration!(DesiredState, required "desired", { Run, Stop });
+enumeration!(Liveness, required "liveness", { Ready, Lost });
+enumeration!(EventLevel, required "level", { Info, Warning });
+enumeration!(TaskPhase, required "phase", {
+    Pending, Preparing, Running, Stopping, Exited, Failed, Stopped, Unknown; BackOff = Backoff
 });
 impl From<TransferPhase> for wire::TransferPhase {
-    fn from(motion: TransferPhase) -> Self {
-        match motion {
+    fn from(phase: TransferPhase) -> Self {
+        match phase {
             TransferPhase::Idle => wire::TransferPhase::Unspecified,
             TransferPhase::Copying => wire::TransferPhase::Copying,
             TransferPhase::Frozen => wire::TransferPhase::Frozen,
@@ -28,8 +28,8 @@ impl From<TransferPhase> for wire::TransferPhase {
 }
 
 impl From<wire::TransferPhase> for TransferPhase {
-    fn from(motion: wire::TransferPhase) -> Self {
-        match motion {
+    fn from(phase: wire::TransferPhase) -> Self {
+        match phase {
             wire::TransferPhase::Unspecified => TransferPhase::Idle,
             wire::TransferPhase::Copying => TransferPhase::Copying,
             wire::TransferPhase::Frozen => TransferPhase::Frozen,
@@ -55,29 +55,7 @@ impl From<wire::Quantities> for ResourceAmounts {
     }
 }
 
-impl From<Exit> for wire::Exit {
-    fn from(e: Exit) -> Self {
-        wire::Exit {
-            code: e.code,
-            signal: e.signal,
-            oom_killed: e.oom_killed,
-            node_oom: e.node_oom,
-            at_ms: e.at_ms,
-        }
-    }
-}
-
-impl From<wire::Exit> for Exit {
-    fn from(e: wire::Exit) -> Self {
-        Exit {
-            code: e.code,
-            signal: e.signal,
-            oom_killed: e.oom_killed,
-            node_oom: e.node_oom,
-            at_ms: e.at_ms,
-        }
-    }
-}
+same_fields!(Exit { code, signal, oom_killed, node_oom, at_ms });
 
 /// Converts a task to protobuf. Leaves the fields that come from the workload or the node unset, such as
 /// labels and container image. The caller fills them in.
@@ -227,8 +205,8 @@ impl TryFrom<wire::Hello> for (NodeName, NodeInfo) {
     }
 }
 
-impl From<image::Image> for wire::Image {
-    fn from(image: image::Image) -> Self {
+impl From<Image> for wire::Image {
+    fn from(image: Image) -> Self {
         wire::Image {
             reference: image.reference,
             digest: image.digest,
@@ -239,8 +217,8 @@ impl From<image::Image> for wire::Image {
     }
 }
 
-impl From<event::Event> for wire::Event {
-    fn from(event: event::Event) -> Self {
+impl From<Event> for wire::Event {
+    fn from(event: Event) -> Self {
         wire::Event {
             index: event.index,
             at_ms: event.at_ms,

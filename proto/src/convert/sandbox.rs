@@ -44,14 +44,11 @@ impl From<SecurityContext> for wire::SecurityContext {
 }
 
 impl From<wire::SecurityContext> for SecurityContext {
-    fn from(given: wire::SecurityContext) -> Self {
-        let wire::SecurityContext {
-            no_new_privileges,
-            read_only_root_filesystem,
-            add_capabilities,
-            drop_capabilities,
-        } = given;
-        let capabilities = Capabilities { add: add_capabilities, drop: drop_capabilities };
-        SecurityContext { no_new_privileges, read_only_root_filesystem, capabilities }
+    fn from(security: wire::SecurityContext) -> Self {
+        SecurityContext {
+            no_new_privileges: security.no_new_privileges,
+            read_only_root_filesystem: security.read_only_root_filesystem,
+            capabilities: Capabilities { add: security.add_capabilities, drop: security.drop_capabilities },
+        }
     }
 }

@@ -1,14 +1,13 @@
 //! Conversions for environment variables, secret files and secret references.
 
-use super::spec::{defaulting, enumerated};
-use super::{ValidationError, required};
+use super::{ValidationError, enumerated, enumeration, required};
 use crate::v1 as wire;
 use dray_model::secret::{OnChange, PutMode, SecretFile, SecretKind, SecretRef};
 use dray_model::spec::EnvVar;
 
-defaulting!(SecretKind, SecretKind, Err(ValidationError::field("kind", "is required")), { Secret, Config, Registry });
-defaulting!(OnChange, OnChange, Ok(Self::default()), { Restart, Update });
-defaulting!(PutMode, PutMode, Ok(Self::default()), { Replace, Merge, Create });
+enumeration!(SecretKind, required "kind", { Secret, Config, Registry });
+enumeration!(OnChange, default, { Restart, Update });
+enumeration!(PutMode, default, { Replace, Merge, Create });
 
 impl From<SecretRef> for wire::SecretSource {
     fn from(source: SecretRef) -> Self {

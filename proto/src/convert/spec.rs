@@ -1,12 +1,15 @@
 //! Conversions for workload specs. A field that is unset or zero on the wire takes its default.
 
-use super::{ValidationError, required};
+use super::{ValidationError, enumerated, enumeration, if_set, required, same_fields};
 use crate::v1 as wire;
 use dray_model::ids::WorkloadName;
 use dray_model::image::{PullPolicy, normalized};
 use dray_model::resources::{CpuMillis, MemoryBytes, Quantities};
 use dray_model::sandbox::Ulimits;
-use dray_model::spec::{self, Labels, MigrationOverrides, Template, WorkloadSpec};
+use dray_model::spec::{
+    self, HostPath, Labels, MigrationMode, MigrationOverrides, NodeLossPolicy, OnTimeout, Protocol,
+    RestartMode, Template, Verification, VolumeMount, WorkloadKind, WorkloadSpec,
+};
 use dray_model::validate::{schedule_violations, violations};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,47 +37,14 @@ pub fn checked_workload(
     Ok(spec.with_defaults())
 }
 
-/// Implements the conversions for a protobuf enum whose `UNSPECIFIED` value maps to `$zero`, usually the
-/// model's default.
-macro_rules! enumeration {
-    ($model:ty, $wire:ident, $zero:expr, { $($variant:ident),+ }) => {
-        impl From<$model> for wire::$wire {
-            fn from(value: $model) -> Self {
-                match value { $(<$model>::$variant => wire::$wire::$variant),+ }
-            }
-        }
-
-        impl TryFrom<wire::$wire> for $model {
-            type Error = ValidationError;
-            fn try_from(value: wire::$wire) -> Result<Self, ValidationError> {
-                match value {
-                    wire::$wire::Unspecified => $zero,
-                    $(wire::$wire::$variant => Ok(<$model>::$variant)),+
-                }
-            }
-        }
-    };
-}
-
-pub(super) use enumeration as defaulting;
-
-enumeration!(spec::WorkloadKind, WorkloadKind, Err(ValidationError::field("spec.type", "is required")), { Service, Daemon, Job, Cron });
-enumeration!(PullPolicy, PullPolicy, Ok(Self::default()), { IfNotPresent, Always, Never });
-enumeration!(spec::Protocol, Protocol, Ok(Self::default()), { Tcp, Udp });
-enumeration!(spec::RestartMode, RestartMode, Ok(Self::default()), { Always, OnFailure, Never });
-enumeration!(spec::MigrationMode, MigrationMode, Ok(Self::default()), { Auto, PreCopy, StopCopy, PostCopy, Never });
-enumeration!(spec::OnTimeout, OnTimeout, Ok(Self::default()), { Cancel, Force, PostCopy });
-enumeration!(spec::Verification, Verification, Ok(Self::default()), { State, Contents });
-enumeration!(spec::NodeLossPolicy, NodeLossPolicy, Err(ValidationError::field("spec.onNodeLoss", "is required")), { Restart, Wait, Restore });
-
-pub(super) fn enumerated<W, M>(number: i32, field: &str) -> Result<M, ValidationError>
-where
-    W: TryFrom<i32>,
-    M: TryFrom<W, Error = ValidationError>,
-{
-    let unknown = |_| ValidationError::field(field, format!("unsupported value {number}"));
-    M::try_from(W::try_from(number).map_err(unknown)?)
-}
+enumeration!(WorkloadKind, required "spec.type", { Service, Daemon, Job, Cron });
+enumeration!(PullPolicy, default, { IfNotPresent, Always, Never });
+enumeration!(Protocol, default, { Tcp, Udp });
+enumeration!(RestartMode, default, { Always, OnFailure, Never });
+enumeration!(MigrationMode, default, { Auto, PreCopy, StopCopy, PostCopy, Never });
+enumeration!(OnTimeout, default, { Cancel, Force, PostCopy });
+enumeration!(Verification, default, { State, Contents });
+enumeration!(NodeLossPolicy, required "spec.onNodeLoss", { Restart, Wait, Restore });
 
 /// Converts milliseconds from the wire to a duration. Zero means `default`.
 pub(super) fn duration(ms: u64, default: Duration) -> Duration {
@@ -179,7 +149,7 @@ impl From<wire::CheckpointPolicy> for spec::CheckpointPolicy {
     fn from(policy: wire::CheckpointPolicy) -> Self {
         spec::CheckpointPolicy {
             interval: Duration::from_millis(policy.interval_ms),
-            keep: if policy.keep == 0 { spec::CheckpointPolicy::default_keep() } else { policy.keep },
+            keep: if_set(policy.keep).unwrap_or_else(spec::CheckpointPolicy::default_keep),
         }
     }
 }
@@ -207,7 +177,7 @@ pub fn overrides_from_wire(
     policy: wire::MigrationPolicy,
     prefix: &str,
 ) -> Result<MigrationOverrides, ValidationError> {
-    let time = |ms: u64| Some(ms).filter(|ms| *ms > 0).map(Duration::from_millis);
+    let time = |ms: u64| if_set(ms).map(Duration::from_millis);
     let mode = enumerated::<wire::MigrationMode, _>(policy.mode, &format!("{prefix}mode"))?;
     let on_timeout = enumerated::<wire::OnTimeout, _>(policy.on_timeout, &format!("{prefix}onTimeout"))?;
     let verify = enumerated::<wire::Verification, _>(policy.verify, &format!("{prefix}verify"))?;
@@ -216,7 +186,7 @@ pub fn overrides_from_wire(
         downtime_budget: time(policy.downtime_budget_ms),
         timeout: time(policy.timeout_ms),
         on_timeout: (policy.on_timeout != 0).then_some(on_timeout),
-        bandwidth: Some(MemoryBytes(policy.bandwidth_bytes_per_s)).filter(|bytes| bytes.0 > 0),
+        bandwidth: if_set(policy.bandwidth_bytes_per_s).map(MemoryBytes),
         verify: (policy.verify != 0).then_some(verify),
     })
 }
@@ -234,7 +204,7 @@ impl From<Template> for wire::Template {
             stop_signal: template.stop_signal.unwrap_or_default(),
             termination_grace_period_ms: Some(millis(template.termination_grace_period)),
             node_selector: template.node_selector,
-            affinity: (!dray_model::is_default(&template.affinity)).then(|| template.affinity.into()),
+            affinity: if_set(template.affinity).map(Into::into),
             topology_spread: template.topology_spread.into_iter().map(Into::into).collect(),
             tolerations: template.tolerations.into_iter().collect(),
             counted_resources: template.counted_resources,
@@ -258,7 +228,7 @@ pub fn template_from_wire(template: wire::Template) -> Result<Template, Validati
             backoff_max: duration(restart.backoff_max_ms, policy.backoff_max),
             retries: restart.retries,
         },
-        stop_signal: non_empty(template.stop_signal),
+        stop_signal: if_set(template.stop_signal),
         termination_grace_period: template
             .termination_grace_period_ms
             .map_or_else(Template::default_termination_grace_period, Duration::from_millis),
@@ -269,11 +239,6 @@ pub fn template_from_wire(template: wire::Template) -> Result<Template, Validati
         node_selector: template.node_selector,
         share_process_namespace: template.share_process_namespace,
     })
-}
-
-/// Maps an empty string, which means unset on the wire, to `None`.
-fn non_empty(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
 }
 
 impl From<spec::Container> for wire::Container {
@@ -323,8 +288,8 @@ impl TryFrom<wire::Container> for spec::Container {
             args: c.args,
             env: super::each(c.env)?,
             ports: super::each(c.ports)?,
-            working_dir: non_empty(c.working_dir),
-            user: non_empty(c.user),
+            working_dir: if_set(c.working_dir),
+            user: if_set(c.user),
             resources: spec::Resources {
                 requests: resources.requests.unwrap_or_default().into(),
                 limits: resources.limits.unwrap_or_default().into(),
@@ -350,20 +315,10 @@ impl TryFrom<wire::Container> for spec::Container {
     }
 }
 
-impl From<spec::HostPath> for wire::HostPath {
-    fn from(host: spec::HostPath) -> Self {
-        wire::HostPath { path: host.path, mount_path: host.mount_path, read_only: host.read_only }
-    }
-}
+same_fields!(HostPath { path, mount_path, read_only });
 
-impl From<wire::HostPath> for spec::HostPath {
-    fn from(host: wire::HostPath) -> Self {
-        spec::HostPath { path: host.path, mount_path: host.mount_path, read_only: host.read_only }
-    }
-}
-
-impl From<spec::VolumeMount> for wire::VolumeMount {
-    fn from(volume: spec::VolumeMount) -> Self {
+impl From<VolumeMount> for wire::VolumeMount {
+    fn from(volume: VolumeMount) -> Self {
         wire::VolumeMount {
             name: volume.name,
             mount_path: volume.mount_path,
@@ -378,27 +333,17 @@ impl From<spec::VolumeMount> for wire::VolumeMount {
     }
 }
 
-impl From<wire::VolumeMount> for spec::VolumeMount {
+impl From<wire::VolumeMount> for VolumeMount {
     fn from(volume: wire::VolumeMount) -> Self {
-        let size = match volume.size_bytes {
-            0 => spec::VolumeMount::default_size(),
-            bytes => MemoryBytes(bytes),
-        };
-        spec::VolumeMount {
+        let default_interval = VolumeMount::default_replication_interval();
+        VolumeMount {
             name: volume.name,
             mount_path: volume.mount_path,
             from_image: volume.from_image,
             read_only: volume.read_only,
-            size,
-            replicas: if volume.replicas == 0 {
-                spec::VolumeMount::default_replicas()
-            } else {
-                volume.replicas
-            },
-            replication_interval: duration(
-                volume.replication_interval_ms,
-                spec::VolumeMount::default_replication_interval(),
-            ),
+            size: if_set(volume.size_bytes).map_or_else(VolumeMount::default_size, MemoryBytes),
+            replicas: if_set(volume.replicas).unwrap_or_else(VolumeMount::default_replicas),
+            replication_interval: duration(volume.replication_interval_ms, default_interval),
             max_lag: volume.max_lag_ms.map(Duration::from_millis),
             reserve: volume.reserve_bytes.map(MemoryBytes),
         }
@@ -427,7 +372,7 @@ impl TryFrom<wire::Port> for spec::Port {
             name: port.name,
             port: number(port.port)?,
             protocol: enumerated::<wire::Protocol, _>(port.protocol, field)?,
-            publish: Some(number(port.publish)?).filter(|publish| *publish > 0),
+            publish: if_set(number(port.publish)?),
         })
     }
 }
@@ -497,10 +442,7 @@ mod tests {
         let wire = wire::WorkloadSpec { kind, replicas: 1, template, job, cron, ..Default::default() };
         let spec = checked_workload("nightly", &Labels::new(), Some(wire)).unwrap();
         let restart = &spec.template.restart;
-        assert_eq!(
-            (spec.replicas, restart.mode, restart.retries),
-            (3, spec::RestartMode::OnFailure, Some(3))
-        );
+        assert_eq!((spec.replicas, restart.mode, restart.retries), (3, RestartMode::OnFailure, Some(3)));
         let wire = wire::WorkloadSpec::from(spec.clone());
         assert_eq!(checked_workload("nightly", &Labels::new(), Some(wire)), Ok(spec));
     }

@@ -1,24 +1,23 @@
 //! Conversions for rolling updates and revisions.
 
-use super::ValidationError;
-use super::spec::{defaulting, duration, enumerated, millis};
+use super::spec::{duration, millis};
+use super::{ValidationError, enumerated, enumeration, if_set};
 use crate::v1 as wire;
-use dray_model::update::{OnFailure, Revision, RevisionOrigin, Rollout, UpdateOrder, UpdatePolicy};
+use dray_model::update::{
+    OnFailure, Revision, RevisionOrigin, Rollout, TaskFailure, UpdateOrder, UpdatePolicy,
+};
 use std::time::Duration;
 
-defaulting!(UpdateOrder, UpdateOrder, Ok(Self::default()), { StopFirst, StartFirst });
+enumeration!(UpdateOrder, default, { StopFirst, StartFirst });
+enumeration!(OnFailure, default, { Rollback, Pause });
 
 impl From<UpdatePolicy> for wire::UpdatePolicy {
     fn from(policy: UpdatePolicy) -> Self {
-        let on_failure = match policy.on_failure {
-            OnFailure::Rollback => wire::OnFailure::Rollback,
-            OnFailure::Pause => wire::OnFailure::Pause,
-        };
         wire::UpdatePolicy {
             parallelism: policy.parallelism,
             min_ready_ms: Some(millis(policy.min_ready)),
             progress_deadline_ms: millis(policy.progress_deadline),
-            on_failure: on_failure.into(),
+            on_failure: wire::OnFailure::from(policy.on_failure).into(),
             order: wire::UpdateOrder::from(policy.order).into(),
         }
     }
@@ -28,19 +27,12 @@ impl TryFrom<wire::UpdatePolicy> for UpdatePolicy {
     type Error = ValidationError;
     fn try_from(policy: wire::UpdatePolicy) -> Result<Self, ValidationError> {
         let default = UpdatePolicy::default();
-        let on_failure = match wire::OnFailure::try_from(policy.on_failure) {
-            Ok(wire::OnFailure::Unspecified | wire::OnFailure::Rollback) => OnFailure::Rollback,
-            Ok(wire::OnFailure::Pause) => OnFailure::Pause,
-            Err(unknown) => {
-                let problem = format!("unsupported value {}", unknown.0);
-                return Err(ValidationError::field("spec.update.onFailure", problem));
-            }
-        };
+
         Ok(UpdatePolicy {
-            parallelism: if policy.parallelism == 0 { default.parallelism } else { policy.parallelism },
+            parallelism: if_set(policy.parallelism).unwrap_or(default.parallelism),
             min_ready: policy.min_ready_ms.map_or(default.min_ready, Duration::from_millis),
             progress_deadline: duration(policy.progress_deadline_ms, default.progress_deadline),
-            on_failure,
+            on_failure: enumerated::<wire::OnFailure, _>(policy.on_failure, "spec.update.onFailure")?,
             order: enumerated::<wire::UpdateOrder, _>(policy.order, "spec.update.order")?,
         })
     }
@@ -60,10 +52,7 @@ impl From<(u64, Revision)> for wire::Revision {
             RevisionOrigin::Undo { to } => (wire::RevisionOrigin::Undo, to),
             RevisionOrigin::Rollback { to } => (wire::RevisionOrigin::Rollback, to),
         };
-        let (failed_task, failure, last_logs) = revision
-            .failure
-            .map(|failure| (failure.task.into(), failure.reason, failure.last_logs))
-            .unwrap_or_default();
+        let (failed_task, failure, last_logs) = failure_to_wire(revision.failure);
         wire::Revision {
             number,
             created_ms: revision.created_ms,
@@ -75,4 +64,9 @@ impl From<(u64, Revision)> for wire::Revision {
             last_logs,
         }
     }
+}
+
+/// Returns the failed task, the reason and the last log lines, which are all empty if nothing failed.
+pub(super) fn failure_to_wire(failure: Option<TaskFailure>) -> (String, String, String) {
+    failure.map(|failure| (failure.task.into(), failure.reason, failure.last_logs)).unwrap_or_default()
 }
