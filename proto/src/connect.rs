@@ -4,7 +4,7 @@
 //! impersonate a scheduler to a client that only checks the CA. This module also checks the server's URI SAN
 //! before any data is sent.
 
-use crate::tls::{Credentials, Peer, SERVER_NAME, endpoint};
+use crate::tls::{Credentials, Peer, SERVER_NAME};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -12,6 +12,7 @@ use rustls::{ClientConfig, RootCertStore};
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -103,11 +104,11 @@ impl Credentials {
         let config = Arc::new(self.rustls_client()?);
         let malformed = |cause| ChannelError::Address { address: address.into(), cause };
         // The connector handles TLS, so the endpoint sees plain HTTP/2.
-        let endpoint = settings(endpoint(format!("http://{address}")).map_err(malformed)?);
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(malformed)?;
         let address: Arc<str> = address.into();
         let connector =
             tower::service_fn(move |_| connect(config.clone(), address.clone(), expected.clone()));
-        Ok(endpoint.connect_with_connector_lazy(connector))
+        Ok(settings(with_defaults(endpoint)).connect_with_connector_lazy(connector))
     }
 
     fn rustls_client(&self) -> Result<ClientConfig, ChannelError> {
@@ -126,6 +127,19 @@ impl Credentials {
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(pem("key"))?;
         Ok(ParsedCredentials { roots, chain: chain.map_err(pem("certificate"))?, key })
     }
+}
+
+/// Applies the default connection settings. Their HTTP/2 keep-alive detects a dead peer within about ten
+/// seconds.
+fn with_defaults(endpoint: Endpoint) -> Endpoint {
+    endpoint
+        .tcp_nodelay(true)
+        .connect_timeout(Duration::from_secs(2))
+        .http2_keep_alive_interval(Duration::from_secs(3))
+        .keep_alive_timeout(Duration::from_secs(5))
+        .keep_alive_while_idle(true)
+        .initial_stream_window_size(8 << 20)
+        .initial_connection_window_size(16 << 20)
 }
 
 async fn connect(

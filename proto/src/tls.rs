@@ -9,8 +9,6 @@ use rustls::CipherSuite;
 use rustls::crypto::ring;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 
 /// The DNS name in every server certificate. Clients need not know a server's host name, because the URI SAN
@@ -144,39 +142,6 @@ impl Credentials {
         };
         Ok(Credentials { ca: read(&files.ca)?, cert: read(&files.cert)?, key: read(&files.key)? })
     }
-
-    fn identity(&self) -> Identity {
-        Identity::from_pem(&self.cert, &self.key)
-    }
-
-    fn client(&self) -> ClientTlsConfig {
-        ClientTlsConfig::new()
-            .identity(self.identity())
-            .ca_certificate(Certificate::from_pem(&self.ca))
-            .domain_name(SERVER_NAME)
-    }
-
-    /// Creates a channel to `host:port` that connects lazily, reconnects automatically, and accepts any
-    /// server with a cluster certificate. Use [`Credentials::channel_to`] to require a specific identity.
-    ///
-    /// # Errors
-    /// Fails if the address or the certificates are malformed.
-    pub fn channel(&self, address: &str) -> Result<Channel, tonic::transport::Error> {
-        Ok(endpoint(format!("https://{address}"))?.tls_config(self.client())?.connect_lazy())
-    }
-}
-
-/// Creates a gRPC endpoint with the default connection settings. Its HTTP/2 keep-alive detects a dead peer
-/// within about ten seconds.
-pub(crate) fn endpoint(uri: String) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(uri)?
-        .tcp_nodelay(true)
-        .connect_timeout(Duration::from_secs(2))
-        .http2_keep_alive_interval(Duration::from_secs(3))
-        .keep_alive_timeout(Duration::from_secs(5))
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(8 << 20)
-        .initial_connection_window_size(16 << 20))
 }
 
 /// Installs the process-wide rustls crypto provider. Call once at startup.

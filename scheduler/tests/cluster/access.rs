@@ -28,7 +28,8 @@ async fn user_api_rejects_non_users() {
     let stranger = TestCluster::prepare(1, 500);
     let files = stranger.certificate("dray://user/admin");
     let credentials = Credentials::load(&files).unwrap();
-    let channel = credentials.channel(&lab.addresses[&leader].to_string()).unwrap();
+    let channel =
+        credentials.channel_to(&lab.addresses[&leader].to_string(), ExpectedPeer::AnyScheduler).unwrap();
     let refused = WorkloadsClient::new(channel).list(wire::ListRequest::default()).await.unwrap_err();
     assert!(matches!(refused.code(), Code::Unavailable | Code::Unknown), "{refused}");
     assert!(workload_names(lab.admin(leader)).await.is_empty());

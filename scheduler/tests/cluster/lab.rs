@@ -1,5 +1,6 @@
 //! A test cluster of three real scheduler processes on loopback, with its own CA.
 
+use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::{CertificateFiles, Credentials};
 use dray_proto::v1 as wire;
 use dray_scheduler::config::Timing;
@@ -124,7 +125,7 @@ impl TestCluster {
     /// Returns a channel to scheduler `id`, authenticated as the identity `uri`.
     pub(crate) fn channel_as(&self, uri: &str, id: u64) -> Channel {
         let credentials = Credentials::load(&self.certificate(uri)).unwrap();
-        credentials.channel(&self.addresses[&id].to_string()).unwrap()
+        credentials.channel_to(&self.addresses[&id].to_string(), ExpectedPeer::AnyScheduler).unwrap()
     }
 
     /// Returns a channel to scheduler `id`, authenticated as the user `admin`.
