@@ -1,45 +1,29 @@
 //! Atomic, crash-safe file updates and inter-process file locks.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::Path;
 
-use rustix::fs::{FlockOperation, flock};
-
-/// An `flock` on a lock file, released on drop.
-#[derive(Debug)]
-pub(crate) struct FileLock {
-    _file: File,
+/// Blocks until it has an exclusive `flock` on `path`, which lasts until the returned file is closed. Each
+/// call reopens the file, so the lock also excludes other threads of the same process.
+pub(crate) fn lock_exclusive(path: &Path) -> io::Result<File> {
+    let file = open_lock(path)?;
+    file.lock().map(|()| file)
 }
 
-/// Whether a file lock is shared or exclusive.
-#[derive(Clone, Copy)]
-pub(crate) enum LockMode {
-    Shared,
-    Exclusive,
+/// Like [`lock_exclusive`], but takes a shared lock.
+pub(crate) fn lock_shared(path: &Path) -> io::Result<File> {
+    let file = open_lock(path)?;
+    file.lock_shared().map(|()| file)
 }
 
-impl FileLock {
-    /// Blocks until the lock is acquired. Each call reopens the file, so the lock also excludes other threads
-    /// of the same process.
-    pub(crate) fn acquire(path: &Path, mode: LockMode) -> io::Result<Self> {
-        let operation = match mode {
-            LockMode::Shared => FlockOperation::LockShared,
-            LockMode::Exclusive => FlockOperation::LockExclusive,
-        };
-        let file = open_lock(path)?;
-        flock(&file, operation)?;
-        Ok(Self { _file: file })
-    }
-
-    /// Takes the lock exclusively without blocking. Returns `None` if it is already held.
-    pub(crate) fn try_exclusive(path: &Path) -> io::Result<Option<Self>> {
-        let file = open_lock(path)?;
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Some(Self { _file: file })),
-            Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
-            Err(cause) => Err(cause.into()),
-        }
+/// Like [`lock_exclusive`], but returns `None` instead of blocking.
+pub(crate) fn try_lock_exclusive(path: &Path) -> io::Result<Option<File>> {
+    let file = open_lock(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(cause)) => Err(cause),
     }
 }
 

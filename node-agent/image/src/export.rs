@@ -41,14 +41,9 @@ impl ImageStore {
             append(&mut archive, name, text.len() as u64, text.as_bytes())?;
         }
         for blob in image.blobs().filter(|blob| blob.digest != *image.platform_manifest_digest()) {
-            self.append_blob(&mut archive, &path(blob), blob)?;
+            append(&mut archive, &path(blob), blob.size, File::open(self.blob_path(&blob.digest))?)?;
         }
         archive.into_inner()?.flush()
-    }
-
-    fn append_blob(&self, archive: &mut tar::Builder<impl Write>, name: &str, blob: &Blob) -> io::Result<()> {
-        let file = File::open(self.blob_path(&blob.digest))?;
-        append(archive, name, blob.size, file)
     }
 }
 

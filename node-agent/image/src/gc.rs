@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::digest::Digest;
-use crate::durable::FileLock;
+use crate::durable;
 use crate::image::ImageError;
 use crate::store::{ImageStore, StoreError, io_error};
 
@@ -57,7 +57,7 @@ impl ImageStore {
     /// instead of waiting if the image store is in use.
     pub fn collect_garbage(&self) -> Result<GcSummary, GcError> {
         let path = self.lock_path();
-        let lock = FileLock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;
+        let lock = durable::try_lock_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;
         let Some(_exclusive) = lock else { return Err(GcError::Busy) };
         let needed = self.live_set()?;
         self.clear_tmp()?;

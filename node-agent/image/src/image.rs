@@ -3,7 +3,8 @@
 use crate::digest::{Blob, Digest, DigestError};
 use std::{fs, io};
 
-use oci_spec::image::{ImageConfiguration, ImageManifest};
+use oci_spec::image::{Descriptor, ImageConfiguration, ImageManifest};
+use serde::de::DeserializeOwned;
 
 use crate::config::{ConfigError, ImageConfig};
 use crate::healthcheck::Healthcheck;
@@ -139,23 +140,16 @@ impl Image {
     }
 }
 
-fn parse<T: serde::de::DeserializeOwned>(
+fn parse<T: DeserializeOwned>(
     document: &'static str,
     digest: &Digest,
     bytes: &[u8],
 ) -> Result<T, ImageError> {
-    serde_json::from_slice(bytes).map_err(|cause| ImageError::Parse {
-        document,
-        digest: digest.clone(),
-        cause,
-    })
+    let malformed = |cause| ImageError::Parse { document, digest: digest.clone(), cause };
+    serde_json::from_slice(bytes).map_err(malformed)
 }
 
-fn blob(
-    document: &'static str,
-    digest: &Digest,
-    descriptor: &oci_spec::image::Descriptor,
-) -> Result<Blob, ImageError> {
+fn blob(document: &'static str, digest: &Digest, descriptor: &Descriptor) -> Result<Blob, ImageError> {
     let name = parse_digest(document, digest, descriptor.digest().as_ref())?;
     Ok(Blob { digest: name, size: descriptor.size() })
 }
@@ -176,11 +170,9 @@ fn pair_layers(
         let (layers, diff_ids) = (layers.len(), diff_ids.len());
         return Err(ImageError::LayerCount { digest: digest.clone(), layers, diff_ids });
     }
-    let pairs = layers.iter().zip(diff_ids);
-    pairs
-        .map(|(layer, diff_id)| {
-            let diff_id = parse_digest("configuration", config, diff_id)?;
-            Ok(Layer { blob: blob("manifest", digest, layer)?, diff_id })
-        })
-        .collect()
+    let pair = |(layer, diff_id): (_, &String)| {
+        let diff_id = parse_digest("configuration", config, diff_id)?;
+        Ok(Layer { blob: blob("manifest", digest, layer)?, diff_id })
+    };
+    layers.iter().zip(diff_ids).map(pair).collect()
 }

@@ -1,27 +1,25 @@
-//! Imports container images from OCI layouts (tar archive or directory), Docker archives and plain root file
-//! system tars. Archives may be compressed.
+//! Imports container images from OCI layout archives, Docker archives and plain root file system tars.
+//! Archives may be compressed.
 //!
 //! All blobs are staged and verified first. An image only becomes visible in the last step, when its
 //! reference is stored, so a failed import leaves nothing behind.
 
+mod archive;
 mod commit;
 mod docker;
 mod error;
 mod oci;
 mod rootfs;
-mod source;
+
 mod staging;
 
 use crate::manifest::host_architecture;
 use std::io::Read;
-use std::path::Path;
 
-use serde::Serialize;
-
-use self::source::ImportSource;
+use self::archive::ImageArchive;
 use self::staging::Staging;
 use crate::config::ImageConfig;
-use crate::digest::Digest;
+use crate::digest::{Blob, Digest};
 use crate::image::{Image, MAX_DOCUMENT_BYTES};
 use crate::reference::ImageReference;
 use crate::store::ImageStore;
@@ -55,7 +53,7 @@ pub struct ImportedImage {
     pub image: Image,
 }
 
-/// A container image found in the archive or directory being imported: its manifest's digest and the names
+/// A container image found in the archive being imported: its manifest's digest and the names
 /// that it has there.
 struct Candidate {
     manifest: Digest,
@@ -71,18 +69,12 @@ impl ImageStore {
         options: &ImportOptions,
     ) -> Result<Vec<ImportedImage>, ImportError> {
         let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Staging)?;
-        let source = ImportSource::read_archive(reader, &mut staging)?;
-        self.import_source(&source, staging, options)
-    }
-
-    /// Imports the container images of an unpacked OCI layout.
-    pub fn import_directory(
-        &self,
-        path: &Path,
-        options: &ImportOptions,
-    ) -> Result<Vec<ImportedImage>, ImportError> {
-        let staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Staging)?;
-        self.import_source(&ImportSource::open_directory(path)?, staging, options)
+        let archive = ImageArchive::read(reader, &mut staging)?;
+        let candidates = match oci::find_images(&archive, &staging, &options.architecture)? {
+            Some(candidates) => candidates,
+            None => docker::find_images(&archive, &mut staging)?.ok_or(ImportError::NotAnImage)?,
+        };
+        self.publish(staging, choose(candidates, options.reference.as_ref())?, &options.architecture)
     }
 
     /// Creates a single-layer container image from a tar of a root file system.
@@ -94,86 +86,60 @@ impl ImageStore {
         options: &ImportOptions,
     ) -> Result<ImportedImage, ImportError> {
         let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Staging)?;
-        let candidate =
-            rootfs::build_image(reader, config, &options.architecture, options.max_bytes, &mut staging)?;
-        let imported = check_image(&candidate.manifest, reference, &options.architecture, &staging)?;
-        self.publish(&mut staging, std::slice::from_ref(&imported))?;
-        Ok(imported)
+        let manifest = rootfs::build_image(reader, config, options, &mut staging)?;
+        Ok(self.publish(staging, vec![(reference, manifest)], &options.architecture)?.remove(0))
     }
 
-    fn import_source(
+    /// Verifies the images with the given manifests, and moves them from the staging directory into the image
+    /// store under the given names. Blobs are committed before names, so a name never refers to a missing blob.
+    fn publish(
         &self,
-        source: &ImportSource,
         mut staging: Staging<'_>,
-        options: &ImportOptions,
+        named: Vec<(ImageReference, Digest)>,
+        architecture: &str,
     ) -> Result<Vec<ImportedImage>, ImportError> {
-        let candidates = find_images(source, &mut staging, &options.architecture)?;
-        let named = choose(candidates, options.reference.as_ref())?;
-        let imported = named
-            .into_iter()
-            .map(|(manifest, reference)| check_image(&manifest, reference, &options.architecture, &staging))
-            .collect::<Result<Vec<_>, _>>()?;
-        self.publish(&mut staging, &imported)?;
+        let mut imported = Vec::new();
+        for (reference, manifest) in &named {
+            let image = check_image(manifest, architecture, &staging)?;
+            imported.push(ImportedImage { reference: reference.clone(), image });
+        }
+        for ImportedImage { image, .. } in &imported {
+            let digests = std::iter::once(&image.manifest).chain(image.blobs().map(|blob| &blob.digest));
+            let failed = |cause| ImportError::Commit { manifest: image.manifest.clone(), cause };
+            staging.commit(digests).map_err(failed)?;
+        }
+        self.tag_images(&named).map_err(ImportError::Register)?;
         Ok(imported)
     }
-
-    /// Moves imported container images from the staging directory into the image store. Blobs are committed
-    /// before names, so a name never refers to a missing blob.
-    fn publish(&self, staging: &mut Staging<'_>, imported: &[ImportedImage]) -> Result<(), ImportError> {
-        let mut names = Vec::new();
-        for ImportedImage { reference, image } in imported {
-            let digests = std::iter::once(&image.manifest).chain(image.blobs().map(|blob| &blob.digest));
-            staging
-                .commit(digests)
-                .map_err(|cause| ImportError::Commit { manifest: image.manifest.clone(), cause })?;
-            names.push((reference.clone(), image.manifest.clone()));
-        }
-        self.tag_images(&names).map_err(ImportError::Register)
-    }
-}
-
-fn find_images(
-    source: &ImportSource,
-    staging: &mut Staging<'_>,
-    architecture: &str,
-) -> Result<Vec<Candidate>, ImportError> {
-    if let Some(candidates) = oci::find_images(source, staging, architecture)? {
-        return Ok(candidates);
-    }
-    docker::find_images(source, staging)?.ok_or(ImportError::NotAnImage)
 }
 
 /// Selects which of an archive's container images to import, and the name of each.
 fn choose(
     candidates: Vec<Candidate>,
     wanted: Option<&ImageReference>,
-) -> Result<Vec<(Digest, ImageReference)>, ImportError> {
+) -> Result<Vec<(ImageReference, Digest)>, ImportError> {
     let Some(wanted) = wanted else { return choose_all(candidates) };
     let names: Vec<String> = candidates.iter().flat_map(|candidate| candidate.names.clone()).collect();
-    let called = |candidate: &Candidate| {
-        candidate
-            .names
-            .iter()
-            .any(|name| name.parse::<ImageReference>().is_ok_and(|name| name == wanted.short()))
-    };
+    let is_wanted = |name: &String| name.parse::<ImageReference>().is_ok_and(|name| name == wanted.short());
+    let is_named = |candidate: &Candidate| candidate.names.iter().any(is_wanted);
     let pinned = |candidate: &Candidate| wanted.digest() == Some(&candidate.manifest);
     let only = candidates.len() == 1;
-    let Some(chosen) = candidates.into_iter().find(|c| only || pinned(c) || called(c)) else {
+    let Some(chosen) = candidates.into_iter().find(|c| only || pinned(c) || is_named(c)) else {
         return Err(ImportError::Ambiguous { wanted: wanted.clone(), names });
     };
     match wanted.digest() {
         Some(digest) if *digest != chosen.manifest => {
             Err(ImportError::PinMismatch { wanted: wanted.clone(), actual: chosen.manifest })
         }
-        Some(_) | None => Ok(vec![(chosen.manifest, wanted.clone())]),
+        Some(_) | None => Ok(vec![(wanted.clone(), chosen.manifest)]),
     }
 }
 
-fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(Digest, ImageReference)>, ImportError> {
+fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(ImageReference, Digest)>, ImportError> {
     let mut named = Vec::new();
     for Candidate { manifest, names } in candidates {
         for name in names {
-            named.push((manifest.clone(), name.parse().map_err(ImportError::Name)?));
+            named.push((name.parse().map_err(ImportError::Name)?, manifest.clone()));
         }
     }
     if named.is_empty() { Err(ImportError::Nameless) } else { Ok(named) }
@@ -181,12 +147,7 @@ fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(Digest, ImageReference)
 
 /// Loads a container image from the import's staging directory, and verifies its architecture and that all of
 /// its blobs are present.
-fn check_image(
-    manifest: &Digest,
-    reference: ImageReference,
-    architecture: &str,
-    staging: &Staging<'_>,
-) -> Result<ImportedImage, ImportError> {
+fn check_image(manifest: &Digest, architecture: &str, staging: &Staging<'_>) -> Result<Image, ImportError> {
     let read = |digest: &Digest| read_document(staging.open(digest)?, MAX_DOCUMENT_BYTES);
     let image = Image::read(manifest, read)
         .map_err(|cause| ImportError::Image { manifest: manifest.clone(), cause })?;
@@ -203,17 +164,11 @@ fn check_image(
             return Err(ImportError::WrongSize { entry, expected: blob.size, actual: found.size });
         }
     }
-    Ok(ImportedImage { reference, image })
+    Ok(image)
 }
 
 /// Writes a generated image manifest or config to the import's staging directory. JSON keys are sorted, so
 /// that equal values have equal digests.
-fn stage_json(what: &str, value: &impl Serialize, staging: &mut Staging<'_>) -> Result<Digest, ImportError> {
-    let sorted = serde_json::to_value(value).and_then(|value| serde_json::to_vec(&value));
-    let bytes = sorted.map_err(|cause| ImportError::Document { path: what.to_owned(), cause })?;
-    staging.add(&bytes[..]).map(|blob| blob.digest).map_err(ImportError::Staging)
-}
-
-fn oci_digest(digest: &Digest) -> Result<oci_spec::image::Digest, ImportError> {
-    digest.to_string().parse().map_err(ImportError::Specification)
+fn stage_json(value: &serde_json::Value, staging: &mut Staging<'_>) -> Result<Blob, ImportError> {
+    staging.add(value.to_string().as_bytes()).map_err(ImportError::Staging)
 }

@@ -10,13 +10,14 @@
 //! the leftovers of an incomplete ingest.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, Cursor, Read, Write};
 use std::sync::mpsc;
 
 use tempfile::NamedTempFile;
 
 use crate::digest::{Blob, Digest, Hasher};
-use crate::durable::{self, FileLock, LockMode};
+use crate::durable;
 use crate::image::{Image, ImageError, Layer};
 use crate::reference::ImageReference;
 use crate::store::{ImageStore, StoreError, io_error};
@@ -29,14 +30,14 @@ const UNPACK_QUEUE_CHUNKS: usize = 64;
 #[derive(Debug)]
 pub struct ImageIngest {
     store: ImageStore,
-    _lock: FileLock,
+    _lock: File,
 }
 
 /// The exclusive right to fetch a missing container image blob. Other fetchers of the same blob wait until
 /// the claim is dropped.
 #[derive(Debug)]
 pub struct BlobClaim {
-    _lock: FileLock,
+    _lock: File,
 }
 
 /// A container image's JSON documents by digest: its manifest, its config and, if the image is identified by
@@ -87,7 +88,7 @@ impl ImageIngest {
     /// image store has the blob by then.
     pub fn claim(&self, blob: &Blob) -> io::Result<Option<BlobClaim>> {
         let path = self.store.tmp_dir().join(format!("{}.claim", blob.digest.hex()));
-        let lock = FileLock::acquire(&path, LockMode::Exclusive)?;
+        let lock = durable::lock_exclusive(&path)?;
         Ok((!self.has(blob)).then_some(BlobClaim { _lock: lock }))
     }
 
@@ -154,11 +155,8 @@ impl ImageIngest {
     /// missing.
     pub fn finish(&self, reference: &ImageReference, image: &Image) -> Result<(), StoreError> {
         if let Some(blob) = image.blobs().find(|blob| !self.has(blob)) {
-            return Err(io_error(
-                "find",
-                &self.store.blob_path(&blob.digest),
-                io::ErrorKind::NotFound.into(),
-            ));
+            let path = self.store.blob_path(&blob.digest);
+            return Err(io_error("find", &path, io::ErrorKind::NotFound.into()));
         }
         let blobs = self.store.blobs_dir();
         durable::sync_directory(&blobs).map_err(|cause| io_error("sync", &blobs, cause))?;

@@ -35,10 +35,8 @@ mod store;
 mod stream;
 mod unpack;
 
-pub use compression::Compression;
-pub use config::{ConfigError, ExposedPort, ImageConfig, PortProtocol};
-pub use digest::Blob;
-pub use digest::{Digest, DigestError};
+pub use config::{ConfigError, ImageConfig};
+pub use digest::{Blob, Digest, DigestError};
 pub use files::ImageFiles;
 pub use gc::{GcError, GcSummary};
 pub use healthcheck::Healthcheck;

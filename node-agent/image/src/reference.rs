@@ -27,40 +27,10 @@ pub struct ImageReference {
 
 /// An error parsing a container image reference.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReferenceError {
-    /// The container image's name is empty, or a separator is followed by an empty tag or digest.
-    #[error("invalid image reference `{text}`: the {part} is empty")]
-    Empty {
-        text: String,
-        /// The empty part of the image reference: `name`, `tag` or `digest`.
-        part: &'static str,
-    },
-    /// A component of the container image's name violates the OCI reference grammar.
-    #[error(
-        "invalid image reference `{text}`: name component `{part}` must consist of lowercase letters and digits, \
-        separated by `.`, `_`, `__` or dashes"
-    )]
-    Name {
-        text: String,
-        /// The invalid path component of the container image's name.
-        part: String,
-    },
-    /// The container image's name is too long.
-    #[error("invalid image reference `{text}`: the name exceeds {MAX_NAME} bytes")]
-    NameTooLong { text: String },
-    /// The container image's tag violates the OCI reference grammar.
-    #[error(
-        "invalid image reference `{text}`: tag `{tag}` must be at most {MAX_TAG} letters, digits, `_`, `.` or `-`, \
-        and must not start with `.` or `-`"
-    )]
-    Tag { text: String, tag: String },
-    /// The digest in the image reference is not a valid SHA-256 digest.
-    #[error("invalid image reference `{text}`")]
-    Digest {
-        text: String,
-        #[source]
-        cause: DigestError,
-    },
+#[error("invalid image reference `{text}`: {problem}")]
+pub struct ReferenceError {
+    text: String,
+    problem: String,
 }
 
 impl ImageReference {
@@ -97,18 +67,7 @@ impl FromStr for ImageReference {
     type Err = ReferenceError;
 
     fn from_str(text: &str) -> Result<Self, ReferenceError> {
-        let (rest, digest) = match text.split_once('@') {
-            Some((rest, digest)) => (rest, Some(parse_digest(text, digest)?)),
-            None => (text, None),
-        };
-        let (name, tag) = split_tag(rest);
-        check_name(text, name)?;
-        if let Some(tag) = tag {
-            check_tag(text, tag)?;
-        }
-        let implied = if digest.is_none() { Some(DEFAULT_TAG) } else { None };
-        let tag = tag.or(implied).map(str::to_owned);
-        Ok(Self { name: strip_default_prefix(name).to_owned(), tag, digest })
+        parse(text).map_err(|problem| ReferenceError { text: text.to_owned(), problem })
     }
 }
 
@@ -139,6 +98,20 @@ impl fmt::Display for ImageReference {
     }
 }
 
+/// Parses an image reference, or says which part of it is invalid.
+fn parse(text: &str) -> Result<ImageReference, String> {
+    let (rest, digest) = match text.split_once('@') {
+        Some((_, "")) => return Err("the digest is empty".into()),
+        Some((rest, digest)) => (rest, Some(digest.parse().map_err(|error: DigestError| error.to_string())?)),
+        None => (text, None),
+    };
+    let (name, tag) = split_tag(rest);
+    check_name(name)?;
+    tag.map_or(Ok(()), check_tag)?;
+    let tag = tag.or(digest.is_none().then_some(DEFAULT_TAG)).map(str::to_owned);
+    Ok(ImageReference { name: strip_default_prefix(name).to_owned(), tag, digest })
+}
+
 /// Strips the default `docker.io/` and `library/` prefixes, as `docker` does.
 fn strip_default_prefix(name: &str) -> &str {
     let path = name.strip_prefix("docker.io/").unwrap_or(name);
@@ -153,26 +126,20 @@ fn split_tag(text: &str) -> (&str, Option<&str>) {
     }
 }
 
-fn parse_digest(text: &str, digest: &str) -> Result<Digest, ReferenceError> {
-    if digest.is_empty() {
-        return Err(ReferenceError::Empty { text: text.to_owned(), part: "digest" });
-    }
-    digest.parse().map_err(|cause| ReferenceError::Digest { text: text.to_owned(), cause })
-}
-
-fn check_name(text: &str, name: &str) -> Result<(), ReferenceError> {
+fn check_name(name: &str) -> Result<(), String> {
     if name.is_empty() {
-        return Err(ReferenceError::Empty { text: text.to_owned(), part: "name" });
+        return Err("the name is empty".into());
     }
     if name.len() > MAX_NAME {
-        return Err(ReferenceError::NameTooLong { text: text.to_owned() });
+        return Err(format!("the name exceeds {MAX_NAME} bytes"));
     }
     let path = match name.split_once('/') {
         Some((host, path)) if is_host(host) => path,
         Some(_) | None => name,
     };
+    let rule = "must consist of lowercase letters and digits, separated by `.`, `_`, `__` or dashes";
     match path.split('/').find(|part| !is_component(part)) {
-        Some(part) => Err(ReferenceError::Name { text: text.to_owned(), part: part.to_owned() }),
+        Some(part) => Err(format!("name component `{part}` {rule}")),
         None => Ok(()),
     }
 }
@@ -180,10 +147,7 @@ fn check_name(text: &str, name: &str) -> Result<(), ReferenceError> {
 /// Whether the first component of a container image's name is a registry host: it must be `localhost` or
 /// contain a dot or a port.
 fn is_host(text: &str) -> bool {
-    let (host, port) = match text.split_once(':') {
-        Some((host, port)) => (host, Some(port)),
-        None => (text, None),
-    };
+    let (host, port) = text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
     let distinct = host == "localhost" || host.contains('.') || port.is_some();
     let label = |label: &str| {
         !label.is_empty()
@@ -206,15 +170,16 @@ fn is_component(text: &str) -> bool {
             .all(|gap| matches!(gap, b"" | b"." | b"_" | b"__") || gap.iter().all(|b| *b == b'-'))
 }
 
-fn check_tag(text: &str, tag: &str) -> Result<(), ReferenceError> {
+fn check_tag(tag: &str) -> Result<(), String> {
     if tag.is_empty() {
-        return Err(ReferenceError::Empty { text: text.to_owned(), part: "tag" });
+        return Err("the tag is empty".into());
     }
     let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     let valid = tag.len() <= MAX_TAG
         && tag.bytes().next().is_some_and(word)
         && tag.bytes().all(|b| word(b) || b == b'.' || b == b'-');
-    if valid { Ok(()) } else { Err(ReferenceError::Tag { text: text.to_owned(), tag: tag.to_owned() }) }
+    let rule = "letters, digits, `_`, `.` or `-`, and must not start with `.` or `-`";
+    if valid { Ok(()) } else { Err(format!("tag `{tag}` must be at most {MAX_TAG} {rule}")) }
 }
 
 #[cfg(test)]

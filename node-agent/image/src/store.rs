@@ -13,7 +13,7 @@
 //! removed only by garbage collection. Any number of processes and threads can share a store.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::durable::{FileLock, LockMode};
+use crate::durable;
 use crate::reference::ImageReference;
 use crate::reserve::DiskReserve;
 
@@ -71,7 +71,9 @@ impl ImageStore {
         }
         // If another process holds the lock, the files in tmp/ may be in use.
         let path = store.lock_path();
-        if let Some(_lock) = FileLock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))? {
+        if let Some(_lock) =
+            durable::try_lock_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?
+        {
             store.clear_tmp()?;
         }
         Ok(store)
@@ -136,8 +138,7 @@ impl ImageStore {
         change: impl FnOnce(&mut BTreeMap<ImageReference, Digest>) -> T,
     ) -> Result<T, StoreError> {
         let lock = self.root.join("references.lock");
-        let _lock =
-            FileLock::acquire(&lock, LockMode::Exclusive).map_err(|cause| io_error("lock", &lock, cause))?;
+        let _lock = durable::lock_exclusive(&lock).map_err(|cause| io_error("lock", &lock, cause))?;
         let mut references = self.read_references()?;
         let result = change(&mut references.references);
         let path = self.references_path();
@@ -176,8 +177,8 @@ impl ImageStore {
     }
 
     /// Takes the image store's lock in shared mode, which blocks garbage collection.
-    pub(crate) fn lock_shared(&self) -> io::Result<FileLock> {
-        FileLock::acquire(&self.lock_path(), LockMode::Shared)
+    pub(crate) fn lock_shared(&self) -> io::Result<File> {
+        durable::lock_shared(&self.lock_path())
     }
 
     /// Returns the path of a blob in the image store, whether or not it exists. The file must not be

@@ -90,59 +90,31 @@ impl<R: Read> Read for HeaderRecorder<R> {
     }
 }
 
-/// An error from iterating over a tar archive with [`each_entry`].
-pub(crate) enum WalkError<E> {
-    /// The tar archive is unreadable, is truncated or has too many entries.
-    Archive(io::Error),
-    /// The callback that handles each tar entry returned an error.
-    Visit(E),
-}
-
-impl<E> WalkError<E> {
-    /// Converts to the error type of the per-entry callback, mapping tar archive errors with `archive`.
-    pub(crate) fn unify(self, archive: impl FnOnce(io::Error) -> E) -> E {
-        match self {
-            Self::Archive(cause) => archive(cause),
-            Self::Visit(error) => error,
-        }
-    }
-}
-
 /// A tar entry as passed to the visitor of [`each_entry`].
 pub(crate) type Entry<'a, R> = tar::Entry<'a, HeaderRecorder<R>>;
 
-/// Visits a tar's entries in order, then drains the reader so that a hash covers the entire archive.
+/// Visits a tar's entries in order, each with the raw bytes of its headers. Then drains the reader, so that a
+/// hash covers the entire archive. `unreadable` builds the error for an archive that is corrupt, is truncated
+/// or has too many entries.
 pub(crate) fn each_entry<R: Read, E>(
     reader: R,
     max_entries: u64,
-    mut visit: impl FnMut(&mut Entry<'_, R>) -> Result<(), E>,
-) -> Result<(), WalkError<E>> {
-    each_entry_with_headers(reader, max_entries, |entry, _| visit(entry))
-}
-
-/// Like [`each_entry`], but also passes the raw bytes of each tar entry's headers to the callback.
-pub(crate) fn each_entry_with_headers<R: Read, E>(
-    reader: R,
-    max_entries: u64,
+    unreadable: fn(io::Error) -> E,
     mut visit: impl FnMut(&mut Entry<'_, R>, &[u8]) -> Result<(), E>,
-) -> Result<(), WalkError<E>> {
+) -> Result<(), E> {
     let headers = Rc::new(RefCell::new(Some(Vec::new())));
     let mut archive = tar::Archive::new(HeaderRecorder { inner: reader, headers: Rc::clone(&headers) });
-    let mut seen = 0_u64;
-    for entry in archive.entries().map_err(WalkError::Archive)? {
-        let mut entry = entry.map_err(WalkError::Archive)?;
-        seen += 1;
-        if seen > max_entries {
-            return Err(WalkError::Archive(io::Error::other(format!(
-                "archive exceeds the limit of {max_entries} entries"
-            ))));
+    for (entry, number) in archive.entries().map_err(unreadable)?.zip(1_u64..) {
+        let mut entry = entry.map_err(unreadable)?;
+        if number > max_entries {
+            let problem = format!("archive exceeds the limit of {max_entries} entries");
+            return Err(unreadable(io::Error::other(problem)));
         }
-        visit(&mut entry, &headers.take().unwrap_or_default()).map_err(WalkError::Visit)?;
-        io::copy(&mut entry, &mut io::sink()).map_err(WalkError::Archive)?;
+        visit(&mut entry, &headers.take().unwrap_or_default())?;
+        io::copy(&mut entry, &mut io::sink()).map_err(unreadable)?;
         headers.replace(Some(Vec::new()));
     }
-    io::copy(&mut archive.into_inner().inner, &mut io::sink()).map_err(WalkError::Archive)?;
-    Ok(())
+    io::copy(&mut archive.into_inner().inner, &mut io::sink()).map(drop).map_err(unreadable)
 }
 
 #[cfg(test)]
@@ -165,15 +137,14 @@ mod tests {
         header.set_size(1 << 40);
         header.set_cksum();
         let endless = header.as_bytes().chain(io::repeat(b'x'));
-        let result = each_entry::<_, ()>(endless, 10, |_| Ok(()));
-        assert!(matches!(result, Err(WalkError::Archive(_))));
+        assert_eq!(each_entry(endless, 10, |_| "unreadable", |_, _| Ok(())), Err("unreadable"));
     }
 
     #[test]
     fn hash_covers_trailing_bytes() {
         let archive = [&[0_u8; 1024][..], b"trailing"].concat();
         let mut hashing = HashingReader::new(&archive[..]);
-        assert!(each_entry::<_, ()>(&mut hashing, 0, |_| Ok(())).is_ok());
+        assert!(each_entry(&mut hashing, 0, drop, |_, _| Ok(())).is_ok());
         assert_eq!(hashing.finish(), (Digest::of(&archive), 1032));
     }
 }

@@ -24,9 +24,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::syncfs;
 use tempfile::TempDir;
 
-use crate::compression::Decompressed;
+use crate::compression::decompress;
 use crate::digest::Digest;
-use crate::durable::{self, FileLock, LockMode};
+use crate::durable;
 use crate::image::{Image, Layer};
 use crate::store::ImageStore;
 use crate::stream::{HashingReader, LimitedReader};
@@ -158,7 +158,7 @@ impl ImageStore {
         }
         // Many tasks with the same image may start at once. One unpacks the layer, and the others wait here.
         let lock = self.tmp_dir().join(format!("{}.lock", layer.diff_id.hex()));
-        let _exclusive = FileLock::acquire(&lock, LockMode::Exclusive).map_err(LayerError::Prepare)?;
+        let _exclusive = durable::lock_exclusive(&lock).map_err(LayerError::Prepare)?;
         if path.is_dir() {
             return Ok(None);
         }
@@ -191,8 +191,7 @@ fn read_layer(
     limits: &UnpackLimits,
     read: impl FnOnce(&mut dyn Read) -> Result<(), LayerError>,
 ) -> Result<u64, LayerError> {
-    let plain =
-        Decompressed::new(BufReader::with_capacity(READ_BUFFER, blob)).map_err(LayerError::Archive)?;
+    let (_, plain) = decompress(BufReader::with_capacity(READ_BUFFER, blob)).map_err(LayerError::Archive)?;
     let mut hashing = HashingReader::new(LimitedReader::new(plain, limits.max_bytes));
     // Buffer, because decompression and hashing are faster in large chunks than in the tar reader's small
     // reads.

@@ -44,12 +44,12 @@ fn imports_all_formats_and_compressions() {
 }
 
 #[test]
-fn directory_import_skips_unreferenced_blobs() {
-    let (test, source) = (TestStore::new(), tempfile::tempdir().expect("directory"));
-    small_image().write_oci_directory(source.path());
-    fs::write(source.path().join("blobs/sha256/other"), b"not ours").expect("write");
-    let imported = test.store.import_directory(source.path(), &ImportOptions::default()).expect("import");
-    assert_eq!(imported[0].image.manifest, Digest::of(&small_image().blobs()[0]));
+fn import_skips_unreferenced_blobs() {
+    let (test, mut tar) = (TestStore::new(), Tar::new().file("blobs/sha256/other", b"not ours"));
+    for (path, content) in small_image().oci_files() {
+        tar = tar.file(&path, &content);
+    }
+    assert_eq!(test.import(&tar.finish()).manifest, Digest::of(&small_image().blobs()[0]));
     assert_eq!(fs::read_dir(test.dir.path().join("blobs/sha256")).expect("list").count(), 4);
 }
 
@@ -69,7 +69,7 @@ fn imports_root_file_system() {
         command: vec!["/bin/sh".into()],
         env: vec![("A".into(), "1".into())],
         user: "7".into(),
-        labels: [("a", "1"), ("b", "2"), ("c", "3")].map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
+
         ..ImageConfig::default()
     };
     let tar = gzip(&Tar::new().file("bin/sh", b"sh").finish());

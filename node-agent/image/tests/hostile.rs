@@ -235,12 +235,11 @@ fn truncated_layer_leaves_nothing() {
 }
 
 #[test]
-fn manifest_paths_cannot_escape_directory() {
-    let (test, source) = (TestStore::new(), tempfile::tempdir().expect("directory"));
+fn manifest_paths_cannot_escape_archive() {
     let contents = r#"[{"Config":"../../../../../../etc/hostname","RepoTags":["a:1"],"Layers":[]}]"#;
-    fs::write(source.path().join("manifest.json"), contents).expect("write");
-    let result = test.store.import_directory(source.path(), &ImportOptions::default());
-    assert!(matches!(result, Err(ImportError::Entry { .. })), "{result:?}");
+    let archive = Tar::new().file("manifest.json", contents.as_bytes()).finish();
+    let result = TestStore::new().store.import(&archive[..], &ImportOptions::default());
+    assert!(matches!(result, Err(ImportError::Missing { .. })), "{result:?}");
 }
 
 #[test]

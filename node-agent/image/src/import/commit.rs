@@ -5,7 +5,7 @@ use std::io::Read;
 use flate2::read::GzEncoder;
 use serde_json::{Value, json};
 
-use super::{ImportError, ImportOptions, ImportedImage, Staging, check_image, docker, stage_json};
+use super::{ImportError, ImportOptions, ImportedImage, Staging, docker, stage_json};
 use crate::digest::Digest;
 use crate::image::Image;
 use crate::reference::ImageReference;
@@ -45,14 +45,10 @@ impl ImageStore {
         let mut configuration = serde_json::from_reader(std::io::BufReader::new(old))
             .map_err(|cause| ImportError::Document { path: base.config_blob.digest.to_string(), cause })?;
         add_layer(&mut configuration, &plain.finish().0, commit);
-        let digest = stage_json("the image's configuration", &configuration, &mut staging)?;
-        let config = staging.find(&digest).map_err(ImportError::Staging)?;
-        let config = config.ok_or_else(|| ImportError::Missing { path: digest.to_string() })?;
+        let config = stage_json(&configuration, &mut staging)?;
         let layers: Vec<_> = base.layers.iter().map(|old| old.blob.clone()).chain([layer]).collect();
         let manifest = docker::write_manifest(&config, &layers, &mut staging)?;
-        let imported = check_image(&manifest, commit.reference.clone(), &base.architecture, &staging)?;
-        self.publish(&mut staging, std::slice::from_ref(&imported))?;
-        Ok(imported)
+        Ok(self.publish(staging, vec![(commit.reference.clone(), manifest)], &base.architecture)?.remove(0))
     }
 }
 

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use oci_spec::image::{Descriptor, ImageManifestBuilder, MediaType};
+use oci_spec::image::MediaType;
 use serde::Deserialize;
+use serde_json::{Value, json};
 
-use super::source::ImportSource;
-use super::{Candidate, ImportError, Staging, oci_digest};
-use crate::compression::Decompressed;
+use super::archive::ImageArchive;
+use super::{Candidate, ImportError, Staging, stage_json};
+use crate::compression::decompress;
 use crate::digest::{Blob, Digest};
 
 const DOCKER_MANIFEST: &str = "manifest.json";
@@ -25,17 +26,20 @@ struct SavedImage {
     layers: Vec<String>,
 }
 
-/// Returns all container images in a `docker save` archive, or `None` if `source` is not such an archive.
+/// Returns all container images in a `docker save` archive, or `None` if `archive` is not such an archive.
 pub(super) fn find_images(
-    source: &ImportSource,
+    archive: &ImageArchive,
     staging: &mut Staging<'_>,
 ) -> Result<Option<Vec<Candidate>>, ImportError> {
-    let Some(images) = source.document::<Vec<SavedImage>>(DOCKER_MANIFEST, staging)? else { return Ok(None) };
+    let Some(images) = archive.document::<Vec<SavedImage>>(DOCKER_MANIFEST, staging)? else {
+        return Ok(None);
+    };
     let mut candidates = Vec::new();
     for image in images {
-        let config = require(source, &image.config, staging)?;
-        let layers =
-            image.layers.iter().map(|path| require(source, path, staging)).collect::<Result<Vec<_>, _>>()?;
+        let require =
+            |path: &String| archive.find(path).ok_or_else(|| ImportError::Missing { path: path.clone() });
+        let config = require(&image.config)?;
+        let layers = image.layers.iter().map(require).collect::<Result<Vec<_>, _>>()?;
         let manifest = write_manifest(&config, &layers, staging)?;
         candidates.push(Candidate { manifest, names: image.repo_tags.unwrap_or_default() });
     }
@@ -44,13 +48,13 @@ pub(super) fn find_images(
 
 /// Returns Docker's image names by config digest, for an OCI layout that also has a `manifest.json`.
 pub(super) fn names_by_config(
-    source: &ImportSource,
-    staging: &mut Staging<'_>,
+    archive: &ImageArchive,
+    staging: &Staging<'_>,
 ) -> Result<BTreeMap<Digest, Vec<String>>, ImportError> {
-    let images = source.document::<Vec<SavedImage>>(DOCKER_MANIFEST, staging)?.unwrap_or_default();
+    let images = archive.document::<Vec<SavedImage>>(DOCKER_MANIFEST, staging)?.unwrap_or_default();
     let mut names: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
     for image in images {
-        if let (Some(config), Some(tags)) = (source.find(&image.config, staging)?, image.repo_tags) {
+        if let (Some(config), Some(tags)) = (archive.find(&image.config), image.repo_tags) {
             names.entry(config.digest).or_default().extend(tags);
         }
     }
@@ -64,26 +68,19 @@ pub(super) fn write_manifest(
     layers: &[Blob],
     staging: &mut Staging<'_>,
 ) -> Result<Digest, ImportError> {
-    let layers = layers.iter().map(|layer| describe_layer(layer, staging)).collect::<Result<Vec<_>, _>>()?;
-    let manifest = ImageManifestBuilder::default()
-        .schema_version(2_u32)
-        .media_type(MediaType::ImageManifest)
-        .config(Descriptor::new(MediaType::ImageConfig, config.size, oci_digest(&config.digest)?))
-        .layers(layers)
-        .build()
-        .map_err(ImportError::Specification)?;
-    super::stage_json("the image's manifest", &manifest, staging)
+    let describe_layer = |layer: &Blob| match staging.open(&layer.digest).and_then(decompress) {
+        Ok((media_type, _)) => Ok(descriptor(media_type, layer)),
+        Err(cause) => Err(ImportError::Entry { entry: layer.digest.to_string(), cause }),
+    };
+    let manifest = json!({
+        "schemaVersion": 2,
+        "mediaType": MediaType::ImageManifest,
+        "config": descriptor(MediaType::ImageConfig, config),
+        "layers": layers.iter().map(describe_layer).collect::<Result<Vec<_>, _>>()?,
+    });
+    Ok(stage_json(&manifest, staging)?.digest)
 }
 
-fn describe_layer(layer: &Blob, staging: &Staging<'_>) -> Result<Descriptor, ImportError> {
-    let compression = staging
-        .open(&layer.digest)
-        .and_then(Decompressed::new)
-        .map_err(|cause| ImportError::Entry { entry: layer.digest.to_string(), cause })?
-        .compression();
-    Ok(Descriptor::new(compression.layer_media_type(), layer.size, oci_digest(&layer.digest)?))
-}
-
-fn require(source: &ImportSource, path: &str, staging: &mut Staging<'_>) -> Result<Blob, ImportError> {
-    source.find(path, staging)?.ok_or_else(|| ImportError::Missing { path: path.to_owned() })
+fn descriptor(media_type: MediaType, blob: &Blob) -> Value {
+    json!({ "mediaType": media_type, "digest": blob.digest, "size": blob.size })
 }

@@ -2,8 +2,6 @@
 
 use std::io;
 
-use oci_spec::OciSpecError;
-
 use crate::digest::Digest;
 use crate::image::ImageError;
 use crate::reference::{ImageReference, ReferenceError};
@@ -70,9 +68,6 @@ pub enum ImportError {
         #[source]
         cause: ImageError,
     },
-    /// Generating an OCI manifest or config failed.
-    #[error("failed to generate the image manifest or config")]
-    Specification(#[source] OciSpecError),
     /// An image name in the archive is not a valid reference.
     #[error("the image archive contains an invalid image name; specify a name for the image")]
     Name(#[source] ReferenceError),

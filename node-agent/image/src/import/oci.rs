@@ -1,13 +1,12 @@
 //! Reads the OCI image layout (`index.json` and `blobs/sha256/`), as written by Docker 25+, skopeo, buildah
 //! and Dray.
 
-use std::collections::BTreeMap;
-
 use serde::Deserialize;
 
-use super::source::{ImportSource, parse_document};
+use super::archive::{ImageArchive, parse_document};
 use super::{Candidate, ImportError, Staging, docker};
 use crate::digest::{Blob, Digest};
+use crate::manifest::{Descriptor, ManifestOrIndex};
 
 /// Maximum nesting depth of OCI image indexes. Real layouts need two levels.
 const MAX_DEPTH: usize = 4;
@@ -22,75 +21,56 @@ struct Index {
     manifests: Vec<Descriptor>,
 }
 
-#[derive(Deserialize)]
-struct Descriptor {
-    digest: Digest,
-    size: u64,
-    platform: Option<Platform>,
-    #[serde(default)]
-    annotations: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Deserialize)]
-struct Platform {
-    architecture: String,
-    os: String,
-}
-
-/// An OCI image index or manifest. They are told apart by their `manifests` or `config` field, because media
-/// types vary between image tools.
-#[derive(Deserialize)]
-struct Document {
-    manifests: Option<Vec<Descriptor>>,
-    config: Option<Descriptor>,
-}
-
-/// Returns the container images for `architecture` in an OCI layout, or `None` if `source` is not an OCI
+/// Returns the container images for `architecture` in an OCI layout, or `None` if `archive` is not an OCI
 /// layout.
 pub(super) fn find_images(
-    source: &ImportSource,
-    staging: &mut Staging<'_>,
+    archive: &ImageArchive,
+    staging: &Staging<'_>,
     architecture: &str,
 ) -> Result<Option<Vec<Candidate>>, ImportError> {
-    let Some(index) = source.document::<Index>("index.json", staging)? else { return Ok(None) };
-    let docker_names = docker::names_by_config(source, staging)?;
-    let mut reader = Reader { source, staging, architecture };
+    let Some(index) = archive.document::<Index>("index.json", staging)? else { return Ok(None) };
+    let docker_names = docker::names_by_config(archive, staging)?;
+    let reader = Reader { archive, staging, architecture };
     let mut candidates = Vec::new();
     for descriptor in &index.manifests {
         let Some((manifest, config)) = reader.resolve(descriptor, 0)? else { continue };
-        let names = docker_names.get(&config).cloned().unwrap_or_else(|| descriptor.names());
+        let names = docker_names.get(&config).cloned().unwrap_or_else(|| names(descriptor));
         candidates.push(Candidate { manifest, names });
     }
     if candidates.is_empty() && !index.manifests.is_empty() {
         return Err(ImportError::Platform { architecture: architecture.to_owned() });
     }
     for candidate in &candidates {
-        reader.stage_blobs(&candidate.manifest)?;
+        reader.verify_blobs(&candidate.manifest)?;
     }
     Ok(Some(candidates))
 }
 
-struct Reader<'r, 's> {
-    source: &'r ImportSource,
-    staging: &'r mut Staging<'s>,
+struct Reader<'r> {
+    archive: &'r ImageArchive,
+    staging: &'r Staging<'r>,
     architecture: &'r str,
 }
 
-impl Reader<'_, '_> {
+impl Reader<'_> {
     /// Resolves an OCI descriptor to the image manifest and config digests for the requested architecture.
     fn resolve(
-        &mut self,
+        &self,
         descriptor: &Descriptor,
         depth: usize,
     ) -> Result<Option<(Digest, Digest)>, ImportError> {
         if depth > MAX_DEPTH {
             return Err(ImportError::Depth { digest: descriptor.digest.clone() });
         }
-        if !descriptor.fits(self.architecture) {
+        let platform = descriptor.platform.as_ref();
+        if platform
+            .is_some_and(|platform| platform.os != "linux" || platform.architecture != self.architecture)
+        {
             return Ok(None);
         }
-        let blob = self.stage(&descriptor.digest, Some(descriptor.size))?;
-        let document: Document = parse_document(&blob_path(&blob.digest), &blob, self.staging)?;
+        let blob = self.verified(&descriptor.digest, Some(descriptor.size))?;
+        // Media types vary between image tools, so tell a manifest from an index by its fields.
+        let document: ManifestOrIndex = parse_document(&blob_path(&blob.digest), &blob, self.staging)?;
         if let Some(config) = document.config {
             return Ok(Some((blob.digest, config.digest)));
         }
@@ -102,29 +82,30 @@ impl Reader<'_, '_> {
         Ok(None)
     }
 
-    /// Copies an image manifest's config and layers to the import's staging directory. The archive may omit
-    /// blobs that the image store already has.
-    fn stage_blobs(&mut self, manifest: &Digest) -> Result<(), ImportError> {
+    /// Verifies an image manifest's config and layers. The archive may omit blobs that the image store already
+    /// has.
+    fn verify_blobs(&self, manifest: &Digest) -> Result<(), ImportError> {
         #[derive(Deserialize)]
         struct Manifest {
             config: Descriptor,
             layers: Vec<Descriptor>,
         }
-        let blob = self.stage(manifest, None)?;
+        let blob = self.verified(manifest, None)?;
         let manifest: Manifest = parse_document(&blob_path(manifest), &blob, self.staging)?;
         for descriptor in std::iter::once(&manifest.config).chain(&manifest.layers) {
-            self.stage(&descriptor.digest, Some(descriptor.size))?;
+            self.verified(&descriptor.digest, Some(descriptor.size))?;
         }
         Ok(())
     }
 
-    fn stage(&mut self, digest: &Digest, size: Option<u64>) -> Result<Blob, ImportError> {
+    /// Finds a blob, and checks that it has the given digest and size.
+    fn verified(&self, digest: &Digest, size: Option<u64>) -> Result<Blob, ImportError> {
         let path = blob_path(digest);
         let known =
             self.staging.find(digest).map_err(|cause| ImportError::Entry { entry: path.clone(), cause })?;
         // Prefer the archive's copy, so that a corrupt archive is rejected even by a node that already has
         // the blob.
-        let blob = self.source.find(&path, self.staging)?.or(known);
+        let blob = self.archive.find(&path).or(known);
         let blob = blob.ok_or(ImportError::Missing { path: path.clone() })?;
         if blob.digest != *digest {
             return Err(ImportError::WrongDigest { entry: path, actual: blob.digest });
@@ -138,19 +119,11 @@ impl Reader<'_, '_> {
     }
 }
 
-impl Descriptor {
-    fn fits(&self, architecture: &str) -> bool {
-        self.platform
-            .as_ref()
-            .is_none_or(|platform| platform.os == "linux" && platform.architecture == architecture)
-    }
-
-    fn names(&self) -> Vec<String> {
-        let annotation = |key| self.annotations.as_ref().and_then(|annotations| annotations.get(key));
-        // A value without a separator is only a tag, which can't serve as an image name.
-        let full = |name: &&String| name.contains([':', '/', '@']);
-        annotation(FULL_NAME).or_else(|| annotation(REF_NAME).filter(full)).into_iter().cloned().collect()
-    }
+fn names(descriptor: &Descriptor) -> Vec<String> {
+    let annotation = |key| descriptor.annotations.as_ref().and_then(|annotations| annotations.get(key));
+    // A value without a separator is only a tag, which can't serve as an image name.
+    let full = |name: &&String| name.contains([':', '/', '@']);
+    annotation(FULL_NAME).or_else(|| annotation(REF_NAME).filter(full)).into_iter().cloned().collect()
 }
 
 fn blob_path(digest: &Digest) -> String {

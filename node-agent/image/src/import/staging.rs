@@ -12,7 +12,7 @@ use std::io::{self, Read};
 
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::durable::{self, FileLock};
+use crate::durable;
 use crate::store::ImageStore;
 use crate::stream::{HashingReader, LimitedReader};
 
@@ -23,7 +23,7 @@ pub(crate) struct Staging<'s> {
     bytes_left: u64,
     dir: TempDir,
     // Dropped after `dir`, so that the next lock holder finds no leftovers.
-    _lock: FileLock,
+    _lock: File,
 }
 
 impl<'s> Staging<'s> {

@@ -45,21 +45,10 @@ pub enum EntryError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum EntryKind {
     Directory,
-    File {
-        size: u64,
-    },
-    Symlink {
-        target: OsString,
-    },
-    HardLink {
-        target: PathBuf,
-    },
-    Special {
-        kind: FileType,
-        device: Dev,
-    },
-    /// A global PAX header, which describes the archive and creates no file.
-    GlobalHeader,
+    File { size: u64 },
+    Symlink { target: OsString },
+    HardLink { target: PathBuf },
+    Special { kind: FileType, device: Dev },
 }
 
 /// A tar entry's owner, mode, modification time and extended attributes.
@@ -103,7 +92,7 @@ pub(super) fn read_kind(entry: &tar::Entry<'_, impl Read>) -> Result<EntryKind, 
         EntryType::Char => special(FileType::CharacterDevice, header)?,
         EntryType::Block => special(FileType::BlockDevice, header)?,
         EntryType::Fifo => EntryKind::Special { kind: FileType::Fifo, device: 0 },
-        EntryType::XGlobalHeader => EntryKind::GlobalHeader,
+
         other => return Err(EntryError::UnsupportedType(other.as_byte())),
     })
 }

@@ -8,7 +8,7 @@ use super::entry::{EntryError, EntryKind, read_kind, read_metadata, relative_pat
 use super::tree::{LayerTree, TreeLocation};
 use super::{LayerError, UnpackLimits, sparse};
 use crate::pax::PaxRecords;
-use crate::stream::{Entry, LimitedReader, each_entry_with_headers};
+use crate::stream::{Entry, LimitedReader, each_entry};
 
 const OPAQUE_MARK: &[u8] = b".wh..wh..opq";
 /// Prefix of aufs metadata entries, which appear in archives from old Docker versions.
@@ -19,13 +19,12 @@ const WHITEOUT_PREFIX: &[u8] = b".wh.";
 pub(super) fn unpack(reader: impl Read, root: &Path, limits: &UnpackLimits) -> Result<(), LayerError> {
     let tree = LayerTree::new(root).map_err(LayerError::Prepare)?;
     let mut unpacker = Unpacker { tree, bytes_left: limits.max_bytes };
-    each_entry_with_headers(reader, limits.max_entries, |entry, headers| {
+    each_entry(reader, limits.max_entries, LayerError::Archive, |entry, headers| {
         unpacker.apply(entry, headers).map_err(|cause| LayerError::Entry {
             entry: String::from_utf8_lossy(&entry.path_bytes()).into_owned(),
             cause,
         })
     })
-    .map_err(|error| error.unify(LayerError::Archive))
     .or_else(|error| if lacks_padding(&error) { Ok(()) } else { Err(error) })?;
     unpacker.tree.finish().map_err(LayerError::Publish)
 }
@@ -78,14 +77,14 @@ impl Unpacker {
         entry: &mut Entry<'_, R>,
         records: &PaxRecords<'_>,
     ) -> Result<(), EntryError> {
-        let node = read_kind(entry)?;
-        if node == EntryKind::GlobalHeader {
+        // A global PAX header describes the archive and creates no file.
+        if entry.header().entry_type().is_pax_global_extensions() {
             return Ok(());
         }
+        let node = read_kind(entry)?;
         let metadata = read_metadata(entry.header(), records)?;
         let place = self.tree.locate(path).map_err(io_error("resolve the parent directory"))?;
         match &node {
-            EntryKind::GlobalHeader => return Ok(()),
             EntryKind::Directory => {
                 self.tree.directory(&place).map_err(io_error("create the directory"))?;
                 self.tree.defer_directory_time(path, metadata.modified);

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use super::entry::EntryMetadata;
 use super::tree::{HAS_IMPLIED, IMPLIED, LayerTree};
 use super::{UnpackError, UnpackLimits, publish};
-use crate::durable::{FileLock, LockMode};
+use crate::durable;
 use crate::files::{ImageFiles, is_marked, walk};
 use crate::image::Image;
 use crate::store::ImageStore;
@@ -51,7 +51,7 @@ impl ImageStore {
         }
         let _shared = self.lock_shared()?;
         let lock = self.tmp_dir().join(top.file_name().unwrap_or_default()).with_extension("implied");
-        let _exclusive = FileLock::acquire(&lock, LockMode::Exclusive)?;
+        let _exclusive = durable::lock_exclusive(&lock)?;
         if top.is_dir() {
             return Ok(());
         }

@@ -107,7 +107,7 @@ impl LayerTree {
     fn ensure_directories(&mut self, path: &Path) -> io::Result<OwnedFd> {
         match self.resolve(path) {
             // `NotADirectory` can mean that a whiteout is in the way of an implied directory.
-            Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
+            Err(cause) if is_missing(&cause) => {}
             result => return result,
         }
         let mut prefix = PathBuf::new();
@@ -166,13 +166,10 @@ impl LayerTree {
     /// Creates an overlayfs whiteout, which hides the lower layers' file at this location.
     pub(super) fn whiteout(&mut self, place: &TreeLocation) -> io::Result<()> {
         match place.existing_file()? {
-            ExistingFile::Absent => Ok(mknodat(
-                &*place.parent,
-                &place.name,
-                FileType::CharacterDevice,
-                Mode::empty(),
-                makedev(0, 0),
-            )?),
+            ExistingFile::Absent => {
+                let kind = FileType::CharacterDevice;
+                Ok(mknodat(&*place.parent, &place.name, kind, Mode::empty(), makedev(0, 0))?)
+            }
             // This layer has its own directory with that name. Keep it, and hide the lower layers' contents.
             ExistingFile::Directory => place.make_opaque(),
             ExistingFile::Whiteout | ExistingFile::Other => Ok(()),
@@ -197,12 +194,8 @@ impl LayerTree {
                 if path.as_os_str().is_empty() { self.locate(&path) } else { self.locate_existing(&path) };
             // A later entry may have replaced the directory or one of its ancestors.
             match place.and_then(|place| place.set_time(modified)) {
-                Err(cause)
-                    if !matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
-                {
-                    return Err(cause);
-                }
-                Ok(()) | Err(_) => {}
+                Err(cause) if is_missing(&cause) => {}
+                set => set?,
             }
         }
         Ok(())
@@ -231,6 +224,11 @@ impl LayerTree {
             }
         }
     }
+}
+
+/// Whether a path lookup failed because a component doesn't exist or is not a directory.
+fn is_missing(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
 /// Rejects a directory whose real path exceeds `PATH_MAX`. Such a directory is only reachable through

@@ -1,18 +1,14 @@
-//! The input of a container image import: a directory, or an archive whose files are copied to a staging
-//! directory as it is streamed.
+//! The input of a container image import: an archive whose files are copied to a staging directory as it is
+//! streamed.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use rustix::fs::{Mode, OFlags, ResolveFlags};
-use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 
 use super::{ImportError, Staging};
-use crate::compression::Decompressed;
+use crate::compression::decompress;
 use crate::digest::Blob;
 use crate::image::MAX_DOCUMENT_BYTES;
 use crate::stream::{Entry, each_entry, read_document};
@@ -26,30 +22,24 @@ const ROOT_DIRECTORIES: [&str; 7] = ["bin", "lib", "opt", "sbin", "srv", "usr", 
 /// more indicates a loop.
 const MAX_LINK_STEPS: usize = 4;
 
-/// The files of the image archive or directory that is being imported.
-pub(crate) enum ImportSource {
-    /// The entries of an image archive by path. All of its files are already in the import's staging
-    /// directory.
-    Archive(BTreeMap<String, ArchiveEntry>),
-    /// An OCI layout directory, whose files are copied to the import's staging directory on demand.
-    Directory(OwnedFd),
-}
+/// The entries of an image archive by path. All of its files are already in the import's staging directory.
+pub(crate) struct ImageArchive(BTreeMap<String, ArchiveEntry>);
 
 /// An entry of a container image archive: a file, already copied to the staging directory, or a link to
 /// another entry.
-pub(crate) enum ArchiveEntry {
+enum ArchiveEntry {
     File(Blob),
     Link(String),
 }
 
-impl ImportSource {
+impl ImageArchive {
     /// Reads a possibly compressed image archive to the end and copies its files to the import's staging
     /// directory.
-    pub(crate) fn read_archive(reader: impl Read, staging: &mut Staging<'_>) -> Result<Self, ImportError> {
-        let reader = Decompressed::new(reader).map_err(ImportError::Archive)?;
+    pub(crate) fn read(reader: impl Read, staging: &mut Staging<'_>) -> Result<Self, ImportError> {
+        let (_, reader) = decompress(reader).map_err(ImportError::Archive)?;
         let mut items = BTreeMap::new();
         let mut seen = 0;
-        each_entry(reader, u64::MAX, |entry| {
+        each_entry(reader, u64::MAX, ImportError::Archive, |entry, _| {
             let path = clean_path(&String::from_utf8_lossy(&entry.path_bytes()));
             seen += 1;
             if seen > MAX_ARCHIVE_ENTRIES
@@ -61,42 +51,30 @@ impl ImportSource {
                 items.insert(path, item);
             }
             Ok(())
-        })
-        .map_err(|error| error.unify(ImportError::Archive))?;
-        Ok(Self::Archive(items))
+        })?;
+        Ok(Self(items))
     }
 
-    /// Opens a directory that contains an unpacked OCI layout.
-    pub(crate) fn open_directory(path: &Path) -> Result<Self, ImportError> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let dir = rustix::fs::open(path, flags, Mode::empty())
-            .map_err(|cause| ImportError::Entry { entry: path.display().to_string(), cause: cause.into() })?;
-        Ok(Self::Directory(dir))
-    }
-
-    /// Returns the file at `path` in the image archive or directory as a blob in the staging directory, or
-    /// `None` if it doesn't exist.
-    pub(crate) fn find(&self, path: &str, staging: &mut Staging<'_>) -> Result<Option<Blob>, ImportError> {
-        match self {
-            Self::Archive(items) => Ok(follow(items, path)),
-            Self::Directory(dir) => {
-                let entry_error = |cause| ImportError::Entry { entry: path.to_owned(), cause };
-                match open_beneath(dir, path).map_err(entry_error)? {
-                    Some(file) => staging.add(file).map(Some).map_err(entry_error),
-                    None => Ok(None),
-                }
+    /// Returns the file at `path` as a blob in the staging directory, following links. Returns `None` if it
+    /// doesn't exist.
+    pub(crate) fn find(&self, path: &str) -> Option<Blob> {
+        let mut path = clean_path(path);
+        for _ in 0..MAX_LINK_STEPS {
+            match self.0.get(&path)? {
+                ArchiveEntry::File(blob) => return Some(blob.clone()),
+                ArchiveEntry::Link(target) => path.clone_from(target),
             }
         }
+        None
     }
 
     /// Parses the JSON document at `path`. Returns `None` if it doesn't exist.
     pub(crate) fn document<T: DeserializeOwned>(
         &self,
         path: &str,
-        staging: &mut Staging<'_>,
+        staging: &Staging<'_>,
     ) -> Result<Option<T>, ImportError> {
-        let Some(blob) = self.find(path, staging)? else { return Ok(None) };
-        parse_document(path, &blob, staging).map(Some)
+        self.find(path).map(|blob| parse_document(path, &blob, staging)).transpose()
     }
 }
 
@@ -136,17 +114,6 @@ fn stage_entry(
     })
 }
 
-fn follow(items: &BTreeMap<String, ArchiveEntry>, path: &str) -> Option<Blob> {
-    let mut path = clean_path(path);
-    for _ in 0..MAX_LINK_STEPS {
-        match items.get(&path)? {
-            ArchiveEntry::File(blob) => return Some(blob.clone()),
-            ArchiveEntry::Link(target) => path.clone_from(target),
-        }
-    }
-    None
-}
-
 /// Resolves a symlink's target to a path within the archive. Purely lexical, with no file system access.
 fn resolve_link(link: &str, target: &str) -> String {
     let parent = link.rsplit_once('/').map_or("", |(parent, _)| parent);
@@ -164,21 +131,6 @@ fn clean_path(path: &str) -> String {
         }
     }
     clean.join("/")
-}
-
-/// Opens a regular file by an untrusted path, which is not allowed to escape `dir`.
-fn open_beneath(dir: &OwnedFd, path: &str) -> io::Result<Option<File>> {
-    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    let file = match rustix::fs::openat2(dir, PathBuf::from(path), flags, Mode::empty(), resolve) {
-        Ok(file) => File::from(file),
-        Err(Errno::NOENT) => return Ok(None),
-        Err(cause) => return Err(cause.into()),
-    };
-    if !file.metadata()?.is_file() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
-    }
-    Ok(Some(file))
 }
 
 #[cfg(test)]
