@@ -64,14 +64,14 @@ impl ArpRequest {
 impl NodeNetwork {
     /// Broadcasts a gratuitous ARP for a local task to every container on this node's bridge.
     pub fn announce(&self, address: Ipv4Addr) -> Result<(), AnnounceError> {
-        let sent = self.sender().send(self.bridge(), &announcement(address));
+        let sent = self.sender.send(self.links.bridge, &announcement(address));
         sent.map_err(|cause| AnnounceError { address, cause })
     }
 }
 
 /// Builds an ARP announcement (RFC 5227, section 3): a broadcast request for the sender's own address.
 fn announcement(address: Ipv4Addr) -> Vec<u8> {
-    message(REQUEST, address, Mac([0xff; 6]), (Mac([0; 6]), address))
+    ArpRequest::build(address, address)
 }
 
 /// Builds an ARP frame from `sender` to `receiver`. The last argument fills the target hardware and protocol

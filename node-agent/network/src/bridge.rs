@@ -178,6 +178,7 @@ mod tests {
             mtu: spec.mtu,
             mac: spec.mac,
             up: true,
+            is_bridge: true,
             alias: None,
             tunnel: None,
         }

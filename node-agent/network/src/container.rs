@@ -42,7 +42,7 @@ impl NodeNetwork {
         }
         let carries =
             |name: &str| [BRIDGE, VOID_BRIDGE, TUNNEL].contains(&name) || name.starts_with(HOST_END_PREFIX);
-        set_mtu(self.netlink(), carries, mtu).await
+        set_mtu(&self.netlink, carries, mtu).await
     }
 }
 
@@ -63,13 +63,10 @@ impl NetNs {
         gone: &BTreeSet<Ipv4Addr>,
     ) -> Result<(), AbortConnectionsError> {
         let gone: Vec<String> = gone.iter().map(|address| format!("dst {address}")).collect();
-        let which = match transport {
-            Transport::Tcp => "--tcp",
-            Transport::Udp => "--udp",
-        };
+        let which = format!("--{}", transport.name());
         self.run(|| {
             gone.chunks(SS_ADDRESSES_MAX).try_for_each(|gone| {
-                let ended = tool::run(SS, &["--kill", which, &gone.join(" or ")], "");
+                let ended = tool::run(SS, &["--kill", &which, &gone.join(" or ")], "");
                 ended.map(drop).map_err(AbortConnectionsError::Run)
             })
         })?

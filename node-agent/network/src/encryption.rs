@@ -78,13 +78,8 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
         RuleAttribute::IpProtocol(IpProtocol::Udp),
         RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
     ];
-    netlink
-        .add_policy_route(
-            selector,
-            WIREGUARD_TABLE,
-            RouteMessageBuilder::<Ipv4Addr>::new().output_interface(link),
-        )
-        .await?;
+    let route = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(link);
+    netlink.add_policy_route(selector, WIREGUARD_TABLE, route).await?;
     Ok(wg(&["show", WIREGUARD_LINK, "public-key"], "")?.trim().to_owned())
 }
 

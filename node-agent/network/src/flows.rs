@@ -82,12 +82,8 @@ pub struct Flow {
 #[derive(Debug, thiserror::Error)]
 pub enum FlowError {
     /// A conntrack netlink request failed.
-    #[error("failed to {operation} the conntrack table")]
-    Conntrack {
-        operation: &'static str,
-        #[source]
-        cause: io::Error,
-    },
+    #[error("failed to access the conntrack table")]
+    Conntrack(#[source] io::Error),
     /// The route to the node that performs NAT for an external connection could not be added.
     #[error(transparent)]
     Route(#[from] LinkError),
@@ -153,12 +149,12 @@ impl NodeNetwork {
     /// Adds a policy route that sends packets marked for `gateway`, the node that performs NAT for their
     /// connection, to that node. Idempotent.
     async fn ensure_gateway_route(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
-        let by = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(self.bridge());
+        let by = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(self.links.bridge);
         let mark = mark_of(gateway);
         // Match only packets from tasks: the VXLAN datagram that carries them to the gateway inherits the
         // mark.
         let what = vec![RuleAttribute::Iifname(BRIDGE.to_owned()), RuleAttribute::FwMark(mark)];
-        self.netlink().add_policy_route(what, mark, by).await
+        self.netlink.add_policy_route(what, mark, by).await
     }
 
     fn with_conntrack<T: Send>(
@@ -166,7 +162,7 @@ impl NodeNetwork {
         work: impl FnOnce(&mut Conntrack) -> io::Result<T> + Send,
     ) -> Result<T, FlowError> {
         let opened = self.namespace().run(|| Conntrack::open().and_then(|mut table| work(&mut table)))?;
-        opened.map_err(|cause| FlowError::Conntrack { operation: "access", cause })
+        opened.map_err(FlowError::Conntrack)
     }
 }
 
@@ -449,6 +445,16 @@ impl ConntrackEntry {
 pub enum Transport {
     Tcp,
     Udp,
+}
+
+impl Transport {
+    /// The protocol's name, as `nft` and `ss` spell it.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Transport::Tcp => "tcp",
+            Transport::Udp => "udp",
+        }
+    }
 }
 
 /// The backends of a port that is published on the node.

@@ -18,15 +18,15 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use rtnetlink::NeighbourAddRequest;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use rtnetlink::{Error, NeighbourAddRequest};
 
 use crate::address::Mac;
 use crate::bridge::BRIDGE;
-use crate::netlink::{LinkError, errno};
+use crate::netlink::{LinkError, ignore_errno};
 use crate::node::NodeNetwork;
 use crate::vxlan::TUNNEL;
 
@@ -79,25 +79,27 @@ impl NodeNetwork {
     pub async fn set_endpoint(&self, address: Ipv4Addr, node: Ipv4Addr) -> Result<(), LinkError> {
         let mut elsewhere = self.remote_endpoints.lock().await;
         // Add the tunnel's entry first, so that no frame enters the tunnel without a destination.
-        let entry = self.entry(self.tunnel(), Mac::of(address)).flags(NeighbourFlags::Own);
+        let entry = self.entry(self.links.tunnel, Mac::of(address)).flags(NeighbourFlags::Own);
         let pointed = entry.destination(node.into()).replace().execute().await;
         pointed.map_err(LinkError::of("add a forwarding entry on", TUNNEL))?;
         elsewhere.insert(address, node);
-        let neighbours = self.netlink().handle().neighbours();
-        let neighbour = neighbours.add(self.bridge(), address.into()).link_layer_address(&Mac::of(address).0);
+        let neighbours = self.netlink.handle().neighbours();
+        let neighbour =
+            neighbours.add(self.links.bridge, address.into()).link_layer_address(&Mac::of(address).0);
         neighbour.replace().execute().await.map_err(LinkError::of("add a neighbor entry on", BRIDGE))?;
         // Keep an existing bridge entry: it belongs to a local instance or to its packet buffer.
-        let way = self.entry(self.tunnel(), Mac::of(address)).flags(NeighbourFlags::Controller);
-        ignore_errno(libc::EEXIST, way.execute().await, "add a bridge forwarding entry for")
+        let way = self.entry(self.links.tunnel, Mac::of(address)).flags(NeighbourFlags::Controller);
+        let added = ignore_errno(libc::EEXIST, way.execute().await);
+        added.map_err(LinkError::of("add a bridge forwarding entry for", TUNNEL))
     }
 
     /// Removes the FDB and neighbor entries of a task address on another node. Idempotent.
     pub async fn remove_endpoint(&self, address: Ipv4Addr) -> Result<(), LinkError> {
         let mut elsewhere = self.remote_endpoints.lock().await;
         let mac = Mac::of(address);
-        self.delete(entry_message(self.tunnel(), mac, NeighbourFlags::Controller, None)).await?;
-        self.delete(neighbour_message(self.bridge(), address)).await?;
-        self.delete(entry_message(self.tunnel(), mac, NeighbourFlags::Own, None)).await?;
+        self.delete(entry_message(self.links.tunnel, mac, NeighbourFlags::Controller, None)).await?;
+        self.delete(neighbour_message(self.links.bridge, address)).await?;
+        self.delete(entry_message(self.links.tunnel, mac, NeighbourFlags::Own, None)).await?;
         elsewhere.remove(&address);
         Ok(())
     }
@@ -117,10 +119,10 @@ impl NodeNetwork {
     pub(crate) async fn resume_forwarding(&self, address: Ipv4Addr) -> Result<(), LinkError> {
         let elsewhere = self.remote_endpoints.lock().await;
         if elsewhere.contains_key(&address) {
-            return self.steer(Mac::of(address), self.tunnel(), TUNNEL).await;
+            return self.steer(Mac::of(address), self.links.tunnel, TUNNEL).await;
         }
         // Without an entry, the next frame to the address triggers an endpoint lookup.
-        self.delete(entry_message(self.buffer_port(), Mac::of(address), NeighbourFlags::Controller, None))
+        self.delete(entry_message(self.links.buffer_port, Mac::of(address), NeighbourFlags::Controller, None))
             .await
     }
 
@@ -131,17 +133,17 @@ impl NodeNetwork {
         let mut elsewhere = self.remote_endpoints.lock().await;
         elsewhere.extend(remote.into_iter().map(|(address, remote)| (address, remote.node)));
         for (mac, _) in ports.into_iter().filter(|(_, way)| *way == ForwardingPort::Buffer) {
-            self.delete(entry_message(self.buffer_port(), mac, NeighbourFlags::Controller, None)).await?;
+            self.delete(entry_message(self.links.buffer_port, mac, NeighbourFlags::Controller, None)).await?;
         }
         for node in flood {
-            self.delete(entry_message(self.tunnel(), FLOOD_MAC, NeighbourFlags::Own, Some(node))).await?;
+            self.delete(entry_message(self.links.tunnel, FLOOD_MAC, NeighbourFlags::Own, Some(node))).await?;
         }
         Ok(())
     }
 
     /// Reads the forwarding databases (FDBs) of the bridge and the VXLAN tunnel.
     pub async fn forwarding_tables(&self) -> Result<ForwardingTables, LinkError> {
-        let request = self.netlink().handle().neighbours().get();
+        let request = self.netlink.handle().neighbours().get();
         let mut entries = request.set_address_family(AddressFamily::Bridge).execute();
         let mut tables = ForwardingTables::default();
         while let Some(entry) =
@@ -156,13 +158,13 @@ impl NodeNetwork {
         let Some(mac) = link_address(entry) else { return };
         let port = entry.header.ifindex;
         match (node_address(entry), mac.ip()) {
-            (Some(node), _) if port == self.tunnel() && mac == FLOOD_MAC => {
+            (Some(node), _) if port == self.links.tunnel && mac == FLOOD_MAC => {
                 tables.flood.insert(node);
             }
-            (Some(node), Some(address)) if port == self.tunnel() => {
+            (Some(node), Some(address)) if port == self.links.tunnel => {
                 tables.remote.insert(address, RemoteEndpoint { node, idle: idle(entry) });
             }
-            (None, _) if is_static_entry_of(entry, self.bridge()) => {
+            (None, _) if is_static_entry_of(entry, self.links.bridge) => {
                 tables.ports.insert(mac, self.classify_port(port));
             }
             (Some(_) | None, _) => {}
@@ -171,8 +173,8 @@ impl NodeNetwork {
 
     fn classify_port(&self, port: u32) -> ForwardingPort {
         match port {
-            port if port == self.tunnel() => ForwardingPort::Tunnel,
-            port if port == self.buffer_port() => ForwardingPort::Buffer,
+            port if port == self.links.tunnel => ForwardingPort::Tunnel,
+            port if port == self.links.buffer_port => ForwardingPort::Buffer,
             _ => ForwardingPort::Local,
         }
     }
@@ -184,21 +186,13 @@ impl NodeNetwork {
     }
 
     fn entry(&self, port: u32, mac: Mac) -> NeighbourAddRequest {
-        self.netlink().handle().neighbours().add_bridge(port, &mac.0).state(STATIC)
+        self.netlink.handle().neighbours().add_bridge(port, &mac.0).state(STATIC)
     }
 
     /// Deletes an FDB or neighbor entry. Succeeds if it doesn't exist.
     async fn delete(&self, entry: NeighbourMessage) -> Result<(), LinkError> {
-        let deleted = self.netlink().handle().neighbours().del(entry).execute().await;
-        ignore_errno(libc::ENOENT, deleted, "delete a forwarding entry of")
-    }
-}
-
-/// Treats the errno `expected` as success.
-fn ignore_errno(expected: i32, result: Result<(), Error>, operation: &'static str) -> Result<(), LinkError> {
-    match result {
-        Err(cause) if errno(&cause) != Some(expected) => Err(LinkError::of(operation, TUNNEL)(cause)),
-        Ok(()) | Err(_) => Ok(()),
+        let deleted = self.netlink.handle().neighbours().del(entry).execute().await;
+        ignore_errno(libc::ENOENT, deleted).map_err(LinkError::of("delete a forwarding entry of", TUNNEL))
     }
 }
 

@@ -120,8 +120,9 @@ impl NodeNetwork {
     /// Starts listening for Ethernet frames sent to addresses that have no forwarding entry. Requires a tokio
     /// runtime.
     pub fn listen_for_misses(&self) -> Result<MissListener, MissError> {
-        let socket =
-            self.namespace().run(|| PacketSocket::capture(self.miss_peer(), None, MISS_BUFFER_BYTES))??;
+        let socket = self
+            .namespace()
+            .run(|| PacketSocket::capture(self.links.miss_peer, None, MISS_BUFFER_BYTES))??;
         Ok(MissListener { socket: socket.into_async()? })
     }
 
@@ -129,8 +130,8 @@ impl NodeNetwork {
     /// request, or sends the packet through the VXLAN tunnel.
     pub fn resolve_miss(&self, miss: &EndpointMiss) -> Result<(), MissError> {
         let sent = match ArpRequest::parse(&miss.frame) {
-            Some(request) => self.sender().send(self.bridge(), &request.reply()),
-            None => self.sender().send(self.tunnel(), &miss.frame),
+            Some(request) => self.sender.send(self.links.bridge, &request.reply()),
+            None => self.sender.send(self.links.tunnel, &miss.frame),
         };
         sent.map_err(|cause| MissError::Send { address: miss.address, cause })
     }
@@ -143,7 +144,7 @@ impl NodeNetwork {
         let peers = peers(&lists.map_err(|cause| MissError::Connections { pid, cause })?);
         for address in peers.into_iter().filter(|address| self.spec().overlay.contains(address)) {
             let asked =
-                self.sender().send(self.bridge(), &ArpRequest::build(self.spec().overlay.addr(), address));
+                self.sender.send(self.links.bridge, &ArpRequest::build(self.spec().overlay.addr(), address));
             asked.map_err(|cause| MissError::Send { address, cause })?;
         }
         Ok(())

@@ -55,7 +55,7 @@ impl LinkError {
 }
 
 /// A network interface as reported by the kernel.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
     /// Interface index, unique within the namespace.
     pub index: u32,
@@ -67,6 +67,7 @@ pub struct Link {
     pub mac: Option<Mac>,
     /// Whether the network interface is administratively up.
     pub up: bool,
+    pub is_bridge: bool,
     /// Free-form interface alias (`IFLA_IFALIAS`).
     pub alias: Option<String>,
     /// VXLAN settings, if this is a VXLAN interface.
@@ -74,7 +75,7 @@ pub struct Link {
 }
 
 /// The settings of a VXLAN interface that cannot be changed after creation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VxlanSettings {
     /// VXLAN network identifier.
     pub vni: u32,
@@ -128,21 +129,6 @@ impl Netlink {
         answers.map_ok(decode_link).try_collect().await.map_err(LinkError::of("list", "all links"))
     }
 
-    /// The names of all bridges of the network namespace.
-    pub(crate) async fn bridges(&self) -> Result<Vec<String>, LinkError> {
-        let is_bridge = |message: &LinkMessage| {
-            let mut infos = message.attributes.iter().filter_map(|attribute| match attribute {
-                LinkAttribute::LinkInfo(infos) => Some(infos),
-                _ => None,
-            });
-            infos.any(|infos| infos.contains(&LinkInfo::Kind(InfoKind::Bridge)))
-        };
-        let answers = self.handle.link().get().execute();
-        let messages: Vec<LinkMessage> =
-            answers.try_collect().await.map_err(LinkError::of("list", "all links"))?;
-        Ok(messages.into_iter().filter(is_bridge).map(|message| decode_link(message).name).collect())
-    }
-
     /// Creates a network interface. Fails if the name is already in use.
     pub async fn create(&self, name: &str, message: LinkMessage) -> Result<(), LinkError> {
         self.handle.link().add(message).execute().await.map_err(LinkError::of("create", name))
@@ -181,13 +167,14 @@ impl Netlink {
     /// Adds an IP address to a network interface. Succeeds if the interface already has it.
     pub async fn add_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
         let request = self.handle.address().add(link.index, address.addr().into(), address.prefix_len());
-        ignore_exists(request.execute().await).map_err(LinkError::of("add an address to", &link.name))
+        let added = ignore_errno(libc::EEXIST, request.execute().await);
+        added.map_err(LinkError::of("add an address to", &link.name))
     }
 
     /// Adds a default route via `gateway`. Succeeds if a default route already exists.
     pub async fn add_default_route(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
         let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
-        let added = ignore_exists(self.handle.route().add(route).execute().await);
+        let added = ignore_errno(libc::EEXIST, self.handle.route().add(route).execute().await);
         added.map_err(LinkError::of("add a default route via", &gateway.to_string()))
     }
 
@@ -197,11 +184,8 @@ impl Netlink {
         let answers = self.handle.route().get(all).execute();
         let routes: Vec<RouteMessage> =
             answers.try_collect().await.map_err(LinkError::of("list routes of", "all links"))?;
-        Ok(routes
-            .iter()
-            .filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN)
-            .filter_map(decode_route)
-            .collect())
+        let main = routes.iter().filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
+        Ok(main.filter_map(decode_route).collect())
     }
 
     /// Adds a route to `table`, and a routing rule that sends matching packets to that table. Idempotent.
@@ -215,7 +199,8 @@ impl Netlink {
         added.map_err(LinkError::of("add a route to table", &table.to_string()))?;
         let mut rule = self.handle.rule().add().v4().table_id(table).action(RuleAction::ToTable);
         rule.message_mut().attributes.extend(selector);
-        ignore_exists(rule.execute().await).map_err(LinkError::of("add a rule for table", &table.to_string()))
+        let added = ignore_errno(libc::EEXIST, rule.execute().await);
+        added.map_err(LinkError::of("add a rule for table", &table.to_string()))
     }
 
     /// Removes an IP address from a network interface. Succeeds if the interface doesn't have it.
@@ -242,16 +227,13 @@ pub async fn add_loopback_address(namespace: &NetNs, address: Ipv4Addr) -> Resul
     inside.add_address(&link, Ipv4Net::from(address)).await
 }
 
-/// Treats `EEXIST` as success.
-fn ignore_exists(added: Result<(), Error>) -> Result<(), Error> {
-    match added {
-        Err(cause) if errno(&cause) != Some(libc::EEXIST) => Err(cause),
-        Ok(()) | Err(_) => Ok(()),
-    }
+/// Treats the errno `expected` as success.
+pub(crate) fn ignore_errno(expected: i32, result: Result<(), Error>) -> Result<(), Error> {
+    result.or_else(|cause| if errno(&cause) == Some(expected) { Ok(()) } else { Err(cause) })
 }
 
 /// Extracts the errno from a netlink error response.
-pub(crate) fn errno(error: &Error) -> Option<i32> {
+fn errno(error: &Error) -> Option<i32> {
     match error {
         Error::NetlinkError(answer) => answer.code.map(|code| -code.get()),
         _ => None,
@@ -264,16 +246,8 @@ pub(crate) fn by_index(index: u32) -> LinkMessageBuilder<LinkUnspec> {
 }
 
 fn decode_link(message: LinkMessage) -> Link {
-    let mut link = Link {
-        index: message.header.index,
-        name: String::new(),
-        controller: None,
-        mtu: 0,
-        mac: None,
-        up: message.header.flags.contains(LinkFlags::Up),
-        alias: None,
-        tunnel: None,
-    };
+    let up = message.header.flags.contains(LinkFlags::Up);
+    let mut link = Link { index: message.header.index, up, ..Link::default() };
     for attribute in message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name = name,
@@ -281,7 +255,10 @@ fn decode_link(message: LinkMessage) -> Link {
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
             LinkAttribute::Address(bytes) => link.mac = bytes.try_into().ok().map(Mac),
             LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
-            LinkAttribute::LinkInfo(infos) => link.tunnel = infos.into_iter().find_map(decode_tunnel),
+            LinkAttribute::LinkInfo(infos) => {
+                link.is_bridge = infos.contains(&LinkInfo::Kind(InfoKind::Bridge));
+                link.tunnel = infos.into_iter().find_map(decode_tunnel);
+            }
             _ => {}
         }
     }
@@ -290,7 +267,7 @@ fn decode_link(message: LinkMessage) -> Link {
 
 fn decode_tunnel(info: LinkInfo) -> Option<VxlanSettings> {
     let LinkInfo::Data(InfoData::Vxlan(settings)) = info else { return None };
-    let mut tunnel = VxlanSettings { vni: 0, port: 0, local: None, learning: false };
+    let mut tunnel = VxlanSettings::default();
     for setting in settings {
         match setting {
             InfoVxlan::Id(vni) => tunnel.vni = vni,

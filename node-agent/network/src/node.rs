@@ -2,7 +2,7 @@
 //! [`NodeNetwork`].
 
 use crate::bridge::{self, BRIDGE, BridgeSpec, PortRole, VOID_BRIDGE};
-use crate::vxlan::{self, TUNNEL, TunnelSpec};
+use crate::vxlan::{self, TunnelSpec};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use ipnet::Ipv4Net;
 use rtnetlink::LinkVeth;
 
-use crate::address::{HOST_END_PREFIX, Mac};
+use crate::address::Mac;
 use crate::netlink::{Link, LinkError, Netlink};
 use crate::netns::NetNs;
 use crate::sys::PacketSocket;
@@ -52,17 +52,17 @@ pub struct NodeSpec {
 /// A handle to a node's configured network. Open it in the network namespace it belongs to.
 #[derive(Debug)]
 pub struct NodeNetwork {
-    netlink: Netlink,
+    pub(crate) netlink: Netlink,
     namespace: NetNs,
     spec: NodeSpec,
     /// The largest overlay MTU that this node's underlay allows, in bytes.
     pub(crate) largest_mtu: u32,
     /// The current overlay MTU in bytes, which every node in the cluster supports.
     pub(crate) mtu: AtomicU32,
-    links: NodeLinks,
+    pub(crate) links: NodeLinks,
     /// Packet socket for sending Ethernet frames. Kept open because opening and closing one takes longer than
     /// a send.
-    sender: PacketSocket,
+    pub(crate) sender: PacketSocket,
     /// Cancellation flags for the forwarding of packets to tasks that just migrated away, by task address. A
     /// flag is set when its task migrates back.
     pub(crate) relays: Mutex<BTreeMap<Ipv4Addr, Arc<AtomicBool>>>,
@@ -73,13 +73,16 @@ pub struct NodeNetwork {
 
 /// Interface indexes of the bridges, VXLAN tunnel and veths that Dray creates once per node.
 #[derive(Clone, Copy, Debug)]
-struct NodeLinks {
-    bridge: u32,
-    void: u32,
-    tunnel: u32,
-    buffer_port: u32,
-    buffer_peer: u32,
-    miss_peer: u32,
+pub(crate) struct NodeLinks {
+    pub(crate) bridge: u32,
+    pub(crate) void: u32,
+    pub(crate) tunnel: u32,
+    /// The bridge port that receives Ethernet frames addressed to frozen tasks.
+    pub(crate) buffer_port: u32,
+    /// The veth on which Ethernet frames for frozen tasks are captured for buffering.
+    pub(crate) buffer_peer: u32,
+    /// The veth on which Ethernet frames without a forwarding entry are captured.
+    pub(crate) miss_peer: u32,
 }
 
 /// An error while setting up a node's network.
@@ -127,29 +130,17 @@ impl NodeNetwork {
         }
         let largest_mtu = max_overlay_mtu(&netlink, spec.underlay, spec.is_encrypted).await?;
         let links = ensure_links(&netlink, &spec, largest_mtu).await?;
-        let has_others =
-            netlink.bridges().await?.iter().any(|name| ![BRIDGE, VOID_BRIDGE].contains(&name.as_str()));
+        let is_other_bridge = |link: &Link| link.is_bridge && link.name != BRIDGE && link.name != VOID_BRIDGE;
+        let has_others = netlink.list().await?.iter().any(is_other_bridge);
         namespace.run(|| apply_node_sysctls(has_others)).map_err(LinkError::from)?;
-        let sender = namespace
-            .run(PacketSocket::sender)
-            .map_err(LinkError::from)?
-            .map_err(NodeNetworkError::Sender)?;
+        let sender = namespace.run(PacketSocket::sender).map_err(LinkError::from)?;
+        let sender = sender.map_err(NodeNetworkError::Sender)?;
         let (relays, remote_endpoints) = (Mutex::default(), Mutex::default());
         let mtu = AtomicU32::new(largest_mtu);
         let network =
             Self { netlink, namespace, spec, largest_mtu, mtu, links, sender, relays, remote_endpoints };
         network.adopt_forwarding().await?;
         Ok(network)
-    }
-
-    /// Deletes all of Dray's interfaces in the node's network namespace, including the tasks' veth pairs.
-    pub async fn remove(&self) -> Result<(), LinkError> {
-        for link in self.netlink.list().await? {
-            if is_ours(&link.name) {
-                self.netlink.delete(&link.name).await?;
-            }
-        }
-        Ok(())
     }
 
     pub fn spec(&self) -> &NodeSpec {
@@ -164,41 +155,6 @@ impl NodeNetwork {
     /// The node's network namespace.
     pub fn namespace(&self) -> &NetNs {
         &self.namespace
-    }
-
-    pub(crate) fn netlink(&self) -> &Netlink {
-        &self.netlink
-    }
-
-    pub(crate) fn sender(&self) -> &PacketSocket {
-        &self.sender
-    }
-
-    pub(crate) fn bridge(&self) -> u32 {
-        self.links.bridge
-    }
-
-    pub(crate) fn void(&self) -> u32 {
-        self.links.void
-    }
-
-    pub(crate) fn tunnel(&self) -> u32 {
-        self.links.tunnel
-    }
-
-    /// Interface index of the bridge port that receives Ethernet frames addressed to frozen tasks.
-    pub(crate) fn buffer_port(&self) -> u32 {
-        self.links.buffer_port
-    }
-
-    /// Index of the veth interface on which Ethernet frames for frozen tasks are captured for buffering.
-    pub(crate) fn buffer_peer(&self) -> u32 {
-        self.links.buffer_peer
-    }
-
-    /// Index of the veth interface on which Ethernet frames without a forwarding entry are captured.
-    pub(crate) fn miss_peer(&self) -> u32 {
-        self.links.miss_peer
     }
 }
 
@@ -234,11 +190,6 @@ fn enable_per_netns_tcp_hash() {
     }
 }
 
-fn is_ours(name: &str) -> bool {
-    let fixed = [BRIDGE, VOID_BRIDGE, TUNNEL, WIREGUARD_LINK, BUFFER_PORT, BUFFER_PEER, MISS_PORT, MISS_PEER];
-    fixed.contains(&name) || name.starts_with(HOST_END_PREFIX) && name.len() == 15
-}
-
 /// Fails if an existing route lies within one of the cluster's IP ranges. Wider routes are fine, because the
 /// cluster's more specific routes take precedence.
 async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), NodeNetworkError> {
@@ -270,16 +221,12 @@ async fn max_overlay_mtu(
 /// Returns the MTU of the network interface that has the node's underlay address.
 pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Result<u32, NodeNetworkError> {
     for link in netlink.list().await? {
-        let addresses = netlink.addresses(&link).await?;
-        if !addresses.iter().any(|address| address.addr() == underlay) {
-            continue;
+        if netlink.addresses(&link).await?.iter().any(|address| address.addr() == underlay) {
+            return match link.mtu {
+                ..UNDERLAY_MTU_MIN => Err(NodeNetworkError::SmallUnderlay { link: link.name, mtu: link.mtu }),
+                mtu => Ok(mtu),
+            };
         }
-        let Link { name, mtu, .. } = link;
-        return if mtu < UNDERLAY_MTU_MIN {
-            Err(NodeNetworkError::SmallUnderlay { link: name, mtu })
-        } else {
-            Ok(mtu)
-        };
     }
     Err(NodeNetworkError::NoUnderlay(underlay))
 }

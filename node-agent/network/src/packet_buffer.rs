@@ -111,14 +111,14 @@ impl NodeNetwork {
     /// Opens a buffer for a task's incoming packets without redirecting any traffic yet. Call this before the
     /// task is frozen.
     pub fn prepare_incoming(&self, address: Ipv4Addr) -> Result<IncomingBuffer, PacketBufferError> {
-        let buffer = self.open_buffer(self.buffer_peer(), Some(Mac::of(address)), address.to_string())?;
+        let buffer = self.open_buffer(self.links.buffer_peer, Some(Mac::of(address)), address.to_string())?;
         Ok(IncomingBuffer { buffer, address })
     }
 
     /// Redirects all Ethernet frames on this node that are addressed to a task into its packet buffer.
     pub async fn start_buffering_incoming(&self, incoming: &IncomingBuffer) -> Result<(), PacketBufferError> {
         self.cancel_relay(incoming.address).await;
-        Ok(self.steer(Mac::of(incoming.address), self.buffer_port(), BUFFER_PORT).await?)
+        Ok(self.steer(Mac::of(incoming.address), self.links.buffer_port, BUFFER_PORT).await?)
     }
 
     /// Delivers the buffered packets to a task instance on this node. Unblock its network traffic first.
@@ -127,7 +127,7 @@ impl NodeNetwork {
         incoming: IncomingBuffer,
         instance: &str,
     ) -> Result<ReleaseStats, PacketBufferError> {
-        let link = self.netlink().get(&host_end_name(instance)).await?;
+        let link = self.netlink.get(&host_end_name(instance)).await?;
         incoming.buffer.release(link.index)
     }
 
@@ -150,7 +150,7 @@ impl NodeNetwork {
             }
             relays.insert(address, ended.clone());
         }
-        let (tunnel, deadline, until) = (self.tunnel(), Instant::now() + duration, ended.clone());
+        let (tunnel, deadline, until) = (self.links.tunnel, Instant::now() + duration, ended.clone());
         let relay = move || buffer.relay(tunnel, deadline, &until);
         let lost =
             |cause| PacketBufferError::Read { owner: address.to_string(), cause: io::Error::other(cause) };
@@ -181,12 +181,12 @@ impl NodeNetwork {
         incoming: IncomingBuffer,
     ) -> Result<ReleaseStats, PacketBufferError> {
         self.resume_forwarding(incoming.address).await?;
-        incoming.buffer.release(self.tunnel())
+        incoming.buffer.release(self.links.tunnel)
     }
 
     /// Starts buffering the packets that a task instance sends while its network traffic is blocked.
     pub async fn buffer_outgoing(&self, instance: &str) -> Result<OutgoingBuffer, PacketBufferError> {
-        let link = self.netlink().get(&host_end_name(instance)).await?;
+        let link = self.netlink.get(&host_end_name(instance)).await?;
         let buffer = self.open_buffer(link.index, None, instance.to_owned())?;
         Ok(OutgoingBuffer { buffer, link: link.index })
     }
@@ -199,7 +199,7 @@ impl NodeNetwork {
             // Answer ARP directly so that existing connections resume. The next packet is forwarded, or waits
             // for an endpoint lookup.
             Some(request) => socket.send(link, &request.reply()),
-            None => socket.send(self.bridge(), frame),
+            None => socket.send(self.links.bridge, frame),
         })
     }
 

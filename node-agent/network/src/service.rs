@@ -97,17 +97,10 @@ impl ServiceTable {
     pub fn attach(&self, cgroup: &Path, range: Ipv4Net, resolver: Ipv4Addr) -> Result<(), ServiceError> {
         let attach = || {
             let cgroup = File::open(cgroup)?;
-            let chooser = ProgramGenerator::new(
-                range,
-                resolver,
-                [&self.maps.services, &self.maps.backends, &self.maps.reverse_nat],
-            );
+            let generator = ProgramGenerator { range, resolver, maps: &self.maps };
             for hook in HOOKS {
-                bpf::attach_socket_address_program(
-                    cgroup.as_fd(),
-                    &chooser.program(hook),
-                    hook.attach_type(),
-                )?;
+                let program = generator.program(hook);
+                bpf::attach_socket_address_program(cgroup.as_fd(), &program, hook.attach_type())?;
             }
             Ok(())
         };
@@ -140,18 +133,12 @@ impl ServiceTable {
         }
         self.maps.services.set(&[key], &[count, generation, u32::from(service.sticky)])?;
         let known = InstalledService { service: service.clone(), generation, backend_count: count };
-        match self.installed.insert(address, known) {
-            Some(old) => self.remove_backends(address, &old),
-            None => Ok(()),
-        }
+        self.installed.insert(address, known).map_or(Ok(()), |old| self.remove_backends(address, &old))
     }
 
     fn remove(&mut self, address: Ipv4Addr) -> io::Result<()> {
         self.maps.services.remove(&[raw_address(address)])?;
-        match self.installed.remove(&address) {
-            Some(old) => self.remove_backends(address, &old),
-            None => Ok(()),
-        }
+        self.installed.remove(&address).map_or(Ok(()), |old| self.remove_backends(address, &old))
     }
 
     fn remove_backends(&self, address: Ipv4Addr, known: &InstalledService) -> io::Result<()> {

@@ -11,8 +11,10 @@ pub(crate) mod ping;
 
 use std::io;
 use std::mem::{MaybeUninit, zeroed};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -52,11 +54,9 @@ impl AsRawFd for PacketSocket {
 impl PacketSocket {
     /// Opens a send-only packet socket.
     pub(crate) fn sender() -> io::Result<Self> {
-        let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
-        // SAFETY: socket(2) takes no pointers. Protocol 0 receives nothing.
-        let fd = check(unsafe { libc::socket(libc::AF_PACKET, kind, 0) })?;
-        // SAFETY: the descriptor was just created and has no other owner.
-        let socket = Self { fd: unsafe { OwnedFd::from_raw_fd(fd) } };
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        // Without a protocol, the socket receives nothing.
+        let socket = Self { fd: socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)? };
         socket.set(libc::SOL_PACKET, libc::PACKET_VNET_HDR, &1_i32)?;
         Ok(socket)
     }
@@ -89,18 +89,12 @@ impl PacketSocket {
     /// queue is empty.
     pub(crate) fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         let mut frame = vec![0_u8; LARGEST_FRAME_BYTES];
-        // SAFETY: `frame` is exclusively borrowed and initialized, and the length passed is its size.
-        let got = unsafe { libc::recv(self.fd.as_raw_fd(), frame.as_mut_ptr().cast(), frame.len(), 0) };
-        match usize::try_from(got) {
-            Ok(length) => {
-                frame.truncate(length);
-                Ok(Some(frame))
-            }
-            Err(_) => match io::Error::last_os_error() {
-                error if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-                error => Err(error),
-            },
-        }
+        let (length, _) = match recv(&self.fd, &mut frame[..], RecvFlags::empty()) {
+            Err(Errno::WOULDBLOCK) => return Ok(None),
+            received => received?,
+        };
+        frame.truncate(length);
+        Ok(Some(frame))
     }
 
     /// Sends an Ethernet frame, with its offload header (`virtio_net_hdr`) in front, out of the network

@@ -12,7 +12,6 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkUnspec, LinkVeth};
 
 use crate::address::{HOST_END_PREFIX, Mac, host_end_name};
-use crate::ingress_block::IngressBlock;
 use crate::netlink::{Link, LinkError, Netlink, by_index};
 use crate::netns::NetNs;
 use crate::node::{NodeNetwork, set_sysctl};
@@ -36,7 +35,6 @@ pub struct HostEnd {
     /// The task instance that owns the veth pair, or `None` if the agent died between creating the interface
     /// and recording the owner in its alias.
     pub instance: Option<String>,
-    pub ingress_block: IngressBlock,
 }
 
 /// An error while setting up a task's veth pair.
@@ -87,7 +85,7 @@ impl NodeNetwork {
         let name = host_end_name(spec.instance);
         container.run(apply_container_sysctls).map_err(LinkError::from)?;
         let inside = Netlink::open_in(container)?;
-        let host = self.netlink().find(&name).await?;
+        let host = self.netlink.find(&name).await?;
         for step in plan_pair(spec, host.as_ref(), inside.find(CONTAINER_END).await?.as_ref())? {
             self.apply_pair_step(spec, container, &name, &step).await?;
         }
@@ -97,26 +95,22 @@ impl NodeNetwork {
 
     /// Deletes a task instance's veth pair. Returns whether it existed.
     pub async fn delete_veth(&self, instance: &str) -> Result<bool, LinkError> {
-        self.netlink().delete(&host_end_name(instance)).await
+        self.netlink.delete(&host_end_name(instance)).await
     }
 
     /// Deletes a veth pair by its host end, even if no task is recorded as its owner. Returns whether it
     /// existed.
     pub async fn delete_host_end(&self, end: &HostEnd) -> Result<bool, LinkError> {
-        self.netlink().delete(&end.link).await
+        self.netlink.delete(&end.link).await
     }
 
     /// Lists all veth host ends on this node, so that the caller can find orphaned ones.
     pub async fn host_ends(&self) -> Result<Vec<HostEnd>, LinkError> {
-        let links = self.netlink().list().await?;
+        let links = self.netlink.list().await?;
         let ours = links.into_iter().filter(|link| link.name.starts_with(HOST_END_PREFIX));
-        let found = ours.filter(|link| [self.bridge(), self.void()].map(Some).contains(&link.controller));
-        Ok(found.map(|link| self.host_end(link)).collect())
-    }
-
-    fn host_end(&self, link: Link) -> HostEnd {
-        let ingress_block = IngressBlock::of(&link, self.bridge());
-        HostEnd { link: link.name, instance: link.alias, ingress_block }
+        let found =
+            ours.filter(|link| [self.links.bridge, self.links.void].map(Some).contains(&link.controller));
+        Ok(found.map(|link| HostEnd { link: link.name, instance: link.alias }).collect())
     }
 
     async fn apply_pair_step(
@@ -127,12 +121,12 @@ impl NodeNetwork {
         step: &PairStep,
     ) -> Result<(), LinkError> {
         match step {
-            PairStep::Delete => self.netlink().delete(name).await.map(drop),
+            PairStep::Delete => self.netlink.delete(name).await.map(drop),
             PairStep::Create => self.create_pair(spec, container, name).await,
             PairStep::SetAlias => {
-                let link = self.netlink().get(name).await?;
+                let link = self.netlink.get(name).await?;
                 let message = by_index(link.index).alias(spec.instance).build();
-                self.netlink().change("set the alias of", name, message).await
+                self.netlink.change("set the alias of", name, message).await
             }
         }
     }
@@ -148,10 +142,10 @@ impl NodeNetwork {
         let message = LinkVeth::new(name, CONTAINER_END)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(inner)))
             .mtu(self.mtu())
-            .controller(self.void())
+            .controller(self.links.void)
             .up()
             .build();
-        self.netlink().create(name, message).await
+        self.netlink.create(name, message).await
     }
 
     async fn configure_inside(&self, spec: &VethSpec<'_>, inside: &Netlink) -> Result<(), LinkError> {
@@ -187,6 +181,7 @@ mod tests {
             mtu: 1450,
             mac: None,
             up: true,
+            is_bridge: false,
             alias: alias.map(str::to_owned),
             tunnel: None,
         }

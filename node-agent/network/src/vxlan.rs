@@ -103,6 +103,7 @@ mod tests {
             mtu: 1450,
             mac: None,
             up: true,
+            is_bridge: false,
             alias: None,
             tunnel: Some(tunnel),
         };

@@ -1,7 +1,7 @@
 //! Renders the firewall's nftables ruleset as text, without applying it.
 
 use std::collections::BTreeSet;
-use std::fmt::{Display, Write};
+use std::fmt::Display;
 use std::net::Ipv4Addr;
 
 use super::FirewallRules;
@@ -49,11 +49,8 @@ fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
     };
     let owners = set("owners", "ifname . ether_addr . ipv4_addr", rules.instances.iter().map(owner));
     let sender = |address: &Ipv4Addr| format!("{} . {address}", Mac::of(*address));
-    let senders = set(
-        "senders",
-        "ether_addr . ipv4_addr",
-        rules.instances.values().collect::<BTreeSet<_>>().into_iter().map(sender),
-    );
+    let addresses: BTreeSet<_> = rules.instances.values().collect();
+    let senders = set("senders", "ether_addr . ipv4_addr", addresses.into_iter().map(sender));
     let closed = set("closed", "ipv4_addr", rules.ingress_restricted.keys());
     let closed_links =
         rules.instances.iter().filter(|(_, address)| rules.ingress_restricted.contains_key(address));
@@ -115,7 +112,7 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let gateways = set("gateways", "ipv4_addr", rules.nodes.values());
     let closed = set("closed", "ipv4_addr", rules.ingress_restricted.keys());
     let sealed = set("sealed", "ipv4_addr", &rules.egress_denied);
-    let ports = rules.published.keys().map(|(transport, port)| format!("{} . {port}", name(*transport)));
+    let ports = rules.published.keys().map(|(transport, port)| format!("{} . {port}", transport.name()));
     let published = set("published", "inet_proto . inet_service", ports);
     let (received, forwarded) = (input_chain(node, rules), forward_chain(node, rules));
     let port = node.spec.port;
@@ -268,18 +265,14 @@ table ip dray {{
 
 /// Renders a named nftables set.
 fn set(name: &str, kind: &str, elements: impl IntoIterator<Item = impl Display>) -> String {
-    let mut list = String::new();
-    for element in elements {
-        let comma = if list.is_empty() { "" } else { ", " };
-        let _ = write!(list, "{comma}{element}");
-    }
+    let list = elements.into_iter().map(|element| element.to_string()).collect::<Vec<_>>().join(", ");
     let elements = if list.is_empty() { list } else { format!(" elements = {{ {list} }};") };
     format!("    set {name} {{ type {kind};{elements} }}\n")
 }
 
 /// Renders the DNAT rule that forwards a published port to its tasks.
 fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> String {
-    let (transport, inner) = (name(transport), published.port);
+    let (transport, inner) = (transport.name(), published.port);
     let choice = match published.backends.tasks.as_slice() {
         // Without a DNAT rule, the node itself refuses the connection.
         [] => return String::new(),
@@ -298,11 +291,4 @@ fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> 
         }
     };
     format!("        {transport} dport {port} dnat to {choice}\n")
-}
-
-fn name(transport: Transport) -> &'static str {
-    match transport {
-        Transport::Tcp => "tcp",
-        Transport::Udp => "udp",
-    }
 }

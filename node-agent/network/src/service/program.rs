@@ -14,7 +14,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 
-use super::raw_address;
+use super::{Maps, raw_address};
 use dray_linux::bpf::Map;
 
 /// Address of Docker's embedded DNS resolver, which many configuration files hard-code.
@@ -97,9 +97,9 @@ const REVERSE_NAT_KEY: i16 = -32;
 
 /// Generates the BPF program that translates service IPs, for each hooked socket call.
 pub(super) struct ProgramGenerator<'a> {
-    range: Ipv4Net,
-    resolver: Ipv4Addr,
-    maps: [&'a Map; 3],
+    pub(super) range: Ipv4Net,
+    pub(super) resolver: Ipv4Addr,
+    pub(super) maps: &'a Maps,
 }
 
 /// A BPF program under construction. Jumps to the exit are patched once its position is known.
@@ -144,11 +144,7 @@ impl Assembler {
     }
 }
 
-impl<'a> ProgramGenerator<'a> {
-    pub(super) fn new(range: Ipv4Net, resolver: Ipv4Addr, maps: [&'a Map; 3]) -> ProgramGenerator<'a> {
-        ProgramGenerator { range, resolver, maps }
-    }
-
+impl ProgramGenerator<'_> {
     /// Generates the BPF program for one hooked socket call. Throughout, register 6 points at the
     /// `bpf_sock_addr` context and register 7 holds the IPv4 address.
     pub(super) fn program(&self, hook: Hook) -> Vec<u64> {
@@ -189,12 +185,11 @@ impl<'a> ProgramGenerator<'a> {
 
     /// Emits BPF code that replaces a service IP with the address of one of its tasks.
     fn select_backend(&self, draft: &mut Assembler, hook: Hook, address: i16) {
-        let [services, places, _] = self.maps;
         draft.add(MOVE, 1, 7, 0, 0);
         draft.add(AND_32, 1, 0, 0, raw_address(self.range.netmask()).cast_signed());
         draft.exit_if(IF_NOT_EQUAL_32, 1, raw_address(self.range.network()).cast_signed());
         draft.add(STORE, STACK, 7, SERVICE_KEY, 0);
-        draft.load_map_args(services, SERVICE_KEY);
+        draft.load_map_args(&self.maps.services, SERVICE_KEY);
         draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
         draft.exit_if(IF_EQUAL, 0, 0);
         draft.add(LOAD, 8, 0, 0, 0);
@@ -222,7 +217,7 @@ impl<'a> ProgramGenerator<'a> {
         draft.add(SHIFT_RIGHT_32, 1, 0, 0, 7);
         draft.add(REMAINDER_32, 1, 8, 0, 0);
         draft.add(STORE, STACK, 1, BACKEND_KEY + 8, 0);
-        draft.load_map_args(places, BACKEND_KEY);
+        draft.load_map_args(&self.maps.backends, BACKEND_KEY);
         draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
         draft.exit_if(IF_EQUAL, 0, 0);
         draft.add(LOAD, 8, 0, 0, 0);
@@ -236,7 +231,7 @@ impl<'a> ProgramGenerator<'a> {
     /// 8 to the original destination at the stack offset [`SERVICE_KEY`].
     fn record_reverse_nat(&self, draft: &mut Assembler) {
         self.reverse_nat_key(draft);
-        draft.load_map_args(self.maps[2], REVERSE_NAT_KEY);
+        draft.load_map_args(&self.maps.reverse_nat, REVERSE_NAT_KEY);
         draft.add(MOVE, 3, STACK, 0, 0);
         draft.add(ADD, 3, 0, 0, SERVICE_KEY.into());
         draft.add(SET, 4, 0, 0, 0);
@@ -247,7 +242,7 @@ impl<'a> ProgramGenerator<'a> {
     fn apply_reverse_nat(&self, draft: &mut Assembler, address: i16) {
         draft.add(MOVE, 8, 7, 0, 0);
         self.reverse_nat_key(draft);
-        draft.load_map_args(self.maps[2], REVERSE_NAT_KEY);
+        draft.load_map_args(&self.maps.reverse_nat, REVERSE_NAT_KEY);
         draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
         draft.exit_if(IF_EQUAL, 0, 0);
         draft.add(LOAD, 1, 0, 0, 0);

@@ -8,6 +8,7 @@
 use std::io;
 use std::os::fd::AsFd;
 
+use dray_linux::fork::exit_now;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, write};
@@ -31,8 +32,7 @@ pub fn allow_ping(pidfd: impl AsFd) -> io::Result<()> {
             let done = setns(&pidfd, CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET).is_ok()
                 && open(PING_GROUP_RANGE, OFlags::WRONLY, Mode::empty())
                     .is_ok_and(|file| write(file, EVERY_GROUP).is_ok());
-            // SAFETY: _exit(2) runs no destructors or exit handlers.
-            unsafe { libc::_exit(i32::from(!done)) }
+            exit_now(i32::from(!done))
         }
         ForkResult::Parent { child } => match waitpid(child, None)? {
             WaitStatus::Exited(_, 0) => Ok(()),

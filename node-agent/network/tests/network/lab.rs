@@ -7,6 +7,8 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use container_network::address::host_end_name;
+use container_network::bridge::BRIDGE;
 use container_network::{FirewallRules, NetNs, NodeNetwork, NodeSpec, VethSpec, VirtualSwitch};
 use ipnet::Ipv4Net;
 
@@ -161,4 +163,11 @@ pub(crate) fn v4(address: SocketAddr) -> SocketAddrV4 {
         SocketAddr::V4(address) => address,
         SocketAddr::V6(_) => panic!("{address} is not IPv4"),
     }
+}
+
+/// Whether a task instance's traffic is blocked, or `None` if it has no veth pair.
+pub(crate) async fn is_blocked(node: &NodeNetwork, instance: &str) -> Option<bool> {
+    let netlink = container_network::Netlink::open_in(node.namespace()).unwrap();
+    let host_end = netlink.find(&host_end_name(instance)).await.unwrap()?;
+    Some(host_end.controller != Some(netlink.get(BRIDGE).await.unwrap().index))
 }

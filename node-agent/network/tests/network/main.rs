@@ -18,8 +18,8 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
 
-use container_network::{IngressBlock, NetNs, Netlink, NodeNetwork, VethSpec, VirtualSwitch};
-use lab::{Container, Lab, assert_delivers, read_bytes, spec};
+use container_network::{NetNs, Netlink, NodeNetwork, VethSpec, VirtualSwitch};
+use lab::{Container, Lab, assert_delivers, is_blocked, read_bytes, spec};
 
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 1);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 2);
@@ -92,7 +92,7 @@ async fn setup_is_idempotent() {
     again.ensure_veth(&container.spec(), &container.namespace).await.unwrap();
     assert_eq!(again.endpoints().await, lab.remote_endpoints(&again, &tasks));
     assert_eq!(links().await, before);
-    assert_eq!(again.ingress_block("s-0@1").await.unwrap(), Some(IngressBlock::Off));
+    assert_eq!(is_blocked(&again, "s-0@1").await, Some(false));
 }
 
 /// The global TCP hash table is much larger, and the time to list connections grows with the table's size.
@@ -115,7 +115,7 @@ async fn blocked_container_drops_traffic() {
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
     lab.nodes[0].block_ingress(&server.instance).await.unwrap();
     lab.nodes[0].block_ingress(&server.instance).await.unwrap();
-    assert_eq!(lab.nodes[0].ingress_block(&server.instance).await.unwrap(), Some(IngressBlock::On));
+    assert_eq!(is_blocked(&lab.nodes[0], &server.instance).await, Some(true));
     let unanswered = client
         .namespace
         .run(|| TcpStream::connect_timeout(&(SERVER, 9).into(), Duration::from_millis(300)).unwrap_err());
@@ -153,28 +153,21 @@ async fn buffered_frames_arrive_after_unblock() {
 }
 
 #[tokio::test]
-async fn remove_deletes_all_links() {
+async fn lists_and_deletes_host_ends() {
     let lab = Lab::new(1).await;
     let container = lab.container(0, "s-0@1", SERVER).await;
     let orphan = lab.blocked_container(0, "gone-0@1", CLIENT).await;
     let node = &lab.nodes[0];
     let mut found: Vec<_> = node.host_ends().await.unwrap();
     found.sort_by_key(|end| end.instance.clone());
-    let shields: Vec<_> = found.iter().map(|end| (end.instance.as_deref(), end.ingress_block)).collect();
-    assert_eq!(shields, [(Some("gone-0@1"), IngressBlock::On), (Some("s-0@1"), IngressBlock::Off)]);
+    let instances: Vec<_> = found.iter().map(|end| end.instance.as_deref()).collect();
+    assert_eq!(instances, [Some("gone-0@1"), Some("s-0@1")]);
+    assert_eq!(is_blocked(node, "gone-0@1").await, Some(true));
+    assert_eq!(is_blocked(node, "s-0@1").await, Some(false));
 
     assert!(node.delete_host_end(&found[0]).await.unwrap());
     assert!(!node.delete_veth(&orphan.instance).await.unwrap());
-    assert_eq!(node.ingress_block(&orphan.instance).await.unwrap(), None);
-    node.remove().await.unwrap();
-    let left = Netlink::open_in(node.namespace()).unwrap().list().await.unwrap();
-    let left: Vec<_> =
-        left.iter().map(|link| link.name.as_str()).filter(|name| !is_kernel_default_link(name)).collect();
-    assert_eq!(left, ["eth0"]);
-    drop(container);
-}
+    assert_eq!(is_blocked(node, &orphan.instance).await, None);
 
-/// Whether the kernel creates a link with this name in every new namespace.
-fn is_kernel_default_link(name: &str) -> bool {
-    ["lo", "tunl0", "sit0", "gre0", "ifb0", "ifb1"].contains(&name)
+    drop(container);
 }

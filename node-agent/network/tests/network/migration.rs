@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_network::{IngressBlock, Mac};
+use container_network::Mac;
 
-use crate::lab::{Container, Lab, assert_delivers, read_bytes, underlay};
+use crate::lab::{Container, Lab, assert_delivers, is_blocked, read_bytes, underlay};
 use crate::sys;
 
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 1);
@@ -53,7 +53,7 @@ async fn connection_survives_migration() {
     // The target's namespace has the address but no sockets yet. It is blocked, so it receives nothing that
     // it could reset.
     let moved = lab.blocked_container(1, "s-0@2", SERVER).await;
-    assert_eq!(target.ingress_block("s-0@2").await.unwrap(), Some(IngressBlock::On));
+    assert_eq!(is_blocked(target, "s-0@2").await, Some(true));
     let outgoing = target.buffer_outgoing("s-0@2").await.unwrap();
     thread::sleep(FREEZE);
     let mut far = moved.namespace.run(|| sys::restore_connection(&connection)).unwrap();
