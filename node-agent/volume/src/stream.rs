@@ -238,10 +238,8 @@ fn encode_numbers(numbers: [u64; 3]) -> [u8; HEADER_BYTES] {
 }
 
 fn decode_numbers(header: [u8; HEADER_BYTES]) -> ([u64; 3], u64) {
-    let mut numbers = [0; 4];
     let (words, _) = header.as_chunks::<8>();
-    numbers.iter_mut().zip(words).for_each(|(number, word)| *number = u64::from_le_bytes(*word));
-    let [kind, first, second, checksum] = numbers;
+    let [kind, first, second, checksum] = std::array::from_fn(|at| u64::from_le_bytes(words[at]));
     ([kind, first, second], checksum)
 }
 

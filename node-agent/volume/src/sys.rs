@@ -120,13 +120,8 @@ pub(crate) fn resize_ext4(dir: &File, mut blocks: u64) -> Result<()> {
 /// `argument` must be valid for `request`.
 unsafe fn ioctl(file: &File, request: u32, argument: *mut c_void) -> Result<c_int> {
     // SAFETY: the caller guarantees that `argument` is valid for `request`.
-    check(unsafe { libc::ioctl(file.as_raw_fd(), request as libc::Ioctl, argument) })
-}
-
-fn check(result: c_int) -> Result<c_int> {
-    if result < 0 { Err(last_error()) } else { Ok(result) }
-}
-
-fn last_error() -> Errno {
-    Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO)
+    match unsafe { libc::ioctl(file.as_raw_fd(), request as libc::Ioctl, argument) } {
+        ..0 => Err(Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO)),
+        result => Ok(result),
+    }
 }
