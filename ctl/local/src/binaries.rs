@@ -35,11 +35,11 @@ impl Binaries {
         Ok(Self { scheduler, agent, hollow: dir.join("dray-hollow"), clusterctl: this.clone() })
     }
 
-    pub(crate) fn of(&self, role: Role) -> Option<&Path> {
+    pub(crate) fn of(&self, role: Role) -> &Path {
         match role {
-            Role::Scheduler => Some(&self.scheduler),
-            Role::Node => Some(&self.agent),
-            Role::Client => Some(&self.hollow),
+            Role::Scheduler => &self.scheduler,
+            Role::Node => &self.agent,
+            Role::Client => &self.hollow,
         }
     }
 }

@@ -29,17 +29,13 @@ pub(crate) struct CgroupLocation {
 /// cgroup, whose limits then also apply to the cluster.
 pub(crate) fn locate(name: &str) -> Result<CgroupLocation> {
     if Path::new(MOUNT).join("cgroup.controllers").exists() {
-        return Ok(CgroupLocation {
-            configured: format!("/{name}"),
-            dirs: vec![Path::new(MOUNT).join(name)],
-        });
+        let dirs = vec![Path::new(MOUNT).join(name)];
+        return Ok(CgroupLocation { configured: format!("/{name}"), dirs });
     }
     let read = |file: &str| fs::read_to_string(file).with_context(|| format!("failed to read {file}"));
     let own = own_dirs(&read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?);
-    Ok(CgroupLocation {
-        configured: name.to_owned(),
-        dirs: own.into_iter().map(|dir| dir.join(name)).collect(),
-    })
+    let dirs = own.into_iter().map(|dir| dir.join(name)).collect();
+    Ok(CgroupLocation { configured: name.to_owned(), dirs })
 }
 
 /// Sets the CPU weight of the parent cgroup of all containers to a quarter of a node agent's, as Dray's
@@ -90,18 +86,10 @@ fn try_remove(dirs: &[PathBuf]) -> Result<bool> {
 
 /// Lists a directory and all its descendant directories, parents first.
 fn tree(dir: &Path) -> Vec<PathBuf> {
-    let mut found: Vec<PathBuf> = dir.exists().then(|| dir.to_owned()).into_iter().collect();
-    let mut next = 0;
-    while let Some(dir) = found.get(next) {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        let below: Vec<PathBuf> = entries
-            .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
-            .map(|e| e.path())
-            .collect();
-        found.extend(below);
-        next += 1;
-    }
-    found
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    let own = dir.exists().then(|| dir.to_owned());
+    own.into_iter().chain(children.flat_map(|child| tree(&child.path()))).collect()
 }
 
 /// Thaws a cgroup, if its hierarchy has a freezer.

@@ -1,6 +1,6 @@
 //! Renders the TOML configuration files of a local cluster's schedulers and node agents. Does no I/O.
 
-use std::fmt::Write as _;
+use std::fmt::Display;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -40,37 +40,26 @@ pub(crate) fn config(layout: &Layout, member: Member, choices: &ClusterSettings)
 
 /// Renders the configuration file of `dray-hollow`, which simulates `count` nodes for scalability tests.
 fn hollow(layout: &Layout, count: u32) -> String {
-    let mut text = String::new();
-    line(&mut text, "schedulers", &schedulers(layout));
-    line(&mut text, "authority", &path(&layout.dir.join("ca")));
-    line(&mut text, "count", &count.to_string());
-    text
+    let (schedulers, authority) = (schedulers(layout), path(&layout.dir.join("ca")));
+    format!("schedulers = {schedulers}\nauthority = {authority}\ncount = {count}\n")
 }
 
 fn schedulers(layout: &Layout) -> String {
-    let listen = |number| quoted(&Member::scheduler(number).listen().to_string());
+    let listen = |number| quoted(Member::scheduler(number).listen());
     format!("[{}]", (1..=layout.schedulers).map(listen).collect::<Vec<_>>().join(", "))
 }
 
 fn scheduler(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
-    let mut text = format!(
-        "id = {}\ndata_dir = {}\nlisten = {}\nunix_socket = {}\ncluster_cidr = {}\n\n[peers]\n",
-        member.number,
-        path(&layout.data_dir(member)),
-        quoted(&member.listen().to_string()),
-        path(&layout.socket(member)),
-        quoted(CLUSTER_CIDR),
-    );
-    for number in 1..=layout.schedulers {
-        let listen = Member::scheduler(number).listen().to_string();
-        line(&mut text, &number.to_string(), &quoted(&listen));
-    }
-    tls(&mut text, layout, member);
-    text.push_str("\n[timing]\n");
-    for (key, value) in &choices.timing {
-        line(&mut text, key, &value.to_string());
-    }
-    text
+    let top = entries([
+        ("id", member.number.to_string()),
+        ("data_dir", path(&layout.data_dir(member))),
+        ("listen", quoted(member.listen())),
+        ("unix_socket", path(&layout.socket(member))),
+        ("cluster_cidr", quoted(CLUSTER_CIDR)),
+    ]);
+    let peers = entries((1..=layout.schedulers).map(|id| (id, quoted(Member::scheduler(id).listen()))));
+    let (tls, timing) = (tls(layout, member), entries(choices.timing.clone()));
+    format!("{top}\n[peers]\n{peers}\n[tls]\n{tls}\n[timing]\n{timing}")
 }
 
 /// Returns the schedulers' `timing` settings for a new local cluster: the user's overrides, plus a longer
@@ -85,45 +74,38 @@ pub(crate) fn timing(chosen: &[(String, u64)], hollow: u32) -> Vec<(String, u64)
 }
 
 fn agent(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
-    let mut text = String::new();
-    line(&mut text, "name", &quoted(&member.to_string()));
-    line(&mut text, "data_dir", &path(&layout.data_dir(member)));
-    line(&mut text, "run_dir", &quoted(RUN_DIR));
-    line(&mut text, "listen", &quoted(&member.listen().to_string()));
-    line(&mut text, "underlay_ip", &quoted(&member.underlay().to_string()));
-    line(&mut text, "schedulers", &schedulers(layout));
-    line(&mut text, "cgroup", &quoted(&format!("{}/{member}", choices.cgroup)));
-    tls(&mut text, layout, member);
-    text.push_str("\n[labels]\n");
-    for (_, key, value) in choices.labels.iter().filter(|(node, _, _)| *node == member.number) {
-        line(&mut text, &quoted(key), &quoted(value));
-    }
-    text.push_str("\n[capacity]\n");
-    line(&mut text, "cpu", &quoted(&choices.cpu));
-    line(&mut text, "memory", &quoted(&choices.memory));
-    text
+    let top = entries([
+        ("name", quoted(member)),
+        ("data_dir", path(&layout.data_dir(member))),
+        ("run_dir", quoted(RUN_DIR)),
+        ("listen", quoted(member.listen())),
+        ("underlay_ip", quoted(member.underlay())),
+        ("schedulers", schedulers(layout)),
+        ("cgroup", quoted(format!("{}/{member}", choices.cgroup))),
+    ]);
+    let labels = choices.labels.iter().filter(|(node, _, _)| *node == member.number);
+    let labels = entries(labels.map(|(_, key, value)| (quoted(key), quoted(value))));
+    let capacity = entries([("cpu", quoted(&choices.cpu)), ("memory", quoted(&choices.memory))]);
+    format!("{top}\n[tls]\n{}\n[labels]\n{labels}\n[capacity]\n{capacity}", tls(layout, member))
 }
 
-fn tls(text: &mut String, layout: &Layout, member: Member) {
-    text.push_str("\n[tls]\n");
-    for file in ["ca", "cert", "key"] {
-        let at = layout.member_dir(member).join("tls").join(format!("{file}.pem"));
-        line(text, file, &path(&at));
-    }
+fn tls(layout: &Layout, member: Member) -> String {
+    let dir = layout.member_dir(member).join("tls");
+    entries(["ca", "cert", "key"].map(|name| (name, path(&dir.join(format!("{name}.pem"))))))
 }
 
-fn line(text: &mut String, key: &str, value: &str) {
-    // Writing to a string cannot fail.
-    let _ = writeln!(text, "{key} = {value}");
+/// Renders the `key = value` lines of a TOML table.
+fn entries(pairs: impl IntoIterator<Item = (impl Display, impl Display)>) -> String {
+    pairs.into_iter().map(|(key, value)| format!("{key} = {value}\n")).collect()
 }
 
 fn path(path: &Path) -> String {
-    quoted(&path.to_string_lossy())
+    quoted(path.display())
 }
 
 /// Quotes a string for TOML. A JSON string is also a valid TOML basic string.
-fn quoted(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
+fn quoted(text: impl Display) -> String {
+    serde_json::Value::from(text.to_string()).to_string()
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use container_network::wire::SWITCH;
 use container_network::{NetNs, Netlink, VirtualSwitch};
 use ipnet::Ipv4Net;
@@ -25,7 +25,7 @@ use nix::mount::{MsFlags, mount};
 
 use super::layout::{Layout, Role, UNDERLAY_PREFIX};
 use super::namespaces;
-use super::process::{self, Daemon, Process};
+use super::process::{self, Process};
 use crate::binaries::Binaries;
 
 /// The subdirectories of a local cluster's directory that hold the PID files (`process.json`) of pasta, which
@@ -69,7 +69,7 @@ fn start(layout: &Layout, name: &str, program: &Path, arguments: &[&OsStr]) -> R
     }
     fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let log = layout.dir.join("logs").join(format!("{name}.log"));
-    process::start(&Daemon { program, arguments, log: &log })?.store(&record)
+    process::start(program, arguments, &log)?.store(&record)
 }
 
 /// Starts pasta (user-mode networking) in `fabric`, the network namespace of the local cluster's bridge, and
@@ -116,11 +116,8 @@ fn enable_nat() -> Result<()> {
     let mut nft =
         Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).spawn().context("failed to run nft")?;
     nft.stdin.take().context("stdin of nft is not piped")?.write_all(rules.as_bytes())?;
-    if nft.wait()?.success() {
-        Ok(())
-    } else {
-        bail!("nft rejected the masquerade rule for the cluster's outbound traffic")
-    }
+    ensure!(nft.wait()?.success(), "nft rejected the masquerade rule for the cluster's outbound traffic");
+    Ok(())
 }
 
 /// Mounts a replacement `resolv.conf` in the calling thread's mount namespace. The host's file may name a

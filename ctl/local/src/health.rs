@@ -91,22 +91,16 @@ pub(crate) async fn wait(
     loop {
         let health = check_all(layout).await;
         check_alive(layout)?;
-        let missing: Vec<String> = health
-            .iter()
-            .filter(|(_, health)| !health.is_healthy())
-            .map(|(member, _)| member.to_string())
-            .collect();
+        let missing = health.iter().filter(|(_, health)| !health.is_healthy());
+        let missing = missing.map(|(member, _)| member.to_string()).collect::<Vec<_>>().join(", ");
         if missing.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!(
-                "timed out waiting for {} to become ready; see {}",
-                missing.join(", "),
-                layout.dir.join("logs").display()
-            );
+            let logs = layout.dir.join("logs");
+            bail!("timed out waiting for {missing} to become ready; see {}", logs.display());
         }
-        on_progress(format!("waiting for {}", missing.join(", ")));
+        on_progress(format!("waiting for {missing}"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -168,13 +162,11 @@ fn scheduler_health(number: u8, responses: &SchedulerResponses) -> Health {
 async fn query_all(layout: &Layout) -> SchedulerResponses {
     let mut responses = SchedulerResponses::default();
     for number in 1..=layout.schedulers {
-        let Ok(Ok((status, nodes))) =
-            tokio::time::timeout(STATUS_TIMEOUT, query(&layout.socket(Member::scheduler(number)))).await
-        else {
-            continue;
-        };
-        responses.status.insert(number, status);
-        responses.nodes = nodes;
+        let socket = layout.socket(Member::scheduler(number));
+        if let Ok(Ok((status, nodes))) = tokio::time::timeout(STATUS_TIMEOUT, query(&socket)).await {
+            responses.status.insert(number, status);
+            responses.nodes = nodes;
+        }
     }
     responses
 }

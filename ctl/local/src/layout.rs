@@ -202,10 +202,7 @@ impl Layout {
 
     /// The name of the cgroup that contains all containers of this cluster.
     pub fn cgroup(&self) -> String {
-        match self.tag() {
-            Some(tag) => format!("dray-local-{tag}"),
-            None => "dray-local".to_owned(),
-        }
+        self.tag().map_or("dray-local".to_owned(), |tag| format!("dray-local-{tag}"))
     }
 
     /// The marker file that reserves this local cluster's network namespace and cgroup names on the host; see
@@ -219,10 +216,7 @@ impl Layout {
     }
 
     fn netns_prefix(&self) -> String {
-        match self.tag() {
-            Some(tag) => format!("dray-{tag}-"),
-            None => "dray-".to_owned(),
-        }
+        self.tag().map_or("dray-".to_owned(), |tag| format!("dray-{tag}-"))
     }
 
     /// Returns the tag that makes this local cluster's namespace and cgroup names unique on the host: 48 bits

@@ -45,16 +45,6 @@ struct ProcessRecord {
     file: PathBuf,
 }
 
-/// The command line and log file of a daemon to start.
-#[derive(Debug)]
-pub(crate) struct Daemon<'a> {
-    /// Path of the daemon's binary.
-    pub(crate) program: &'a Path,
-    pub(crate) arguments: &'a [&'a OsStr],
-    /// The file to which the daemon's output is appended.
-    pub(crate) log: &'a Path,
-}
-
 impl Process {
     /// Looks up the live process with this PID. Returns `None` if there is none or it is a zombie.
     pub(crate) fn find(pid: i32) -> Option<Self> {
@@ -100,12 +90,11 @@ impl Process {
     }
 }
 
-/// Starts a daemon in the namespaces of the calling thread.
-pub(crate) fn start(daemon: &Daemon<'_>) -> Result<Process> {
+/// Starts a daemon in the namespaces of the calling thread. Its output is appended to `log`.
+pub(crate) fn start(program: &Path, arguments: &[&OsStr], log: &Path) -> Result<Process> {
     let text = |text: &OsStr| CString::new(text.as_bytes()).context("argument contains a NUL byte");
-    let program = daemon.program.as_os_str();
-    let arguments = [&program].into_iter().chain(daemon.arguments);
-    let arguments = arguments.map(|argument| text(argument)).collect::<Result<Vec<_>>>()?;
+    let arguments = [program.as_os_str()].into_iter().chain(arguments.iter().copied());
+    let arguments = arguments.map(text).collect::<Result<Vec<_>>>()?;
     // Disable colors, since the output goes to a file.
     let plain = (OsString::from("NO_COLOR"), OsString::from("1"));
     let environment = std::env::vars_os()
@@ -113,10 +102,10 @@ pub(crate) fn start(daemon: &Daemon<'_>) -> Result<Process> {
         .chain([plain.clone()])
         .map(|(key, value)| text(&[key.as_os_str(), value.as_os_str()].join(OsStr::new("="))))
         .collect::<Result<Vec<_>>>()?;
-    let actions = streams(daemon.log)?;
-    let pid = posix_spawn(daemon.program, &actions, &attributes()?, &arguments, &environment)
-        .with_context(|| format!("failed to start {}", daemon.program.display()))?;
-    Process::find(pid.as_raw()).with_context(|| format!("{} exited immediately", daemon.program.display()))
+    let actions = streams(log)?;
+    let pid = posix_spawn(program, &actions, &attributes()?, &arguments, &environment)
+        .with_context(|| format!("failed to start {}", program.display()))?;
+    Process::find(pid.as_raw()).with_context(|| format!("{} exited immediately", program.display()))
 }
 
 fn streams(log: &Path) -> Result<PosixSpawnFileActions> {
@@ -135,9 +124,8 @@ fn attributes() -> Result<PosixSpawnAttr> {
     let signals = PosixSpawnFlags::POSIX_SPAWN_SETSIGDEF | PosixSpawnFlags::POSIX_SPAWN_SETSIGMASK;
     attributes.set_flags(new_session | signals)?;
     attributes.set_sigmask(&SigSet::empty())?;
-    let mut ignored_by_rust = SigSet::empty();
-    ignored_by_rust.add(Signal::SIGPIPE);
-    attributes.set_sigdefault(&ignored_by_rust)?;
+    // Rust's runtime ignores SIGPIPE.
+    attributes.set_sigdefault(&Signal::SIGPIPE.into())?;
     Ok(attributes)
 }
 
@@ -194,8 +182,7 @@ fn identity(namespace: &Path) -> io::Result<(u64, u64)> {
 fn all_pids() -> Result<Vec<i32>> {
     let entries = fs::read_dir("/proc").context("failed to read /proc")?;
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    let this = i32::try_from(std::process::id()).context("own PID is out of range")?;
-    Ok(pids.filter(|&pid| pid != this).collect())
+    Ok(pids.filter(|&pid| pid != Pid::this().as_raw()).collect())
 }
 
 #[cfg(test)]
@@ -216,7 +203,7 @@ mod tests {
         let program = script(dir.path(), "echo \"$1 $2\"; echo oops >&2; exec sleep 60");
         let log = dir.path().join("log");
         let arguments = ["--config", "/c.toml"].map(OsStr::new);
-        let process = start(&Daemon { program: &program, arguments: &arguments, log: &log }).unwrap();
+        let process = start(&program, &arguments, &log).unwrap();
         let deadline = Instant::now() + Duration::from_secs(5);
         while fs::read_to_string(&log).unwrap() != "--config /c.toml\noops\n" && Instant::now() < deadline {
             thread::sleep(POLL_INTERVAL);
@@ -234,7 +221,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let program = script(dir.path(), "trap '' TERM; echo ready; while :; do sleep 1; done");
         let log = dir.path().join("log");
-        let process = start(&Daemon { program: &program, arguments: &[], log: &log }).unwrap();
+        let process = start(&program, &[], &log).unwrap();
         while fs::read_to_string(&log).unwrap().is_empty() {
             thread::sleep(POLL_INTERVAL);
         }

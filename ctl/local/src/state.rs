@@ -30,12 +30,6 @@ pub(crate) struct ClusterRecord {
     pub(crate) is_bootstrapped: bool,
 }
 
-/// An exclusive lock on a local cluster. While it is held, other commands that modify the cluster fail.
-#[derive(Debug)]
-pub(crate) struct Lock {
-    _file: Flock<File>,
-}
-
 impl ClusterRecord {
     /// Reads the description (`cluster.json`) of the local cluster in `dir`, or returns `None` if there is
     /// none. If the directory was copied or moved, the cluster gets new namespace and cgroup names derived
@@ -55,12 +49,8 @@ impl ClusterRecord {
         );
         let layout = Layout { dir: dir.to_owned(), ..self.layout };
         let place = cgroup::locate(&layout.cgroup())?;
-        Ok(Self {
-            layout,
-            choices: ClusterSettings { cgroup: place.configured, ..self.choices },
-            cgroups: place.dirs,
-            is_bootstrapped: self.is_bootstrapped,
-        })
+        let choices = ClusterSettings { cgroup: place.configured, ..self.choices };
+        Ok(Self { layout, choices, cgroups: place.dirs, ..self })
     }
 
     /// Returns the description of an empty local cluster, as a placeholder for a directory that has no valid
@@ -75,15 +65,13 @@ impl ClusterRecord {
     /// `None` if there is none.
     pub(crate) fn load(dir: &Path) -> Result<Option<Self>> {
         let file = record_file(dir);
-        match fs::read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            bytes => {
-                let bytes = bytes.with_context(|| format!("failed to read {}", file.display()))?;
-                let record: Self = serde_json::from_slice(&bytes)
-                    .with_context(|| format!("failed to parse {}", file.display()))?;
-                Ok(Some(record))
-            }
-        }
+        let bytes = match fs::read(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read.with_context(|| format!("failed to read {}", file.display()))?,
+        };
+        serde_json::from_slice(&bytes)
+            .map(Some)
+            .with_context(|| format!("failed to parse {}", file.display()))
     }
 
     /// Atomically writes this description of a local cluster to `cluster.json` in its directory.
@@ -98,11 +86,12 @@ pub(crate) fn lock_file(dir: &Path) -> PathBuf {
 }
 
 /// Locks the cluster in `dir`, which must exist. Fails immediately if another command holds the lock.
-pub(crate) fn lock(dir: &Path) -> Result<Lock> {
+/// While the lock is held, other commands that modify the cluster fail.
+pub(crate) fn lock(dir: &Path) -> Result<Flock<File>> {
     let file = lock_file(dir);
     let open = File::create(&file).with_context(|| format!("failed to open {}", file.display()))?;
     match Flock::lock(open, FlockArg::LockExclusiveNonblock) {
-        Ok(file) => Ok(Lock { _file: file }),
+        Ok(file) => Ok(file),
         Err((_, Errno::EWOULDBLOCK)) => {
             bail!(
                 "another `clusterctl local` command is modifying the cluster in {}; retry when it has finished",

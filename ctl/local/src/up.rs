@@ -12,10 +12,11 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use container_network::VirtualSwitch;
 use ipnet::Ipv4Net;
+use nix::fcntl::Flock;
 
 use super::config::{self, ClusterSettings};
 use super::layout::{Layout, Member, Role, UNDERLAY_PREFIX};
-use super::process::{self, Daemon, Process};
+use super::process::{self, Process};
 use super::state::{self, ClusterRecord};
 use super::{cgroup, external, namespaces, owner, tls};
 
@@ -134,7 +135,7 @@ pub(crate) async fn bring_up(
 /// Starts the daemon of one member (simulated machine) of a local cluster. Returns `None` if it is already
 /// running or the member has no daemon.
 pub(crate) fn start_member(layout: &Layout, member: Member, binaries: &Binaries) -> Result<Option<Process>> {
-    let Some(program) = binaries.of(member.role) else { return Ok(None) };
+    let program = binaries.of(member.role);
     // The client member has a daemon, and so a config file, only if the cluster has hollow nodes.
     if Process::of(layout, member).is_some() || !layout.config(member).exists() {
         return Ok(None);
@@ -142,14 +143,14 @@ pub(crate) fn start_member(layout: &Layout, member: Member, binaries: &Binaries)
     ensure!(program.exists(), "{} not found; build it, or install it next to clusterctl", program.display());
     let (config, log) = (layout.config(member), layout.log(member));
     let arguments = [OsStr::new("--config"), config.as_os_str()];
-    let daemon = Daemon { program, arguments: &arguments, log: &log };
-    let process = namespaces::inside(layout, member, || process::start(&daemon))?;
+
+    let process = namespaces::inside(layout, member, || process::start(program, &arguments, &log))?;
     process.store(&layout.process_record(member))?;
     Ok(Some(process))
 }
 
 /// Creates the cluster's directory, readable only by root, and locks the cluster.
-pub(crate) fn open_dir(dir: &Path) -> Result<state::Lock> {
+pub(crate) fn open_dir(dir: &Path) -> Result<Flock<fs::File>> {
     ensure!(
         !dir.starts_with("/run"),
         "invalid directory {}: must be outside of /run, because each node mounts its own /run",
@@ -185,12 +186,8 @@ async fn create_network(layout: &Layout) -> Result<()> {
 }
 
 fn create_private_dir(dir: &Path) -> Result<()> {
-    let mut builder = fs::DirBuilder::new();
-    builder
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
-        .with_context(|| format!("failed to create {}", dir.display()))
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.with_context(|| format!("failed to create {}", dir.display()))
 }
 
 #[cfg(test)]
