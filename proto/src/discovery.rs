@@ -121,9 +121,9 @@ impl LeaderDiscovery {
             // Cannot fail: the queue is empty and its receiver is still in scope.
             let _ = sender.try_send(AgentMessage { message: Some(Message::Hello(hello.clone())) });
             let status = match timeout(attempt_timeout, client.attach(ReceiverStream::new(outgoing))).await {
-                Ok(Ok(answer)) => {
+                Ok(Ok(response)) => {
                     self.on_leader_found(&scheduler);
-                    return Ok(LeaderSession { scheduler, sender, receiver: answer.into_inner() });
+                    return Ok(LeaderSession { scheduler, sender, receiver: response.into_inner() });
                 }
                 Ok(Err(status)) => status,
                 Err(_) => return Err(DiscoveryError::Timeout(scheduler)),

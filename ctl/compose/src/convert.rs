@@ -98,7 +98,7 @@ fn check_conflicts(workloads: &[Workload], report: &mut Diagnostics) -> Result {
     let mut owners = BTreeMap::new();
     for (what, node) in &claims {
         if let Some(first) = owners.insert(what, node) {
-            report.refuse(node, format!("{what} is already used by {}", first.location));
+            report.error(node, format!("{what} is already used by {}", first.location));
         }
     }
     Ok(())

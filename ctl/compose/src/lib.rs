@@ -164,7 +164,7 @@ pub fn convert(files: &[(PathBuf, String)], options: &ComposeOptions) -> Result<
     let merged = report.keep(merged).filter(|_| report.is_ok());
     let project = merged.map(|merged| convert::project(&merged, &mut report));
     match (project, report.finish()) {
-        (Some(project), (problems, warnings)) if problems.is_empty() => Ok(Project { warnings, ..project }),
-        (_, (problems, _)) => Err(problems),
+        (Some(project), (errors, warnings)) if errors.is_empty() => Ok(Project { warnings, ..project }),
+        (_, (errors, _)) => Err(errors),
     }
 }

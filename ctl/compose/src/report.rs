@@ -5,18 +5,18 @@ use crate::node::{Diagnostic, Node, Result};
 /// The errors and warnings collected so far while reading and converting Compose files.
 #[derive(Default)]
 pub(crate) struct Diagnostics {
-    problems: Vec<Diagnostic>,
+    errors: Vec<Diagnostic>,
     warnings: Vec<Diagnostic>,
 }
 
 impl Diagnostics {
     /// Returns the value of `result`, or records its error and returns `None`.
     pub(crate) fn keep<T>(&mut self, result: Result<T>) -> Option<T> {
-        result.map_err(|problem| self.problems.push(problem)).ok()
+        result.map_err(|problem| self.errors.push(problem)).ok()
     }
 
-    pub(crate) fn refuse(&mut self, node: &Node, text: impl Into<String>) {
-        self.problems.push(node.diagnostic(text));
+    pub(crate) fn error(&mut self, node: &Node, text: impl Into<String>) {
+        self.errors.push(node.diagnostic(text));
     }
 
     pub(crate) fn warn(&mut self, node: &Node, text: impl Into<String>) {
@@ -24,7 +24,7 @@ impl Diagnostics {
     }
 
     pub(crate) fn is_ok(&self) -> bool {
-        self.problems.is_empty()
+        self.errors.is_empty()
     }
 
     /// Returns the errors and the warnings, sorted by location in the Compose files. Duplicates, which arise
@@ -33,10 +33,10 @@ impl Diagnostics {
         let key = |Diagnostic { location, text }: &Diagnostic| {
             (location.file.name.clone(), location.line, location.column, text.clone())
         };
-        for remarks in [&mut self.problems, &mut self.warnings] {
-            remarks.sort_by_cached_key(key);
-            remarks.dedup_by_key(|remark| key(remark));
+        for diagnostics in [&mut self.errors, &mut self.warnings] {
+            diagnostics.sort_by_cached_key(key);
+            diagnostics.dedup_by_key(|diagnostic| key(diagnostic));
         }
-        (self.problems, self.warnings)
+        (self.errors, self.warnings)
     }
 }

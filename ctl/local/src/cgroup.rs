@@ -137,8 +137,8 @@ mod tests {
 
     #[test]
     fn remove_kills_processes_and_child_cgroups() {
-        let place = locate(&format!("dray-test-{}", std::process::id())).unwrap();
-        let dirs: Vec<PathBuf> = place.dirs.iter().map(|dir| dir.join("node-1/inner")).collect();
+        let location = locate(&format!("dray-test-{}", std::process::id())).unwrap();
+        let dirs: Vec<PathBuf> = location.dirs.iter().map(|dir| dir.join("node-1/inner")).collect();
         dirs.iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         for dir in &dirs {
@@ -148,11 +148,11 @@ mod tests {
         for dir in dirs.iter().filter(|dir| dir.join("freezer.state").exists()) {
             fs::write(dir.join("freezer.state"), "FROZEN").unwrap();
         }
-        let removed = remove(&place.dirs);
+        let removed = remove(&location.dirs);
         // Reap the child whether or not the removal killed it.
         child.kill().unwrap();
         assert!(!child.wait().unwrap().success());
         removed.unwrap();
-        assert!(place.dirs.iter().all(|dir| !dir.exists()));
+        assert!(location.dirs.iter().all(|dir| !dir.exists()));
     }
 }

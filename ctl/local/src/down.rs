@@ -48,13 +48,13 @@ struct HostResources {
 
 /// Tears down the local cluster in `dir`, if there is one. Calls `on_progress` with a description of each
 /// step.
-pub fn tear_down(dir: &Path, leave: Retain, on_progress: &mut dyn FnMut(String)) -> Result<()> {
+pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)) -> Result<()> {
     let _held = dir.exists().then(|| lock(dir)).transpose()?;
     let resources = HostResources::find(dir)?;
     let mut failures = Vec::new();
 
     on_progress("processes".to_owned());
-    failures.extend(stop_recorded(&resources, leave).err());
+    failures.extend(stop_recorded(&resources, retain).err());
     let mount_pins = resources.pins.iter().filter(|pin| pin.starts_with(dir));
     failures.extend(mount_pins.filter_map(|pin| namespaces::thaw_volumes(pin, dir).err()));
     failures.extend(kill_members(&resources).err());
@@ -68,7 +68,7 @@ pub fn tear_down(dir: &Path, leave: Retain, on_progress: &mut dyn FnMut(String))
     // Delete files only if everything was unmounted: a remaining mount may hold files that aren't ours.
     if failures.is_empty() {
         on_progress("files".to_owned());
-        failures.extend(remove_files(dir, &resources, leave).err());
+        failures.extend(remove_files(dir, &resources, retain).err());
     }
     combine_errors(failures)
 }
@@ -98,10 +98,10 @@ impl HostResources {
 
 /// Stops the local cluster's daemons that are recorded in a `process.json` file: gracefully if the cluster's
 /// data is kept, otherwise with SIGKILL.
-fn stop_recorded(resources: &HostResources, leave: Retain) -> Result<()> {
+fn stop_recorded(resources: &HostResources, retain: Retain) -> Result<()> {
     let records = resources.dirs.iter().map(|dir| dir.join("process.json"));
     let recorded: Vec<Process> = records.filter_map(|record| Process::load(&record)).collect();
-    match leave {
+    match retain {
         Retain::Nothing => process::kill(&recorded),
         Retain::Data => process::stop(&recorded, STOP_TIMEOUT),
     }
@@ -126,12 +126,12 @@ fn remove_pins(resources: &HostResources) -> Result<()> {
     }
 }
 
-fn remove_files(dir: &Path, resources: &HostResources, leave: Retain) -> Result<()> {
+fn remove_files(dir: &Path, resources: &HostResources, retain: Retain) -> Result<()> {
     if record_file(dir).exists() {
-        files_of(dir, resources, leave).iter().try_for_each(|path| remove(path))?;
+        files_of(dir, resources, retain).iter().try_for_each(|path| remove(path))?;
     }
     resources.mark.iter().try_for_each(|mark| remove(mark))?;
-    if leave == Retain::Nothing {
+    if retain == Retain::Nothing {
         remove(&lock_file(dir))?;
         // Keep the directory if it contains unrelated files.
         let _ = fs::remove_dir(dir);
@@ -140,8 +140,8 @@ fn remove_files(dir: &Path, resources: &HostResources, leave: Retain) -> Result<
 }
 
 /// Returns the paths to delete from a local cluster's directory when the cluster is torn down.
-fn files_of(dir: &Path, resources: &HostResources, leave: Retain) -> Vec<PathBuf> {
-    match leave {
+fn files_of(dir: &Path, resources: &HostResources, retain: Retain) -> Vec<PathBuf> {
+    match retain {
         Retain::Data => {
             let temporary = |dir: &PathBuf| ["process.json", SOCKET].map(|file| dir.join(file));
             resources.dirs.iter().flat_map(temporary).chain([pins_dir(dir)]).collect()

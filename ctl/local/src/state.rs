@@ -48,9 +48,9 @@ impl ClusterRecord {
             before = self.layout.dir.display(),
         );
         let layout = Layout { dir: dir.to_owned(), ..self.layout };
-        let place = cgroup::locate(&layout.cgroup())?;
-        let choices = ClusterSettings { cgroup: place.configured, ..self.choices };
-        Ok(Self { layout, choices, cgroups: place.dirs, ..self })
+        let location = cgroup::locate(&layout.cgroup())?;
+        let choices = ClusterSettings { cgroup: location.configured, ..self.choices };
+        Ok(Self { layout, choices, cgroups: location.dirs, ..self })
     }
 
     /// Returns the description of an empty local cluster, as a placeholder for a directory that has no valid

@@ -84,16 +84,16 @@ fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
         schedulers: options.schedulers.unwrap_or(DEFAULT_SCHEDULERS),
         nodes: options.nodes.unwrap_or(DEFAULT_NODES),
     };
-    let place = cgroup::locate(&layout.cgroup())?;
+    let location = cgroup::locate(&layout.cgroup())?;
     let mut choices = ClusterSettings {
         cpu: DEFAULT_NODE_CPU.to_owned(),
         memory: DEFAULT_NODE_MEMORY.to_owned(),
-        cgroup: place.configured,
+        cgroup: location.configured,
         ..ClusterSettings::default()
     };
     apply_options(&mut choices, options);
     choices.timing = config::timing(options.timing.as_deref().unwrap_or_default(), choices.hollow);
-    Ok(ClusterRecord { layout, choices, cgroups: place.dirs, is_bootstrapped: false })
+    Ok(ClusterRecord { layout, choices, cgroups: location.dirs, is_bootstrapped: false })
 }
 
 fn apply_options(choices: &mut ClusterSettings, options: &UpOptions) {

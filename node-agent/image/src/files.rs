@@ -124,16 +124,16 @@ pub(crate) fn is_marked(path: &Path, attribute: &str) -> bool {
 /// Returns the UIDs and GIDs above 65535 that own files in an image layer. The first call scans the layer and
 /// caches the result in an xattr.
 fn high_owners(layer: &Path) -> io::Result<BTreeSet<u32>> {
-    let mut noted = [0_u8; HIGH_OWNERS_MAX * size_of::<u32>()];
-    if let Ok(length) = lgetxattr(layer, HIGH_OWNERS, &mut noted[..]) {
-        return Ok(noted[..length].as_chunks().0.iter().copied().map(u32::from_le_bytes).collect());
+    let mut cached = [0_u8; HIGH_OWNERS_MAX * size_of::<u32>()];
+    if let Ok(length) = lgetxattr(layer, HIGH_OWNERS, &mut cached[..]) {
+        return Ok(cached[..length].as_chunks().0.iter().copied().map(u32::from_le_bytes).collect());
     }
     let mut owners = BTreeSet::new();
     walk(layer, |_, found| owners.extend([found.uid(), found.gid()]))?;
     let high: BTreeSet<u32> = owners.range(65_536..).take(HIGH_OWNERS_MAX).copied().collect();
-    let note: Vec<u8> = high.iter().flat_map(|id| id.to_le_bytes()).collect();
+    let value: Vec<u8> = high.iter().flat_map(|id| id.to_le_bytes()).collect();
     // Best effort: if caching fails, the next call scans the layer again.
-    let _noted = lsetxattr(layer, HIGH_OWNERS, &note, XattrFlags::empty());
+    let _cached = lsetxattr(layer, HIGH_OWNERS, &value, XattrFlags::empty());
     Ok(high)
 }
 

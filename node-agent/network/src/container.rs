@@ -40,14 +40,14 @@ impl NodeNetwork {
         for container in containers {
             set_mtu(&Netlink::open_in(container)?, |name| name == CONTAINER_END, mtu).await?;
         }
-        let carries =
+        let is_overlay_link =
             |name: &str| [BRIDGE, VOID_BRIDGE, TUNNEL].contains(&name) || name.starts_with(HOST_END_PREFIX);
-        set_mtu(&self.netlink, carries, mtu).await
+        set_mtu(&self.netlink, is_overlay_link, mtu).await
     }
 }
 
-async fn set_mtu(netlink: &Netlink, concerns: impl Fn(&str) -> bool, mtu: u32) -> Result<(), LinkError> {
-    for link in netlink.list().await?.iter().filter(|link| concerns(&link.name) && link.mtu != mtu) {
+async fn set_mtu(netlink: &Netlink, is_selected: impl Fn(&str) -> bool, mtu: u32) -> Result<(), LinkError> {
+    for link in netlink.list().await?.iter().filter(|link| is_selected(&link.name) && link.mtu != mtu) {
         netlink.change("set the MTU of", &link.name, by_index(link.index).mtu(mtu).build()).await?;
     }
     Ok(())

@@ -178,9 +178,9 @@ pub(crate) fn delete_stale_udp_entries(
     }
     let mut table = Conntrack::open()?;
     for entry in table.list()?.iter().filter(|entry| entry.transport == Some(Transport::Udp)) {
-        let led = published.get(&(Transport::Udp, entry.original.to.port()));
+        let target = published.get(&(Transport::Udp, entry.original.to.port()));
         let serves = |published: &PublishedPort| published.ready.contains(entry.reply.from.ip());
-        if *entry.original.to.ip() == own && led.is_some_and(|published| !serves(published)) {
+        if *entry.original.to.ip() == own && target.is_some_and(|published| !serves(published)) {
             table.delete(entry.original, Transport::Udp)?;
         }
     }
@@ -253,10 +253,10 @@ impl Conntrack {
     fn insert(&mut self, flow: &Flow) -> io::Result<()> {
         let ends = AddressPair { from: flow.task, to: flow.outside };
         self.delete(ends, flow.transport)?;
-        let answered = AddressPair { from: ends.to, to: ends.from };
+        let reply = AddressPair { from: ends.to, to: ends.from };
         let mut attributes = vec![
             ConntrackAttribute::CtaTupleOrig(ends.tuple(flow.transport)),
-            ConntrackAttribute::CtaTupleReply(answered.tuple(flow.transport)),
+            ConntrackAttribute::CtaTupleReply(reply.tuple(flow.transport)),
             ConntrackAttribute::CtaMark(mark_of(flow.gateway)),
         ];
         match flow.transport {

@@ -77,30 +77,30 @@ impl NodeNetwork {
     /// Forwards traffic for the task IP `address` to `node`, replacing any previous node. Idempotent, and
     /// restores missing FDB and neighbor entries.
     pub async fn set_endpoint(&self, address: Ipv4Addr, node: Ipv4Addr) -> Result<(), LinkError> {
-        let mut elsewhere = self.remote_endpoints.lock().await;
+        let mut endpoints = self.remote_endpoints.lock().await;
         // Add the tunnel's entry first, so that no frame enters the tunnel without a destination.
         let entry = self.entry(self.links.tunnel, Mac::of(address)).flags(NeighbourFlags::Own);
         let pointed = entry.destination(node.into()).replace().execute().await;
         pointed.map_err(LinkError::of("add a forwarding entry on", TUNNEL))?;
-        elsewhere.insert(address, node);
+        endpoints.insert(address, node);
         let neighbours = self.netlink.handle().neighbours();
         let neighbour =
             neighbours.add(self.links.bridge, address.into()).link_layer_address(&Mac::of(address).0);
         neighbour.replace().execute().await.map_err(LinkError::of("add a neighbor entry on", BRIDGE))?;
         // Keep an existing bridge entry: it belongs to a local instance or to its packet buffer.
-        let way = self.entry(self.links.tunnel, Mac::of(address)).flags(NeighbourFlags::Controller);
-        let added = ignore_errno(libc::EEXIST, way.execute().await);
+        let bridge_entry = self.entry(self.links.tunnel, Mac::of(address)).flags(NeighbourFlags::Controller);
+        let added = ignore_errno(libc::EEXIST, bridge_entry.execute().await);
         added.map_err(LinkError::of("add a bridge forwarding entry for", TUNNEL))
     }
 
     /// Removes the FDB and neighbor entries of a task address on another node. Idempotent.
     pub async fn remove_endpoint(&self, address: Ipv4Addr) -> Result<(), LinkError> {
-        let mut elsewhere = self.remote_endpoints.lock().await;
+        let mut endpoints = self.remote_endpoints.lock().await;
         let mac = Mac::of(address);
         self.delete(entry_message(self.links.tunnel, mac, NeighbourFlags::Controller, None)).await?;
         self.delete(neighbour_message(self.links.bridge, address)).await?;
         self.delete(entry_message(self.links.tunnel, mac, NeighbourFlags::Own, None)).await?;
-        elsewhere.remove(&address);
+        endpoints.remove(&address);
         Ok(())
     }
 
@@ -117,8 +117,8 @@ impl NodeNetwork {
     /// Stops buffering the Ethernet frames addressed to a task, and forwards them to the task's node if that
     /// is known.
     pub(crate) async fn resume_forwarding(&self, address: Ipv4Addr) -> Result<(), LinkError> {
-        let elsewhere = self.remote_endpoints.lock().await;
-        if elsewhere.contains_key(&address) {
+        let endpoints = self.remote_endpoints.lock().await;
+        if endpoints.contains_key(&address) {
             return self.steer(Mac::of(address), self.links.tunnel, TUNNEL).await;
         }
         // Without an entry, the next frame to the address triggers an endpoint lookup.
@@ -130,9 +130,10 @@ impl NodeNetwork {
     /// deletes its FDB entries for packet buffering and flooding.
     pub(crate) async fn adopt_forwarding(&self) -> Result<(), LinkError> {
         let ForwardingTables { remote, ports, flood } = self.forwarding_tables().await?;
-        let mut elsewhere = self.remote_endpoints.lock().await;
-        elsewhere.extend(remote.into_iter().map(|(address, remote)| (address, remote.node)));
-        for (mac, _) in ports.into_iter().filter(|(_, way)| *way == ForwardingPort::Buffer) {
+        let mut endpoints = self.remote_endpoints.lock().await;
+        endpoints.extend(remote.into_iter().map(|(address, remote)| (address, remote.node)));
+        for (mac, _) in ports.into_iter().filter(|(_, bridge_entry)| *bridge_entry == ForwardingPort::Buffer)
+        {
             self.delete(entry_message(self.links.buffer_port, mac, NeighbourFlags::Controller, None)).await?;
         }
         for node in flood {

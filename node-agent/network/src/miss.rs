@@ -106,8 +106,8 @@ impl MissListener {
             let mut ready = self.socket.readable().await?;
             match self.socket.get_ref().receive()? {
                 Some(frame) => {
-                    if let Some(question) = EndpointMiss::parse(frame) {
-                        return Ok(question);
+                    if let Some(miss) = EndpointMiss::parse(frame) {
+                        return Ok(miss);
                     }
                 }
                 None => ready.clear_ready(),
@@ -143,9 +143,9 @@ impl NodeNetwork {
         let lists = list("tcp").and_then(|tcp| Ok(tcp + &list("tcp6")?));
         let peers = peers(&lists.map_err(|cause| MissError::Connections { pid, cause })?);
         for address in peers.into_iter().filter(|address| self.spec().overlay.contains(address)) {
-            let asked =
+            let sent =
                 self.sender.send(self.links.bridge, &ArpRequest::build(self.spec().overlay.addr(), address));
-            asked.map_err(|cause| MissError::Send { address, cause })?;
+            sent.map_err(|cause| MissError::Send { address, cause })?;
         }
         Ok(())
     }

@@ -110,9 +110,9 @@ impl Netlink {
 
     /// Looks up a network interface by name.
     pub async fn find(&self, name: &str) -> Result<Option<Link>, LinkError> {
-        let mut answers = self.handle.link().get().match_name(name).execute();
-        match answers.try_next().await {
-            Ok(answer) => Ok(answer.map(decode_link)),
+        let mut responses = self.handle.link().get().match_name(name).execute();
+        match responses.try_next().await {
+            Ok(response) => Ok(response.map(decode_link)),
             Err(cause) if errno(&cause) == Some(libc::ENODEV) => Ok(None),
             Err(cause) => Err(LinkError::of("look up", name)(cause)),
         }
@@ -125,8 +125,8 @@ impl Netlink {
 
     /// Lists all interfaces of the network namespace.
     pub async fn list(&self) -> Result<Vec<Link>, LinkError> {
-        let answers = self.handle.link().get().execute();
-        answers.map_ok(decode_link).try_collect().await.map_err(LinkError::of("list", "all links"))
+        let responses = self.handle.link().get().execute();
+        responses.map_ok(decode_link).try_collect().await.map_err(LinkError::of("list", "all links"))
     }
 
     /// Creates a network interface. Fails if the name is already in use.
@@ -181,9 +181,9 @@ impl Netlink {
     /// Lists the routes of the main routing table as pairs of destination and output interface index.
     pub(crate) async fn routes(&self) -> Result<Vec<(Ipv4Net, u32)>, LinkError> {
         let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let answers = self.handle.route().get(all).execute();
+        let responses = self.handle.route().get(all).execute();
         let routes: Vec<RouteMessage> =
-            answers.try_collect().await.map_err(LinkError::of("list routes of", "all links"))?;
+            responses.try_collect().await.map_err(LinkError::of("list routes of", "all links"))?;
         let main = routes.iter().filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
         Ok(main.filter_map(decode_route).collect())
     }
@@ -215,8 +215,8 @@ impl Netlink {
     }
 
     async fn address_messages(&self, link: &Link) -> Result<Vec<AddressMessage>, LinkError> {
-        let answers = self.handle.address().get().set_link_index_filter(link.index).execute();
-        answers.try_collect().await.map_err(LinkError::of("list addresses of", &link.name))
+        let responses = self.handle.address().get().set_link_index_filter(link.index).execute();
+        responses.try_collect().await.map_err(LinkError::of("list addresses of", &link.name))
     }
 }
 
@@ -235,7 +235,7 @@ pub(crate) fn ignore_errno(expected: i32, result: Result<(), Error>) -> Result<(
 /// Extracts the errno from a netlink error response.
 fn errno(error: &Error) -> Option<i32> {
     match error {
-        Error::NetlinkError(answer) => answer.code.map(|code| -code.get()),
+        Error::NetlinkError(response) => response.code.map(|code| -code.get()),
         _ => None,
     }
 }

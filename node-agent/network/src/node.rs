@@ -239,18 +239,19 @@ async fn ensure_links(netlink: &Netlink, spec: &NodeSpec, mtu: u32) -> Result<No
     let main = BridgeSpec { name: BRIDGE, mac, addresses, mtu, up: true };
     let main = bridge::ensure_bridge(netlink, &main).await?;
     let bridges = [main.index, void.index];
-    let (hold, hold_tail) =
+    let (buffer_port, buffer_peer) =
         ensure_capture_port(netlink, [BUFFER_PORT, BUFFER_PEER], bridges, PortRole::Buffer).await?;
-    let (_, ask_tail) = ensure_capture_port(netlink, [MISS_PORT, MISS_PEER], bridges, PortRole::Miss).await?;
+    let (_, miss_peer) =
+        ensure_capture_port(netlink, [MISS_PORT, MISS_PEER], bridges, PortRole::Miss).await?;
     let tunnel = TunnelSpec { vni: spec.vni, port: spec.port, local: spec.underlay, mtu };
     let tunnel = vxlan::ensure_tunnel(netlink, &tunnel, main.index).await?;
     Ok(NodeLinks {
         bridge: main.index,
         void: void.index,
         tunnel: tunnel.index,
-        buffer_port: hold.index,
-        buffer_peer: hold_tail.index,
-        miss_peer: ask_tail.index,
+        buffer_port: buffer_port.index,
+        buffer_peer: buffer_peer.index,
+        miss_peer: miss_peer.index,
     })
 }
 
@@ -259,21 +260,21 @@ async fn ensure_links(netlink: &Netlink, spec: &NodeSpec, mtu: u32) -> Result<No
 /// respond to the frames.
 async fn ensure_capture_port(
     netlink: &Netlink,
-    [port, tail]: [&str; 2],
+    [port, peer]: [&str; 2],
     [bridge, void]: [u32; 2],
     role: PortRole,
 ) -> Result<(Link, Link), LinkError> {
     if netlink.find(port).await?.is_none() {
-        netlink.create(port, LinkVeth::new(port, tail).build()).await?;
+        netlink.create(port, LinkVeth::new(port, peer).build()).await?;
     }
-    let (port, tail) = (netlink.get(port).await?, netlink.get(tail).await?);
-    bridge::attach(netlink, &tail, void).await?;
+    let (port, peer) = (netlink.get(port).await?, netlink.get(peer).await?);
+    bridge::attach(netlink, &peer, void).await?;
     bridge::attach(netlink, &port, bridge).await?;
     bridge::set_port(netlink, &port, role).await?;
-    for link in [&port, &tail].into_iter().filter(|link| !link.up) {
+    for link in [&port, &peer].into_iter().filter(|link| !link.up) {
         netlink.bring_up(&link.name).await?;
     }
-    Ok((port, tail))
+    Ok((port, peer))
 }
 
 /// Name of the WireGuard interface.

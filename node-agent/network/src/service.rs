@@ -124,12 +124,12 @@ impl ServiceTable {
     /// Installs a service IP in the BPF maps. Writes its backends before the service entry that refers to
     /// them, so that a lookup always finds a backend.
     fn put(&mut self, address: Ipv4Addr, service: &Service) -> io::Result<()> {
-        let places = backend_table(service);
-        let count = u32::try_from(places.len()).map_err(io::Error::other)?;
+        let backends = backend_table(service);
+        let count = u32::try_from(backends.len()).map_err(io::Error::other)?;
         let generation = self.installed.get(&address).map_or(0, |known| known.generation.wrapping_add(1));
         let key = raw_address(address);
-        for (place, task) in (0..count).zip(&places) {
-            self.maps.backends.set(&[key, generation, place], &[raw_address(*task)])?;
+        for (index, task) in (0..count).zip(&backends) {
+            self.maps.backends.set(&[key, generation, index], &[raw_address(*task)])?;
         }
         self.maps.services.set(&[key], &[count, generation, u32::from(service.sticky)])?;
         let known = InstalledService { service: service.clone(), generation, backend_count: count };
@@ -142,9 +142,9 @@ impl ServiceTable {
     }
 
     fn remove_backends(&self, address: Ipv4Addr, known: &InstalledService) -> io::Result<()> {
-        let mut places = 0..known.backend_count;
-        places
-            .try_for_each(|place| self.maps.backends.remove(&[raw_address(address), known.generation, place]))
+        let mut backends = 0..known.backend_count;
+        backends
+            .try_for_each(|index| self.maps.backends.remove(&[raw_address(address), known.generation, index]))
     }
 }
 
@@ -160,14 +160,15 @@ pub(crate) fn backend_table(service: &Service) -> Vec<Ipv4Addr> {
     if !service.sticky {
         return service.tasks.clone();
     }
-    let groups = (service.tasks.len() * BUCKETS_PER_TASK).next_power_of_two().max(256);
-    let of_group = |group: usize| service.tasks.iter().max_by_key(|task| mix(group as u64, **task)).copied();
-    (0..groups).filter_map(of_group).collect()
+    let buckets = (service.tasks.len() * BUCKETS_PER_TASK).next_power_of_two().max(256);
+    let of_bucket =
+        |bucket: usize| service.tasks.iter().max_by_key(|task| mix(bucket as u64, **task)).copied();
+    (0..buckets).filter_map(of_bucket).collect()
 }
 
 /// Hashes a session affinity bucket and a backend task identically on all nodes (the MurmurHash3 finalizer).
-fn mix(group: u64, task: Ipv4Addr) -> u64 {
-    let mut number = group << 32 | u64::from(u32::from(task));
+fn mix(bucket: u64, task: Ipv4Addr) -> u64 {
+    let mut number = bucket << 32 | u64::from(u32::from(task));
     for factor in [0xff51_afd7_ed55_8ccd_u64, 0xc4ce_b9fe_1a85_ec53] {
         number = (number ^ number >> 33).wrapping_mul(factor);
     }

@@ -145,14 +145,14 @@ impl PacketSocket {
         let [a, b, c, d, e, f] = mac.0;
         let load = |size, offset| instruction(libc::BPF_LD | size | libc::BPF_ABS, 0, offset);
         let unless = |value, skip| instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, skip, value);
-        let answer = |length| instruction(libc::BPF_RET | libc::BPF_K, 0, length);
+        let keep_bytes = |length| instruction(libc::BPF_RET | libc::BPF_K, 0, length);
         let mut program = [
             load(libc::BPF_W, 0),
             unless(u32::from_be_bytes([a, b, c, d]), 3),
             load(libc::BPF_H, 4),
             unless(u32::from(u16::from_be_bytes([e, f])), 1),
-            answer(ACCEPT),
-            answer(0),
+            keep_bytes(ACCEPT),
+            keep_bytes(0),
         ];
         self.attach(&mut program)
     }

@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime};
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads a response body into memory. Fails if it exceeds `MAX_DOCUMENT_BYTES`.
-pub(crate) async fn body(mut answer: Response) -> Result<Vec<u8>, RegistryError> {
+pub(crate) async fn body(mut response: Response) -> Result<Vec<u8>, RegistryError> {
     let mut body = Vec::new();
-    while let Some(chunk) = with_timeout(BODY_IDLE_TIMEOUT, answer.chunk()).await? {
+    while let Some(chunk) = with_timeout(BODY_IDLE_TIMEOUT, response.chunk()).await? {
         body.extend_from_slice(&chunk);
         if body.len() as u64 > MAX_DOCUMENT_BYTES {
             return Err(RegistryError::Malformed(format!(
@@ -24,13 +24,13 @@ pub(crate) async fn body(mut answer: Response) -> Result<Vec<u8>, RegistryError>
 }
 
 /// Converts a non-success response into an error.
-pub(crate) async fn check_status(answer: Response) -> Result<Response, RegistryError> {
-    let status = answer.status();
+pub(crate) async fn check_status(response: Response) -> Result<Response, RegistryError> {
+    let status = response.status();
     if status.is_success() {
-        return Ok(answer);
+        return Ok(response);
     }
-    let wait = header(&answer, "retry-after").and_then(|text| retry::retry_after(text, SystemTime::now()));
-    Err(RegistryError::from_response(status, &body(answer).await.unwrap_or_default(), wait))
+    let wait = header(&response, "retry-after").and_then(|text| retry::retry_after(text, SystemTime::now()));
+    Err(RegistryError::from_response(status, &body(response).await.unwrap_or_default(), wait))
 }
 
 pub(crate) async fn with_timeout<T>(
@@ -43,6 +43,6 @@ pub(crate) async fn with_timeout<T>(
 /// Timeout between two chunks of a response body.
 pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(crate) fn header<'a>(answer: &'a Response, name: &str) -> Option<&'a str> {
-    answer.headers().get(name)?.to_str().ok()
+pub(crate) fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> {
+    response.headers().get(name)?.to_str().ok()
 }

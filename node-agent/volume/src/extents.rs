@@ -62,9 +62,9 @@ impl<'a> Extents<'a> {
         if run.start >= self.content.end {
             self.content = self.find_content(run.start)?;
         }
-        let piece = first_extent(run, &self.content);
-        self.offset = piece.range().end;
-        Ok(Some(piece))
+        let extent = first_extent(run, &self.content);
+        self.offset = extent.range().end;
+        Ok(Some(extent))
     }
 
     /// Returns the first data region at or after `from` in the sparse disk image, or an empty range at the
@@ -110,11 +110,11 @@ mod tests {
         for offset in [MIB, 4 * MIB, 5 * MIB] {
             file.write_all_at(&[1; 1 << 20], offset).unwrap();
         }
-        let pieces = |ranges: &[Range<u64>]| {
+        let extents = |ranges: &[Range<u64>]| {
             let mut blocks = BlockSet::default();
             ranges.iter().for_each(|range| blocks.insert(range.clone()));
-            let mut pieces = Extents::new(&file, 16 * MIB);
-            std::iter::from_fn(|| pieces.next(&blocks).unwrap()).collect::<Vec<_>>()
+            let mut extents = Extents::new(&file, 16 * MIB);
+            std::iter::from_fn(|| extents.next(&blocks).unwrap()).collect::<Vec<_>>()
         };
         use Extent::{Data, Hole};
         for (ranges, expected) in [
@@ -130,7 +130,7 @@ mod tests {
                 vec![Data(4 * MIB..5 * MIB), Data(5 * MIB..6 * MIB), Hole(6 * MIB..16 * MIB)],
             ),
         ] {
-            assert_eq!(pieces(&ranges), expected, "{ranges:?}");
+            assert_eq!(extents(&ranges), expected, "{ranges:?}");
         }
     }
 }

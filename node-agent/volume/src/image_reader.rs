@@ -53,13 +53,13 @@ impl<'a> ImageReader<'a> {
             self.cached = 0;
         }
         self.read_ahead(blocks)?;
-        let Some(piece) = self.ahead.pop_front() else { return Ok(None) };
-        let range = piece.range();
+        let Some(extent) = self.ahead.pop_front() else { return Ok(None) };
+        let range = extent.range();
         self.offset = range.end;
-        self.cached += piece.data_bytes();
-        match piece {
+        self.cached += extent.data_bytes();
+        match extent {
             Extent::Data(_) => {
-                let data = &mut self.buffer[..to_usize(piece.data_bytes())];
+                let data = &mut self.buffer[..to_usize(extent.data_bytes())];
                 self.image.read_exact_at(data, range.start).map_err(failed("read", self.path))?;
                 Ok(Some(StreamRecord::Data { offset: range.start, data }))
             }
@@ -71,14 +71,14 @@ impl<'a> ImageReader<'a> {
 
     fn read_ahead(&mut self, blocks: &BlockSet) -> Result<(), VolumeIoError> {
         while self.ahead.len() < READAHEAD_EXTENTS
-            && let Some(piece) = self.extents.next(blocks).map_err(failed("find holes in", self.path))?
+            && let Some(extent) = self.extents.next(blocks).map_err(failed("find holes in", self.path))?
         {
             // To fadvise, a length of zero would mean the rest of the file.
-            if let Some(length) = NonZeroU64::new(piece.data_bytes()) {
-                fadvise(self.image, piece.range().start, Some(length), Advice::WillNeed)
+            if let Some(length) = NonZeroU64::new(extent.data_bytes()) {
+                fadvise(self.image, extent.range().start, Some(length), Advice::WillNeed)
                     .map_err(failed("read", self.path))?;
             }
-            self.ahead.push_back(piece);
+            self.ahead.push_back(extent);
         }
         Ok(())
     }

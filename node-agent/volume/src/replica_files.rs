@@ -117,9 +117,9 @@ impl ReplicaFiles {
     fn reserve(&self, blocks: &BlockSet) -> Result<(), VolumeIoError> {
         let mut image = ImageWriter::open(&self.image)?;
         let (arriving, size_bytes) = open(&self.arriving)?;
-        let mut pieces = Extents::new(&arriving, size_bytes);
-        while let Some(piece) = pieces.next(blocks).map_err(failed("find holes in", &self.arriving))? {
-            if let Extent::Data(range) = piece
+        let mut extents = Extents::new(&arriving, size_bytes);
+        while let Some(extent) = extents.next(blocks).map_err(failed("find holes in", &self.arriving))? {
+            if let Extent::Data(range) = extent
                 && let Err(full) = image.reserve(range)
             {
                 self.release_reserved(&mut image, blocks)?;
@@ -135,9 +135,9 @@ impl ReplicaFiles {
         let (file, size_bytes) = open(&self.image)?;
         // Reserved space is reported as a hole only if its zero pages aren't in the page cache.
         drop_page_cache(&file, &self.image, None)?;
-        let mut pieces = Extents::new(&file, size_bytes);
-        while let Some(piece) = pieces.next(blocks).map_err(failed("find holes in", &self.image))? {
-            if let Extent::Hole(range) = piece {
+        let mut extents = Extents::new(&file, size_bytes);
+        while let Some(extent) = extents.next(blocks).map_err(failed("find holes in", &self.image))? {
+            if let Extent::Hole(range) = extent {
                 image.write(StreamRecord::Hole { offset: range.start, bytes: range.end - range.start })?;
             }
         }

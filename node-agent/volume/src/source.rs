@@ -182,9 +182,9 @@ impl BlockSender {
     pub fn pending(&mut self) -> Result<u64, SendError> {
         sync(&self.dir)?;
         let size_bytes = self.collect(Activity::Live)?;
-        let (mut pieces, mut bytes) = (Extents::new(&self.image, size_bytes), 0);
-        while let Some(piece) = pieces.next(&self.dirty).map_err(failed("find holes in", &self.path))? {
-            bytes += piece.data_bytes();
+        let (mut extents, mut bytes) = (Extents::new(&self.image, size_bytes), 0);
+        while let Some(extent) = extents.next(&self.dirty).map_err(failed("find holes in", &self.path))? {
+            bytes += extent.data_bytes();
         }
         Ok(bytes)
     }
@@ -267,13 +267,13 @@ impl BlockSender {
     /// image.
     fn collect(&mut self, activity: Activity) -> Result<u64, SendError> {
         // The tracker reports each change only once, so an error here loses changes.
-        let was_spent = std::mem::replace(&mut self.poisoned, true);
+        let was_poisoned = std::mem::replace(&mut self.poisoned, true);
         let (size_bytes, gap) = self.take_changes(activity)?;
         if let Some(gap) = gap {
             (self.on_gap.0)(gap);
             self.compare(size_bytes)?;
         }
-        self.poisoned = was_spent;
+        self.poisoned = was_poisoned;
         Ok(size_bytes)
     }
 

@@ -184,7 +184,7 @@ fn security_options(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
             (_, "unconfined" | "disable") => {
                 cx.report.warn(option, "ignored: container confinement cannot be disabled")
             }
-            _ => cx.report.refuse(option, "not supported: custom seccomp, AppArmor and SELinux profiles"),
+            _ => cx.report.error(option, "not supported: custom seccomp, AppArmor and SELinux profiles"),
         }
     }
     Ok(())
@@ -203,7 +203,7 @@ fn namespaces(cx: &mut Context<'_>, service: &Service<'_>, _: &mut Node) -> Resu
         if let Some(mode) = service.node.find(key)
             && !fine.contains(&mode.text()?.split(':').next().unwrap_or_default())
         {
-            cx.report.refuse(mode, format!("not supported: {reason}"));
+            cx.report.error(mode, format!("not supported: {reason}"));
         }
     }
     Ok(())
@@ -214,7 +214,7 @@ fn sysctls(cx: &mut Context<'_>, service: &Service<'_>, _: &mut Node) -> Result 
         let only_tunes = ["net.core.", "net.ipv4.tcp_", "net.ipv6.", "net.ipv4.ip_unprivileged_port_start"];
         match only_tunes.iter().any(|start| name.starts_with(start)) {
             true => cx.report.warn(value, "ignored: sysctls cannot be set per task"),
-            false => cx.report.refuse(value, "not supported: sysctls cannot be set per task"),
+            false => cx.report.error(value, "not supported: sysctls cannot be set per task"),
         }
     }
     Ok(())

@@ -135,7 +135,7 @@ fn placement(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Re
             None if text.starts_with("node.role") => {
                 cx.report.warn(constraint, "ignored: Dray nodes have no roles")
             }
-            None => cx.report.refuse(
+            None => cx.report.error(
                 constraint,
                 "not supported: label the nodes and use node.labels.NAME == VALUE instead",
             ),

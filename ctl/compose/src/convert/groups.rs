@@ -133,7 +133,7 @@ impl<'a> ServiceGroup<'a> {
             for mount in
                 self.active().flat_map(|service| &service.mounts).filter(|mount| mount.is_named_volume())
             {
-                report.refuse(
+                report.error(
                     mount.node,
                     "not supported: replicas cannot share a volume; specify only the container path to give \
                 each replica its own, or mount a shared host directory (see docs/data.md)",
@@ -166,7 +166,7 @@ impl<'a> ServiceGroup<'a> {
             for need in inside {
                 let both = format!("{} and {} are containers of one task", service.name, need.on);
                 if service.runs_to_completion {
-                    report.refuse(need.node, format!("not supported: {both} because they share a volume or namespace, so the one that runs to completion must start first"));
+                    report.error(need.node, format!("not supported: {both} because they share a volume or namespace, so the one that runs to completion must start first"));
                 }
             }
         }

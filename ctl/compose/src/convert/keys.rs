@@ -139,8 +139,7 @@ pub(super) fn check_project(root: &Node, report: &mut Diagnostics) -> Result {
         for driver in root.entries_at(section)?.iter().filter_map(|(_, definition)| definition.find("driver"))
         {
             if !usual.contains(&driver.text()?) {
-                report
-                    .refuse(driver, format!("not supported: custom drivers for {section}; remove `driver`"));
+                report.error(driver, format!("not supported: custom drivers for {section}; remove `driver`"));
             }
         }
     }
@@ -180,14 +179,14 @@ fn report_unconverted(section: &str, key: &str, value: &Node, report: &mut Diagn
             let lists = supported_keys(section)
                 .into_iter()
                 .chain(rows(IGNORED).chain(rows(REFUSED)).map(|(_, keys, _)| *keys));
-            report.refuse(
+            report.error(
                 value,
                 format!("unknown key{}", suggestion(key, lists.flat_map(str::split_whitespace))),
             );
         }
         _ if asks_nothing => {}
         (Some(reason), _) => report.warn(value, format!("ignored: {reason}")),
-        (_, Some(reason)) => report.refuse(value, format!("not supported: {reason}")),
+        (_, Some(reason)) => report.error(value, format!("not supported: {reason}")),
     }
 }
 

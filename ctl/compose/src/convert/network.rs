@@ -110,7 +110,7 @@ fn extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> 
             Err(_) if node.text()? == "host-gateway" => cx
                 .report
                 .warn(node, "ignored: tasks have no fixed node; specify the host's IP address instead"),
-            Err(_) => cx.report.refuse(node, "expected an IP address"),
+            Err(_) => cx.report.error(node, "expected an IP address"),
         }
     }
     Ok(())

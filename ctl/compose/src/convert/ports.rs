@@ -24,7 +24,7 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
             |other: &&Node| ["port", "protocol"].iter().all(|key| other.find(key) == port.find(key));
         match (to.items_at("ports")?.iter().find(is_same), port.find("publish")) {
             (None, _) => to.push("ports", port),
-            (Some(first), Some(publish)) if first.find("publish") != Some(publish) => cx.report.refuse(
+            (Some(first), Some(publish)) if first.find("publish") != Some(publish) => cx.report.error(
                 &port,
                 format!(
                     "not supported: a port can be published only once, and {} already does",
@@ -46,7 +46,7 @@ pub(super) fn check_shared(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
             let is_udp = matches!(port.text_at("protocol"), Ok(Some("udp")));
             let first = *listeners.entry((number, is_udp)).or_insert(service.name);
             if first != service.name {
-                report.refuse(port, format!(
+                report.error(port, format!(
                     "not supported: {first} also listens on port {number}, and both have the same IP address because they share a \
                     volume or namespace"));
             }

@@ -13,13 +13,13 @@ pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variab
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let before = &text[..text.len() - rest.len()];
-        let place = || SourceLocation {
+        let location = || SourceLocation {
             line: before.matches('\n').count() + 1,
             column: 1,
             ..SourceLocation::of(path)
         };
         if let Some((name, value)) =
-            statement(&mut rest, &known).map_err(|problem| place().diagnostic(problem))?
+            statement(&mut rest, &known).map_err(|problem| location().diagnostic(problem))?
         {
             known.entry(name.clone()).insert_entry(outer.get(&name).unwrap_or(&value).clone());
             found.insert(name, value);

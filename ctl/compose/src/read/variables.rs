@@ -12,7 +12,7 @@ pub(super) fn interpolate(node: &mut Node, variables: &Variables, report: &mut D
     if let Value::Text(text) | Value::Plain(text) = &mut node.value {
         match expand(text, variables) {
             Ok(expanded) => *text = expanded,
-            Err(problem) => report.refuse(node, problem),
+            Err(problem) => report.error(node, problem),
         }
     }
     node.children_mut().into_iter().for_each(|child| interpolate(child, variables, report));

@@ -12,7 +12,7 @@ const DEPTH_MAX: usize = 32;
 
 /// Parses a file into its non-empty YAML documents.
 pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>> {
-    let place = |marker: &Marker| SourceLocation {
+    let location = |marker: &Marker| SourceLocation {
         file: Arc::clone(file),
         line: marker.line(),
         column: marker.col() + 1,
@@ -21,13 +21,13 @@ pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>
     let mut builder = Builder::default();
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|error| {
-            let place = place(error.marker());
-            match tab_near(&place, text) {
+            let location = location(error.marker());
+            match tab_near(&location, text) {
                 Some(tab) => tab.diagnostic("this line is indented with a tab; YAML allows only spaces"),
-                None => place.diagnostic(format!("invalid YAML: {}", error.info())),
+                None => location.diagnostic(format!("invalid YAML: {}", error.info())),
             }
         })?;
-        builder.handle_event(&event, place(&span.start))?;
+        builder.handle_event(&event, location(&span.start))?;
     }
     builder.documents.retain(|document| !document.is_null());
     builder.documents.iter_mut().try_for_each(|document| name_fields(document, "", 0))?;
@@ -36,11 +36,11 @@ pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>
 
 /// Looks for a tab in the indentation of the line of a YAML syntax error. The next line is checked too,
 /// because the parser may report the error at the value that precedes the tab.
-fn tab_near(place: &SourceLocation, text: &str) -> Option<SourceLocation> {
-    let mut lines = text.lines().zip(1..).skip(place.line.saturating_sub(1)).take(2);
+fn tab_near(location: &SourceLocation, text: &str) -> Option<SourceLocation> {
+    let mut lines = text.lines().zip(1..).skip(location.line.saturating_sub(1)).take(2);
     lines.find_map(|(text, line)| {
         let at = text.chars().take_while(|c| c.is_whitespace()).position(|c| c == '\t')?;
-        Some(SourceLocation { line, column: at + 1, ..place.clone() })
+        Some(SourceLocation { line, column: at + 1, ..location.clone() })
     })
 }
 
@@ -113,12 +113,12 @@ fn scalar(text: &str, style: ScalarStyle) -> Value {
     }
 }
 
-fn merging(tag: Option<&Tag>, place: &SourceLocation) -> Result<MergeMode> {
+fn merging(tag: Option<&Tag>, location: &SourceLocation) -> Result<MergeMode> {
     match tag.filter(|tag| tag.handle() == "!").map(Tag::suffix) {
         None => Ok(MergeMode::Merge),
         Some("reset") => Ok(MergeMode::Reset),
         Some("override") => Ok(MergeMode::Override),
-        Some(_) => Err(place.diagnostic("unknown tag; quote strings that start with !")),
+        Some(_) => Err(location.diagnostic("unknown tag; quote strings that start with !")),
     }
 }
 

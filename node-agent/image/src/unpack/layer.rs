@@ -50,8 +50,8 @@ impl Unpacker {
         let path = relative_path(recorded.unwrap_or(&entry.path_bytes()))?;
         let name = path.file_name().unwrap_or_default().as_bytes();
         if name == OPAQUE_MARK {
-            let place = self.tree.locate(&path).map_err(io_error("resolve the parent directory"))?;
-            return self.tree.opaque_parent(&place).map_err(io_error("make the directory opaque"));
+            let location = self.tree.locate(&path).map_err(io_error("resolve the parent directory"))?;
+            return self.tree.opaque_parent(&location).map_err(io_error("make the directory opaque"));
         }
         if name.starts_with(AUFS_PREFIX) {
             return Ok(());
@@ -67,8 +67,8 @@ impl Unpacker {
             return Err(EntryError::Outside);
         }
         let path = mark.with_file_name(std::ffi::OsStr::from_bytes(hidden));
-        let place = self.tree.locate(&path).map_err(io_error("resolve the parent directory"))?;
-        self.tree.whiteout(&place).map_err(io_error("create the whiteout"))
+        let location = self.tree.locate(&path).map_err(io_error("resolve the parent directory"))?;
+        self.tree.whiteout(&location).map_err(io_error("create the whiteout"))
     }
 
     fn create<R: Read>(
@@ -83,35 +83,37 @@ impl Unpacker {
         }
         let node = read_kind(entry)?;
         let metadata = read_metadata(entry.header(), records)?;
-        let place = self.tree.locate(path).map_err(io_error("resolve the parent directory"))?;
+        let location = self.tree.locate(path).map_err(io_error("resolve the parent directory"))?;
         match &node {
             EntryKind::Directory => {
-                self.tree.directory(&place).map_err(io_error("create the directory"))?;
+                self.tree.directory(&location).map_err(io_error("create the directory"))?;
                 self.tree.defer_directory_time(path, metadata.modified);
             }
-            EntryKind::File { size } => self.write_file(&place, *size, entry, records)?,
+            EntryKind::File { size } => self.write_file(&location, *size, entry, records)?,
             EntryKind::Symlink { target } => {
-                self.tree.symlink(&place, target).map_err(io_error("create the symbolic link"))?;
+                self.tree.symlink(&location, target).map_err(io_error("create the symbolic link"))?;
             }
             EntryKind::Special { kind, device } => {
-                self.tree.special(&place, *kind, *device).map_err(io_error("create the device or FIFO"))?;
+                self.tree
+                    .special(&location, *kind, *device)
+                    .map_err(io_error("create the device or FIFO"))?;
             }
             // A hard link shares the metadata that its target already has.
-            EntryKind::HardLink { target } => return self.link(&place, target),
+            EntryKind::HardLink { target } => return self.link(&location, target),
         }
         let is_symlink = matches!(node, EntryKind::Symlink { .. });
-        place.set_metadata(&metadata, is_symlink).map_err(io_error("set owner, mode and attributes"))?;
-        place.set_time(metadata.modified).map_err(io_error("set the modification time"))
+        location.set_metadata(&metadata, is_symlink).map_err(io_error("set owner, mode and attributes"))?;
+        location.set_time(metadata.modified).map_err(io_error("set the modification time"))
     }
 
     fn write_file<R: Read>(
         &mut self,
-        place: &TreeLocation,
+        location: &TreeLocation,
         expected: u64,
         entry: &mut Entry<'_, R>,
         records: &PaxRecords<'_>,
     ) -> Result<(), EntryError> {
-        let mut file = self.tree.file(place).map_err(io_error("create the file"))?;
+        let mut file = self.tree.file(location).map_err(io_error("create the file"))?;
         let has_holes = entry.header().entry_type().is_gnu_sparse();
         let mut content = LimitedReader::new(entry, self.bytes_left);
         let written = match sparse::pax_size(records) {
@@ -124,9 +126,9 @@ impl Unpacker {
         if actual == expected { Ok(()) } else { Err(EntryError::Truncated { expected, actual }) }
     }
 
-    fn link(&mut self, place: &TreeLocation, target: &Path) -> Result<(), EntryError> {
+    fn link(&mut self, location: &TreeLocation, target: &Path) -> Result<(), EntryError> {
         let target = self.tree.locate_existing(target).map_err(io_error("resolve the hard link target"))?;
-        self.tree.hard_link(place, &target).map_err(io_error("create the hard link"))
+        self.tree.hard_link(location, &target).map_err(io_error("create the hard link"))
     }
 }
 

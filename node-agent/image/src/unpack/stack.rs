@@ -75,15 +75,15 @@ fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
         let listed = sources.iter().find(|source| !is_marked(source, IMPLIED)).or(sources.first());
         // A higher layer may have removed or replaced the directory.
         let Some(listed) = listed.filter(|listed| !listed.is_symlink() && listed.is_dir()) else { continue };
-        let place = tree.locate(&path)?;
-        tree.directory(&place)?;
+        let location = tree.locate(&path)?;
+        tree.directory(&location)?;
         created.push((path, directory_metadata(listed)?));
     }
     // Set metadata last: creating a directory would inherit its parent's ACL and change its parent's mtime.
     created.iter().try_for_each(|(path, metadata)| {
-        let place = tree.locate(path)?;
-        place.set_metadata(metadata, false)?;
-        place.set_time(metadata.modified)
+        let location = tree.locate(path)?;
+        location.set_metadata(metadata, false)?;
+        location.set_time(metadata.modified)
     })
 }
 

@@ -115,9 +115,9 @@ impl LayerTree {
             let parent = Rc::new(self.resolve(&prefix)?);
             prefix.push(component);
             if self.resolve(&prefix).is_err() {
-                let place = TreeLocation { parent, name: component.as_os_str().to_owned() };
-                place.create_directory_unless_taken()?;
-                place.mark(IMPLIED)?;
+                let location = TreeLocation { parent, name: component.as_os_str().to_owned() };
+                location.create_directory_unless_taken()?;
+                location.mark(IMPLIED)?;
                 self.locate(Path::new(""))?.mark(HAS_IMPLIED)?;
             }
         }
@@ -125,61 +125,61 @@ impl LayerTree {
     }
 
     /// Creates a directory or reuses an existing one. The caller must then set its mode and owner.
-    pub(super) fn directory(&mut self, place: &TreeLocation) -> io::Result<()> {
-        match place.existing_file()? {
-            ExistingFile::Absent | ExistingFile::Whiteout => place.create_directory_unless_taken(),
-            ExistingFile::Directory => match lremovexattr(place.path(), IMPLIED) {
+    pub(super) fn directory(&mut self, location: &TreeLocation) -> io::Result<()> {
+        match location.existing_file()? {
+            ExistingFile::Absent | ExistingFile::Whiteout => location.create_directory_unless_taken(),
+            ExistingFile::Directory => match lremovexattr(location.path(), IMPLIED) {
                 Err(Errno::NODATA) => Ok(()),
                 removed => Ok(removed?),
             },
             ExistingFile::Other => {
-                self.clear(place)?;
-                place.create_directory_unless_taken()
+                self.clear(location)?;
+                location.create_directory_unless_taken()
             }
         }
     }
 
     /// Creates a file and opens it for writing.
-    pub(super) fn file(&mut self, place: &TreeLocation) -> io::Result<File> {
+    pub(super) fn file(&mut self, location: &TreeLocation) -> io::Result<File> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let create = || openat(&*place.parent, &place.name, flags, Mode::RUSR | Mode::WUSR);
-        self.replacing(place, create).map(File::from)
+        let create = || openat(&*location.parent, &location.name, flags, Mode::RUSR | Mode::WUSR);
+        self.replacing(location, create).map(File::from)
     }
 
     /// Creates a symlink without inspecting its target.
-    pub(super) fn symlink(&mut self, place: &TreeLocation, target: &OsStr) -> io::Result<()> {
-        self.replacing(place, || symlinkat(target, &*place.parent, &place.name))
+    pub(super) fn symlink(&mut self, location: &TreeLocation, target: &OsStr) -> io::Result<()> {
+        self.replacing(location, || symlinkat(target, &*location.parent, &location.name))
     }
 
     /// Creates a hard link to the existing file `target`.
-    pub(super) fn hard_link(&mut self, place: &TreeLocation, target: &TreeLocation) -> io::Result<()> {
-        self.replacing(place, || {
-            linkat(&*target.parent, &target.name, &*place.parent, &place.name, AtFlags::empty())
+    pub(super) fn hard_link(&mut self, location: &TreeLocation, target: &TreeLocation) -> io::Result<()> {
+        self.replacing(location, || {
+            linkat(&*target.parent, &target.name, &*location.parent, &location.name, AtFlags::empty())
         })
     }
 
     /// Creates a device or a FIFO.
-    pub(super) fn special(&mut self, place: &TreeLocation, kind: FileType, device: Dev) -> io::Result<()> {
-        self.replacing(place, || mknodat(&*place.parent, &place.name, kind, Mode::empty(), device))
+    pub(super) fn special(&mut self, location: &TreeLocation, kind: FileType, device: Dev) -> io::Result<()> {
+        self.replacing(location, || mknodat(&*location.parent, &location.name, kind, Mode::empty(), device))
     }
 
     /// Creates an overlayfs whiteout, which hides the lower layers' file at this location.
-    pub(super) fn whiteout(&mut self, place: &TreeLocation) -> io::Result<()> {
-        match place.existing_file()? {
+    pub(super) fn whiteout(&mut self, location: &TreeLocation) -> io::Result<()> {
+        match location.existing_file()? {
             ExistingFile::Absent => {
                 let kind = FileType::CharacterDevice;
-                Ok(mknodat(&*place.parent, &place.name, kind, Mode::empty(), makedev(0, 0))?)
+                Ok(mknodat(&*location.parent, &location.name, kind, Mode::empty(), makedev(0, 0))?)
             }
             // This layer has its own directory with that name. Keep it, and hide the lower layers' contents.
-            ExistingFile::Directory => place.make_opaque(),
+            ExistingFile::Directory => location.make_opaque(),
             ExistingFile::Whiteout | ExistingFile::Other => Ok(()),
         }
     }
 
     /// Marks the parent directory of the given location as opaque for overlayfs, hiding its contents in lower
     /// layers.
-    pub(super) fn opaque_parent(&self, place: &TreeLocation) -> io::Result<()> {
-        TreeLocation { parent: Rc::clone(&place.parent), name: ".".into() }.make_opaque()
+    pub(super) fn opaque_parent(&self, location: &TreeLocation) -> io::Result<()> {
+        TreeLocation { parent: Rc::clone(&location.parent), name: ".".into() }.make_opaque()
     }
 
     /// Records a directory's mtime, which [`finish`](Self::finish) applies.
@@ -190,10 +190,10 @@ impl LayerTree {
     /// Applies the deferred directory mtimes.
     pub(super) fn finish(mut self) -> io::Result<()> {
         for (path, modified) in std::mem::take(&mut self.directory_times) {
-            let place =
+            let location =
                 if path.as_os_str().is_empty() { self.locate(&path) } else { self.locate_existing(&path) };
             // A later entry may have replaced the directory or one of its ancestors.
-            match place.and_then(|place| place.set_time(modified)) {
+            match location.and_then(|location| location.set_time(modified)) {
                 Err(cause) if is_missing(&cause) => {}
                 set => set?,
             }
@@ -203,24 +203,28 @@ impl LayerTree {
 
     /// Runs `create`, replacing any existing file. A tar archive may list a path twice, and the last entry
     /// wins.
-    fn replacing<T>(&mut self, place: &TreeLocation, create: impl Fn() -> Result<T, Errno>) -> io::Result<T> {
+    fn replacing<T>(
+        &mut self,
+        location: &TreeLocation,
+        create: impl Fn() -> Result<T, Errno>,
+    ) -> io::Result<T> {
         match create() {
             Err(Errno::EXIST) => {
-                self.clear(place)?;
+                self.clear(location)?;
                 Ok(create()?)
             }
             result => Ok(result?),
         }
     }
 
-    fn clear(&mut self, place: &TreeLocation) -> io::Result<()> {
+    fn clear(&mut self, location: &TreeLocation) -> io::Result<()> {
         // The cached parent may be inside the directory being removed.
         self.last_parent = None;
-        match place.existing_file()? {
+        match location.existing_file()? {
             ExistingFile::Absent => Ok(()),
-            ExistingFile::Directory => fs::remove_dir_all(place.path()),
+            ExistingFile::Directory => fs::remove_dir_all(location.path()),
             ExistingFile::Whiteout | ExistingFile::Other => {
-                Ok(unlinkat(&*place.parent, &place.name, AtFlags::empty())?)
+                Ok(unlinkat(&*location.parent, &location.name, AtFlags::empty())?)
             }
         }
     }

@@ -152,7 +152,7 @@ table ip dray {{
 fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let NodeSpec { port, resolver, overlay, .. } = node.spec;
     let range = overlay.trunc();
-    let strangers = if rules.nodes.is_empty() {
+    let unknown_hosts = if rules.nodes.is_empty() {
         String::new()
     } else {
         format!("udp dport {port} ip saddr != @nodes drop")
@@ -170,7 +170,7 @@ fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
         type filter hook input priority filter; policy accept;
         iifname "{BRIDGE}" udp dport {port} drop
         iifname != {{ "{BRIDGE}", "lo" }} ip daddr {range} drop
-        {strangers}
+        {unknown_hosts}
         {unencrypted}
         iifname != "{BRIDGE}" accept
         ct state established,related accept
@@ -226,7 +226,7 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
 fn nat(node: &Node<'_>, rules: &FirewallRules) -> String {
     let (range, resolver) = (node.spec.overlay.trunc(), node.spec.resolver);
     let here = set("here", "ipv4_addr", &rules.local_tasks);
-    let leads: String = rules.published.iter().map(|(from, to)| dnat_rule(*from, to)).collect();
+    let dnat_rules: String = rules.published.iter().map(|(from, to)| dnat_rule(*from, to)).collect();
     format!(
         r#"
 table ip dray {{
@@ -248,7 +248,7 @@ table ip dray {{
     }}
 
     chain ports {{
-{leads}    }}
+{dnat_rules}    }}
 
     # A task sees an external client's real address only if replies return through this node anyway.
     chain leaving {{
@@ -278,15 +278,16 @@ fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> 
         [] => return String::new(),
         [only] => format!("{only}:{inner}"),
         _ => {
-            let places = backend_table(&published.backends);
-            let count = places.len();
+            let backends = backend_table(&published.backends);
+            let count = backends.len();
             let by = if published.backends.sticky {
                 // The fixed seed gives the same mapping on all nodes and after every reload.
                 format!("jhash ip saddr mod {count} seed {AFFINITY_HASH_SEED:#x}")
             } else {
                 format!("numgen random mod {count}")
             };
-            let numbered = places.iter().enumerate().map(|(number, to)| format!("{number} : {to} . {inner}"));
+            let numbered =
+                backends.iter().enumerate().map(|(number, to)| format!("{number} : {to} . {inner}"));
             format!("{by} map {{ {} }}", numbered.collect::<Vec<_>>().join(", "))
         }
     };

@@ -148,116 +148,116 @@ impl ProgramGenerator<'_> {
     /// Generates the BPF program for one hooked socket call. Throughout, register 6 points at the
     /// `bpf_sock_addr` context and register 7 holds the IPv4 address.
     pub(super) fn program(&self, hook: Hook) -> Vec<u64> {
-        let mut draft = Assembler::default();
-        draft.add(MOVE, 6, 1, 0, 0);
+        let mut program = Assembler::default();
+        program.add(MOVE, 6, 1, 0, 0);
         let address = if hook.is_ipv6() { ADDRESS_6[3] } else { ADDRESS_4 };
         if hook.is_ipv6() {
             for (at, wanted) in ADDRESS_6.into_iter().zip([0, 0, u32::from_ne_bytes([0, 0, 0xff, 0xff])]) {
-                draft.add(LOAD, 1, 6, at, 0);
-                draft.exit_if(IF_NOT_EQUAL_32, 1, wanted.cast_signed());
+                program.add(LOAD, 1, 6, at, 0);
+                program.exit_if(IF_NOT_EQUAL_32, 1, wanted.cast_signed());
             }
         }
-        draft.add(LOAD, 7, 6, address, 0);
+        program.add(LOAD, 7, 6, address, 0);
         match hook {
             Hook::Connect4 | Hook::Connect6 | Hook::Send4 => {
-                self.redirect_dns(&mut draft, address);
-                self.select_backend(&mut draft, hook, address);
+                self.redirect_dns(&mut program, address);
+                self.select_backend(&mut program, hook, address);
             }
-            Hook::Receive4 | Hook::Receive6 => self.apply_reverse_nat(&mut draft, address),
+            Hook::Receive4 | Hook::Receive6 => self.apply_reverse_nat(&mut program, address),
         }
-        draft.finish()
+        program.finish()
     }
 
     /// Emits BPF code that replaces Docker's DNS resolver address with the node's. Some DNS clients check the
     /// source of a response even on a connected socket, so the reverse translation is recorded for those too.
-    fn redirect_dns(&self, draft: &mut Assembler, address: i16) {
-        let other_address = draft.code.len();
-        draft.add(IF_NOT_EQUAL_32, 7, 0, 0, raw_address(DOCKER_RESOLVER).cast_signed());
-        draft.add(LOAD, 1, 6, PORT, 0);
-        draft.exit_if(IF_NOT_EQUAL_32, 1, DNS_PORT.to_be().into());
-        draft.add(STORE, STACK, 7, SERVICE_KEY, 0);
-        draft.add(SET, 8, 0, 0, raw_address(self.resolver).cast_signed());
-        draft.add(STORE, 6, 8, address, 0);
-        self.record_reverse_nat(draft);
-        draft.exit_if(JUMP, 0, 0);
-        draft.patch_jump(other_address);
+    fn redirect_dns(&self, program: &mut Assembler, address: i16) {
+        let other_address = program.code.len();
+        program.add(IF_NOT_EQUAL_32, 7, 0, 0, raw_address(DOCKER_RESOLVER).cast_signed());
+        program.add(LOAD, 1, 6, PORT, 0);
+        program.exit_if(IF_NOT_EQUAL_32, 1, DNS_PORT.to_be().into());
+        program.add(STORE, STACK, 7, SERVICE_KEY, 0);
+        program.add(SET, 8, 0, 0, raw_address(self.resolver).cast_signed());
+        program.add(STORE, 6, 8, address, 0);
+        self.record_reverse_nat(program);
+        program.exit_if(JUMP, 0, 0);
+        program.patch_jump(other_address);
     }
 
     /// Emits BPF code that replaces a service IP with the address of one of its tasks.
-    fn select_backend(&self, draft: &mut Assembler, hook: Hook, address: i16) {
-        draft.add(MOVE, 1, 7, 0, 0);
-        draft.add(AND_32, 1, 0, 0, raw_address(self.range.netmask()).cast_signed());
-        draft.exit_if(IF_NOT_EQUAL_32, 1, raw_address(self.range.network()).cast_signed());
-        draft.add(STORE, STACK, 7, SERVICE_KEY, 0);
-        draft.load_map_args(&self.maps.services, SERVICE_KEY);
-        draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
-        draft.exit_if(IF_EQUAL, 0, 0);
-        draft.add(LOAD, 8, 0, 0, 0);
-        draft.exit_if(IF_EQUAL, 8, 0);
-        draft.add(LOAD, 1, 0, 4, 0);
-        draft.add(STORE, STACK, 7, BACKEND_KEY, 0);
-        draft.add(STORE, STACK, 1, BACKEND_KEY + 4, 0);
-        draft.add(LOAD, 1, 0, 8, 0);
+    fn select_backend(&self, program: &mut Assembler, hook: Hook, address: i16) {
+        program.add(MOVE, 1, 7, 0, 0);
+        program.add(AND_32, 1, 0, 0, raw_address(self.range.netmask()).cast_signed());
+        program.exit_if(IF_NOT_EQUAL_32, 1, raw_address(self.range.network()).cast_signed());
+        program.add(STORE, STACK, 7, SERVICE_KEY, 0);
+        program.load_map_args(&self.maps.services, SERVICE_KEY);
+        program.add(CALL, 0, 0, 0, MAP_LOOK_UP);
+        program.exit_if(IF_EQUAL, 0, 0);
+        program.add(LOAD, 8, 0, 0, 0);
+        program.exit_if(IF_EQUAL, 8, 0);
+        program.add(LOAD, 1, 0, 4, 0);
+        program.add(STORE, STACK, 7, BACKEND_KEY, 0);
+        program.add(STORE, STACK, 1, BACKEND_KEY + 4, 0);
+        program.add(LOAD, 1, 0, 8, 0);
         // A container's first uid is derived from its task's address, so it identifies the client on any
         // node.
-        draft.add(IF_EQUAL, 1, 0, 4, 0);
-        draft.add(CALL, 0, 0, 0, GET_CURRENT_UID_GID);
-        draft.add(SHIFT_RIGHT_32, 0, 0, 0, 16);
-        draft.add(MULTIPLY_32, 0, 0, 0, 0x9e37_79b1_u32.cast_signed());
-        draft.add(JUMP, 0, 0, if hook == Hook::Send4 { 2 } else { 1 }, 0);
+        program.add(IF_EQUAL, 1, 0, 4, 0);
+        program.add(CALL, 0, 0, 0, GET_CURRENT_UID_GID);
+        program.add(SHIFT_RIGHT_32, 0, 0, 0, 16);
+        program.add(MULTIPLY_32, 0, 0, 0, 0x9e37_79b1_u32.cast_signed());
+        program.add(JUMP, 0, 0, if hook == Hook::Send4 { 2 } else { 1 }, 0);
         if hook == Hook::Send4 {
             // All datagrams of a socket go to the same task.
-            draft.add(MOVE, 1, 6, 0, 0);
-            draft.add(CALL, 0, 0, 0, SOCKET_COOKIE);
+            program.add(MOVE, 1, 6, 0, 0);
+            program.add(CALL, 0, 0, 0, SOCKET_COOKIE);
         } else {
-            draft.add(CALL, 0, 0, 0, RANDOM);
+            program.add(CALL, 0, 0, 0, RANDOM);
         }
         // The upper bits of the product are better mixed.
-        draft.add(MOVE, 1, 0, 0, 0);
-        draft.add(SHIFT_RIGHT_32, 1, 0, 0, 7);
-        draft.add(REMAINDER_32, 1, 8, 0, 0);
-        draft.add(STORE, STACK, 1, BACKEND_KEY + 8, 0);
-        draft.load_map_args(&self.maps.backends, BACKEND_KEY);
-        draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
-        draft.exit_if(IF_EQUAL, 0, 0);
-        draft.add(LOAD, 8, 0, 0, 0);
-        draft.add(STORE, 6, 8, address, 0);
+        program.add(MOVE, 1, 0, 0, 0);
+        program.add(SHIFT_RIGHT_32, 1, 0, 0, 7);
+        program.add(REMAINDER_32, 1, 8, 0, 0);
+        program.add(STORE, STACK, 1, BACKEND_KEY + 8, 0);
+        program.load_map_args(&self.maps.backends, BACKEND_KEY);
+        program.add(CALL, 0, 0, 0, MAP_LOOK_UP);
+        program.exit_if(IF_EQUAL, 0, 0);
+        program.add(LOAD, 8, 0, 0, 0);
+        program.add(STORE, 6, 8, address, 0);
         if hook == Hook::Send4 {
-            self.record_reverse_nat(draft);
+            self.record_reverse_nat(program);
         }
     }
 
     /// Emits BPF code that records a reverse NAT entry for this socket, from the backend address in register
     /// 8 to the original destination at the stack offset [`SERVICE_KEY`].
-    fn record_reverse_nat(&self, draft: &mut Assembler) {
-        self.reverse_nat_key(draft);
-        draft.load_map_args(&self.maps.reverse_nat, REVERSE_NAT_KEY);
-        draft.add(MOVE, 3, STACK, 0, 0);
-        draft.add(ADD, 3, 0, 0, SERVICE_KEY.into());
-        draft.add(SET, 4, 0, 0, 0);
-        draft.add(CALL, 0, 0, 0, MAP_UPDATE);
+    fn record_reverse_nat(&self, program: &mut Assembler) {
+        self.reverse_nat_key(program);
+        program.load_map_args(&self.maps.reverse_nat, REVERSE_NAT_KEY);
+        program.add(MOVE, 3, STACK, 0, 0);
+        program.add(ADD, 3, 0, 0, SERVICE_KEY.into());
+        program.add(SET, 4, 0, 0, 0);
+        program.add(CALL, 0, 0, 0, MAP_UPDATE);
     }
 
     /// Emits BPF code that rewrites the source of a reply to the address that the socket originally sent to.
-    fn apply_reverse_nat(&self, draft: &mut Assembler, address: i16) {
-        draft.add(MOVE, 8, 7, 0, 0);
-        self.reverse_nat_key(draft);
-        draft.load_map_args(&self.maps.reverse_nat, REVERSE_NAT_KEY);
-        draft.add(CALL, 0, 0, 0, MAP_LOOK_UP);
-        draft.exit_if(IF_EQUAL, 0, 0);
-        draft.add(LOAD, 1, 0, 0, 0);
-        draft.add(STORE, 6, 1, address, 0);
+    fn apply_reverse_nat(&self, program: &mut Assembler, address: i16) {
+        program.add(MOVE, 8, 7, 0, 0);
+        self.reverse_nat_key(program);
+        program.load_map_args(&self.maps.reverse_nat, REVERSE_NAT_KEY);
+        program.add(CALL, 0, 0, 0, MAP_LOOK_UP);
+        program.exit_if(IF_EQUAL, 0, 0);
+        program.add(LOAD, 1, 0, 0, 0);
+        program.add(STORE, 6, 1, address, 0);
     }
 
     /// Emits BPF code that builds the key of the reverse NAT map on the stack: socket cookie, task address
     /// (register 8) and port.
-    fn reverse_nat_key(&self, draft: &mut Assembler) {
-        draft.add(MOVE, 1, 6, 0, 0);
-        draft.add(CALL, 0, 0, 0, SOCKET_COOKIE);
-        draft.add(STORE_64, STACK, 0, REVERSE_NAT_KEY, 0);
-        draft.add(STORE, STACK, 8, REVERSE_NAT_KEY + 8, 0);
-        draft.add(LOAD, 1, 6, PORT, 0);
-        draft.add(STORE, STACK, 1, REVERSE_NAT_KEY + 12, 0);
+    fn reverse_nat_key(&self, program: &mut Assembler) {
+        program.add(MOVE, 1, 6, 0, 0);
+        program.add(CALL, 0, 0, 0, SOCKET_COOKIE);
+        program.add(STORE_64, STACK, 0, REVERSE_NAT_KEY, 0);
+        program.add(STORE, STACK, 8, REVERSE_NAT_KEY + 8, 0);
+        program.add(LOAD, 1, 6, PORT, 0);
+        program.add(STORE, STACK, 1, REVERSE_NAT_KEY + 12, 0);
     }
 }
 
