@@ -156,7 +156,7 @@ async fn connect(
     match peer {
         Some(Ok(peer)) if expected.matches(&peer) => Ok(TokioIo::new(tls)),
         Some(Ok(peer)) => Err(refused(&format!("the server at {address} is {peer}, not {expected}"))),
-        Some(Err(error)) => Err(refused(&format!("{address}: {error}"))),
+        Some(Err(error)) => Err(refused(&format!("failed to identify the server at {address}: {error}"))),
         None => Err(refused(&format!("the server at {address} presented no certificate"))),
     }
 }

@@ -48,7 +48,7 @@ pub enum DiscoveryError {
     #[error("timed out waiting for scheduler {0}")]
     Timeout(String),
     /// The scheduler refused to open a session with this node.
-    #[error("{scheduler}: {}: {}", .status.code(), .status.message())]
+    #[error("failed to open a session with scheduler {scheduler}: {} ({:?})", .status.message(), .status.code())]
     Refused {
         /// The scheduler's address.
         scheduler: String,

@@ -124,7 +124,7 @@ impl Cluster {
 
     /// Starts one scheduler or node agent of the local cluster. Fails if it is already running.
     pub fn start(&self, member: Member, binaries: &Binaries) -> Result<()> {
-        ensure!(member.has_process(), "{member} has no daemon");
+        ensure!(member.has_process(), "{member} runs neither a scheduler nor a node agent");
         let started = up::start_member(self.layout(), member, binaries)?;
         started.map(drop).with_context(|| format!("{member} is already running"))
     }
@@ -132,7 +132,7 @@ impl Cluster {
     /// Sends a signal to one scheduler or node agent of the local cluster. For SIGKILL, also waits for the
     /// process to exit.
     pub fn signal(&self, member: Member, signal: Signal) -> Result<()> {
-        ensure!(member.has_process(), "{member} has no daemon");
+        ensure!(member.has_process(), "{member} runs neither a scheduler nor a node agent");
         let process =
             Process::of(self.layout(), member).with_context(|| format!("{member} is not running"))?;
         match signal {

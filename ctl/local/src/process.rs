@@ -146,7 +146,8 @@ pub(crate) fn kill(processes: &[Process]) -> Result<()> {
         process.signal(Signal::SIGKILL)?;
     }
     let timeout = Duration::from_secs(10);
-    ensure!(wait_gone(processes, timeout), "processes {processes:?} are still running 10s after SIGKILL");
+    let pids: Vec<_> = processes.iter().map(|process| process.pid).collect();
+    ensure!(wait_gone(processes, timeout), "some of the processes {pids:?} still run 10s after SIGKILL");
     Ok(())
 }
 

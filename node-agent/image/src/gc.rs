@@ -25,7 +25,7 @@ pub struct GcSummary {
 #[derive(Debug, thiserror::Error)]
 pub enum GcError {
     /// A container image is being imported, unpacked or exported. Retry later.
-    #[error("the image store is busy")]
+    #[error("cannot garbage-collect images while an image is being imported, unpacked or exported")]
     Busy,
     /// The container image store could not be read.
     #[error("failed to garbage-collect images")]

@@ -102,7 +102,9 @@ pub enum LayerError {
         cause: EntryError,
     },
     /// The uncompressed layer's digest doesn't match the diff ID in the image config.
-    #[error("diff ID mismatch: the uncompressed layer has digest {actual}, expected {expected}")]
+    #[error(
+        "diff ID mismatch: the uncompressed layer has digest {actual}, but the image config lists {expected}"
+    )]
     DiffId { expected: Digest, actual: Digest },
     /// The unpacked layer's directory could not be moved into the container image store.
     #[error("failed to store the unpacked layer")]

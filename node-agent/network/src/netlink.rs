@@ -126,7 +126,7 @@ impl Netlink {
     /// Lists all interfaces of the network namespace.
     pub async fn list(&self) -> Result<Vec<Link>, LinkError> {
         let responses = self.handle.link().get().execute();
-        responses.map_ok(decode_link).try_collect().await.map_err(LinkError::of("list", "all links"))
+        responses.map_ok(decode_link).try_collect().await.map_err(LinkError::of("list", "network interfaces"))
     }
 
     /// Creates a network interface. Fails if the name is already in use.
@@ -183,7 +183,7 @@ impl Netlink {
         let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let responses = self.handle.route().get(all).execute();
         let routes: Vec<RouteMessage> =
-            responses.try_collect().await.map_err(LinkError::of("list routes of", "all links"))?;
+            responses.try_collect().await.map_err(LinkError::of("list", "IPv4 routes"))?;
         let main = routes.iter().filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
         Ok(main.filter_map(decode_route).collect())
     }

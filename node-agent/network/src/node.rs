@@ -91,7 +91,9 @@ pub enum NodeNetworkError {
     #[error("underlay address {0} is not assigned to any network interface on this machine")]
     NoUnderlay(Ipv4Addr),
     /// The underlay MTU is too small to carry encapsulated container packets.
-    #[error("MTU {mtu} of {link} is too small for VXLAN")]
+    #[error(
+        "MTU {mtu} of {link} is too small for the overlay network: set it to at least {UNDERLAY_MTU_MIN}"
+    )]
     SmallUnderlay { link: String, mtu: u32 },
     /// An existing route on this machine overlaps with an address range of the cluster.
     #[error(

@@ -46,7 +46,7 @@ pub struct Service {
 
 /// A BPF operation for service IPs failed.
 #[derive(Debug, thiserror::Error)]
-#[error("failed to {operation} for service IPs")]
+#[error("failed to {operation} for load balancing of service IPs")]
 pub struct ServiceError {
     operation: &'static str,
     #[source]
@@ -142,9 +142,8 @@ impl ServiceTable {
     }
 
     fn remove_backends(&self, address: Ipv4Addr, known: &InstalledService) -> io::Result<()> {
-        let mut backends = 0..known.backend_count;
-        backends
-            .try_for_each(|index| self.maps.backends.remove(&[raw_address(address), known.generation, index]))
+        let remove = |index| self.maps.backends.remove(&[raw_address(address), known.generation, index]);
+        (0..known.backend_count).try_for_each(remove)
     }
 }
 

@@ -41,7 +41,7 @@ pub struct HostEnd {
 #[derive(Debug, thiserror::Error)]
 pub enum VethError {
     /// The veth interface name derived from the task instance's ID is in use by another instance.
-    #[error("link {link} belongs to instance {owner}, not to {instance}")]
+    #[error("veth name conflict: network interface {link} belongs to instance {owner}, not to {instance}")]
     NameConflict { link: String, owner: String, instance: String },
     /// A network interface could not be created or configured.
     #[error(transparent)]

@@ -27,9 +27,7 @@ pub enum VolumeReplicaError {
     Mounted { image: PathBuf },
     /// A round of changed blocks arrived without a prior [`LocalReplica::start_resync`], so the sender may
     /// have skipped blocks that the volume replica lacks.
-    #[error(
-        "unexpected round for volume replica {image}: no resync was started since the replica was opened or last failed"
-    )]
+    #[error("volume replica {image} cannot accept changed blocks: the sender must first resynchronize it")]
     NotStarted { image: PathBuf },
     /// A round of changed blocks could not be applied to the volume replica.
     #[error(transparent)]

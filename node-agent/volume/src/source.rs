@@ -41,7 +41,7 @@ pub enum SendError {
     #[error("the volume mounted at {dir} is not, or is no longer, backed by {image}")]
     OtherVolume { image: PathBuf, dir: PathBuf },
     /// [`BlockSender::send_final`] was called with the freeze guard of a different volume.
-    #[error("the volume at {dir} is not frozen")]
+    #[error("cannot send the last changes of the volume at {dir}: its file system is not frozen")]
     NotFrozen { dir: PathBuf },
     #[error("failed to track writes to the volume")]
     Track(#[from] TrackError),

@@ -35,7 +35,7 @@ impl From<ClusterCidr> for ipnet::Ipv4Net {
 impl std::str::FromStr for ClusterCidr {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let net: ipnet::Ipv4Net = text.parse().map_err(|e| format!("{text:?}: {e}"))?;
+        let net: ipnet::Ipv4Net = text.parse().map_err(|e| format!("invalid cluster CIDR {text:?}: {e}"))?;
         net.try_into().map_err(|e: CidrError| e.to_string())
     }
 }

@@ -91,7 +91,7 @@ pub(super) fn command_args(node: &Node) -> Result<Vec<String>> {
         return node.items()?.iter().map(|word| Ok(word.text()?.into())).collect();
     };
     // shlex treats # as a comment but Docker doesn't, so mask it with NUL, which no command can contain.
-    let words =
-        shlex::split(&line.replace('#', "\0")).ok_or_else(|| node.diagnostic("unterminated quote"))?;
+    let words = shlex::split(&line.replace('#', "\0"))
+        .ok_or_else(|| node.diagnostic("the command has an unterminated quote"))?;
     Ok(words.iter().map(|word| word.replace('\0', "#")).collect())
 }

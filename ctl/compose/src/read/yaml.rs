@@ -118,7 +118,8 @@ fn merging(tag: Option<&Tag>, location: &SourceLocation) -> Result<MergeMode> {
         None => Ok(MergeMode::Merge),
         Some("reset") => Ok(MergeMode::Reset),
         Some("override") => Ok(MergeMode::Override),
-        Some(_) => Err(location.diagnostic("unknown tag; quote strings that start with !")),
+        Some(_) => Err(location
+            .diagnostic("unknown YAML tag; use !reset or !override, or quote a string that starts with !")),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::store::StoreError;
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// The image store's staging directory is unusable, for example because it is full or not writable.
-    #[error("failed to stage the image import")]
+    #[error("failed to write the imported image to the temporary directory of the image store")]
     Staging(#[source] io::Error),
     /// The container image archive is unreadable or truncated.
     #[error("failed to read the image archive")]
