@@ -42,7 +42,6 @@ use crate::place::TargetSelection;
 use crate::refusal::Refusal;
 use crate::state::{RequestLookup, State};
 use checkpoints::{CheckpointImport, CheckpointRequest};
-use dray_model::event::EventLevel as Severity;
 
 /// Applies the command in the Raft log entry at `index` to the replicated state.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
@@ -147,7 +146,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         Op::CompleteUpdate { workload, revision } => updates::complete(state, workload, *revision),
         Op::FailUpdate { workload, revision, failure } => updates::fail(state, workload, *revision, failure),
         Op::RecordEvent { object, reason, message } => {
-            state.event(Severity::Info, object.clone(), reason, message.clone());
+            state.info(object, reason, message);
             Ok(Reply::Done)
         }
         Op::LabelNode { node, changes } => nodes::label(state, node, changes),
@@ -192,7 +191,7 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         Op::Preempt(preemption) => balancing::preempt(state, preemption),
         Op::Autoscale { name, etag, replicas, reason } => {
             workloads::scale(state, name, *replicas, Some(etag))
-                .inspect(|_| workloads::record_event(state, name, "Autoscaled", reason.clone()))
+                .inspect(|_| state.info(name, "Autoscaled", reason))
         }
         Op::ReserveMigration { id, limits, link_limit } => {
             migrations::reserve(state, *id, limits, *link_limit)

@@ -3,7 +3,6 @@
 use super::volumes;
 use crate::migration_group;
 use crate::state::State;
-use dray_model::event::EventLevel;
 use dray_model::ids::MigrationId;
 use dray_model::{Migration, MigrationPhase, Task};
 
@@ -31,12 +30,7 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
     let (id, task) = (migration.id, migration.task.clone());
     let reason = failure.lines().next().unwrap_or_default();
     let stays = format!("{task} stays on {}: {reason}", migration.source);
-    state.event(
-        EventLevel::Warning,
-        format!("task/{task}"),
-        "MigrationAborted",
-        format!("{id} was aborted: {reason}"),
-    );
+    state.warn(&task, "MigrationAborted", format!("{id} was aborted: {reason}"));
     migration.failure = Some(failure);
     if had_started {
         volumes::abort(state, &migration);
@@ -48,7 +42,7 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
         task.migration = None;
         task.migration_history.record_failure(now_ms);
     });
-    state.event(EventLevel::Warning, format!("migration/{id}"), "Aborted", stays);
+    state.warn(&id, "Aborted", stays);
 }
 
 /// Aborts the task's migration, if it has one that is neither committed nor aborted yet.

@@ -6,7 +6,6 @@ use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use dray_model::balancer::{BalancerMode, BalancerSettings, QuietHours};
-use dray_model::event::EventLevel;
 use dray_model::validate::Violation;
 use dray_model::{DesiredState, TaskId};
 
@@ -30,7 +29,7 @@ pub(super) fn configure(
     if new != *old {
         let quiet = new.quiet_hours.as_ref().map_or("none".into(), ToString::to_string);
         let message = format!("mode: {}, eagerness: {}, quiet hours: {quiet}", new.mode, new.eagerness);
-        state.event(EventLevel::Info, "cluster/balancer".into(), "Configured", message);
+        state.info(&"cluster/balancer".to_owned(), "Configured", message);
         state.set_balancer(new);
     }
     Ok(Reply::Done)
@@ -58,7 +57,7 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> Result<Repl
     };
     for victim in victims {
         let message = format!("preempted by higher-priority task {pending} on {node}; {why}");
-        state.event(EventLevel::Warning, format!("task/{victim}"), "Preempted", message);
+        state.warn(victim, "Preempted", message);
         tasks::stop(state, victim)?;
     }
     state.edit_task(pending, |task| task.nominated_node = Some(node.clone()));

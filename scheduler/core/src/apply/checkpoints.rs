@@ -11,7 +11,6 @@ use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::assignment::{CheckpointEvent, CheckpointReport};
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject};
-use dray_model::event::EventLevel;
 use dray_model::ids::{CheckpointName, Epoch, NAME_MAX, NodeName, TaskId, WorkloadName};
 use dray_model::job::JobPolicy;
 use dray_model::migration::{MigrationParams, TrackingEngine};
@@ -66,7 +65,7 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest<'_>) -> Resu
         holders: BTreeSet::new(),
         deleted: false,
     });
-    record_event(state, EventLevel::Info, &name, "Taking", message);
+    state.info(&name, "Taking", message);
     Ok(Reply::Checkpoint { name })
 }
 
@@ -139,20 +138,14 @@ fn complete(state: &mut State, checkpoint: Checkpoint, file: &CheckpointFile, st
         holders: BTreeSet::from([node.clone()]),
         ..checkpoint
     });
-    record_event(
-        state,
-        EventLevel::Info,
-        &name,
-        "Ready",
-        format!("{task} on {node}, {} bytes", file.size_bytes),
-    );
+    state.info(&name, "Ready", format!("{task} on {node}, {} bytes", file.size_bytes));
     if !leave_running {
         state.edit_task(&task, |task| {
             task.desired = DesiredState::Stop;
             task.suspended = Some(name.clone());
         });
         let message = format!("stopped by checkpoint {name}");
-        state.event(EventLevel::Info, format!("task/{task}"), "Suspended", message);
+        state.info(&task, "Suspended", message);
     }
 }
 
@@ -173,13 +166,7 @@ fn remove_holder(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName)
     let (name, nobody) = (checkpoint.name.clone(), checkpoint.holders.is_empty());
     state.put_checkpoint(checkpoint);
     if nobody {
-        record_event(
-            state,
-            EventLevel::Warning,
-            &name,
-            "FileLost",
-            format!("the last copy of the checkpoint file, on {node}, is gone"),
-        );
+        state.warn(&name, "FileLost", format!("the last copy of the checkpoint file, on {node}, is gone"));
     }
 }
 
@@ -240,7 +227,7 @@ fn fail(state: &mut State, checkpoint: Checkpoint, failure: &str) {
         failure: Some(failure.to_owned()),
         ..checkpoint
     });
-    record_event(state, EventLevel::Warning, &name, "Failed", message);
+    state.warn(&name, "Failed", message);
     let attempts = last_attempts(state, &workload);
     let mut failed = failed(state, &workload);
     failed.retain(|name| !attempts.contains(name));
@@ -311,7 +298,7 @@ pub(super) fn delete(state: &mut State, name: &CheckpointName) -> Result<Reply, 
     let message = format!("deleted checkpoint of task {}", checkpoint.subject.task);
     state.put_checkpoint(Checkpoint { deleted: true, ..checkpoint });
     collect_garbage(state);
-    record_event(state, EventLevel::Info, name, "Deleted", message);
+    state.info(name, "Deleted", message);
     Ok(Reply::Done)
 }
 
@@ -364,7 +351,7 @@ pub(super) fn import(
         holders: BTreeSet::from([node.clone()]),
         deleted: false,
     });
-    record_event(state, EventLevel::Info, &name, "Imported", message);
+    state.info(&name, "Imported", message);
     Ok(Reply::Checkpoint { name })
 }
 
@@ -415,7 +402,7 @@ fn restore_in_place(
             task.observed.message.clear();
         }
     });
-    state.event(EventLevel::Info, format!("task/{id}"), "Restoring", format!("from checkpoint {name}"));
+    state.info(id, "Restoring", format!("from checkpoint {name}"));
     Ok(Reply::Task { task: id.clone() })
 }
 
@@ -481,7 +468,7 @@ fn restore_as(
     let id = TaskId { workload: workload.clone(), slot: 0 };
     tasks::put_new(state, id.clone(), 1, ip, Some(name.clone()));
     let message = format!("from checkpoint {name} of {}", subject.task);
-    state.event(EventLevel::Info, format!("task/{id}"), "Restoring", message);
+    state.info(&id, "Restoring", message);
     Ok(Reply::Task { task: id })
 }
 
@@ -498,8 +485,4 @@ fn single_task_spec(spec: WorkloadSpec) -> WorkloadSpec {
 fn existing(state: &State, name: &CheckpointName) -> Result<Checkpoint, Refusal> {
     let found = state.checkpoint(name).filter(|checkpoint| !checkpoint.deleted);
     found.cloned().ok_or_else(|| Refusal::UnknownCheckpoint { name: name.clone() })
-}
-
-fn record_event(state: &mut State, level: EventLevel, name: &CheckpointName, reason: &str, message: String) {
-    state.event(level, format!("checkpoint/{name}"), reason, message);
 }

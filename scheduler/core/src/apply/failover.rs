@@ -3,12 +3,11 @@
 
 use super::stale;
 use super::volume_replicas::{discard_replicas, require_fresh_snapshot};
-use super::volumes::{detach, detach_with_warning, existing_group, record_event};
+use super::volumes::{detach, detach_with_warning, existing_group};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::replication::{FailoverBlocker, VolumeGroup, counterpart};
 use crate::state::State;
-use dray_model::event::EventLevel as Severity;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{DesiredState, Volume, VolumeDir, VolumeId, VolumeReplica};
 
@@ -73,7 +72,7 @@ pub(super) fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
             "failed over to the replica on {} because {lost} is lost: {missing}; the data on {lost} is kept as volume {kept}",
             volume.node
         );
-        record_event(state, Severity::Warning, &volume.id, "FailedOver", message);
+        state.warn(&volume.id, "FailedOver", message);
         state.put_volume(Volume { created_ms: state.clock_ms(), ..volume });
     }
 }
@@ -97,13 +96,7 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal
     let is_replicated = group.policy().is_some();
     for mut volume in group.to_vec() {
         let Some(VolumeReplica { node, dir, .. }) = volume.replica.take() else { continue };
-        record_event(
-            state,
-            Severity::Info,
-            &volume.id,
-            "Migrated",
-            format!("from {} to {node}", volume.node),
-        );
+        state.info(&volume.id, "Migrated", format!("from {} to {node}", volume.node));
         let mut volume = if is_replicated { demote(state, volume, true) } else { abandon(state, volume) };
         (volume.node, volume.dir, volume.destination) = (node, dir, None);
         state.put_volume(volume);

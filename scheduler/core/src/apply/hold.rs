@@ -7,7 +7,6 @@ use crate::command::Op;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::EventLevel as Severity;
 use dray_model::{LogMismatch, LogPosition, NodeName, Volume};
 
 /// Size of the id range of each Raft log generation; a new generation starts when the cluster resumes from an
@@ -36,7 +35,7 @@ pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> Re
     let now_ms = state.clock_ms();
     state.identity_mut().put_on_hold(node.clone(), seen, now_ms);
     let message = format!("{mismatch}; the cluster is on hold");
-    state.event(Severity::Warning, format!("node/{node}"), "AheadOfLog", message);
+    state.warn(node, "AheadOfLog", message);
     Ok(Reply::Done)
 }
 
@@ -57,7 +56,7 @@ pub(super) fn resume(state: &mut State) -> Result<Reply, Refusal> {
     let message =
         format!("cluster resumed from the older log as generation {}", state.identity().generation());
     for node in hold.nodes.keys() {
-        state.event(Severity::Warning, format!("node/{node}"), "ClusterResumed", message.clone());
+        state.warn(node, "ClusterResumed", &message);
     }
     Ok(Reply::Done)
 }

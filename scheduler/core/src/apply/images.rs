@@ -5,7 +5,6 @@ use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::assignment::ImageReport;
-use dray_model::event::EventLevel;
 use dray_model::ids::NodeName;
 use dray_model::image::{self, Image};
 
@@ -33,7 +32,7 @@ pub(super) fn import(
         holders,
         imported_ms: state.clock_ms(),
     });
-    record_event(state, reference, "Imported", format!("{digest} imported on {node}"));
+    state.info(&format!("image/{reference}"), "Imported", format!("{digest} imported on {node}"));
     Ok(Reply::Done)
 }
 
@@ -45,7 +44,7 @@ pub(super) fn delete(state: &mut State, reference: &str) -> Result<Reply, Refusa
         return Err(Refusal::ImageInUse { reference: reference.into(), user });
     }
     untag(state, reference);
-    record_event(state, reference, "Deleted", "image is being removed from all nodes".into());
+    state.info(&format!("image/{reference}"), "Deleted", "image is being removed from all nodes");
     Ok(Reply::Done)
 }
 
@@ -79,7 +78,7 @@ pub(super) fn forget_holder(state: &mut State, node: &NodeName) {
     for (reference, is_last) in held {
         if is_last {
             let message = format!("the last copy of the image was on {node}; import it again");
-            state.event(EventLevel::Warning, format!("image/{reference}"), "ImageLost", message);
+            state.warn(&format!("image/{reference}"), "ImageLost", message);
         }
         state.set_holder(&reference, node, false);
     }
@@ -89,8 +88,4 @@ pub(super) fn forget_holder(state: &mut State, node: &NodeName) {
 /// up by digest, because only a user's import can change the digest that a tag points to.
 pub(super) fn key(state: &State, report: &ImageReport) -> Option<String> {
     state.image(&image::pinned(&report.reference, &report.digest)).map(|known| known.reference.clone())
-}
-
-fn record_event(state: &mut State, reference: &str, reason: &str, message: String) {
-    state.event(EventLevel::Info, format!("image/{reference}"), reason, message);
 }

@@ -9,12 +9,11 @@
 //! node is lost.
 
 use super::stale;
-use super::workloads::{existing, record_event};
+use super::workloads::existing;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::Workload;
-use dray_model::event::EventLevel;
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::job::{JobRun, RUNS_KEPT};
 use dray_model::update::TaskFailure;
@@ -40,7 +39,7 @@ pub(super) fn start_run(state: &mut State, name: &WorkloadName, due_ms: u64) -> 
     let old = due(state, name, due_ms)?;
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     put_run(state, Workload { revision, etag, scheduled_ms: due_ms, ..old });
-    record_event(state, name, "RunStarted", format!("revision: {revision}"));
+    state.info(name, "RunStarted", format!("revision: {revision}"));
     Ok(Reply::Done)
 }
 
@@ -53,7 +52,7 @@ pub(super) fn skip_run(
 ) -> Result<Reply, Refusal> {
     let old = due(state, name, due_ms)?;
     state.put_workload(Workload { scheduled_ms: due_ms, ..old });
-    state.event(EventLevel::Warning, format!("workload/{name}"), "RunSkipped", why.to_owned());
+    state.warn(name, "RunSkipped", why);
     Ok(Reply::Done)
 }
 
@@ -82,10 +81,10 @@ pub(super) fn finish_run(
     }
     state.put_workload(workload);
     match failure {
-        None => record_event(state, name, "Succeeded", format!("run {revision}")),
+        None => state.info(name, "Succeeded", format!("run {revision}")),
         Some(TaskFailure { task, reason, .. }) => {
             let message = format!("run {revision}: {task}: {reason}");
-            state.event(EventLevel::Warning, format!("workload/{name}"), "RunFailed", message);
+            state.warn(name, "RunFailed", message);
         }
     }
     Ok(Reply::Done)

@@ -10,7 +10,6 @@ use crate::place::{
 };
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::EventLevel;
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
 use dray_model::migration::{MigrationStats, PhaseTime};
 use dray_model::spec::MigrationOverrides;
@@ -105,7 +104,7 @@ fn request(
         task.migration = Some(id);
         task.migration_history.record_request(now_ms);
     });
-    state.event(EventLevel::Info, format!("migration/{id}"), "Requested", message);
+    state.info(&id, "Requested", message);
     Ok(())
 }
 
@@ -146,7 +145,7 @@ pub(super) fn force(state: &mut State, id: MigrationId) -> Result<Reply, Refusal
         migration.forced = true;
         migration.deadline_ms = Some(now_ms.saturating_add(migration.params.freeze_timeout_ms(true)));
         let message = format!("freezing {} although pre-copy has not converged", migration.task);
-        state.event(EventLevel::Warning, format!("migration/{}", migration.id), "Forced", message);
+        state.warn(&migration.id, "Forced", message);
         state.put_migration(migration);
     }
     Ok(Reply::Done)

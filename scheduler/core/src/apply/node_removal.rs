@@ -4,12 +4,11 @@
 //! for it. It also still counts toward the cluster's size, and the leader declares a node lost only while it
 //! hears from half of all nodes.
 
-use super::nodes::{existing, record_event};
+use super::nodes::existing;
 use super::{checkpoints, daemons, images, report, volumes};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::EventLevel;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{Liveness, Volume, VolumeId};
 
@@ -40,13 +39,7 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> Result<
             node.deleting = true;
         });
         daemons::reassign_slots(state);
-        record_event(
-            state,
-            EventLevel::Info,
-            name,
-            "Deleting",
-            "node is marked as permanently shut down".into(),
-        );
+        state.info(name, "Deleting", "node is marked as permanently shut down");
     }
     Ok(Reply::Done)
 }
@@ -72,12 +65,6 @@ pub(super) fn remove(state: &mut State, name: &NodeName) -> Result<Reply, Refusa
     volumes::forget_node(state, name);
     state.remove_node(&node);
     daemons::reassign_slots(state);
-    record_event(
-        state,
-        EventLevel::Info,
-        name,
-        "Deleted",
-        "node removed; a machine with the same name will register as a new node".into(),
-    );
+    state.info(name, "Deleted", "node removed; a machine with the same name will register as a new node");
     Ok(Reply::Done)
 }

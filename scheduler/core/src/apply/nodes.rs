@@ -9,7 +9,6 @@ use crate::outcome::{BlockedTask, Reply};
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::{State, has_stopped};
-use dray_model::event::EventLevel as Severity;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::{LabelChanges, NodeInfo};
 use dray_model::validate::Violation;
@@ -63,7 +62,7 @@ fn reregister(state: &mut State, old: Node, about: &NodeInfo) {
         state.put_node(node);
     }
     if came_back {
-        record_event(state, Severity::Info, &name, "Ready", "node is ready again".into());
+        state.info(&name, "Ready", "node is ready again");
     }
     set_silent(state, &name, false);
     if booted {
@@ -94,13 +93,7 @@ fn join(state: &mut State, name: &NodeName, about: &NodeInfo) -> Result<(), Refu
     });
     stop_tasks_of_predecessor(state, name);
     init_witnesses(state, name);
-    record_event(
-        state,
-        Severity::Info,
-        name,
-        "Registered",
-        format!("node registered with overlay IP {overlay_ip}"),
-    );
+    state.info(name, "Registered", format!("node registered with overlay IP {overlay_ip}"));
     Ok(())
 }
 
@@ -152,7 +145,7 @@ pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> Res
         node.silent = false;
         node.since_ms = now_ms;
     });
-    record_event(state, Severity::Warning, name, "Lost", "node stopped sending heartbeats".into());
+    state.warn(name, "Lost", "node stopped sending heartbeats");
     abort_of_node(state, name, "is lost");
     mark_unknown(state, name);
     Ok(Reply::Done)
@@ -180,7 +173,7 @@ pub(super) fn record_warnings(
 ) -> Result<Reply, Refusal> {
     check_session(state, name, session)?;
     for (reason, message) in warnings {
-        state.event(Severity::Warning, format!("node/{name}"), reason, message.clone());
+        state.warn(name, reason, message);
     }
     Ok(Reply::Done)
 }
@@ -200,20 +193,8 @@ fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
     if state.node(name).is_some_and(|node| node.silent != silent) {
         state.edit_node(name, |node| node.silent = silent);
         match silent {
-            true => record_event(
-                state,
-                Severity::Warning,
-                name,
-                "Silent",
-                "node is missing heartbeats; its lease is about to expire".into(),
-            ),
-            false => record_event(
-                state,
-                Severity::Info,
-                name,
-                "HeartbeatResumed",
-                "node is sending heartbeats again".into(),
-            ),
+            true => state.warn(name, "Silent", "node is missing heartbeats; its lease is about to expire"),
+            false => state.info(name, "HeartbeatResumed", "node is sending heartbeats again"),
         }
     }
 }
@@ -228,7 +209,7 @@ pub(super) fn label(state: &mut State, name: &NodeName, changes: &LabelChanges) 
         Some(value) => format!("{key}={value}"),
         None => format!("{key} removed"),
     });
-    record_event(state, Severity::Info, name, "Labeled", descriptions.collect::<Vec<_>>().join(", "));
+    state.info(name, "Labeled", descriptions.collect::<Vec<_>>().join(", "));
     Ok(Reply::Done)
 }
 
@@ -242,13 +223,7 @@ pub(super) fn taint(
     let taints = &(&node.taints - remove) | add;
     if taints != node.taints {
         let all = taints.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-        record_event(
-            state,
-            Severity::Info,
-            name,
-            "Tainted",
-            format!("taints: {}", if all.is_empty() { "none" } else { &all }),
-        );
+        state.info(name, "Tainted", format!("taints: {}", if all.is_empty() { "none" } else { &all }));
         state.put_node(Node { taints, ..node });
         daemons::reassign_slots(state);
     }
@@ -269,7 +244,7 @@ pub(super) fn cordon(state: &mut State, name: &NodeName) -> Result<Reply, Refusa
     let node = existing(state, name)?;
     if !node.cordoned {
         state.edit_node(name, |node| node.cordoned = true);
-        record_event(state, Severity::Info, name, "Cordoned", "node is unschedulable".into());
+        state.info(name, "Cordoned", "node is unschedulable");
     }
     Ok(Reply::Done)
 }
@@ -284,7 +259,7 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> Result<Reply, Refu
             node.deleting = false;
         });
         daemons::reassign_slots(state);
-        record_event(state, Severity::Info, name, "Uncordoned", "node is schedulable again".into());
+        state.info(name, "Uncordoned", "node is schedulable again");
     }
     Ok(Reply::Done)
 }
@@ -300,7 +275,7 @@ pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal
             node.draining = true;
             node.draining_since_ms = now_ms;
         });
-        record_event(state, Severity::Info, name, "Draining", "migrating tasks off the node".into());
+        state.info(name, "Draining", "migrating tasks off the node");
         let idle = VolumeGroup::on_node(state, name).filter(|group| group.is_idle() && group.has_replicas());
         for volume in idle.flat_map(|group| group.to_vec()).collect::<Vec<_>>() {
             state.put_volume(require_fresh_snapshot(state, volume));
@@ -315,21 +290,14 @@ pub(super) fn record_disk_pressure(state: &mut State, name: &NodeName, is_short:
         return;
     }
     state.edit_node(name, |node| node.disk_pressure = is_short);
-    if is_short {
-        let message = format!(
-            "disk is nearly full: no new tasks are scheduled on the node, and writes to thin volumes may soon fail; \
-             free some space or run `clusterctl drain {name}`"
-        );
-        record_event(state, Severity::Warning, name, "DiskPressure", message);
-    } else {
-        record_event(
-            state,
-            Severity::Info,
-            name,
-            "NoDiskPressure",
-            "disk has enough free space again".into(),
-        );
+    if !is_short {
+        return state.info(name, "NoDiskPressure", "disk has enough free space again");
     }
+    let message = format!(
+        "disk is nearly full: no new tasks are scheduled on the node, and writes to thin volumes may soon fail; \
+         free some space or run `clusterctl drain {name}`"
+    );
+    state.warn(name, "DiskPressure", message);
 }
 
 /// Records the result of a drain: either the node is empty, or the `blocked` tasks can't leave it.
@@ -344,23 +312,12 @@ pub(super) fn record_drain_result(
     }
     let reported = node.left_by_drain.unwrap_or_default();
     for BlockedTask { task, reason } in blocked.iter().filter(|one| !reported.contains(&one.task)) {
-        state.event(
-            Severity::Warning,
-            format!("task/{task}"),
-            "DrainBlocked",
-            format!("task can't be moved off {name}: {reason}"),
-        );
+        state.warn(task, "DrainBlocked", format!("task can't be moved off {name}: {reason}"));
     }
     let left: Vec<String> = blocked.iter().map(|one| one.task.to_string()).collect();
     match left.is_empty() {
-        true => record_event(state, Severity::Info, name, "Drained", "no tasks left to migrate".into()),
-        false => record_event(
-            state,
-            Severity::Warning,
-            name,
-            "NotDrained",
-            format!("drain is blocked by {}", left.join(", ")),
-        ),
+        true => state.info(name, "Drained", "no tasks left to migrate"),
+        false => state.warn(name, "NotDrained", format!("drain is blocked by {}", left.join(", "))),
     }
     state.edit_node(name, |node| {
         node.left_by_drain = Some(blocked.iter().map(|one| one.task.clone()).collect())
@@ -370,14 +327,4 @@ pub(super) fn record_drain_result(
 
 pub(super) fn existing(state: &State, name: &NodeName) -> Result<Node, Refusal> {
     state.node(name).cloned().ok_or_else(|| Refusal::UnknownNode { node: name.clone() })
-}
-
-pub(super) fn record_event(
-    state: &mut State,
-    level: Severity,
-    name: &NodeName,
-    reason: &str,
-    message: String,
-) {
-    state.event(level, format!("node/{name}"), reason, message);
 }

@@ -8,7 +8,6 @@ use crate::outcome::Reply;
 use crate::place::checkpointing::check_task;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::EventLevel;
 use dray_model::ids::TaskId;
 use dray_model::{Task, TaskPhase};
 
@@ -22,7 +21,7 @@ pub(super) fn set(state: &mut State, id: &TaskId, paused: bool) -> Result<Reply,
     }
     state.edit_task(id, |task| task.paused = paused);
     let reason = if paused { "Paused" } else { "Unpaused" };
-    state.event(EventLevel::Info, format!("task/{id}"), reason, "requested by a user".to_owned());
+    state.info(id, reason, "requested by a user");
     Ok(Reply::Done)
 }
 

@@ -9,7 +9,6 @@ use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, TaskReport};
-use dray_model::event::EventLevel;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::{Milestone, Side};
 use dray_model::spec::NodeLossPolicy;
@@ -47,11 +46,14 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     if let Some((name, exit)) = exited_last.filter(|_| old.phase == new.phase && old.restarts < new.restarts)
     {
         let message = format!("restarting container {name} on {node}: it exited with code {}", exit.code);
-        state.event(EventLevel::Warning, format!("task/{}", report.task), "ContainerRestarted", message);
+        state.warn(&report.task, "ContainerRestarted", message);
     } else if old.phase != new.phase || old.restarts != new.restarts {
         record_phase_event(state, node, report);
     } else if old.unready != new.unready {
-        record_readiness_event(state, node, report);
+        match report.unready {
+            true => state.warn(&report.task, "NotReady", &report.message),
+            false => state.info(&report.task, "Ready", format!("on {node}")),
+        }
     }
     state.edit_task(&report.task, |task| {
         task.observed = new;
@@ -62,7 +64,7 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     volumes::observe(state, &report.task);
     if let Some(name) = restored {
         let message = format!("from checkpoint {name}");
-        state.event(EventLevel::Info, format!("task/{}", report.task), "Restored", message);
+        state.info(&report.task, "Restored", message);
     }
 }
 
@@ -114,16 +116,6 @@ fn is_acceptable(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
 }
 
 fn record_phase_event(state: &mut State, node: &NodeName, report: &TaskReport) {
-    let level = match report.phase {
-        TaskPhase::BackOff | TaskPhase::Failed => EventLevel::Warning,
-        TaskPhase::Pending
-        | TaskPhase::Preparing
-        | TaskPhase::Running
-        | TaskPhase::Stopping
-        | TaskPhase::Exited
-        | TaskPhase::Stopped
-        | TaskPhase::Unknown => EventLevel::Info,
-    };
     // While a task is being restarted, its message still describes the previous exit.
     let message = if report.phase == TaskPhase::Preparing && report.restarts > 0 {
         format!("restarting on {node}")
@@ -132,16 +124,17 @@ fn record_phase_event(state: &mut State, node: &NodeName, report: &TaskReport) {
     } else {
         report.message.clone()
     };
-    state.event(level, format!("task/{}", report.task), &format!("{:?}", report.phase), message);
-}
-
-/// Emits an event when a running task becomes ready or unready.
-fn record_readiness_event(state: &mut State, node: &NodeName, report: &TaskReport) {
-    let (level, reason, message) = match report.unready {
-        true => (EventLevel::Warning, "NotReady", report.message.clone()),
-        false => (EventLevel::Info, "Ready", format!("on {node}")),
-    };
-    state.event(level, format!("task/{}", report.task), reason, message);
+    let reason = format!("{:?}", report.phase);
+    match report.phase {
+        TaskPhase::BackOff | TaskPhase::Failed => state.warn(&report.task, &reason, message),
+        TaskPhase::Pending
+        | TaskPhase::Preparing
+        | TaskPhase::Running
+        | TaskPhase::Stopping
+        | TaskPhase::Exited
+        | TaskPhase::Stopped
+        | TaskPhase::Unknown => state.info(&report.task, &reason, message),
+    }
 }
 
 fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
@@ -245,7 +238,7 @@ fn commit(state: &mut State, mut migration: Migration) {
     volumes::commit(state, &migration);
     state.epoch_grants_mut().assign(&task.id, epoch, policy);
     let message = format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);
-    state.event(EventLevel::Info, format!("task/{}", task.id), "Migrated", message);
+    state.info(&task.id, "Migrated", message);
     // Write the migration first: that frees the reservation that the task then takes.
     state.put_migration(migration);
     let observed = running(&task, state.clock_ms());

@@ -1,11 +1,10 @@
 //! Stores and deletes secrets, and propagates changed values to workloads. Values are already encrypted.
 
 use super::updates::put_revision;
-use super::workloads::{record_event, updated};
+use super::workloads::updated;
 use crate::outcome::{Reply, WorkloadChange};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::EventLevel;
 use dray_model::secret::{OnChange, PutMode, SealedValue, SealedValues, SecretId, SecretKind, SecretRef};
 use dray_model::spec::{EnvVar, Template, WorkloadSpec};
 use dray_model::update::RevisionOrigin;
@@ -64,7 +63,7 @@ pub(super) fn put(state: &mut State, request: &PutSecretArgs<'_>) -> Result<Repl
     }
     let change = if exists { WorkloadChange::Updated } else { WorkloadChange::Created };
     state.put_secret(id, project, new.clone());
-    state.event(EventLevel::Info, id.to_string(), &format!("{change:?}"), format!("keys: {}", new.len()));
+    state.info(&id.to_string(), &format!("{change:?}"), format!("keys: {}", new.len()));
     let effects = propagate_change(state, &SecretChange { id, old: &old, new: &new }, deferred);
     state.prune_previous_values(id);
     Ok(Reply::Secret { change, effects })
@@ -77,7 +76,7 @@ pub(super) fn delete(state: &mut State, id: &SecretId) -> Result<Reply, Refusal>
         return Err(Refusal::SecretInUse { id: id.clone(), users: users.join(", ") });
     }
     state.remove_secret(id);
-    state.event(EventLevel::Info, id.to_string(), "Deleted", "all values were deleted".into());
+    state.info(&id.to_string(), "Deleted", "all values were deleted");
     Ok(Reply::Done)
 }
 
@@ -233,6 +232,6 @@ fn revise(state: &mut State, old: &Workload, template: Template) -> Option<Strin
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     state.keep_template(name, revision, template.into());
     put_revision(state, old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Apply);
-    record_event(state, name, "Updated", format!("revision: {revision}, because a secret or config changed"));
+    state.info(name, "Updated", format!("revision: {revision}, because a secret or config changed"));
     Some(format!("workload/{name} updated to revision {revision}"))
 }

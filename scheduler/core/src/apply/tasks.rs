@@ -10,7 +10,6 @@ use crate::outcome::Reply;
 use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::EventLevel;
 use dray_model::ids::{CheckpointName, Epoch, NodeName, TaskId, WorkloadName};
 use dray_model::task::TaskStatus;
 use dray_model::{DesiredState, Task, TaskPhase};
@@ -105,30 +104,12 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
         ..task
     });
     let from = restore.map(|name| format!(", from checkpoint {name}")).unwrap_or_default();
-    record_event(
-        state,
-        EventLevel::Info,
-        id,
-        "Placed",
-        format!("on {node}, epoch {epoch}, revision {revision}{from}"),
-    );
+    state.info(id, "Placed", format!("on {node}, epoch {epoch}, revision {revision}{from}"));
     if let Some(lost) = lost {
-        record_event(
-            state,
-            EventLevel::Warning,
-            id,
-            "Rescheduled",
-            format!("restarting the task because {lost} is lost"),
-        );
+        state.warn(id, "Rescheduled", format!("restarting the task because {lost} is lost"));
     }
     if let Some(why) = instead {
-        record_event(
-            state,
-            EventLevel::Warning,
-            id,
-            "NotRestored",
-            format!("starting from the image instead of a checkpoint: {why}"),
-        );
+        state.warn(id, "NotRestored", format!("starting from the image instead of a checkpoint: {why}"));
     }
     Ok(Reply::Done)
 }
@@ -152,7 +133,7 @@ pub(super) fn stop(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     abort_of_task(state, &task, "the task is being stopped");
     fail_of_task(state, id, "the task is being stopped");
     state.edit_task(id, |task| task.desired = DesiredState::Stop);
-    record_event(state, EventLevel::Info, id, "Stopping", "stop requested".into());
+    state.info(id, "Stopping", "stop requested");
     Ok(Reply::Done)
 }
 
@@ -164,14 +145,10 @@ pub(super) fn remove(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     }
     finish_all(state, id);
     state.remove_task(id);
-    record_event(state, EventLevel::Info, id, "Removed", format!("released IP address {}", task.ip));
+    state.info(id, "Removed", format!("released IP address {}", task.ip));
     Ok(Reply::Done)
 }
 
 fn existing(state: &State, id: &TaskId) -> Result<Task, Refusal> {
     state.task(id).cloned().ok_or_else(|| Refusal::UnknownTask { task: id.clone() })
-}
-
-fn record_event(state: &mut State, level: EventLevel, id: &TaskId, reason: &str, message: String) {
-    state.event(level, format!("task/{id}"), reason, message);
 }

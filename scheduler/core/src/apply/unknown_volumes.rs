@@ -4,12 +4,11 @@
 //! They are recorded as detached volumes, such as `db-0/data.1`. No task uses one until a user attaches it.
 
 use super::nodes::existing;
-use super::volumes::{free_number, record_event};
+use super::volumes::free_number;
 use crate::command::Op;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::EventLevel as Severity;
 use dray_model::volume::StoredVolume;
 use dray_model::{NodeName, Volume, VolumeDir};
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,7 +55,7 @@ pub(super) fn record(
             "found an unknown volume or replica on {node}, last written at {written}; check its contents before running \
              `clusterctl volume attach {id} {first}`"
         );
-        record_event(state, Severity::Warning, &id, "Found", message);
+        state.warn(&id, "Found", message);
         let (node, created_ms) = (node.clone(), state.clock_ms());
         state.put_volume(Volume { used: true, ..Volume::new(id, node, dir, size_bytes, created_ms) });
     }

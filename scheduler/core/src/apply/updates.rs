@@ -2,13 +2,10 @@
 
 use super::daemons::reassign_slots;
 use super::stale;
-use super::workloads::{
-    check_etag, check_feasible, check_not_deleting, existing, record_event, unchanged, updated,
-};
+use super::workloads::{check_etag, check_feasible, check_not_deleting, existing, unchanged, updated};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::EventLevel;
 use dray_model::ids::WorkloadName;
 use dray_model::spec::{Template, WorkloadSpec};
 use dray_model::task::TaskStatus;
@@ -114,7 +111,7 @@ fn can_be_kept(task: &Task) -> bool {
 pub(super) fn complete(state: &mut State, name: &WorkloadName, revision: u64) -> Result<Reply, Refusal> {
     let workload = active_rollout(state, name, revision)?;
     state.put_workload(Workload { rollout: None, ..workload });
-    record_event(state, name, "UpToDate", format!("all tasks run revision {revision}"));
+    state.info(name, "UpToDate", format!("all tasks run revision {revision}"));
     Ok(Reply::Done)
 }
 
@@ -139,10 +136,10 @@ pub(super) fn fail(
     let Some((to, template)) = template else {
         let rollout = workload.rollout.map(|rollout| Rollout { paused: true, ..rollout });
         state.put_workload(Workload { rollout, ..workload });
-        warn(state, name, "UpdateStopped", what);
+        state.warn(name, "UpdateStopped", what);
         return Ok(Reply::Done);
     };
-    warn(state, name, "RolledBack", format!("{what}; rolling back to revision {to}"));
+    state.warn(name, "RolledBack", format!("{what}; rolling back to revision {to}"));
     roll_back(state, &workload, (to, template), RevisionOrigin::Rollback { to });
     Ok(Reply::Done)
 }
@@ -173,7 +170,7 @@ pub(super) fn undo(
     check_feasible(state, &template)?;
     roll_back(state, &old, (to, template), RevisionOrigin::Undo { to });
     let revision = old.revision + 1;
-    record_event(state, name, "Undone", format!("rolled back to revision {to} as revision {revision}"));
+    state.info(name, "Undone", format!("rolled back to revision {to} as revision {revision}"));
     Ok(updated(old.spec, Vec::new()))
 }
 
@@ -209,7 +206,7 @@ pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -
         ..old.clone()
     });
     let reason = if paused { "UpdatePaused" } else { "UpdateResumed" };
-    record_event(state, name, reason, format!("revision: {}", old.revision));
+    state.info(name, reason, format!("revision: {}", old.revision));
     Ok(updated(old.spec, Vec::new()))
 }
 
@@ -221,8 +218,4 @@ fn active_rollout(state: &State, name: &WorkloadName, revision: u64) -> Result<W
         true => Ok(workload),
         false => Err(stale(format!("workload {name} is being updated to revision {revision}"))),
     }
-}
-
-fn warn(state: &mut State, name: &WorkloadName, reason: &str, message: String) {
-    state.event(EventLevel::Warning, format!("workload/{name}"), reason, message);
 }

@@ -5,13 +5,12 @@
 //! wanted and the primary's node is ready.
 
 use super::stale;
-use super::volumes::{existing_group, record_event};
+use super::volumes::existing_group;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::assignment::{ReplicaReport, ReplicationOutcome};
-use dray_model::event::EventLevel as Severity;
 use dray_model::ids::NodeName;
 use dray_model::{Volume, VolumeId, VolumeReplica};
 
@@ -38,13 +37,7 @@ fn retarget(state: &mut State, volume: Volume, node: &NodeName) {
         }
     }
     let copy = there.into_iter().next().unwrap_or_else(|| {
-        record_event(
-            state,
-            Severity::Info,
-            &volume.id,
-            "Replicating",
-            format!("creating a replica on {node}"),
-        );
+        state.info(&volume.id, "Replicating", format!("creating a replica on {node}"));
         VolumeReplica {
             node: node.clone(),
             dir: volume.dir.for_replica(unique_entry(state)),
@@ -132,21 +125,9 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
 fn store(state: &mut State, volume: Volume, copy: VolumeReplica) {
     let node = &copy.node;
     if volume.replica.as_ref().is_some_and(|copy| copy.at_ms.is_none()) {
-        record_event(
-            state,
-            Severity::Info,
-            &volume.id,
-            "Replicated",
-            format!("the replica on {node} is complete"),
-        );
+        state.info(&volume.id, "Replicated", format!("the replica on {node} is complete"));
     } else if volume.replication_error.is_some() {
-        record_event(
-            state,
-            Severity::Info,
-            &volume.id,
-            "ReplicaCaughtUp",
-            format!("replication to {node} has resumed"),
-        );
+        state.info(&volume.id, "ReplicaCaughtUp", format!("replication to {node} has resumed"));
     }
     if let Some(retired) = &volume.retired_replica {
         state.discard_volume(&retired.node, retired.dir.clone());
@@ -178,7 +159,7 @@ fn set_error(state: &mut State, volume: Volume, reason: &str) {
             }
             None => format!("the volume has no replica yet: {reason}"),
         };
-        record_event(state, Severity::Warning, &volume.id, "ReplicaBehind", message);
+        state.warn(&volume.id, "ReplicaBehind", message);
     }
     state.put_volume(Volume { replication_error: Some(reason.to_owned()), ..volume });
 }

@@ -15,7 +15,6 @@ use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::State;
-use dray_model::event::EventLevel as Severity;
 use dray_model::ids::{Epoch, NodeName, TaskId, WorkloadName};
 use dray_model::spec::Template;
 use dray_model::task::DesiredState;
@@ -68,7 +67,7 @@ pub(super) fn detach_with_warning(state: &mut State, volumes: Vec<Volume>) {
             "volume {} of {} is recreated; its previous data is kept on {node} as volume {kept}",
             id.name, id.task
         );
-        record_event(state, Severity::Warning, id, "Detached", message);
+        state.warn(id, "Detached", message);
     }
 }
 
@@ -110,9 +109,7 @@ fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
         let number = free_number(state, &snapshot[0].id.task);
         for volume in snapshot {
             let (id, node) = (volume.id.detached(number), &volume.node);
-            record_event(
-                state,
-                Severity::Info,
+            state.info(
                 &id,
                 "ReplicaKept",
                 format!("kept the replica of {} on {node} as a separate volume", volume.id),
@@ -190,13 +187,7 @@ fn remove(state: &mut State, volume: Volume) {
     let volume = discard_replicas(state, volume);
     state.discard_volume(&volume.node, volume.dir.clone());
     state.remove_volume(&volume.id);
-    record_event(
-        state,
-        Severity::Info,
-        &volume.id,
-        "Deleted",
-        format!("removing the volume's data from {}", volume.node),
-    );
+    state.info(&volume.id, "Deleted", format!("removing the volume's data from {}", volume.node));
 }
 
 /// Deletes all volumes of a workload that a user deleted together with its volumes.
@@ -251,7 +242,7 @@ pub(super) fn import(
     let number = (!imported.iter().all(is_free)).then(|| free_number(state, slot));
     for ImportedVolume { id, dir, size_bytes } in imported {
         let id = number.map_or_else(|| id.clone(), |number| id.detached(number));
-        record_event(state, Severity::Info, &id, "Imported", format!("volume imported on {node}"));
+        state.info(&id, "Imported", format!("volume imported on {node}"));
         let volume = Volume::new(id, node.clone(), dir.clone(), *size_bytes, state.clock_ms());
         state.put_volume(Volume { used: true, ..volume });
     }
@@ -279,7 +270,7 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> Result<
         state.remove_volume(&volume.id);
         replaced
             .extend(state.volume(&to).cloned().map(|present| Volume { id: volume.id.clone(), ..present }));
-        record_event(state, Severity::Info, &to, "Attached", format!("attached from {}", volume.id));
+        state.info(&to, "Attached", format!("attached from {}", volume.id));
         state.put_volume(Volume { id: to, ..volume });
     }
     match id.is_detached() {
@@ -327,8 +318,4 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
 pub(super) fn existing_group<'a>(state: &'a State, id: &VolumeId) -> Result<VolumeGroup<'a>, Refusal> {
     let volume = state.volume(id).ok_or_else(|| Refusal::UnknownVolume { id: id.clone() })?;
     Ok(VolumeGroup::of(state, volume))
-}
-
-pub(super) fn record_event(state: &mut State, level: Severity, id: &VolumeId, reason: &str, message: String) {
-    state.event(level, format!("volume/{id}"), reason, message);
 }

@@ -13,7 +13,6 @@ use crate::outcome::{Reply, WorkloadChange};
 use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::EventLevel;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::resources::MemoryBytes;
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadKind, WorkloadSpec};
@@ -89,7 +88,7 @@ pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>
     check_not_deleting(&old)?;
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     put_next(state, &old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Restart);
-    record_event(state, name, "Restarting", format!("revision: {revision}"));
+    state.info(name, "Restarting", format!("revision: {revision}"));
     Ok(updated(old.spec, Vec::new()))
 }
 
@@ -109,7 +108,7 @@ pub(super) fn delete(
     }
     let etag = state.applied().to_string();
     state.put_workload(Workload { deleting: true, discards_volumes, etag, ..old.clone() });
-    record_event(state, name, "Deleting", "stopping all tasks".into());
+    state.info(name, "Deleting", "stopping all tasks");
     Ok(updated(old.spec, Vec::new()))
 }
 
@@ -124,7 +123,7 @@ pub(super) fn remove(state: &mut State, name: &WorkloadName) -> Result<Reply, Re
     if old.discards_volumes {
         volumes::delete_of(state, name);
     }
-    record_event(state, name, "Deleted", "workload removed".into());
+    state.info(name, "Deleted", "workload removed");
     Ok(Reply::Done)
 }
 
@@ -179,7 +178,7 @@ pub(super) fn put_new(state: &mut State, name: &WorkloadName, labels: &Labels, s
         }
         WorkloadKind::Job => put_run(state, workload),
     }
-    record_event(state, name, "Created", describe_scale(spec));
+    state.info(name, "Created", describe_scale(spec));
 }
 
 /// Stores a workload's next revision. For a job, this starts a new run.
@@ -241,14 +240,9 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
         false => state.put_workload(new),
     }
     reassign_slots(state);
-    record_event(state, &old.name, "Updated", message);
+    state.info(&old.name, "Updated", message);
     if adjusted {
-        record_event(
-            state,
-            &old.name,
-            "UpdatedInPlace",
-            "applied the new values to the running tasks".into(),
-        );
+        state.info(&old.name, "UpdatedInPlace", "applied the new values to the running tasks");
         warnings.extend(overcommit_warning(state, &old.name));
     }
     Ok(updated(old.spec, warnings))
@@ -499,8 +493,4 @@ pub(super) fn unchanged() -> Reply {
 
 pub(super) fn updated(previous: WorkloadSpec, warnings: Vec<String>) -> Reply {
     Reply::Workload { change: WorkloadChange::Updated, previous: Some(Box::new(previous)), warnings }
-}
-
-pub(super) fn record_event(state: &mut State, name: &WorkloadName, reason: &str, message: String) {
-    state.event(EventLevel::Info, format!("workload/{name}"), reason, message);
 }

@@ -4,7 +4,9 @@
 //! counter, and each object and each object kind has its own retention limit. Events caused by users count
 //! against separate limits from system events.
 
+use dray_model::VolumeId;
 use dray_model::event::{Event, shorten};
+use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +22,41 @@ const EVENTS_PER_KIND: usize = 10_000;
 const REPEAT_WITHIN_EVENTS: usize = 10;
 const REPEAT_WITHIN_MS: u64 = 15 * 60 * 1000;
 const MESSAGE_BYTES_MAX: usize = 1024;
+
+/// The name of something that an event can be about.
+pub(crate) trait EventObject: std::fmt::Display {
+    /// The object's kind, which precedes its name in the event, as in `task/web-0`.
+    const PREFIX: &str;
+}
+
+impl EventObject for WorkloadName {
+    const PREFIX: &str = "workload/";
+}
+
+impl EventObject for TaskId {
+    const PREFIX: &str = "task/";
+}
+
+impl EventObject for NodeName {
+    const PREFIX: &str = "node/";
+}
+
+impl EventObject for MigrationId {
+    const PREFIX: &str = "migration/";
+}
+
+impl EventObject for CheckpointName {
+    const PREFIX: &str = "checkpoint/";
+}
+
+impl EventObject for VolumeId {
+    const PREFIX: &str = "volume/";
+}
+
+/// A name that already includes its kind, such as `image/redis`.
+impl EventObject for String {
+    const PREFIX: &str = "";
+}
 
 /// The cluster's recent events, each with its position (sequence number). An event that is merged with a
 /// repeat of itself gets a new position.

@@ -2,12 +2,13 @@
 //! watchers, and marks the affected nodes, whose assignments (what each must run and know) must be sent
 //! again.
 
+use super::events::EventObject;
 use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State};
 use crate::outcome::{AffectedNodes, Change};
 use crate::version::ClusterVersion;
 use crate::witness::WitnessSets;
 use dray_model::balancer::BalancerSettings;
-use dray_model::event::{Event, EventLevel as Severity};
+use dray_model::event::{Event, EventLevel};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
 use dray_model::spec::Template;
@@ -457,13 +458,22 @@ impl State {
         }
     }
 
-    /// Records a user-visible event.
-    pub(crate) fn event(&mut self, level: Severity, object: String, reason: &str, message: String) {
+    /// Records a user-visible event about something that went as expected.
+    pub(crate) fn info(&mut self, object: &impl EventObject, reason: &str, message: impl Into<String>) {
+        self.event(EventLevel::Info, object, reason, message.into());
+    }
+
+    /// Records a user-visible event about something that may need attention.
+    pub(crate) fn warn(&mut self, object: &impl EventObject, reason: &str, message: impl Into<String>) {
+        self.event(EventLevel::Warning, object, reason, message.into());
+    }
+
+    fn event<O: EventObject>(&mut self, level: EventLevel, object: &O, reason: &str, message: String) {
         let position = self.tables.events.push(Event {
             index: self.tables.applied,
             at_ms: self.tables.clock_ms,
             level,
-            object,
+            object: format!("{}{object}", O::PREFIX),
             reason: reason.to_owned(),
             message,
             by: self.user.clone().unwrap_or_default(),
