@@ -196,7 +196,7 @@ impl Leader<'_> {
             };
             let node = self.cluster.handle().view(|state| {
                 let task = state.task(&failure.task)?;
-                let node = state.node(task.node.as_ref()?)?;
+                let node = state.node_of(task)?;
                 Some((node.name.clone(), node.info.peer_address, failed_container(task)))
             });
             let Some((node, address, container)) = node else { continue };

@@ -1,7 +1,7 @@
 //! The leader's registry of agent sessions and heartbeats, shared by the sessions and the leader loop.
 
 use crate::cluster::Cluster;
-use dray_model::{Liveness, Node, NodeName};
+use dray_model::{Node, NodeName};
 use parking_lot::Mutex;
 use scheduler_core::admission::Admission;
 use scheduler_core::assignment::CheckpointAssignments;
@@ -177,7 +177,7 @@ impl SessionRegistry {
     pub fn all_support(&self, state: &State, protocol: u32) -> bool {
         let term = self.term.lock();
         let knows = |node: &Node| term.sessions.get(&node.name).is_some_and(|open| open.protocol >= protocol);
-        state.nodes().values().filter(|node| node.liveness == Liveness::Ready).all(knows)
+        state.ready_nodes().all(knows)
     }
 
     /// Records a node's heartbeat. `generation` identifies the version of the assignment that the node is

@@ -61,9 +61,14 @@ pub struct Node {
 pub type LabelChanges = BTreeMap<String, Option<String>>;
 
 impl Node {
+    /// Whether the node's agent sends heartbeats, so that the node has not been declared lost.
+    pub fn is_ready(&self) -> bool {
+        self.liveness == Liveness::Ready
+    }
+
     /// Whether new tasks may be placed on the node.
     pub fn is_schedulable(&self) -> bool {
-        self.liveness == Liveness::Ready && !self.cordoned && !self.draining && !self.disk_pressure
+        self.is_ready() && !self.cordoned && !self.draining && !self.disk_pressure
     }
 }
 

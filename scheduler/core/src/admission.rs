@@ -18,7 +18,7 @@
 //! log; the roll call is only in the leader's memory.
 
 use crate::state::State;
-use dray_model::{Liveness, NodeName};
+use dray_model::NodeName;
 use std::collections::BTreeSet;
 
 /// Decides whether a Raft leader may serve agents, or must first check that its log is not older than what
@@ -83,7 +83,7 @@ impl Admission {
     pub fn is_open(&mut self, state: &State, term: u64) -> bool {
         let is_trusted = self.is_trusted;
         let roll_call = self.roll_call_of(term);
-        let mut ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
+        let mut ready = state.ready_nodes();
         if !roll_call.is_over && (is_trusted || ready.all(|node| roll_call.responded.contains(&node.name))) {
             roll_call.is_over = true;
             self.is_trusted = true;

@@ -37,6 +37,7 @@ pub use unknown_volumes::plan_record_volumes;
 
 use crate::codec::digest_of;
 use crate::command::{Command, Op};
+use crate::outcome::OpResult;
 use crate::outcome::{Outcome, Reply};
 use crate::place::TargetSelection;
 use crate::refusal::Refusal;
@@ -92,7 +93,7 @@ pub fn apply_noop(state: &mut State, index: u64) {
     state.begin(index, 0);
 }
 
-fn apply_once(state: &mut State, id: &str, op: &Op) -> Result<Reply, Refusal> {
+fn apply_once(state: &mut State, id: &str, op: &Op) -> OpResult {
     let digest = digest_of(&op.without_choices());
     match state.requests().look_up(id, digest) {
         RequestLookup::Repeated(reply) => return Ok(reply.clone()),
@@ -111,7 +112,7 @@ fn apply_batch(state: &mut State, steps: &[Op]) -> Reply {
 }
 
 #[expect(clippy::too_many_lines, reason = "a table: one line for each kind of entry")]
-fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
+fn apply_op(state: &mut State, op: &Op) -> OpResult {
     hold::check_allows(state, op)?;
     match op {
         Op::ApplyWorkload { name, labels, spec, etag } => {

@@ -87,7 +87,7 @@ fn task_assignment(
     epoch: Epoch,
     on_node_loss: NodeLossPolicy,
 ) -> Option<TaskAssignment> {
-    let template = state.template(&task.id.workload, task.revision)?;
+    let template = state.template_of(task)?;
     let image = state.image(&template.container().image);
     let image_of = |other: &Container| {
         Some((other.name.clone(), image_assignment(state, node, state.image(&other.image)?)))
@@ -256,10 +256,8 @@ fn peers(state: &State, here: &NodeName) -> BTreeMap<NodeName, PeerNode> {
 /// The container images that a node should hold or remove. It holds those of its current and incoming tasks,
 /// plus its share of all images so that each survives a node loss.
 fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
-    let run = state.tasks_on(node).map(|task| (task, task.revision));
-    let incoming = state.migrations().values().filter(|m| m.is_undecided() && m.target == *node);
-    let incoming = incoming.filter_map(|m| state.task(&m.task)).map(|task| (task, task.revision));
-    let templates = run.chain(incoming).filter_map(|(task, r)| state.template(&task.id.workload, r));
+    let templates =
+        state.tasks_on(node).chain(state.incoming_tasks(node)).filter_map(|task| state.template_of(task));
     let used = templates.flat_map(|template| template.images()).filter_map(|image| state.image(image));
     let former = state.superseded_images_in_use();
     let is_needed = |image: &&Image| !image.is_superseded() || former.contains(image.reference.as_str());
@@ -282,6 +280,6 @@ fn image_assignment(state: &State, here: &NodeName, image: &Image) -> ImageAssig
 
 fn holders(state: &State, here: &NodeName, image: &Image) -> Vec<SocketAddr> {
     let after = image.holders.range::<NodeName, _>(here..).chain(image.holders.range::<NodeName, _>(..here));
-    let ready = after.filter_map(|name| state.node(name)).filter(|node| node.liveness == Liveness::Ready);
+    let ready = after.filter_map(|name| state.node(name)).filter(|node| node.is_ready());
     ready.take(IMAGE_HOLDERS_MAX).map(|node| node.info.peer_address).collect()
 }

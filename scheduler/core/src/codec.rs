@@ -3,8 +3,7 @@
 
 use crate::command::{Command, Op};
 use crate::hash::digest;
-use crate::outcome::Reply;
-use crate::refusal::Refusal;
+use crate::outcome::OpResult;
 use crate::state::{State, StateTables};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -57,12 +56,12 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, DecodeError> {
 }
 
 /// Encodes a command's result for the scheduler that forwarded the command.
-pub fn encode_result(result: &Result<Reply, Refusal>) -> Result<Vec<u8>, EncodeError> {
+pub fn encode_result(result: &OpResult) -> Result<Vec<u8>, EncodeError> {
     encode("a command's result", result)
 }
 
 /// Decodes a command's result as received from the leader.
-pub fn decode_result(bytes: &[u8]) -> Result<Result<Reply, Refusal>, DecodeError> {
+pub fn decode_result(bytes: &[u8]) -> Result<OpResult, DecodeError> {
     decode("a command's result", bytes)
 }
 

@@ -32,8 +32,8 @@ pub(crate) mod witnesses;
 
 use crate::command::Op;
 use crate::state::State;
+use dray_model::Node;
 use dray_model::ids::NodeName;
-use dray_model::{Liveness, Node};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Heartbeat interval, lease duration and node loss timeout.
@@ -158,7 +158,7 @@ impl LivenessTracker {
             .collect();
         for node in state.nodes().values() {
             let session = self.ensure_session(&node.name, state.session(&node.name).unwrap_or_default());
-            if node.liveness == Liveness::Ready && self.check_lost(state, node, session, &seats, now_ms) {
+            if node.is_ready() && self.check_lost(state, node, session, &seats, now_ms) {
                 verdicts.push(Op::MarkNodeLost { node: node.name.clone(), session: session.number });
             }
         }
@@ -237,7 +237,7 @@ impl LivenessTracker {
     /// before it runs anything again.
     fn prune_witness_sets(&self, state: &State) -> Option<Op> {
         state.witnesses().acknowledged_at(u64::MAX)?;
-        let live = state.nodes().values().filter(|node| node.liveness == Liveness::Ready && !node.deleting);
+        let live = state.ready_nodes().filter(|node| !node.deleting);
         let acked_generations =
             live.map(|node| self.sessions.get(&node.name).map_or(0, |session| session.acked_generation));
         let since = state.witnesses().acknowledged_at(acked_generations.min().unwrap_or(u64::MAX))?;
@@ -249,8 +249,7 @@ impl LivenessTracker {
         let is_heard = |node: &&Node| {
             self.age_ms(&node.name, now_ms).is_some_and(|age_ms| age_ms < self.timing.lease_ms / 2)
         };
-        let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-        ready.filter(|node| !is_heard(node)).map(|node| node.name.clone()).collect()
+        state.ready_nodes().filter(|node| !is_heard(node)).map(|node| node.name.clone()).collect()
     }
 
     /// Returns the commands that mark nodes as silent (missing heartbeats) or no longer silent. Users thus
@@ -267,8 +266,7 @@ impl LivenessTracker {
                 silent,
             })
         };
-        let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
-        ready.filter_map(change).collect()
+        state.ready_nodes().filter_map(change).collect()
     }
 
     /// Time since this leader last had a heartbeat from a node. `None` if it never did, or if it has declared

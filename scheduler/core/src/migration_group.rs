@@ -10,7 +10,7 @@ use crate::state::State;
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::OnTimeout;
-use dray_model::{Liveness, Migration, MigrationPhase, Task};
+use dray_model::{Migration, MigrationPhase, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Prefix of a migration's `reason` text that marks it as requested by a node drain.
@@ -82,8 +82,7 @@ pub(crate) fn limit_scopes<'a>(members: impl IntoIterator<Item = &'a Migration>)
 /// The number of migration groups in progress on each node and between each pair of nodes. A committed
 /// migration with a lost target node doesn't count, because the target may never come back to finish it.
 pub(crate) fn in_progress(state: &State) -> BTreeMap<LimitScope<'_>, u32> {
-    let is_lost = |node: &NodeName| state.node(node).is_none_or(|node| node.liveness == Liveness::Lost);
-    let rests = |m: &Migration| !m.is_undecided() && is_lost(&m.target);
+    let rests = |m: &Migration| !m.is_undecided() && !state.is_ready(&m.target);
     let mut seen = BTreeSet::new();
     let mut count = BTreeMap::new();
     for migration in state.migrations().values().filter(|m| m.is_in_progress() && !rests(m)) {
@@ -108,14 +107,13 @@ pub(crate) fn can_start(state: &State, members: &[Migration], limit: impl Fn(Lim
 
 /// Whether a migration group whose pre-copy doesn't converge may be forced to freeze.
 pub(crate) fn may_be_forced<'a>(state: &State, members: impl IntoIterator<Item = &'a Migration>) -> bool {
-    let heard = |node: &NodeName| state.node(node).is_some_and(|node| node.liveness == Liveness::Ready);
     let forcible = |params: &MigrationParams| match params.on_timeout {
         OnTimeout::Cancel => false,
         OnTimeout::Force | OnTimeout::PostCopy => true,
     };
     members.into_iter().all(|m| {
         let copying = MigrationPhase::Prepared <= m.phase && m.phase <= MigrationPhase::Converged;
-        copying && !m.forced && forcible(&m.params) && heard(&m.source)
+        copying && !m.forced && forcible(&m.params) && state.is_ready(&m.source)
     })
 }
 
@@ -124,7 +122,7 @@ const DRAIN_ATTEMPTS_MAX: usize = 3;
 
 /// Returns a refusal if the current drain has used up its attempts to migrate the task.
 pub(crate) fn drain_retries_exhausted(state: &State, task: &Task) -> Option<Refusal> {
-    let node = state.node(task.node.as_ref()?).filter(|node| node.draining)?;
+    let node = state.node_of(task).filter(|node| node.draining)?;
     let by_drain = |m: &&Migration| {
         m.task == task.id && m.source == node.name && m.reason.starts_with(DRAIN_REASON_PREFIX)
     };

@@ -7,11 +7,14 @@ use dray_model::spec::WorkloadSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The result of applying an operation: its reply, or why it was refused.
+pub type OpResult = Result<Reply, Refusal>;
+
 /// The result and effects of applying one command. Identical on every scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
     /// The reply to the caller. A refused command has changed nothing.
-    pub result: Result<Reply, Refusal>,
+    pub result: OpResult,
     /// The cluster objects (workloads, tasks, nodes and so on) that the command wrote or removed, in order
     /// and without duplicates. One that is missing from the replicated state was removed.
     pub changes: Vec<Change>,

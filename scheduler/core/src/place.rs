@@ -184,7 +184,7 @@ fn extra_volume_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
 /// failover or for the node.
 fn volume_node(state: &State, task: &TaskId, spec: &WorkloadSpec) -> Option<PinnedNode> {
     let volume = state.volumes().of_slot(task).next().filter(|_| spec.template.has_volumes())?;
-    let is_lost = state.node(&volume.node).is_none_or(|node| node.liveness == Liveness::Lost);
+    let is_lost = !state.is_ready(&volume.node);
     let is_chosen = spec.on_node_loss.is_some_and(NodeLossPolicy::is_leased);
     let has_replica = VolumeGroup::of(state, volume).complete_replica().is_some();
     let goes_on = is_lost && is_chosen && !has_replica && spec.template.replication().is_none();

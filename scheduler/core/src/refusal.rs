@@ -272,6 +272,15 @@ pub enum RefusalKind {
 }
 
 impl Refusal {
+    /// Creates the refusal for one invalid field.
+    pub(crate) fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Refusal {
+        Refusal::Invalid { violations: vec![Violation { field: field.into(), problem: problem.into() }] }
+    }
+
+    /// Refuses a command if validation found any invalid fields.
+    pub(crate) fn check_violations(violations: Vec<Violation>) -> Result<(), Refusal> {
+        if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
+    }
     pub fn kind(&self) -> RefusalKind {
         match self {
             Refusal::UnknownWorkload { .. }

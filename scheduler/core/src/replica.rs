@@ -30,7 +30,7 @@ pub use setup::{BootstrapMembers, ReplicaConfig};
 use crate::apply::{apply, apply_noop};
 use crate::codec;
 use crate::command::{Command, Op};
-use crate::outcome::AffectedNodes;
+use crate::outcome::{AffectedNodes, OpResult};
 use crate::state::State;
 use crate::version::ClusterVersion;
 use continuity::{Header, OwnLog, Verdict};
@@ -398,12 +398,7 @@ impl Replica {
     }
 
     /// Responds to the proposal that this scheduler made at this Raft log entry's index, if there is one.
-    fn respond(
-        &mut self,
-        entry: &Entry,
-        result: Result<crate::Reply, crate::Refusal>,
-        effects: &mut Effects,
-    ) {
+    fn respond(&mut self, entry: &Entry, result: OpResult, effects: &mut Effects) {
         if let Some((term, ticket)) = self.proposals.remove(&entry.index) {
             let done = AppliedProposal { index: entry.index, result };
             let result = if term == entry.term { Ok(done) } else { Err(LeadershipLost::Dropped) };

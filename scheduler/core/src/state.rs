@@ -33,6 +33,7 @@ pub(crate) use usage::{ResourceClaim, disk, effective_requests, has_stopped};
 pub use volumes::Volumes;
 
 use crate::outcome::{AffectedNodes, Change};
+use crate::refusal::Refusal;
 use crate::version::ClusterVersion;
 use crate::witness::WitnessSets;
 use dray_model::address::ClusterCidr;
@@ -127,22 +128,14 @@ impl State {
     }
 
     pub(crate) fn from_tables(tables: StateTables) -> State {
+        let restoring = tables.tasks.values().filter(|task| task.restore.is_some());
+        let with_affinity = tables.workloads.values().filter(|w| w.spec.template.affinity.names_workloads());
         State {
             usage: AllocationIndex::of(&tables),
             keepers: KeeperIndex::of(&tables),
             progress: ReconcileIndex::of(&tables),
-            restoring: tables
-                .tasks
-                .values()
-                .filter(|task| task.restore.is_some())
-                .map(|t| t.id.clone())
-                .collect(),
-            with_affinity: tables
-                .workloads
-                .values()
-                .filter(|w| w.spec.template.affinity.names_workloads())
-                .map(|w| w.name.clone())
-                .collect(),
+            restoring: restoring.map(|task| task.id.clone()).collect(),
+            with_affinity: with_affinity.map(|workload| workload.name.clone()).collect(),
             tables,
             changes: Vec::new(),
             concerned: AffectedNodes::default(),
@@ -205,6 +198,16 @@ impl State {
         self.tables.workloads.get(name)
     }
 
+    /// Returns a workload, or the refusal for a command that names an unknown one.
+    pub fn require_workload(&self, name: &WorkloadName) -> Result<&Workload, Refusal> {
+        self.workload(name).ok_or_else(|| Refusal::UnknownWorkload { name: name.clone() })
+    }
+
+    /// Returns the template of the workload revision that a task runs.
+    pub fn template_of(&self, task: &Task) -> Option<&Arc<Template>> {
+        self.template(&task.id.workload, task.revision)
+    }
+
     /// Returns the template of a workload revision, if it is still stored.
     pub fn template(&self, name: &WorkloadName, revision: u64) -> Option<&Arc<Template>> {
         self.tables.templates.get(name)?.get(&revision)
@@ -218,6 +221,11 @@ impl State {
         self.tables.tasks.get(id)
     }
 
+    /// Returns a task, or the refusal for a command that names an unknown one.
+    pub fn require_task(&self, id: &TaskId) -> Result<&Task, Refusal> {
+        self.task(id).ok_or_else(|| Refusal::UnknownTask { task: id.clone() })
+    }
+
     /// Returns a workload's tasks, ordered by slot (replica ordinal).
     pub fn tasks_of(&self, name: &WorkloadName) -> impl DoubleEndedIterator<Item = &Task> + use<'_> {
         let from = TaskId { workload: name.clone(), slot: 0 };
@@ -229,6 +237,12 @@ impl State {
     pub fn tasks_on(&self, node: &NodeName) -> impl Iterator<Item = &Task> + use<'_> {
         let ids = self.usage.of_node(node).tasks.iter();
         ids.filter_map(|id| self.tables.tasks.get(id))
+    }
+
+    /// Returns the tasks whose migration to a node is neither committed nor aborted yet.
+    pub(crate) fn incoming_tasks<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Task> {
+        let incoming = self.migrations().values().filter(move |m| m.is_undecided() && m.target == *node);
+        incoming.filter_map(|migration| self.task(&migration.task))
     }
 
     /// Returns the tasks that will be restored from a checkpoint, each with the checkpoint's name.
@@ -251,8 +265,7 @@ impl State {
         let Some(owner) = &task.node else { return true };
         let ended = task.observed.phase == TaskPhase::Stopped;
         let leased = self.epoch_grants().on_node_loss(&task.id).is_leased();
-        let lost = self.node(owner).is_none_or(|node| node.liveness == Liveness::Lost);
-        (ended || (lost && leased)) && !self.is_fenced(task)
+        (ended || (!self.is_ready(owner) && leased)) && !self.is_fenced(task)
     }
 
     /// Whether a task has exited permanently. Its container won't be restarted, even if its node is lost.
@@ -304,6 +317,21 @@ impl State {
 
     pub fn node(&self, name: &NodeName) -> Option<&Node> {
         self.tables.nodes.get(name)
+    }
+
+    /// Returns a node, or the refusal for a command that names an unknown one.
+    pub fn require_node(&self, name: &NodeName) -> Result<&Node, Refusal> {
+        self.node(name).ok_or_else(|| Refusal::UnknownNode { node: name.clone() })
+    }
+
+    /// Returns the node that a task is assigned to.
+    pub fn node_of(&self, task: &Task) -> Option<&Node> {
+        self.node(task.node.as_ref()?)
+    }
+
+    /// Returns the nodes that aren't lost.
+    pub fn ready_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes().values().filter(|node| node.is_ready())
     }
 
     /// Returns the ID of a node agent's latest session: the Raft log index of its registration.
@@ -378,6 +406,11 @@ impl State {
         self.tables.volumes.records().get(id)
     }
 
+    /// Returns a volume, or the refusal for a command that names an unknown one.
+    pub fn require_volume(&self, id: &VolumeId) -> Result<&Volume, Refusal> {
+        self.volume(id).ok_or_else(|| Refusal::UnknownVolume { id: id.clone() })
+    }
+
     /// Returns the volumes that migrate with a task: all volumes under the task's name, if its template
     /// declares any.
     pub(crate) fn carried_volumes(&self, id: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
@@ -386,7 +419,7 @@ impl State {
 
     /// Whether a node exists and isn't lost.
     pub(crate) fn is_ready(&self, node: &NodeName) -> bool {
-        self.node(node).is_some_and(|node| node.liveness == Liveness::Ready)
+        self.node(node).is_some_and(Node::is_ready)
     }
 
     /// Returns the task that uses a volume: the task that the volume is named after, as long as its workload

@@ -7,11 +7,11 @@ use super::stream::{ResponseStream, forward_until_error, relay};
 use super::tasks::render_task;
 use super::watch::WatchSource;
 use super::{Api, WriteOptions, concurrently_deleted};
+use dray_model::Checkpoint;
 use dray_model::checkpoint::{CheckpointOrigin, CheckpointSubject};
 use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
 use dray_model::selector::Selector;
 use dray_model::spec::Labels;
-use dray_model::{Checkpoint, Liveness};
 use dray_proto::convert::ValidationError;
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
@@ -222,7 +222,7 @@ fn restored(state: &State, reply: Reply) -> Option<wire::Task> {
 fn export_source(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr, String), Refusal> {
     let checkpoint = restorable(state, name)?;
     let ready = checkpoint.holders.iter().filter_map(|name| state.node(name));
-    let ready = ready.filter(|node| node.liveness == Liveness::Ready);
+    let ready = ready.filter(|node| node.is_ready());
     let lacks = |node: &NodeName| chain(state, checkpoint).filter(|one| !one.holders.contains(node)).count();
     let nobody = || Refusal::CheckpointUnavailable {
         name: name.clone(),

@@ -5,7 +5,6 @@
 //! don't start.
 
 use super::Api;
-use dray_model::Liveness;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Container, Template};
 use dray_model::validate::Violation;
@@ -97,8 +96,7 @@ fn prepare_check(state: &State, name: &WorkloadName, container: &Container) -> O
     let image = state.image(&container.image).filter(|_| !is_known)?;
     let holders = image.holders.iter().filter_map(|holder| state.node(holder));
     // Skip hollow nodes: they report no kernel, and nothing listens at their address.
-    let able =
-        holders.filter(|node| node.liveness == Liveness::Ready && !node.info.capabilities.kernel.is_empty());
+    let able = holders.filter(|node| node.is_ready() && !node.info.capabilities.kernel.is_empty());
     Some(ContainerCheck {
         request: CheckContainerRequest {
             container: Some(container.clone().into()),

@@ -17,7 +17,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the first container image that a task in phase `Preparing` needs and its node doesn't have yet.
 pub(super) fn missing_image<'s>(state: &'s State, task: &Task) -> Option<&'s Image> {
     let node = task.node.as_ref().filter(|_| task.observed.phase == TaskPhase::Preparing)?;
-    let containers = &state.template(&task.id.workload, task.revision)?.containers;
+    let containers = &state.template_of(task)?.containers;
     containers
         .iter()
         .filter_map(|container| state.image(&container.image))
@@ -35,7 +35,7 @@ impl Api {
     async fn fetch_progress(&self, shown: &mut wire::Task) -> Option<()> {
         let (node, address, digest) = self.cluster.handle().view(|state| {
             let task = state.task(&shown.id.parse().ok()?)?;
-            let node = state.node(task.node.as_ref()?)?;
+            let node = state.node_of(task)?;
             Some((node.name.clone(), node.info.peer_address, missing_image(state, task)?.digest.clone()))
         })?;
         let mut agent = self.agents.images_client(&node, address).ok()?;

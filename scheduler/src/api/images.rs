@@ -4,11 +4,11 @@
 use super::error::{missing, refusal_status, relayed};
 use super::{Api, WriteOptions, stream};
 use dray_linux::clock::unix_ms;
+use dray_model::Node;
 use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;
 use dray_model::image::{PullPolicy, normalized};
 use dray_model::spec::Template;
-use dray_model::{Liveness, Node};
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use scheduler_core::{Command, Op, Refusal, State, apply};
@@ -132,7 +132,7 @@ impl Api {
             let unknown = || refusal_status(Refusal::UnknownImage { reference: reference.clone() });
             let image = state.image(&reference).ok_or_else(unknown)?;
             let holders = image.holders.iter().filter_map(|name| state.node(name));
-            let agents = self.image_agents(holders.filter(|node| node.liveness == Liveness::Ready))?;
+            let agents = self.image_agents(holders.filter(|node| node.is_ready()))?;
             if agents.is_empty() {
                 return Err(with_reason(
                     Code::Unavailable,
@@ -250,8 +250,7 @@ pub(super) fn receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
 /// nodes may have a full disk and sort after the others. Hollow nodes (simulated, for scalability tests) sort
 /// last.
 pub(super) fn receivers(state: &State) -> Vec<&Node> {
-    let mut ready: Vec<&Node> =
-        state.nodes().values().filter(|node| node.liveness == Liveness::Ready).collect();
+    let mut ready: Vec<&Node> = state.ready_nodes().collect();
     ready.sort_by_cached_key(|node| {
         (node.info.capabilities.kernel.is_empty(), node.cordoned, Reverse(state.free(node).memory_bytes))
     });

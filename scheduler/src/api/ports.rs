@@ -2,7 +2,6 @@
 //! listeners are not tracked in the Raft log.
 
 use super::Api;
-use dray_model::Liveness;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Protocol, Template};
 use dray_model::validate::Violation;
@@ -74,7 +73,7 @@ fn newly_published(state: &State, name: &WorkloadName, template: &Template) -> V
 /// Returns the ready nodes, except hollow nodes (simulated, for scalability tests), which have no kernel and
 /// no ports.
 fn ready_nodes(state: &State) -> Vec<(NodeName, SocketAddr)> {
-    let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
+    let ready = state.ready_nodes();
     let real = ready.filter(|node| !node.info.capabilities.kernel.is_empty());
     real.map(|node| (node.name.clone(), node.info.peer_address)).collect()
 }

@@ -10,7 +10,6 @@ use super::error::{parse_field, refusal_status};
 use super::images::{ImageAgent, receivers};
 use super::stream::ResponseStream;
 use crate::prepull::ImagePuller;
-use dray_model::Liveness;
 use dray_model::ids::NodeName;
 use dray_model::image::{DEFAULT_REGISTRY, Image, normalized, registry_name, repository, split_host};
 use dray_model::secret::{SecretId, SecretKind};
@@ -232,7 +231,7 @@ fn peers(state: &State, puller: &NodeName, reference: &str) -> Vec<String> {
     for image in images {
         if peers.len() < LAYER_PEERS_MAX && !peers.iter().any(|peer| image.holders.contains(&peer.name)) {
             let mut holders = image.holders.iter().filter_map(|name| state.node(name));
-            peers.extend(holders.find(|node| node.liveness == Liveness::Ready));
+            peers.extend(holders.find(|node| node.is_ready()));
         }
     }
     peers.iter().map(|peer| peer.info.peer_address.to_string()).collect()

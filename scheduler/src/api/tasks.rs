@@ -197,7 +197,7 @@ impl WatchSource for WatchedTasks {
 /// Converts a task to its API message, adding its workload's labels, its container image and the reason why
 /// it isn't running.
 pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut PendingReasons<'a>) -> wire::Task {
-    let image = state.template(&task.id.workload, task.revision).map(|t| t.container().image.clone());
+    let image = state.template_of(task).map(|t| t.container().image.clone());
     let awaited = super::image_progress::missing_image(state, task);
     let message = match (reasons.of(task), awaited) {
         (none, Some(image)) if none.is_empty() => format!("waiting for image {}", image.reference),
@@ -210,7 +210,7 @@ pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut Pendi
         image_progress: awaited.map(|_| wire::ImageProgress::default()),
         pinned: state.is_daemon_task(task),
         transfer_phase: wire::TransferPhase::from(migration_activity(state, task)).into(),
-        silent: task.node.as_ref().and_then(|node| state.node(node)).is_some_and(|node| node.silent),
+        silent: state.node_of(task).is_some_and(|node| node.silent),
         containers: render_containers(state, task),
         ..task.clone().into()
     }
@@ -231,7 +231,7 @@ fn migration_activity(state: &State, task: &Task) -> TransferPhase {
 /// Returns the API status of each container of a multi-container task, in template order. Empty for a
 /// single-container task.
 fn render_containers(state: &State, task: &Task) -> Vec<wire::ContainerStatus> {
-    let template = state.template(&task.id.workload, task.revision).filter(|t| t.containers.len() > 1);
+    let template = state.template_of(task).filter(|t| t.containers.len() > 1);
     let render = |container: &Container| {
         let reported = task.observed.containers.iter().find(|reported| reported.name == container.name);
         wire::ContainerStatus {

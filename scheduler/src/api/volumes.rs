@@ -3,7 +3,7 @@
 use super::error::{parse_field, refusal_status, relayed};
 use super::stream::{ResponseStream, forward_until_error, relay};
 use super::{Api, WriteOptions, concurrently_deleted};
-use dray_model::{Liveness, NodeName, TaskId, Volume, VolumeDir, VolumeId};
+use dray_model::{NodeName, TaskId, Volume, VolumeDir, VolumeId};
 use dray_proto::convert::ValidationError;
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
@@ -171,9 +171,7 @@ impl Api {
 fn dirs_by_node(state: &State) -> BTreeMap<(NodeName, SocketAddr), Vec<String>> {
     let mut dirs: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for volume in state.volumes().records().values() {
-        if let Some(node) =
-            state.node(&volume.node).filter(|node| node.liveness == Liveness::Ready && !node.silent)
-        {
+        if let Some(node) = state.node(&volume.node).filter(|node| node.is_ready() && !node.silent) {
             dirs.entry((node.name.clone(), node.info.peer_address)).or_default().push(volume.dir.to_string());
         }
     }
@@ -209,7 +207,7 @@ fn locate_volumes(
     id: Option<&VolumeId>,
 ) -> Result<(NodeName, SocketAddr, Vec<Volume>), Refusal> {
     let volumes: Vec<Volume> = match id {
-        Some(id) => vec![state.volume(id).ok_or_else(|| Refusal::UnknownVolume { id: id.clone() })?.clone()],
+        Some(id) => vec![state.require_volume(id)?.clone()],
         None => {
             let unknown = || Refusal::UnknownVolume { id: VolumeId { task: task.clone(), name: "*".into() } };
             VolumeGroup::of_slot(state, task).ok_or_else(unknown)?.volumes().cloned().collect()
@@ -217,7 +215,7 @@ fn locate_volumes(
     };
     let Volume { id, node, .. } = &volumes[0];
     let lost = || Refusal::VolumeNodeLost { id: id.clone(), node: node.clone() };
-    let node = state.node(node).filter(|node| node.liveness == Liveness::Ready).ok_or_else(lost)?;
+    let node = state.node(node).filter(|node| node.is_ready()).ok_or_else(lost)?;
     Ok((node.name.clone(), node.info.peer_address, volumes))
 }
 
@@ -233,7 +231,7 @@ struct ImportTarget {
 /// schedulable node with the most free disk space.
 fn import_target(state: &State, slot: &TaskId) -> Option<ImportTarget> {
     let others: Vec<&NodeName> = state.volumes().of_slot(slot).map(|other| &other.node).collect();
-    let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
+    let ready = state.ready_nodes();
     let best = ready.max_by_key(|node| {
         (others.contains(&&node.name), node.is_schedulable(), state.free(node).disk_bytes)
     })?;

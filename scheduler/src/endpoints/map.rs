@@ -99,7 +99,7 @@ fn location_of(state: &State, object: &Change) -> Option<Location> {
     match object {
         Change::Task(id) => {
             let task = state.task(id).filter(|task| task.observed.phase != TaskPhase::Stopped)?;
-            Some((task.ip, state.node(task.node.as_ref()?)?.info.underlay_ip))
+            Some((task.ip, state.node_of(task)?.info.underlay_ip))
         }
         Change::Node(name) => state.node(name).map(|node| (node.overlay_ip, node.info.underlay_ip)),
         Change::Workload(_)

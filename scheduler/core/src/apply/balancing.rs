@@ -2,11 +2,11 @@
 
 use super::{stale, tasks};
 use crate::command::Preemption;
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use dray_model::balancer::{BalancerMode, BalancerSettings, QuietHours};
-use dray_model::validate::Violation;
 use dray_model::{DesiredState, TaskId};
 
 pub(super) fn configure(
@@ -14,7 +14,7 @@ pub(super) fn configure(
     mode: Option<BalancerMode>,
     eagerness: Option<u32>,
     quiet_hours: Option<&[QuietHours]>,
-) -> Result<Reply, Refusal> {
+) -> OpResult {
     let old = state.balancer();
     let new = BalancerSettings {
         mode: mode.unwrap_or(old.mode),
@@ -24,7 +24,7 @@ pub(super) fn configure(
     let range = BalancerSettings::EAGERNESS;
     if !range.contains(&new.eagerness) {
         let problem = format!("must be between {} and {}", range.start(), range.end());
-        return Err(Refusal::Invalid { violations: vec![Violation { field: "eagerness".into(), problem }] });
+        return Err(Refusal::invalid("eagerness", problem));
     }
     if new != *old {
         let quiet = new.quiet_hours.as_ref().map_or("none".into(), ToString::to_string);
@@ -37,7 +37,7 @@ pub(super) fn configure(
 
 /// Stops all the tasks chosen for preemption, or none if the plan is outdated. They are rescheduled wherever
 /// there is capacity.
-pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> Result<Reply, Refusal> {
+pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> OpResult {
     let Preemption { pending, node, victims } = preemption;
     let priority = |id: &TaskId| state.workload(&id.workload).map(|workload| workload.spec.priority);
     let is_preemptible = |id: &TaskId| {

@@ -5,6 +5,7 @@
 
 use super::{tasks, workloads};
 use crate::checkpoints::{after_reboot, chain, over_replicated, restorable};
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::place::checkpointing::check;
 use crate::refusal::Refusal;
@@ -33,7 +34,7 @@ pub(super) struct CheckpointRequest<'a> {
 }
 
 /// Records a new checkpoint, which makes the task's node take it.
-pub(super) fn create(state: &mut State, request: &CheckpointRequest<'_>) -> Result<Reply, Refusal> {
+pub(super) fn create(state: &mut State, request: &CheckpointRequest<'_>) -> OpResult {
     let begin = check(state, request.task, request.base)?;
     let name = match request.name {
         Some(name) => check_name_unused(state, name)?,
@@ -97,7 +98,7 @@ fn generate_name(state: &State, task: &TaskId) -> CheckpointName {
 /// Captures the task's current identity and spec for the checkpoint record.
 fn subject(state: &State, task: &Task, base: Option<&CheckpointName>) -> Option<CheckpointSubject> {
     let workload = state.workload(&task.id.workload)?;
-    let template = Template::clone(state.template(&task.id.workload, task.revision)?);
+    let template = Template::clone(state.template_of(task)?);
     let image = state.image(&template.container().image);
     Some(CheckpointSubject {
         task: task.id.clone(),
@@ -171,7 +172,7 @@ fn remove_holder(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName)
 }
 
 /// Removes surplus nodes from the holders of each checkpoint file that has more copies than it needs.
-pub(super) fn release(state: &mut State) -> Result<Reply, Refusal> {
+pub(super) fn release(state: &mut State) -> OpResult {
     for (name, holders) in over_replicated(state) {
         if let Some(checkpoint) = state.checkpoint(&name).cloned() {
             state.put_checkpoint(Checkpoint { holders, ..checkpoint });
@@ -279,7 +280,7 @@ pub(super) fn fail_of_task(state: &mut State, task: &TaskId, failure: &str) {
 }
 
 /// Fails a checkpoint that the planner found past its deadline.
-pub(super) fn time_out(state: &mut State, name: &CheckpointName, failure: &str) -> Result<Reply, Refusal> {
+pub(super) fn time_out(state: &mut State, name: &CheckpointName, failure: &str) -> OpResult {
     let checkpoint = existing(state, name)?;
     if checkpoint.phase != CheckpointPhase::Taking {
         return Err(Refusal::Stale { what: format!("checkpoint {name} is in progress") });
@@ -289,7 +290,7 @@ pub(super) fn time_out(state: &mut State, name: &CheckpointName, failure: &str) 
 }
 
 /// Marks a checkpoint as deleted. Its file is kept as long as an incremental checkpoint depends on it.
-pub(super) fn delete(state: &mut State, name: &CheckpointName) -> Result<Reply, Refusal> {
+pub(super) fn delete(state: &mut State, name: &CheckpointName) -> OpResult {
     let checkpoint = existing(state, name)?;
     let restored = state.tasks().values().find(|task| task.restore.as_ref() == Some(name));
     if let Some(task) = restored {
@@ -329,8 +330,8 @@ pub(super) fn import(
     node: &NodeName,
     name: &CheckpointName,
     &CheckpointImport { subject, file, figures: stats, needs }: &CheckpointImport<'_>,
-) -> Result<Reply, Refusal> {
-    state.node(node).ok_or_else(|| Refusal::UnknownNode { node: node.clone() })?;
+) -> OpResult {
+    state.require_node(node)?;
     let name = check_name_unused(state, name)?;
     let message = format!("checkpoint of {} imported on {node}, {} bytes", subject.task, file.size_bytes);
     state.put_checkpoint(Checkpoint {
@@ -373,7 +374,7 @@ pub(super) fn restore(
     state: &mut State,
     name: &CheckpointName,
     as_workload: Option<&WorkloadName>,
-) -> Result<Reply, Refusal> {
+) -> OpResult {
     let subject = restorable(state, name)?.subject.clone();
     match as_workload {
         None => restore_in_place(state, name, &subject),
@@ -383,16 +384,11 @@ pub(super) fn restore(
 
 /// Stops the original task if it is running, and marks it to be restored from the checkpoint at its next
 /// placement.
-fn restore_in_place(
-    state: &mut State,
-    name: &CheckpointName,
-    subject: &CheckpointSubject,
-) -> Result<Reply, Refusal> {
+fn restore_in_place(state: &mut State, name: &CheckpointName, subject: &CheckpointSubject) -> OpResult {
     check_original_task(state, name, subject)?;
     let id = &subject.task;
-    let unknown = || Refusal::UnknownTask { task: id.clone() };
-    let task = state.task(id).cloned().ok_or_else(unknown)?;
-    if task.desired == DesiredState::Run && !state.is_vacant(&task) {
+    let task = state.require_task(id)?;
+    if task.desired == DesiredState::Run && !state.is_vacant(task) {
         tasks::stop(state, id)?;
     }
     state.edit_task(id, |task| {
@@ -457,7 +453,7 @@ fn restore_as(
     name: &CheckpointName,
     subject: CheckpointSubject,
     workload: &WorkloadName,
-) -> Result<Reply, Refusal> {
+) -> OpResult {
     if state.workload(workload).is_some() {
         return Err(Refusal::WorkloadExists { name: workload.clone() });
     }

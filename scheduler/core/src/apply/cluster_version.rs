@@ -2,8 +2,8 @@
 //! that agents query before renewing their own leases while there is no Raft leader.
 
 use super::stale;
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
-use crate::refusal::Refusal;
 use crate::state::State;
 use crate::version::ClusterVersion;
 use crate::witness::WitnessSets;
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 /// Raises the cluster version (the version of the rules that all schedulers follow) by one. The leader has
 /// already checked that all members support the new version.
-pub(super) fn raise(state: &mut State, to: ClusterVersion) -> Result<Reply, Refusal> {
+pub(super) fn raise(state: &mut State, to: ClusterVersion) -> OpResult {
     if to != state.cluster_version().next() {
         return Err(stale(format!("the next cluster version is {to}")));
     }
@@ -20,7 +20,7 @@ pub(super) fn raise(state: &mut State, to: ClusterVersion) -> Result<Reply, Refu
     Ok(Reply::Done)
 }
 
-pub(super) fn choose_witnesses(state: &mut State, members: &BTreeSet<NodeName>) -> Result<Reply, Refusal> {
+pub(super) fn choose_witnesses(state: &mut State, members: &BTreeSet<NodeName>) -> OpResult {
     let known = members.iter().all(|name| state.node(name).is_some());
     if members.is_empty() || !known || state.witnesses().is_full() {
         return Err(stale("the proposed witness set is valid".into()));
@@ -30,7 +30,7 @@ pub(super) fn choose_witnesses(state: &mut State, members: &BTreeSet<NodeName>) 
     Ok(Reply::Done)
 }
 
-pub(super) fn prune_witness_sets(state: &mut State, since: u64) -> Result<Reply, Refusal> {
+pub(super) fn prune_witness_sets(state: &mut State, since: u64) -> OpResult {
     if since > state.witnesses().since() {
         return Err(stale(format!("log entry {since} chose a witness set")));
     }

@@ -4,6 +4,7 @@
 use super::stale;
 use super::volume_replicas::{discard_replicas, require_fresh_snapshot};
 use super::volumes::{detach, detach_with_warning, existing_group};
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::replication::{FailoverBlocker, VolumeGroup, counterpart};
@@ -13,7 +14,7 @@ use dray_model::{DesiredState, Volume, VolumeDir, VolumeId, VolumeReplica};
 
 /// Fails a task's volumes over to their replicas automatically, because the node with the primary copies is
 /// lost.
-pub(super) fn fail_over(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
+pub(super) fn fail_over(state: &mut State, task: &TaskId) -> OpResult {
     if !state.can_fail_over(task) {
         return Err(stale(format!("{task} can fail over to its volume replicas")));
     }
@@ -21,7 +22,7 @@ pub(super) fn fail_over(state: &mut State, task: &TaskId) -> Result<Reply, Refus
 }
 
 /// Fails a task's volumes over to their replicas regardless of replication lag.
-pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
+pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
     let refuse = |why: String| Refusal::NoFailover { task: task.clone(), why };
     let group = VolumeGroup::of_slot(state, task).ok_or_else(|| refuse("the task has no volumes".into()))?;
     match group.failover() {
@@ -87,7 +88,7 @@ fn promoted(volume: &Volume, complete: &VolumeReplica) -> Option<Volume> {
 
 /// Completes moving a task's volumes to another node while no task uses them, by promoting their in-sync
 /// replicas there.
-pub(super) fn promote(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
+pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
     let group = existing_group(state, id)?;
     let is_there = group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
     if !is_there || !group.is_idle() || !group.must_leave() {
@@ -141,9 +142,9 @@ fn abandon(state: &mut State, volume: Volume) -> Volume {
 
 /// Handles a user's request to move a volume, with the other volumes of its task, to another node. They must
 /// not be in use.
-pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> Result<Reply, Refusal> {
+pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> OpResult {
     let group = existing_group(state, id)?;
-    let node = state.node(to).ok_or_else(|| Refusal::UnknownNode { node: to.clone() })?;
+    let node = state.require_node(to)?;
     let destination = Some(to.clone()).filter(|to| *to != group.first().node);
     let refuse = |why: String| Err(Refusal::VolumeUnavailable { id: id.clone(), why });
     if destination.is_some() {

@@ -4,6 +4,7 @@
 use super::abort::abort_where;
 use super::stale;
 use crate::command::Op;
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -28,7 +29,7 @@ pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
     if is_harmless || state.identity().hold().is_none() { Ok(()) } else { Err(Refusal::ClusterOnHold) }
 }
 
-pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> Result<Reply, Refusal> {
+pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> OpResult {
     let Err(mismatch @ LogMismatch::Behind { .. }) = state.identity().check_contains(Some(&seen)) else {
         return Err(stale(format!("{node} is ahead of the log")));
     };
@@ -39,7 +40,7 @@ pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> Re
     Ok(Reply::Done)
 }
 
-pub(super) fn resume(state: &mut State) -> Result<Reply, Refusal> {
+pub(super) fn resume(state: &mut State) -> OpResult {
     let hold = state.identity().hold().cloned().ok_or(Refusal::ClusterNotOnHold)?;
     state.identity_mut().resume();
     state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);

@@ -1,6 +1,6 @@
 //! Imports and deletes container images, and tracks which nodes hold them.
 
-use super::nodes;
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -15,8 +15,8 @@ pub(super) fn import(
     reference: &str,
     digest: &str,
     size_bytes: u64,
-) -> Result<Reply, Refusal> {
-    nodes::existing(state, node)?;
+) -> OpResult {
+    state.require_node(node)?;
     if state.images().get(reference).is_some_and(|image| image.digest != digest) {
         untag(state, reference);
     }
@@ -37,7 +37,7 @@ pub(super) fn import(
 }
 
 /// Deletes an unused container image from all nodes.
-pub(super) fn delete(state: &mut State, reference: &str) -> Result<Reply, Refusal> {
+pub(super) fn delete(state: &mut State, reference: &str) -> OpResult {
     let unknown = || Refusal::UnknownImage { reference: reference.into() };
     let image = state.images().get(reference).ok_or_else(unknown)?;
     if let Some(user) = state.user_of(image) {

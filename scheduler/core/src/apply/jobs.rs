@@ -9,7 +9,7 @@
 //! node is lost.
 
 use super::stale;
-use super::workloads::existing;
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -35,7 +35,7 @@ pub(super) fn put_run(state: &mut State, mut workload: Workload) {
 }
 
 /// Starts the cron run scheduled for `due_ms`.
-pub(super) fn start_run(state: &mut State, name: &WorkloadName, due_ms: u64) -> Result<Reply, Refusal> {
+pub(super) fn start_run(state: &mut State, name: &WorkloadName, due_ms: u64) -> OpResult {
     let old = due(state, name, due_ms)?;
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     put_run(state, Workload { revision, etag, scheduled_ms: due_ms, ..old });
@@ -44,12 +44,7 @@ pub(super) fn start_run(state: &mut State, name: &WorkloadName, due_ms: u64) -> 
 }
 
 /// Skips the cron run scheduled for `due_ms`.
-pub(super) fn skip_run(
-    state: &mut State,
-    name: &WorkloadName,
-    due_ms: u64,
-    why: &str,
-) -> Result<Reply, Refusal> {
+pub(super) fn skip_run(state: &mut State, name: &WorkloadName, due_ms: u64, why: &str) -> OpResult {
     let old = due(state, name, due_ms)?;
     state.put_workload(Workload { scheduled_ms: due_ms, ..old });
     state.warn(name, "RunSkipped", why);
@@ -58,7 +53,7 @@ pub(super) fn skip_run(
 
 /// Returns the cron workload if its run at `due_ms` hasn't been started or skipped yet.
 fn due(state: &State, name: &WorkloadName, due_ms: u64) -> Result<Workload, Refusal> {
-    let workload = existing(state, name)?;
+    let workload = state.require_workload(name)?.clone();
     let is_due = workload.spec.cron.is_some() && !workload.deleting && workload.scheduled_ms < due_ms;
     if is_due { Ok(workload) } else { Err(stale(format!("a run of {name} is due"))) }
 }
@@ -69,8 +64,8 @@ pub(super) fn finish_run(
     name: &WorkloadName,
     revision: u64,
     failure: Option<&TaskFailure>,
-) -> Result<Reply, Refusal> {
-    let mut workload = existing(state, name)?;
+) -> OpResult {
+    let mut workload = state.require_workload(name)?.clone();
     if workload.revision != revision || !workload.has_active_run() || workload.deleting {
         return Err(stale(format!("run {revision} of {name} is active")));
     }

@@ -4,6 +4,7 @@ use super::abort::abort_undecided;
 use super::stale;
 use crate::command::{PlannedMigration, RebalanceTrigger};
 use crate::migration_group::{self, LimitScope, can_start, may_be_forced};
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::place::{
     ClusterSnapshot, FeasibleMigration, MigrationRequest, TargetSelection, check_migration, check_migrations,
@@ -13,7 +14,6 @@ use crate::state::State;
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
 use dray_model::migration::{MigrationStats, PhaseTime};
 use dray_model::spec::MigrationOverrides;
-use dray_model::validate::Violation;
 use dray_model::{Migration, MigrationPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +25,9 @@ pub(super) fn create(
     aim: TargetSelection<'_>,
     overrides: &MigrationOverrides,
     reason: &str,
-) -> Result<Reply, Refusal> {
+) -> OpResult {
     if tasks.is_empty() {
-        let violation = Violation { field: "tasks".into(), problem: "must not be empty".into() };
-        return Err(Refusal::Invalid { violations: vec![violation] });
+        return Err(Refusal::invalid("tasks", "must not be empty"));
     }
     let mut group = None;
     let mut ids = Vec::new();
@@ -45,11 +44,7 @@ pub(super) fn create(
 }
 
 /// Requests the migrations of a load balancing plan, skipping those that are no longer possible.
-pub(super) fn rebalance(
-    state: &mut State,
-    plan: &[PlannedMigration],
-    trigger: RebalanceTrigger,
-) -> Result<Reply, Refusal> {
+pub(super) fn rebalance(state: &mut State, plan: &[PlannedMigration], trigger: RebalanceTrigger) -> OpResult {
     let is_automatic = trigger == RebalanceTrigger::Automatic;
     if is_automatic && !state.balancer().mode.migrates() {
         return Err(stale("the balancer is on".into()));
@@ -78,8 +73,7 @@ fn request(
     way: FeasibleMigration,
     reason: &str,
 ) -> Result<(), Refusal> {
-    let unknown = || Refusal::UnknownTask { task: task.clone() };
-    let epoch = state.task(task).ok_or_else(unknown)?.epoch;
+    let epoch = state.require_task(task)?.epoch;
     let message = format!("{task} from {} to {}: {reason}", way.source, way.target);
     let reason = state.user().map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
     state.epoch_grants_mut().reserve(task, epoch.next());
@@ -114,7 +108,7 @@ pub(super) fn reserve(
     id: MigrationId,
     limits: &BTreeMap<NodeName, u32>,
     link_limit: Option<u32>,
-) -> Result<Reply, Refusal> {
+) -> OpResult {
     let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
     let limit = |site: LimitScope<'_>| match site {
         LimitScope::Node(node) => limits.get(node).copied().unwrap_or(0),
@@ -135,7 +129,7 @@ pub(super) fn reserve(
 
 /// Forces a migration: the source nodes freeze the tasks although pre-copy hasn't converged. The migration's
 /// deadline is reset to the time allowed for the freeze.
-pub(super) fn force(state: &mut State, id: MigrationId) -> Result<Reply, Refusal> {
+pub(super) fn force(state: &mut State, id: MigrationId) -> OpResult {
     let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
     if !may_be_forced(state, &members) {
         return Err(Refusal::Stale { what: format!("{id} can be forced") });
@@ -151,7 +145,7 @@ pub(super) fn force(state: &mut State, id: MigrationId) -> Result<Reply, Refusal
     Ok(Reply::Done)
 }
 
-pub(super) fn abort(state: &mut State, id: MigrationId, failure: &str) -> Result<Reply, Refusal> {
+pub(super) fn abort(state: &mut State, id: MigrationId, failure: &str) -> OpResult {
     let migration = state.migration(id).ok_or(Refusal::UnknownMigration { id })?;
     let phase = migration.phase;
     if abort_undecided(state, id, failure) {

@@ -23,7 +23,7 @@ pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
         return Ok(());
     }
     let problem = format!("{name} is reserved for the cluster's nodes in `allowFrom`; choose another name");
-    Err(Refusal::Invalid { violations: vec![Violation { field: "metadata.name".into(), problem }] })
+    Err(Refusal::invalid("metadata.name", problem))
 }
 
 /// Refuses to publish a port that another workload has published.
@@ -46,7 +46,7 @@ pub(super) fn check_ports(state: &State, name: &WorkloadName, spec: &WorkloadSpe
             violations.push(Violation { field, problem: format!("{problem}; choose another port") });
         }
     }
-    if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
+    Refusal::check_violations(violations)
 }
 
 /// The published ports of a workload, each with its path in the manifest.

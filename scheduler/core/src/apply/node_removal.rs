@@ -4,18 +4,18 @@
 //! for it. It also still counts toward the cluster's size, and the leader declares a node lost only while it
 //! hears from half of all nodes.
 
-use super::nodes::existing;
 use super::{checkpoints, daemons, images, report, volumes};
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::{Liveness, Volume, VolumeId};
+use dray_model::{Volume, VolumeId};
 
 /// Marks a node as permanently shut down. The planner removes it later.
-pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> Result<Reply, Refusal> {
-    let node = existing(state, name)?;
-    if !force && node.liveness == Liveness::Ready {
+pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResult {
+    let node = state.require_node(name)?.clone();
+    if !force && node.is_ready() {
         return Err(Refusal::NodeReady { node: name.clone() });
     }
     // Tasks with volume replicas can fail over, so they lose nothing.
@@ -51,8 +51,8 @@ fn owned_tasks(state: &State, name: &NodeName) -> Vec<TaskId> {
 
 /// Removes a node from the replicated state. Its tasks may be rescheduled; its container images, checkpoint
 /// files and volumes are forgotten.
-pub(super) fn remove(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
-    let node = existing(state, name)?;
+pub(super) fn remove(state: &mut State, name: &NodeName) -> OpResult {
+    let node = state.require_node(name)?.clone();
     if !state.is_removable(&node) {
         return Err(Refusal::Stale { what: format!("{name} is deleted and lost") });
     }

@@ -5,19 +5,19 @@ use super::checkpoints::{fail_where, restore_after_reboot};
 use super::cluster_version::init_witnesses;
 use super::daemons;
 use super::volume_replicas::require_fresh_snapshot;
+use crate::outcome::OpResult;
 use crate::outcome::{BlockedTask, Reply};
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::{State, has_stopped};
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::{LabelChanges, NodeInfo};
-use dray_model::validate::Violation;
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
 use std::collections::BTreeSet;
 
 /// Registers a node agent's new session with the leader. The node keeps the tasks it owns; if it was declared
 /// lost since its last session, some may have been reassigned.
-pub(super) fn register(state: &mut State, name: &NodeName, about: &NodeInfo) -> Result<Reply, Refusal> {
+pub(super) fn register(state: &mut State, name: &NodeName, about: &NodeInfo) -> OpResult {
     check_addresses(state, name, about)?;
     match state.node(name).cloned() {
         Some(old) => reregister(state, old, about),
@@ -37,15 +37,14 @@ fn check_addresses(state: &State, name: &NodeName, new: &NodeInfo) -> Result<(),
     if state.node(name).is_some_and(|own| shared(own) == [true; 2]) {
         return Ok(());
     }
-    let mut others =
-        state.nodes().values().filter(|node| node.name != *name && node.liveness == Liveness::Ready);
+    let mut others = state.ready_nodes().filter(|node| node.name != *name);
     let Some(owner) = others.find(|node| shared(node).contains(&true)) else { return Ok(()) };
     let NodeInfo { underlay_ip, peer_address, .. } = &owner.info;
     let problem = format!(
         "{} already uses {underlay_ip} and {peer_address}; configure unique addresses for {name}",
         owner.name
     );
-    Err(Refusal::Invalid { violations: vec![Violation { field: "address".into(), problem }] })
+    Err(Refusal::invalid("address", problem))
 }
 
 fn reregister(state: &mut State, old: Node, about: &NodeInfo) {
@@ -100,8 +99,7 @@ fn join(state: &mut State, name: &NodeName, about: &NodeInfo) -> Result<(), Refu
 /// Marks as stopped the tasks with volumes that still refer to a deleted node of the same name. Their volumes
 /// were abandoned with that node, so the new node must not resume them. Rescheduling gives them new volumes.
 fn stop_tasks_of_predecessor(state: &mut State, name: &NodeName) {
-    let has_volumes =
-        |task: &&Task| state.template(&task.id.workload, task.revision).is_some_and(|t| t.has_volumes());
+    let has_volumes = |task: &&Task| state.template_of(task).is_some_and(|t| t.has_volumes());
     let left = state.tasks_on(name).filter(has_volumes).filter(|task| !state.has_exited(task));
     for id in left.map(|task| task.id.clone()).collect::<Vec<_>>() {
         state.edit_task(&id, |task| task.observed.phase = TaskPhase::Stopped);
@@ -110,8 +108,8 @@ fn stop_tasks_of_predecessor(state: &mut State, name: &NodeName) {
 
 /// Checks that `session` is the node's current session and that the node isn't lost.
 pub(super) fn check_session(state: &State, name: &NodeName, session: u64) -> Result<(), Refusal> {
-    let node = existing(state, name)?;
-    let current = state.session(name) == Some(session) && node.liveness == Liveness::Ready;
+    let node = state.require_node(name)?;
+    let current = state.session(name) == Some(session) && node.is_ready();
     if current { Ok(()) } else { Err(Refusal::SessionExpired { node: name.clone(), session }) }
 }
 
@@ -137,7 +135,7 @@ fn abort_of_node(state: &mut State, name: &NodeName, failure: &str) {
 
 /// Marks a node as lost after its agent stopped sending heartbeats. The agent's session number makes this a
 /// compare-and-set: the command is refused if the node has registered again since it was proposed.
-pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> Result<Reply, Refusal> {
+pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> OpResult {
     check_session(state, name, session)?;
     let now_ms = state.clock_ms();
     state.edit_node(name, |node| {
@@ -170,7 +168,7 @@ pub(super) fn record_warnings(
     name: &NodeName,
     session: u64,
     warnings: &[(String, String)],
-) -> Result<Reply, Refusal> {
+) -> OpResult {
     check_session(state, name, session)?;
     for (reason, message) in warnings {
         state.warn(name, reason, message);
@@ -178,12 +176,7 @@ pub(super) fn record_warnings(
     Ok(Reply::Done)
 }
 
-pub(super) fn record_silence(
-    state: &mut State,
-    name: &NodeName,
-    session: u64,
-    silent: bool,
-) -> Result<Reply, Refusal> {
+pub(super) fn record_silence(state: &mut State, name: &NodeName, session: u64, silent: bool) -> OpResult {
     check_session(state, name, session)?;
     set_silent(state, name, silent);
     Ok(Reply::Done)
@@ -199,8 +192,8 @@ fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
     }
 }
 
-pub(super) fn label(state: &mut State, name: &NodeName, changes: &LabelChanges) -> Result<Reply, Refusal> {
-    let mut node = existing(state, name)?;
+pub(super) fn label(state: &mut State, name: &NodeName, changes: &LabelChanges) -> OpResult {
+    let mut node = state.require_node(name)?.clone();
     node.label_overrides.extend(changes.clone());
     relabel(&mut node);
     state.put_node(node);
@@ -218,8 +211,8 @@ pub(super) fn taint(
     name: &NodeName,
     add: &BTreeSet<String>,
     remove: &BTreeSet<String>,
-) -> Result<Reply, Refusal> {
-    let node = existing(state, name)?;
+) -> OpResult {
+    let node = state.require_node(name)?.clone();
     let taints = &(&node.taints - remove) | add;
     if taints != node.taints {
         let all = taints.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
@@ -240,18 +233,16 @@ fn relabel(node: &mut Node) {
     }
 }
 
-pub(super) fn cordon(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
-    let node = existing(state, name)?;
-    if !node.cordoned {
+pub(super) fn cordon(state: &mut State, name: &NodeName) -> OpResult {
+    if !state.require_node(name)?.cordoned {
         state.edit_node(name, |node| node.cordoned = true);
         state.info(name, "Cordoned", "node is unschedulable");
     }
     Ok(Reply::Done)
 }
 
-pub(super) fn uncordon(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
-    let node = existing(state, name)?;
-    if node.cordoned {
+pub(super) fn uncordon(state: &mut State, name: &NodeName) -> OpResult {
+    if state.require_node(name)?.cordoned {
         state.edit_node(name, |node| {
             node.cordoned = false;
             node.draining = false;
@@ -266,9 +257,8 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> Result<Reply, Refu
 
 /// Marks a node as draining, which makes the planner migrate its tasks. [`crate::place::plan_drain`] previews
 /// the result.
-pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
-    let node = existing(state, name)?;
-    if !node.draining {
+pub(super) fn drain(state: &mut State, name: &NodeName) -> OpResult {
+    if !state.require_node(name)?.draining {
         let now_ms = state.clock_ms();
         state.edit_node(name, |node| {
             node.cordoned = true;
@@ -301,12 +291,8 @@ pub(super) fn record_disk_pressure(state: &mut State, name: &NodeName, is_short:
 }
 
 /// Records the result of a drain: either the node is empty, or the `blocked` tasks can't leave it.
-pub(super) fn record_drain_result(
-    state: &mut State,
-    name: &NodeName,
-    blocked: &[BlockedTask],
-) -> Result<Reply, Refusal> {
-    let node = existing(state, name)?;
+pub(super) fn record_drain_result(state: &mut State, name: &NodeName, blocked: &[BlockedTask]) -> OpResult {
+    let node = state.require_node(name)?.clone();
     if !node.draining {
         return Err(Refusal::Stale { what: format!("{name} is being drained") });
     }
@@ -323,8 +309,4 @@ pub(super) fn record_drain_result(
         node.left_by_drain = Some(blocked.iter().map(|one| one.task.clone()).collect())
     });
     Ok(Reply::Done)
-}
-
-pub(super) fn existing(state: &State, name: &NodeName) -> Result<Node, Refusal> {
-    state.node(name).cloned().ok_or_else(|| Refusal::UnknownNode { node: name.clone() })
 }

@@ -4,6 +4,7 @@
 //! whichever comes second is refused. A pause ends automatically when the task stops or restarts
 //! ([`Task::keeps_pause_of`]).
 
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::place::checkpointing::check_task;
 use crate::refusal::Refusal;
@@ -11,8 +12,8 @@ use crate::state::State;
 use dray_model::ids::TaskId;
 use dray_model::{Task, TaskPhase};
 
-pub(super) fn set(state: &mut State, id: &TaskId, paused: bool) -> Result<Reply, Refusal> {
-    let task = state.task(id).ok_or_else(|| Refusal::UnknownTask { task: id.clone() })?;
+pub(super) fn set(state: &mut State, id: &TaskId, paused: bool) -> OpResult {
+    let task = state.require_task(id)?;
     if task.paused == paused {
         return Ok(Reply::Done);
     }

@@ -5,8 +5,8 @@ use super::abort::abort_undecided;
 use super::checkpoints::apply_report;
 use super::{images, volumes};
 use crate::migration_group;
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
-use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, TaskReport};
 use dray_model::ids::{MigrationId, NodeName, TaskId};
@@ -22,7 +22,7 @@ pub(super) fn report(
     migrations: &[MigrationReport],
     images: &[ImageReport],
     checkpoints: &[CheckpointReport],
-) -> Result<Reply, Refusal> {
+) -> OpResult {
     tasks.iter().for_each(|report| observe(state, node, report));
     migrations.iter().for_each(|report| progress(state, node, report));
     images.iter().for_each(|report| images::apply_report(state, node, report));

@@ -2,6 +2,7 @@
 
 use super::updates::put_revision;
 use super::workloads::updated;
+use crate::outcome::OpResult;
 use crate::outcome::{Reply, WorkloadChange};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -42,7 +43,7 @@ pub(super) struct PutSecretArgs<'a> {
     pub(super) project: &'a str,
 }
 
-pub(super) fn put(state: &mut State, request: &PutSecretArgs<'_>) -> Result<Reply, Refusal> {
+pub(super) fn put(state: &mut State, request: &PutSecretArgs<'_>) -> OpResult {
     let PutSecretArgs { id, given, mode, deferred, project } = *request;
     let known = state.secret(id).map(|secret| secret.values.clone());
     let (exists, old) = (known.is_some(), known.unwrap_or_default());
@@ -69,7 +70,7 @@ pub(super) fn put(state: &mut State, request: &PutSecretArgs<'_>) -> Result<Repl
     Ok(Reply::Secret { change, effects })
 }
 
-pub(super) fn delete(state: &mut State, id: &SecretId) -> Result<Reply, Refusal> {
+pub(super) fn delete(state: &mut State, id: &SecretId) -> OpResult {
     state.secret(id).ok_or_else(|| Refusal::UnknownSecret { id: id.clone() })?;
     let users = state.users_of_secret(id);
     if !users.is_empty() {
@@ -117,7 +118,7 @@ pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Re
             }
         }
     }
-    if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
+    Refusal::check_violations(violations)
 }
 
 /// Warns about unprotected passwords in a spec, unless the previous spec had the same problem.
@@ -182,7 +183,7 @@ fn check_size(values: &SealedValues) -> Result<(), Refusal> {
         return Ok(());
     }
     let problem = format!("exceeds {} KiB together with the existing keys", SECRET_BYTES_MAX >> 10);
-    Err(Refusal::Invalid { violations: vec![Violation { field: "data".into(), problem }] })
+    Err(Refusal::invalid("data", problem))
 }
 
 /// Propagates a secret change to the workloads that use it. Returns a message for each effect.

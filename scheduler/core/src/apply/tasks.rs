@@ -6,6 +6,7 @@ use super::report::{cancel_target_work, finish_all};
 use super::stale;
 use super::volumes;
 use crate::checkpoints::{StartSource, start_source};
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
 use crate::refusal::Refusal;
@@ -15,8 +16,8 @@ use dray_model::task::TaskStatus;
 use dray_model::{DesiredState, Task, TaskPhase};
 use std::net::Ipv4Addr;
 
-pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> Result<Reply, Refusal> {
-    let workload = state.workload(name).ok_or_else(|| Refusal::UnknownWorkload { name: name.clone() })?;
+pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> OpResult {
+    let workload = state.require_workload(name)?;
     let revision = workload.revision;
     let id = TaskId { workload: name.clone(), slot };
     if !workload.wants(slot) || state.task(&id).is_some() {
@@ -62,14 +63,14 @@ pub(super) fn put_new(
 }
 
 /// Assigns an unowned task to a node, with a new fencing epoch.
-pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<Reply, Refusal> {
-    let task = existing(state, id)?;
+pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult {
+    let task = state.require_task(id)?.clone();
     let name = &id.workload;
-    let workload = state.workload(name).ok_or_else(|| Refusal::UnknownWorkload { name: name.clone() })?;
+    let workload = state.require_workload(name)?;
     if !state.is_waiting(&task) || task.suspended.is_some() {
         return Err(stale(format!("task {id} is waiting for placement")));
     }
-    let target = state.node(node).ok_or_else(|| Refusal::UnknownNode { node: node.clone() })?;
+    let target = state.require_node(node)?;
     let start = start_source(state, &task, workload);
     let needs = TaskRequirements::to_start(state, id, &workload.spec, &start);
     let unfit = |blocker| Refusal::TargetUnfit { task: id.clone(), node: node.clone(), problem: blocker };
@@ -116,8 +117,8 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
 
 /// Stops a task at the planner's request. Refused if the task has completed in the meantime: a stopped task
 /// is rescheduled, so it would run again.
-pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
-    if state.is_wanted(id) && state.is_done(&existing(state, id)?) {
+pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> OpResult {
+    if state.is_wanted(id) && state.is_done(state.require_task(id)?) {
         return Err(stale(format!("task {id} has not completed")));
     }
     stop(state, id)
@@ -125,8 +126,8 @@ pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> Result<Reply, Refu
 
 /// Requests that the task's node stop it. The same Raft log entry fails an in-progress checkpoint and aborts
 /// an uncommitted migration, so that its source and target see a single decision.
-pub(super) fn stop(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
-    let task = existing(state, id)?;
+pub(super) fn stop(state: &mut State, id: &TaskId) -> OpResult {
+    let task = state.require_task(id)?.clone();
     if task.desired == DesiredState::Stop {
         return Err(stale(format!("task {id} is not being stopped")));
     }
@@ -138,8 +139,8 @@ pub(super) fn stop(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
 }
 
 /// Removes a task that no node owns and that its workload no longer needs.
-pub(super) fn remove(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
-    let task = existing(state, id)?;
+pub(super) fn remove(state: &mut State, id: &TaskId) -> OpResult {
+    let task = state.require_task(id)?.clone();
     if state.is_wanted(id) || !state.is_vacant(&task) {
         return Err(stale(format!("task {id} is stopped and not needed")));
     }
@@ -147,8 +148,4 @@ pub(super) fn remove(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     state.remove_task(id);
     state.info(id, "Removed", format!("released IP address {}", task.ip));
     Ok(Reply::Done)
-}
-
-fn existing(state: &State, id: &TaskId) -> Result<Task, Refusal> {
-    state.task(id).cloned().ok_or_else(|| Refusal::UnknownTask { task: id.clone() })
 }

@@ -3,11 +3,10 @@
 //!
 //! They are recorded as detached volumes, such as `db-0/data.1`. No task uses one until a user attaches it.
 
-use super::nodes::existing;
 use super::volumes::free_number;
 use crate::command::Op;
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
-use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::volume::StoredVolume;
 use dray_model::{NodeName, Volume, VolumeDir};
@@ -36,8 +35,8 @@ pub(super) fn record(
     state: &mut State,
     node: &NodeName,
     volumes: &BTreeMap<VolumeDir, StoredVolume>,
-) -> Result<Reply, Refusal> {
-    existing(state, node)?;
+) -> OpResult {
+    state.require_node(node)?;
     // Volumes of a slot that arrived on the node together form one consistency group and share a number.
     let mut numbers = BTreeMap::new();
     for (dir, StoredVolume { size_bytes, modified_ms }) in unknown(state, node, volumes) {

@@ -2,7 +2,8 @@
 
 use super::daemons::reassign_slots;
 use super::stale;
-use super::workloads::{check_etag, check_feasible, check_not_deleting, existing, unchanged, updated};
+use super::workloads::{check_feasible, editable, unchanged, updated};
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -23,16 +24,11 @@ pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, ori
     let rollout = rollout.map(|rollout| Rollout { surge, ..rollout });
     let mut new = Workload { rollout, ..new };
     if new.revisions.is_empty() {
-        add_to_history(
-            &mut new,
-            old.revision,
-            Revision { created_ms: old.created_ms, ..revision_of(old, RevisionOrigin::Apply) },
-        );
+        add_to_history(&mut new, old.revision, revision_of(old, RevisionOrigin::Apply, old.created_ms));
     }
-    let revision = Revision { created_ms: state.clock_ms(), ..revision_of(&new, origin) };
-    let number = new.revision;
-    add_to_history(&mut new, number, revision);
     let (name, revision) = (new.name.clone(), new.revision);
+    let record = revision_of(&new, origin, state.clock_ms());
+    add_to_history(&mut new, revision, record);
     state.put_workload(new);
     if origin != RevisionOrigin::Restart {
         adopt_matching_tasks(state, &name, revision);
@@ -66,11 +62,11 @@ fn rollout(state: &State, old: &Workload, origin: RevisionOrigin) -> Option<Roll
     Some(Rollout { from, since_ms: state.clock_ms(), paused: false, surge: 0 })
 }
 
-fn revision_of(workload: &Workload, origin: RevisionOrigin) -> Revision {
+fn revision_of(workload: &Workload, origin: RevisionOrigin, created_ms: u64) -> Revision {
     let image = workload.spec.template.container().image.clone();
     let sidecars = workload.spec.template.secondary_containers();
     let secondary_images = sidecars.map(|other| (other.name.clone(), other.image.clone())).collect();
-    Revision { created_ms: 0, origin, image, secondary_images, failure: None }
+    Revision { created_ms, origin, image, secondary_images, failure: None }
 }
 
 /// Adds a revision to the workload's history and prunes the oldest ones, except the revision that a failed
@@ -108,7 +104,7 @@ fn can_be_kept(task: &Task) -> bool {
 }
 
 /// Completes a rollout once all tasks run the new revision.
-pub(super) fn complete(state: &mut State, name: &WorkloadName, revision: u64) -> Result<Reply, Refusal> {
+pub(super) fn complete(state: &mut State, name: &WorkloadName, revision: u64) -> OpResult {
     let workload = active_rollout(state, name, revision)?;
     state.put_workload(Workload { rollout: None, ..workload });
     state.info(name, "UpToDate", format!("all tasks run revision {revision}"));
@@ -116,12 +112,7 @@ pub(super) fn complete(state: &mut State, name: &WorkloadName, revision: u64) ->
 }
 
 /// Handles a failed task of the new revision: rolls back to the previous revision, or pauses the update.
-pub(super) fn fail(
-    state: &mut State,
-    name: &WorkloadName,
-    revision: u64,
-    failure: &TaskFailure,
-) -> Result<Reply, Refusal> {
+pub(super) fn fail(state: &mut State, name: &WorkloadName, revision: u64, failure: &TaskFailure) -> OpResult {
     let mut workload = active_rollout(state, name, revision)?;
     if let Some(known) = workload.revisions.get_mut(&revision) {
         known.failure = Some(failure.clone());
@@ -145,15 +136,8 @@ pub(super) fn fail(
 }
 
 /// Rolls back to revision `to` at a user's request. Defaults to the latest earlier revision that didn't fail.
-pub(super) fn undo(
-    state: &mut State,
-    name: &WorkloadName,
-    to: Option<u64>,
-    etag: Option<&str>,
-) -> Result<Reply, Refusal> {
-    let old = existing(state, name)?;
-    check_etag(name, Some(&old), etag)?;
-    check_not_deleting(&old)?;
+pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>, etag: Option<&str>) -> OpResult {
+    let old = editable(state, name, etag)?;
     let present = old.revisions.get(&old.revision).map(|known| known.origin);
     let to = match (to, present) {
         (Some(to), _) => to,
@@ -191,20 +175,16 @@ fn roll_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template
 }
 
 /// Pauses or resumes a rolling update.
-pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -> Result<Reply, Refusal> {
-    let old = existing(state, name)?;
-    check_not_deleting(&old)?;
+pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -> OpResult {
+    let old = editable(state, name, None)?;
     let rollout = old.rollout.ok_or_else(|| Refusal::NoUpdate { name: name.clone() })?;
     if rollout.paused == paused {
         return Ok(unchanged());
     }
     let etag = state.applied().to_string();
     let since_ms = if paused { rollout.since_ms } else { state.clock_ms() };
-    state.put_workload(Workload {
-        rollout: Some(Rollout { since_ms, paused, ..rollout }),
-        etag,
-        ..old.clone()
-    });
+    let rollout = Some(Rollout { since_ms, paused, ..rollout });
+    state.put_workload(Workload { rollout, etag, ..old.clone() });
     let reason = if paused { "UpdatePaused" } else { "UpdateResumed" };
     state.info(name, reason, format!("revision: {}", old.revision));
     Ok(updated(old.spec, Vec::new()))
@@ -212,7 +192,7 @@ pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -
 
 /// Returns the workload if its rollout to `revision` is in progress and not paused.
 fn active_rollout(state: &State, name: &WorkloadName, revision: u64) -> Result<Workload, Refusal> {
-    let workload = existing(state, name)?;
+    let workload = state.require_workload(name)?.clone();
     let is_active = workload.revision == revision && workload.rollout.is_some_and(|rollout| !rollout.paused);
     match is_active && !workload.deleting {
         true => Ok(workload),

@@ -66,7 +66,7 @@ pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> 
         };
         violations.push(Violation { field: format!("{field}.size"), problem });
     }
-    if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
+    Refusal::check_violations(violations)
 }
 
 /// Expands the volumes of a workload's tasks to the sizes in the template.

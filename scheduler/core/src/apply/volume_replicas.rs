@@ -6,8 +6,8 @@
 
 use super::stale;
 use super::volumes::existing_group;
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
-use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::assignment::{ReplicaReport, ReplicationOutcome};
@@ -15,7 +15,7 @@ use dray_model::ids::NodeName;
 use dray_model::{Volume, VolumeId, VolumeReplica};
 
 /// Starts replicating the volume `id` and the other volumes of its task to `node`.
-pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> Result<Reply, Refusal> {
+pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResult {
     let group = existing_group(state, id)?;
     let can_hold = state.is_ready(node) && state.node(node).is_some_and(|node| group.fits(node));
     if group.replica_node() == Some(node) || group.first().node == *node || !can_hold {
@@ -55,7 +55,7 @@ fn unique_entry(state: &State) -> u64 {
 }
 
 /// Removes the replicas of a task's volumes once they no longer need replication.
-pub(super) fn stop(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
+pub(super) fn stop(state: &mut State, id: &VolumeId) -> OpResult {
     let group = existing_group(state, id)?;
     if group.policy().is_some() || !state.is_ready(&group.first().node) {
         return Err(stale(format!("the replica of volume {id} is not needed")));
@@ -141,7 +141,7 @@ fn store(state: &mut State, volume: Volume, copy: VolumeReplica) {
 }
 
 /// Records the planner's reason why the replicas of a task's volumes are missing or lagging.
-pub(super) fn record_error(state: &mut State, id: &VolumeId, reason: &str) -> Result<Reply, Refusal> {
+pub(super) fn record_error(state: &mut State, id: &VolumeId, reason: &str) -> OpResult {
     for volume in existing_group(state, id)?.to_vec() {
         set_error(state, volume, reason);
     }

@@ -11,6 +11,7 @@ use super::failover::{follow_task, recover_volumes};
 use super::volume_expansion::expanded;
 use super::volume_replicas::{discard_replicas, open_for_writing};
 use crate::command::ImportedVolume;
+use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
@@ -173,9 +174,8 @@ pub(super) fn discarded(state: &mut State, node: &NodeName, dirs: &[VolumeDir]) 
 }
 
 /// Deletes a volume and its data at a user's request.
-pub(super) fn delete(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
-    let unknown = || Refusal::UnknownVolume { id: id.clone() };
-    let volume = state.volume(id).cloned().ok_or_else(unknown)?;
+pub(super) fn delete(state: &mut State, id: &VolumeId) -> OpResult {
+    let volume = state.require_volume(id)?.clone();
     if let Some(task) = state.user_of_volume(&volume) {
         return Err(Refusal::VolumeInUse { id: id.clone(), task: task.clone() });
     }
@@ -223,12 +223,8 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
 /// Records volumes that a user imported on a node. If they conflict with the task's existing volumes, or the
 /// task is already placed, all of them are recorded as detached (named like `data.1`) until a user attaches
 /// them.
-pub(super) fn import(
-    state: &mut State,
-    node: &NodeName,
-    imported: &[ImportedVolume],
-) -> Result<Reply, Refusal> {
-    state.node(node).ok_or_else(|| Refusal::UnknownNode { node: node.clone() })?;
+pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVolume]) -> OpResult {
+    state.require_node(node)?;
     let is_new = |one: &&ImportedVolume| state.volumes().records().values().all(|known| known.dir != one.dir);
     // A scheduler that got no response may have retried the import.
     let Some(first) = imported.first().filter(is_new) else { return Ok(Reply::Done) };
@@ -252,7 +248,7 @@ pub(super) fn import(
 /// Attaches a volume, such as a detached one, to a task by renaming it to `to`. It swaps names with the
 /// task's current volume. Volumes that were detached together are attached together, unless the user attaches
 /// one of them under a different name.
-pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> Result<Reply, Refusal> {
+pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResult {
     let group = existing_group(state, id)?;
     let is_whole = id.is_detached() && id.base_name() == to.name;
     let target = |volume: &Volume| match is_whole {
@@ -316,6 +312,5 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
 }
 
 pub(super) fn existing_group<'a>(state: &'a State, id: &VolumeId) -> Result<VolumeGroup<'a>, Refusal> {
-    let volume = state.volume(id).ok_or_else(|| Refusal::UnknownVolume { id: id.clone() })?;
-    Ok(VolumeGroup::of(state, volume))
+    Ok(VolumeGroup::of(state, state.require_volume(id)?))
 }

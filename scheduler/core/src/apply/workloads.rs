@@ -9,6 +9,7 @@ use super::spec_diff::changed_fields;
 use super::updates::put_revision;
 use super::volume_expansion;
 use super::volumes;
+use crate::outcome::OpResult;
 use crate::outcome::{Reply, WorkloadChange};
 use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
 use crate::refusal::Refusal;
@@ -28,15 +29,14 @@ pub(super) fn apply(
     labels: &Labels,
     spec: &WorkloadSpec,
     etag: Option<&str>,
-) -> Result<Reply, Refusal> {
+) -> OpResult {
     check_fields(name, labels, spec)?;
-    let old = state.workload(name).cloned();
-    let spec = &with_autoscaled_replicas(spec, old.as_ref());
+    let spec = &with_autoscaled_replicas(spec, state.workload(name));
     // Recreating a deleted workload can't overwrite anything, so ignore the etag.
-    let etag = etag.filter(|_| old.is_some());
-    check_etag(name, old.as_ref(), etag)?;
-    let Some(old) = old else { return create(state, name, labels, spec) };
-    check_not_deleting(&old)?;
+    if state.workload(name).is_none() {
+        return create(state, name, labels, spec);
+    }
+    let old = editable(state, name, etag)?;
     check_same_kind(&old.spec, spec)?;
     if old.spec.template != spec.template {
         // Only checked for a changed template: after a rollback, the current one may request less than the
@@ -61,15 +61,8 @@ fn with_autoscaled_replicas(spec: &WorkloadSpec, old: Option<&Workload>) -> Work
     WorkloadSpec { replicas: scaled.unwrap_or(spec.replicas), ..spec.clone() }
 }
 
-pub(super) fn scale(
-    state: &mut State,
-    name: &WorkloadName,
-    replicas: u32,
-    etag: Option<&str>,
-) -> Result<Reply, Refusal> {
-    let old = existing(state, name)?;
-    check_etag(name, Some(&old), etag)?;
-    check_not_deleting(&old)?;
+pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32, etag: Option<&str>) -> OpResult {
+    let old = editable(state, name, etag)?;
     check_scales(&old)?;
     if old.spec.replicas == replicas {
         return Ok(unchanged());
@@ -82,10 +75,8 @@ pub(super) fn scale(
 
 /// Starts a rolling restart: creates a new workload revision with the same template, which makes the planner
 /// replace all tasks.
-pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>) -> Result<Reply, Refusal> {
-    let old = existing(state, name)?;
-    check_etag(name, Some(&old), etag)?;
-    check_not_deleting(&old)?;
+pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>) -> OpResult {
+    let old = editable(state, name, etag)?;
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     put_next(state, &old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Restart);
     state.info(name, "Restarting", format!("revision: {revision}"));
@@ -94,14 +85,9 @@ pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>
 
 /// Marks a workload for deletion, which stops its tasks. Unless `volumes` is set, its volumes are kept for a
 /// future workload of the same name.
-pub(super) fn delete(
-    state: &mut State,
-    name: &WorkloadName,
-    etag: Option<&str>,
-    volumes: bool,
-) -> Result<Reply, Refusal> {
-    let old = existing(state, name)?;
-    check_etag(name, Some(&old), etag)?;
+pub(super) fn delete(state: &mut State, name: &WorkloadName, etag: Option<&str>, volumes: bool) -> OpResult {
+    let old = state.require_workload(name)?.clone();
+    check_etag(&old, etag)?;
     let discards_volumes = old.discards_volumes || volumes;
     if old.deleting && old.discards_volumes == discards_volumes {
         return Ok(unchanged());
@@ -113,8 +99,8 @@ pub(super) fn delete(
 }
 
 /// Removes a deleted workload once all its tasks are gone.
-pub(super) fn remove(state: &mut State, name: &WorkloadName) -> Result<Reply, Refusal> {
-    let old = existing(state, name)?;
+pub(super) fn remove(state: &mut State, name: &WorkloadName) -> OpResult {
+    let old = state.require_workload(name)?.clone();
     if !old.deleting || state.tasks_of(name).next().is_some() {
         return Err(Refusal::Stale { what: format!("workload {name} is deleted and has no tasks") });
     }
@@ -127,12 +113,7 @@ pub(super) fn remove(state: &mut State, name: &WorkloadName) -> Result<Reply, Re
     Ok(Reply::Done)
 }
 
-fn create(
-    state: &mut State,
-    name: &WorkloadName,
-    labels: &Labels,
-    spec: &WorkloadSpec,
-) -> Result<Reply, Refusal> {
+fn create(state: &mut State, name: &WorkloadName, labels: &Labels, spec: &WorkloadSpec) -> OpResult {
     check_feasible(state, &spec.template)?;
     network::check_name(name)?;
     network::check_ports(state, name, spec)?;
@@ -206,7 +187,7 @@ fn has_failed_or_finished(state: &State, old: &Workload) -> bool {
     failed || state.tasks_of(&old.name).any(|task| state.is_done(task))
 }
 
-fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) -> Result<Reply, Refusal> {
+fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) -> OpResult {
     let is_other = old.spec.template != spec.template;
     let in_place =
         old.spec.template.can_update_in_place(&spec.template) && !has_failed_or_finished(state, &old);
@@ -267,8 +248,8 @@ fn check_same_kind(old: &WorkloadSpec, new: &WorkloadSpec) -> Result<(), Refusal
     if old.kind == new.kind {
         return Ok(());
     }
-    let problem = "is immutable; delete the workload first or choose another name".into();
-    Err(Refusal::Invalid { violations: vec![Violation { field: "spec.type".into(), problem }] })
+    let problem = "is immutable; delete the workload first or choose another name";
+    Err(Refusal::invalid("spec.type", problem))
 }
 
 fn check_scales(workload: &Workload) -> Result<(), Refusal> {
@@ -281,8 +262,7 @@ fn check_scales(workload: &Workload) -> Result<(), Refusal> {
             "a job can't be scaled; set `job: { completions: ... }` in its manifest instead"
         }
     };
-    let (field, problem) = ("spec.replicas".into(), problem.into());
-    Err(Refusal::Invalid { violations: vec![Violation { field, problem }] })
+    Err(Refusal::invalid("spec.replicas", problem))
 }
 
 /// Collects the warnings to show the user about an accepted spec.
@@ -411,29 +391,23 @@ fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Resul
             violations.push(Violation { field: format!("{field}.size"), problem });
         }
     }
-    if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
+    Refusal::check_violations(violations)
 }
 
 fn check_fields(name: &WorkloadName, labels: &Labels, spec: &WorkloadSpec) -> Result<(), Refusal> {
-    let violations = violations(name.as_str(), labels, spec);
-    if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
+    Refusal::check_violations(violations(name.as_str(), labels, spec))
 }
 
-pub(super) fn check_etag(
-    name: &WorkloadName,
-    old: Option<&Workload>,
-    given: Option<&str>,
-) -> Result<(), Refusal> {
-    let Some(given) = given else { return Ok(()) };
-    let current = old.map(|old| old.etag.as_str()).unwrap_or_default();
-    if given == current {
-        return Ok(());
-    }
-    Err(Refusal::EtagMismatch { name: name.clone(), given: given.into(), current: current.into() })
+/// Returns a copy of a workload that a user may change: its etag matches, and it isn't being deleted.
+pub(super) fn editable(state: &State, name: &WorkloadName, etag: Option<&str>) -> Result<Workload, Refusal> {
+    let workload = state.require_workload(name)?;
+    check_etag(workload, etag)?;
+    if workload.deleting { Err(Refusal::BeingDeleted { name: name.clone() }) } else { Ok(workload.clone()) }
 }
 
-pub(super) fn check_not_deleting(workload: &Workload) -> Result<(), Refusal> {
-    if workload.deleting { Err(Refusal::BeingDeleted { name: workload.name.clone() }) } else { Ok(()) }
+fn check_etag(Workload { name, etag, .. }: &Workload, given: Option<&str>) -> Result<(), Refusal> {
+    let Some(given) = given.filter(|given| given != etag) else { return Ok(()) };
+    Err(Refusal::EtagMismatch { name: name.clone(), given: given.into(), current: etag.clone() })
 }
 
 /// Refuses a task template that couldn't run on any node. In a cluster without nodes, the checks for
@@ -460,8 +434,7 @@ fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
         "image {image:?} not found on any node; import it with `clusterctl image import FILE` (create FILE with \
          `docker save {image} -o FILE`); available images: {known}"
     );
-    let field = format!("{}.image", template.container_path(i));
-    Err(Refusal::Invalid { violations: vec![Violation { field, problem }] })
+    Err(Refusal::invalid(format!("{}.image", template.container_path(i)), problem))
 }
 
 /// Refuses a template that wouldn't fit on any node, even an empty one.
@@ -480,11 +453,6 @@ fn check_size(state: &State, template: &Template) -> Result<(), Refusal> {
         Some((lack, name)) => Err(Refusal::TooLarge { lack, largest: name.clone() }),
         None => Ok(()),
     }
-}
-
-pub(super) fn existing(state: &State, name: &WorkloadName) -> Result<Workload, Refusal> {
-    let workload = state.workload(name).cloned();
-    workload.ok_or_else(|| Refusal::UnknownWorkload { name: name.clone() })
 }
 
 pub(super) fn unchanged() -> Reply {

@@ -38,7 +38,7 @@ pub fn recommended_requests(history: &UsageHistory) -> Option<Quantities> {
 /// Explains a task's placement, and why the balancer will or won't migrate it.
 pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64) -> Vec<Explanation> {
     let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
-    let node = task.node.as_ref().and_then(|name| state.node(name)).filter(|_| !state.is_vacant(task));
+    let node = state.node_of(task).filter(|_| !state.is_vacant(task));
     let mut all: Vec<Explanation> = placement_history(state, task).collect();
     match node {
         None => {

@@ -58,16 +58,12 @@ fn running<'a>(
     let tasks = state
         .tasks_of(&workload.name)
         .filter(|task| task.observed.phase == TaskPhase::Running && task.migration.is_none());
-    tasks.filter_map(|task| Some((task, state.node(task.node.as_ref()?).filter(|node| !node.draining)?)))
+    tasks.filter_map(|task| Some((task, state.node_of(task).filter(|node| !node.draining)?)))
 }
 
 /// Whether a task's node violates its node selector, required node affinity or tolerations.
 pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
-    let found = task
-        .node
-        .as_ref()
-        .and_then(|name| state.node(name))
-        .zip(state.template(&task.id.workload, task.revision));
+    let found = state.node_of(task).zip(state.template_of(task));
     found.is_some_and(|(node, template)| {
         let checks = [
             check_selector(&template.node_selector, node),
@@ -84,7 +80,7 @@ pub(super) fn check_current_node(
     task: &Task,
     node: &Node,
 ) -> Result<(), PlacementBlocker> {
-    let Some(template) = planner.state.template(&task.id.workload, task.revision) else { return Ok(()) };
+    let Some(template) = planner.state.template_of(task) else { return Ok(()) };
     let needs =
         TaskRequirements { source_node: task.node.clone(), ..TaskRequirements::of_template(template) };
     let constraints = Constraints::new(&planner.snapshot, &task.id.workload, needs);

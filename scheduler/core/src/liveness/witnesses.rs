@@ -3,8 +3,8 @@
 use crate::hash::digest;
 use crate::state::State;
 use crate::witness::WITNESS_COUNT;
+use dray_model::Node;
 use dray_model::ids::NodeName;
-use dray_model::{Liveness, Node};
 use std::collections::BTreeSet;
 
 /// Proposes a new set of witness nodes (which agents query while there is no leader), or `None` if the
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 /// order.
 pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
     let witness_sets = state.witnesses();
-    let is_fit = |node: &Node| node.liveness == Liveness::Ready && !node.deleting;
+    let is_fit = |node: &Node| node.is_ready() && !node.deleting;
     let retained: Vec<&NodeName> =
         witness_sets.current().filter(|name| state.node(name).is_some_and(is_fit)).collect();
     let is_complete = retained.len() == WITNESS_COUNT && witness_sets.current().count() == WITNESS_COUNT;

@@ -158,7 +158,7 @@ fn is_running(task: &Task) -> bool {
 /// Returns the sum of the memory limits of a task's containers, in bytes. `None` if any container is
 /// unlimited.
 fn memory_limit(state: &State, task: &Task) -> Option<f32> {
-    let containers = &state.template(&task.id.workload, task.revision)?.containers;
+    let containers = &state.template_of(task)?.containers;
     containers.iter().map(|container| Some(container.resources.limits.memory?.0 as f32)).sum()
 }
 

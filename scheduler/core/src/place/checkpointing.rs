@@ -67,7 +67,7 @@ fn pending_postcopy(state: &State, task: &TaskId) -> Option<dray_model::Migratio
 }
 
 fn check_node<'a>(state: &'a State, task: &TaskId, name: &NodeName) -> Result<&'a Capabilities, Refusal> {
-    let node = state.node(name).ok_or_else(|| Refusal::UnknownNode { node: name.clone() })?;
+    let node = state.require_node(name)?;
     let blocker = match node.liveness {
         Liveness::Lost => PlacementBlocker::Lost,
         Liveness::Ready if node.info.capabilities.criu.is_empty() => PlacementBlocker::NoCriu,

@@ -7,7 +7,7 @@ use crate::refusal::PlacementBlocker;
 use crate::state::{Reservation, ResourceClaim};
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::placement::{Affinity, TopologySpread};
-use dray_model::{Liveness, MemoryBytes, Node, Task};
+use dray_model::{MemoryBytes, Node, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// One task's requirements and placement rules, resolved against the planner's view of where other tasks run.
@@ -64,8 +64,7 @@ impl Constraints {
             needs.affinity.away_from.iter().cloned().chain(naming(|rules| &rules.away_from)).collect();
         let followers = naming(|rules| &rules.with).collect();
         let can_be_joined = |task: &Task| {
-            let stays =
-                task.node.as_ref().and_then(|name| state.node(name)).is_some_and(|node| !node.draining);
+            let stays = state.node_of(task).is_some_and(|node| !node.draining);
             stays && !state.is_vacant(task) && !state.has_exited(task)
         };
         let runs =
@@ -94,7 +93,7 @@ impl Constraints {
     /// eligible node are left out, or a strict spread rule would wait for them forever.
     fn count_domains(&self, snapshot: &ClusterSnapshot<'_>, rule: &TopologySpread) -> BTreeMap<String, u64> {
         let mut domains = BTreeMap::<&String, (u64, bool)>::new();
-        for node in snapshot.state().nodes().values().filter(|node| node.liveness == Liveness::Ready) {
+        for node in snapshot.state().ready_nodes() {
             let Some(value) = node.info.labels.get(&rule.key) else { continue };
             let (count, is_open) = domains.entry(value).or_default();
             *count += self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures);

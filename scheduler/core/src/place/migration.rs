@@ -171,7 +171,7 @@ fn check_task<'a>(state: &'a State, task: &Task, policy: &MigrationPolicy) -> Re
 }
 
 fn check_source<'a>(state: &'a State, task: &Task, source: &NodeName) -> Result<&'a Node, Refusal> {
-    let node = state.node(source).ok_or_else(|| Refusal::UnknownNode { node: source.clone() })?;
+    let node = state.require_node(source)?;
     let blocker = match node.liveness {
         Liveness::Lost => PlacementBlocker::Lost,
         Liveness::Ready if node.info.capabilities.criu.is_empty() => PlacementBlocker::NoCriu,
@@ -186,7 +186,7 @@ fn check_target<'a>(
     constraints: &Constraints,
     target: &NodeName,
 ) -> Result<&'a Node, Refusal> {
-    let node = snapshot.state().node(target).ok_or_else(|| Refusal::UnknownNode { node: target.clone() })?;
+    let node = snapshot.state().require_node(target)?;
     if constraints.needs.source_node.as_ref() == Some(target) {
         return Err(Refusal::AlreadyOnNode { task: task.clone(), node: target.clone() });
     }

@@ -50,7 +50,7 @@ fn failure_message(state: &State, late: &Migration) -> String {
     let Migration { source, target, params, phase, .. } = late;
     let limit = |ms| humantime::format_duration(Duration::from_millis(ms));
     let (timeout, frozen) = (limit(params.timeout_ms), limit(params.freeze_timeout_ms(late.forced)));
-    if state.node(source).is_none_or(|node| node.liveness == Liveness::Lost) {
+    if !state.is_ready(source) {
         return format!("source {source} was lost before {target} received all data (phase {phase:?})");
     }
     if late.forced && *phase < MigrationPhase::Frozen {

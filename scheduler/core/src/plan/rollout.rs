@@ -19,7 +19,7 @@ use crate::place::waiting::pending_reason;
 use crate::state::State;
 use dray_model::task::TaskStatus;
 use dray_model::update::{Rollout, TaskFailure, UpdatePolicy};
-use dray_model::{DesiredState, Liveness, Task, TaskPhase, Workload};
+use dray_model::{DesiredState, Task, TaskPhase, Workload};
 use humantime::format_duration;
 use std::time::Duration;
 
@@ -183,7 +183,7 @@ impl<'a> Update<'a> {
     /// for such tasks.
     fn is_unavailable_daemon(&self, task: &Task) -> bool {
         let Some(seat) = self.workload.daemon_slots.get(&task.id.slot) else { return false };
-        let is_lost = self.state.node(seat).is_none_or(|node| node.liveness == Liveness::Lost);
+        let is_lost = !self.state.is_ready(seat);
         is_lost || (self.state.is_vacant(task) && task.observed.phase == TaskPhase::Pending)
     }
 

@@ -2,8 +2,8 @@
 //! messages, then respond to clients.
 
 use super::SnapshotDraft;
-use crate::outcome::{AffectedNodes, Change, Reply};
-use crate::refusal::Refusal;
+use crate::outcome::OpResult;
+use crate::outcome::{AffectedNodes, Change};
 use std::sync::Arc;
 
 /// The I/O work that results from a Raft replica's latest inputs. The caller must handle the fields in order,
@@ -101,7 +101,7 @@ pub struct ProposalResponse {
 pub struct AppliedProposal {
     /// The index of the proposed command in the Raft log.
     pub index: u64,
-    pub result: Result<Reply, Refusal>,
+    pub result: OpResult,
 }
 
 /// Why a Raft proposal or linearizable read was interrupted by a change of leader.

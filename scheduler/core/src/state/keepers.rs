@@ -9,7 +9,7 @@ use super::StateTables;
 use crate::hash::digest;
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::image::Image;
-use dray_model::{Checkpoint, CheckpointPhase, Liveness, Node};
+use dray_model::{Checkpoint, CheckpointPhase, Node};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of nodes that store each container image, if the cluster has that many.
@@ -62,7 +62,7 @@ impl KeeperIndex {
     /// Recomputes which nodes store each container image and checkpoint for redundancy, after a node became
     /// ready, was lost or was removed. Returns the nodes whose set of images changed.
     pub(super) fn update_node(&mut self, tables: &StateTables, name: &NodeName) -> BTreeSet<NodeName> {
-        let ready = tables.nodes.get(name).is_some_and(|node| node.liveness == Liveness::Ready);
+        let ready = tables.nodes.get(name).is_some_and(Node::is_ready);
         let mut concerned = BTreeSet::new();
         for (reference, share) in &mut self.images {
             let Some(image) = tables.images.get(reference) else { continue };
@@ -109,7 +109,7 @@ fn top_ranked<R: Ord>(
     copies: usize,
     rank: impl Fn(&NodeName) -> R,
 ) -> Vec<NodeName> {
-    let ready = nodes.values().filter(|node| node.liveness == Liveness::Ready);
+    let ready = nodes.values().filter(|node| node.is_ready());
     let mut ranked: Vec<_> = ready.map(|node| (rank(&node.name), &node.name)).collect();
     ranked.sort_unstable();
     ranked.into_iter().take(copies).map(|(_, name)| name.clone()).collect()

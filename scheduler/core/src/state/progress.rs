@@ -7,7 +7,7 @@
 
 use super::StateTables;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
-use dray_model::{Liveness, Task, TaskPhase, Workload};
+use dray_model::{Task, TaskPhase, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -108,7 +108,7 @@ fn has_timer(workload: &Workload) -> bool {
 }
 
 fn is_settled(tables: &StateTables, task: &Task) -> bool {
-    let is_there = |node: &NodeName| tables.nodes.get(node).is_some_and(|n| n.liveness == Liveness::Ready);
+    let is_there = |node: &NodeName| tables.nodes.get(node).is_some_and(|n| n.is_ready());
     let Some(workload) = tables.workloads.get(&task.id.workload) else { return false };
     if workload.is_finished() {
         return task.observed.phase == TaskPhase::Exited;

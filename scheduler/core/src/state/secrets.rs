@@ -38,15 +38,9 @@ impl State {
     /// Whether a node may fetch a secret value: a task that runs on the node or is migrating to it must
     /// reference the value.
     pub fn may_fetch(&self, node: &NodeName, wanted: &SecretRef) -> bool {
-        let here = self
-            .tasks_on(node)
-            .filter(|task| task.observed.phase != TaskPhase::Stopped && !self.has_exited(task));
-        let moves = self
-            .migrations()
-            .values()
-            .filter(|migration| migration.is_undecided() && migration.target == *node);
-        let tasks = here.chain(moves.filter_map(|migration| self.task(&migration.task)));
-        let templates = tasks.filter_map(|task| self.template(&task.id.workload, task.revision));
+        let is_live = |task: &&Task| task.observed.phase != TaskPhase::Stopped && !self.has_exited(task);
+        let tasks = self.tasks_on(node).filter(is_live).chain(self.incoming_tasks(node));
+        let templates = tasks.filter_map(|task| self.template_of(task));
         // Don't compare the pinned fingerprint: the node may not have received the latest one yet.
         templates
             .flat_map(|template| template.sources())
