@@ -36,13 +36,12 @@ mod workloads;
 pub use unknown_volumes::plan_record_volumes;
 
 use crate::codec::digest_of;
-use crate::command::{Command, Op};
+use crate::command::{Command, NodeReport, Op};
 use crate::outcome::OpResult;
 use crate::outcome::{Outcome, Reply};
 use crate::place::TargetSelection;
 use crate::refusal::Refusal;
 use crate::state::{RequestLookup, State};
-use checkpoints::{CheckpointImport, CheckpointRequest};
 
 /// Applies the command in the Raft log entry at `index` to the replicated state.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
@@ -61,25 +60,22 @@ pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
 /// Whether a node's status report contains nothing new, and so needs no Raft log entry. Every node reports
 /// its full state after an election, which would otherwise cost one entry per node.
 pub fn is_redundant(state: &State, op: &Op) -> bool {
-    let Op::Report { node, session: _, tasks, migrations, images, checkpoints, all_checkpoints, .. } = op
-    else {
-        return false;
-    };
-    let Op::Report { discarded_volumes, replicas, disk_pressure, .. } = op else { return false };
-    migrations.is_empty()
-        && discarded_volumes.is_empty()
-        && replicas.is_empty()
+    let Op::Report(report) = op else { return false };
+    let NodeReport { node, tasks, images, checkpoints, disk_pressure, .. } = report;
+    report.migrations.is_empty()
+        && report.discarded_volumes.is_empty()
+        && report.replicas.is_empty()
         && disk_pressure.is_none_or(|now| state.node(node).is_some_and(|node| node.disk_pressure == now))
         && tasks.iter().all(|report| report::is_redundant(state, node, report))
         && images.iter().all(|report| images::is_redundant(state, node, report))
         && checkpoints.iter().all(|report| checkpoints::is_redundant(state, node, report))
-        && !(*all_checkpoints && checkpoints::unreported(state, node, checkpoints).next().is_some())
+        && !(report.all_checkpoints && checkpoints::unreported(state, node, checkpoints).next().is_some())
 }
 
 /// Removes the tasks, migrations and container images that don't concern the reporting node from its status
 /// report, so that they never reach the Raft log.
 pub fn drop_foreign(state: &State, op: &mut Op) {
-    let Op::Report { node, tasks, migrations, images, .. } = op else { return };
+    let Op::Report(NodeReport { node, tasks, migrations, images, .. }) = op else { return };
     let node = &*node;
     tasks.retain(|report| state.task(&report.task).is_some_and(|task| task.node.as_ref() == Some(node)));
     migrations.retain(|report| {
@@ -172,9 +168,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
             images::import(state, node, reference, digest, *size_bytes)
         }
         Op::DeleteImage { reference } => images::delete(state, reference),
-        Op::PutSecret { id, values, mode, deferred, project } => {
-            secrets::put(state, &secrets::PutSecretArgs { id, given: values, mode: *mode, deferred, project })
-        }
+        Op::PutSecret(request) => secrets::put(state, request),
         Op::DeleteSecret { id } => secrets::delete(state, id),
         Op::CreateMigration { tasks, target, overrides, reason, chosen } => {
             let aim = match (target, chosen) {
@@ -199,39 +193,13 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         }
         Op::ForceMigration { id } => migrations::force(state, *id),
         Op::AbortMigration { id, failure } => migrations::abort(state, *id, failure),
-        Op::Report {
-            node,
-            session,
-            tasks,
-            migrations,
-            images,
-            checkpoints,
-            all_checkpoints,
-            discarded_volumes,
-            replicas: copies,
-            disk_pressure,
-        } => {
-            nodes::check_session(state, node, *session)?;
-            volumes::discarded(state, node, discarded_volumes);
-            volume_replicas::apply_reports(state, node, copies);
-            disk_pressure.iter().for_each(|now| nodes::record_disk_pressure(state, node, *now));
-            if *all_checkpoints {
-                checkpoints::forget_unreported(state, node, checkpoints);
-            }
-            report::report(state, node, tasks, migrations, images, checkpoints)
-        }
-        Op::CreateCheckpoint { task, name, leave_running, base, origin } => {
-            let (name, base) = (name.as_ref(), base.as_ref());
-            let (leave_running, origin) = (*leave_running, *origin);
-            checkpoints::create(state, &CheckpointRequest { task, name, leave_running, base, origin })
-        }
+        Op::Report(report) => report::apply(state, report),
+        Op::CreateCheckpoint(request) => checkpoints::create(state, request),
         Op::DeleteCheckpoint { name } => checkpoints::delete(state, name),
         Op::RestoreCheckpoint { name, as_workload } => {
             checkpoints::restore(state, name, as_workload.as_ref())
         }
-        Op::ImportCheckpoint { node, name, subject, file, stats, needs } => {
-            checkpoints::import(state, node, name, &CheckpointImport { subject, file, figures: stats, needs })
-        }
+        Op::ImportCheckpoint(imported) => checkpoints::import(state, imported),
         Op::FailCheckpoint { name, failure } => checkpoints::time_out(state, name, failure),
         Op::ReleaseFiles => checkpoints::release(state),
         Op::CreateTask { workload, slot } => tasks::create(state, workload, *slot),

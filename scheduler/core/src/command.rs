@@ -230,31 +230,11 @@ pub enum Op {
     /// Untags a container image. Nodes remove its content once nothing uses it.
     DeleteImage { reference: String },
     /// Creates or updates a secret, and propagates changed values to the workloads that use them.
-    PutSecret {
-        id: SecretId,
-        /// The secret's values, already encrypted by the scheduler that proposes this command.
-        values: SealedValues,
-        /// What to do if the secret already exists.
-        mode: PutMode,
-        /// Workloads that get no new revision for this secret change, because the user is about to apply
-        /// their manifests anyway.
-        deferred: BTreeSet<WorkloadName>,
-        /// The Compose project that owns the secret, if the secret is new.
-        project: String,
-    },
+    PutSecret(SecretWrite),
     /// Deletes an unused secret.
     DeleteSecret { id: SecretId },
     /// Requests a checkpoint of a task from its node.
-    CreateCheckpoint {
-        task: TaskId,
-        /// The checkpoint's name. Generated if `None`.
-        name: Option<CheckpointName>,
-        /// Whether the task keeps running after the checkpoint. Otherwise it is stopped until it is restored.
-        leave_running: bool,
-        /// The earlier checkpoint that an incremental checkpoint builds on.
-        base: Option<CheckpointName>,
-        origin: CheckpointOrigin,
-    },
+    CreateCheckpoint(CheckpointRequest),
     /// Deletes a checkpoint, canceling it if it is in progress.
     DeleteCheckpoint { name: CheckpointName },
     /// Restores a task from a checkpoint.
@@ -264,18 +244,7 @@ pub enum Op {
         as_workload: Option<WorkloadName>,
     },
     /// Records a checkpoint that a user has imported on a node.
-    ImportCheckpoint {
-        /// The node that holds the checkpoint file.
-        node: NodeName,
-        name: CheckpointName,
-        /// The task and spec that the checkpoint was taken of.
-        subject: Box<CheckpointSubject>,
-        file: CheckpointFile,
-        /// Statistics from when the checkpoint was taken.
-        stats: CheckpointStats,
-        /// The capabilities that a node needs to restore the checkpoint.
-        needs: Box<Capabilities>,
-    },
+    ImportCheckpoint(ImportedCheckpoint),
 
     /// Starts a node agent's session with the leader, and marks its node as ready. The session number is the
     /// Raft log entry's index, and is returned in the reply.
@@ -308,32 +277,7 @@ pub enum Op {
         silent: bool,
     },
     /// Applies a status report from a node's agent.
-    Report {
-        node: NodeName,
-        /// The number of the session in which the agent sent this status report.
-        session: u64,
-        /// Status of the node's tasks that changed.
-        tasks: Vec<TaskReport>,
-        /// The node's progress in migrations.
-        migrations: Vec<MigrationReport>,
-        /// Container images that the node added or removed.
-        images: Vec<ImageReport>,
-        /// Changes to the node's checkpoints.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        checkpoints: Vec<CheckpointReport>,
-        /// Whether `checkpoints` lists all checkpoint files on the node.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        all_checkpoints: bool,
-        /// The volume directories that the node has removed at the scheduler's request.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        discarded_volumes: Vec<VolumeDir>,
-        /// Volume snapshots that the node's volume replicas have stored, and replication failures.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        replicas: Vec<ReplicaReport>,
-        /// Whether the node's disk is nearly full. `None` if unchanged.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        disk_pressure: Option<bool>,
-    },
+    Report(NodeReport),
 
     /// Creates the task with the ordinal `slot` in a workload.
     CreateTask { workload: WorkloadName, slot: u32 },
@@ -469,6 +413,96 @@ pub enum Op {
     RemoveWorkload { name: WorkloadName },
 }
 
+/// What has changed on a node, according to its agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    pub node: NodeName,
+    /// The number of the session in which the agent sent this status report.
+    pub session: u64,
+    /// Status of the node's tasks that changed.
+    pub tasks: Vec<TaskReport>,
+    /// The node's progress in migrations.
+    pub migrations: Vec<MigrationReport>,
+    /// Container images that the node added or removed.
+    pub images: Vec<ImageReport>,
+    /// Changes to the node's checkpoints.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checkpoints: Vec<CheckpointReport>,
+    /// Whether `checkpoints` lists all checkpoint files on the node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_checkpoints: bool,
+    /// The volume directories that the node has removed at the scheduler's request.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discarded_volumes: Vec<VolumeDir>,
+    /// Volume snapshots that the node's volume replicas have stored, and replication failures.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<ReplicaReport>,
+    /// Whether the node's disk is nearly full. `None` if unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_pressure: Option<bool>,
+}
+
+impl NodeReport {
+    /// Creates a report without any changes.
+    pub fn empty(node: NodeName, session: u64) -> NodeReport {
+        NodeReport {
+            node,
+            session,
+            tasks: Vec::new(),
+            migrations: Vec::new(),
+            images: Vec::new(),
+            checkpoints: Vec::new(),
+            all_checkpoints: false,
+            discarded_volumes: Vec::new(),
+            replicas: Vec::new(),
+            disk_pressure: None,
+        }
+    }
+}
+
+/// A request to create or update a secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretWrite {
+    pub id: SecretId,
+    /// The secret's values, already encrypted by the scheduler that proposes this command.
+    pub values: SealedValues,
+    /// What to do if the secret already exists.
+    pub mode: PutMode,
+    /// Workloads that get no new revision for this secret change, because the user is about to apply
+    /// their manifests anyway.
+    pub deferred: BTreeSet<WorkloadName>,
+    /// The Compose project that owns the secret, if the secret is new.
+    pub project: String,
+}
+
+/// A request to take a checkpoint of a task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointRequest {
+    pub task: TaskId,
+    /// The checkpoint's name. Generated if `None`.
+    pub name: Option<CheckpointName>,
+    /// Whether the task keeps running after the checkpoint. Otherwise it is stopped until it is restored.
+    pub leave_running: bool,
+    /// The earlier checkpoint that an incremental checkpoint builds on.
+    pub base: Option<CheckpointName>,
+    pub origin: CheckpointOrigin,
+}
+
+/// A checkpoint that an import has stored on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportedCheckpoint {
+    /// The node that holds the checkpoint file.
+    pub node: NodeName,
+    pub name: CheckpointName,
+    /// The task and spec that the checkpoint was taken of.
+    pub subject: Box<CheckpointSubject>,
+    pub file: CheckpointFile,
+    /// Statistics from when the checkpoint was taken.
+    pub stats: CheckpointStats,
+    /// The capabilities that a node needs to restore the checkpoint.
+    pub needs: Box<Capabilities>,
+}
+
 /// One migration of a balancing plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedMigration {
@@ -513,9 +547,6 @@ impl Op {
         }
         asked
     }
-}
-
-impl Op {
     /// The minimum cluster version at which this operation may be appended to the Raft log.
     pub fn min_version(&self) -> ClusterVersion {
         if matches!(self, Op::TestNextVersion) { ClusterVersion::TEST_NEXT } else { ClusterVersion::FIRST }

@@ -16,6 +16,7 @@ use dray_proto::convert::ValidationError;
 use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use scheduler_core::checkpoints::{chain, restorable};
+use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint};
 use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::{Change, Op, Refusal, Reply, State};
 use std::collections::BTreeSet;
@@ -38,13 +39,13 @@ impl Checkpoints for Api {
         request: Request<wire::CreateCheckpointRequest>,
     ) -> Result<Response<wire::Checkpoint>, Status> {
         let request = request.into_inner();
-        let op = Op::CreateCheckpoint {
+        let op = Op::CreateCheckpoint(CheckpointRequest {
             task: parse_field(&request.task, "task")?,
             name: parse_optional(&request.name, "name")?,
             leave_running: request.leave_running,
             base: parse_optional(&request.base, "base")?,
             origin: CheckpointOrigin::User,
-        };
+        });
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let created = self.write(op, options, created).await?;
         Ok(Response::new(created.ok_or_else(|| concurrently_deleted("the checkpoint"))?))
@@ -149,14 +150,14 @@ impl Api {
             Status::from(ValidationError::field(field, format!("is missing in the response from {node}")))
         };
         let subject: CheckpointSubject = imported.subject.ok_or_else(|| incomplete("subject"))?.try_into()?;
-        let op = Op::ImportCheckpoint {
+        let op = Op::ImportCheckpoint(ImportedCheckpoint {
             name,
             subject: Box::new(subject),
             file: imported.file.ok_or_else(|| incomplete("file"))?.into(),
             stats: imported.stats.unwrap_or_default().into(),
             needs: Box::new(imported.capabilities.unwrap_or_default().into()),
             node,
-        };
+        });
         let options = WriteOptions { request_id: String::new(), validate_only: false };
         self.write(op, options, created).await?.ok_or_else(|| concurrently_deleted("the checkpoint"))
     }

@@ -11,6 +11,7 @@ use dray_proto::convert::ValidationError;
 use dray_proto::status::with_reason;
 use dray_proto::tls::Peer;
 use dray_proto::v1 as wire;
+use scheduler_core::command::SecretWrite;
 use scheduler_core::{Op, Refusal, Reply, State};
 use tonic::{Code, Request, Response, Status};
 use wire::node_secrets_server::NodeSecrets;
@@ -36,15 +37,13 @@ impl Secrets for Api {
         let values = self.cluster.vault().seal(&id, &entries)?;
         self.check_keys().await?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let answer = self.write(
-            Op::PutSecret { id: id.clone(), values, mode, deferred, project: request.project },
-            options,
-            |state, reply| {
-                let Reply::Secret { change, effects } = reply else { return None };
-                let secret = Some(render_secret(state, state.secret(&id)?));
-                Some(wire::PutSecretResponse { secret, change: render_change(change).into(), effects })
-            },
-        );
+        let op =
+            Op::PutSecret(SecretWrite { id: id.clone(), values, mode, deferred, project: request.project });
+        let answer = self.write(op, options, |state, reply| {
+            let Reply::Secret { change, effects } = reply else { return None };
+            let secret = Some(render_secret(state, state.secret(&id)?));
+            Some(wire::PutSecretResponse { secret, change: render_change(change).into(), effects })
+        });
         answer.await?.map(Response::new).ok_or_else(|| concurrently_deleted(&id.to_string()))
     }
 

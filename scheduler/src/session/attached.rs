@@ -72,6 +72,7 @@ impl ActiveSession {
         queue: ResponseSender,
     ) -> ActiveSession {
         ActiveSession {
+            pending_reports: PendingReports::new(name.clone(), session),
             name,
             session,
             level,
@@ -81,7 +82,6 @@ impl ActiveSession {
             queue,
             sent: None,
             lacks_images: false,
-            pending_reports: PendingReports::default(),
             proposals: FuturesUnordered::new(),
             confirming: FuturesUnordered::new(),
             unconfirmed: None,
@@ -212,7 +212,7 @@ impl ActiveSession {
             return;
         }
         let in_flight = !self.proposals.is_empty();
-        let Some(mut op) = self.pending_reports.take(&self.name, self.session, in_flight) else { return };
+        let Some(mut op) = self.pending_reports.take(in_flight) else { return };
         self.cluster.handle().view(|state| drop_foreign(state, &mut op));
         // Skip a redundant report only if no proposal is in flight, since that proposal may still change the
         // state.

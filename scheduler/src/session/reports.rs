@@ -13,6 +13,7 @@ use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
 use prost::Message as _;
 use scheduler_core::Op;
+use scheduler_core::command::NodeReport;
 
 /// Maximum number of container images that a node may report in one Raft log entry. Far more than any node
 /// has.
@@ -32,22 +33,23 @@ const REASON_BYTES_MAX: usize = 64;
 const WARNINGS_MAX: usize = 100;
 
 /// One node's status reports that have not been proposed to Raft yet.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct PendingReports {
-    tasks: Vec<TaskReport>,
-    migrations: Vec<MigrationReport>,
-    images: Vec<ImageReport>,
-    checkpoints: Vec<CheckpointReport>,
-    all_checkpoints: bool,
-    discarded_volumes: Vec<VolumeDir>,
-    copies: Vec<ReplicaReport>,
-    disk_pressure: Option<bool>,
+    batch: NodeReport,
     urgent: bool,
     warnings: Vec<(String, String)>,
     bytes: usize,
 }
 
 impl PendingReports {
+    pub(super) fn new(node: NodeName, session: u64) -> PendingReports {
+        PendingReports {
+            batch: NodeReport::empty(node, session),
+            urgent: false,
+            warnings: Vec::new(),
+            bytes: 0,
+        }
+    }
     /// Validates a node agent's status report and adds it to the batch for the next Raft proposal.
     ///
     /// # Errors
@@ -61,14 +63,12 @@ impl PendingReports {
                 format!("pending reports exceed {PENDING_BYTES_MAX} bytes"),
             ));
         }
-        let tasks = report.tasks.into_iter().map(TaskReport::try_from).collect::<Result<Vec<_>, _>>()?;
-        let migrations = report.migrations.into_iter().map(MigrationReport::try_from);
-        let mut migrations = migrations.collect::<Result<Vec<_>, _>>()?;
+        let tasks: Vec<TaskReport> = convert_all(report.tasks)?;
+        let mut migrations: Vec<MigrationReport> = convert_all(report.migrations)?;
         migrations.iter_mut().for_each(|report| report.stats.bound());
-        let checkpoints = report.checkpoints.into_iter().map(CheckpointReport::try_from);
-        let checkpoints = checkpoints.collect::<Result<Vec<_>, _>>()?;
-        let images = report.images.into_iter().map(ImageReport::try_from).collect::<Result<Vec<_>, _>>()?;
-        if self.images.len() + images.len() > IMAGES_MAX {
+        let checkpoints: Vec<CheckpointReport> = convert_all(report.checkpoints)?;
+        let images: Vec<ImageReport> = convert_all(report.images)?;
+        if self.batch.images.len() + images.len() > IMAGES_MAX {
             return Err(ValidationError::field(
                 "images",
                 format!("exceeds the limit of {IMAGES_MAX} images"),
@@ -78,63 +78,44 @@ impl PendingReports {
         let discarded = discarded.collect::<Result<Vec<_>, _>>();
         let discarded =
             discarded.map_err(|error| ValidationError::field("discarded_volumes", error.to_string()))?;
-        let copies =
-            report.replicas.into_iter().map(ReplicaReport::try_from).collect::<Result<Vec<_>, _>>()?;
+        let replicas: Vec<ReplicaReport> = convert_all(report.replicas)?;
         self.urgent |= migrations.iter().any(|report| blocks_frozen_task(&report.milestone));
         self.urgent |= checkpoints.iter().any(|report| may_block_frozen_task(&report.event));
         self.bytes = bytes;
         self.warnings.extend(report.warnings.into_iter().map(|warning| (warning.reason, warning.message)));
         self.warnings.truncate(WARNINGS_MAX);
-        self.tasks.extend(tasks);
-        self.migrations.extend(migrations);
-        self.images.extend(images);
-        self.checkpoints.extend(checkpoints);
-        self.all_checkpoints |= report.all_checkpoints;
-        self.discarded_volumes.extend(discarded);
-        self.copies.extend(copies);
-        self.disk_pressure = report.disk_pressure.or(self.disk_pressure);
+        self.batch.tasks.extend(tasks);
+        self.batch.migrations.extend(migrations);
+        self.batch.images.extend(images);
+        self.batch.checkpoints.extend(checkpoints);
+        self.batch.all_checkpoints |= report.all_checkpoints;
+        self.batch.discarded_volumes.extend(discarded);
+        self.batch.replicas.extend(replicas);
+        self.batch.disk_pressure = report.disk_pressure.or(self.batch.disk_pressure);
         Ok(())
     }
 
     /// Takes a node's batched status reports as one Raft command. Returns `None` if there are none, or if a
     /// proposal is in flight and no report is urgent.
-    pub(super) fn take(&mut self, node: &NodeName, session: u64, in_flight: bool) -> Option<Op> {
+    pub(super) fn take(&mut self, in_flight: bool) -> Option<Op> {
         if in_flight && !self.urgent {
             return None;
         }
         // Warnings use a separate command and go last, because a frozen task may be waiting for the other
         // reports.
         let warnings = std::mem::take(&mut self.warnings);
-        if self.is_empty() {
+        let (node, session) = (self.batch.node.clone(), self.batch.session);
+        let empty = PendingReports::new(node.clone(), session);
+        if self.batch == empty.batch {
             self.bytes = 0;
-            let node = node.clone();
             return (!warnings.is_empty()).then_some(Op::RecordWarnings { node, session, warnings });
         }
-        let waiting = std::mem::replace(self, PendingReports { warnings, ..PendingReports::default() });
-        Some(Op::Report {
-            node: node.clone(),
-            session,
-            tasks: waiting.tasks,
-            migrations: waiting.migrations,
-            images: waiting.images,
-            checkpoints: waiting.checkpoints,
-            all_checkpoints: waiting.all_checkpoints,
-            discarded_volumes: waiting.discarded_volumes,
-            replicas: waiting.copies,
-            disk_pressure: waiting.disk_pressure,
-        })
+        Some(Op::Report(std::mem::replace(self, PendingReports { warnings, ..empty }).batch))
     }
+}
 
-    fn is_empty(&self) -> bool {
-        self.tasks.is_empty()
-            && self.migrations.is_empty()
-            && self.images.is_empty()
-            && self.checkpoints.is_empty()
-            && !self.all_checkpoints
-            && self.discarded_volumes.is_empty()
-            && self.copies.is_empty()
-            && self.disk_pressure.is_none()
-    }
+fn convert_all<W: TryInto<T>, T>(messages: Vec<W>) -> Result<Vec<T>, W::Error> {
+    messages.into_iter().map(W::try_into).collect()
 }
 
 /// Truncates all free-form text in a node's status report that would be stored in the replicated cluster
@@ -190,6 +171,10 @@ fn may_block_frozen_task(event: &CheckpointEvent) -> bool {
 mod tests {
     use super::*;
 
+    fn pending() -> PendingReports {
+        PendingReports::new("node-1".parse().unwrap(), 7)
+    }
+
     fn milestone(milestone: wire::Milestone) -> wire::Report {
         let report = wire::MigrationReport {
             migration: "m-1".into(),
@@ -202,32 +187,30 @@ mod tests {
 
     #[test]
     fn reports_are_batched_unless_task_is_frozen() {
-        let node = "node-1".parse().unwrap();
-        let mut waiting = PendingReports::default();
-        assert_eq!(waiting.take(&node, 7, false), None);
+        let mut waiting = pending();
+        assert_eq!(waiting.take(false), None);
         waiting.add(milestone(wire::Milestone::Prepared)).unwrap();
-        assert_eq!(waiting.take(&node, 7, true), None);
+        assert_eq!(waiting.take(true), None);
         waiting.add(milestone(wire::Milestone::Restored)).unwrap();
-        let Some(Op::Report { migrations, .. }) = waiting.take(&node, 7, true) else {
+        let Some(Op::Report(NodeReport { migrations, .. })) = waiting.take(true) else {
             panic!("expected a report")
         };
         assert_eq!(migrations.len(), 2);
-        assert_eq!(waiting.take(&node, 7, false), None);
+        assert_eq!(waiting.take(false), None);
     }
 
     #[test]
     fn taken_checkpoint_is_urgent() {
-        let node = "node-1".parse().unwrap();
         let taken = wire::CheckpointTaken { file: Some(wire::CheckpointFile::default()), stats: None };
         let report = |update| wire::Report {
             checkpoints: vec![wire::CheckpointReport { checkpoint: "a".into(), event: Some(update) }],
             ..Default::default()
         };
-        let mut waiting = PendingReports::default();
+        let mut waiting = pending();
         waiting.add(report(wire::checkpoint_report::Event::Held("sha256:a".into()))).unwrap();
-        assert_eq!(waiting.take(&node, 7, true), None);
+        assert_eq!(waiting.take(true), None);
         waiting.add(report(wire::checkpoint_report::Event::Taken(taken))).unwrap();
-        let Some(Op::Report { checkpoints, .. }) = waiting.take(&node, 7, true) else {
+        let Some(Op::Report(NodeReport { checkpoints, .. })) = waiting.take(true) else {
             panic!("expected a report")
         };
         assert_eq!(checkpoints.len(), 2);
@@ -235,12 +218,11 @@ mod tests {
 
     #[test]
     fn empty_checkpoint_list_is_reported_once() {
-        let node = "node-1".parse().unwrap();
-        let mut waiting = PendingReports::default();
+        let mut waiting = pending();
         waiting.add(wire::Report { all_checkpoints: true, ..Default::default() }).unwrap();
-        let op = waiting.take(&node, 7, false);
-        assert!(matches!(op, Some(Op::Report { all_checkpoints: true, .. })), "{op:?}");
-        assert_eq!(waiting.take(&node, 7, false), None);
+        let op = waiting.take(false);
+        assert!(matches!(op, Some(Op::Report(NodeReport { all_checkpoints: true, .. }))), "{op:?}");
+        assert_eq!(waiting.take(false), None);
     }
 
     #[test]
@@ -250,30 +232,30 @@ mod tests {
             report.migrations[0].failure = failure.into();
             report
         };
-        let (mut waiting, failure) = (PendingReports::default(), "ü".repeat(4000));
+        let (mut waiting, failure) = (pending(), "ü".repeat(4000));
         waiting.add(failed(&failure)).unwrap();
         assert!((0..2000).any(|_| waiting.add(failed(&failure)).is_err()));
-        assert_eq!(waiting.migrations[0].milestone, Milestone::Failed { failure });
+        assert_eq!(waiting.batch.migrations[0].milestone, Milestone::Failed { failure });
     }
 
     #[test]
     fn warnings_go_last_and_are_bounded() {
-        let (node, mut waiting) = ("node-1".parse().unwrap(), PendingReports::default());
+        let mut waiting = pending();
         let warnings = vec![wire::NodeWarning { reason: "Gap".into(), message: "found".into() }; 1000];
         waiting.add(wire::Report { warnings, ..milestone(wire::Milestone::Restored) }).unwrap();
-        assert!(matches!(waiting.take(&node, 7, true), Some(Op::Report { .. })));
-        assert_eq!(waiting.take(&node, 7, true), None);
-        let Some(Op::RecordWarnings { warnings, .. }) = waiting.take(&node, 7, false) else {
+        assert!(matches!(waiting.take(true), Some(Op::Report { .. })));
+        assert_eq!(waiting.take(true), None);
+        let Some(Op::RecordWarnings { warnings, .. }) = waiting.take(false) else {
             panic!("expected warnings")
         };
         assert_eq!(warnings.len(), WARNINGS_MAX);
-        assert_eq!(waiting.take(&node, 7, false), None);
+        assert_eq!(waiting.take(false), None);
     }
 
     #[test]
     fn invalid_report_adds_nothing() {
-        let mut waiting = PendingReports::default();
+        let mut waiting = pending();
         assert!(waiting.add(milestone(wire::Milestone::Unspecified)).is_err());
-        assert_eq!(waiting.take(&"node-1".parse().unwrap(), 7, false), None);
+        assert_eq!(waiting.take(false), None);
     }
 }

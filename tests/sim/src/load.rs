@@ -2,6 +2,7 @@
 //! and planner, with nodes that share their CPUs in proportion to task demand. The planner sees only actual
 //! usage, not demand. Migrations are instantaneous.
 
+use scheduler_core::command::{NodeReport};
 use dray_model::assignment::{MigrationReport, TaskReport};
 use dray_model::migration::{Milestone, Side, TrackingEngine};
 use dray_model::node::{Capabilities, NodeInfo};
@@ -138,7 +139,7 @@ impl ClusterModel {
     }
 
     fn report(&mut self, node: &NodeName, tasks: Vec<TaskReport>, migrations: Vec<MigrationReport>) {
-        self.must(Op::Report {
+        self.must(Op::Report(NodeReport {
             node: node.clone(),
             session: self.state.session(node).unwrap_or(0),
             tasks,
@@ -149,7 +150,7 @@ impl ClusterModel {
             discarded_volumes: Vec::new(),
             replicas: Vec::new(),
             disk_pressure: None,
-        });
+        }));
     }
 
     /// Advances time by `ms`, then has all nodes report usage. Returns each node's total CPU demand in cores.

@@ -4,6 +4,7 @@
 //! retried with the same request ID until it is acknowledged. No read may return less than the value
 //! acknowledged before the read started.
 
+use scheduler_core::command::{CheckpointRequest};
 use crate::check::InvariantViolation;
 use crate::fabric::{Fabric, Host, Packet, SimEvent};
 use crate::node::name;
@@ -213,13 +214,13 @@ impl User {
         let Some(name) = known else {
             let base = fabric.rng.pick(&self.checkpoints).filter(|_| fabric.rng.chance(400));
             let (task, leave_running) = (some_task(fabric.rng.range(0..4)), fabric.rng.chance(700));
-            return Op::CreateCheckpoint {
+            return Op::CreateCheckpoint(CheckpointRequest {
                 task,
                 name: None,
                 leave_running,
                 base,
                 origin: CheckpointOrigin::User,
-            };
+            });
         };
         if fabric.rng.chance(300) {
             return Op::DeleteCheckpoint { name };

@@ -5,6 +5,7 @@
 
 use super::{tasks, workloads};
 use crate::checkpoints::{after_reboot, chain, over_replicated, restorable};
+use crate::command::{CheckpointRequest, ImportedCheckpoint};
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::place::checkpointing::check;
@@ -15,7 +16,6 @@ use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats, 
 use dray_model::ids::{CheckpointName, Epoch, NAME_MAX, NodeName, TaskId, WorkloadName};
 use dray_model::job::JobPolicy;
 use dray_model::migration::{MigrationParams, TrackingEngine};
-use dray_model::node::Capabilities;
 use dray_model::spec::{MigrationMode, OnTimeout, Template, WorkloadKind, WorkloadSpec};
 use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Node, Task, image};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,25 +24,16 @@ use std::collections::{BTreeMap, BTreeSet};
 /// attempt.
 const FAILED_CHECKPOINTS_KEPT: usize = 20;
 
-/// Parameters of a checkpoint to take.
-pub(super) struct CheckpointRequest<'a> {
-    pub(super) task: &'a TaskId,
-    pub(super) name: Option<&'a CheckpointName>,
-    pub(super) leave_running: bool,
-    pub(super) base: Option<&'a CheckpointName>,
-    pub(super) origin: CheckpointOrigin,
-}
-
 /// Records a new checkpoint, which makes the task's node take it.
-pub(super) fn create(state: &mut State, request: &CheckpointRequest<'_>) -> OpResult {
-    let begin = check(state, request.task, request.base)?;
-    let name = match request.name {
+pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult {
+    let begin = check(state, &request.task, request.base.as_ref())?;
+    let name = match &request.name {
         Some(name) => check_name_unused(state, name)?,
-        None => generate_name(state, request.task),
+        None => generate_name(state, &request.task),
     };
     let unknown = || Refusal::UnknownTask { task: request.task.clone() };
-    let task = state.task(request.task).cloned().ok_or_else(unknown)?;
-    let subject = subject(state, &task, request.base).ok_or_else(unknown)?;
+    let task = state.task(&request.task).cloned().ok_or_else(unknown)?;
+    let subject = subject(state, &task, request.base.as_ref()).ok_or_else(unknown)?;
     let (now_ms, params) = (state.clock_ms(), begin.params);
     let forced = params.on_timeout == OnTimeout::Force;
     let message = format!("{} on {}", task.id, begin.node);
@@ -316,27 +307,15 @@ fn collect_garbage(state: &mut State) {
     names.iter().for_each(|name| state.remove_checkpoint(name));
 }
 
-/// Metadata of an imported checkpoint file.
-pub(super) struct CheckpointImport<'a> {
-    pub(super) subject: &'a CheckpointSubject,
-    pub(super) file: &'a CheckpointFile,
-    pub(super) figures: &'a CheckpointStats,
-    pub(super) needs: &'a Capabilities,
-}
-
-/// Records a checkpoint file that was uploaded to `node`.
-pub(super) fn import(
-    state: &mut State,
-    node: &NodeName,
-    name: &CheckpointName,
-    &CheckpointImport { subject, file, figures: stats, needs }: &CheckpointImport<'_>,
-) -> OpResult {
+/// Records a checkpoint file that was uploaded to a node.
+pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResult {
+    let ImportedCheckpoint { node, name, subject, file, stats, needs } = imported;
     state.require_node(node)?;
     let name = check_name_unused(state, name)?;
     let message = format!("checkpoint of {} imported on {node}, {} bytes", subject.task, file.size_bytes);
     state.put_checkpoint(Checkpoint {
         name: name.clone(),
-        subject: CheckpointSubject { base: None, ..subject.clone() },
+        subject: CheckpointSubject { base: None, ..*subject.clone() },
         phase: CheckpointPhase::Ready,
         failure: None,
         reason: CheckpointOrigin::Import,
@@ -348,7 +327,7 @@ pub(super) fn import(
         created_ms: state.clock_ms(),
         file: Some(file.clone()),
         stats: *stats,
-        needs: Some(Box::new(needs.clone())),
+        needs: Some(needs.clone()),
         holders: BTreeSet::from([node.clone()]),
         deleted: false,
     });

@@ -2,31 +2,32 @@
 //! and for the task's current fencing epoch; all others are stale and ignored.
 
 use super::abort::abort_undecided;
-use super::checkpoints::apply_report;
-use super::{images, volumes};
+use super::{checkpoints, images, nodes, volume_replicas, volumes};
+use crate::command::NodeReport;
 use crate::migration_group;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::state::{State, has_stopped};
-use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, TaskReport};
+use dray_model::assignment::{MigrationReport, TaskReport};
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::{Milestone, Side};
 use dray_model::spec::NodeLossPolicy;
 use dray_model::task::TaskStatus;
 use dray_model::{DesiredState, Migration, MigrationPhase, Task, TaskPhase};
 
-pub(super) fn report(
-    state: &mut State,
-    node: &NodeName,
-    tasks: &[TaskReport],
-    migrations: &[MigrationReport],
-    images: &[ImageReport],
-    checkpoints: &[CheckpointReport],
-) -> OpResult {
-    tasks.iter().for_each(|report| observe(state, node, report));
-    migrations.iter().for_each(|report| progress(state, node, report));
-    images.iter().for_each(|report| images::apply_report(state, node, report));
-    checkpoints.iter().for_each(|report| apply_report(state, node, report));
+pub(super) fn apply(state: &mut State, all: &NodeReport) -> OpResult {
+    let node = &all.node;
+    nodes::check_session(state, node, all.session)?;
+    all.discarded_volumes.iter().for_each(|dir| state.volume_discarded(node, dir));
+    volume_replicas::apply_reports(state, node, &all.replicas);
+    all.disk_pressure.iter().for_each(|now| nodes::record_disk_pressure(state, node, *now));
+    if all.all_checkpoints {
+        checkpoints::forget_unreported(state, node, &all.checkpoints);
+    }
+    all.tasks.iter().for_each(|report| observe(state, node, report));
+    all.migrations.iter().for_each(|report| progress(state, node, report));
+    all.images.iter().for_each(|report| images::apply_report(state, node, report));
+    all.checkpoints.iter().for_each(|report| checkpoints::apply_report(state, node, report));
     Ok(Reply::Done)
 }
 

@@ -2,6 +2,7 @@
 
 use super::updates::put_revision;
 use super::workloads::updated;
+use crate::command::SecretWrite;
 use crate::outcome::OpResult;
 use crate::outcome::{Reply, WorkloadChange};
 use crate::refusal::Refusal;
@@ -34,17 +35,8 @@ impl SecretChange<'_> {
     }
 }
 
-/// The arguments of a request to store a secret ([`crate::Op::PutSecret`]).
-pub(super) struct PutSecretArgs<'a> {
-    pub(super) id: &'a SecretId,
-    pub(super) given: &'a SealedValues,
-    pub(super) mode: PutMode,
-    pub(super) deferred: &'a BTreeSet<WorkloadName>,
-    pub(super) project: &'a str,
-}
-
-pub(super) fn put(state: &mut State, request: &PutSecretArgs<'_>) -> OpResult {
-    let PutSecretArgs { id, given, mode, deferred, project } = *request;
+pub(super) fn put(state: &mut State, request: &SecretWrite) -> OpResult {
+    let SecretWrite { id, values: given, mode, deferred, project } = request;
     let known = state.secret(id).map(|secret| secret.values.clone());
     let (exists, old) = (known.is_some(), known.unwrap_or_default());
     let mut new = match mode {

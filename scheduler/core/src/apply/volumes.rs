@@ -168,11 +168,6 @@ fn mark_used(state: &mut State, task: &TaskId) {
     }
 }
 
-/// Records that a node has removed the given volume directories.
-pub(super) fn discarded(state: &mut State, node: &NodeName, dirs: &[VolumeDir]) {
-    dirs.iter().for_each(|dir| state.volume_discarded(node, dir));
-}
-
 /// Deletes a volume and its data at a user's request.
 pub(super) fn delete(state: &mut State, id: &VolumeId) -> OpResult {
     let volume = state.require_volume(id)?.clone();

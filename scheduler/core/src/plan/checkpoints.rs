@@ -3,7 +3,7 @@
 
 use super::Plan;
 use crate::checkpoints::{chain, is_available, over_replicated};
-use crate::command::Op;
+use crate::command::{CheckpointRequest, Op};
 use crate::place::checkpointing::check;
 use crate::state::State;
 use dray_model::checkpoint::{CHAIN_MAX, CheckpointOrigin};
@@ -121,13 +121,13 @@ fn plan_next(
     if check(state, &task.id, base.as_ref()).is_err() {
         return false;
     }
-    let op = Op::CreateCheckpoint {
+    let op = Op::CreateCheckpoint(CheckpointRequest {
         task: task.id.clone(),
         name: None,
         leave_running: true,
         base,
         origin: CheckpointOrigin::Policy,
-    };
+    });
     plan.push_for(&task.id, op, "due by the workload's checkpoint policy");
     true
 }

@@ -19,6 +19,7 @@ use proptest::test_runner::FileFailurePersistence;
 use scheduler_core::apply::is_redundant;
 use scheduler_core::balance::{RebalanceTrigger, balance};
 use scheduler_core::codec::{decode_state, encode_state};
+use scheduler_core::command::{CheckpointRequest, NodeReport};
 use scheduler_core::plan::PlannerConfig;
 use scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use std::collections::{BTreeMap, BTreeSet};
@@ -277,7 +278,7 @@ fn report_op(
 ) -> Op {
     let (images, all_checkpoints) = (vec![], false);
     let (discarded_volumes, replicas) = (vec![], vec![]);
-    Op::Report {
+    Op::Report(NodeReport {
         node: node.clone(),
         session,
         tasks,
@@ -288,7 +289,7 @@ fn report_op(
         discarded_volumes,
         replicas,
         disk_pressure: None,
-    }
+    })
 }
 
 /// Two Raft replicas that apply the same log, and the history needed to check invariants.
@@ -458,7 +459,7 @@ impl World {
             removed: image.unused,
         });
         let mut op = report_op(name, session, vec![], vec![], vec![]);
-        if let Op::Report { images: message, .. } = &mut op {
+        if let Op::Report(NodeReport { images: message, .. }) = &mut op {
             message.extend(images);
         }
         self.apply(op).map(drop)
@@ -508,13 +509,13 @@ impl World {
                 self.task_report(&node(*n), *pick, *phase, *old)?
             }
             Input::Milestone { pick, side, milestone } => self.milestone(*pick, *side, milestone)?,
-            Input::Checkpoint { workload: w, slot, stop, base } => Op::CreateCheckpoint {
+            Input::Checkpoint { workload: w, slot, stop, base } => Op::CreateCheckpoint(CheckpointRequest {
                 task: task(w, slot),
                 name: None,
                 leave_running: !stop,
                 base: base.and_then(|pick| self.checkpoint(pick)),
                 origin: CheckpointOrigin::User,
-            },
+            }),
             Input::Restore { pick, as_workload } => Op::RestoreCheckpoint {
                 name: self.checkpoint(*pick)?,
                 as_workload: as_workload.map(workload),

@@ -16,6 +16,7 @@ use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::Exit;
 use dray_model::{CpuFeatures, CpuMillis, DesiredState, MemoryBytes, TaskPhase};
 use scheduler_core::apply::apply_noop;
+use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint, NodeReport};
 use scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain};
 use scheduler_core::plan::PlannerConfig;
 use scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
@@ -218,13 +219,13 @@ impl Bench {
                 size_bytes: 1,
             },
             "unimport" => Op::DeleteImage { reference: args.at(1).into() },
-            "checkpoint" => Op::CreateCheckpoint {
+            "checkpoint" => Op::CreateCheckpoint(CheckpointRequest {
                 task: args.at(1).parse().unwrap(),
                 name: args.positional.get(2).map(|name| name.parse().unwrap()),
                 leave_running: args.key("running") != Some("no"),
                 base: args.key("base").map(|name| name.parse().unwrap()),
                 origin: CheckpointOrigin::User,
-            },
+            }),
             "uncheckpoint" => Op::DeleteCheckpoint { name: args.at(1).parse().unwrap() },
             "restore" => Op::RestoreCheckpoint {
                 name: args.at(1).parse().unwrap(),
@@ -286,14 +287,14 @@ impl Bench {
 
     fn bring(&self, args: &ScriptArgs<'_>) -> Op {
         let criu = args.key("criu").unwrap_or_default().into();
-        Op::ImportCheckpoint {
+        Op::ImportCheckpoint(ImportedCheckpoint {
             node: name(args.at(1)),
             name: args.at(2).parse().unwrap(),
             subject: Box::new(self.state.checkpoint(&args.at(4).parse().unwrap()).unwrap().subject.clone()),
             file: self.file(args.at(3)),
             stats: CheckpointStats::default(),
             needs: Box::new(Capabilities { criu, ..Capabilities::default() }),
-        }
+        })
     }
 
     /// Builds a migration command, choosing the target nodes as the API does.
@@ -370,7 +371,7 @@ impl Bench {
         let all_checkpoints = args.at(0) == "keeps";
         let discarded_volumes = vec![];
         let replicas = self.replica_reports(args);
-        Op::Report {
+        Op::Report(NodeReport {
             node,
             session,
             tasks,
@@ -381,7 +382,7 @@ impl Bench {
             discarded_volumes,
             replicas,
             disk_pressure: (args.at(0) == "disk").then(|| args.at(2) == "full"),
-        }
+        })
     }
 
     fn replica_reports(&self, args: &ScriptArgs<'_>) -> Vec<ReplicaReport> {
@@ -446,7 +447,7 @@ impl Bench {
         let discarded = assigned.volumes.into_iter().filter(|(_, duty)| *duty == VolumeAction::Discard);
         let (all_checkpoints, discarded_volumes) = (false, discarded.map(|(dir, _)| dir).collect());
         let replicas = vec![];
-        let op = Op::Report {
+        let op = Op::Report(NodeReport {
             node: node.clone(),
             session,
             tasks,
@@ -457,7 +458,7 @@ impl Bench {
             discarded_volumes,
             replicas,
             disk_pressure: None,
-        };
+        });
         show::result(&self.apply(None, op))
     }
 

@@ -2,6 +2,7 @@
 
 use crate::bench::ScriptArgs;
 use dray_model::secret::{OnChange, SealedValue, SecretFile, SecretKind, SecretRef};
+use scheduler_core::command::SecretWrite;
 use scheduler_core::{Op, State};
 
 pub(crate) fn source(reference: &str) -> SecretRef {
@@ -21,13 +22,13 @@ pub(crate) fn op(args: &ScriptArgs<'_>) -> Op {
     let pairs = args.at(2).split(',').map(|pair| pair.split_once(':').unwrap());
     let mode = serde_json::from_value(args.key("mode").unwrap_or("Replace").into()).unwrap();
     let deferred = args.key("deferred").into_iter().map(|name| name.parse().unwrap()).collect();
-    Op::PutSecret {
+    Op::PutSecret(SecretWrite {
         project: String::new(),
         id,
         values: pairs.map(|(key, value)| (key.into(), sealed(value))).collect(),
         mode,
         deferred,
-    }
+    })
 }
 
 pub(crate) fn files(args: &ScriptArgs<'_>) -> Vec<SecretFile> {

@@ -8,6 +8,7 @@ use dray_model::job::JobRun;
 use dray_model::migration::{FreezeTrigger, TrackingEngine};
 use dray_model::update::Revision;
 use dray_model::{Checkpoint, MemoryBytes, Migration, Task, Volume, Workload};
+use scheduler_core::command::CheckpointRequest;
 use scheduler_core::place::waiting::reason;
 use scheduler_core::plan::PlanStep;
 use scheduler_core::{BlockedTask, Op, Refusal, Reply, State};
@@ -59,8 +60,10 @@ pub(crate) fn op(op: &Op) -> String {
         Op::ReserveMigration { id, .. } => format!("reserve {id}"),
         Op::ForceMigration { id } => format!("force {id}"),
         Op::AbortMigration { id, failure } => format!("abort {id}: {failure}"),
-        Op::CreateCheckpoint { task, base: None, .. } => format!("checkpoint {task}"),
-        Op::CreateCheckpoint { task, base: Some(base), .. } => format!("checkpoint {task} on top of {base}"),
+        Op::CreateCheckpoint(CheckpointRequest { task, base: None, .. }) => format!("checkpoint {task}"),
+        Op::CreateCheckpoint(CheckpointRequest { task, base: Some(base), .. }) => {
+            format!("checkpoint {task} on top of {base}")
+        }
         Op::DeleteCheckpoint { name } => format!("delete checkpoint {name}"),
         Op::RemoveNode { node } => format!("remove {node}"),
         Op::FailCheckpoint { name, failure } => format!("fail checkpoint {name}: {failure}"),

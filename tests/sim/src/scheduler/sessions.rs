@@ -1,5 +1,6 @@
 //! The simulated leader's side of the agent sessions.
 
+use scheduler_core::command::{NodeReport};
 use super::{Proposer, Reader, Scheduler, ToNode};
 use crate::fabric::{Fabric, Host, Packet};
 use crate::node::{FromNode, name};
@@ -60,7 +61,7 @@ impl Scheduler {
                 copies: replicas,
             } => {
                 let images = Vec::new();
-                let report = |node, session| Op::Report {
+                let report = |node, session| Op::Report(NodeReport {
                     node,
                     session,
                     tasks,
@@ -71,7 +72,7 @@ impl Scheduler {
                     discarded_volumes,
                     replicas,
                     disk_pressure: None,
-                };
+                });
                 self.report((id, node), report, fabric);
             }
         }
