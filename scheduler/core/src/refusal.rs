@@ -134,7 +134,7 @@ pub enum Refusal {
         tally: String,
     },
     /// The migration is already committed or aborted.
-    #[error("migration {id} can no longer be canceled: it is already {}", word(*phase))]
+    #[error("migration {id} can no longer be canceled: it is already {}", format!("{phase:?}").to_lowercase())]
     MigrationDecided { id: MigrationId, phase: MigrationPhase },
     #[error("checkpoint {name} not found")]
     UnknownCheckpoint { name: CheckpointName },
@@ -255,22 +255,6 @@ pub enum Refusal {
     },
 }
 
-/// The category of a [`Refusal`], which determines the gRPC status code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RefusalKind {
-    /// The request is invalid regardless of the cluster state: gRPC `INVALID_ARGUMENT`.
-    Invalid,
-    /// The workload, task or other API object doesn't exist: gRPC `NOT_FOUND`.
-    NotFound,
-    /// The request can't succeed until the cluster state changes: gRPC `FAILED_PRECONDITION`.
-    Precondition,
-    /// The request conflicts with a concurrent change, so the caller should re-read and retry: gRPC
-    /// `ABORTED`.
-    Conflict,
-    /// A resource, such as IP addresses, is used up: gRPC `RESOURCE_EXHAUSTED`.
-    Exhausted,
-}
-
 impl Refusal {
     /// Creates the refusal for one invalid field.
     pub(crate) fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Refusal {
@@ -281,73 +265,6 @@ impl Refusal {
     pub(crate) fn check_violations(violations: Vec<Violation>) -> Result<(), Refusal> {
         if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
     }
-    pub fn kind(&self) -> RefusalKind {
-        match self {
-            Refusal::UnknownWorkload { .. }
-            | Refusal::UnknownTask { .. }
-            | Refusal::UnknownNode { .. }
-            | Refusal::UnknownMigration { .. }
-            | Refusal::UnknownCheckpoint { .. }
-            | Refusal::UnknownSecret { .. }
-            | Refusal::UnknownVolume { .. }
-            | Refusal::UnknownImage { .. } => RefusalKind::NotFound,
-            Refusal::Invalid { .. }
-            | Refusal::RequestIdReused { .. }
-            | Refusal::InvalidAttachTarget { .. } => RefusalKind::Invalid,
-            Refusal::EtagMismatch { .. } | Refusal::Stale { .. } => RefusalKind::Conflict,
-            Refusal::NoAddress { .. } => RefusalKind::Exhausted,
-            Refusal::BeingDeleted { .. }
-            | Refusal::ClusterOnHold
-            | Refusal::ClusterNotOnHold
-            | Refusal::NothingToUndo { .. }
-            | Refusal::AlreadyRolledBack { .. }
-            | Refusal::NoSuchRevision { .. }
-            | Refusal::NoUpdate { .. }
-            | Refusal::TooLarge { .. }
-            | Refusal::NotPlaced { .. }
-            | Refusal::NotRunning { .. }
-            | Refusal::Stopping { .. }
-            | Refusal::Paused { .. }
-            | Refusal::NothingToPause { .. }
-            | Refusal::NotMigratable { .. }
-            | Refusal::DisruptionBudgetExceeded { .. }
-            | Refusal::DrainRetriesExhausted { .. }
-            | Refusal::AlreadyOnNode { .. }
-            | Refusal::AlreadyMigrating { .. }
-            | Refusal::SourceUnfit { .. }
-            | Refusal::TargetUnfit { .. }
-            | Refusal::NoTarget { .. }
-            | Refusal::MigrationDecided { .. }
-            | Refusal::CheckpointExists { .. }
-            | Refusal::WorkloadExists { .. }
-            | Refusal::NothingToCheckpoint { .. }
-            | Refusal::BeingCheckpointed { .. }
-            | Refusal::CannotCheckpoint { .. }
-            | Refusal::ForeignBase { .. }
-            | Refusal::ChainTooLong { .. }
-            | Refusal::CheckpointNotReady { .. }
-            | Refusal::CheckpointUnavailable { .. }
-            | Refusal::CannotRestoreInPlace { .. }
-            | Refusal::CheckpointInUse { .. }
-            | Refusal::ImageInUse { .. }
-            | Refusal::SecretExists { .. }
-            | Refusal::SecretInUse { .. }
-            | Refusal::VolumeInUse { .. }
-            | Refusal::VolumeNodeLost { .. }
-            | Refusal::NoFailover { .. }
-            | Refusal::VolumeUnavailable { .. }
-            | Refusal::VolumesOnDifferentNodes { .. }
-            | Refusal::NodeHasVolumes { .. }
-            | Refusal::NodeReady { .. }
-            | Refusal::NodeHasTasks { .. }
-            | Refusal::SessionExpired { .. } => RefusalKind::Precondition,
-        }
-    }
-}
-
-/// A migration phase in lowercase, for use in a message.
-fn word(phase: MigrationPhase) -> String {
-    format!("{phase:?}").to_lowercase()
 }
 
 /// The reason why a node can't run a task, or can't be the target or source of its migration.
@@ -454,36 +371,16 @@ pub enum PlacementBlocker {
 }
 
 impl PlacementBlocker {
-    /// If the node was rejected for lack of a resource, returns how much of it is free. Otherwise zero.
-    pub fn free(&self) -> u64 {
+    /// If the node was rejected for lack of a resource, returns how much of it is free.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "no other blocker has an amount")]
+    pub(crate) fn free(&self) -> Option<u64> {
         match self {
-            PlacementBlocker::Cpu { free, .. } => free.0,
+            PlacementBlocker::Cpu { free, .. } => Some(free.0),
             PlacementBlocker::Memory { free, .. }
             | PlacementBlocker::Disk { free, .. }
-            | PlacementBlocker::MemoryInUse { free, .. } => free.0,
-            PlacementBlocker::Pids { free, .. } | PlacementBlocker::Counted { free, .. } => *free,
-            PlacementBlocker::Lost
-            | PlacementBlocker::Silent
-            | PlacementBlocker::Selector { .. }
-            | PlacementBlocker::Taint { .. }
-            | PlacementBlocker::Affinity { .. }
-            | PlacementBlocker::AntiAffinity { .. }
-            | PlacementBlocker::Skew { .. }
-            | PlacementBlocker::Cordoned
-            | PlacementBlocker::Draining
-            | PlacementBlocker::DiskPressure
-            | PlacementBlocker::Label { .. }
-            | PlacementBlocker::NoCriu
-            | PlacementBlocker::OlderCriu { .. }
-            | PlacementBlocker::CpuFeatures { .. }
-            | PlacementBlocker::NoDirtyTracking
-            | PlacementBlocker::VolumeLost { .. }
-            | PlacementBlocker::VolumeOnOtherNode { .. }
-            | PlacementBlocker::BoundToOtherNode { .. }
-            | PlacementBlocker::HostPath { .. }
-            | PlacementBlocker::NoFirewall
-            | PlacementBlocker::NotShared { .. }
-            | PlacementBlocker::Leftover { .. } => 0,
+            | PlacementBlocker::MemoryInUse { free, .. } => Some(free.0),
+            PlacementBlocker::Pids { free, .. } | PlacementBlocker::Counted { free, .. } => Some(*free),
+            _ => None,
         }
     }
 }

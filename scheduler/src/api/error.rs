@@ -4,21 +4,27 @@ use crate::cluster::{ProposeError, ReadError};
 use dray_proto::convert::ValidationError;
 use dray_proto::status::{agent_error_message, not_leader, with_reason};
 use scheduler_core::Refusal;
-use scheduler_core::refusal::RefusalKind;
 use tonic::{Code, Status};
 
-/// Converts a command's `Refusal` to a gRPC status. Its category selects the status code, its variant name
-/// becomes the machine-readable error reason, and invalid fields go into the status details.
+/// Converts a command's `Refusal` to a gRPC status. Its variant name becomes the machine-readable error
+/// reason, and invalid fields go into the status details.
 pub fn refusal_status(refusal: Refusal) -> Status {
-    if let Refusal::Invalid { violations } = refusal {
-        return Status::from(ValidationError { violations });
-    }
-    let code = match refusal.kind() {
-        RefusalKind::Invalid => Code::InvalidArgument,
-        RefusalKind::NotFound => Code::NotFound,
-        RefusalKind::Precondition => Code::FailedPrecondition,
-        RefusalKind::Conflict => Code::Aborted,
-        RefusalKind::Exhausted => Code::ResourceExhausted,
+    let code = match refusal {
+        Refusal::Invalid { violations } => return ValidationError { violations }.into(),
+        Refusal::RequestIdReused { .. } | Refusal::InvalidAttachTarget { .. } => Code::InvalidArgument,
+        Refusal::UnknownWorkload { .. }
+        | Refusal::UnknownTask { .. }
+        | Refusal::UnknownNode { .. }
+        | Refusal::UnknownMigration { .. }
+        | Refusal::UnknownCheckpoint { .. }
+        | Refusal::UnknownSecret { .. }
+        | Refusal::UnknownVolume { .. }
+        | Refusal::UnknownImage { .. } => Code::NotFound,
+        // The request conflicts with a concurrent change, so the caller should read again and retry.
+        Refusal::EtagMismatch { .. } | Refusal::Stale { .. } => Code::Aborted,
+        Refusal::NoAddress { .. } => Code::ResourceExhausted,
+        // The request can't succeed until the cluster state changes.
+        _ => Code::FailedPrecondition,
     };
     with_reason(code, &reason(&refusal), refusal.to_string())
 }

@@ -22,16 +22,11 @@ impl FilterSummary {
         self.fits += 1;
     }
 
-    /// Returns the number of feasible nodes.
-    pub fn fits(&self) -> usize {
-        self.fits
-    }
-
     /// Counts a node that was filtered out.
     pub fn count(&mut self, node: &NodeName, blocker: PlacementBlocker) {
         self.nodes += 1;
         let entry =
-            self.kinds.entry(group_key(&blocker)).or_insert_with(|| (0, blocker.clone(), node.clone()));
+            self.kinds.entry(summary_item(&blocker)).or_insert_with(|| (0, blocker.clone(), node.clone()));
         entry.0 += 1;
         if blocker.free() > entry.1.free() {
             (entry.1, entry.2) = (blocker, node.clone());
@@ -39,108 +34,63 @@ impl FilterSummary {
     }
 }
 
-fn is_amount(blocker: &PlacementBlocker) -> bool {
-    matches!(
-        blocker,
-        PlacementBlocker::Cpu { .. }
-            | PlacementBlocker::Memory { .. }
-            | PlacementBlocker::Pids { .. }
-            | PlacementBlocker::Disk { .. }
-            | PlacementBlocker::Counted { .. }
-            | PlacementBlocker::MemoryInUse { .. }
-    )
-}
-
-/// Returns the key by which reasons for filtering out a node are grouped: the display order, and the detail
-/// that distinguishes reasons of the same kind.
-fn group_key(blocker: &PlacementBlocker) -> (u8, String) {
+/// Returns the item of a `0/3 nodes: ...` summary that a filtered node counts towards: its position and its
+/// text. An insufficient resource is shown with the best node's amounts instead, so its text only tells
+/// resources apart.
+fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
     match blocker {
-        PlacementBlocker::Lost => (0, String::new()),
-        PlacementBlocker::Cordoned => (1, String::new()),
-        PlacementBlocker::Draining => (2, String::new()),
-        PlacementBlocker::Label { label } => (3, label.clone()),
-        PlacementBlocker::NoCriu => (4, String::new()),
-        PlacementBlocker::OlderCriu { .. } => (5, String::new()),
-        PlacementBlocker::CpuFeatures { lacks } => (6, lacks.clone()),
-        PlacementBlocker::NoDirtyTracking => (7, String::new()),
-        PlacementBlocker::Leftover { .. } => (8, String::new()),
-        PlacementBlocker::VolumeLost { volume, .. } => (0, volume.to_string()),
-        PlacementBlocker::VolumeOnOtherNode { volume, .. } => (12, volume.to_string()),
-        PlacementBlocker::HostPath { path } => (3, path.clone()),
-        PlacementBlocker::DiskPressure => (15, String::new()),
-        PlacementBlocker::NoFirewall => (14, String::new()),
-        PlacementBlocker::NotShared { path } => (8, path.clone()),
-        PlacementBlocker::BoundToOtherNode { node } => (12, node.to_string()),
-        PlacementBlocker::Cpu { .. } => (9, String::new()),
-        PlacementBlocker::Memory { .. } => (10, String::new()),
-        PlacementBlocker::Pids { .. } => (11, String::new()),
-        PlacementBlocker::Disk { .. } => (13, String::new()),
-        PlacementBlocker::Silent => (16, String::new()),
-        PlacementBlocker::Selector { selector } => (17, selector.clone()),
-        PlacementBlocker::Taint { taint } => (18, taint.clone()),
-        PlacementBlocker::Affinity { workload } => (19, workload.to_string()),
-        PlacementBlocker::AntiAffinity { workload } => (20, workload.to_string()),
-        PlacementBlocker::Skew { key } => (21, key.clone()),
-        PlacementBlocker::Counted { resource, .. } => (22, resource.clone()),
-        PlacementBlocker::MemoryInUse { .. } => (23, String::new()),
-    }
-}
-
-/// Formats the reason why a node was filtered out, as one item of a `0/3 nodes: ...` summary.
-fn describe(blocker: &PlacementBlocker) -> String {
-    match blocker {
-        PlacementBlocker::Lost => "lost".into(),
-        PlacementBlocker::Cordoned => "cordoned".into(),
-        PlacementBlocker::Draining => "draining".into(),
-        PlacementBlocker::DiskPressure => "under disk pressure".into(),
-        PlacementBlocker::Label { label } => format!("without label {label}"),
-        PlacementBlocker::NoCriu => "without CRIU".into(),
-        PlacementBlocker::OlderCriu { .. } => "with an older CRIU".into(),
-        PlacementBlocker::CpuFeatures { lacks } => format!("without CPU features {lacks}"),
-        PlacementBlocker::NoDirtyTracking => {
-            "without a dirty page tracking method in common with the source".into()
-        }
-        PlacementBlocker::Leftover { .. } => "still cleaning up an earlier migration".into(),
-        PlacementBlocker::VolumeLost { volume, node } => format!("lost with volume {volume} ({node})"),
+        PlacementBlocker::Lost => (0, "lost".into()),
+        PlacementBlocker::VolumeLost { volume, node } => (1, format!("lost with volume {volume} ({node})")),
+        PlacementBlocker::Cordoned => (2, "cordoned".into()),
+        PlacementBlocker::Draining => (3, "draining".into()),
         PlacementBlocker::HostPath { path } => {
-            format!("without host path {path} (see `host_paths` in the node agent's config)")
+            (4, format!("without host path {path} (see `host_paths` in the node agent's config)"))
         }
-        PlacementBlocker::NoFirewall => "without a firewall, which `allowFrom` and `egress` require".into(),
-        PlacementBlocker::NotShared { path } => format!("not sharing host path {path} with the source"),
-        PlacementBlocker::BoundToOtherNode { node } => format!("other than the daemon task's node ({node})"),
+        PlacementBlocker::Label { label } => (5, format!("without label {label}")),
+        PlacementBlocker::NoCriu => (6, "without CRIU".into()),
+        PlacementBlocker::OlderCriu { .. } => (7, "with an older CRIU".into()),
+        PlacementBlocker::CpuFeatures { lacks } => (8, format!("without CPU features {lacks}")),
+        PlacementBlocker::NoDirtyTracking => {
+            (9, "without a dirty page tracking method in common with the source".into())
+        }
+        PlacementBlocker::Leftover { .. } => (10, "still cleaning up an earlier migration".into()),
+        PlacementBlocker::NotShared { path } => (11, format!("not sharing host path {path} with the source")),
+        PlacementBlocker::Cpu { .. } => (12, String::new()),
+        PlacementBlocker::Memory { .. } => (13, String::new()),
+        PlacementBlocker::Pids { .. } => (14, String::new()),
         PlacementBlocker::VolumeOnOtherNode { volume, node } => {
-            format!("without volume {volume}, which is on {node}")
+            (15, format!("without volume {volume}, which is on {node}"))
         }
-        PlacementBlocker::Cpu { .. }
-        | PlacementBlocker::Memory { .. }
-        | PlacementBlocker::Pids { .. }
-        | PlacementBlocker::Disk { .. }
-        | PlacementBlocker::Counted { .. }
-        | PlacementBlocker::MemoryInUse { .. } => blocker.to_string(),
-        PlacementBlocker::Silent => "silent".into(),
-        PlacementBlocker::Selector { selector } => format!("not matching `{selector}`"),
-        PlacementBlocker::Taint { taint } => format!("with untolerated taint {taint}"),
-        PlacementBlocker::Affinity { workload } => format!("without a task of {workload}"),
-        PlacementBlocker::AntiAffinity { workload } => format!("with a task of {workload}"),
-        PlacementBlocker::Skew { key } => format!("in a {key} that would violate topology spread"),
+        PlacementBlocker::BoundToOtherNode { node } => {
+            (16, format!("other than the daemon task's node ({node})"))
+        }
+        PlacementBlocker::Disk { .. } => (17, String::new()),
+        PlacementBlocker::NoFirewall => {
+            (18, "without a firewall, which `allowFrom` and `egress` require".into())
+        }
+        PlacementBlocker::DiskPressure => (19, "under disk pressure".into()),
+        PlacementBlocker::Silent => (20, "silent".into()),
+        PlacementBlocker::Selector { selector } => (21, format!("not matching `{selector}`")),
+        PlacementBlocker::Taint { taint } => (22, format!("with untolerated taint {taint}")),
+        PlacementBlocker::Affinity { workload } => (23, format!("without a task of {workload}")),
+        PlacementBlocker::AntiAffinity { workload } => (24, format!("with a task of {workload}")),
+        PlacementBlocker::Skew { key } => (25, format!("in a {key} that would violate topology spread")),
+        PlacementBlocker::Counted { resource, .. } => (26, resource.clone()),
+        PlacementBlocker::MemoryInUse { .. } => (27, String::new()),
     }
 }
 
 impl fmt::Display for FilterSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.nodes {
-            0 => write!(f, "no nodes available"),
-            nodes => {
-                let items =
-                    self.kinds.values().map(|(count, blocker, node)| match (is_amount(blocker), count) {
-                        (true, 1) => format!("1 {} on {node}", describe(blocker)),
-                        (true, _) => format!("{count} {} at best, on {node}", describe(blocker)),
-                        (false, _) => format!("{count} {}", describe(blocker)),
-                    });
-                let items: Vec<String> = items.collect();
-                write!(f, "{}/{nodes} nodes: {}", self.fits, items.join(", "))
-            }
+        if self.nodes == 0 {
+            return write!(f, "no nodes available");
         }
+        let items = self.kinds.iter().map(|((_, text), (count, blocker, node))| match blocker.free() {
+            Some(_) if *count == 1 => format!("1 {blocker} on {node}"),
+            Some(_) => format!("{count} {blocker} at best, on {node}"),
+            None => format!("{count} {text}"),
+        });
+        write!(f, "{}/{} nodes: {}", self.fits, self.nodes, items.collect::<Vec<_>>().join(", "))
     }
 }
 
