@@ -41,7 +41,7 @@ use crate::outcome::OpResult;
 use crate::outcome::{Outcome, Reply};
 use crate::place::TargetSelection;
 use crate::refusal::Refusal;
-use crate::state::{RequestLookup, State};
+use crate::state::State;
 
 /// Applies the command in the Raft log entry at `index` to the replicated state.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
@@ -91,10 +91,8 @@ pub fn apply_noop(state: &mut State, index: u64) {
 
 fn apply_once(state: &mut State, id: &str, op: &Op) -> OpResult {
     let digest = digest_of(&op.without_choices());
-    match state.requests().look_up(id, digest) {
-        RequestLookup::Repeated(reply) => return Ok(reply.clone()),
-        RequestLookup::Reused => return Err(Refusal::RequestIdReused { id: id.to_owned() }),
-        RequestLookup::New => {}
+    if let Some(reply) = state.requests_mut().look_up(id, digest)? {
+        return Ok(reply.clone());
     }
     let reply = apply_op(state, op)?;
     state.requests_mut().remember(id, digest, reply.clone());

@@ -9,7 +9,7 @@ use crate::state::State;
 use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
 use dray_model::node::Capabilities;
-use dray_model::spec::NodeLossPolicy;
+use dray_model::spec::{NodeLossPolicy, Template};
 use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Task, TaskPhase, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,10 +28,7 @@ pub(crate) fn in_progress<'a>(state: &'a State, task: &TaskId) -> Option<&'a Che
 /// The nodes that should hold each checkpoint file: those chosen to keep a copy, and those restoring a task
 /// from it. Each also needs the base checkpoints that it builds on.
 pub(crate) fn desired_holders(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
-    let shares = state
-        .checkpoints()
-        .values()
-        .map(|checkpoint| (checkpoint, state.checkpoint_keepers(&checkpoint.name)));
+    let shares = state.checkpoints().values().map(|c| (c, state.checkpoint_keepers(&c.name)));
     let restored = state.restoring().filter_map(|(task, checkpoint)| {
         Some((state.checkpoint(checkpoint)?, std::slice::from_ref(task.node.as_ref()?)))
     });
@@ -112,22 +109,27 @@ pub(crate) enum StartSource<'a> {
     Checkpoint(&'a Checkpoint),
 }
 
+impl<'a> StartSource<'a> {
+    pub(crate) fn checkpoint(&self) -> Option<&'a Checkpoint> {
+        match self {
+            StartSource::Checkpoint(checkpoint) => Some(checkpoint),
+            StartSource::Image | StartSource::ImageFallback { .. } => None,
+        }
+    }
+}
+
 /// Chooses what a task that is being placed starts from: the checkpoint that a user requested, its newest
 /// checkpoint if its node was lost and `onNodeLoss` is `restore`, or else its container image.
 pub(crate) fn start_source<'a>(state: &'a State, task: &Task, workload: &Workload) -> StartSource<'a> {
     if let Some(name) = &task.restore {
         let template = state.template(&workload.name, workload.revision);
-        return match state.checkpoint(name) {
-            Some(chosen)
-                if template.is_some_and(|now| chosen.subject.spec.template.can_update_in_place(now)) =>
-            {
-                StartSource::Checkpoint(chosen)
-            }
-            Some(_) => StartSource::ImageFallback {
-                why: format!("checkpoint {name} was taken with a different template"),
-            },
-            None => StartSource::ImageFallback { why: format!("checkpoint {name} no longer exists") },
+        let fits = |taken: &Template| template.is_some_and(|now| taken.can_update_in_place(now));
+        let why = match state.checkpoint(name) {
+            Some(chosen) if fits(&chosen.subject.spec.template) => return StartSource::Checkpoint(chosen),
+            Some(_) => format!("checkpoint {name} was taken with a different template"),
+            None => format!("checkpoint {name} no longer exists"),
         };
+        return StartSource::ImageFallback { why };
     }
     let lost = task.node.is_some() && task.observed.phase != TaskPhase::Stopped;
     match workload.spec.node_loss() {
@@ -164,10 +166,7 @@ pub(crate) fn after_reboot<'a>(state: &'a State, task: &Task) -> Option<&'a Chec
     if !was_cut_off || !goes_back || state.is_fenced(task) {
         return None;
     }
-    match newest(state, task, workload) {
-        StartSource::Checkpoint(checkpoint) => Some(checkpoint),
-        StartSource::Image | StartSource::ImageFallback { .. } => None,
-    }
+    newest(state, task, workload).checkpoint()
 }
 
 /// The capabilities that a node needs to restore a checkpoint: those of the node that took it, as far as they

@@ -84,6 +84,13 @@ struct Session {
     lost: bool,
 }
 
+impl Session {
+    /// Creates a session without heartbeats, whose silence counts from `last_heartbeat_ms`.
+    fn unseen(number: u64, last_heartbeat_ms: u64) -> Session {
+        Session { number, since_ms: None, last_heartbeat_ms, acked_generation: 0, lost: false }
+    }
+}
+
 /// Counts for one set of witness nodes (which agents query while there is no leader): the members that aren't
 /// deleted, and those of them in steady contact with the leader.
 #[derive(Debug, Clone, Copy)]
@@ -113,13 +120,7 @@ impl LivenessTracker {
     pub fn registered(&mut self, node: &NodeName, number: u64, now_ms: u64) {
         let over = |old: &Session| old.number > number || (old.number == number && old.lost);
         if !self.sessions.get(node).is_some_and(over) {
-            let begun = Session {
-                number,
-                since_ms: Some(now_ms),
-                last_heartbeat_ms: now_ms,
-                acked_generation: 0,
-                lost: false,
-            };
+            let begun = Session { since_ms: Some(now_ms), ..Session::unseen(number, now_ms) };
             self.sessions.insert(node.clone(), begun);
         }
     }
@@ -151,18 +152,16 @@ impl LivenessTracker {
     /// Raft proposal was dropped.
     pub fn verdicts(&mut self, state: &State, now_ms: u64) -> Vec<Op> {
         let mut verdicts = Vec::new();
-        let seats: Vec<WitnessCounts> = state
-            .witnesses()
-            .known_at(0)
-            .map(|witnesses| self.count_witnesses(state, witnesses, now_ms))
-            .collect();
+        let sets = state.witnesses().known_at(0);
+        let seats: Vec<_> = sets.map(|witnesses| self.count_witnesses(state, witnesses, now_ms)).collect();
         for node in state.nodes().values() {
             let session = self.ensure_session(&node.name, state.session(&node.name).unwrap_or_default());
             if node.is_ready() && self.check_lost(state, node, session, &seats, now_ms) {
                 verdicts.push(Op::MarkNodeLost { node: node.name.clone(), session: session.number });
             }
         }
-        verdicts.extend(self.prune_witness_sets(state).or_else(|| choose(state)));
+        let choose = || witnesses::propose(state).map(|members| Op::ChooseWitnesses { members });
+        verdicts.extend(self.prune_witness_sets(state).or_else(choose));
         verdicts
     }
 
@@ -172,8 +171,7 @@ impl LivenessTracker {
         if let Some(known) = self.sessions.get(node) {
             return *known;
         }
-        let last_heartbeat_ms = self.elected_ms;
-        let unseen = Session { number, since_ms: None, last_heartbeat_ms, acked_generation: 0, lost: false };
+        let unseen = Session::unseen(number, self.elected_ms);
         self.sessions.insert(node.clone(), unseen);
         unseen
     }
@@ -276,12 +274,6 @@ impl LivenessTracker {
         let session = self.sessions.get(node).filter(heard)?;
         Some(now_ms.saturating_sub(session.last_heartbeat_ms))
     }
-}
-
-/// Returns the command that replaces the set of witness nodes (which agents query while there is no leader),
-/// if a better set exists.
-fn choose(state: &State) -> Option<Op> {
-    witnesses::propose(state).map(|members| Op::ChooseWitnesses { members })
 }
 
 #[cfg(test)]

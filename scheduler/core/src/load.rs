@@ -123,12 +123,8 @@ impl NodeLoad {
     /// Returns the node's contention cost, counting the load above the fraction `knee` of its capacity. A
     /// value below [`COST_KNEE`] leaves a safety margin.
     pub(crate) fn cost_above(&self, knee: f32) -> f32 {
-        let cpu = self
-            .demand
-            .cpu
-            .iter()
-            .zip(&SAMPLE_WEIGHTS)
-            .map(|(cores, weight)| weight * excess(cores / self.cores, knee));
+        let samples = self.demand.cpu.iter().zip(&SAMPLE_WEIGHTS);
+        let cpu = samples.map(|(cores, weight)| weight * excess(cores / self.cores, knee));
         self.cores * (cpu.sum::<f32>() + MEMORY_WEIGHT * excess(self.memory_share(), knee))
     }
 

@@ -17,9 +17,7 @@ pub mod waiting;
 pub(crate) use constraints::{Constraints, SoftRuleScore, mebibytes};
 pub use draining::{DrainPlan, plan_drain};
 pub(crate) use draining::{has_no_state_to_migrate, to_drain};
-pub use migration::{
-    FeasibleMigration, MigrationRequest, check_migration, check_migration_in, choose_targets,
-};
+pub use migration::{FeasibleMigration, MigrationRequest, check_migration, choose_targets};
 pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};
 pub(crate) use params::{best_engine, checkpoint_params};
 pub(crate) use ranking::Ranking;
@@ -90,6 +88,7 @@ pub struct RestoreRequirements {
 impl TaskRequirements {
     /// Returns the requirements for starting any task of a template.
     pub fn of_template(template: &Template) -> TaskRequirements {
+        let host_paths = template.containers.iter().flat_map(|container| &container.host_paths);
         TaskRequirements {
             amounts: effective_requests(template).plus(disk(extra_volume_bytes(template, |_| 0))),
             selector: template.node_selector.clone(),
@@ -97,12 +96,7 @@ impl TaskRequirements {
             source_node: None,
             leftovers: Vec::new(),
             pinned: None,
-            host_paths: template
-                .containers
-                .iter()
-                .flat_map(|container| &container.host_paths)
-                .map(|host| host.path.clone())
-                .collect(),
+            host_paths: host_paths.map(|host| host.path.clone()).collect(),
             firewall: false,
             affinity: template.affinity.clone(),
             topology_spread: template.topology_spread.clone(),
@@ -125,18 +119,10 @@ impl TaskRequirements {
         spec: &WorkloadSpec,
         start: &StartSource<'_>,
     ) -> TaskRequirements {
-        let (restore, pinned) = match start {
-            StartSource::Image | StartSource::ImageFallback { .. } => {
-                (None, daemon_node(state, task).or_else(|| volume_node(state, task, spec)))
-            }
-            StartSource::Checkpoint(checkpoint) => (
-                Some(RestoreRequirements {
-                    source: required_capabilities(state, checkpoint),
-                    precopy: false,
-                }),
-                daemon_node(state, task),
-            ),
-        };
+        let source = start.checkpoint().map(|checkpoint| required_capabilities(state, checkpoint));
+        let restore = source.map(|source| RestoreRequirements { source, precopy: false });
+        let with_volumes = || volume_node(state, task, spec).filter(|_| restore.is_none());
+        let pinned = daemon_node(state, task).or_else(with_volumes);
         let there = |name: &str| {
             // A checkpoint brings its own volumes, so existing ones don't count.
             let mut there = state.volumes().of_slot(task).filter(|_| pinned.is_some() && restore.is_none());
@@ -240,10 +226,8 @@ pub(crate) fn check_affinity(affinity: &Affinity, node: &Node) -> Result<(), Pla
 }
 
 pub(crate) fn check_taints(tolerations: &BTreeSet<String>, node: &Node) -> Result<(), PlacementBlocker> {
-    node.taints
-        .difference(tolerations)
-        .next()
-        .map_or(Ok(()), |taint| Err(PlacementBlocker::Taint { taint: taint.clone() }))
+    let untolerated = node.taints.difference(tolerations).next();
+    untolerated.map_or(Ok(()), |taint| Err(PlacementBlocker::Taint { taint: taint.clone() }))
 }
 
 fn check_node_features(needs: &TaskRequirements, node: &Node) -> Result<(), PlacementBlocker> {
@@ -297,10 +281,7 @@ fn check_schedulable(node: &Node) -> Result<(), PlacementBlocker> {
 
 pub(crate) fn check_selector(selector: &Labels, node: &Node) -> Result<(), PlacementBlocker> {
     let missing = selector.iter().find(|(key, value)| node.info.labels.get(*key) != Some(*value));
-    match missing {
-        Some((key, value)) => Err(PlacementBlocker::Label { label: format!("{key}={value}") }),
-        None => Ok(()),
-    }
+    missing.map_or(Ok(()), |(key, value)| Err(PlacementBlocker::Label { label: format!("{key}={value}") }))
 }
 
 /// Checks that the requested resources fit into the free resources.

@@ -30,7 +30,7 @@ pub use setup::{BootstrapMembers, ReplicaConfig};
 use crate::apply::{apply, apply_noop};
 use crate::codec;
 use crate::command::{Command, Op};
-use crate::outcome::{AffectedNodes, OpResult};
+use crate::outcome::OpResult;
 use crate::state::State;
 use crate::version::ClusterVersion;
 use continuity::{Header, OwnLog, Verdict};
@@ -327,7 +327,7 @@ impl Replica {
         if !ready.snapshot().is_empty() {
             self.restore(ready.snapshot().clone(), effects)?;
         }
-        self.apply_entries(ready.take_committed_entries(), effects)?;
+        ready.take_committed_entries().iter().try_for_each(|entry| self.apply_entry(entry, effects))?;
         self.raw.mut_store().append(ready.entries());
         effects.persist.entries = ready.entries().iter().map(log_entry).collect();
         if let Some(hard_state) = ready.hs() {
@@ -348,15 +348,11 @@ impl Replica {
             self.raw.mut_store().set_commit(commit);
         }
         effects.messages.extend(self.envelopes(&light.take_messages()));
-        self.apply_entries(light.take_committed_entries(), effects)?;
+        light.take_committed_entries().iter().try_for_each(|entry| self.apply_entry(entry, effects))?;
         self.raw.advance_apply();
         self.propose_comparison();
         enforce_timeout(&mut self.raw, self.config.seed);
         Ok(())
-    }
-
-    fn apply_entries(&mut self, entries: Vec<Entry>, effects: &mut Effects) -> Result<(), FatalError> {
-        entries.into_iter().try_for_each(|entry| self.apply_entry(&entry, effects))
     }
 
     fn apply_entry(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), FatalError> {
@@ -368,11 +364,7 @@ impl Replica {
         if entry.data.is_empty() {
             self.uncompared_ticks.get_or_insert(0);
             apply_noop(&mut self.state, index);
-            effects.applied.push(AppliedEntry {
-                index,
-                changes: Vec::new(),
-                affected: AffectedNodes::default(),
-            });
+            effects.applied.push(AppliedEntry { index, ..AppliedEntry::default() });
         } else {
             let command = codec::decode_command(&entry.data);
             let command = command.map_err(|cause| FatalError::Entry { index, cause })?;

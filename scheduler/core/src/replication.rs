@@ -15,7 +15,7 @@ use dray_model::ids::{NodeName, TaskId};
 use dray_model::replication::ReplicationPolicy;
 use dray_model::spec::{WorkloadKind, WorkloadSpec};
 use dray_model::{Liveness, Node, TaskPhase, Volume, VolumeReplica};
-use std::fmt;
+use humantime::format_duration;
 use std::time::Duration;
 
 /// A consistency group: volumes that are replicated, failed over and moved together. It is never empty, and
@@ -27,15 +27,19 @@ pub struct VolumeGroup<'a> {
 }
 
 /// Why a task can't automatically fail over to the replica of its volumes on another node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FailoverBlocker {
     /// The node that holds the volumes' primary copy isn't lost.
+    #[error("the task's volumes are on {0}, which is not lost")]
     PrimaryReady(NodeName),
     /// No node has replicas of all of the task's volumes from the same point in time.
+    #[error("no complete volume replica exists")]
     NoCompleteReplica,
     /// The node that holds the volume replica is lost, like the primary's node.
+    #[error("the replica is on {0}, which is lost too")]
     ReplicaLost(NodeName),
     /// The replication lag exceeds the workload's `maxLag`.
+    #[error("the replica on {node} is {} behind, which exceeds maxLag ({})", format_duration(*lag), format_duration(*max_lag))]
     TooFarBehind {
         /// The node that holds the lagging volume replica.
         node: NodeName,
@@ -51,10 +55,8 @@ impl<'a> VolumeGroup<'a> {
     pub fn of(state: &'a State, volume: &'a Volume) -> VolumeGroup<'a> {
         let is_member =
             |other: &&Volume| other.id.number() == volume.id.number() && other.node == volume.node;
-        VolumeGroup {
-            state,
-            volumes: state.volumes().all_of_slot(&volume.id.task).filter(is_member).collect(),
-        }
+        let volumes = state.volumes().all_of_slot(&volume.id.task).filter(is_member).collect();
+        VolumeGroup { state, volumes }
     }
 
     /// The group of volumes that the task named `slot` uses, if it has volumes.
@@ -208,20 +210,6 @@ impl<'a> VolumeGroup<'a> {
 /// another volume in its group.
 pub(crate) fn counterpart<'v>(volume: &'v Volume, other: &VolumeReplica) -> Option<&'v VolumeReplica> {
     volume.replicas().find(|replica| replica.node == other.node && replica.at_ms == other.at_ms)
-}
-
-impl fmt::Display for FailoverBlocker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::PrimaryReady(node) => write!(f, "the task's volumes are on {node}, which is not lost"),
-            Self::NoCompleteReplica => write!(f, "no complete volume replica exists"),
-            Self::ReplicaLost(node) => write!(f, "the replica is on {node}, which is lost too"),
-            Self::TooFarBehind { node, lag, max_lag } => {
-                let [lag, max_lag] = [lag, max_lag].map(|time| humantime::format_duration(*time));
-                write!(f, "the replica on {node} is {lag} behind, which exceeds maxLag ({max_lag})")
-            }
-        }
-    }
 }
 
 impl State {

@@ -26,7 +26,6 @@ pub use events::EventLog;
 pub use identity::{ClusterHold, ClusterIdentity};
 pub use keepers::{CHECKPOINT_COPIES, IMAGE_COPIES};
 pub use migrations::{FINISHED_MIGRATIONS_KEPT, Migrations};
-pub(crate) use requests::RequestLookup;
 pub use requests::{REQUESTS_KEPT, ReplyCache};
 pub use usage::{NodeAllocation, Reservation};
 pub(crate) use usage::{ResourceClaim, disk, effective_requests, has_stopped};
@@ -366,11 +365,11 @@ impl State {
 
     /// Returns all in-progress migrations and the most recently finished ones.
     pub fn migrations(&self) -> &BTreeMap<MigrationId, Migration> {
-        self.tables.migrations.records()
+        &self.tables.migrations.records
     }
 
     pub fn migration(&self, id: MigrationId) -> Option<&Migration> {
-        self.tables.migrations.records().get(&id)
+        self.tables.migrations.records.get(&id)
     }
 
     /// Returns the members of a migration group (migrations that commit or abort together), ordered by ID.
@@ -380,7 +379,7 @@ impl State {
 
     /// Whether a migration's source has already cleaned up, although the target hasn't resumed the task yet.
     pub fn is_cleaned(&self, id: MigrationId) -> bool {
-        self.tables.migrations.is_cleaned(id)
+        self.tables.migrations.cleaned.contains(&id)
     }
 
     /// Returns the cluster's container images, keyed by reference.

@@ -8,7 +8,7 @@ use dray_model::node::is_older;
 use dray_proto::convert::overrides_from_wire;
 use dray_proto::v1 as wire;
 use scheduler_core::Refusal;
-use scheduler_core::place::{ClusterSnapshot, FeasibleMigration, MigrationRequest, check_migration_in};
+use scheduler_core::place::{ClusterSnapshot, FeasibleMigration, MigrationRequest, check_migration};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::Status;
@@ -93,7 +93,7 @@ fn prepare_preflight(
     snapshot: &ClusterSnapshot<'_>,
     migration_request: MigrationRequest<'_>,
 ) -> Result<SourcePreflight, Refusal> {
-    let (state, migration) = (snapshot.state(), check_migration_in(snapshot, migration_request)?);
+    let (state, migration) = (snapshot.state(), check_migration(snapshot, migration_request)?);
     let address = |name| {
         let node = state.node(name).map(|node| node.info.peer_address);
         node.ok_or_else(|| Refusal::UnknownNode { node: name.clone() })

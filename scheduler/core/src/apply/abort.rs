@@ -47,8 +47,7 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
 
 /// Aborts the task's migration, if it has one that is neither committed nor aborted yet.
 pub(super) fn abort_of_task(state: &mut State, task: &Task, failure: &str) {
-    let fencing = task.migration.and_then(|id| state.migration(id)).filter(|m| m.is_undecided());
-    if let Some(id) = fencing.map(|migration| migration.id) {
+    if let Some(id) = task.migration {
         abort_undecided(state, id, failure);
     }
 }

@@ -31,11 +31,11 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
         Some(name) => check_name_unused(state, name)?,
         None => generate_name(state, &request.task),
     };
+    let task = state.require_task(&request.task)?;
     let unknown = || Refusal::UnknownTask { task: request.task.clone() };
-    let task = state.task(&request.task).cloned().ok_or_else(unknown)?;
-    let subject = subject(state, &task, request.base.as_ref()).ok_or_else(unknown)?;
+    let subject = subject(state, task, request.base.as_ref()).ok_or_else(unknown)?;
     let (now_ms, params) = (state.clock_ms(), begin.params);
-    let forced = params.on_timeout == OnTimeout::Force;
+    let freeze_timeout_ms = params.freeze_timeout_ms(params.on_timeout == OnTimeout::Force);
     let message = format!("{} on {}", task.id, begin.node);
     state.put_checkpoint(Checkpoint {
         name: name.clone(),
@@ -47,9 +47,7 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
         epoch: task.epoch,
         leave_running: request.leave_running,
         params,
-        deadline_ms: now_ms
-            .saturating_add(params.timeout_ms)
-            .saturating_add(params.freeze_timeout_ms(forced)),
+        deadline_ms: now_ms.saturating_add(params.timeout_ms).saturating_add(freeze_timeout_ms),
         created_ms: now_ms,
         file: None,
         stats: CheckpointStats::default(),
@@ -214,11 +212,8 @@ fn fail(state: &mut State, checkpoint: Checkpoint, failure: &str) {
     let (name, workload) = (checkpoint.name.clone(), checkpoint.subject.task.workload.clone());
     let reason = failure.lines().next().unwrap_or_default();
     let message = format!("{}: {reason}", checkpoint.subject.task);
-    state.put_checkpoint(Checkpoint {
-        phase: CheckpointPhase::Failed,
-        failure: Some(failure.to_owned()),
-        ..checkpoint
-    });
+    let failure = Some(failure.to_owned());
+    state.put_checkpoint(Checkpoint { phase: CheckpointPhase::Failed, failure, ..checkpoint });
     state.warn(&name, "Failed", message);
     let attempts = last_attempts(state, &workload);
     let mut failed = failed(state, &workload);

@@ -49,12 +49,10 @@ pub(super) fn rebalance(state: &mut State, plan: &[PlannedMigration], trigger: R
     if is_automatic && !state.balancer().mode.migrates() {
         return Err(stale("the balancer is on".into()));
     }
-    let overrides = MigrationOverrides::default();
     let mut ids = Vec::new();
     for PlannedMigration { task, target, reason } in plan {
-        if let Ok(way) =
-            check_migration(state, MigrationRequest { task, target: Some(target), overrides: &overrides })
-        {
+        let planned = MigrationRequest { target: Some(target), ..MigrationRequest::new(task) };
+        if let Ok(way) = check_migration(&ClusterSnapshot::new(state), planned) {
             let id = state.next_migration();
             request(state, (id, None), task, way, reason)?;
             ids.push(id);
@@ -146,11 +144,6 @@ pub(super) fn force(state: &mut State, id: MigrationId) -> OpResult {
 }
 
 pub(super) fn abort(state: &mut State, id: MigrationId, failure: &str) -> OpResult {
-    let migration = state.migration(id).ok_or(Refusal::UnknownMigration { id })?;
-    let phase = migration.phase;
-    if abort_undecided(state, id, failure) {
-        Ok(Reply::Done)
-    } else {
-        Err(Refusal::MigrationDecided { id, phase })
-    }
+    let phase = state.migration(id).ok_or(Refusal::UnknownMigration { id })?.phase;
+    abort_undecided(state, id, failure).then_some(Reply::Done).ok_or(Refusal::MigrationDecided { id, phase })
 }

@@ -1,4 +1,4 @@
-//! Allocates service IPs, and validates published ports and network policy names.
+//! Validates published ports and network policy names.
 
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -6,15 +6,6 @@ use dray_model::Workload;
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::spec::{NetworkPolicy, Protocol, WorkloadSpec};
 use dray_model::validate::Violation;
-
-/// Allocates a service IP for a new workload. Jobs and cron jobs get none.
-pub(super) fn allocate_service_ip(
-    state: &mut State,
-    name: &WorkloadName,
-    spec: &WorkloadSpec,
-) -> Option<std::net::Ipv4Addr> {
-    if spec.kind.is_job() { None } else { state.allocate_service_ip(name) }
-}
 
 /// Refuses `node` as a workload name, because in a network policy's `allowFrom` it means the nodes' host
 /// processes.
@@ -33,18 +24,17 @@ pub(super) fn check_ports(state: &State, name: &WorkloadName, spec: &WorkloadSpe
         let has = |other: &&Workload| {
             other.name != *name && published(&other.spec).any(|(_, its)| its == (protocol, port))
         };
-        let problem = match state.workloads().values().find(has) {
-            Some(other) if other.deleting => Some(format!(
-                "port {port} is in use until the last task of deleted workload {} has stopped",
-                other.name
-            )),
-            Some(other) => Some(format!("port {port} is already published by workload {}", other.name)),
-            None => None,
+        let Some(Workload { name: other, deleting, .. }) = state.workloads().values().find(has) else {
+            continue;
         };
-        if let Some(problem) = problem {
-            let field = format!("{field}.publish");
-            violations.push(Violation { field, problem: format!("{problem}; choose another port") });
-        }
+        let problem = match deleting {
+            true => {
+                format!("port {port} is in use until the last task of deleted workload {other} has stopped")
+            }
+            false => format!("port {port} is already published by workload {other}"),
+        };
+        let field = format!("{field}.publish");
+        violations.push(Violation { field, problem: format!("{problem}; choose another port") });
     }
     Refusal::check_violations(violations)
 }

@@ -157,7 +157,7 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
         (Side::Source, Milestone::Converged) => advance(state, migration, MigrationPhase::Converged),
         (Side::Source, Milestone::Frozen) => mark_frozen(state, migration),
         (Side::Target, Milestone::Restored) => mark_restored(state, migration),
-        (Side::Target, Milestone::Resumed) => resume(state, &migration),
+        (Side::Target, Milestone::Resumed) => finish_target(state, &migration, MigrationPhase::Resumed),
         (Side::Target, Milestone::Filled) => finish_postcopy(state, &migration),
         (Side::Source, Milestone::Cleaned) => mark_source_cleaned(state, migration),
         (Side::Source | Side::Target, Milestone::Failed { failure }) => {
@@ -251,11 +251,6 @@ fn running(task: &Task, now_ms: u64) -> TaskStatus {
     let since_ms = if task.observed.phase == TaskPhase::Running { task.observed.since_ms } else { now_ms };
     let message = if task.observed.unready { task.observed.message.clone() } else { String::new() };
     TaskStatus { phase: TaskPhase::Running, since_ms, message, ..task.observed.clone() }
-}
-
-/// Records that a migrated task has resumed on the target node.
-fn resume(state: &mut State, migration: &Migration) {
-    finish_target(state, migration, MigrationPhase::Resumed);
 }
 
 /// Records the end of post-copy: the target has all of the task's memory, or no longer needs it.

@@ -30,9 +30,7 @@ pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> OpRes
 
 /// Allocates an IP address for a task.
 pub(super) fn allocate_ip(state: &mut State) -> Result<Ipv4Addr, Refusal> {
-    let cidr = state.cidr();
-    let no_address = || Refusal::NoAddress { cidr: cidr.to_string() };
-    state.addresses_mut().allocate().ok_or_else(no_address)
+    state.addresses_mut().allocate().ok_or_else(|| Refusal::NoAddress { cidr: state.cidr().to_string() })
 }
 
 /// Stores a new, unscheduled task.
@@ -77,10 +75,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let snapshot = ClusterSnapshot::new(state);
     Constraints::new(&snapshot, name, needs).check(&snapshot, target, Horizon::Now).map_err(unfit)?;
 
-    let restore = match &start {
-        StartSource::Checkpoint(checkpoint) => Some(checkpoint.name.clone()),
-        StartSource::Image | StartSource::ImageFallback { .. } => None,
-    };
+    let restore = start.checkpoint().map(|checkpoint| checkpoint.name.clone());
     let instead = if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
     let (revision, policy) = (workload.revision, workload.spec.node_loss());
     let template = workload.spec.template.clone();

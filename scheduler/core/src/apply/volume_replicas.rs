@@ -38,12 +38,8 @@ fn retarget(state: &mut State, volume: Volume, node: &NodeName) {
     }
     let copy = there.into_iter().next().unwrap_or_else(|| {
         state.info(&volume.id, "Replicating", format!("creating a replica on {node}"));
-        VolumeReplica {
-            node: node.clone(),
-            dir: volume.dir.for_replica(unique_entry(state)),
-            at_ms: None,
-            in_sync: false,
-        }
+        let dir = volume.dir.for_replica(unique_entry(state));
+        VolumeReplica { node: node.clone(), dir, at_ms: None, in_sync: false }
     });
     state.put_volume(Volume { replica: Some(copy), retired_replica, replication_error: None, ..volume });
 }
@@ -132,12 +128,8 @@ fn store(state: &mut State, volume: Volume, copy: VolumeReplica) {
     if let Some(retired) = &volume.retired_replica {
         state.discard_volume(&retired.node, retired.dir.clone());
     }
-    state.put_volume(Volume {
-        replica: Some(copy),
-        retired_replica: None,
-        replication_error: None,
-        ..volume
-    });
+    let replica = Some(copy);
+    state.put_volume(Volume { replica, retired_replica: None, replication_error: None, ..volume });
 }
 
 /// Records the planner's reason why the replicas of a task's volumes are missing or lagging.

@@ -92,11 +92,8 @@ fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     for mut volume in volumes {
         let is_lost = !state.is_ready(&volume.node);
         let replicas = [&mut volume.replica, &mut volume.retired_replica];
-        for replica in replicas
-            .map(|replica| replica.take_if(|one| is_lost && one.at_ms.is_some()))
-            .into_iter()
-            .flatten()
-        {
+        let kept = replicas.map(|replica| replica.take_if(|one| is_lost && one.at_ms.is_some()));
+        for replica in kept.into_iter().flatten() {
             let at_ms = replica.at_ms.unwrap_or_default();
             let own =
                 Volume::new(volume.id.clone(), replica.node.clone(), replica.dir, volume.size_bytes, at_ms);
@@ -142,8 +139,10 @@ pub(super) fn abort(state: &mut State, migration: &Migration) {
 
 /// Marks a task's volumes as used once its node reports that the task has started.
 pub(super) fn observe(state: &mut State, task: &TaskId) {
-    if state.task(task).is_some_and(has_run) {
-        mark_used(state, task);
+    let has_run = state.task(task).is_some_and(has_run);
+    let new = state.volumes().of_slot(task).filter(|volume| has_run && !volume.used);
+    for volume in new.cloned().collect::<Vec<_>>() {
+        state.put_volume(Volume { used: true, ..volume });
     }
 }
 
@@ -158,13 +157,6 @@ fn has_run(task: &Task) -> bool {
         | TaskPhase::Failed
         | TaskPhase::Stopped
         | TaskPhase::Unknown => false,
-    }
-}
-
-fn mark_used(state: &mut State, task: &TaskId) {
-    let new = state.volumes().of_slot(task).filter(|volume| !volume.used);
-    for volume in new.cloned().collect::<Vec<_>>() {
-        state.put_volume(Volume { used: true, ..volume });
     }
 }
 

@@ -149,7 +149,7 @@ pub(super) fn put_new(state: &mut State, name: &WorkloadName, labels: &Labels, s
         daemon_slots: BTreeMap::new(),
         runs: BTreeMap::new(),
         scheduled_ms: if spec.cron.is_some() { state.clock_ms() } else { 0 },
-        service_ip: network::allocate_service_ip(state, name, spec),
+        service_ip: if spec.kind.is_job() { None } else { state.allocate_service_ip(name) },
     };
     match spec.kind {
         WorkloadKind::Service | WorkloadKind::Cron => state.put_workload(workload),

@@ -64,12 +64,8 @@ impl Autoscaler {
                 let reason = format!(
                     "from {present} to {replicas} replicas{bound}: {count} {tasks} {total} (target: {target} per task)"
                 );
-                ops.push(Op::Autoscale {
-                    name: workload.name.clone(),
-                    etag: workload.etag.clone(),
-                    replicas,
-                    reason,
-                });
+                let (name, etag) = (workload.name.clone(), workload.etag.clone());
+                ops.push(Op::Autoscale { name, etag, replicas, reason });
             }
         }
         ops
@@ -92,13 +88,9 @@ fn warm_usage(state: &State, loads: &ClusterLoad, workload: &Workload, now_ms: u
 /// Computes the desired replica count. Tasks without metrics count as idle when scaling up, and as at the
 /// target when scaling down. One step at most doubles the count or adds four replicas, whichever is more.
 fn desired_replicas(policy: &Autoscaling, replicas: u32, usage: &[u64]) -> u32 {
-    let (target, used) = (
-        u128::from(policy.target_cpu.0.max(1)),
-        usage
-            .iter()
-            .map(|one| u128::from(*one.min(&policy.target_cpu.0.saturating_mul(TASK_USAGE_FACTOR_MAX))))
-            .sum::<u128>(),
-    );
+    let target = u128::from(policy.target_cpu.0.max(1));
+    let cap = policy.target_cpu.0.saturating_mul(TASK_USAGE_FACTOR_MAX);
+    let used: u128 = usage.iter().map(|millis| u128::from(cap.min(*millis))).sum();
     let assumed = used + target * u128::from(replicas).saturating_sub(usage.len() as u128);
     let bound = |percent: u64| target * u128::from(replicas) * u128::from(percent) / 100;
     let needed = |total: u128| u32::try_from(total.div_ceil(target)).unwrap_or(u32::MAX);

@@ -6,7 +6,7 @@ use super::relief::{cores, explain_no_relief, percent};
 use super::rules::{check_current_node, evict};
 use super::{RebalanceTrigger, expected_freeze_ms, run_passes};
 use crate::command::PlannedMigration;
-use crate::load::{ClusterLoad, NodeLoad};
+use crate::load::{ClusterLoad, NodeLoad, TaskLoad};
 use crate::place::mebibytes;
 use crate::place::waiting::reason;
 use crate::state::State;
@@ -52,17 +52,10 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
             all.extend([("Pending", reason(state, task)), ("Capacity", remedy)]);
         }
         Some(node) => {
-            let usage = loads.task(&task.id).map(|measured| measured.demand);
-            all.extend(usage.map(|usage| {
-                (
-                    "Usage",
-                    format!(
-                        "{}, {} MiB of memory",
-                        cores(usage.cpu[0]),
-                        mebibytes(usage.memory_bytes).0 >> 20
-                    ),
-                )
-            }));
+            if let Some(TaskLoad { demand, .. }) = loads.task(&task.id) {
+                let (cpu, memory) = (cores(demand.cpu[0]), mebibytes(demand.memory_bytes).0 >> 20);
+                all.push(("Usage", format!("{cpu}, {memory} MiB of memory")));
+            }
             all.push(("Node", format!("{}: {}", node.name, describe(&planner, loads.nodes.get(&node.name)))));
             all.push(verdict(&mut planner, task, node));
         }
@@ -80,19 +73,14 @@ pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64
         (node.disk_pressure, "the node is under disk pressure"),
         (node.silent, "the node is silent (missed heartbeats)"),
     ];
-    all.extend(
-        closed
-            .iter()
-            .filter(|(is, _)| *is)
-            .map(|(_, why)| ("Closed", format!("accepts no new tasks: {why}"))),
-    );
-    all.extend(
-        node.taints.iter().map(|taint| ("Taint", format!("accepts only tasks that tolerate {taint}"))),
-    );
+    for (_, why) in closed.iter().filter(|(applies, _)| *applies) {
+        all.push(("Closed", format!("accepts no new tasks: {why}")));
+    }
+    for taint in &node.taints {
+        all.push(("Taint", format!("accepts only tasks that tolerate {taint}")));
+    }
     let arriving = planner.plan.migrations.iter().filter(|planned| planned.target == node.name);
-    all.extend(
-        arriving.map(|PlannedMigration { task, reason, .. }| ("Incoming", format!("{task}; {reason}"))),
-    );
+    all.extend(arriving.map(|planned| ("Incoming", format!("{}; {}", planned.task, planned.reason))));
     let mut tasks: Vec<&Task> =
         state.tasks_on(&node.name).filter(|task| loads.task(&task.id).is_some()).collect();
     tasks.sort_by_cached_key(|task| Reverse(planner.snapshot.demand(task).cpu[0].to_bits()));
@@ -107,9 +95,8 @@ pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64
 /// Returns the event that put a task on its node, and any later preemptions and the latest aborted migration.
 fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Explanation> + use<'a> {
     let (object, mut found) = (format!("task/{}", task.id), Vec::new());
-    for event in
-        state.events().iter().rev().filter(|event| event.object == object && event.at_ms >= task.created_ms)
-    {
+    let events = state.events().iter().rev();
+    for event in events.filter(|event| event.object == object && event.at_ms >= task.created_ms) {
         match event.reason.as_str() {
             "MigrationAborted" if found.is_empty() => found.push(("Aborted", event.message.clone())),
             "Preempted" => found.push(("Preempted", event.message.clone())),
@@ -141,13 +128,10 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explan
     if let Some(migration) = task.migration.and_then(|id| planner.state.migration(id)) {
         return ("Migrating", format!("to {} ({}); {}", migration.target, migration.id, migration.reason));
     }
-    if let Some(PlannedMigration { target, reason, .. }) =
-        planner.plan.migrations.iter().find(|one| one.task == task.id)
-    {
-        return (
-            "Planned",
-            format!("migration to {target} (expected freeze time {} ms); {reason}", expected_freeze_ms(task)),
-        );
+    let planned = planner.plan.migrations.iter().find(|one| one.task == task.id);
+    if let Some(PlannedMigration { target, reason, .. }) = planned {
+        let freeze_ms = expected_freeze_ms(task);
+        return ("Planned", format!("migration to {target} (expected freeze time {freeze_ms} ms); {reason}"));
     }
     let why = match (check_current_node(planner, task, node), planner.check_migratable(task)) {
         (Err(broken), _) => {

@@ -13,7 +13,7 @@ use crate::state::State;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::migration::TrackingEngine;
-use dray_model::spec::{MigrationMode, MigrationOverrides};
+use dray_model::spec::MigrationMode;
 use dray_model::{MigrationPhase, Node, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -181,8 +181,7 @@ impl<'a> Planner<'a> {
     /// A user-facing reason why the balancer won't migrate the task.
     pub(super) fn check_migratable(&mut self, task: &'a Task) -> Result<Constraints, String> {
         self.check_settled(task)?;
-        let overrides = MigrationOverrides::default();
-        let request = MigrationRequest { task: &task.id, target: None, overrides: &overrides };
+        let request = MigrationRequest::new(&task.id);
         let (constraints, policy, source) =
             migration_constraints(&self.snapshot, request).map_err(|why| why.to_string())?;
         self.spend(if constraints.has_domains() { self.state.nodes().len() } else { 10 });
@@ -211,17 +210,15 @@ impl<'a> Planner<'a> {
     fn check_settled(&self, task: &Task) -> Result<(), String> {
         let is_current = |w: &dray_model::Workload| w.rollout.is_none() && w.revision == task.revision;
         let (record, now_ms) = (task.migration_history, self.now_ms);
+        let backoff_min = record.backoff_ms(now_ms).div_ceil(60_000);
         if self.touched.contains(&task.id) {
             Err("this plan already migrates or preempts it".into())
         } else if self.is_last_resort && record.urgent_retry_ms().is_some() {
             Ok(())
         } else if !self.state.workload(&task.id.workload).is_some_and(is_current) {
             Err("a rolling update of its workload is in progress".into())
-        } else if record.backoff_ms(now_ms) > 0 {
-            Err(format!(
-                "its last migration was aborted; retrying in {} min",
-                record.backoff_ms(now_ms).div_ceil(60_000)
-            ))
+        } else if backoff_min > 0 {
+            Err(format!("its last migration was aborted; retrying in {backoff_min} min"))
         } else if record.recent(now_ms) >= RECENT_MIGRATIONS_MAX {
             Err("it has migrated too often recently".into())
         } else {

@@ -63,14 +63,10 @@ fn running<'a>(
 
 /// Whether a task's node violates its node selector, required node affinity or tolerations.
 pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
-    let found = state.node_of(task).zip(state.template_of(task));
-    found.is_some_and(|(node, template)| {
-        let checks = [
-            check_selector(&template.node_selector, node),
-            check_affinity(&template.affinity, node),
-            check_taints(&template.tolerations, node),
-        ];
-        checks.iter().any(Result::is_err)
+    state.node_of(task).zip(state.template_of(task)).is_some_and(|(node, template)| {
+        check_selector(&template.node_selector, node).is_err()
+            || check_affinity(&template.affinity, node).is_err()
+            || check_taints(&template.tolerations, node).is_err()
     })
 }
 
@@ -122,10 +118,8 @@ pub(super) fn evict<'a>(planner: &mut Planner<'a>, task: &'a Task, reason: &str)
     let ranking = planner.rank(constraints);
     let target = ranking.nodes().find(|node| planner.accepts(&ranking.constraints, node));
     let target = target.ok_or_else(|| format!("no other node can run it: {}", ranking.tally()))?;
-    planner
-        .migrate(task, &target.name, reason.into())
-        .then_some(())
-        .ok_or_else(|| "the plan has reached its migration limit".into())
+    let is_planned = planner.migrate(task, &target.name, reason.into());
+    is_planned.then_some(()).ok_or_else(|| "the plan has reached its migration limit".into())
 }
 
 /// Migrates tasks to preferred nodes and improves their spread. This is how a new node receives tasks in a
@@ -160,11 +154,8 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     planner.spend(tasks.len() / 2);
     let any = Constraints::new(&planner.snapshot, &workload.name, TaskRequirements::of_spec(&workload.spec));
     tasks.sort_by_cached_key(|(task, node)| {
-        (
-            Reverse(any.fit(&planner.snapshot, node)),
-            task.migration_history.backoff_ms(planner.now_ms),
-            &node.name,
-        )
+        let backoff_ms = task.migration_history.backoff_ms(planner.now_ms);
+        (Reverse(any.fit(&planner.snapshot, node)), backoff_ms, &node.name)
     });
     tasks.dedup_by_key(|(_, node)| &node.name);
     tasks.into_iter().take(TRIES).any(|(task, source)| {

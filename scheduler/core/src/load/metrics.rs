@@ -115,10 +115,8 @@ impl Metrics {
             let cores = node.info.capacity.cpu_millis.max(1) as f32 / 1000.0;
             let memory_bytes = node.info.capacity.memory_bytes.max(1) as f32;
             let demand = demand(&last.other, memory_bytes, now_ms);
-            Some((
-                node.name.clone(),
-                NodeLoad { cores, memory_bytes, demand, is_saturated: last.is_saturated },
-            ))
+            let load = NodeLoad { cores, memory_bytes, demand, is_saturated: last.is_saturated };
+            Some((node.name.clone(), load))
         };
         let mut nodes: BTreeMap<_, _> = state.nodes().values().filter_map(node_load).collect();
         #[expect(

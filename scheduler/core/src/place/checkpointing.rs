@@ -1,14 +1,13 @@
 //! Decides whether a checkpoint of a task can be taken.
-use crate::checkpoints::{chain, in_progress, restorable};
+use super::migration::{check_can_dump, check_undisturbed};
+use crate::checkpoints::{chain, restorable};
 use crate::place::checkpoint_params;
-use crate::place::waiting::reason;
-use crate::refusal::{PlacementBlocker, Refusal};
+use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::checkpoint::CHAIN_MAX;
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
 use dray_model::migration::MigrationParams;
-use dray_model::node::Capabilities;
-use dray_model::{DesiredState, Liveness, Task, TaskPhase};
+use dray_model::{Task, TaskPhase};
 
 /// Where and how to take a checkpoint that has passed validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,38 +24,23 @@ pub(crate) fn check(
     id: &TaskId,
     base: Option<&CheckpointName>,
 ) -> Result<CheckpointPlan, Refusal> {
-    let unknown = || Refusal::UnknownTask { task: id.clone() };
-    let task = state.task(id).ok_or_else(unknown)?;
-    let workload = state.workload(&id.workload).ok_or_else(unknown)?;
-    let node = check_task(state, task)?;
-    let capabilities = check_node(state, id, node)?;
+    let task = state.require_task(id)?;
+    let workload = state.workload(&id.workload).ok_or_else(|| Refusal::UnknownTask { task: id.clone() })?;
+    let node = state.require_node(check_task(state, task)?)?;
+    let unfit = |problem| Refusal::CannotCheckpoint { task: id.clone(), node: node.name.clone(), problem };
+    check_can_dump(node).map_err(unfit)?;
     if let Some(base) = base {
         check_base(state, id, base)?;
     }
-    let params = checkpoint_params(&workload.spec.migration, capabilities);
-    Ok(CheckpointPlan { node: node.clone(), params })
+    let params = checkpoint_params(&workload.spec.migration, &node.info.capabilities);
+    Ok(CheckpointPlan { node: node.name.clone(), params })
 }
 
 /// Checks that a task is running and not being stopped, paused, migrated or checkpointed. Returns its node.
 pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeName, Refusal> {
-    let id = || task.id.clone();
-    let Some(node) = &task.node else {
-        return Err(Refusal::NotPlaced { task: id(), why: reason(state, task) });
-    };
-    if task.desired == DesiredState::Stop {
-        return Err(Refusal::Stopping { task: id() });
-    }
-    if task.paused {
-        return Err(Refusal::Paused { task: id() });
-    }
-    if let Some(migration) = task.migration.or_else(|| pending_postcopy(state, &task.id)) {
-        return Err(Refusal::AlreadyMigrating { task: id(), migration });
-    }
-    if let Some(taking) = in_progress(state, &task.id) {
-        return Err(Refusal::BeingCheckpointed { task: id(), checkpoint: taking.name.clone() });
-    }
+    let node = check_undisturbed(state, task, task.migration.or_else(|| pending_postcopy(state, &task.id)))?;
     if task.observed.phase != TaskPhase::Running && state.is_ready(node) {
-        return Err(Refusal::NothingToCheckpoint { task: id(), phase: task.observed.phase });
+        return Err(Refusal::NothingToCheckpoint { task: task.id.clone(), phase: task.observed.phase });
     }
     Ok(node)
 }
@@ -64,16 +48,6 @@ pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeNa
 /// The post-copy migration whose source still holds some of the task's memory, if any.
 fn pending_postcopy(state: &State, task: &TaskId) -> Option<dray_model::MigrationId> {
     state.migrations().values().find(|m| m.task == *task && m.is_postcopy_pending()).map(|m| m.id)
-}
-
-fn check_node<'a>(state: &'a State, task: &TaskId, name: &NodeName) -> Result<&'a Capabilities, Refusal> {
-    let node = state.require_node(name)?;
-    let blocker = match node.liveness {
-        Liveness::Lost => PlacementBlocker::Lost,
-        Liveness::Ready if node.info.capabilities.criu.is_empty() => PlacementBlocker::NoCriu,
-        Liveness::Ready => return Ok(&node.info.capabilities),
-    };
-    Err(Refusal::CannotCheckpoint { task: task.clone(), node: name.clone(), problem: blocker })
 }
 
 fn check_base(state: &State, task: &TaskId, name: &CheckpointName) -> Result<(), Refusal> {

@@ -80,12 +80,8 @@ impl Constraints {
             followers,
             domains: Vec::new(),
         };
-        new.domains = new
-            .needs
-            .topology_spread
-            .iter()
-            .map(|rule| (rule.clone(), new.count_domains(snapshot, rule)))
-            .collect();
+        let rules = new.needs.topology_spread.iter();
+        new.domains = rules.map(|rule| (rule.clone(), new.count_domains(snapshot, rule))).collect();
         new
     }
 
@@ -99,11 +95,8 @@ impl Constraints {
             *count += self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures);
             *is_open = *is_open || (node.is_schedulable() && check_node_matches(&self.needs, node).is_ok());
         }
-        domains
-            .into_iter()
-            .filter(|(_, (_, is_open))| *is_open)
-            .map(|(value, (count, _))| (value.clone(), count))
-            .collect()
+        domains.retain(|_, (_, is_open)| *is_open);
+        domains.into_iter().map(|(value, (count, _))| (value.clone(), count)).collect()
     }
 
     /// Whether the task has topology spread rules, so that placing one task changes the scores of other nodes
@@ -155,11 +148,8 @@ impl Constraints {
             snapshot.state().node(task.nominated_node.as_ref().filter(|name| !snapshot.is_silent(name))?)?;
         snapshot.remove_stopping();
         self.check(snapshot, node, Horizon::AfterDepartures).ok()?;
-        let when = if self.check(snapshot, node, Horizon::Now).is_ok() {
-            Horizon::Now
-        } else {
-            Horizon::AfterDepartures
-        };
+        let when =
+            self.check(snapshot, node, Horizon::Now).map_or(Horizon::AfterDepartures, |()| Horizon::Now);
         self.reserve(snapshot, &node.name);
         Some((&node.name, when))
     }
@@ -257,11 +247,8 @@ impl Constraints {
             return Err(PlacementBlocker::Affinity { workload: workload.clone() });
         }
         for (rule, counts) in self.domains.iter().filter(|(rule, _)| rule.strict) {
-            let value = node
-                .info
-                .labels
-                .get(&rule.key)
-                .ok_or_else(|| PlacementBlocker::Label { label: rule.key.clone() })?;
+            let unlabeled = || PlacementBlocker::Label { label: rule.key.clone() };
+            let value = node.info.labels.get(&rule.key).ok_or_else(unlabeled)?;
             if counts.get(value) > counts.values().min() {
                 return Err(PlacementBlocker::Skew { key: rule.key.clone() });
             }

@@ -1,6 +1,6 @@
 //! Drain planning: which tasks leave a node, in which order, and which are blocked.
 
-use super::{ClusterSnapshot, MigrationRequest, check_migration_in, check_schedulable, leftovers};
+use super::{ClusterSnapshot, MigrationRequest, check_migration, check_schedulable, leftovers};
 use crate::disruption_budget::check_disruption_budget;
 use crate::migration_group::drain_retries_exhausted;
 use crate::outcome::BlockedTask;
@@ -8,7 +8,6 @@ use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::{State, has_stopped};
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::spec::MigrationOverrides;
 use dray_model::{Task, TaskPhase};
 use std::cmp::Reverse;
 
@@ -27,9 +26,8 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
     let (state, mut plan) = (snapshot.state(), DrainPlan::default());
     let check =
         |task: &Task| (task.id.clone(), check_leaves(&mut snapshot, task).err().map(|why| why.to_string()));
-    for (task, blocker) in
-        to_drain(state, node).into_iter().map(check).chain(idle_volumes_to_drain(state, node))
-    {
+    let tasks = to_drain(state, node).into_iter().map(check);
+    for (task, blocker) in tasks.chain(idle_volumes_to_drain(state, node)) {
         match blocker {
             None => plan.leaving.push(task),
             Some(reason) => plan.blocked.push(BlockedTask { task, reason }),
@@ -80,11 +78,7 @@ fn check_leaves(snapshot: &mut ClusterSnapshot<'_>, task: &Task) -> Result<(), R
         return Err(failed);
     }
     check_disruption_budget(snapshot.state(), task)?;
-    let overrides = MigrationOverrides::default();
-    match check_migration_in(
-        snapshot,
-        MigrationRequest { task: &task.id, target: None, overrides: &overrides },
-    ) {
+    match check_migration(snapshot, MigrationRequest::new(&task.id)) {
         Ok(way) => {
             snapshot.migrate(task, &way.target);
             Ok(())

@@ -6,12 +6,13 @@ use super::{ClusterSnapshot, Constraints, Horizon, Ranking, RestoreRequirements,
 use crate::checkpoints::in_progress;
 use crate::refusal::{PlacementBlocker, Refusal};
 use crate::state::State;
-use dray_model::ids::{NodeName, TaskId};
+use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, WorkloadKind};
 use dray_model::validate::policy_violations;
 use dray_model::{DesiredState, Liveness, Node, Task, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 /// A validated migration that can start now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,19 +32,19 @@ pub struct MigrationRequest<'a> {
     pub overrides: &'a MigrationOverrides,
 }
 
+impl<'a> MigrationRequest<'a> {
+    /// Creates a request to migrate a task to the best node, under its workload's migration policy.
+    pub(crate) fn new(task: &'a TaskId) -> MigrationRequest<'a> {
+        static NONE: LazyLock<MigrationOverrides> = LazyLock::new(MigrationOverrides::default);
+        MigrationRequest { task, target: None, overrides: &NONE }
+    }
+}
+
 /// Checks whether a task can migrate now, to the requested node or to the best one.
 ///
 /// # Errors
 /// The first blocker found.
-pub fn check_migration(state: &State, request: MigrationRequest<'_>) -> Result<FeasibleMigration, Refusal> {
-    check_migration_in(&ClusterSnapshot::new(state), request)
-}
-
-/// Like [`check_migration`], but takes measured load and planned reservations into account.
-///
-/// # Errors
-/// The first blocker found.
-pub fn check_migration_in(
+pub fn check_migration(
     snapshot: &ClusterSnapshot<'_>,
     request: MigrationRequest<'_>,
 ) -> Result<FeasibleMigration, Refusal> {
@@ -74,11 +75,8 @@ pub(crate) fn migration_constraints<'a>(
         source: source.info.capabilities.clone(),
         precopy: matches!(policy.mode, MigrationMode::PreCopy | MigrationMode::PostCopy),
     };
-    let mut constraints = Constraints::new(
-        snapshot,
-        &id.workload,
-        TaskRequirements::to_migrate(state, task, template, carried),
-    );
+    let needs = TaskRequirements::to_migrate(state, task, template, carried);
+    let mut constraints = Constraints::new(snapshot, &id.workload, needs);
     constraints.demand = snapshot.demand(task);
     Ok((constraints, policy, source))
 }
@@ -110,7 +108,7 @@ pub(crate) fn check_migrations(
             TargetSelection::Chosen(chosen) => chosen.get(task),
             TargetSelection::Best => None,
         };
-        let way = check_migration_in(&snapshot, MigrationRequest { task, target, overrides })?;
+        let way = check_migration(&snapshot, MigrationRequest { task, target, overrides })?;
         if let (TargetSelection::Chosen(_), None) = (selection, target) {
             return Err(Refusal::Stale { what: format!("no node can run {task}") });
         }
@@ -138,8 +136,7 @@ fn policy(state: &State, request: MigrationRequest<'_>) -> Result<MigrationPolic
     if workload.spec.kind == WorkloadKind::Daemon {
         policy.mode = MigrationMode::Never;
     }
-    let violations = policy_violations("policy.", &policy);
-    if violations.is_empty() { Ok(policy) } else { Err(Refusal::Invalid { violations }) }
+    Refusal::check_violations(policy_violations("policy.", &policy)).map(|()| policy)
 }
 
 /// Checks that a task and its source node are in a state that allows migration.
@@ -148,36 +145,47 @@ fn check_task<'a>(state: &'a State, task: &Task, policy: &MigrationPolicy) -> Re
     if policy.mode == MigrationMode::Never {
         return Err(Refusal::NotMigratable { task: id() });
     }
-    let Some(source) = &task.node else {
-        return Err(Refusal::NotPlaced { task: id(), why: reason(state, task) });
-    };
-    if task.desired == DesiredState::Stop {
-        return Err(Refusal::Stopping { task: id() });
-    }
-    if task.paused {
-        return Err(Refusal::Paused { task: id() });
-    }
-    if let Some(migration) = task.migration {
-        return Err(Refusal::AlreadyMigrating { task: id(), migration });
-    }
-    if let Some(taking) = in_progress(state, &task.id) {
-        return Err(Refusal::BeingCheckpointed { task: id(), checkpoint: taking.name.clone() });
-    }
-    let source = check_source(state, task, source)?;
+    let source = state.require_node(check_undisturbed(state, task, task.migration)?)?;
+    let unfit = |problem| Refusal::SourceUnfit { task: id(), node: source.name.clone(), problem };
+    check_can_dump(source).map_err(unfit)?;
     if task.observed.phase != TaskPhase::Running {
         return Err(Refusal::NotRunning { task: id(), phase: task.observed.phase });
     }
     Ok(source)
 }
 
-fn check_source<'a>(state: &'a State, task: &Task, source: &NodeName) -> Result<&'a Node, Refusal> {
-    let node = state.require_node(source)?;
-    let blocker = match node.liveness {
-        Liveness::Lost => PlacementBlocker::Lost,
-        Liveness::Ready if node.info.capabilities.criu.is_empty() => PlacementBlocker::NoCriu,
-        Liveness::Ready => return Ok(node),
-    };
-    Err(Refusal::SourceUnfit { task: task.id.clone(), node: source.clone(), problem: blocker })
+/// Checks that a task is placed, and is not being stopped, paused, checkpointed or moved by `migration`.
+/// Returns its node.
+pub(super) fn check_undisturbed<'a>(
+    state: &State,
+    task: &'a Task,
+    migration: Option<MigrationId>,
+) -> Result<&'a NodeName, Refusal> {
+    let id = || task.id.clone();
+    let node =
+        task.node.as_ref().ok_or_else(|| Refusal::NotPlaced { task: id(), why: reason(state, task) })?;
+    if task.desired == DesiredState::Stop {
+        return Err(Refusal::Stopping { task: id() });
+    }
+    if task.paused {
+        return Err(Refusal::Paused { task: id() });
+    }
+    if let Some(migration) = migration {
+        return Err(Refusal::AlreadyMigrating { task: id(), migration });
+    }
+    if let Some(taking) = in_progress(state, &task.id) {
+        return Err(Refusal::BeingCheckpointed { task: id(), checkpoint: taking.name.clone() });
+    }
+    Ok(node)
+}
+
+/// Checks that a node can dump a task's processes, for a migration or a checkpoint.
+pub(super) fn check_can_dump(node: &Node) -> Result<(), PlacementBlocker> {
+    match node.liveness {
+        Liveness::Lost => Err(PlacementBlocker::Lost),
+        Liveness::Ready if node.info.capabilities.criu.is_empty() => Err(PlacementBlocker::NoCriu),
+        Liveness::Ready => Ok(()),
+    }
 }
 
 fn check_target<'a>(
@@ -202,6 +210,6 @@ fn choose_target<'a>(
     constraints: Constraints,
 ) -> Result<&'a Node, Refusal> {
     let ranking = Ranking::new(snapshot, constraints);
-    let best = ranking.nodes().next();
-    best.ok_or_else(|| Refusal::NoTarget { task: task.clone(), tally: ranking.tally().to_string() })
+    let no_target = || Refusal::NoTarget { task: task.clone(), tally: ranking.tally().to_string() };
+    ranking.nodes().next().ok_or_else(no_target)
 }

@@ -52,12 +52,8 @@ impl<'a> Ranking<'a> {
     /// Ranks all nodes except the task's current one.
     pub(crate) fn new(snapshot: &ClusterSnapshot<'a>, constraints: Constraints) -> Ranking<'a> {
         let (mut fit, mut tally) = (Vec::new(), FilterSummary::default());
-        for node in snapshot
-            .state()
-            .nodes()
-            .values()
-            .filter(|node| Some(&node.name) != constraints.needs.source_node.as_ref())
-        {
+        let is_other = |node: &&Node| Some(&node.name) != constraints.needs.source_node.as_ref();
+        for node in snapshot.state().nodes().values().filter(is_other) {
             match score(snapshot, node, &constraints) {
                 Ok(score) => {
                     tally.count_fit();

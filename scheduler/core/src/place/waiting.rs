@@ -29,13 +29,10 @@ impl<'a> PendingReasons<'a> {
             return task.observed.message.clone();
         }
         let is_common = task.node.is_none() && task.restore.is_none() && task.suspended.is_none();
+        let explain = || pending_reason(self.state, task);
         let why = match is_common {
-            true => self
-                .common
-                .entry(&task.id.workload)
-                .or_insert_with(|| pending_reason(self.state, task))
-                .clone(),
-            false => pending_reason(self.state, task),
+            true => self.common.entry(&task.id.workload).or_insert_with(explain).clone(),
+            false => explain(),
         };
         why.unwrap_or_else(|| task.observed.message.clone())
     }
@@ -70,11 +67,8 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     if let Some(home) = needs.pinned.as_ref().filter(|home| !state.is_ready(&home.node)) {
         let volume = home.volume.as_ref().map(|volume| format!(" and holds volume {volume}"));
         let failover = failover_hint(state, task).unwrap_or_default();
-        return Some(format!(
-            "waiting for {}, which is lost{}{failover}",
-            home.node,
-            volume.unwrap_or_default()
-        ));
+        let (node, volume) = (&home.node, volume.unwrap_or_default());
+        return Some(format!("waiting for {node}, which is lost{volume}{failover}"));
     }
     let mut snapshot = ClusterSnapshot::new(state);
     let constraints = Constraints::new(&snapshot, &workload.name, needs);
@@ -93,11 +87,8 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     let remedy = volume.map(|volume| {
         format!("; run `clusterctl volume move {volume} --to NODE` to start it on another node")
     });
-    Some(format!(
-        "unschedulable: {}{}",
-        Ranking::new(&snapshot, constraints).tally(),
-        remedy.unwrap_or_default()
-    ))
+    let ranking = Ranking::new(&snapshot, constraints);
+    Some(format!("unschedulable: {}{}", ranking.tally(), remedy.unwrap_or_default()))
 }
 
 /// Returns a message suffix that explains why a task with replicated volumes hasn't failed over, and what the

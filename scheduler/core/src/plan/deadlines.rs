@@ -17,20 +17,15 @@ const SOURCE_LOST_MAX_MS: u64 = 20_000;
 pub(super) fn plan_timeouts(state: &State, now_ms: u64, plan: &mut Plan) {
     for members in migration_group::undecided(state) {
         if let Some(orphaned) = members.iter().find(|m| is_source_lost_too_long(state, m, now_ms)) {
-            let failure = failure_message(state, orphaned);
-            plan.push(
-                Op::AbortMigration { id: orphaned.id, failure },
-                "the source node has been lost for too long",
-            );
+            let op = Op::AbortMigration { id: orphaned.id, failure: failure_message(state, orphaned) };
+            plan.push(op, "the source node has been lost for too long");
             continue;
         }
         let late = members.iter().find(|m| m.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms));
         let Some(late) = late else { continue };
         if may_be_forced(state, members.iter().copied()) {
-            plan.push(
-                Op::ForceMigration { id: late.id },
-                "deadline exceeded; the migration policy forces completion",
-            );
+            let op = Op::ForceMigration { id: late.id };
+            plan.push(op, "deadline exceeded; the migration policy forces completion");
         } else {
             let failure = failure_message(state, late);
             plan.push(Op::AbortMigration { id: late.id, failure }, "deadline exceeded");

@@ -9,12 +9,11 @@ use crate::command::Op;
 use crate::disruption_budget::DisruptionBudgets;
 use crate::migration_group::{DRAIN_REASON_PREFIX, drain_retries_exhausted, failed_since};
 use crate::place::{
-    ClusterSnapshot, DrainPlan, MigrationRequest, check_migration_in, has_no_state_to_migrate, plan_drain,
+    ClusterSnapshot, DrainPlan, MigrationRequest, check_migration, has_no_state_to_migrate, plan_drain,
     to_drain,
 };
 use crate::state::State;
 use dray_model::ids::NodeName;
-use dray_model::spec::MigrationOverrides;
 use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node, Task};
 use std::collections::BTreeSet;
 
@@ -79,9 +78,7 @@ fn plan_migration<'a>(
     task: &'a Task,
     plan: &mut Plan,
 ) -> bool {
-    let overrides = MigrationOverrides::default();
-    let request = MigrationRequest { task: &task.id, target: None, overrides: &overrides };
-    let Ok(way) = check_migration_in(snapshot, request) else { return false };
+    let Ok(way) = check_migration(snapshot, MigrationRequest::new(&task.id)) else { return false };
     if !budgets.take(task) {
         return false;
     }
@@ -90,7 +87,7 @@ fn plan_migration<'a>(
     let op = Op::CreateMigration {
         tasks: BTreeSet::from([task.id.clone()]),
         target: Some(way.target),
-        overrides: Box::new(overrides),
+        overrides: Box::default(),
         reason: reason.clone(),
         chosen: None,
     };

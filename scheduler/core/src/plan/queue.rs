@@ -40,11 +40,8 @@ fn reserve_op(id: MigrationId, sites: &BTreeSet<LimitScope<'_>>, config: &Planne
         LimitScope::Node(node) => Some(((*node).clone(), config.limit(*site))),
         LimitScope::Link(..) => None,
     };
-    Op::ReserveMigration {
-        id,
-        limits: sites.iter().filter_map(node).collect(),
-        link_limit: config.migrations_per_link,
-    }
+    let limits = sites.iter().filter_map(node).collect();
+    Op::ReserveMigration { id, limits, link_limit: config.migrations_per_link }
 }
 
 fn waiting(state: &State) -> impl Iterator<Item = Vec<&Migration>> {

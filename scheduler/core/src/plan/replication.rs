@@ -26,11 +26,8 @@ pub(super) fn plan_failovers(state: &State, now_ms: u64, config: &PlannerConfig,
             let is_due =
                 chosen == Some(NodeLossPolicy::Restart) || is_past_failover_delay(node, now_ms, config);
             if is_due && state.is_waiting(task) && state.can_fail_over(&task.id) {
-                plan.push_for(
-                    &task.id,
-                    Op::FailOver { task: task.id.clone() },
-                    format!("{} is lost", node.name),
-                );
+                let op = Op::FailOver { task: task.id.clone() };
+                plan.push_for(&task.id, op, format!("{} is lost", node.name));
             }
         }
     }
@@ -117,11 +114,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
         if group.first().replication_error.is_none()
             && let Some(reason) = self.problem(group)
         {
-            self.push(
-                group,
-                Op::RecordReplicationError { id, reason },
-                "the volume replica is missing or lagging",
-            );
+            let op = Op::RecordReplicationError { id, reason };
+            self.push(group, op, "the volume replica is missing or lagging");
         }
     }
 

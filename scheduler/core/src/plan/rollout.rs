@@ -155,22 +155,16 @@ impl<'a> Update<'a> {
     /// are all replaced at once. Running tasks are replaced in batches, unready ones first. Even those go in
     /// batches, because they may only be overloaded and still serve traffic.
     fn replace(&self, old: &[(&'a Task, bool)], progressing: u32) -> UpdateAction<'a> {
-        let ended: Vec<&Task> = old
-            .iter()
-            .map(|(task, _)| *task)
-            .filter(|task| task.observed.phase != TaskPhase::Running)
-            .collect();
+        let tasks = old.iter().map(|(task, _)| *task);
+        let ended: Vec<&Task> = tasks.filter(|task| task.observed.phase != TaskPhase::Running).collect();
         if !ended.is_empty() {
             return UpdateAction::Replace(ended);
         }
-        let missing = old.iter().filter(|(_, ready)| !ready).count();
+        let all_ready = old.iter().all(|(_, ready)| *ready);
         let batch_size =
             usize::try_from(self.policy().parallelism.saturating_sub(progressing)).unwrap_or(usize::MAX);
-        let of = |wanted: bool| old.iter().filter(move |(_, ready)| *ready == wanted).map(|(task, _)| *task);
-        let chosen: Vec<&Task> = match missing {
-            0 => of(true).take(batch_size).collect(),
-            _ => of(false).take(batch_size).collect(),
-        };
+        let candidates = old.iter().filter(|(_, ready)| *ready == all_ready).map(|(task, _)| *task);
+        let chosen: Vec<&Task> = candidates.take(batch_size).collect();
         if chosen.is_empty() { UpdateAction::Wait } else { UpdateAction::Replace(chosen) }
     }
 

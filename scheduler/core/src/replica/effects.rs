@@ -127,7 +127,7 @@ pub struct ReadResponse {
 }
 
 /// The changes that one applied Raft log entry made to the cluster state.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AppliedEntry {
     pub index: u64,
     /// The API objects (workloads, tasks and so on) that the Raft log entry wrote or removed.

@@ -13,10 +13,9 @@ impl StateTables {
         tables.events = EventLog::default();
         tables.requests.clear_replies();
         tables.tasks.values_mut().for_each(|task| task.observed.message.clear());
-        tables.migrations.clear_failure_messages();
-        for checkpoint in tables.checkpoints.values_mut() {
-            checkpoint.failure = checkpoint.failure.take().map(|_| String::new());
-        }
+        let migrations = tables.migrations.records.values_mut().map(|migration| &mut migration.failure);
+        let checkpoints = tables.checkpoints.values_mut().map(|checkpoint| &mut checkpoint.failure);
+        migrations.chain(checkpoints).flatten().for_each(String::clear);
         tables
     }
 }

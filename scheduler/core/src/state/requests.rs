@@ -2,6 +2,7 @@
 //! twice.
 
 use crate::outcome::Reply;
+use crate::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,23 +25,13 @@ struct CachedReply {
     reply: Reply,
 }
 
-/// The result of looking up a request ID in the reply cache.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum RequestLookup<'a> {
-    /// No cached reply has this request ID, so the request counts as new.
-    New,
-    /// The same request has already succeeded with this reply.
-    Repeated(&'a Reply),
-    /// A different request has already used this ID.
-    Reused,
-}
-
 impl ReplyCache {
-    pub(crate) fn look_up(&self, id: &str, digest: u64) -> RequestLookup<'_> {
+    /// Returns the reply if the same request has already succeeded, and refuses an ID that a different
+    /// request has used.
+    pub(crate) fn look_up(&self, id: &str, digest: u64) -> Result<Option<&Reply>, Refusal> {
         match self.replies.get(id) {
-            None => RequestLookup::New,
-            Some(known) if known.digest == digest => RequestLookup::Repeated(&known.reply),
-            Some(_) => RequestLookup::Reused,
+            Some(known) if known.digest != digest => Err(Refusal::RequestIdReused { id: id.to_owned() }),
+            known => Ok(known.map(|known| &known.reply)),
         }
     }
 

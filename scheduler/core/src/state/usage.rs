@@ -156,7 +156,7 @@ impl AllocationIndex {
     pub(super) fn of(tables: &StateTables) -> AllocationIndex {
         let mut usage = AllocationIndex::default();
         tables.tasks.values().for_each(|task| usage.count_task(tables, task));
-        tables.migrations.records().values().for_each(|m| usage.count_migration(tables, m));
+        tables.migrations.records.values().for_each(|m| usage.count_migration(tables, m));
         tables.volumes.records().values().for_each(|volume| usage.count_volume(volume));
         usage
     }

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The records of all volumes, and of the volume directories that nodes have yet to remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volumes {
-    records: BTreeMap<VolumeId, Volume>,
+    pub(super) records: BTreeMap<VolumeId, Volume>,
     /// Volume directories that each node must remove. A node never removes a volume for any other reason.
-    discarded: BTreeMap<NodeName, BTreeSet<VolumeDir>>,
+    pub(super) discarded: BTreeMap<NodeName, BTreeSet<VolumeDir>>,
 }
 
 impl Volumes {
@@ -43,33 +43,6 @@ impl Volumes {
     /// Returns the volume directories that a node must remove.
     pub fn discarded_on(&self, node: &NodeName) -> impl Iterator<Item = &VolumeDir> + use<'_> {
         self.discarded.get(node).into_iter().flatten()
-    }
-
-    pub(super) fn put(&mut self, volume: Volume) {
-        self.records.insert(volume.id.clone(), volume);
-    }
-
-    pub(super) fn remove(&mut self, id: &VolumeId) -> Option<Volume> {
-        self.records.remove(id)
-    }
-
-    pub(super) fn discard(&mut self, node: &NodeName, dir: VolumeDir) {
-        self.discarded.entry(node.clone()).or_default().insert(dir);
-    }
-
-    /// Records that a node has removed a volume directory. Returns whether the removal was pending.
-    pub(super) fn confirm_discarded(&mut self, node: &NodeName, dir: &VolumeDir) -> bool {
-        let Some(dirs) = self.discarded.get_mut(node) else { return false };
-        let was_there = dirs.remove(dir);
-        if dirs.is_empty() {
-            self.discarded.remove(node);
-        }
-        was_there
-    }
-
-    /// Drops the pending volume directory removals of a node that has left the cluster.
-    pub(super) fn forget_node(&mut self, node: &NodeName) {
-        self.discarded.remove(node);
     }
 }
 

@@ -69,7 +69,7 @@ impl State {
     /// Ensures that all future fencing epochs and migration IDs are above `floor`.
     pub(crate) fn skip_ids_below(&mut self, floor: u64) {
         self.tables.grants.skip_below(floor);
-        self.tables.migrations.skip_below(floor);
+        self.tables.migrations.count = self.tables.migrations.count.max(floor);
     }
 
     pub(crate) fn addresses_mut(&mut self) -> &mut AddressPool {
@@ -84,10 +84,6 @@ impl State {
 
     pub(crate) fn epoch_grants_mut(&mut self) -> &mut EpochGrants {
         &mut self.tables.grants
-    }
-
-    pub(crate) fn requests(&self) -> &ReplyCache {
-        &self.tables.requests
     }
 
     pub(crate) fn requests_mut(&mut self) -> &mut ReplyCache {
@@ -282,7 +278,8 @@ impl State {
     }
 
     pub(crate) fn next_migration(&mut self) -> MigrationId {
-        self.tables.migrations.next_id()
+        self.tables.migrations.count += 1;
+        MigrationId(self.tables.migrations.count)
     }
 
     /// Creates or updates a migration.
@@ -301,7 +298,7 @@ impl State {
     }
 
     pub(crate) fn mark_cleaned(&mut self, id: MigrationId) {
-        self.tables.migrations.mark_cleaned(id);
+        self.tables.migrations.cleaned.insert(id);
     }
 
     /// Creates or updates a container image's record. Task templates that refer to the image without a digest
@@ -345,13 +342,13 @@ impl State {
         self.affect_volume(&volume);
         self.uncount_volume(&volume.id);
         self.usage.count_volume(&volume);
-        self.tables.volumes.put(volume);
+        self.tables.volumes.records.insert(volume.id.clone(), volume);
     }
 
     /// Removes a volume's record. Its node keeps the data until it is told to discard the directory.
     pub(crate) fn remove_volume(&mut self, id: &VolumeId) {
         self.uncount_volume(id);
-        if let Some(volume) = self.tables.volumes.remove(id) {
+        if let Some(volume) = self.tables.volumes.records.remove(id) {
             self.affect_volume(&volume);
         }
     }
@@ -367,20 +364,24 @@ impl State {
     /// Instructs a node to remove a volume directory. Does nothing if the node has left the cluster.
     pub(crate) fn discard_volume(&mut self, node: &NodeName, dir: VolumeDir) {
         if self.node(node).is_some() {
-            self.tables.volumes.discard(node, dir);
+            self.tables.volumes.discarded.entry(node.clone()).or_default().insert(dir);
             self.concerned.nodes.insert(node.clone());
         }
     }
 
     /// Records that a node has removed a discarded volume directory.
     pub(crate) fn volume_discarded(&mut self, node: &NodeName, dir: &VolumeDir) {
-        if self.tables.volumes.confirm_discarded(node, dir) {
+        let Some(dirs) = self.tables.volumes.discarded.get_mut(node) else { return };
+        if dirs.remove(dir) {
             self.concerned.nodes.insert(node.clone());
+        }
+        if dirs.is_empty() {
+            self.forget_discarded_volumes(node);
         }
     }
 
     pub(crate) fn forget_discarded_volumes(&mut self, node: &NodeName) {
-        self.tables.volumes.forget_node(node);
+        self.tables.volumes.discarded.remove(node);
     }
 
     /// Marks the nodes that hold a workload's volumes as needing a new assignment, because the assignment
@@ -445,7 +446,7 @@ impl State {
     }
 
     fn affect_migration_nodes(&mut self, selects: impl Fn(&Migration) -> bool) {
-        let open = self.tables.migrations.records().values().filter(|m| !m.phase.is_final() && selects(m));
+        let open = self.tables.migrations.records.values().filter(|m| !m.phase.is_final() && selects(m));
         self.concerned.nodes.extend(open.flat_map(|m| [m.source.clone(), m.target.clone()]));
     }
 
