@@ -117,8 +117,8 @@ impl Api {
         }
         let request_id = Some(options.request_id).filter(|id| !id.is_empty());
         let request_id = request_id.unwrap_or_else(|| self.cluster.new_request_id());
-        let accepted = self.cluster.propose(op, Some(request_id), self.user.clone()).await?;
-        Ok(self.cluster.handle().view(|state| read(state, accepted.reply)))
+        let reply = self.cluster.propose(op, request_id, self.user.clone()).await?;
+        Ok(self.cluster.handle().view(|state| read(state, reply)))
     }
 }
 

@@ -2,9 +2,10 @@
 
 use crate::agents::AgentChannels;
 use crate::api::Api;
-use crate::cluster::{Cluster, ReadError, Voter};
+use crate::cluster::{Cluster, Voter};
 use crate::config::Config;
 use crate::endpoints::EndpointsService;
+use crate::raft::error::ReadError;
 use crate::raft::host::{self, HostError};
 use crate::raft::log::RaftLog;
 use crate::raft::transport::Transport;
@@ -47,8 +48,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let voters = in_runtime(raft_runtime, || voters(&config, &credentials))?;
     timing::check(&voters, liveness).await?;
     let (handle, failure) = in_runtime(raft_runtime, || start_replica(&config, &voters))?;
-    let cluster =
-        Cluster::new(config.id, handle, voters, config.cluster_version_max, liveness).with_vault(vault);
+    let cluster = Cluster::new(handle, voters, liveness, vault);
     let contacts = SessionRegistry::new(liveness);
     let (stop, _) = watch::channel(false);
     let transfers = ProgressTracker::default();

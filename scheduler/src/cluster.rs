@@ -2,9 +2,10 @@
 //! forwarded to it, and retried where that is safe.
 //!
 //! A write rejected by a non-leader was never proposed, so it is always retried. A write with an unknown
-//! outcome is retried only if it has a request ID, which deduplicates it.
+//! outcome is retried too, because its request ID deduplicates it.
 
-use crate::raft::host::{AppliedCommand, RaftHandle, RaftRequestError};
+use crate::raft::error::{ProposeError, ReadError};
+use crate::raft::host::RaftHandle;
 use crate::vault::Vault;
 use dray_model::NodeName;
 use dray_proto::status::{details, leader_hint};
@@ -12,10 +13,11 @@ use dray_proto::v1::raft_client::RaftClient;
 use dray_proto::v1::{ProposeRequest, RaftStatusRequest, ReadIndexRequest, SchedulerStatus};
 use futures::future::join_all;
 use parking_lot::Mutex;
-use scheduler_core::codec::{DecodeError, EncodeError, decode_result, encode_command};
+use scheduler_core::codec::{decode_result, encode_command};
 use scheduler_core::liveness::HeartbeatTiming;
 use scheduler_core::load::Metrics;
-use scheduler_core::{ClusterVersion, Command, Op, Refusal, Reply, State};
+use scheduler_core::replica::AppliedProposal;
+use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,6 +40,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// agent retries much sooner, which renews the entry.
 const REJECTED_NODE_TTL: Duration = Duration::from_secs(20);
 
+/// The result of a gRPC call.
+pub type RpcResult<T> = Result<tonic::Response<T>, Status>;
+
 /// A scheduler in the Raft group, either this one or a peer.
 #[derive(Debug, Clone)]
 pub struct Voter {
@@ -49,9 +54,12 @@ pub struct Voter {
 
 /// Fetches another scheduler's status. Returns `None` on error or timeout.
 pub async fn fetch_status(channel: &Channel) -> Option<SchedulerStatus> {
-    let mut client = RaftClient::new(channel.clone());
-    let answer = timeout(STATUS_TIMEOUT, client.raft_status(RaftStatusRequest {})).await;
-    Some(answer.ok()?.ok()?.into_inner())
+    try_call(STATUS_TIMEOUT, RaftClient::new(channel.clone()).raft_status(RaftStatusRequest {})).await
+}
+
+/// Waits for the response to a gRPC call that may fail. Returns `None` on error or timeout.
+pub async fn try_call<T>(limit: Duration, call: impl Future<Output = RpcResult<T>>) -> Option<T> {
+    Some(timeout(limit, call).await.ok()?.ok()?.into_inner())
 }
 
 /// A scheduler's handle for reading and writing the replicated cluster state.
@@ -60,8 +68,6 @@ pub struct Cluster {
     handle: RaftHandle,
     voters: Arc<BTreeMap<u64, Voter>>,
     id: u64,
-    /// The highest cluster version that this scheduler supports.
-    max_version: ClusterVersion,
     timing: HeartbeatTiming,
     vault: Vault,
     /// Counter for request IDs. Seeded with the start time, so that IDs stay unique across restarts.
@@ -72,147 +78,25 @@ pub struct Cluster {
     metrics: Arc<Mutex<Metrics>>,
 }
 
-/// The result of a write to the cluster state that was committed through Raft and applied.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AppliedWrite {
-    /// The Raft state machine's reply to the write.
-    pub reply: Reply,
-    /// The write's index in the Raft log. This scheduler has applied the entry.
-    pub index: u64,
-}
-
-/// The reason why a write to the cluster state was not applied, or why its outcome is unknown.
-#[derive(Debug, thiserror::Error)]
-pub enum ProposeError {
-    /// The Raft state machine rejected the command.
-    #[error(transparent)]
-    Refused(Box<Refusal>),
-    /// The write requires the Raft leader, which this scheduler isn't. Holds the leader's address, if known.
-    #[error("this scheduler is not the leader")]
-    NotLeader(Option<String>),
-    /// There is no Raft leader, or the leader is unreachable.
-    #[error(
-        "no leader is elected, so nothing was changed; retry when a quorum of the \
-        schedulers is available"
-    )]
-    NoLeader,
-    /// This scheduler has not been bootstrapped.
-    #[error("{}", ReadError::Uninitialized)]
-    Uninitialized,
-    /// The Raft leader was lost before it responded, so the write may or may not have been applied.
-    #[error(
-        "the leader was lost before it responded, so the change may or may not have been applied; retry with \
-        the same request_id, which applies it at most once"
-    )]
-    Unknown,
-    /// The write needs a newer cluster version than some schedulers or agents support.
-    #[error(
-        "this operation requires cluster version {needs}, but the cluster is at version {level}: {}; upgrade all schedulers and \
-        agents and retry (`clusterctl cluster status` shows their versions)",
-        if behind.is_empty() { "a node agent is too old" } else { behind }
-    )]
-    ClusterVersionTooOld {
-        /// The cluster version that the write requires.
-        needs: ClusterVersion,
-        /// The current cluster version.
-        level: ClusterVersion,
-        /// A description of the schedulers that keep the cluster version from being raised, because they are
-        /// too old or unreachable.
-        behind: String,
-    },
-    /// The Raft leader has too many pending proposals.
-    #[error("the leader is overloaded; retry later")]
-    Overloaded,
-    /// A command or result failed to encode or decode, due to a bug or mismatched scheduler versions.
-    #[error("malformed message between schedulers: {0}")]
-    Malformed(String),
-}
-
-/// The reason why a linearizable read failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReadError {
-    /// The read requires the Raft leader, which this scheduler isn't. Holds the leader's address, if known.
-    #[error("this scheduler is not the leader")]
-    NotLeader(Option<String>),
-    /// No Raft leader confirmed the linearizable read (ReadIndex) in time.
-    #[error("no leader is elected; retry when a quorum of the schedulers is available")]
-    NoLeader,
-    /// This scheduler has not been bootstrapped.
-    #[error(
-        "this scheduler's data directory is empty. For a new cluster, start all schedulers and run `clusterctl cluster \
-         bootstrap`; if the scheduler had data before, see docs/recovery.md"
-    )]
-    Uninitialized,
-}
-
-/// The failure of a single attempt to propose a command to Raft.
-enum AttemptError {
-    /// The command was never proposed to Raft, so a retry is safe.
-    NotServed,
-    /// The command may have been proposed to Raft, so a retry could apply it twice unless it has a request
-    /// ID.
-    Unknown,
-    /// Proposing the command failed in a way that a retry can't fix.
-    Final(ProposeError),
-}
-
-impl From<EncodeError> for ProposeError {
-    fn from(error: EncodeError) -> Self {
-        ProposeError::Malformed(error.to_string())
-    }
-}
-
-impl From<DecodeError> for AttemptError {
-    fn from(error: DecodeError) -> Self {
-        AttemptError::Final(ProposeError::Malformed(error.to_string()))
-    }
-}
-
-impl From<RaftRequestError> for AttemptError {
-    fn from(error: RaftRequestError) -> Self {
-        match error {
-            RaftRequestError::NotLeader => AttemptError::NotServed,
-            RaftRequestError::Unknown => AttemptError::Unknown,
-            RaftRequestError::Overloaded => AttemptError::Final(ProposeError::Overloaded),
-            RaftRequestError::ClusterVersionTooOld { needs, level } => {
-                AttemptError::Final(ProposeError::ClusterVersionTooOld {
-                    needs,
-                    level,
-                    behind: String::new(),
-                })
-            }
-            RaftRequestError::Malformed(what) => AttemptError::Final(ProposeError::Malformed(what)),
-        }
-    }
-}
-
 impl Cluster {
-    /// Creates the cluster handle for scheduler `id`, one of `voters`.
+    /// Creates the cluster handle for the scheduler that runs `handle`, one of `voters`.
     pub fn new(
-        id: u64,
         handle: RaftHandle,
         voters: BTreeMap<u64, Voter>,
-        max_version: ClusterVersion,
         timing: HeartbeatTiming,
+        vault: Vault,
     ) -> Cluster {
         let serial = dray_linux::clock::unix_us();
         Cluster {
+            id: handle.config().id,
             handle,
             voters: Arc::new(voters),
-            id,
-            max_version,
             timing,
-            vault: Vault::default(),
+            vault,
             serial: Arc::new(AtomicU64::new(serial)),
             refused: Arc::default(),
             metrics: Arc::default(),
         }
-    }
-
-    /// Sets the vault that encrypts and decrypts secrets.
-    #[must_use]
-    pub fn with_vault(self, vault: Vault) -> Cluster {
-        Cluster { vault, ..self }
     }
 
     /// Returns the vault that encrypts and decrypts secrets.
@@ -260,7 +144,7 @@ impl Cluster {
             term: raft_status.term,
             applied: self.handle.view(State::applied),
             version: env!("CARGO_PKG_VERSION").into(),
-            cluster_version: self.max_version.number(),
+            cluster_version: config.max_version.number(),
             lease_ms: self.timing.lease_ms,
             loss_ms: self.timing.loss_ms,
             secrets_key_id: self.vault.key_id(),
@@ -323,23 +207,19 @@ impl Cluster {
     pub async fn propose(
         &self,
         op: Op,
-        request_id: Option<String>,
+        request_id: String,
         by: Option<String>,
-    ) -> Result<AppliedWrite, ProposeError> {
+    ) -> Result<Reply, ProposeError> {
         self.handle.cluster_id().ok_or(ProposeError::Uninitialized)?;
         self.check_cluster_version(&op).await?;
-        let command = Command { now_ms: 0, request_id, op, by };
+        let command = Command { now_ms: 0, request_id: Some(request_id), op, by };
         let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
         let mut unknown = false;
         loop {
             match self.attempt(&command).await {
-                Ok(accepted) => return Ok(accepted),
-                Err(AttemptError::Final(error)) => return Err(error),
-                Err(AttemptError::Unknown) if command.request_id.is_none() => {
-                    return Err(ProposeError::Unknown);
-                }
-                Err(AttemptError::Unknown) => unknown = true,
-                Err(AttemptError::NotServed) => {}
+                Err(ProposeError::Unknown) => unknown = true,
+                Err(ProposeError::NotLeader(_)) => {}
+                done => return done,
             }
             if Instant::now() > deadline {
                 return Err(if unknown { ProposeError::Unknown } else { ProposeError::NoLeader });
@@ -352,16 +232,10 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if this scheduler is not the leader, and otherwise like [`Cluster::propose`].
-    pub async fn propose_local(&self, command: Command) -> Result<AppliedCommand, ProposeError> {
+    pub async fn propose_local(&self, command: Command) -> Result<AppliedProposal, ProposeError> {
         match self.handle.propose(command).await {
-            Ok(applied) => Ok(applied),
-            Err(RaftRequestError::NotLeader) => Err(ProposeError::NotLeader(self.leader_address())),
-            Err(RaftRequestError::Unknown) => Err(ProposeError::Unknown),
-            Err(RaftRequestError::Overloaded) => Err(ProposeError::Overloaded),
-            Err(RaftRequestError::ClusterVersionTooOld { needs, level }) => {
-                Err(ProposeError::ClusterVersionTooOld { needs, level, behind: String::new() })
-            }
-            Err(RaftRequestError::Malformed(what)) => Err(ProposeError::Malformed(what)),
+            Err(ProposeError::NotLeader(_)) => Err(ProposeError::NotLeader(self.leader_address())),
+            result => result,
         }
     }
 
@@ -371,29 +245,25 @@ impl Cluster {
     /// Fails if this scheduler is not the leader.
     pub async fn local_read_index(&self) -> Result<u64, ReadError> {
         let index = timeout(ATTEMPT_TIMEOUT, self.handle.read_index()).await;
-        index.ok().and_then(Result::ok).ok_or_else(|| ReadError::NotLeader(self.leader_address()))
+        index.ok().flatten().ok_or_else(|| ReadError::NotLeader(self.leader_address()))
     }
 
-    async fn attempt(&self, command: &Command) -> Result<AppliedWrite, AttemptError> {
-        let AppliedCommand { result, index } = match self.leader_channel() {
+    async fn attempt(&self, command: &Command) -> Result<Reply, ProposeError> {
+        let AppliedProposal { result, index } = match self.leader_channel() {
             None => self.handle.propose(command.clone()).await?,
             Some(leader) => self.forward(leader, command).await?,
         };
         let applied = timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await;
-        let reply =
-            result.map_err(|refusal| AttemptError::Final(ProposeError::Refused(Box::new(refusal))))?;
-        applied.map_err(|_| AttemptError::Unknown)?;
-        Ok(AppliedWrite { reply, index })
+        let reply = result.map_err(|refusal| ProposeError::Refused(Box::new(refusal)))?;
+        applied.map(|()| reply).map_err(|_| ProposeError::Unknown)
     }
 
-    async fn forward(&self, leader: Channel, command: &Command) -> Result<AppliedCommand, AttemptError> {
-        let command = encode_command(command).map_err(|e| AttemptError::Final(e.into()))?.into();
-        let mut client = RaftClient::new(leader);
-        let answer = timeout(ATTEMPT_TIMEOUT, client.propose(ProposeRequest { command })).await;
-        let answer =
-            answer.map_err(|_| AttemptError::Unknown)?.map_err(|status| classify_forward_error(&status))?;
-        let answer = answer.into_inner();
-        Ok(AppliedCommand { result: decode_result(&answer.outcome)?, index: answer.index })
+    async fn forward(&self, leader: Channel, command: &Command) -> Result<AppliedProposal, ProposeError> {
+        let request = ProposeRequest { command: encode_command(command)?.into() };
+        let response = timeout(ATTEMPT_TIMEOUT, RaftClient::new(leader).propose(request)).await;
+        let response =
+            response.map_err(|_| ProposeError::Unknown)?.map_err(classify_forward_error)?.into_inner();
+        Ok(AppliedProposal { result: decode_result(&response.outcome)?, index: response.index })
     }
 
     /// Returns the gRPC channel to the Raft leader, or `None` if the leader is this scheduler or unknown.
@@ -408,45 +278,40 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if no leader confirms the read index in time.
-    pub async fn read_barrier(&self) -> Result<u64, ReadError> {
+    pub async fn read_barrier(&self) -> Result<(), ReadError> {
         self.handle.cluster_id().ok_or(ReadError::Uninitialized)?;
         let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
-        loop {
-            if let Ok(index) = self.try_read_barrier().await {
-                return Ok(index);
-            }
+        while self.try_read_barrier().await.is_none() {
             if Instant::now() > deadline {
                 return Err(ReadError::NoLeader);
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+        Ok(())
     }
 
-    async fn try_read_barrier(&self) -> Result<u64, ReadError> {
+    async fn try_read_barrier(&self) -> Option<()> {
         let index = match self.leader_channel() {
-            None => self.local_read_index().await.ok(),
+            None => self.local_read_index().await.ok()?,
             Some(leader) => {
-                let mut client = RaftClient::new(leader);
-                let answer = timeout(ATTEMPT_TIMEOUT, client.read_index(ReadIndexRequest {})).await;
-                answer.ok().and_then(Result::ok).map(|answer| answer.into_inner().index)
+                try_call(ATTEMPT_TIMEOUT, RaftClient::new(leader).read_index(ReadIndexRequest {}))
+                    .await?
+                    .index
             }
         };
-        let index = index.ok_or(ReadError::NoLeader)?;
-        timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await.map_err(|_| ReadError::NoLeader)?;
-        Ok(index)
+        timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await.ok()
     }
 }
 
 /// Decides from the gRPC error of a Raft proposal that was forwarded to the leader whether a retry is safe.
-fn classify_forward_error(status: &Status) -> AttemptError {
-    let reason = details(status).reason;
-    match reason.as_str() {
-        "NotLeader" => AttemptError::NotServed,
-        "Overloaded" => AttemptError::Final(ProposeError::Overloaded),
-        "Malformed" => AttemptError::Final(ProposeError::Malformed(status.message().into())),
-        _ if leader_hint(status).is_some() => AttemptError::NotServed,
+fn classify_forward_error(status: Status) -> ProposeError {
+    match details(&status).reason.as_str() {
+        "NotLeader" => ProposeError::NotLeader(None),
+        "Overloaded" => ProposeError::Overloaded,
+        "Malformed" => ProposeError::Malformed(status.message().into()),
+        _ if leader_hint(&status).is_some() => ProposeError::NotLeader(None),
         // After a transport error, the request may or may not have been sent.
-        _ => AttemptError::Unknown,
+        _ => ProposeError::Unknown,
     }
 }
 

@@ -14,7 +14,8 @@ mod map;
 mod subscribers;
 
 use crate::auth;
-use crate::cluster::{Cluster, ReadError};
+use crate::cluster::Cluster;
+use crate::raft::error::ReadError;
 use crate::raft::host::RaftStatus;
 use catalog::Catalog;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
@@ -116,7 +117,7 @@ impl EndpointsService {
     /// any scheduler has sent to nodes. Without a Raft leader this fails, unless the node accepts stale data.
     async fn sync(&self, accept_old: bool) -> Result<(), Status> {
         match (self.cluster.handle().status().leader, accept_old) {
-            (Some(_), _) => drop(self.cluster.read_barrier().await?),
+            (Some(_), _) => self.cluster.read_barrier().await?,
             (None, true) => {}
             (None, false) => return Err(ReadError::NoLeader.into()),
         }

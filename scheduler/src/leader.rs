@@ -6,8 +6,9 @@
 //! ```
 
 use crate::agents::AgentChannels;
-use crate::cluster::{Cluster, ProposeError};
+use crate::cluster::Cluster;
 use crate::prepull::{ImagePuller, Prepulls};
+use crate::raft::error::ProposeError;
 use crate::raft::host::RaftStatus;
 use crate::session_registry::SessionRegistry;
 use crate::transfers::ProgressTracker;
@@ -74,7 +75,7 @@ pub async fn run(
             return;
         };
         let is_open = cluster.handle().view(|state| contacts.admission().is_open(state, term));
-        if !is_open || cluster.handle().read_index().await.is_err() {
+        if !is_open || cluster.handle().read_index().await.is_none() {
             sleep(Duration::from_millis(10)).await;
             continue;
         }

@@ -1,5 +1,6 @@
 //! The I/O side of a Raft voter: its durable log, its host thread, and the transport to its peers.
 
+pub mod error;
 pub mod host;
 pub mod log;
 pub mod ring;

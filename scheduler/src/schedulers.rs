@@ -2,8 +2,9 @@
 
 use crate::auth;
 use crate::bootstrap::bootstrap_local;
-use crate::cluster::{Cluster, ProposeError};
-use crate::raft::host::{AppliedCommand, RaftHandle};
+use crate::cluster::Cluster;
+use crate::raft::error::ProposeError;
+use crate::raft::host::RaftHandle;
 use crate::raft::transport::FRAME_BYTES_MAX;
 use crate::transfers::{ProgressTracker, stream_to_follower};
 use dray_proto::status::not_leader;
@@ -14,7 +15,7 @@ use dray_proto::v1::{
     TransferProgress, TransfersRequest, UsageRequest,
 };
 use scheduler_core::codec::{decode_command, encode_result};
-use scheduler_core::replica::BootstrapMembers;
+use scheduler_core::replica::{AppliedProposal, BootstrapMembers};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Interceptor;
@@ -75,9 +76,8 @@ impl Raft for RaftService {
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
-        let command = decode_command(&request.into_inner().command);
-        let command = command.map_err(|e| ProposeError::Malformed(e.to_string()))?;
-        let AppliedCommand { result, index } = self.cluster.propose_local(command).await?;
+        let command = decode_command(&request.into_inner().command).map_err(ProposeError::from)?;
+        let AppliedProposal { result, index } = self.cluster.propose_local(command).await?;
         let outcome = encode_result(&result).map_err(ProposeError::from)?.into();
         Ok(Response::new(ProposeResponse { outcome, index }))
     }

@@ -50,7 +50,7 @@ impl Api {
     ) -> Result<(), Status> {
         shorten(&mut message, ACCESS_MESSAGE_BYTES_MAX);
         let op = Op::RecordEvent { object, reason: reason.to_owned(), message };
-        self.cluster.propose(op, Some(self.cluster.new_request_id()), self.user.clone()).await?;
+        self.cluster.propose(op, self.cluster.new_request_id(), self.user.clone()).await?;
         Ok(())
     }
 }

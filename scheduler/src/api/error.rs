@@ -1,6 +1,6 @@
 //! Maps errors to gRPC status codes.
 
-use crate::cluster::{ProposeError, ReadError};
+use crate::raft::error::{ProposeError, ReadError};
 use dray_proto::convert::ValidationError;
 use dray_proto::status::{agent_error_message, not_leader, with_reason};
 use scheduler_core::Refusal;

@@ -2,6 +2,7 @@
 //! node lacks an image. Progress is fetched from the node on demand and never written to the Raft log.
 
 use super::Api;
+use crate::cluster::try_call;
 use dray_model::image::Image;
 use dray_model::{Task, TaskPhase};
 use dray_proto::v1 as wire;
@@ -39,9 +40,8 @@ impl Api {
             Some((node.name.clone(), node.info.peer_address, missing_image(state, task)?.digest.clone()))
         })?;
         let mut agent = self.agents.images_client(&node, address).ok()?;
-        let answer =
-            tokio::time::timeout(PROGRESS_TIMEOUT, agent.progress(wire::DigestRequest { digest })).await;
-        shown.image_progress = Some(answer.ok()?.ok()?.into_inner());
+        let request = wire::DigestRequest { digest };
+        shown.image_progress = Some(try_call(PROGRESS_TIMEOUT, agent.progress(request)).await?);
         Some(())
     }
 }

@@ -2,6 +2,7 @@
 //! listeners are not tracked in the Raft log.
 
 use super::Api;
+use crate::cluster::try_call;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Protocol, Template};
 use dray_model::validate::Violation;
@@ -11,7 +12,6 @@ use futures::future::join_all;
 use scheduler_core::State;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::time::timeout;
 use tonic::Status;
 
 /// Timeout for fetching a node's listening ports.
@@ -55,8 +55,7 @@ impl Api {
 
     async fn listening_ports(&self, node: &NodeName, address: SocketAddr) -> Option<ListeningPortsResponse> {
         let mut agent = self.agents.peer_client(node, address).ok()?;
-        let answer = timeout(LISTENING_PORTS_TIMEOUT, agent.listening_ports(ListeningPortsRequest {})).await;
-        Some(answer.ok()?.ok()?.into_inner())
+        try_call(LISTENING_PORTS_TIMEOUT, agent.listening_ports(ListeningPortsRequest {})).await
     }
 }
 

@@ -3,6 +3,7 @@
 use super::error::{parse_field, refusal_status, relayed};
 use super::stream::{ResponseStream, forward_until_error, relay};
 use super::{Api, WriteOptions, concurrently_deleted};
+use crate::cluster::try_call;
 use dray_model::{NodeName, TaskId, Volume, VolumeDir, VolumeId};
 use dray_proto::convert::ValidationError;
 use dray_proto::status::with_reason;
@@ -161,9 +162,7 @@ impl Api {
         dirs: Vec<String>,
     ) -> Option<wire::MeasureVolumesResponse> {
         let mut agent = self.agents.peer_client(&node, address).ok()?;
-        let answer =
-            tokio::time::timeout(USAGE_TIMEOUT, agent.measure_volumes(wire::MeasureVolumesRequest { dirs }));
-        Some(answer.await.ok()?.ok()?.into_inner())
+        try_call(USAGE_TIMEOUT, agent.measure_volumes(wire::MeasureVolumesRequest { dirs })).await
     }
 }
 

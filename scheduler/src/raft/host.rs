@@ -9,18 +9,19 @@
 //! behind a lock only so that other threads can read its state. An iteration holds the lock until its writes
 //! are durable, so readers never see state that a crash could roll back.
 
+use super::error::ProposeError;
 use super::log::{LogError, RaftLog};
 use super::ring::ChangeRing;
 use super::snapshot_file::StagedSnapshot;
-use super::transport::{LinkEvent, OutgoingMessage, Transport};
+use super::transport::{LinkEvent, Transport};
 use dray_linux::clock::unix_ms;
 use dray_model::ClusterId;
 use parking_lot::{Mutex, RwLock};
 use scheduler_core::replica::{
-    self, BootstrapMembers, Effects, EncodedSnapshot, Envelope, FatalError, LeadershipLost, SnapshotDraft,
-    StartError, StepError, SubmitError, Ticket,
+    self, AppliedProposal, BootstrapMembers, Effects, EncodedSnapshot, Envelope, FatalError, SnapshotDraft,
+    StartError, StepError, Ticket,
 };
-use scheduler_core::{AffectedNodes, Clock, ClusterVersion, Command, Refusal, Replica, Reply, State};
+use scheduler_core::{AffectedNodes, Clock, Command, Replica, State};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,40 +34,6 @@ const INBOX_LEN: usize = 8192;
 /// Maximum number of queued inputs (proposals, reads and messages from peers) processed per iteration of the
 /// Raft thread's loop.
 const INPUT_BATCH_MAX: usize = 1024;
-
-/// The outcome of a command that was committed through Raft and applied.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AppliedCommand {
-    /// The Raft state machine's reply to the command, or its reason for rejecting it.
-    pub result: Result<Reply, Refusal>,
-    /// The command's index in the Raft log.
-    pub index: u64,
-}
-
-/// The reason why a Raft replica didn't serve a request.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RaftRequestError {
-    /// This scheduler is not the Raft leader, or not ready to lead yet. The request had no effect.
-    #[error("not the leader")]
-    NotLeader,
-    /// This scheduler lost Raft leadership. The request may or may not have taken effect.
-    #[error("leadership was lost before the request completed")]
-    Unknown,
-    /// Too many Raft proposals are in flight. The request had no effect.
-    #[error("too many Raft proposals in flight")]
-    Overloaded,
-    /// The request needs a newer cluster version, and had no effect.
-    #[error("requires cluster version {needs}, but the cluster is at version {level}")]
-    ClusterVersionTooOld {
-        /// The cluster version that the request requires.
-        needs: ClusterVersion,
-        /// The current cluster version.
-        level: ClusterVersion,
-    },
-    /// The command couldn't be encoded for the Raft log, which is a bug.
-    #[error("{0}")]
-    Malformed(String),
-}
 
 /// This scheduler's view of the Raft leadership and term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -97,9 +64,14 @@ pub enum HostError {
     Start(#[source] std::io::Error),
 }
 
+/// The caller that waits for the outcome of a Raft proposal.
+type Proposer = oneshot::Sender<Result<AppliedProposal, ProposeError>>;
+/// A caller that waits for a Raft read index. Dropping it fails the read.
+type Reader = oneshot::Sender<u64>;
+
 enum Input {
-    Propose(Box<Command>, oneshot::Sender<Result<AppliedCommand, RaftRequestError>>),
-    Read(oneshot::Sender<Result<u64, RaftRequestError>>),
+    Propose(Box<Command>, Proposer),
+    Read(Reader),
     Step(Vec<u8>),
     Transfer(u64),
     Bootstrap(BootstrapMembers, oneshot::Sender<Result<(), StartError>>),
@@ -196,25 +168,21 @@ impl RaftHandle {
     /// Proposes a command to Raft, stamped with the leader's clock, and waits until the command is applied.
     ///
     /// # Errors
-    /// [`RaftRequestError::Unknown`] means that the command may have been applied.
-    pub async fn propose(&self, command: Command) -> Result<AppliedCommand, RaftRequestError> {
+    /// [`ProposeError::Unknown`] means that the command may have been applied.
+    pub async fn propose(&self, command: Command) -> Result<AppliedProposal, ProposeError> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        self.inbox
-            .send(Input::Propose(command.into(), reply_tx))
-            .await
-            .map_err(|_| RaftRequestError::NotLeader)?;
-        reply_rx.await.unwrap_or(Err(RaftRequestError::Unknown))
+        let input = Input::Propose(command.into(), reply_tx);
+        self.inbox.send(input).await.map_err(|_| ProposeError::NotLeader(None))?;
+        reply_rx.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
     /// Confirms this scheduler's Raft leadership with a quorum and returns the Raft read index. A reader that
-    /// has applied the log up to that index sees all writes acknowledged before the call.
-    ///
-    /// # Errors
-    /// Fails if this replica is not the leader.
-    pub async fn read_index(&self) -> Result<u64, RaftRequestError> {
+    /// has applied the log up to that index sees all writes acknowledged before the call. Returns `None` if this
+    /// replica is not the leader.
+    pub async fn read_index(&self) -> Option<u64> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        self.inbox.send(Input::Read(reply_tx)).await.map_err(|_| RaftRequestError::NotLeader)?;
-        reply_rx.await.unwrap_or(Err(RaftRequestError::Unknown))
+        self.inbox.send(Input::Read(reply_tx)).await.ok()?;
+        reply_rx.await.ok()
     }
 
     /// Delivers a Raft message from another voter to this scheduler's Raft replica.
@@ -300,8 +268,8 @@ struct Host {
     drafts: mpsc::Sender<SnapshotWriteResult>,
     log: RaftLog,
     transport: Transport,
-    proposals: HashMap<Ticket, oneshot::Sender<Result<AppliedCommand, RaftRequestError>>>,
-    reads: HashMap<Ticket, Vec<oneshot::Sender<Result<u64, RaftRequestError>>>>,
+    proposals: HashMap<Ticket, Proposer>,
+    reads: HashMap<Ticket, Vec<Reader>>,
     /// Callers of [`RaftHandle::bootstrap`] that are waiting for the bootstrap to be persisted.
     bootstrap_waiters: Vec<oneshot::Sender<Result<(), StartError>>>,
     /// The ID of the last other cluster whose Raft messages caused a warning, so that the warning isn't
@@ -353,7 +321,11 @@ impl Host {
             match input {
                 Input::Propose(command, answer) => {
                     let now_ms = shared.now_ms(replica.state());
-                    self.propose(replica, &Command { now_ms, ..*command }, answer);
+                    match replica.propose(&Command { now_ms, ..*command }) {
+                        Ok(ticket) => drop(self.proposals.insert(ticket, answer)),
+                        // Here and below, the caller may have stopped waiting, which is harmless.
+                        Err(refused) => drop(answer.send(Err(refused.into()))),
+                    }
                 }
                 Input::Read(answer) => readers.push(answer),
                 Input::Transfer(to) => replica.transfer_leader(to),
@@ -364,8 +336,11 @@ impl Host {
                 },
             }
         }
-        if !readers.is_empty() {
-            self.read(replica, readers);
+        // All readers share one Raft read index, and so one quorum round trip.
+        if !readers.is_empty()
+            && let Ok(ticket) = replica.read_index()
+        {
+            self.reads.insert(ticket, readers);
         }
     }
 
@@ -386,36 +361,6 @@ impl Host {
                 HostError::Quarantined(self.log.quarantine(fatal.to_string()))
             }
             other => other,
-        }
-    }
-
-    fn propose(
-        &mut self,
-        replica: &mut Replica,
-        command: &Command,
-        answer: oneshot::Sender<Result<AppliedCommand, RaftRequestError>>,
-    ) {
-        match replica.propose(command) {
-            Ok(ticket) => {
-                self.proposals.insert(ticket, answer);
-            }
-            // Here and below, the caller may have stopped waiting, which is harmless.
-            Err(refused) => drop(answer.send(Err(not_served(refused)))),
-        }
-    }
-
-    /// Requests one Raft read index for all `readers`, so that they share one quorum round trip.
-    fn read(&mut self, replica: &mut Replica, readers: Vec<oneshot::Sender<Result<u64, RaftRequestError>>>) {
-        match replica.read_index() {
-            Ok(ticket) => {
-                self.reads.insert(ticket, readers);
-            }
-            Err(refused) => {
-                let refused = not_served(refused);
-                for reader in readers {
-                    let _ = reader.send(Err(refused.clone()));
-                }
-            }
         }
     }
 
@@ -471,8 +416,6 @@ impl Host {
 
     fn send(&self, messages: Vec<Envelope>, replica: &mut Replica) {
         for message in messages {
-            let message =
-                OutgoingMessage { to: message.to, bytes: message.bytes, is_snapshot: message.snapshot };
             if let Some(lost) = self.transport.send(message) {
                 report_link_event(replica, lost);
             }
@@ -482,12 +425,13 @@ impl Host {
     fn respond(&mut self, effects: Effects) {
         for answer in effects.responses {
             let Some(waiting) = self.proposals.remove(&answer.ticket) else { continue };
-            let result = answer.result.map(|done| AppliedCommand { result: done.result, index: done.index });
-            let _ = waiting.send(result.map_err(unanswered));
+            let _ = waiting.send(answer.result.map_err(ProposeError::from));
         }
         for read in effects.reads {
-            for waiting in self.reads.remove(&read.ticket).unwrap_or_default() {
-                let _ = waiting.send(read.index.map_err(unanswered));
+            if let (Some(readers), Ok(index)) = (self.reads.remove(&read.ticket), read.index) {
+                for reader in readers {
+                    let _ = reader.send(index);
+                }
             }
         }
     }
@@ -512,23 +456,5 @@ fn report_link_event(replica: &mut Replica, event: LinkEvent) {
         LinkEvent::Unreachable(id) => replica.unreachable(id),
         LinkEvent::SnapshotSent(id) => replica.snapshot_sent(id, true),
         LinkEvent::SnapshotLost(id) => replica.snapshot_sent(id, false),
-    }
-}
-
-fn not_served(refused: SubmitError) -> RaftRequestError {
-    match refused {
-        SubmitError::NotLeader { .. } | SubmitError::NotReady => RaftRequestError::NotLeader,
-        SubmitError::Busy => RaftRequestError::Overloaded,
-        SubmitError::VersionTooLow { needs, level } => {
-            RaftRequestError::ClusterVersionTooOld { needs, level }
-        }
-        SubmitError::Encode(error) => RaftRequestError::Malformed(error.to_string()),
-    }
-}
-
-fn unanswered(reason: LeadershipLost) -> RaftRequestError {
-    match reason {
-        LeadershipLost::Dropped => RaftRequestError::NotLeader,
-        LeadershipLost::Unknown => RaftRequestError::Unknown,
     }
 }

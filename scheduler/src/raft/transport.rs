@@ -10,6 +10,7 @@
 
 use dray_proto::v1::RaftFrame;
 use dray_proto::v1::raft_client::RaftClient;
+use scheduler_core::replica::Envelope;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -37,21 +38,10 @@ pub enum LinkEvent {
     SnapshotLost(u64),
 }
 
-/// A Raft message to send to a peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OutgoingMessage {
-    /// The peer's Raft ID.
-    pub to: u64,
-    /// The encoded Raft message.
-    pub bytes: Vec<u8>,
-    /// Whether the message is a Raft snapshot, whose delivery or loss must be reported to Raft.
-    pub is_snapshot: bool,
-}
-
 /// The gRPC connections to all Raft peers. Dropping the transport closes them.
 #[derive(Debug)]
 pub struct Transport {
-    queues: BTreeMap<u64, mpsc::Sender<OutgoingMessage>>,
+    queues: BTreeMap<u64, mpsc::Sender<Envelope>>,
 }
 
 impl Transport {
@@ -68,8 +58,8 @@ impl Transport {
 
     /// Queues a Raft message for its peer. If the message was dropped immediately, returns the failure to
     /// report to Raft.
-    pub fn send(&self, message: OutgoingMessage) -> Option<LinkEvent> {
-        let (to, is_snapshot) = (message.to, message.is_snapshot);
+    pub fn send(&self, message: Envelope) -> Option<LinkEvent> {
+        let (to, is_snapshot) = (message.to, message.snapshot);
         match self.queues.get(&to)?.try_send(message) {
             Ok(()) => None,
             Err(_) if is_snapshot => Some(LinkEvent::SnapshotLost(to)),
@@ -81,7 +71,7 @@ impl Transport {
 struct Link {
     id: u64,
     channel: Channel,
-    frames: mpsc::Receiver<OutgoingMessage>,
+    frames: mpsc::Receiver<Envelope>,
     events: mpsc::UnboundedSender<LinkEvent>,
 }
 
@@ -96,7 +86,7 @@ impl Link {
     }
 
     /// Sends Raft messages to the peer until the gRPC stream breaks or this scheduler shuts down.
-    async fn stream(&mut self, first: OutgoingMessage) {
+    async fn stream(&mut self, first: Envelope) {
         let (sender, receiver) = mpsc::channel(STREAM_BUFFER_LEN);
         let mut client = RaftClient::new(self.channel.clone()).max_encoding_message_size(FRAME_BYTES_MAX);
         let mut call = tokio::spawn(async move { client.send(ReceiverStream::new(receiver)).await });
@@ -118,9 +108,9 @@ impl Link {
         call.abort();
     }
 
-    async fn forward(&self, frame: OutgoingMessage, sender: &mpsc::Sender<RaftFrame>) -> bool {
+    async fn forward(&self, frame: Envelope, sender: &mpsc::Sender<RaftFrame>) -> bool {
         let sent = sender.send(RaftFrame { message: frame.bytes.into() }).await.is_ok();
-        if frame.is_snapshot {
+        if frame.snapshot {
             let event = if sent { LinkEvent::SnapshotSent } else { LinkEvent::SnapshotLost };
             self.report(event(self.id));
         }
@@ -129,7 +119,7 @@ impl Link {
 
     fn drop_queue(&mut self) {
         while let Ok(frame) = self.frames.try_recv() {
-            if frame.is_snapshot {
+            if frame.snapshot {
                 self.report(LinkEvent::SnapshotLost(self.id));
             }
         }

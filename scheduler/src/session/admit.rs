@@ -3,7 +3,7 @@
 
 use super::SessionService;
 use crate::api::error::refusal_status;
-use crate::cluster::ReadError;
+use crate::raft::error::ReadError;
 use dray_model::{LogMismatch, LogPosition, NodeName};
 use dray_proto::status::with_reason;
 use scheduler_core::{Command, Op, Refusal};

@@ -4,8 +4,8 @@
 use super::SessionService;
 use super::reports::PendingReports;
 use crate::api::error::refusal_status;
-use crate::cluster::{Cluster, ProposeError};
-use crate::raft::host::{AppliedCommand, RaftRequestError};
+use crate::cluster::Cluster;
+use crate::raft::error::ProposeError;
 use crate::session_registry::{SessionRegistry, SessionSignals};
 use crate::transfers::ProgressTracker;
 use dray_model::NodeName;
@@ -18,6 +18,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use scheduler_core::apply::{drop_foreign, is_redundant};
 use scheduler_core::assignment::{assignment_with, diff_to_send, lacks_images};
 use scheduler_core::liveness::HeartbeatAction;
+use scheduler_core::replica::AppliedProposal;
 use scheduler_core::{ClusterVersion, Command, State};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -53,10 +54,10 @@ pub(super) struct ActiveSession {
     lacks_images: bool,
     pending_reports: PendingReports,
     /// In-flight Raft proposals that carry this node's status reports.
-    proposals: FuturesUnordered<BoxFuture<'static, Result<AppliedCommand, ProposeError>>>,
+    proposals: FuturesUnordered<BoxFuture<'static, Result<AppliedProposal, ProposeError>>>,
     /// The node's heartbeat that can't be acknowledged until a Raft quorum has confirmed that this scheduler
     /// is still the leader.
-    confirming: FuturesUnordered<BoxFuture<'static, Result<u64, RaftRequestError>>>,
+    confirming: FuturesUnordered<BoxFuture<'static, Option<u64>>>,
     /// Sequence number of the node's latest heartbeat, if the Raft leadership check that must precede its
     /// acknowledgment hasn't started.
     unconfirmed: Option<u64>,
@@ -242,8 +243,8 @@ impl ActiveSession {
     /// Acknowledges a node's heartbeat once a Raft quorum has confirmed this scheduler's leadership. If that
     /// failed or the send queue is full, sends nothing. That is always safe: the node's lease just isn't
     /// renewed.
-    fn acknowledge(&self, confirmed: Result<u64, RaftRequestError>) {
-        if let Ok(sequence) = confirmed {
+    fn acknowledge(&self, confirmed: Option<u64>) {
+        if let Some(sequence) = confirmed {
             let message = Message::HeartbeatAck(wire::HeartbeatAck { sequence });
             let _ = self.queue.try_send(Ok(wire::SchedulerMessage { message: Some(message) }));
         }
@@ -271,6 +272,6 @@ impl ActiveSession {
 
 /// Checks the result of proposing a node's status report to Raft. An error ends the agent's session, because
 /// the report may be lost; the agent reports everything again when it reconnects.
-fn check_proposal(result: Result<AppliedCommand, ProposeError>) -> Result<(), Status> {
+fn check_proposal(result: Result<AppliedProposal, ProposeError>) -> Result<(), Status> {
     result?.result.map(|_| ()).map_err(refusal_status)
 }

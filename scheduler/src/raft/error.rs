@@ -1,0 +1,104 @@
+//! Why a read or write of the replicated cluster state failed.
+
+use scheduler_core::codec::{DecodeError, EncodeError};
+use scheduler_core::replica::{LeadershipLost, SubmitError};
+use scheduler_core::{ClusterVersion, Refusal};
+
+/// The reason why a write to the cluster state was not applied, or why its outcome is unknown.
+#[derive(Debug, thiserror::Error)]
+pub enum ProposeError {
+    /// The Raft state machine rejected the command.
+    #[error(transparent)]
+    Refused(Box<Refusal>),
+    /// The write requires the Raft leader, which this scheduler isn't, and had no effect. Holds the leader's
+    /// address, if known.
+    #[error("this scheduler is not the leader")]
+    NotLeader(Option<String>),
+    /// There is no Raft leader, or the leader is unreachable.
+    #[error(
+        "no leader is elected, so nothing was changed; retry when a quorum of the \
+        schedulers is available"
+    )]
+    NoLeader,
+    /// This scheduler has not been bootstrapped.
+    #[error("{}", ReadError::Uninitialized)]
+    Uninitialized,
+    /// The Raft leader was lost before it responded, so the write may or may not have been applied.
+    #[error(
+        "the leader was lost before it responded, so the change may or may not have been applied; retry with \
+        the same request_id, which applies it at most once"
+    )]
+    Unknown,
+    /// The write needs a newer cluster version than some schedulers or agents support.
+    #[error(
+        "this operation requires cluster version {needs}, but the cluster is at version {level}: {}; upgrade all schedulers and \
+        agents and retry (`clusterctl cluster status` shows their versions)",
+        if behind.is_empty() { "a node agent is too old" } else { behind }
+    )]
+    ClusterVersionTooOld {
+        /// The cluster version that the write requires.
+        needs: ClusterVersion,
+        /// The current cluster version.
+        level: ClusterVersion,
+        /// A description of the schedulers that keep the cluster version from being raised, because they are
+        /// too old or unreachable.
+        behind: String,
+    },
+    /// The Raft leader has too many pending proposals.
+    #[error("the leader is overloaded; retry later")]
+    Overloaded,
+    /// A command or result failed to encode or decode, due to a bug or mismatched scheduler versions.
+    #[error("malformed message between schedulers: {0}")]
+    Malformed(String),
+}
+
+/// The reason why a linearizable read failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    /// The read requires the Raft leader, which this scheduler isn't. Holds the leader's address, if known.
+    #[error("this scheduler is not the leader")]
+    NotLeader(Option<String>),
+    /// No Raft leader confirmed the linearizable read (ReadIndex) in time.
+    #[error("no leader is elected; retry when a quorum of the schedulers is available")]
+    NoLeader,
+    /// This scheduler has not been bootstrapped.
+    #[error(
+        "this scheduler's data directory is empty. For a new cluster, start all schedulers and run `clusterctl cluster \
+         bootstrap`; if the scheduler had data before, see docs/recovery.md"
+    )]
+    Uninitialized,
+}
+
+impl From<SubmitError> for ProposeError {
+    fn from(error: SubmitError) -> Self {
+        match error {
+            SubmitError::NotLeader { .. } | SubmitError::NotReady => ProposeError::NotLeader(None),
+            SubmitError::Busy => ProposeError::Overloaded,
+            SubmitError::VersionTooLow { needs, level } => {
+                ProposeError::ClusterVersionTooOld { needs, level, behind: String::new() }
+            }
+            SubmitError::Encode(error) => error.into(),
+        }
+    }
+}
+
+impl From<LeadershipLost> for ProposeError {
+    fn from(error: LeadershipLost) -> Self {
+        match error {
+            LeadershipLost::Dropped => ProposeError::NotLeader(None),
+            LeadershipLost::Unknown => ProposeError::Unknown,
+        }
+    }
+}
+
+impl From<EncodeError> for ProposeError {
+    fn from(error: EncodeError) -> Self {
+        ProposeError::Malformed(error.to_string())
+    }
+}
+
+impl From<DecodeError> for ProposeError {
+    fn from(error: DecodeError) -> Self {
+        ProposeError::Malformed(error.to_string())
+    }
+}
