@@ -14,7 +14,7 @@ mod map;
 mod subscribers;
 
 use crate::auth;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, RpcResult};
 use crate::raft::error::ReadError;
 use crate::raft::host::RaftStatus;
 use catalog::Catalog;
@@ -135,7 +135,7 @@ impl wire::endpoints_server::Endpoints for EndpointsService {
     async fn watch(
         &self,
         request: Request<Streaming<wire::EndpointSubscriptionRequest>>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    ) -> RpcResult<Self::WatchStream> {
         let node = auth::node(&request)?;
         let mut requests = request.into_inner();
         let first = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await;

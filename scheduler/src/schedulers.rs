@@ -2,7 +2,7 @@
 
 use crate::auth;
 use crate::bootstrap::bootstrap_local;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, RpcResult};
 use crate::raft::error::ProposeError;
 use crate::raft::host::RaftHandle;
 use crate::raft::transport::FRAME_BYTES_MAX;
@@ -64,10 +64,7 @@ impl Raft for RaftService {
     type TransfersStream = ReceiverStream<Result<TransferProgress, Status>>;
     type UsageStream = tokio_stream::Iter<std::vec::IntoIter<Result<NodeUsageReport, Status>>>;
 
-    async fn send(
-        &self,
-        request: Request<Streaming<RaftFrame>>,
-    ) -> Result<Response<RaftSendResponse>, Status> {
+    async fn send(&self, request: Request<Streaming<RaftFrame>>) -> RpcResult<RaftSendResponse> {
         let mut frames = request.into_inner();
         while let Some(frame) = frames.message().await? {
             self.handle().step(frame.message.into()).await;
@@ -75,22 +72,19 @@ impl Raft for RaftService {
         Ok(Response::new(RaftSendResponse {}))
     }
 
-    async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
+    async fn propose(&self, request: Request<ProposeRequest>) -> RpcResult<ProposeResponse> {
         let command = decode_command(&request.into_inner().command).map_err(ProposeError::from)?;
         let AppliedProposal { result, index } = self.cluster.propose_local(command).await?;
         let outcome = encode_result(&result).map_err(ProposeError::from)?.into();
         Ok(Response::new(ProposeResponse { outcome, index }))
     }
 
-    async fn read_index(&self, _: Request<ReadIndexRequest>) -> Result<Response<ReadIndexResponse>, Status> {
+    async fn read_index(&self, _: Request<ReadIndexRequest>) -> RpcResult<ReadIndexResponse> {
         let index = self.cluster.local_read_index().await?;
         Ok(Response::new(ReadIndexResponse { index }))
     }
 
-    async fn transfers(
-        &self,
-        _: Request<TransfersRequest>,
-    ) -> Result<Response<Self::TransfersStream>, Status> {
+    async fn transfers(&self, _: Request<TransfersRequest>) -> RpcResult<Self::TransfersStream> {
         if !self.handle().status().is_leader {
             return Err(not_leader(self.cluster.leader_address().as_deref()));
         }
@@ -99,20 +93,17 @@ impl Raft for RaftService {
         Ok(Response::new(ReceiverStream::new(messages)))
     }
 
-    async fn usage(&self, request: Request<UsageRequest>) -> Result<Response<Self::UsageStream>, Status> {
+    async fn usage(&self, request: Request<UsageRequest>) -> RpcResult<Self::UsageStream> {
         let known = crate::usage::usage_response(&self.cluster, request.into_inner());
         Ok(Response::new(tokio_stream::iter(known.into_iter().map(Ok).collect::<Vec<_>>())))
     }
 
-    async fn initialize(
-        &self,
-        request: Request<InitializeRequest>,
-    ) -> Result<Response<InitializeResponse>, Status> {
+    async fn initialize(&self, request: Request<InitializeRequest>) -> RpcResult<InitializeResponse> {
         bootstrap_local(&self.cluster, BootstrapMembers(request.into_inner().nonces)).await?;
         Ok(Response::new(InitializeResponse {}))
     }
 
-    async fn raft_status(&self, _: Request<RaftStatusRequest>) -> Result<Response<SchedulerStatus>, Status> {
+    async fn raft_status(&self, _: Request<RaftStatusRequest>) -> RpcResult<SchedulerStatus> {
         Ok(Response::new(self.cluster.local_status()))
     }
 }

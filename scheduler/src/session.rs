@@ -11,7 +11,7 @@ mod reports;
 
 use crate::api::error::refusal_status;
 use crate::auth;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, RpcResult};
 use crate::raft::host::RaftStatus;
 use crate::session_registry::{SessionRegistry, SessionSignals};
 use crate::transfers::ProgressTracker;
@@ -148,10 +148,7 @@ struct Attachment {
 impl AgentSession for SessionService {
     type AttachStream = ReceiverStream<Result<wire::SchedulerMessage, Status>>;
 
-    async fn attach(
-        &self,
-        request: Request<Streaming<wire::AgentMessage>>,
-    ) -> Result<Response<Self::AttachStream>, Status> {
+    async fn attach(&self, request: Request<Streaming<wire::AgentMessage>>) -> RpcResult<Self::AttachStream> {
         let holder = auth::node(&request)?;
         let mut messages = request.into_inner();
         let mut hello = hello(&mut messages).await?;

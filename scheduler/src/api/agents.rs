@@ -4,6 +4,7 @@ use super::Api;
 use super::error::{refusal_status, relayed};
 use super::stream::{ResponseStream, relay};
 use crate::agents::{AGENT_MESSAGE_BYTES_MAX, peer};
+use crate::cluster::RpcResult;
 use dray_model::ids::{NodeName, TaskId};
 use dray_proto::v1::containers_client::ContainersClient;
 use dray_proto::v1::peer_client::PeerClient;
@@ -49,15 +50,15 @@ impl AgentConnection {
     }
 
     /// Extracts the message from a node agent's gRPC response, prefixing any error with the node name.
-    pub(super) fn unwrap_response<T>(&self, answer: Result<Response<T>, Status>) -> Result<T, Status> {
+    pub(super) fn unwrap_response<T>(&self, answer: RpcResult<T>) -> Result<T, Status> {
         answer.map(Response::into_inner).map_err(|status| relayed(&status, self.node.as_str()))
     }
 
     /// Forwards a node agent's gRPC response stream to the API client.
     pub(super) fn relay<T: Send + 'static>(
         &self,
-        answer: Result<Response<Streaming<T>>, Status>,
-    ) -> Result<Response<ResponseStream<T>>, Status> {
+        answer: RpcResult<Streaming<T>>,
+    ) -> RpcResult<ResponseStream<T>> {
         Ok(Response::new(relay(self.unwrap_response(answer)?, self.node.to_string())))
     }
 }
@@ -65,12 +66,8 @@ impl AgentConnection {
 /// Returns the node that runs a task, and the address of that node's agent.
 pub(super) fn task_node(state: &State, task: &str) -> Result<(NodeName, SocketAddr), Status> {
     let task = super::error::parse_field(task, "task")?;
-    let found =
-        state.task(&task).ok_or_else(|| refusal_status(Refusal::UnknownTask { task: task.clone() }))?;
-    let node = found.node.as_ref().ok_or_else(|| {
-        refusal_status(Refusal::NotPlaced { task: task.clone(), why: reason(state, found) })
-    })?;
-    let known =
-        state.node(node).ok_or_else(|| refusal_status(Refusal::UnknownNode { node: node.clone() }))?;
-    Ok((node.clone(), known.info.peer_address))
+    let found = state.require_task(&task).map_err(refusal_status)?;
+    let not_placed = || refusal_status(Refusal::NotPlaced { task, why: reason(state, found) });
+    let node = state.require_node(found.node.as_ref().ok_or_else(not_placed)?).map_err(refusal_status)?;
+    Ok((node.name.clone(), node.info.peer_address))
 }

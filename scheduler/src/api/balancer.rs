@@ -1,17 +1,17 @@
 //! The `Balancer` gRPC service: load balancer settings, rebalancing and task usage.
 
-use super::error::{parse_field, refusal_status};
+use super::error::{invalid, parse_field, parse_optional, refusal_status};
 use super::migrations::{ids_of, render_blocked};
 use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
 use crate::usage::{self, UsageDetail, with_metrics};
 use dray_model::usage::{UsageHistory, millis};
 use dray_model::{NodeName, TaskId, WorkloadName};
-use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
 use scheduler_core::balance::{self, BalancePlan, MIGRATIONS_MAX, RebalanceTrigger};
 use scheduler_core::command::PlannedMigration;
 use scheduler_core::load::{ClusterLoad, Metrics, NodeLoad};
-use scheduler_core::{Op, Refusal, State};
+use scheduler_core::{Op, State};
 use tonic::{Request, Response, Status};
 use wire::balancer_server::Balancer;
 use wire::explain_request::Subject;
@@ -21,22 +21,16 @@ impl Balancer for Api {
     async fn get_settings(
         &self,
         _: Request<wire::GetBalancerSettingsRequest>,
-    ) -> Result<Response<wire::BalancerSettings>, Status> {
+    ) -> RpcResult<wire::BalancerSettings> {
         Ok(Response::new(self.read(|state| state.balancer().clone().into()).await?))
     }
 
     async fn configure(
         &self,
         request: Request<wire::ConfigureBalancerRequest>,
-    ) -> Result<Response<wire::BalancerSettings>, Status> {
+    ) -> RpcResult<wire::BalancerSettings> {
         let request = request.into_inner();
-        let hours = |text: &String| {
-            [text]
-                .into_iter()
-                .filter(|text| !text.is_empty())
-                .map(|text| parse_field(text, "quietHours"))
-                .collect()
-        };
+        let hours = |text: &String| parse_optional(text, "quietHours").map(Vec::from_iter);
         let op = Op::ConfigureBalancer {
             mode: (request.mode != 0).then(|| request.mode().try_into()).transpose()?,
             eagerness: request.eagerness,
@@ -49,14 +43,10 @@ impl Balancer for Api {
     async fn rebalance(
         &self,
         request: Request<wire::RebalanceRequest>,
-    ) -> Result<Response<wire::RebalanceResponse>, Status> {
+    ) -> RpcResult<wire::RebalanceResponse> {
         let wire::RebalanceRequest { max_migrations, request_id, validate_only } = request.into_inner();
         if !(1..=MIGRATIONS_MAX).contains(&max_migrations) {
-            return Err(ValidationError::field(
-                "maxMigrations",
-                format!("must be between 1 and {MIGRATIONS_MAX}"),
-            )
-            .into());
+            return Err(invalid("maxMigrations", format!("must be between 1 and {MIGRATIONS_MAX}")));
         }
         let trigger = RebalanceTrigger::User(max_migrations);
         self.cluster.read_barrier().await?;
@@ -67,20 +57,18 @@ impl Balancer for Api {
         });
         let (response, chosen) = planned.await;
         let options = WriteOptions { request_id, validate_only };
-        let started = self.write(Op::Rebalance { trigger, chosen }, options, |state, reply| {
-            self.rendered(state, &ids_of(reply))
-        });
+        let op = Op::Rebalance { trigger, chosen };
+        let started = self.write(op, options, |state, reply| self.rendered(state, &ids_of(reply)));
         Ok(Response::new(wire::RebalanceResponse { migrations: started.await?, ..response }))
     }
 
     async fn list_task_usage(
         &self,
         request: Request<wire::ListTaskUsageRequest>,
-    ) -> Result<Response<wire::ListTaskUsageResponse>, Status> {
+    ) -> RpcResult<wire::ListTaskUsageResponse> {
         let wire::ListTaskUsageRequest { workload, node } = request.into_inner();
-        let workload: Option<WorkloadName> =
-            (!workload.is_empty()).then(|| parse_field(&workload, "workload")).transpose()?;
-        let node: Option<NodeName> = (!node.is_empty()).then(|| parse_field(&node, "node")).transpose()?;
+        let workload: Option<WorkloadName> = parse_optional(&workload, "workload")?;
+        let node: Option<NodeName> = parse_optional(&node, "node")?;
         self.cluster.read_barrier().await?;
         let list = |state: &State, metrics: &Metrics, now_ms| {
             let nodes = state.nodes().keys().filter(|name| node.as_ref().is_none_or(|node| node == *name));
@@ -90,40 +78,28 @@ impl Balancer for Api {
                 .map(|(node, (task, history))| render_task(state, node, task, history))
                 .collect()
         };
-        Ok(Response::new(wire::ListTaskUsageResponse {
-            tasks: with_metrics(&self.cluster, UsageDetail::Histories, list).await,
-        }))
+        let tasks = with_metrics(&self.cluster, UsageDetail::Histories, list).await;
+        Ok(Response::new(wire::ListTaskUsageResponse { tasks }))
     }
 
-    async fn explain(
-        &self,
-        request: Request<wire::ExplainRequest>,
-    ) -> Result<Response<wire::ExplainResponse>, Status> {
-        let subject =
-            request.into_inner().subject.ok_or_else(|| ValidationError::field("subject", "is required"))?;
+    async fn explain(&self, request: Request<wire::ExplainRequest>) -> RpcResult<wire::ExplainResponse> {
+        let subject = request.into_inner().subject.ok_or_else(|| invalid("subject", "is required"))?;
         let loads = usage::loads(&self.cluster).await;
         let explain = |state: &State| {
             let now_ms = self.cluster.handle().now_ms(state);
             Ok::<_, Status>(match subject {
                 Subject::Task(name) => {
-                    let task = parse_field(&name, "task")?;
-                    let task =
-                        state.task(&task).ok_or_else(|| refusal_status(Refusal::UnknownTask { task }))?;
+                    let task = state.require_task(&parse_field(&name, "task")?).map_err(refusal_status)?;
                     balance::explain_task(state, &loads, task, now_ms)
                 }
                 Subject::Node(name) => {
-                    let node = parse_field(&name, "node")?;
-                    let node =
-                        state.node(&node).ok_or_else(|| refusal_status(Refusal::UnknownNode { node }))?;
+                    let node = state.require_node(&parse_field(&name, "node")?).map_err(refusal_status)?;
                     balance::explain_node(state, &loads, node, now_ms)
                 }
             })
         };
-        let all = self
-            .read(explain)
-            .await??
-            .into_iter()
-            .map(|(topic, text)| wire::Explanation { topic: topic.into(), text });
+        let all = self.read(explain).await??.into_iter();
+        let all = all.map(|(topic, text)| wire::Explanation { topic: topic.into(), text });
         Ok(Response::new(wire::ExplainResponse { explanations: all.collect() }))
     }
 }

@@ -1,19 +1,17 @@
 //! The `Checkpoints` gRPC service. Checkpoint files are streamed to and from one node in chunks, with
 //! backpressure.
 
-use super::error::{missing, parse_field, refusal_status, relayed};
+use super::error::{invalid, missing, no_node, parse_field, parse_optional, refusal_status, relayed};
 use super::images::receiver;
 use super::stream::{ResponseStream, forward_until_error, relay};
-use super::tasks::render_task;
+use super::tasks::task_named;
 use super::watch::WatchSource;
 use super::{Api, WriteOptions, concurrently_deleted};
-use dray_model::Checkpoint;
+use crate::cluster::RpcResult;
 use dray_model::checkpoint::{CheckpointOrigin, CheckpointSubject};
 use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
 use dray_model::selector::Selector;
 use dray_model::spec::Labels;
-use dray_proto::convert::ValidationError;
-use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use scheduler_core::checkpoints::{chain, restorable};
 use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint};
@@ -21,7 +19,7 @@ use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::{Change, Op, Refusal, Reply, State};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 use wire::checkpoints_server::Checkpoints;
 use wire::import_checkpoint_request::Message;
 use wire::watch_response::Object;
@@ -34,10 +32,7 @@ impl Checkpoints for Api {
     type WatchStream = ResponseStream<wire::WatchResponse>;
     type ExportStream = ResponseStream<wire::CheckpointChunk>;
 
-    async fn create(
-        &self,
-        request: Request<wire::CreateCheckpointRequest>,
-    ) -> Result<Response<wire::Checkpoint>, Status> {
+    async fn create(&self, request: Request<wire::CreateCheckpointRequest>) -> RpcResult<wire::Checkpoint> {
         let request = request.into_inner();
         let op = Op::CreateCheckpoint(CheckpointRequest {
             task: parse_field(&request.task, "task")?,
@@ -51,16 +46,13 @@ impl Checkpoints for Api {
         Ok(Response::new(created.ok_or_else(|| concurrently_deleted("the checkpoint"))?))
     }
 
-    async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Checkpoint>, Status> {
+    async fn get(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::Checkpoint> {
         let name = parse_field(&request.into_inner().name, "name")?;
         let found = self.read(|state| checkpoint_named(state, &name)).await?;
         Ok(Response::new(found.ok_or_else(|| refusal_status(Refusal::UnknownCheckpoint { name }))?))
     }
 
-    async fn list(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListCheckpointsResponse>, Status> {
+    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListCheckpointsResponse> {
         let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let shown = state.checkpoints().values().filter(|c| !c.deleted);
@@ -71,17 +63,11 @@ impl Checkpoints for Api {
         Ok(Response::new(list.await?))
     }
 
-    async fn watch(
-        &self,
-        request: Request<wire::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<wire::WatchRequest>) -> RpcResult<Self::WatchStream> {
         self.watch_objects(WatchedCheckpoints, request.into_inner()).await
     }
 
-    async fn delete(
-        &self,
-        request: Request<wire::DeleteCheckpointRequest>,
-    ) -> Result<Response<wire::Checkpoint>, Status> {
+    async fn delete(&self, request: Request<wire::DeleteCheckpointRequest>) -> RpcResult<wire::Checkpoint> {
         let request = request.into_inner();
         let name: CheckpointName = parse_field(&request.name, "name")?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
@@ -93,10 +79,7 @@ impl Checkpoints for Api {
         Ok(Response::new(before.unwrap_or_else(gone)))
     }
 
-    async fn restore(
-        &self,
-        request: Request<wire::RestoreCheckpointRequest>,
-    ) -> Result<Response<wire::Task>, Status> {
+    async fn restore(&self, request: Request<wire::RestoreCheckpointRequest>) -> RpcResult<wire::Task> {
         let request = request.into_inner();
         let as_workload: Option<WorkloadName> = parse_optional(&request.as_workload, "as_workload")?;
         let op = Op::RestoreCheckpoint { name: parse_field(&request.name, "name")?, as_workload };
@@ -105,10 +88,7 @@ impl Checkpoints for Api {
         Ok(Response::new(restored.ok_or_else(|| concurrently_deleted("the task"))?))
     }
 
-    async fn export(
-        &self,
-        request: Request<wire::GetRequest>,
-    ) -> Result<Response<Self::ExportStream>, Status> {
+    async fn export(&self, request: Request<wire::GetRequest>) -> RpcResult<Self::ExportStream> {
         let name: CheckpointName = parse_field(&request.into_inner().name, "name")?;
         let (node, address, digest) =
             self.read(|state| export_source(state, &name)).await?.map_err(refusal_status)?;
@@ -122,7 +102,7 @@ impl Checkpoints for Api {
     async fn import(
         &self,
         request: Request<Streaming<wire::ImportCheckpointRequest>>,
-    ) -> Result<Response<wire::Checkpoint>, Status> {
+    ) -> RpcResult<wire::Checkpoint> {
         let mut file = request.into_inner();
         let first = file.message().await?.ok_or_else(|| missing("name"))?;
         let Some(Message::Name(name)) = &first.message else { return Err(missing("name")) };
@@ -130,10 +110,7 @@ impl Checkpoints for Api {
         let (node, address) = self.read(|state| import_target(state, &name)).await??;
         let (messages, broken) = forward_until_error(first, file, size_limit());
         let answer = self.agents.peer_client(&node, address)?.import_checkpoint(messages).await;
-        if let Some(status) = broken.take() {
-            return Err(status);
-        }
-        let imported = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
+        let imported = broken.finish(answer, &node)?;
         self.announce_checkpoint(node, name, imported).await.map(Response::new)
     }
 }
@@ -146,9 +123,7 @@ impl Api {
         name: CheckpointName,
         imported: wire::ImportCheckpointResponse,
     ) -> Result<wire::Checkpoint, Status> {
-        let incomplete = |field: &str| {
-            Status::from(ValidationError::field(field, format!("is missing in the response from {node}")))
-        };
+        let incomplete = |field| invalid(field, format!("is missing in the response from {node}"));
         let subject: CheckpointSubject = imported.subject.ok_or_else(|| incomplete("subject"))?.try_into()?;
         let op = Op::ImportCheckpoint(ImportedCheckpoint {
             name,
@@ -197,15 +172,6 @@ impl WatchSource for WatchedCheckpoints {
     }
 }
 
-/// Parses an optional field of an API request. An empty string means `None`.
-fn parse_optional<T>(text: &str, field: &str) -> Result<Option<T>, Status>
-where
-    T: std::str::FromStr,
-    T::Err: std::fmt::Display,
-{
-    if text.is_empty() { Ok(None) } else { parse_field(text, field).map(Some) }
-}
-
 /// Returns the checkpoint that a Raft command created, as named in the command's `reply`.
 fn created(state: &State, reply: Reply) -> Option<wire::Checkpoint> {
     let Reply::Checkpoint { name } = reply else { return None };
@@ -215,7 +181,7 @@ fn created(state: &State, reply: Reply) -> Option<wire::Checkpoint> {
 /// Returns the task that is being restored from a checkpoint.
 fn restored(state: &State, reply: Reply) -> Option<wire::Task> {
     let Reply::Task { task } = reply else { return None };
-    state.task(&task).map(|task| render_task(state, task, &mut PendingReasons::new(state)))
+    task_named(state, &task)
 }
 
 /// Chooses the node to export a checkpoint from. Prefers a ready node that has the checkpoint and all earlier
@@ -230,11 +196,8 @@ fn export_source(state: &State, name: &CheckpointName) -> Result<(NodeName, Sock
         nodes: "the last node with the file just became unavailable".into(),
     };
     let node = ready.min_by_key(|node| lacks(&node.name)).ok_or_else(nobody)?;
-    Ok((node.name.clone(), node.info.peer_address, digest(checkpoint)))
-}
-
-fn digest(checkpoint: &Checkpoint) -> String {
-    checkpoint.file.as_ref().map(|file| file.digest.clone()).unwrap_or_default()
+    let digest = checkpoint.file.as_ref().map(|file| file.digest.clone()).unwrap_or_default();
+    Ok((node.name.clone(), node.info.peer_address, digest))
 }
 
 /// Chooses the node that receives an imported checkpoint. Fails if the name already exists.
@@ -242,13 +205,7 @@ fn import_target(state: &State, name: &CheckpointName) -> Result<(NodeName, Sock
     if state.checkpoint(name).is_some() {
         return Err(refusal_status(Refusal::CheckpointExists { name: name.clone() }));
     }
-    receiver(state).ok_or_else(|| {
-        with_reason(
-            Code::Unavailable,
-            "NoNode",
-            "no node is ready to import the checkpoint; start a node agent",
-        )
-    })
+    receiver(state).ok_or_else(|| no_node("no node is ready to import the checkpoint; start a node agent"))
 }
 
 /// Returns a check for each message of a checkpoint upload, which fails once the total size exceeds
@@ -260,11 +217,7 @@ fn size_limit() -> impl FnMut(&wire::ImportCheckpointRequest) -> Result<(), Stat
             total = total.saturating_add(chunk.len() as u64);
         }
         if total > IMPORT_BYTES_MAX {
-            return Err(ValidationError::field(
-                "chunk",
-                format!("checkpoint file exceeds {IMPORT_BYTES_MAX} bytes"),
-            )
-            .into());
+            return Err(invalid("chunk", format!("checkpoint file exceeds {IMPORT_BYTES_MAX} bytes")));
         }
         Ok(())
     }

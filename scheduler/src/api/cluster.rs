@@ -4,12 +4,13 @@ use super::stream::ResponseStream;
 use super::watch::WatchSource;
 use super::{Api, WriteOptions};
 use crate::bootstrap;
+use crate::cluster::RpcResult;
 use dray_model::spec::Labels;
 use dray_proto::v1 as wire;
 use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::{Change, Op, State};
 use std::collections::BTreeSet;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 use wire::cluster_server::Cluster;
 use wire::watch_response::Object;
 
@@ -18,10 +19,7 @@ impl Cluster for Api {
     type WatchEventsStream = ResponseStream<wire::WatchResponse>;
 
     /// Returns the cluster status. Works without a leader, which is when users need the status most.
-    async fn status(
-        &self,
-        _: Request<wire::StatusRequest>,
-    ) -> Result<Response<wire::StatusResponse>, Status> {
+    async fn status(&self, _: Request<wire::StatusRequest>) -> RpcResult<wire::StatusResponse> {
         let schedulers = self.cluster.statuses().await;
         Ok(Response::new(self.cluster.handle().view(|state| wire::StatusResponse {
             cluster_cidr: state.cidr().to_string(),
@@ -41,23 +39,17 @@ impl Cluster for Api {
     async fn bootstrap(
         &self,
         request: Request<wire::BootstrapRequest>,
-    ) -> Result<Response<wire::BootstrapResponse>, Status> {
+    ) -> RpcResult<wire::BootstrapResponse> {
         Ok(Response::new(bootstrap::run(&self.cluster, request.get_ref()).await?))
     }
 
-    async fn resume(
-        &self,
-        request: Request<wire::ResumeRequest>,
-    ) -> Result<Response<wire::ResumeResponse>, Status> {
+    async fn resume(&self, request: Request<wire::ResumeRequest>) -> RpcResult<wire::ResumeResponse> {
         let options = WriteOptions { request_id: request.into_inner().request_id, validate_only: false };
         let resumed = self.write(Op::ResumeCluster, options, |state, _| state.identity().generation());
         Ok(Response::new(wire::ResumeResponse { generation: resumed.await? }))
     }
 
-    async fn list_events(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListEventsResponse>, Status> {
+    async fn list_events(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListEventsResponse> {
         let list = self.read_list(request.get_ref(), |state| wire::ListEventsResponse {
             events: state.events().iter().cloned().map(Into::into).collect(),
             index: state.applied(),
@@ -65,10 +57,7 @@ impl Cluster for Api {
         Ok(Response::new(list.await?))
     }
 
-    async fn watch_events(
-        &self,
-        request: Request<wire::WatchRequest>,
-    ) -> Result<Response<Self::WatchEventsStream>, Status> {
+    async fn watch_events(&self, request: Request<wire::WatchRequest>) -> RpcResult<Self::WatchEventsStream> {
         // Events have no labels to select by.
         let request = wire::WatchRequest { label_selector: String::new(), ..request.into_inner() };
         self.watch_objects(WatchedEvents, request).await

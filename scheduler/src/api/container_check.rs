@@ -5,10 +5,10 @@
 //! don't start.
 
 use super::Api;
+use super::error::check_violations;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Container, Template};
 use dray_model::validate::Violation;
-use dray_proto::convert::ValidationError;
 use dray_proto::v1::{CheckContainerRequest, CheckContainerResponse};
 use futures::StreamExt;
 use futures::future::join_all;
@@ -57,7 +57,7 @@ impl Api {
                 problem: found.problem,
             }));
         }
-        if violations.is_empty() { Ok(warnings) } else { Err(ValidationError { violations }.into()) }
+        check_violations(violations).map(|()| warnings)
     }
 
     /// Asks the nodes that hold a container's image whether the container can start, with staggered (hedged)
@@ -77,12 +77,7 @@ impl Api {
         loop {
             match requests.next().await? {
                 Ok(answer) => return Some(answer.into_inner()),
-                Err(status) => {
-                    tracing::debug!(
-                        "failed to check on a node whether a container can start: {}",
-                        status.message()
-                    )
-                }
+                Err(status) => tracing::debug!("a node failed to check a container: {}", status.message()),
             }
         }
     }
@@ -97,11 +92,8 @@ fn prepare_check(state: &State, name: &WorkloadName, container: &Container) -> O
     let holders = image.holders.iter().filter_map(|holder| state.node(holder));
     // Skip hollow nodes: they report no kernel, and nothing listens at their address.
     let able = holders.filter(|node| node.is_ready() && !node.info.capabilities.kernel.is_empty());
-    Some(ContainerCheck {
-        request: CheckContainerRequest {
-            container: Some(container.clone().into()),
-            digest: image.digest.clone(),
-        },
-        holders: able.take(CHECK_NODES_MAX).map(|node| (node.name.clone(), node.info.peer_address)).collect(),
-    })
+    let holders = able.take(CHECK_NODES_MAX).map(|node| (node.name.clone(), node.info.peer_address));
+    let request =
+        CheckContainerRequest { container: Some(container.clone().into()), digest: image.digest.clone() };
+    Some(ContainerCheck { request, holders: holders.collect() })
 }

@@ -3,6 +3,7 @@
 use super::Api;
 use super::error::missing;
 use super::stream::{ResponseStream, prepend};
+use crate::cluster::RpcResult;
 use dray_model::{Task, TaskPhase};
 use dray_proto::v1 as wire;
 use futures::{StreamExt, stream};
@@ -27,7 +28,7 @@ impl Containers for Api {
     async fn attach(
         &self,
         request: Request<Streaming<wire::AttachRequest>>,
-    ) -> Result<Response<Self::AttachStream>, Status> {
+    ) -> RpcResult<Self::AttachStream> {
         let mut input = request.into_inner();
         let first = input.message().await?.unwrap_or_default();
         let Some(wire::attach_request::Message::Start(start)) = &first.message else {
@@ -37,10 +38,7 @@ impl Containers for Api {
         agent.relay(agent.containers().attach(prepend(first, input)).await)
     }
 
-    async fn copy_out(
-        &self,
-        request: Request<wire::CopyOutRequest>,
-    ) -> Result<Response<Self::CopyOutStream>, Status> {
+    async fn copy_out(&self, request: Request<wire::CopyOutRequest>) -> RpcResult<Self::CopyOutStream> {
         let wire::CopyOutRequest { container, path, .. } = request.get_ref();
         let agent = self.connect_audited(task_of(container.as_ref())?, "CopyOut", path.clone()).await?;
         agent.relay(agent.containers().copy_out(request.into_inner()).await)
@@ -49,7 +47,7 @@ impl Containers for Api {
     async fn copy_in(
         &self,
         request: Request<Streaming<wire::CopyInRequest>>,
-    ) -> Result<Response<Self::CopyInStream>, Status> {
+    ) -> RpcResult<Self::CopyInStream> {
         let mut input = request.into_inner();
         let first = input.message().await?.unwrap_or_default();
         let Some(wire::copy_in_request::Message::Start(start)) = &first.message else {
@@ -60,15 +58,12 @@ impl Containers for Api {
         agent.relay(agent.containers().copy_in(prepend(first, input)).await)
     }
 
-    async fn top(&self, request: Request<wire::ContainerRef>) -> Result<Response<wire::TopResponse>, Status> {
+    async fn top(&self, request: Request<wire::ContainerRef>) -> RpcResult<wire::TopResponse> {
         let agent = self.connect_to_task(&request.get_ref().task).await?;
         agent.unwrap_response(agent.containers().top(request.into_inner()).await).map(Response::new)
     }
 
-    async fn stats(
-        &self,
-        request: Request<wire::StatsRequest>,
-    ) -> Result<Response<wire::StatsResponse>, Status> {
+    async fn stats(&self, request: Request<wire::StatsRequest>) -> RpcResult<wire::StatsResponse> {
         let by_node = self.read(|state| running_by_node(state, &request.get_ref().names)).await??;
         let mut responses =
             stream::iter(by_node).map(|tasks| self.stats_of_node(tasks)).buffer_unordered(STATS_NODES_MAX);
@@ -83,12 +78,12 @@ impl Containers for Api {
         Ok(Response::new(all))
     }
 
-    async fn diff(&self, request: Request<wire::ContainerRef>) -> Result<Response<Self::DiffStream>, Status> {
+    async fn diff(&self, request: Request<wire::ContainerRef>) -> RpcResult<Self::DiffStream> {
         let agent = self.connect_to_task(&request.get_ref().task).await?;
         agent.relay(agent.containers().diff(request.into_inner()).await)
     }
 
-    async fn commit(&self, request: Request<wire::CommitRequest>) -> Result<Response<wire::Image>, Status> {
+    async fn commit(&self, request: Request<wire::CommitRequest>) -> RpcResult<wire::Image> {
         let wire::CommitRequest { container, reference, .. } = request.get_ref();
         let agent = self
             .connect_audited(task_of(container.as_ref())?, "Commit", format!("to image {reference}"))
@@ -104,11 +99,8 @@ impl Api {
         let agent = self.connect_to_task(names.first().ok_or_else(|| missing("names"))?).await?;
         let answer =
             tokio::time::timeout(STATS_TIMEOUT, agent.containers().stats(wire::StatsRequest { names })).await;
-        agent.unwrap_response(
-            answer.unwrap_or_else(|_| {
-                Err(Status::deadline_exceeded("timed out fetching container statistics"))
-            }),
-        )
+        let timed_out = |_| Err(Status::deadline_exceeded("timed out fetching container statistics"));
+        agent.unwrap_response(answer.unwrap_or_else(timed_out))
     }
 }
 

@@ -1,9 +1,12 @@
 //! Maps errors to gRPC status codes.
 
 use crate::raft::error::{ProposeError, ReadError};
+use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
 use dray_proto::status::{agent_error_message, not_leader, with_reason};
 use scheduler_core::Refusal;
+use std::fmt::Display;
+use std::str::FromStr;
 use tonic::{Code, Status};
 
 /// Converts a command's `Refusal` to a gRPC status. Its variant name becomes the machine-readable error
@@ -65,17 +68,33 @@ impl From<ReadError> for Status {
 ///
 /// # Errors
 /// Returns `InvalidArgument` naming the field.
-pub fn parse_field<T>(text: &str, field: &str) -> Result<T, Status>
-where
-    T: std::str::FromStr,
-    T::Err: std::fmt::Display,
-{
-    text.parse().map_err(|e: T::Err| ValidationError::field(field, e.to_string()).into())
+pub fn parse_field<T: FromStr<Err: Display>>(text: &str, field: &str) -> Result<T, Status> {
+    text.parse().map_err(|e: T::Err| invalid(field, e.to_string()))
+}
+
+/// Parses an optional request field. An empty string means `None`.
+pub fn parse_optional<T: FromStr<Err: Display>>(text: &str, field: &str) -> Result<Option<T>, Status> {
+    if text.is_empty() { Ok(None) } else { parse_field(text, field).map(Some) }
+}
+
+/// Returns the error for one invalid request field.
+pub fn invalid(field: &str, problem: impl Into<String>) -> Status {
+    ValidationError::field(field, problem).into()
+}
+
+/// Rejects a request if validation found any invalid fields.
+pub fn check_violations(violations: Vec<Violation>) -> Result<(), Status> {
+    if violations.is_empty() { Ok(()) } else { Err(ValidationError { violations }.into()) }
+}
+
+/// Returns the error for a request that no node is ready to serve.
+pub fn no_node(message: impl Into<String>) -> Status {
+    with_reason(Code::Unavailable, "NoNode", message)
 }
 
 /// Returns the error for a request stream that doesn't start with `field`.
 pub fn missing(field: &str) -> Status {
-    ValidationError::field(field, "is required in the first message").into()
+    invalid(field, "is required in the first message")
 }
 
 /// Copies a gRPC error from another process for forwarding to the client, prefixing its message with `from`.
@@ -87,7 +106,6 @@ pub fn relayed(status: &Status, from: &str) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_model::validate::Violation;
     use dray_proto::status::details;
 
     #[test]

@@ -1,15 +1,15 @@
 //! The `Images` gRPC service, for container images. An imported image archive is streamed to one node, and
 //! the image is then recorded in the Raft log.
 
-use super::error::{missing, refusal_status, relayed};
+use super::error::{missing, no_node, refusal_status, relayed};
 use super::{Api, WriteOptions, stream};
+use crate::cluster::RpcResult;
 use dray_linux::clock::unix_ms;
 use dray_model::Node;
 use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;
 use dray_model::image::{PullPolicy, normalized};
 use dray_model::spec::Template;
-use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use scheduler_core::{Command, Op, Refusal, State, apply};
 use std::cmp::Reverse;
@@ -36,24 +36,16 @@ impl Images for Api {
     async fn import(
         &self,
         request: Request<Streaming<wire::ImportImageRequest>>,
-    ) -> Result<Response<wire::ImportImageResponse>, Status> {
+    ) -> RpcResult<wire::ImportImageResponse> {
         let mut archive = request.into_inner();
         let first = archive.message().await?.ok_or_else(|| missing("start"))?;
         let Some(Start(start)) = first.message.clone() else { return Err(missing("start")) };
         let receiver = self.read(receiver).await?;
-        let (node, address) = receiver.ok_or_else(|| {
-            with_reason(
-                Code::Unavailable,
-                "NoNode",
-                "no node is ready to import the image; start a node agent",
-            )
-        })?;
+        let (node, address) =
+            receiver.ok_or_else(|| no_node("no node is ready to import the image; start a node agent"))?;
         let (messages, broken) = stream::forward_until_error(first, archive, |_| Ok(()));
         let answer = self.agents.peer_client(&node, address)?.import_image(messages).await;
-        if let Some(status) = broken.take() {
-            return Err(status);
-        }
-        let answer = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
+        let answer = broken.finish(answer, &node)?;
         self.read(|state| check_names(state, &start, &answer.images)).await?.map_err(|problem| {
             Status::failed_precondition(format!("failed to import the archive: {node} returned {problem}"))
         })?;
@@ -64,10 +56,7 @@ impl Images for Api {
         Ok(Response::new(wire::ImportImageResponse { images }))
     }
 
-    async fn list(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListImagesResponse>, Status> {
+    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListImagesResponse> {
         let list = self.read_list(request.get_ref(), |state| {
             let images = state.images().values().map(|image| image.clone().into()).collect();
             wire::ListImagesResponse { images, index: state.applied() }
@@ -75,7 +64,7 @@ impl Images for Api {
         Ok(Response::new(list.await?))
     }
 
-    async fn tag(&self, request: Request<wire::CopyImageRequest>) -> Result<Response<wire::Image>, Status> {
+    async fn tag(&self, request: Request<wire::CopyImageRequest>) -> RpcResult<wire::Image> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().source).await?;
         let answer =
             agent.tag(wire::Image { reference: normalized(&request.get_ref().target), ..image }).await;
@@ -83,29 +72,19 @@ impl Images for Api {
         self.announce_as(&request.get_ref().target, node, tagged).await.map(Response::new)
     }
 
-    async fn inspect(
-        &self,
-        request: Request<wire::GetRequest>,
-    ) -> Result<Response<wire::ImageDocuments>, Status> {
+    async fn inspect(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::ImageDocuments> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
-        Ok(Response::new(
-            agent.inspect(image).await.map_err(|status| agent_error(&status, &node))?.into_inner(),
-        ))
+        let documents = agent.inspect(image).await.map_err(|status| agent_error(&status, &node))?;
+        Ok(Response::new(documents.into_inner()))
     }
 
-    async fn export(
-        &self,
-        request: Request<wire::GetRequest>,
-    ) -> Result<Response<Self::ExportStream>, Status> {
+    async fn export(&self, request: Request<wire::GetRequest>) -> RpcResult<Self::ExportStream> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
         let chunks = agent.export(image).await.map_err(|status| agent_error(&status, &node))?.into_inner();
         Ok(Response::new(stream::relay(chunks, node.to_string())))
     }
 
-    async fn delete(
-        &self,
-        request: Request<wire::DeleteImageRequest>,
-    ) -> Result<Response<wire::Image>, Status> {
+    async fn delete(&self, request: Request<wire::DeleteImageRequest>) -> RpcResult<wire::Image> {
         let request = request.into_inner();
         let reference = normalized(&request.reference);
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
@@ -134,11 +113,7 @@ impl Api {
             let holders = image.holders.iter().filter_map(|name| state.node(name));
             let agents = self.image_agents(holders.filter(|node| node.is_ready()))?;
             if agents.is_empty() {
-                return Err(with_reason(
-                    Code::Unavailable,
-                    "NoNode",
-                    format!("no ready node has image {reference}"),
-                ));
+                return Err(no_node(format!("no ready node has image {reference}")));
             }
             Ok((image.clone().into(), agents))
         };
@@ -165,10 +140,8 @@ impl Api {
         image: wire::Image,
     ) -> Result<wire::Image, Status> {
         if image.reference != normalized(wanted) {
-            return Err(Status::internal(format!(
-                "{node} returned image {:?} instead of {wanted}",
-                image.reference
-            )));
+            let message = format!("{node} returned image {:?} instead of {wanted}", image.reference);
+            return Err(Status::internal(message));
         }
         self.announce(node, image).await
     }
@@ -178,12 +151,8 @@ impl Api {
         // Validate the node's response like an image report.
         let (reference, digest) = (image.reference.clone(), image.digest.clone());
         ImageReport::try_from(wire::ImageReport { reference, digest, ..Default::default() })?;
-        let op = Op::ImportImage {
-            node,
-            reference: image.reference.clone(),
-            digest: image.digest.clone(),
-            size_bytes: image.size_bytes,
-        };
+        let (reference, digest) = (image.reference.clone(), image.digest.clone());
+        let op = Op::ImportImage { node, reference, digest, size_bytes: image.size_bytes };
         let options = WriteOptions { request_id: String::new(), validate_only: false };
         let known = self.write(op, options, |state, _| state.images().get(&image.reference).cloned());
         Ok(known.await?.map_or(image, Into::into))
@@ -213,12 +182,12 @@ fn check_names(state: &State, start: &wire::ImportStart, images: &[wire::Image])
 /// Converts a node agent's gRPC error for the API client, turning `Unimplemented` into advice to upgrade the
 /// agent.
 pub(super) fn agent_error(status: &Status, node: &NodeName) -> Status {
-    let old = || {
-        Status::failed_precondition(format!(
-            "the agent on {node} does not support this operation; upgrade Dray on that node"
-        ))
-    };
-    if status.code() == Code::Unimplemented { old() } else { relayed(status, node.as_str()) }
+    if status.code() != Code::Unimplemented {
+        return relayed(status, node.as_str());
+    }
+    Status::failed_precondition(format!(
+        "the agent on {node} does not support this operation; upgrade Dray on that node"
+    ))
 }
 
 /// For a dry run, adds the container images that `clusterctl apply` would pull to a copy of the cluster

@@ -1,10 +1,11 @@
 //! The `Migrations` gRPC service.
 
-use super::error::{parse_field, refusal_status};
+use super::error::{parse_field, parse_optional, refusal_status};
 use super::stream::ResponseStream;
 use super::watch::WatchSource;
 use super::workloads::labels_of;
 use super::{Api, WriteOptions, concurrently_deleted};
+use crate::cluster::RpcResult;
 use crate::transfers::{ProgressByMigration, ProgressTracker};
 use crate::usage;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
@@ -25,10 +26,7 @@ use wire::watch_response::Object;
 impl Migrations for Api {
     type WatchStream = ResponseStream<wire::WatchResponse>;
 
-    async fn create(
-        &self,
-        request: Request<wire::CreateMigrationRequest>,
-    ) -> Result<Response<wire::Migration>, Status> {
+    async fn create(&self, request: Request<wire::CreateMigrationRequest>) -> RpcResult<wire::Migration> {
         let request = request.into_inner();
         let params = CreateMigrationParams::parse(&[request.task], &request.target, request.policy)?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
@@ -39,7 +37,7 @@ impl Migrations for Api {
     async fn create_group(
         &self,
         request: Request<wire::CreateMigrationGroupRequest>,
-    ) -> Result<Response<wire::ListMigrationsResponse>, Status> {
+    ) -> RpcResult<wire::ListMigrationsResponse> {
         let request = request.into_inner();
         let params = CreateMigrationParams::parse(&request.tasks, &request.target, request.policy)?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
@@ -53,20 +51,17 @@ impl Migrations for Api {
     async fn preflight(
         &self,
         request: Request<wire::CreateMigrationRequest>,
-    ) -> Result<Response<wire::PreflightMigrationResponse>, Status> {
+    ) -> RpcResult<wire::PreflightMigrationResponse> {
         self.run_preflight(request.into_inner()).await.map(Response::new)
     }
 
-    async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Migration>, Status> {
+    async fn get(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::Migration> {
         let id = parse_field(&request.into_inner().name, "name")?;
         let found = self.read(|state| state.migration(id).map(|m| self.transfers.render(m))).await?;
         Ok(Response::new(found.ok_or_else(|| refusal_status(Refusal::UnknownMigration { id }))?))
     }
 
-    async fn list(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListMigrationsResponse>, Status> {
+    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListMigrationsResponse> {
         let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let labels = |m: &dray_model::Migration| labels_of(state, &m.task.workload);
@@ -77,17 +72,12 @@ impl Migrations for Api {
         Ok(Response::new(list.await?))
     }
 
-    async fn watch(
-        &self,
-        request: Request<wire::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
-        self.watch_objects(WatchedMigrations::new(self.transfers.clone()), request.into_inner()).await
+    async fn watch(&self, request: Request<wire::WatchRequest>) -> RpcResult<Self::WatchStream> {
+        let (transfers, progress) = (self.transfers.clone(), self.transfers.subscribe());
+        self.watch_objects(WatchedMigrations { transfers, progress }, request.into_inner()).await
     }
 
-    async fn cancel(
-        &self,
-        request: Request<wire::CancelMigrationRequest>,
-    ) -> Result<Response<wire::Migration>, Status> {
+    async fn cancel(&self, request: Request<wire::CancelMigrationRequest>) -> RpcResult<wire::Migration> {
         let request = request.into_inner();
         let id: MigrationId = parse_field(&request.name, "name")?;
         let op = Op::AbortMigration { id, failure: "cancelled by the user".into() };
@@ -111,10 +101,9 @@ impl CreateMigrationParams {
         target: &str,
         policy: Option<wire::MigrationPolicy>,
     ) -> Result<CreateMigrationParams, Status> {
-        let target = Some(target).filter(|target| !target.is_empty());
         Ok(CreateMigrationParams {
             tasks: tasks.iter().map(|task| parse_field(task, "task")).collect::<Result<_, _>>()?,
-            target: target.map(|target| parse_field(target, "target")).transpose()?,
+            target: parse_optional(target, "target")?,
             overrides: overrides_from_wire(policy.unwrap_or_default(), "policy.")?,
         })
     }
@@ -142,10 +131,8 @@ impl Api {
                 reason: "user".into(),
                 chosen: chosen.clone(),
             };
-            let refused = match self
-                .write(op, options.clone(), |state, reply| read(state, &ids_of(reply)))
-                .await
-            {
+            let written = self.write(op, options.clone(), |state, reply| read(state, &ids_of(reply)));
+            let refused = match written.await {
                 Err(refused) if matches!(refused.code(), Code::FailedPrecondition | Code::Aborted) => refused,
                 done => return done,
             };
@@ -162,20 +149,11 @@ impl Api {
         &self,
         params: &CreateMigrationParams,
     ) -> Result<Option<BTreeMap<TaskId, NodeName>>, Status> {
-        match params.target {
-            Some(_) => Ok(None),
-            None => {
-                let loads = usage::loads(&self.cluster).await;
-                self.read(|state| {
-                    Some(choose_targets(
-                        ClusterSnapshot::with_loads(state, &loads),
-                        &params.tasks,
-                        &params.overrides,
-                    ))
-                })
-                .await
-            }
-        }
+        let CreateMigrationParams { tasks, target: None, overrides } = params else { return Ok(None) };
+        let loads = usage::loads(&self.cluster).await;
+        let choose =
+            |state: &State| choose_targets(ClusterSnapshot::with_loads(state, &loads), tasks, overrides);
+        self.read(choose).await.map(Some)
     }
 
     pub(super) fn rendered(&self, state: &State, ids: &[MigrationId]) -> Vec<wire::Migration> {
@@ -189,12 +167,6 @@ impl Api {
 struct WatchedMigrations {
     transfers: ProgressTracker,
     progress: watch::Receiver<ProgressByMigration>,
-}
-
-impl WatchedMigrations {
-    fn new(transfers: ProgressTracker) -> WatchedMigrations {
-        WatchedMigrations { progress: transfers.subscribe(), transfers }
-    }
 }
 
 impl WatchSource for WatchedMigrations {

@@ -1,23 +1,23 @@
 //! The `Nodes` gRPC service.
 
-use super::error::{parse_field, refusal_status, relayed};
+use super::error::{check_violations, invalid, parse_field, refusal_status, relayed};
 use super::migrations::render_blocked;
 use super::stream::ResponseStream;
 use super::watch::WatchSource;
 use super::{Api, WriteOptions, concurrently_deleted};
+use crate::cluster::RpcResult;
 use crate::usage::{self, UsageDetail, with_metrics};
 use dray_model::Node;
 use dray_model::ids::NodeName;
 use dray_model::selector::Selector;
 use dray_model::spec::Labels;
 use dray_model::validate::{is_label_key, label_violations};
-use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
 use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::place::{ClusterSnapshot, DrainPlan, plan_drain};
 use scheduler_core::{Change, Op, Refusal, State};
 use std::collections::{BTreeMap, BTreeSet};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 use wire::nodes_server::Nodes;
 use wire::watch_response::Object;
 
@@ -25,7 +25,7 @@ use wire::watch_response::Object;
 impl Nodes for Api {
     type WatchStream = ResponseStream<wire::WatchResponse>;
 
-    async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Node>, Status> {
+    async fn get(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::Node> {
         let node = parse_field(&request.into_inner().name, "name")?;
         let found = self.read(|state| node_named(state, &node)).await?;
         let mut found = found.ok_or_else(|| refusal_status(Refusal::UnknownNode { node }))?;
@@ -33,10 +33,7 @@ impl Nodes for Api {
         Ok(Response::new(found))
     }
 
-    async fn list(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListNodesResponse>, Status> {
+    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListNodesResponse> {
         let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let selected = state.nodes().values().filter(|node| selector.selects(&node.info.labels));
@@ -50,50 +47,40 @@ impl Nodes for Api {
         Ok(Response::new(list))
     }
 
-    async fn watch(
-        &self,
-        request: Request<wire::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<wire::WatchRequest>) -> RpcResult<Self::WatchStream> {
         self.watch_objects(WatchedNodes, request.into_inner()).await
     }
 
-    async fn cordon(&self, request: Request<wire::NodeRequest>) -> Result<Response<wire::Node>, Status> {
+    async fn cordon(&self, request: Request<wire::NodeRequest>) -> RpcResult<wire::Node> {
         self.write_node(request.into_inner(), |node| Op::Cordon { node }).await
     }
 
-    async fn uncordon(&self, request: Request<wire::NodeRequest>) -> Result<Response<wire::Node>, Status> {
+    async fn uncordon(&self, request: Request<wire::NodeRequest>) -> RpcResult<wire::Node> {
         self.write_node(request.into_inner(), |node| Op::Uncordon { node }).await
     }
 
-    async fn label(&self, request: Request<wire::LabelNodeRequest>) -> Result<Response<wire::Node>, Status> {
+    async fn label(&self, request: Request<wire::LabelNodeRequest>) -> RpcResult<wire::Node> {
         let wire::LabelNodeRequest { node, set, remove } = request.into_inner();
         let named = remove.iter().map(|key| (key.clone(), String::new())).chain(set.clone());
-        let violations = label_violations(&named.collect());
-        if !violations.is_empty() {
-            return Err(ValidationError { violations }.into());
-        }
+        check_violations(label_violations(&named.collect()))?;
         let set = set.into_iter().map(|(key, value)| (key, Some(value)));
         let changes = remove.into_iter().map(|key| (key, None)).chain(set).collect();
         self.write_node(node.unwrap_or_default(), |node| Op::LabelNode { node, changes }).await
     }
 
-    async fn taint(&self, request: Request<wire::TaintNodeRequest>) -> Result<Response<wire::Node>, Status> {
+    async fn taint(&self, request: Request<wire::TaintNodeRequest>) -> RpcResult<wire::Node> {
         let wire::TaintNodeRequest { node, add, remove } = request.into_inner();
         if let Some(bad) = add.iter().find(|taint| !is_label_key(taint)) {
-            return Err(ValidationError::field(
+            return Err(invalid(
                 "taints",
                 format!("invalid taint {bad:?}: must be a plain name such as `gpu`, without value or effect"),
-            )
-            .into());
+            ));
         }
         let (add, remove) = (add.into_iter().collect(), remove.into_iter().collect());
         self.write_node(node.unwrap_or_default(), |node| Op::TaintNode { node, add, remove }).await
     }
 
-    async fn delete(
-        &self,
-        request: Request<wire::DeleteNodeRequest>,
-    ) -> Result<Response<wire::Node>, Status> {
+    async fn delete(&self, request: Request<wire::DeleteNodeRequest>) -> RpcResult<wire::Node> {
         let wire::DeleteNodeRequest { name, force, request_id, validate_only } = request.into_inner();
         let node: NodeName = parse_field(&name, "name")?;
         let options = WriteOptions { request_id, validate_only };
@@ -105,10 +92,7 @@ impl Nodes for Api {
         Ok(Response::new(after.or(before).unwrap_or_else(|| wire::Node { name, ..Default::default() })))
     }
 
-    async fn drain(
-        &self,
-        request: Request<wire::NodeRequest>,
-    ) -> Result<Response<wire::DrainResponse>, Status> {
+    async fn drain(&self, request: Request<wire::NodeRequest>) -> RpcResult<wire::DrainResponse> {
         let request = request.into_inner();
         let name: NodeName = parse_field(&request.name, "name")?;
         let op = Op::Drain { node: name.clone() };
@@ -127,10 +111,7 @@ impl Nodes for Api {
         Ok(Response::new(drain.await?))
     }
 
-    async fn connections(
-        &self,
-        request: Request<wire::GetRequest>,
-    ) -> Result<Response<wire::ConnectionsResponse>, Status> {
+    async fn connections(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::ConnectionsResponse> {
         let node: NodeName = parse_field(&request.into_inner().name, "name")?;
         let address = self.read(|state| state.node(&node).map(|found| found.info.peer_address)).await?;
         let address = address.ok_or_else(|| refusal_status(Refusal::UnknownNode { node: node.clone() }))?;
@@ -169,7 +150,7 @@ impl Api {
         &self,
         request: wire::NodeRequest,
         op: impl FnOnce(NodeName) -> Op,
-    ) -> Result<Response<wire::Node>, Status> {
+    ) -> RpcResult<wire::Node> {
         let name: NodeName = parse_field(&request.name, "name")?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let node = self.write(op(name.clone()), options, |state, _| node_named(state, &name)).await?;

@@ -2,11 +2,11 @@
 //! listeners are not tracked in the Raft log.
 
 use super::Api;
+use super::error::check_violations;
 use crate::cluster::try_call;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Protocol, Template};
 use dray_model::validate::Violation;
-use dray_proto::convert::ValidationError;
 use dray_proto::v1::{ListeningPortsRequest, ListeningPortsResponse};
 use futures::future::join_all;
 use scheduler_core::State;
@@ -43,9 +43,7 @@ impl Api {
             Some(Violation { field: format!("{field}.publish"), problem })
         };
         let violations: Vec<Violation> = new.into_iter().filter_map(conflict).collect();
-        if !violations.is_empty() {
-            return Err(ValidationError { violations }.into());
-        }
+        check_violations(violations)?;
         let mut silent = responses().filter(|(_, ports)| ports.is_none()).map(|(node, _)| node);
         Ok(silent.next().map(|node| {
             let count = 1 + silent.count();

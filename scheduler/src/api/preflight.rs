@@ -2,7 +2,7 @@
 //! task, without changing anything.
 
 use super::Api;
-use super::error::{parse_field, refusal_status};
+use super::error::{parse_field, parse_optional, refusal_status};
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::is_older;
 use dray_proto::convert::overrides_from_wire;
@@ -36,8 +36,7 @@ impl Api {
         request: wire::CreateMigrationRequest,
     ) -> Result<wire::PreflightMigrationResponse, Status> {
         let task: TaskId = parse_field(&request.task, "task")?;
-        let target = Some(request.target.as_str()).filter(|target| !target.is_empty());
-        let target = target.map(|target| parse_field(target, "target")).transpose()?;
+        let target = parse_optional(&request.target, "target")?;
         let overrides = overrides_from_wire(request.policy.unwrap_or_default(), "policy.")?;
         let migration_request =
             MigrationRequest { task: &task, target: target.as_ref(), overrides: &overrides };
@@ -94,10 +93,7 @@ fn prepare_preflight(
     migration_request: MigrationRequest<'_>,
 ) -> Result<SourcePreflight, Refusal> {
     let (state, migration) = (snapshot.state(), check_migration(snapshot, migration_request)?);
-    let address = |name| {
-        let node = state.node(name).map(|node| node.info.peer_address);
-        node.ok_or_else(|| Refusal::UnknownNode { node: name.clone() })
-    };
+    let address = |name| state.require_node(name).map(|node| node.info.peer_address);
     let epoch = state.task(migration_request.task).map(|task| task.epoch.0).unwrap_or_default();
     let request = wire::PreflightRequest {
         task: migration_request.task.to_string(),

@@ -9,6 +9,7 @@ use super::Api;
 use super::error::{parse_field, refusal_status};
 use super::images::{ImageAgent, receivers};
 use super::stream::ResponseStream;
+use crate::cluster::RpcResult;
 use crate::prepull::ImagePuller;
 use dray_model::ids::NodeName;
 use dray_model::image::{DEFAULT_REGISTRY, Image, normalized, registry_name, repository, split_host};
@@ -17,7 +18,7 @@ use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use failover::Client;
 use futures::{TryFutureExt, TryStreamExt, stream};
-use scheduler_core::{Refusal, State};
+use scheduler_core::State;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,8 +29,6 @@ use wire::secrets_server::Secrets;
 
 /// Maximum number of other nodes to ask for a container image layer before falling back to the registry.
 const LAYER_PEERS_MAX: usize = 8;
-
-type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Registries for Api {
@@ -63,13 +62,13 @@ impl Registries for Api {
     }
 
     async fn list(&self, _: Request<wire::ListRegistriesRequest>) -> RpcResult<wire::ListRegistriesResponse> {
-        let ids: Vec<_> =
-            self.read(|state| state.secrets().map(|secret| secret.id.clone()).collect()).await?;
+        let hosts = |state: &State| -> Vec<String> {
+            let stored = state.secrets().filter(|secret| secret.id.kind == SecretKind::Registry);
+            stored.map(|secret| secret.id.name.clone()).collect()
+        };
         let mut registries = Vec::new();
-        for id in ids {
-            if id.kind == SecretKind::Registry {
-                registries.push(settings::redacted(self.stored(&id.name).await?));
-            }
+        for host in self.read(hosts).await? {
+            registries.push(settings::redacted(self.stored(&host).await?));
         }
         Ok(Response::new(wire::ListRegistriesResponse { registries }))
     }
@@ -205,18 +204,11 @@ impl Api {
 fn candidate_nodes<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_model::Node>, Status> {
     if name.is_empty() {
         let reason = if state.nodes().is_empty() { "NoNodeYet" } else { "NoNode" };
-        let none = || {
-            with_reason(
-                Code::FailedPrecondition,
-                reason,
-                "no node is ready to contact the registry; start a node agent",
-            )
-        };
+        let message = "no node is ready to contact the registry; start a node agent";
+        let none = || with_reason(Code::FailedPrecondition, reason, message);
         return Some(receivers(state)).filter(|ready| !ready.is_empty()).ok_or_else(none);
     }
-    let node: NodeName = parse_field(name, "node")?;
-    let found = state.node(&node).ok_or_else(|| refusal_status(Refusal::UnknownNode { node }))?;
-    Ok(vec![found])
+    Ok(vec![state.require_node(&parse_field(name, "node")?).map_err(refusal_status)?])
 }
 
 /// Returns the addresses of a few nodes from which the node `puller` may fetch image layers: together they

@@ -1,13 +1,13 @@
 //! The `Secrets` gRPC service for users and the `NodeSecrets` service for agents. Errors and logs never
 //! contain secret values.
 
-use super::error::{parse_field, refusal_status};
+use super::error::{check_violations, parse_field, refusal_status};
 use super::workloads::render_change;
 use super::{Api, WriteOptions, concurrently_deleted};
 use crate::auth;
+use crate::cluster::RpcResult;
 use dray_model::secret::{SealedValues, Secret, SecretEntries, SecretId, SecretKind, SecretRef};
 use dray_model::validate::secret_violations;
-use dray_proto::convert::ValidationError;
 use dray_proto::status::with_reason;
 use dray_proto::tls::Peer;
 use dray_proto::v1 as wire;
@@ -19,10 +19,7 @@ use wire::secrets_server::Secrets;
 
 #[tonic::async_trait]
 impl Secrets for Api {
-    async fn put(
-        &self,
-        request: Request<wire::PutSecretRequest>,
-    ) -> Result<Response<wire::PutSecretResponse>, Status> {
+    async fn put(&self, request: Request<wire::PutSecretRequest>) -> RpcResult<wire::PutSecretResponse> {
         let request = request.into_inner();
         let mode = request.mode().try_into()?;
         let id = SecretId { kind: request.kind().try_into()?, name: request.name };
@@ -30,10 +27,7 @@ impl Secrets for Api {
             request.entries.into_iter().map(|(key, value)| (key, value.into())).collect();
         let deferred =
             request.deferred.iter().map(|name| parse_field(name, "deferred")).collect::<Result<_, _>>()?;
-        let violations = secret_violations(&id, &entries);
-        if !violations.is_empty() {
-            return Err(ValidationError { violations }.into());
-        }
+        check_violations(secret_violations(&id, &entries))?;
         let values = self.cluster.vault().seal(&id, &entries)?;
         self.check_keys().await?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
@@ -47,25 +41,16 @@ impl Secrets for Api {
         answer.await?.map(Response::new).ok_or_else(|| concurrently_deleted(&id.to_string()))
     }
 
-    async fn list(
-        &self,
-        request: Request<wire::ListSecretsRequest>,
-    ) -> Result<Response<wire::ListSecretsResponse>, Status> {
+    async fn list(&self, request: Request<wire::ListSecretsRequest>) -> RpcResult<wire::ListSecretsResponse> {
         let kind = SecretKind::try_from(request.get_ref().kind())?;
         let secrets = self.read(|state| {
-            state
-                .secrets()
-                .filter(|secret| secret.id.kind == kind)
-                .map(|secret| render_secret(state, secret))
-                .collect()
+            let of_kind = state.secrets().filter(|secret| secret.id.kind == kind);
+            of_kind.map(|secret| render_secret(state, secret)).collect()
         });
         Ok(Response::new(wire::ListSecretsResponse { secrets: secrets.await? }))
     }
 
-    async fn reveal(
-        &self,
-        request: Request<wire::SecretSource>,
-    ) -> Result<Response<wire::SecretContent>, Status> {
+    async fn reveal(&self, request: Request<wire::SecretSource>) -> RpcResult<wire::SecretContent> {
         let user = Peer::of_request(&request)?;
         let source = SecretRef::try_from(request.into_inner())?;
         let values = self.read(|state| Some(state.secret(&source.id)?.values.clone())).await?;
@@ -78,7 +63,7 @@ impl Secrets for Api {
     async fn delete(
         &self,
         request: Request<wire::DeleteSecretRequest>,
-    ) -> Result<Response<wire::DeleteSecretResponse>, Status> {
+    ) -> RpcResult<wire::DeleteSecretResponse> {
         let request = request.into_inner();
         let id = SecretId { kind: request.kind().try_into()?, name: request.name };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
@@ -89,10 +74,7 @@ impl Secrets for Api {
 
 #[tonic::async_trait]
 impl NodeSecrets for Api {
-    async fn fetch(
-        &self,
-        request: Request<wire::SecretSource>,
-    ) -> Result<Response<wire::SecretContent>, Status> {
+    async fn fetch(&self, request: Request<wire::SecretSource>) -> RpcResult<wire::SecretContent> {
         let node = auth::node(&request)?;
         let source = SecretRef::try_from(request.into_inner())?;
         let values = self.read(|state| {

@@ -1,10 +1,13 @@
 //! Helpers for proxying gRPC streams between API clients and node agents.
 
 use super::error::relayed;
+use crate::cluster::RpcResult;
+use dray_model::NodeName;
 use futures::{Stream, StreamExt, stream};
+use parking_lot::Mutex;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
-use tonic::{Status, Streaming};
+use std::sync::Arc;
+use tonic::{Response, Status, Streaming};
 
 /// A boxed gRPC response stream.
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -14,13 +17,11 @@ pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>>
 pub(super) struct StreamErrorSlot(Arc<Mutex<Option<Status>>>);
 
 impl StreamErrorSlot {
-    /// Takes the error that terminated the client's request stream, if any.
-    pub(super) fn take(&self) -> Option<Status> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
-    }
-
-    fn set(&self, status: Status) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+    /// Returns the result of an upload to the agent on `node`. An error in the client's stream takes
+    /// precedence over the agent's response, because the agent only saw a truncated upload.
+    pub(super) fn finish<T>(self, response: RpcResult<T>, node: &NodeName) -> Result<T, Status> {
+        self.0.lock().take().map_or(Ok(()), Err)?;
+        response.map(Response::into_inner).map_err(|status| relayed(&status, node.as_str()))
     }
 }
 
@@ -32,21 +33,16 @@ pub(super) fn forward_until_error<T: Send + 'static>(
     mut check: impl FnMut(&T) -> Result<(), Status> + Send + 'static,
 ) -> (impl Stream<Item = T> + Send + 'static, StreamErrorSlot) {
     let broken = StreamErrorSlot::default();
-    let noted = broken.clone();
-    let rest = rest.scan(noted, move |noted, message| {
+    let rest = rest.scan(broken.clone(), move |noted, message| {
         let message = message.and_then(|message| check(&message).map(|()| message));
-        let message = message.map_err(|status| noted.set(status)).ok();
-        std::future::ready(message)
+        std::future::ready(message.map_err(|status| *noted.0.lock() = Some(status)).ok())
     });
     (stream::iter([first]).chain(rest), broken)
 }
 
 /// Chains a client's first message and remaining stream into one stream for an agent. If the client's stream
 /// fails, the agent sees a normal end of stream.
-pub(super) fn prepend<T: Send + 'static>(
-    first: T,
-    rest: Streaming<T>,
-) -> impl Stream<Item = T> + Send + 'static {
+pub(super) fn prepend<T: Send + 'static>(first: T, rest: Streaming<T>) -> impl Stream<Item = T> + Send {
     forward_until_error(first, rest, |_| Ok(())).0
 }
 

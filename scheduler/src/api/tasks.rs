@@ -4,8 +4,9 @@
 use super::error::{missing, parse_field, refusal_status};
 use super::stream::{ResponseStream, prepend};
 use super::watch::WatchSource;
-use super::workloads::labels_of;
+use super::workloads::{labels_of, watched_workloads};
 use super::{Api, WriteOptions, concurrently_deleted};
+use crate::cluster::RpcResult;
 use dray_linux::clock::unix_ms;
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::selector::Selector;
@@ -29,20 +30,14 @@ impl Tasks for Api {
     type ExecStream = ResponseStream<wire::ExecResponse>;
     type ForwardStream = ResponseStream<wire::ForwardResponse>;
 
-    async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Task>, Status> {
+    async fn get(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::Task> {
         let task: TaskId = parse_field(&request.into_inner().name, "name")?;
-        let render = |state: &State| {
-            state.task(&task).map(|found| render_task(state, found, &mut PendingReasons::new(state)))
-        };
-        let mut found = self.read(render).await?;
+        let mut found = self.read(|state| task_named(state, &task)).await?;
         self.add_image_progress(found.as_mut_slice()).await;
         Ok(Response::new(found.ok_or_else(|| refusal_status(Refusal::UnknownTask { task }))?))
     }
 
-    async fn list(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListTasksResponse>, Status> {
+    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListTasksResponse> {
         let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let labels = |task: &Task| labels_of(state, &task.id.workload);
@@ -56,24 +51,18 @@ impl Tasks for Api {
         Ok(Response::new(list))
     }
 
-    async fn watch(
-        &self,
-        request: Request<wire::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<wire::WatchRequest>) -> RpcResult<Self::WatchStream> {
         let request = request.into_inner();
-        self.watch_objects(WatchedTasks::parse(&request)?, request).await
+        self.watch_objects(WatchedTasks { workloads: watched_workloads(&request)? }, request).await
     }
 
-    async fn logs(&self, request: Request<wire::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+    async fn logs(&self, request: Request<wire::LogsRequest>) -> RpcResult<Self::LogsStream> {
         let request = request.into_inner();
         let agent = self.connect_to_task(&request.task).await?;
         agent.relay(agent.peer().logs(request).await)
     }
 
-    async fn exec(
-        &self,
-        request: Request<Streaming<wire::ExecRequest>>,
-    ) -> Result<Response<Self::ExecStream>, Status> {
+    async fn exec(&self, request: Request<Streaming<wire::ExecRequest>>) -> RpcResult<Self::ExecStream> {
         let mut input = request.into_inner();
         let first = input.message().await?.ok_or_else(|| missing("start"))?;
         let Some(Start(start)) = &first.message else { return Err(missing("start")) };
@@ -86,7 +75,7 @@ impl Tasks for Api {
     async fn forward(
         &self,
         request: Request<Streaming<wire::ForwardRequest>>,
-    ) -> Result<Response<Self::ForwardStream>, Status> {
+    ) -> RpcResult<Self::ForwardStream> {
         let mut input = request.into_inner();
         let first = input.message().await?.and_then(|first| first.message);
         let Some(wire::forward_request::Message::Start(start)) = first else { return Err(missing("start")) };
@@ -97,13 +86,12 @@ impl Tasks for Api {
         agent.relay(agent.peer().forward(prepend(first, input)).await)
     }
 
-    async fn pause(&self, request: Request<wire::PauseTaskRequest>) -> Result<Response<wire::Task>, Status> {
+    async fn pause(&self, request: Request<wire::PauseTaskRequest>) -> RpcResult<wire::Task> {
         let wire::PauseTaskRequest { name, paused, request_id, validate_only } = request.into_inner();
         let task: TaskId = parse_field(&name, "name")?;
         let op = Op::PauseTask { task: task.clone(), paused };
-        let written = self.write(op, WriteOptions { request_id, validate_only }, |state, _| {
-            state.task(&task).map(|found| render_task(state, found, &mut PendingReasons::new(state)))
-        });
+        let options = WriteOptions { request_id, validate_only };
+        let written = self.write(op, options, |state, _| task_named(state, &task));
         written.await?.map(Response::new).ok_or_else(|| concurrently_deleted(&name))
     }
 }
@@ -121,17 +109,11 @@ fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
         let none = || Status::failed_precondition(format!("workload {} has no ready tasks", workload.name));
         return turn.map(|turn| ready[turn].id.clone()).ok_or_else(none);
     }
-    match ip {
-        None => {
-            let unknown = |_| Status::not_found(format!("workload or task {to} not found"));
-            to.parse().map_err(unknown)
-        }
-        Some(ip) => {
-            let task = state.tasks().values().find(|task| task.ip == ip);
-            let unknown = || Status::not_found(format!("no task has the IP address {ip}"));
-            task.map(|task| task.id.clone()).ok_or_else(unknown)
-        }
-    }
+    let Some(ip) = ip else {
+        return to.parse().map_err(|_| Status::not_found(format!("workload or task {to} not found")));
+    };
+    let task = state.tasks().values().find(|task| task.ip == ip).map(|task| task.id.clone());
+    task.ok_or_else(|| Status::not_found(format!("no task has the IP address {ip}")))
 }
 
 /// Supplies tasks to the API's watch streams, including their workload's labels and the reason why they are
@@ -139,13 +121,6 @@ fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
 struct WatchedTasks {
     /// Restricts the watch to these workloads. Empty means all tasks.
     workloads: BTreeSet<WorkloadName>,
-}
-
-impl WatchedTasks {
-    fn parse(request: &wire::WatchRequest) -> Result<WatchedTasks, Status> {
-        let workloads = request.workloads.iter().map(|name| parse_field(name, "workloads"));
-        Ok(WatchedTasks { workloads: workloads.collect::<Result<_, Status>>()? })
-    }
 }
 
 impl WatchSource for WatchedTasks {
@@ -192,6 +167,11 @@ impl WatchSource for WatchedTasks {
     fn tombstone(&self, id: &TaskId) -> Object {
         Object::Task(wire::Task { id: id.to_string(), ..Default::default() })
     }
+}
+
+/// Looks up a task by name and converts it to its API message.
+pub(super) fn task_named(state: &State, id: &TaskId) -> Option<wire::Task> {
+    state.task(id).map(|task| render_task(state, task, &mut PendingReasons::new(state)))
 }
 
 /// Converts a task to its API message, adding its workload's labels, its container image and the reason why

@@ -1,12 +1,10 @@
 //! The `Volumes` gRPC service.
 
-use super::error::{parse_field, refusal_status, relayed};
+use super::error::{invalid, no_node, parse_field, refusal_status, relayed};
 use super::stream::{ResponseStream, forward_until_error, relay};
 use super::{Api, WriteOptions, concurrently_deleted};
-use crate::cluster::try_call;
+use crate::cluster::{RpcResult, try_call};
 use dray_model::{NodeName, TaskId, Volume, VolumeDir, VolumeId};
-use dray_proto::convert::ValidationError;
-use dray_proto::status::with_reason;
 use dray_proto::v1 as wire;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -16,7 +14,7 @@ use scheduler_core::{Op, Refusal, State};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 use wire::import_volume_request::Message;
 use wire::store_volume_request::Message as RequestMessage;
 use wire::volumes_server::Volumes;
@@ -28,10 +26,7 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 impl Volumes for Api {
     type ExportStream = ResponseStream<wire::VolumeChunk>;
 
-    async fn list(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListVolumesResponse>, Status> {
+    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListVolumesResponse> {
         let list = self.read_list(request.get_ref(), |state| {
             (render_all(state, state.volumes().records().values()), dirs_by_node(state))
         });
@@ -43,10 +38,7 @@ impl Volumes for Api {
         Ok(Response::new(list))
     }
 
-    async fn delete(
-        &self,
-        request: Request<wire::DeleteVolumeRequest>,
-    ) -> Result<Response<wire::Volume>, Status> {
+    async fn delete(&self, request: Request<wire::DeleteVolumeRequest>) -> RpcResult<wire::Volume> {
         let request = request.into_inner();
         let id: VolumeId = parse_field(&request.name, "name")?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
@@ -58,10 +50,7 @@ impl Volumes for Api {
         Ok(Response::new(before.unwrap_or_else(gone)))
     }
 
-    async fn attach(
-        &self,
-        request: Request<wire::AttachVolumeRequest>,
-    ) -> Result<Response<wire::Volume>, Status> {
+    async fn attach(&self, request: Request<wire::AttachVolumeRequest>) -> RpcResult<wire::Volume> {
         let request = request.into_inner();
         let to: VolumeId = parse_field(&request.to, "to")?;
         let op = Op::AttachVolume { id: parse_field(&request.name, "name")?, to: to.clone() };
@@ -73,7 +62,7 @@ impl Volumes for Api {
     async fn failover(
         &self,
         request: Request<wire::FailoverRequest>,
-    ) -> Result<Response<wire::ListVolumesResponse>, Status> {
+    ) -> RpcResult<wire::ListVolumesResponse> {
         let request = request.into_inner();
         let task: TaskId = parse_field(&request.task, "task")?;
         let op = Op::ForceFailover { task: task.clone() };
@@ -82,10 +71,7 @@ impl Volumes for Api {
         Ok(Response::new(volumes.await?))
     }
 
-    async fn r#move(
-        &self,
-        request: Request<wire::MoveVolumeRequest>,
-    ) -> Result<Response<wire::Volume>, Status> {
+    async fn r#move(&self, request: Request<wire::MoveVolumeRequest>) -> RpcResult<wire::Volume> {
         let request = request.into_inner();
         let id: VolumeId = parse_field(&request.name, "name")?;
         let op = Op::MoveVolume { id: id.clone(), node: parse_field(&request.node, "node")? };
@@ -94,10 +80,7 @@ impl Volumes for Api {
         Ok(Response::new(moving.ok_or_else(|| concurrently_deleted("the volume"))?))
     }
 
-    async fn export(
-        &self,
-        request: Request<wire::GetRequest>,
-    ) -> Result<Response<Self::ExportStream>, Status> {
+    async fn export(&self, request: Request<wire::GetRequest>) -> RpcResult<Self::ExportStream> {
         let (task, id) = parse_selection(&request.into_inner().name)?;
         let found = self.read(|state| locate_volumes(state, &task, id.as_ref())).await?;
         let (node, address, volumes) = found.map_err(refusal_status)?;
@@ -114,21 +97,16 @@ impl Volumes for Api {
     async fn import(
         &self,
         request: Request<Streaming<wire::ImportVolumeRequest>>,
-    ) -> Result<Response<wire::ListVolumesResponse>, Status> {
+    ) -> RpcResult<wire::ListVolumesResponse> {
         let mut file = request.into_inner();
         let first = file.message().await?.and_then(|request| request.message);
         let Some(Message::Name(name)) = first else {
-            return Err(ValidationError::field("name", "is required").into());
+            return Err(invalid("name", "is required"));
         };
         let (task, id) = parse_selection(&name)?;
-        let (place, created_ms) = self.read(|state| (import_target(state, &task), state.clock_ms())).await?;
-        let ImportTarget { node, address, most_bytes: max_bytes } = place.ok_or_else(|| {
-            with_reason(
-                Code::Unavailable,
-                "NoNode",
-                "no node is ready to import the volume; start a node agent",
-            )
-        })?;
+        let (target, created_ms) = self.read(|state| (import_target(state, &task), state.clock_ms())).await?;
+        let (node, address, max_bytes) =
+            target.ok_or_else(|| no_node("no node is ready to import the volume; start a node agent"))?;
         // Use the wall clock as a unique number: other imports, also on other schedulers, may start before
         // the Raft log advances.
         let since = dray_linux::clock::unix_time();
@@ -139,10 +117,7 @@ impl Volumes for Api {
             forward_until_error(RequestMessage::Start(start), file.map(to_store_message), |_| Ok(()));
         let messages = messages.map(|message| wire::StoreVolumeRequest { message: Some(message) });
         let answer = self.agents.peer_client(&node, address)?.import_volume(messages).await;
-        if let Some(status) = broken.take() {
-            return Err(status);
-        }
-        let stored = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner().volumes;
+        let stored = broken.finish(answer, &node)?.volumes;
         let volumes = stored.iter().map(imported).collect::<Result<Vec<_>, _>>()?;
         let dirs: Vec<VolumeDir> = volumes.iter().map(|volume| volume.dir.clone()).collect();
         let options = WriteOptions { request_id: String::new(), validate_only: false };
@@ -195,7 +170,7 @@ fn imported(stored: &wire::StoredVolume) -> Result<ImportedVolume, Status> {
 fn to_store_message(message: Result<wire::ImportVolumeRequest, Status>) -> Result<RequestMessage, Status> {
     match message?.message {
         Some(Message::Chunk(chunk)) => Ok(RequestMessage::Chunk(chunk)),
-        Some(Message::Name(_)) | None => Err(ValidationError::field("chunk", "is required").into()),
+        Some(Message::Name(_)) | None => Err(invalid("chunk", "is required")),
     }
 }
 
@@ -218,27 +193,19 @@ fn locate_volumes(
     Ok((node.name.clone(), node.info.peer_address, volumes))
 }
 
-/// The node that receives an imported volume.
-struct ImportTarget {
-    node: NodeName,
-    address: SocketAddr,
-    /// Maximum size in bytes of the volume data that this node may import.
-    most_bytes: u64,
-}
-
 /// Chooses the node for an imported volume: the node with the same task's other volumes, otherwise the
-/// schedulable node with the most free disk space.
-fn import_target(state: &State, slot: &TaskId) -> Option<ImportTarget> {
+/// schedulable node with the most free disk space. Also returns its agent's address, and how many bytes it may
+/// import.
+fn import_target(state: &State, slot: &TaskId) -> Option<(NodeName, SocketAddr, u64)> {
     let others: Vec<&NodeName> = state.volumes().of_slot(slot).map(|other| &other.node).collect();
-    let ready = state.ready_nodes();
-    let best = ready.max_by_key(|node| {
+    let best = state.ready_nodes().max_by_key(|node| {
         (others.contains(&&node.name), node.is_schedulable(), state.free(node).disk_bytes)
     })?;
     // A sparse volume, which reserves less than its size, can be restored even if no node could reserve the
     // full size.
     let sparse = state.volumes().all_of_slot(slot).filter(|volume| volume.reserved_bytes < volume.size_bytes);
     let most_bytes = sparse.map(|volume| volume.size_bytes).fold(state.free(best).disk_bytes, u64::max);
-    Some(ImportTarget { node: best.name.clone(), address: best.info.peer_address, most_bytes })
+    Some((best.name.clone(), best.info.peer_address, most_bytes))
 }
 
 fn render_all<'a>(state: &State, volumes: impl Iterator<Item = &'a Volume>) -> wire::ListVolumesResponse {

@@ -9,6 +9,7 @@
 use super::Api;
 use super::error::parse_field;
 use super::stream::ResponseStream;
+use crate::cluster::RpcResult;
 use crate::raft::host::RaftHandle;
 use crate::raft::ring::Compacted;
 use dray_model::selector::Selector;
@@ -77,7 +78,7 @@ impl Api {
         &self,
         watched: W,
         request: wire::WatchRequest,
-    ) -> Result<Response<ResponseStream<wire::WatchResponse>>, Status> {
+    ) -> RpcResult<ResponseStream<wire::WatchResponse>> {
         let selector = parse_field::<Selector>(&request.label_selector, "label_selector")?;
         self.cluster.read_barrier().await?;
         let (queue, responses) = mpsc::channel(WATCH_QUEUE_LEN);
@@ -111,12 +112,6 @@ struct Watch<W: WatchSource> {
     queue: mpsc::Sender<Result<wire::WatchResponse, Status>>,
 }
 
-/// A batch of object updates for a watching client, covering the Raft log up to index `applied`.
-struct UpdateBatch<Id> {
-    applied: u64,
-    updates: Vec<ObjectUpdate<Id>>,
-}
-
 /// A watched API object's current state, or its removal.
 struct ObjectUpdate<Id> {
     id: Id,
@@ -138,8 +133,11 @@ impl<W: WatchSource> Watch<W> {
             let batch = self.collect();
             // Sleep for as long as the state lock was held, so that a watch doesn't starve others.
             tokio::time::sleep(started.elapsed()).await;
-            let ended = batch.is_err();
-            if self.send_batch(batch).await.is_err() || ended {
+            let (index, updates) = match batch {
+                Ok(batch) => batch,
+                Err(compacted) => return drop(self.send(Err(compacted.into())).await),
+            };
+            if self.send_batch(index, updates).await.is_err() {
                 return;
             }
             // Changes made while sending wake this immediately. A disconnected watcher ends the loop even if
@@ -166,15 +164,13 @@ impl<W: WatchSource> Watch<W> {
         self.send(Ok(synced)).await
     }
 
-    fn collect(&mut self) -> Result<UpdateBatch<W::Id>, Status> {
+    /// Returns the applied Raft log index, and the updates up to it that the watching client lacks.
+    fn collect(&mut self) -> Result<(u64, Vec<ObjectUpdate<W::Id>>), Compacted> {
         let (applied, found) = self.handle.view_with_ring(|state, ring| {
             let touched = self.watched.affected(state, &ring.after(self.index)?);
             Ok::<_, Compacted>((state.applied(), self.find(state, touched)))
         })?;
-        Ok(UpdateBatch {
-            applied,
-            updates: found.into_iter().filter(|found| self.mark_if_new(found)).collect(),
-        })
+        Ok((applied, found.into_iter().filter(|found| self.mark_if_new(found)).collect()))
     }
 
     /// Builds the watch update for each API object in `ids`. An object that doesn't match the watch's label
@@ -201,15 +197,14 @@ impl<W: WatchSource> Watch<W> {
         self.sent.insert(found.id.clone(), digest) != Some(digest)
     }
 
-    async fn send_batch(&mut self, batch: Result<UpdateBatch<W::Id>, Status>) -> Result<(), Disconnected> {
-        let UpdateBatch { applied, mut updates } = match batch {
-            Ok(batch) => batch,
-            Err(status) => return self.send(Err(status)).await,
-        };
+    async fn send_batch(
+        &mut self,
+        applied: u64,
+        mut updates: Vec<ObjectUpdate<W::Id>>,
+    ) -> Result<(), Disconnected> {
         let last = updates.pop();
         for found in updates {
-            let response = response(self.index, found);
-            self.send(Ok(response)).await?;
+            self.send(Ok(response(self.index, found))).await?;
         }
         self.index = applied;
         match last {

@@ -1,9 +1,10 @@
 //! The `Workloads` gRPC service.
 
-use super::error::parse_field;
+use super::error::{parse_field, refusal_status};
 use super::stream::ResponseStream;
 use super::watch::WatchSource;
 use super::{Api, WriteOptions, concurrently_deleted, dry_run};
+use crate::cluster::RpcResult;
 use dray_model::ids::WorkloadName;
 use dray_model::schedule::Schedule;
 use dray_model::secret::SecretId;
@@ -26,7 +27,7 @@ impl Workloads for Api {
     async fn apply(
         &self,
         request: Request<wire::ApplyWorkloadRequest>,
-    ) -> Result<Response<wire::ApplyWorkloadResponse>, Status> {
+    ) -> RpcResult<wire::ApplyWorkloadResponse> {
         let request = request.into_inner();
         let spec = checked_workload(&request.name, &request.labels, request.spec)?;
         let name: WorkloadName = parse_field(&request.name, "metadata.name")?;
@@ -47,16 +48,13 @@ impl Workloads for Api {
             Response::new(response)
         };
         if !request.validate_only {
-            return self
-                .write(op, WriteOptions { request_id: request.request_id, validate_only: false }, answer)
-                .await;
+            let options = WriteOptions { request_id: request.request_id, validate_only: false };
+            return self.write(op, options, answer).await;
         }
         let mut state = self.read(State::clone).await?;
         for secret in request.assumed_secrets {
-            state.assume_secret(
-                &SecretId { kind: secret.kind().try_into()?, name: secret.name },
-                &secret.keys,
-            );
+            let id = SecretId { kind: secret.kind().try_into()?, name: secret.name };
+            state.assume_secret(&id, &secret.keys);
         }
         let pulls = super::images::assume_pulled(&mut state, &template);
         let mut response = dry_run(state, op, answer)?;
@@ -64,18 +62,13 @@ impl Workloads for Api {
         Ok(response)
     }
 
-    async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Workload>, Status> {
+    async fn get(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::Workload> {
         let name = parse_field(&request.into_inner().name, "name")?;
         let found = self.read(|state| workload_named(state, &name)).await?;
-        Ok(Response::new(
-            found.ok_or_else(|| super::error::refusal_status(Refusal::UnknownWorkload { name }))?,
-        ))
+        Ok(Response::new(found.ok_or_else(|| refusal_status(Refusal::UnknownWorkload { name }))?))
     }
 
-    async fn list(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListWorkloadsResponse>, Status> {
+    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListWorkloadsResponse> {
         let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
         let list = self.read_list(request.get_ref(), |state| {
             let selected = state.workloads().values().filter(|w| selector.selects(&w.labels));
@@ -85,17 +78,11 @@ impl Workloads for Api {
         Ok(Response::new(list.await?))
     }
 
-    async fn delete(
-        &self,
-        request: Request<wire::DeleteWorkloadRequest>,
-    ) -> Result<Response<wire::Workload>, Status> {
+    async fn delete(&self, request: Request<wire::DeleteWorkloadRequest>) -> RpcResult<wire::Workload> {
         let request = request.into_inner();
         let name: WorkloadName = parse_field(&request.name, "name")?;
-        let op = Op::DeleteWorkload {
-            name: name.clone(),
-            etag: optional_etag(request.etag),
-            volumes: request.volumes,
-        };
+        let etag = optional_etag(request.etag);
+        let op = Op::DeleteWorkload { name: name.clone(), etag, volumes: request.volumes };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         // Read the workload first: without tasks, the write may remove it immediately.
         let before = self.read(|state| workload_named(state, &name)).await?;
@@ -106,17 +93,11 @@ impl Workloads for Api {
         Ok(Response::new(after.unwrap_or_else(before)))
     }
 
-    async fn scale(
-        &self,
-        request: Request<wire::ScaleWorkloadRequest>,
-    ) -> Result<Response<wire::Workload>, Status> {
+    async fn scale(&self, request: Request<wire::ScaleWorkloadRequest>) -> RpcResult<wire::Workload> {
         let request = request.into_inner();
         let name: WorkloadName = parse_field(&request.name, "name")?;
-        let op = Op::ScaleWorkload {
-            name: name.clone(),
-            replicas: request.replicas,
-            etag: optional_etag(request.etag),
-        };
+        let etag = optional_etag(request.etag);
+        let op = Op::ScaleWorkload { name: name.clone(), replicas: request.replicas, etag };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let warned = |state: &State, reply| {
             let wire::ApplyWorkloadResponse { workload, warnings, .. } = apply_response(state, &name, reply);
@@ -126,52 +107,46 @@ impl Workloads for Api {
         Ok(Response::new(scaled.ok_or_else(|| concurrently_deleted(name.as_str()))?))
     }
 
-    async fn restart(
-        &self,
-        request: Request<wire::RestartWorkloadRequest>,
-    ) -> Result<Response<wire::Workload>, Status> {
-        let request = request.into_inner();
-        let name: WorkloadName = parse_field(&request.name, "name")?;
-        let op = Op::RestartWorkload { name: name.clone(), etag: optional_etag(request.etag) };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let restarted = self.write(op, options, |state, _| workload_named(state, &name)).await?;
-        Ok(Response::new(restarted.ok_or_else(|| concurrently_deleted(name.as_str()))?))
+    async fn restart(&self, request: Request<wire::RestartWorkloadRequest>) -> RpcResult<wire::Workload> {
+        let wire::RestartWorkloadRequest { name, etag, request_id, validate_only } = request.into_inner();
+        let op = |name| Op::RestartWorkload { name, etag: optional_etag(etag) };
+        self.write_workload(&name, op, WriteOptions { request_id, validate_only }).await
     }
 
-    async fn undo(
-        &self,
-        request: Request<wire::UndoWorkloadRequest>,
-    ) -> Result<Response<wire::Workload>, Status> {
-        let request = request.into_inner();
-        let name: WorkloadName = parse_field(&request.name, "name")?;
-        let to = Some(request.to).filter(|to| *to > 0);
-        let op = Op::UndoWorkload { name: name.clone(), to, etag: optional_etag(request.etag) };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let undone = self.write(op, options, |state, _| workload_named(state, &name)).await?;
-        Ok(Response::new(undone.ok_or_else(|| concurrently_deleted(name.as_str()))?))
+    async fn undo(&self, request: Request<wire::UndoWorkloadRequest>) -> RpcResult<wire::Workload> {
+        let wire::UndoWorkloadRequest { name, to, etag, request_id, validate_only } = request.into_inner();
+        let op = |name| Op::UndoWorkload { name, to: (to > 0).then_some(to), etag: optional_etag(etag) };
+        self.write_workload(&name, op, WriteOptions { request_id, validate_only }).await
     }
 
-    async fn pause_update(
-        &self,
-        request: Request<wire::PauseUpdateRequest>,
-    ) -> Result<Response<wire::Workload>, Status> {
-        let request = request.into_inner();
-        let name: WorkloadName = parse_field(&request.name, "name")?;
-        let op = Op::PauseUpdate { name: name.clone(), paused: request.paused };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let held = self.write(op, options, |state, _| workload_named(state, &name)).await?;
-        Ok(Response::new(held.ok_or_else(|| concurrently_deleted(name.as_str()))?))
+    async fn pause_update(&self, request: Request<wire::PauseUpdateRequest>) -> RpcResult<wire::Workload> {
+        let wire::PauseUpdateRequest { name, paused, request_id, validate_only } = request.into_inner();
+        let op = |name| Op::PauseUpdate { name, paused };
+        self.write_workload(&name, op, WriteOptions { request_id, validate_only }).await
     }
 
-    async fn watch(
-        &self,
-        request: Request<wire::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<wire::WatchRequest>) -> RpcResult<Self::WatchStream> {
         let request = request.into_inner();
-        let names = request.workloads.iter().map(|name| parse_field(name, "workloads"));
-        let watched = WatchedWorkloads { names: names.collect::<Result<_, Status>>()? };
-        self.watch_objects(watched, request).await
+        self.watch_objects(WatchedWorkloads { names: watched_workloads(&request)? }, request).await
     }
+}
+
+impl Api {
+    async fn write_workload(
+        &self,
+        name: &str,
+        op: impl FnOnce(WorkloadName) -> Op,
+        options: WriteOptions,
+    ) -> RpcResult<wire::Workload> {
+        let name: WorkloadName = parse_field(name, "name")?;
+        let written = self.write(op(name.clone()), options, |state, _| workload_named(state, &name)).await?;
+        written.map(Response::new).ok_or_else(|| concurrently_deleted(name.as_str()))
+    }
+}
+
+/// Parses the workloads that a watch is restricted to.
+pub(super) fn watched_workloads(request: &wire::WatchRequest) -> Result<BTreeSet<WorkloadName>, Status> {
+    request.workloads.iter().map(|name| parse_field(name, "workloads")).collect()
 }
 
 /// Supplies workloads to the API's watch streams, including their task counts.

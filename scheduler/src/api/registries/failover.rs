@@ -2,6 +2,7 @@
 //! registry.
 
 use crate::api::images::{ImageAgent, agent_error};
+use crate::cluster::RpcResult;
 use dray_model::ids::NodeName;
 use dray_proto::status::{REGISTRY_UNREACHABLE, details, root_cause};
 use dray_proto::v1::ImageEvent;
@@ -16,12 +17,9 @@ pub(super) type Client = NodeImagesClient<Channel>;
 
 /// Sends a container registry request through each node in turn, and returns the response from the first node
 /// that reaches the registry.
-pub(super) async fn first_response<T, F>(
-    agents: Vec<ImageAgent>,
-    call: impl Fn(Client) -> F,
-) -> Result<Response<T>, Status>
+pub(super) async fn first_response<T, F>(agents: Vec<ImageAgent>, call: impl Fn(Client) -> F) -> RpcResult<T>
 where
-    F: Future<Output = Result<Response<T>, Status>>,
+    F: Future<Output = RpcResult<T>>,
 {
     let mut left = VecDeque::from(agents);
     loop {
@@ -41,7 +39,7 @@ pub(super) fn progress<F>(
     call: impl Fn(&NodeName, Client) -> F,
 ) -> impl Stream<Item = Result<(NodeName, ImageEvent), Status>>
 where
-    F: Future<Output = Result<Response<Streaming<ImageEvent>>, Status>>,
+    F: Future<Output = RpcResult<Streaming<ImageEvent>>>,
 {
     let attempts = Attempts { remaining: agents.into(), open: None, call };
     stream::try_unfold(attempts, |mut attempts| async move {
@@ -59,7 +57,7 @@ struct Attempts<C> {
 impl<C, F> Attempts<C>
 where
     C: Fn(&NodeName, Client) -> F,
-    F: Future<Output = Result<Response<Streaming<ImageEvent>>, Status>>,
+    F: Future<Output = RpcResult<Streaming<ImageEvent>>>,
 {
     async fn next(&mut self) -> Result<Option<(NodeName, ImageEvent)>, Status> {
         let (node, agent) = self.remaining.front().cloned().ok_or_else(no_node)?;

@@ -55,28 +55,22 @@ pub(super) fn shared_defaults(default: Registry) -> Registry {
 /// Validates container registry settings. Certificates and keys are validated later, by the node that
 /// contacts the registry.
 pub(super) fn check(registry: &Registry) -> Result<(), ValidationError> {
+    let reject = |field, problem| Err(ValidationError::field(field, problem));
     if registry.host == DEFAULT_REGISTRY {
         let why = "`default` supports only a proxy, CA certificates and keys; specify a registry for other settings";
-        return if shared_defaults(registry.clone()) == *registry {
-            Ok(())
-        } else {
-            Err(ValidationError::field("host", why))
-        };
+        return if shared_defaults(registry.clone()) == *registry { Ok(()) } else { reject("host", why) };
     }
     if !is_host(&registry.host) {
-        return Err(ValidationError::field(
+        return reject(
             "host",
             "must be a registry host as in an image name: registry.example.com or HOST:PORT",
-        ));
+        );
     }
     if !registry.mirrors.iter().all(|mirror| is_host(&mirrored(mirror, "").0)) {
-        return Err(ValidationError::field(
-            "mirror",
-            "must be HOST, HOST:PORT or HOST/PREFIX, without https://",
-        ));
+        return reject("mirror", "must be HOST, HOST:PORT or HOST/PREFIX, without https://");
     }
     if registry.username.is_empty() != registry.password.is_empty() {
-        return Err(ValidationError::field("password", "login requires both a username and a password"));
+        return reject("password", "login requires both a username and a password");
     }
     Ok(())
 }
