@@ -5,9 +5,10 @@ use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::{Credentials, Peer};
 use dray_proto::v1::node_images_client::NodeImagesClient;
 use dray_proto::v1::peer_client::PeerClient;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -54,20 +55,14 @@ impl AgentChannels {
     /// # Errors
     /// Fails if the TLS certificates are invalid.
     pub fn channel(&self, node: &NodeName, address: SocketAddr) -> Result<Channel, Status> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        let channel = match channels.get(&(node.clone(), address)) {
-            Some(channel) => channel.clone(),
-            None => {
-                let expected_peer = ExpectedPeer::Exactly(Peer::Node(node.clone()));
-                let channel = self.credentials.channel_to(&address.to_string(), expected_peer);
-                let channel = channel.map_err(|e| {
-                    Status::internal(format!("failed to create a channel to the agent on {node}: {e}"))
-                })?;
-                channels.insert((node.clone(), address), channel.clone());
-                channel
-            }
-        };
-        Ok(channel)
+        let (key, mut channels) = ((node.clone(), address), self.channels.lock());
+        if let Some(channel) = channels.get(&key) {
+            return Ok(channel.clone());
+        }
+        let expected_peer = ExpectedPeer::Exactly(Peer::Node(node.clone()));
+        let failed = |e| Status::internal(format!("failed to create a channel to the agent on {node}: {e}"));
+        let channel = self.credentials.channel_to(&address.to_string(), expected_peer).map_err(failed)?;
+        Ok(channels.entry(key).or_insert(channel).clone())
     }
 }
 

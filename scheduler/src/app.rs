@@ -5,6 +5,7 @@ use crate::api::Api;
 use crate::cluster::{Cluster, Voter};
 use crate::config::Config;
 use crate::endpoints::EndpointsService;
+use crate::leader::Leader;
 use crate::raft::error::ReadError;
 use crate::raft::host::{self, HostError};
 use crate::raft::log::RaftLog;
@@ -14,7 +15,7 @@ use crate::session_registry::SessionRegistry;
 use crate::telemetry::raft_logger;
 use crate::transfers::{self, ProgressTracker};
 use crate::vault::Vault;
-use crate::{leader, notifier, timing, upgrade};
+use crate::{notifier, timing, upgrade};
 use anyhow::{Context, Result};
 use dray_proto::authority::SECRETS_KEY_FILE;
 use dray_proto::connect::ExpectedPeer;
@@ -24,8 +25,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 /// Number of Raft log entries retained from before the latest Raft snapshot, so that slightly lagging
 /// followers can catch up.
@@ -50,7 +53,9 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let (handle, failure) = in_runtime(raft_runtime, || start_replica(&config, &voters))?;
     let cluster = Cluster::new(handle, voters, liveness, vault);
     let contacts = SessionRegistry::new(liveness);
-    let (stop, _) = watch::channel(false);
+    let stop = CancellationToken::new();
+    // Also stops the servers if startup fails.
+    let _stop_on_drop = stop.drop_guard_ref();
     let transfers = ProgressTracker::default();
     let places = EndpointsService::new(cluster.clone());
     let agents = AgentChannels::new(credentials.clone());
@@ -62,27 +67,26 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         endpoints: places.clone(),
         credentials,
     };
-    let tcp = tokio::spawn(services.serve_tcp(config.listen, raft_runtime, stopped(stop.subscribe()))?);
-    let unix = tokio::spawn(services.serve_unix(&config.unix_socket, stopped(stop.subscribe()))?);
-    let following = tokio::spawn(transfers::follow_leader(cluster.clone(), transfers.clone()));
-    let notifying = tokio::spawn(notifier::run(cluster.clone(), contacts.clone()));
-    let upgrading = tokio::spawn(upgrade::run(cluster.clone(), contacts.clone()));
-    let observing = tokio::spawn(contacts.clone().observe_leaders(cluster.clone()));
-    let locating = tokio::spawn(places.run());
-    let leading =
-        tokio::spawn(leader::run(cluster.clone(), contacts, transfers, agents, config.planning(), pull));
+    let tcp = tokio::spawn(services.serve_tcp(config.listen, raft_runtime, stop.clone())?);
+    let unix = tokio::spawn(services.serve_unix(&config.unix_socket, stop.clone())?);
+    let mut background = JoinSet::new();
+    background.spawn(transfers::follow_leader(cluster.clone(), transfers.clone()));
+    background.spawn(notifier::run(cluster.clone(), contacts.clone()));
+    background.spawn(upgrade::run(cluster.clone(), contacts.clone()));
+    background.spawn(contacts.clone().observe_leaders(cluster.clone()));
+    background.spawn(places.run());
+    let planning = config.planning();
+    background.spawn(Leader { cluster: cluster.clone(), contacts, transfers, agents, planning, pull }.run());
     tracing::info!(id = config.id, listen = %config.listen, "serving");
     let ended = wait_for_shutdown(failure).await;
     if ended.is_ok() {
         transfer_leadership(&cluster).await;
     }
-    stop.send_replace(true);
+    stop.cancel();
     // Streams don't end on their own, so shutdown doesn't wait for them. Agent sessions do end: the leader
     // loop redirects the agents before it is aborted.
     let _ = timeout(SHUTDOWN_GRACE, futures::future::join(tcp, unix)).await;
-    [leading, following, notifying, upgrading, observing, locating]
-        .iter()
-        .for_each(tokio::task::JoinHandle::abort);
+    background.abort_all();
     ended
 }
 
@@ -138,11 +142,6 @@ fn start_replica(
     let transport = Transport::start(channels.collect(), events);
     let tick = config.timing.tick();
     Ok(host::start(host::HostParts { replica, log, transport, links, tick })?)
-}
-
-async fn stopped(mut stop: watch::Receiver<bool>) {
-    // A dropped sender also means stop.
-    let _ = stop.wait_for(|stop| *stop).await;
 }
 
 async fn wait_for_shutdown(failure: oneshot::Receiver<HostError>) -> Result<()> {

@@ -8,7 +8,7 @@ use crate::raft::error::{ProposeError, ReadError};
 use crate::raft::host::RaftHandle;
 use crate::vault::Vault;
 use dray_model::NodeName;
-use dray_proto::status::{details, leader_hint};
+use dray_proto::status::{details, leader_hint, not_leader};
 use dray_proto::v1::raft_client::RaftClient;
 use dray_proto::v1::{ProposeRequest, RaftStatusRequest, ReadIndexRequest, SchedulerStatus};
 use futures::future::join_all;
@@ -125,8 +125,12 @@ impl Cluster {
         &self.voters
     }
 
-    /// Returns the address of the last known Raft leader.
-    pub fn leader_address(&self) -> Option<String> {
+    /// Returns the error that redirects a gRPC caller to the last known Raft leader.
+    pub fn not_leader(&self) -> Status {
+        not_leader(self.leader_address().as_deref())
+    }
+
+    fn leader_address(&self) -> Option<String> {
         let leader = self.handle.status().leader?;
         self.voters.get(&leader).map(|voter| voter.address.to_string())
     }
@@ -237,6 +241,13 @@ impl Cluster {
             Err(ProposeError::NotLeader(_)) => Err(ProposeError::NotLeader(self.leader_address())),
             result => result,
         }
+    }
+
+    /// Proposes one of the leader's own operations like [`Cluster::propose_local`], and returns a refusal as
+    /// an error.
+    pub async fn propose_as_leader(&self, op: Op) -> Result<Reply, ProposeError> {
+        let applied = self.propose_local(Command::new(0, op)).await?;
+        applied.result.map_err(|refusal| ProposeError::Refused(Box::new(refusal)))
     }
 
     /// Returns the Raft read index: a reader that has applied it sees all previously acknowledged writes.

@@ -1,5 +1,6 @@
 //! The scheduler's configuration file: schema, defaults and validation. The only I/O is reading that file.
 
+use anyhow::{Context as _, anyhow};
 use dray_model::{ClusterCidr, NodeName};
 use dray_proto::tls;
 use scheduler_core::ClusterVersion;
@@ -142,28 +143,6 @@ impl Timing {
     }
 }
 
-/// An error loading the scheduler's configuration file.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The configuration file can't be read.
-    #[error("failed to read {path}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        cause: std::io::Error,
-    },
-    /// The file is not valid TOML, or has an unknown key or a value of the wrong type.
-    #[error("{path}: {cause}")]
-    Syntax { path: PathBuf, cause: Box<toml::de::Error> },
-    /// A value in the configuration file fails validation.
-    #[error("{path}: {problem}")]
-    Value {
-        path: PathBuf,
-        /// The offending configuration key and the rule that it violates.
-        problem: String,
-    },
-}
-
 /// The configuration file as parsed, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -195,12 +174,11 @@ impl Config {
     ///
     /// # Errors
     /// The error names the file and any invalid key.
-    pub fn load(path: &Path) -> Result<Config, ConfigError> {
+    pub fn load(path: &Path) -> anyhow::Result<Config> {
         let text =
-            std::fs::read_to_string(path).map_err(|cause| ConfigError::Read { path: path.into(), cause })?;
-        let file = toml::from_str(&text)
-            .map_err(|cause| ConfigError::Syntax { path: path.into(), cause: Box::new(cause) })?;
-        Config::from_file(file).map_err(|problem| ConfigError::Value { path: path.into(), problem })
+            std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
+        let config = toml::from_str(&text).map_err(|error| error.to_string()).and_then(Config::from_file);
+        config.map_err(|problem| anyhow!("{}: {problem}", path.display()))
     }
 
     fn from_file(file: ConfigFile) -> Result<Config, String> {

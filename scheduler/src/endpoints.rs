@@ -55,7 +55,7 @@ pub struct EndpointsService {
     cluster: Cluster,
     shared: Arc<Mutex<EndpointState>>,
     /// Signaled when the service catalog (all workloads and their tasks) changes.
-    catalog_changed: Arc<watch::Sender<()>>,
+    catalog_changed: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
@@ -68,11 +68,7 @@ struct EndpointState {
 impl EndpointsService {
     /// Creates the `Endpoints` gRPC service with no subscribed nodes.
     pub fn new(cluster: Cluster) -> EndpointsService {
-        EndpointsService {
-            cluster,
-            shared: Arc::default(),
-            catalog_changed: Arc::new(watch::Sender::new(())),
-        }
+        EndpointsService { cluster, shared: Arc::default(), catalog_changed: watch::Sender::new(()) }
     }
 
     /// Returns the tonic server for the `Endpoints` gRPC service.
@@ -90,10 +86,7 @@ impl EndpointsService {
                 due.get_or_insert_with(|| Instant::now() + CATALOG_BATCH_DELAY);
             }
             tokio::select! {
-                changed = applied.changed() => match changed {
-                    Ok(()) => {}
-                    Err(_) => return,
-                },
+                changed = applied.changed() => if changed.is_err() { return },
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     due = None;
                     self.catalog_changed.send_replace(());
@@ -138,12 +131,10 @@ impl wire::endpoints_server::Endpoints for EndpointsService {
     ) -> RpcResult<Self::WatchStream> {
         let node = auth::node(&request)?;
         let mut requests = request.into_inner();
-        let first = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await;
-        let first = first
-            .map_err(|_| Status::deadline_exceeded("timed out waiting for the node's first request"))??;
-        let first = EndpointSubscription::try_from(
-            first.ok_or_else(|| ValidationError::field("follow", "is required"))?,
-        )?;
+        let timed_out = |_| Status::deadline_exceeded("timed out waiting for the node's first request");
+        let first = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await.map_err(timed_out)??;
+        let first = first.ok_or_else(|| ValidationError::field("follow", "is required"))?;
+        let first = EndpointSubscription::try_from(first)?;
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         self.sync(first.allow_stale).await?;
         // A stale catalog would remove DNS names, service IPs and firewall rules from running tasks.

@@ -19,7 +19,7 @@ use scheduler_core::assignment::CheckpointAssignments;
 use scheduler_core::balance::Balancer;
 use scheduler_core::load::Metrics;
 use scheduler_core::plan::{PlanStep, PlannerConfig};
-use scheduler_core::{Command, Op, Reply, State, plan};
+use scheduler_core::{Op, Reply, State, plan};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,66 +54,46 @@ const LOG_TAIL_TIMEOUT: Duration = Duration::from_millis(500);
 const LOG_TAIL_LINES: u64 = 10;
 const LOG_TAIL_CHARS: usize = 2_000;
 
-/// Runs the reconciliation loop whenever this scheduler is the Raft leader. Returns when its Raft replica
-/// stops.
-pub async fn run(
-    cluster: Cluster,
-    contacts: SessionRegistry,
-    transfers: ProgressTracker,
-    agents: AgentChannels,
-    planning: PlannerConfig,
-    pull: ImagePuller,
-) {
-    let planning = PlannerConfig { steps_max: PLAN_STEPS_MAX, ..planning };
-    let mut raft_status = cluster.handle().subscribe_status();
-    loop {
-        let Ok(term) = raft_status
-            .wait_for(|raft_status| raft_status.is_leader)
-            .await
-            .map(|raft_status| raft_status.term)
-        else {
-            return;
-        };
-        let is_open = cluster.handle().view(|state| contacts.admission().is_open(state, term));
-        if !is_open || cluster.handle().read_index().await.is_none() {
-            sleep(Duration::from_millis(10)).await;
-            continue;
+/// The reconciliation loop's dependencies.
+pub struct Leader {
+    pub cluster: Cluster,
+    pub contacts: SessionRegistry,
+    pub transfers: ProgressTracker,
+    pub agents: AgentChannels,
+    pub planning: PlannerConfig,
+    pub pull: ImagePuller,
+}
+
+impl Leader {
+    /// Runs the reconciliation loop whenever this scheduler is the Raft leader. Returns when its Raft replica
+    /// stops.
+    pub async fn run(self) {
+        let Leader { cluster, contacts, transfers, .. } = &self;
+        let mut raft_status = cluster.handle().subscribe_status();
+        while let Ok(term) = raft_status.wait_for(|now| now.is_leader).await.map(|now| now.term) {
+            let is_open = cluster.handle().view(|state| contacts.admission().is_open(state, term));
+            if !is_open || cluster.handle().read_index().await.is_none() {
+                sleep(Duration::from_millis(10)).await;
+                continue;
+            }
+            tracing::info!(term, "acquired leadership");
+            contacts.begin_term(cluster.handle().view(CheckpointAssignments::of));
+            self.lead(term, &mut raft_status).await;
+            contacts.end_term();
+            transfers.clear();
+            cluster.with_metrics(|_, metrics, _| *metrics = Metrics::default());
+            tracing::info!(term, "lost leadership");
         }
-        tracing::info!(term, "acquired leadership");
-        contacts.begin_term(cluster.handle().view(CheckpointAssignments::of));
-        let leader = Leader {
-            cluster: &cluster,
-            contacts: &contacts,
-            transfers: &transfers,
-            agents: &agents,
-            planning: &planning,
-            term,
-        };
-        leader.lead(&mut raft_status, Prepulls::new(pull.clone())).await;
-        contacts.end_term();
-        transfers.clear();
-        cluster.with_metrics(|_, metrics, _| *metrics = Metrics::default());
-        tracing::info!(term, "lost leadership");
     }
-}
 
-struct Leader<'a> {
-    cluster: &'a Cluster,
-    contacts: &'a SessionRegistry,
-    transfers: &'a ProgressTracker,
-    agents: &'a AgentChannels,
-    planning: &'a PlannerConfig,
-    term: u64,
-}
-
-impl Leader<'_> {
-    async fn lead(&self, raft_status: &mut watch::Receiver<RaftStatus>, mut prepulls: Prepulls) {
+    async fn lead(&self, term: u64, raft_status: &mut watch::Receiver<RaftStatus>) {
+        let mut prepulls = Prepulls::new(self.pull.clone());
         let mut applied = self.cluster.handle().subscribe_applied();
         let (elected, mut next_check) = (Instant::now(), Instant::now());
-        let mut planning = self.planning.clone();
+        let mut planning = PlannerConfig { steps_max: PLAN_STEPS_MAX, ..self.planning.clone() };
         let mut balancer = self.cluster.with_metrics(|_, _, now_ms| Balancer::new(now_ms));
         let mut next_round = elected + BALANCE_INTERVAL;
-        while self.is_leading(raft_status) {
+        while self.is_leading(term, raft_status) {
             applied.borrow_and_update();
             let started = Instant::now();
             let mut steps = Vec::new();
@@ -129,19 +109,16 @@ impl Leader<'_> {
                 next_check = started + pause;
             }
             self.cluster.handle().view(|state| {
-                steps.extend(
-                    self.plan(state, &planning).into_iter().filter_map(|step| prepulls.admit(state, step)),
-                );
+                let planned = self.plan(state, &planning).into_iter();
+                steps.extend(planned.filter_map(|step| prepulls.admit(state, step)));
             });
             // Balancing needs an up-to-date state, so a round runs only when no other steps are pending, or
             // when it is overdue.
             if next_round + BALANCE_INTERVAL * u32::from(!steps.is_empty()) <= started {
                 let round_started = Instant::now();
                 steps.extend(self.balance(&mut balancer, &mut planning));
-                next_round = started
-                    + BALANCE_INTERVAL
-                        .max(round_started.elapsed() * BALANCE_IDLE_FACTOR)
-                        .min(5 * BALANCE_INTERVAL);
+                let idle = round_started.elapsed() * BALANCE_IDLE_FACTOR;
+                next_round = started + idle.clamp(BALANCE_INTERVAL, 5 * BALANCE_INTERVAL);
             }
             let took = started.elapsed();
             self.attach_log_tails(&mut steps).await;
@@ -158,10 +135,10 @@ impl Leader<'_> {
         }
     }
 
-    fn is_leading(&self, raft_status: &mut watch::Receiver<RaftStatus>) -> bool {
+    fn is_leading(&self, term: u64, raft_status: &mut watch::Receiver<RaftStatus>) -> bool {
         let raft_status = *raft_status.borrow_and_update();
         let is_held = self.cluster.handle().view(|state| state.identity().hold().is_some());
-        raft_status.is_leader && raft_status.term == self.term && !is_held
+        raft_status.is_leader && raft_status.term == term && !is_held
     }
 
     fn plan(&self, state: &State, planning: &PlannerConfig) -> Vec<PlanStep> {
@@ -201,7 +178,7 @@ impl Leader<'_> {
                 Some((node.name.clone(), node.info.peer_address, failed_container(task)))
             });
             let Some((node, address, container)) = node else { continue };
-            let reading = fetch_log_tail(self.agents, &node, address, (&failure.task, container));
+            let reading = fetch_log_tail(&self.agents, &node, address, (&failure.task, container));
             match timeout(LOG_TAIL_TIMEOUT, reading).await {
                 Ok(Ok(tail)) => failure.last_logs = tail,
                 Ok(Err(error)) => {
@@ -220,11 +197,10 @@ impl Leader<'_> {
     async fn propose(&self, steps: Vec<PlanStep>) -> bool {
         steps.iter().for_each(|step| tracing::debug!(op = ?step.op, reason = step.reason, "plan"));
         let proposals = batch_steps(steps).into_iter().map(|op| async move {
-            let applied = self.cluster.propose_local(Command::new(0, op)).await;
-            match applied.map(|applied| applied.result) {
-                Ok(Ok(Reply::Batch { done })) => done > 0,
-                Ok(Ok(_)) => true,
-                Ok(Err(refusal)) => {
+            match self.cluster.propose_as_leader(op).await {
+            Ok(Reply::Batch { done }) => done > 0,
+            Ok(_) => true,
+            Err(ProposeError::Refused(refusal)) => {
                     tracing::debug!(%refusal, "reconciliation command rejected because the cluster state has changed");
                     false
                 }
@@ -246,10 +222,8 @@ impl Leader<'_> {
 fn failed_container(task: &dray_model::Task) -> String {
     let all = &task.observed.containers;
     let ended = all.iter().find(|one| one.last_exit.is_some() && one.last_exit == task.observed.last_exit);
-    ended
-        .or_else(|| all.iter().find(|one| one.running && !one.ready))
-        .map(|one| one.name.clone())
-        .unwrap_or_default()
+    let failed = ended.or_else(|| all.iter().find(|one| one.running && !one.ready));
+    failed.map(|one| one.name.clone()).unwrap_or_default()
 }
 
 /// Fetches the last lines of a container's log. Falls back to the previous run's log if the current one is
@@ -289,12 +263,6 @@ fn liveness_step(op: Op) -> PlanStep {
 /// Batches the planner's commands into Raft log entries of at most `STEPS_PER_ENTRY` commands each.
 fn batch_steps(steps: Vec<PlanStep>) -> Vec<Op> {
     let mut ops = steps.into_iter().map(|step| step.op);
-    let mut entries = Vec::new();
-    loop {
-        let steps: Vec<Op> = ops.by_ref().take(STEPS_PER_ENTRY).collect();
-        if steps.is_empty() {
-            return entries;
-        }
-        entries.push(Op::Batch { steps });
-    }
+    let batches = std::iter::repeat_with(|| ops.by_ref().take(STEPS_PER_ENTRY).collect::<Vec<_>>());
+    batches.take_while(|steps| !steps.is_empty()).map(|steps| Op::Batch { steps }).collect()
 }

@@ -7,7 +7,6 @@ use crate::raft::error::ProposeError;
 use crate::raft::host::RaftHandle;
 use crate::raft::transport::FRAME_BYTES_MAX;
 use crate::transfers::{ProgressTracker, stream_to_follower};
-use dray_proto::status::not_leader;
 use dray_proto::v1::raft_server::{Raft, RaftServer};
 use dray_proto::v1::{
     InitializeRequest, InitializeResponse, NodeUsageReport, ProposeRequest, ProposeResponse, RaftFrame,
@@ -25,21 +24,17 @@ use tonic::{Request, Response, Status, Streaming};
 /// Serves Raft messages, forwarded proposals and status requests from the other schedulers.
 #[derive(Debug, Clone)]
 pub struct RaftService {
-    cluster: Cluster,
-    transfers: ProgressTracker,
+    pub cluster: Cluster,
+    pub transfers: ProgressTracker,
 }
 
 impl RaftService {
     /// Returns the tonic server for the `Raft` gRPC service, which rejects requests from anyone but Raft
     /// voters before reading their messages.
-    pub fn server(
-        cluster: Cluster,
-        transfers: ProgressTracker,
-    ) -> InterceptedService<RaftServer<RaftService>, RaftService> {
-        let service = RaftService { cluster, transfers };
+    pub fn server(self) -> InterceptedService<RaftServer<RaftService>, RaftService> {
         InterceptedService::new(
-            RaftServer::new(service.clone()).max_decoding_message_size(FRAME_BYTES_MAX),
-            service,
+            RaftServer::new(self.clone()).max_decoding_message_size(FRAME_BYTES_MAX),
+            self,
         )
     }
 
@@ -86,7 +81,7 @@ impl Raft for RaftService {
 
     async fn transfers(&self, _: Request<TransfersRequest>) -> RpcResult<Self::TransfersStream> {
         if !self.handle().status().is_leader {
-            return Err(not_leader(self.cluster.leader_address().as_deref()));
+            return Err(self.cluster.not_leader());
         }
         let (to, messages) = mpsc::channel(1);
         tokio::spawn(stream_to_follower(self.cluster.clone(), self.transfers.clone(), to));

@@ -13,7 +13,6 @@ use anyhow::{Context, Result, bail};
 use dray_proto::accept::AcceptQueues;
 use dray_proto::tls::Credentials;
 use dray_proto::v1::DESCRIPTORS;
-use futures::FutureExt as _;
 use std::fs::Permissions;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -24,6 +23,7 @@ use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
+use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Routes, RoutesBuilder};
 use tonic::transport::Server;
@@ -51,7 +51,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// Serves gRPC on TCP until `stop` completes. Other schedulers are served on `raft_runtime`, so they
+    /// Serves gRPC on TCP until `stop` is canceled. Other schedulers are served on `raft_runtime`, so they
     /// don't queue behind thousands of nodes.
     ///
     /// # Errors
@@ -60,7 +60,7 @@ impl Services {
         &self,
         listen: SocketAddr,
         raft_runtime: &Handle,
-        stop: impl Future<Output = ()> + Send + 'static,
+        stop: CancellationToken,
     ) -> Result<impl Future<Output = Result<()>> + Send + 'static> {
         let (schedulers, from_schedulers) = mpsc::channel(1);
         let (others, from_others) = mpsc::channel(1);
@@ -69,15 +69,15 @@ impl Services {
         let accepting = self.credentials.accept(listener, queues).context("failed to set up TLS")?;
         let mut builder = self.user_routes()?;
         let (cluster, transfers) = (|| self.cluster.clone(), || self.transfers.clone());
-        let sessions = SessionService::server(cluster(), self.contacts.clone(), transfers());
-        builder.add_service(InterceptedService::new(sessions, nodes_only));
-        builder.add_service(RaftService::server(cluster(), transfers()));
+        let sessions =
+            SessionService { cluster: cluster(), contacts: self.contacts.clone(), transfers: transfers() };
+        builder.add_service(InterceptedService::new(sessions.server(), nodes_only));
+        builder.add_service(RaftService { cluster: cluster(), transfers: transfers() }.server());
         builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));
         let routes = builder.routes();
-        let stop = stop.shared();
         let serve = |callers| {
             let served = server().add_routes(routes.clone());
-            served.serve_with_incoming_shutdown(ReceiverStream::new(callers), stop.clone())
+            served.serve_with_incoming_shutdown(ReceiverStream::new(callers), stop.clone().cancelled_owned())
         };
         let (to_schedulers, to_others) = (raft_runtime.spawn(serve(from_schedulers)), serve(from_others));
         Ok(async move {
@@ -89,21 +89,20 @@ impl Services {
         })
     }
 
-    /// Serves the user API on a Unix socket until `stop` completes.
+    /// Serves the user API on a Unix socket until `stop` is canceled.
     ///
     /// # Errors
     /// Fails if the socket can't be created or is in use by another process.
     pub fn serve_unix(
         &self,
         path: &Path,
-        stop: impl Future<Output = ()> + Send + 'static,
+        stop: CancellationToken,
     ) -> Result<impl Future<Output = Result<()>> + Send + 'static> {
         let incoming = UnixListenerStream::new(bind(path)?);
         let routes = self.user_routes()?.routes();
-        Ok(async move {
-            let served = server().add_routes(routes).serve_with_incoming_shutdown(incoming, stop).await;
-            served.context("failed to serve the Unix socket")
-        })
+        let serving =
+            server().add_routes(routes).serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
+        Ok(async move { serving.await.context("failed to serve the Unix socket") })
     }
 
     /// Returns the routes for the user API, gRPC health checks and reflection.
@@ -147,11 +146,10 @@ fn bind(path: &Path) -> Result<UnixListener> {
         bail!("socket {} is in use by another process", path.display());
     }
     let new = PathBuf::from(format!("{}.new", path.display()));
-    match std::fs::remove_file(&new) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(error).with_context(|| format!("failed to remove {}", new.display()));
-        }
-        Ok(()) | Err(_) => {}
+    if let Err(error) = std::fs::remove_file(&new)
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        return Err(error).with_context(|| format!("failed to remove {}", new.display()));
     }
     let listener =
         UnixListener::bind(&new).with_context(|| format!("failed to listen on {}", new.display()))?;

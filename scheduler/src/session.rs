@@ -21,7 +21,6 @@ use dray_model::NodeName;
 use dray_model::node::NodeInfo;
 use dray_model::volume::StoredVolume;
 use dray_proto::convert::ValidationError;
-use dray_proto::status::not_leader;
 use dray_proto::v1 as wire;
 use prost::Message as _;
 use scheduler_core::apply::plan_record_volumes;
@@ -52,20 +51,15 @@ const HELLO_BYTES_MAX: usize = 256 << 10;
 /// The `AgentSession` gRPC service, through which each node agent keeps a session with the Raft leader.
 #[derive(Debug, Clone)]
 pub struct SessionService {
-    cluster: Cluster,
-    contacts: SessionRegistry,
-    transfers: ProgressTracker,
+    pub cluster: Cluster,
+    pub contacts: SessionRegistry,
+    pub transfers: ProgressTracker,
 }
 
 impl SessionService {
     /// Returns the tonic server for the `AgentSession` gRPC service.
-    pub fn server(
-        cluster: Cluster,
-        contacts: SessionRegistry,
-        transfers: ProgressTracker,
-    ) -> AgentSessionServer<SessionService> {
-        AgentSessionServer::new(SessionService { cluster, contacts, transfers })
-            .max_decoding_message_size(SESSION_MESSAGE_BYTES_MAX)
+    pub fn server(self) -> AgentSessionServer<SessionService> {
+        AgentSessionServer::new(self).max_decoding_message_size(SESSION_MESSAGE_BYTES_MAX)
     }
 
     /// Fails unless this scheduler is the Raft leader. Waits briefly for an ongoing election, so that
@@ -76,11 +70,7 @@ impl SessionService {
         let mut raft_status = self.cluster.handle().subscribe_status();
         // On timeout, the check below returns the error.
         let _ = timeout(ELECTION_WAIT, raft_status.wait_for(is_decided)).await;
-        if self.cluster.handle().status().is_leader {
-            Ok(())
-        } else {
-            Err(not_leader(self.cluster.leader_address().as_deref()))
-        }
+        if self.cluster.handle().status().is_leader { Ok(()) } else { Err(self.cluster.not_leader()) }
     }
 
     /// Registers a node in the Raft log and in the session registry.
@@ -98,7 +88,7 @@ impl SessionService {
             return Err(Status::internal("node registration did not return a session"));
         };
         self.cluster.handle().wait_applied(applied.index).await;
-        let leader = || not_leader(self.cluster.leader_address().as_deref());
+        let leader = || self.cluster.not_leader();
         let signals = self.contacts.register(name, session, *protocol.end()).ok_or_else(leader)?;
         let welcome = self.cluster.handle().view(|state| self.welcome(state, name));
         Ok(Attachment { session, level, welcome, signals })
@@ -111,14 +101,12 @@ impl SessionService {
         name: &NodeName,
         all: BTreeMap<String, wire::VolumeOnDisk>,
     ) -> Result<(), Status> {
-        let all = all
-            .into_iter()
-            .filter_map(|(dir, wire::VolumeOnDisk { size_bytes, modified_ms })| {
-                Some((dir.parse().ok()?, StoredVolume { size_bytes, modified_ms }))
-            })
-            .collect();
+        let parse = |(dir, wire::VolumeOnDisk { size_bytes, modified_ms }): (String, _)| {
+            Some((dir.parse().ok()?, StoredVolume { size_bytes, modified_ms }))
+        };
+        let all = all.into_iter().filter_map(parse).collect();
         if let Some(op) = self.cluster.handle().view(|state| plan_record_volumes(state, name, &all)) {
-            self.cluster.propose_local(Command::new(0, op)).await?.result.map_err(refusal_status)?;
+            self.cluster.propose_as_leader(op).await?;
         }
         Ok(())
     }

@@ -121,11 +121,8 @@ impl SessionRegistry {
     /// Starts serving agents after this scheduler was elected leader.
     pub fn begin_term(&self, checkpoint_assignments: CheckpointAssignments) {
         let tracker = Some(LivenessTracker::new(self.timing, self.now_ms()));
-        *self.term.lock() = Term {
-            tracker,
-            sessions: BTreeMap::new(),
-            checkpoint_assignments: Arc::new(checkpoint_assignments),
-        };
+        let checkpoint_assignments = Arc::new(checkpoint_assignments);
+        *self.term.lock() = Term { tracker, sessions: BTreeMap::new(), checkpoint_assignments };
         self.is_serving.send_replace(true);
     }
 

@@ -10,7 +10,6 @@ use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
 use dray_proto::v1::raft_client::RaftClient;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
@@ -20,9 +19,9 @@ use tonic::{Status, Streaming};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The latest reported progress of each running migration.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct ProgressTracker {
-    latest: Arc<watch::Sender<ProgressByMigration>>,
+    latest: watch::Sender<ProgressByMigration>,
 }
 
 /// Transfer progress by migration ID.
@@ -30,12 +29,6 @@ pub type ProgressByMigration = BTreeMap<MigrationId, TransferStatus>;
 
 /// The sending half of the stream of migration progress from the Raft leader to a follower.
 pub type ProgressSender = mpsc::Sender<Result<wire::TransferProgress, Status>>;
-
-impl Default for ProgressTracker {
-    fn default() -> ProgressTracker {
-        ProgressTracker { latest: Arc::new(watch::Sender::new(ProgressByMigration::new())) }
-    }
-}
 
 impl ProgressTracker {
     /// Records the progress that an agent reported for a migration.
@@ -130,13 +123,10 @@ pub async fn follow_leader(cluster: Cluster, transfers: ProgressTracker) {
 
 async fn copy(mut stream: Streaming<wire::TransferProgress>, transfers: &ProgressTracker) {
     while let Ok(Some(message)) = stream.message().await {
-        match from_wire(message).map_err(Status::from) {
+        match from_wire(message) {
             Ok(board) => transfers.replace(board),
-            Err(status) => {
-                return tracing::warn!(
-                    "received invalid migration progress from the leader: {}",
-                    status.message()
-                );
+            Err(error) => {
+                return tracing::warn!(%error, "received invalid migration progress from the leader");
             }
         }
     }

@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, upgrade_blocker};
 use crate::session_registry::SessionRegistry;
 use dray_model::NodeName;
 use dray_proto::status::with_reason;
-use scheduler_core::{ClusterVersion, Command, Op, State};
+use scheduler_core::{ClusterVersion, Op, State};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -47,14 +47,11 @@ pub fn check_agent(node: &NodeName, supported: &ProtocolRange, level: ClusterVer
 pub async fn run(cluster: Cluster, contacts: SessionRegistry) {
     let mut raft_status = cluster.handle().subscribe_status();
     while raft_status.wait_for(|raft_status| raft_status.is_leader).await.is_ok() {
-        if let Some(to) = next_cluster_version(&cluster, &contacts).await {
-            match cluster.propose_local(Command::new(0, Op::RaiseClusterVersion { to })).await {
-                Ok(applied) if applied.result.is_ok() => {
-                    tracing::info!(level = %to, "raised the cluster version")
-                }
-                // The state or the leader has changed. The next iteration checks again.
-                Ok(_) | Err(_) => {}
-            }
+        // A proposal fails if the state or the leader has changed. The next iteration checks again.
+        if let Some(to) = next_cluster_version(&cluster, &contacts).await
+            && cluster.propose_as_leader(Op::RaiseClusterVersion { to }).await.is_ok()
+        {
+            tracing::info!(level = %to, "raised the cluster version");
         }
         sleep(UPGRADE_CHECK_INTERVAL).await;
     }

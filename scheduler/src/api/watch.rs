@@ -112,6 +112,9 @@ struct Watch<W: WatchSource> {
     queue: mpsc::Sender<Result<wire::WatchResponse, Status>>,
 }
 
+/// A Raft log index, and the updates up to that index that the watching client lacks.
+type UpdateBatch<Id> = (u64, Vec<ObjectUpdate<Id>>);
+
 /// A watched API object's current state, or its removal.
 struct ObjectUpdate<Id> {
     id: Id,
@@ -164,8 +167,7 @@ impl<W: WatchSource> Watch<W> {
         self.send(Ok(synced)).await
     }
 
-    /// Returns the applied Raft log index, and the updates up to it that the watching client lacks.
-    fn collect(&mut self) -> Result<(u64, Vec<ObjectUpdate<W::Id>>), Compacted> {
+    fn collect(&mut self) -> Result<UpdateBatch<W::Id>, Compacted> {
         let (applied, found) = self.handle.view_with_ring(|state, ring| {
             let touched = self.watched.affected(state, &ring.after(self.index)?);
             Ok::<_, Compacted>((state.applied(), self.find(state, touched)))

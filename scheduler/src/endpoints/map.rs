@@ -39,20 +39,13 @@ impl EndpointMap {
         let mut present: BTreeMap<Change, Option<Location>> = BTreeMap::new();
         for change in changed {
             let place = location_of(state, &change);
-            match &change {
-                Change::Task(_) => {}
-                Change::Node(name) if self.locations.get(&change) != place.as_ref() => {
-                    // A node's tasks change location with the node.
-                    present
-                        .extend(tasks_on(state, name).map(|task| (task.clone(), location_of(state, &task))));
-                }
-                Change::Node(_)
-                | Change::Workload(_)
-                | Change::Migration(_)
-                | Change::Image(_)
-                | Change::Volume(_)
-                | Change::Checkpoint(_)
-                | Change::Event(_) => continue,
+            if let Change::Node(name) = &change
+                && self.locations.get(&change) != place.as_ref()
+            {
+                // A node's tasks change location with the node.
+                present.extend(tasks_on(state, name).map(|task| (task.clone(), location_of(state, &task))));
+            } else if !matches!(change, Change::Task(_)) {
+                continue;
             }
             present.insert(change, place);
         }

@@ -298,7 +298,7 @@ impl Host {
                     0 => return Ok(()),
                     _ => self.handle_inputs(batch.drain(..)),
                 },
-                Some(draft) = drafted.recv() => self.finish_snapshot(draft?)?,
+                Some(written) = drafted.recv() => self.finish_snapshot(written)?,
                 Some(event) = links.recv() => report_link_event(&mut self.shared.replica.write().0, event),
                 _ = clock.tick() => self.shared.replica.write().0.tick(),
                 // Yield between turns to process ticks and peer messages. Otherwise followers would miss a
@@ -406,10 +406,8 @@ impl Host {
         Ok(())
     }
 
-    fn finish_snapshot(
-        &mut self,
-        (finished, staged): (EncodedSnapshot, StagedSnapshot),
-    ) -> Result<(), HostError> {
+    fn finish_snapshot(&mut self, written: SnapshotWriteResult) -> Result<(), HostError> {
+        let (finished, staged) = written?;
         self.log.set_staged(staged);
         Ok(self.shared.replica.write().0.finish_snapshot(finished)?)
     }
@@ -439,12 +437,8 @@ impl Host {
     fn publish(&self) {
         let (status, applied) = {
             let replica = &self.shared.replica.read().0;
-            let status = RaftStatus {
-                leader: replica.leader(),
-                is_leader: replica.is_active_leader(),
-                term: replica.term(),
-            };
-            (status, replica.state().applied())
+            let (leader, is_leader) = (replica.leader(), replica.is_active_leader());
+            (RaftStatus { leader, is_leader, term: replica.term() }, replica.state().applied())
         };
         self.shared.applied.send_if_modified(|published| std::mem::replace(published, applied) != applied);
         self.shared.status.send_if_modified(|published| std::mem::replace(published, status) != status);

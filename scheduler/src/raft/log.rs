@@ -11,7 +11,7 @@
 //! snapshot, and then deletes the old snapshot. A crash in between leaves an extra file, which the next open
 //! removes.
 
-use super::snapshot_file::{self, SnapshotError, StagedSnapshot};
+use super::snapshot_file::{self, StagedSnapshot};
 use super::wal::{OpenedWal, Wal, WalError, io_error, sync_directory_of};
 use prost::Message;
 use scheduler_core::replica::{LogEntry, Persist, Recovered};
@@ -47,12 +47,9 @@ struct LogContents {
 /// be on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// An error in the write-ahead log file.
+    /// An error in the write-ahead log file or a Raft snapshot file.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// An error reading or writing a Raft snapshot file.
-    #[error(transparent)]
-    Snapshot(#[from] SnapshotError),
     /// Another scheduler process holds the lock on the data directory.
     #[error("{path} is in use by another process")]
     InUse { path: PathBuf },
@@ -144,12 +141,9 @@ impl RaftLog {
     pub fn quarantine(&self, reason: String) -> LogError {
         let path = self.directory.join(QUARANTINE_FILE);
         let written = std::fs::write(&path, &reason).and_then(|()| File::open(&path)?.sync_all());
-        match written.map_err(|cause| io_error("write", &path, cause)).and_then(|()| sync_directory_of(&path))
-        {
-            Ok(()) => {}
-            Err(error) => {
-                tracing::error!(%error, "failed to record the quarantine; don't restart this scheduler")
-            }
+        let written = written.map_err(|cause| io_error("write", &path, cause));
+        if let Err(error) = written.and_then(|()| sync_directory_of(&path)) {
+            tracing::error!(%error, "failed to record the quarantine; don't restart this scheduler");
         }
         LogError::Quarantined { path, reason }
     }
@@ -343,7 +337,8 @@ mod tests {
         log.save(Persist { snapshot: Some(vec![1].into()), ..Persist::default() }).unwrap();
         drop(log);
         std::fs::rename(path("snapshot-1"), path("snapshot-2")).unwrap();
-        assert!(matches!(RaftLog::open(directory.path()), Err(LogError::Snapshot(_))));
+        let error = RaftLog::open(directory.path()).unwrap_err();
+        assert!(matches!(error, LogError::Wal(WalError::Io { path, .. }) if path.ends_with("snapshot-1")));
         std::fs::remove_file(path("raft.log")).unwrap();
         assert!(matches!(RaftLog::open(directory.path()), Err(LogError::Incomplete { .. })));
         assert!(path("snapshot-2").exists() && !path("raft.log").exists());

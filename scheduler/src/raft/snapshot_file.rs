@@ -9,21 +9,6 @@ use std::sync::Arc;
 const MAGIC: [u8; 8] = *b"DRAYSNP1";
 const PREFIX: &str = "snapshot-";
 
-/// An error reading or writing a Raft snapshot file.
-#[derive(Debug, thiserror::Error)]
-pub enum SnapshotError {
-    /// A file system operation failed.
-    #[error(transparent)]
-    Io(#[from] WalError),
-    /// The Raft snapshot file is corrupt.
-    #[error("{path} is corrupt: {problem}; restore the file from a backup, or replace this scheduler")]
-    Corrupt {
-        path: PathBuf,
-        /// The integrity check that the Raft snapshot file failed, such as "checksum mismatch".
-        problem: String,
-    },
-}
-
 fn path_of(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{PREFIX}{number}"))
 }
@@ -38,7 +23,7 @@ pub struct StagedSnapshot {
 impl StagedSnapshot {
     /// Compresses a Raft snapshot and syncs it to a temporary file. This can be slow, and may run on another
     /// thread than the one that writes the Raft log.
-    pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<StagedSnapshot, SnapshotError> {
+    pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<StagedSnapshot, WalError> {
         let path = directory.join(format!("{PREFIX}{:08x}.new", crc32fast::hash(snapshot)));
         let packed =
             zstd::encode_all(snapshot.as_slice(), 1).map_err(|cause| io_error("compress", &path, cause))?;
@@ -60,18 +45,18 @@ impl StagedSnapshot {
     }
 
     /// Durably renames the temporary Raft snapshot file to its final name with sequence number `number`.
-    pub fn commit(self, directory: &Path, number: u64) -> Result<(), SnapshotError> {
+    pub fn commit(self, directory: &Path, number: u64) -> Result<(), WalError> {
         let path = path_of(directory, number);
         std::fs::rename(&self.path, &path).map_err(|cause| io_error("rename a snapshot to", &path, cause))?;
-        Ok(sync_directory_of(&path)?)
+        sync_directory_of(&path)
     }
 }
 
 /// Reads, verifies and decompresses the Raft snapshot file with sequence number `number`.
-pub fn read(directory: &Path, number: u64) -> Result<Vec<u8>, SnapshotError> {
+pub fn read(directory: &Path, number: u64) -> Result<Vec<u8>, WalError> {
     let path = path_of(directory, number);
     let bytes = std::fs::read(&path).map_err(|cause| io_error("read", &path, cause))?;
-    unpack(&bytes).map_err(|problem| SnapshotError::Corrupt { path, problem })
+    unpack(&bytes).map_err(|problem| WalError::CorruptSnapshot { path, problem })
 }
 
 fn unpack(bytes: &[u8]) -> Result<Vec<u8>, String> {
@@ -84,7 +69,7 @@ fn unpack(bytes: &[u8]) -> Result<Vec<u8>, String> {
 }
 
 /// Removes all Raft snapshot files except the one with sequence number `number`.
-pub fn remove_others(directory: &Path, number: u64) -> Result<(), SnapshotError> {
+pub fn remove_others(directory: &Path, number: u64) -> Result<(), WalError> {
     let kept = path_of(directory, number);
     for path in list(directory)?.into_iter().filter(|path| *path != kept) {
         std::fs::remove_file(&path).map_err(|cause| io_error("remove", &path, cause))?;
@@ -93,7 +78,7 @@ pub fn remove_others(directory: &Path, number: u64) -> Result<(), SnapshotError>
 }
 
 /// Lists all Raft snapshot files, including temporary ones.
-pub fn list(directory: &Path) -> Result<Vec<PathBuf>, SnapshotError> {
+pub fn list(directory: &Path) -> Result<Vec<PathBuf>, WalError> {
     let list =
         || std::fs::read_dir(directory)?.map(|item| Ok(item?.path())).collect::<std::io::Result<Vec<_>>>();
     let mut paths = list().map_err(|cause| io_error("list", directory, cause))?;

@@ -36,7 +36,7 @@ pub struct Wal {
     buffer: Vec<u8>,
 }
 
-/// An error reading or writing the WAL file.
+/// An error reading or writing the WAL file, or the Raft snapshot file that it refers to.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
     /// A file system operation failed.
@@ -71,6 +71,13 @@ pub enum WalError {
         offset: u64,
         /// Sequence number of the corrupt record in the write-ahead log.
         sequence: u64,
+    },
+    /// A Raft snapshot file is corrupt.
+    #[error("{path} is corrupt: {problem}; restore the file from a backup, or replace this scheduler")]
+    CorruptSnapshot {
+        path: PathBuf,
+        /// The integrity check that the Raft snapshot file failed, such as "checksum mismatch".
+        problem: String,
     },
     /// A record is larger than the write-ahead log's format allows.
     #[error("a record of {bytes} bytes is too large for {path}")]
@@ -150,11 +157,6 @@ impl Wal {
         self.sequence += 1;
         self.buffer = frame;
         Ok(())
-    }
-
-    /// Returns the used size of the write-ahead log file, excluding preallocated space.
-    pub fn len_bytes(&self) -> u64 {
-        self.end
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), WalError> {

@@ -6,7 +6,7 @@ use crate::api::error::refusal_status;
 use crate::raft::error::ReadError;
 use dray_model::{LogMismatch, LogPosition, NodeName};
 use dray_proto::status::with_reason;
-use scheduler_core::{Command, Op, Refusal};
+use scheduler_core::{Op, Refusal};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -56,7 +56,7 @@ impl SessionService {
             return Ok(());
         }
         let op = Op::HoldCluster { node: node.clone(), seen };
-        self.cluster.propose_local(Command::new(0, op)).await?.result.map_err(refusal_status)?;
+        self.cluster.propose_as_leader(op).await?;
         self.contacts.admission().record_response(term, &node);
         tracing::error!(%node, "the cluster is on hold: {}; see docs/recovery.md", LogMismatch::Behind { seen });
         Ok(())

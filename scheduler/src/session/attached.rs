@@ -3,23 +3,21 @@
 
 use super::SessionService;
 use super::reports::PendingReports;
-use crate::api::error::refusal_status;
+use crate::api::error::invalid;
 use crate::cluster::Cluster;
 use crate::raft::error::ProposeError;
 use crate::session_registry::{SessionRegistry, SessionSignals};
 use crate::transfers::ProgressTracker;
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
-use dray_proto::convert::{ValidationError, histories_to_wire, report_from_wire};
-use dray_proto::status::not_leader;
+use dray_proto::convert::{histories_to_wire, report_from_wire};
 use dray_proto::v1 as wire;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use scheduler_core::apply::{drop_foreign, is_redundant};
 use scheduler_core::assignment::{assignment_with, diff_to_send, lacks_images};
 use scheduler_core::liveness::HeartbeatAction;
-use scheduler_core::replica::AppliedProposal;
-use scheduler_core::{ClusterVersion, Command, State};
+use scheduler_core::{ClusterVersion, Reply, State};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
@@ -27,8 +25,7 @@ use tonic::{Status, Streaming};
 use wire::agent_message::Message::{Heartbeat, Hello, Progress, Report, Usage};
 use wire::scheduler_message::Message;
 
-type SessionResponse = Result<wire::SchedulerMessage, Status>;
-type ResponseSender = mpsc::Sender<SessionResponse>;
+type ResponseSender = mpsc::Sender<Result<wire::SchedulerMessage, Status>>;
 
 /// Interval for recomputing a node's assignment while the node lacks a container image. This polls because a
 /// change in which nodes hold the image, and can supply it, triggers no notification.
@@ -54,7 +51,7 @@ pub(super) struct ActiveSession {
     lacks_images: bool,
     pending_reports: PendingReports,
     /// In-flight Raft proposals that carry this node's status reports.
-    proposals: FuturesUnordered<BoxFuture<'static, Result<AppliedProposal, ProposeError>>>,
+    proposals: FuturesUnordered<BoxFuture<'static, Result<Reply, ProposeError>>>,
     /// The node's heartbeat that can't be acknowledged until a Raft quorum has confirmed that this scheduler
     /// is still the leader.
     confirming: FuturesUnordered<BoxFuture<'static, Option<u64>>>,
@@ -114,9 +111,8 @@ impl ActiveSession {
                     Ok(Some(message)) => if let Err(status) = self.handle_message(message) { return Some(status) },
                     Ok(None) | Err(_) => return None,
                 },
-                Some(result) = self.proposals.next() => {
-                    if let Err(status) = check_proposal(result) { return Some(status) }
-                }
+                // A report may be lost, so end the session: the agent reports everything when it reconnects.
+                Some(result) = self.proposals.next() => if let Err(error) = result { return Some(error.into()) },
                 Some(confirmed) = self.confirming.next() => self.acknowledge(confirmed),
                 () = signals.changed.notified(), if !changed => changed = true,
                 _ = refresh.tick(), if self.lacks_images && !changed => changed = true,
@@ -135,27 +131,22 @@ impl ActiveSession {
 
     fn handle_message(&mut self, message: wire::AgentMessage) -> Result<(), Status> {
         match message.message {
-            Some(Report(report)) => Ok(self.pending_reports.add(report)?),
+            Some(Report(report)) => self.pending_reports.add(report)?,
             Some(Heartbeat(_)) if self.cluster.handle().view(State::cluster_version) > self.level => {
-                Err(self.superseded())
+                return Err(self.superseded());
             }
             Some(Heartbeat(wire::Heartbeat { sequence, generation })) => {
                 match self.contacts.heartbeat(&self.name, self.session, generation) {
-                    HeartbeatAction::Acknowledge => {
-                        self.unconfirmed = Some(sequence);
-                        Ok(())
-                    }
-                    HeartbeatAction::Close => Err(self.superseded()),
+                    HeartbeatAction::Acknowledge => self.unconfirmed = Some(sequence),
+                    HeartbeatAction::Close => return Err(self.superseded()),
                 }
             }
-            Some(Progress(progress)) => self.record_progress(progress),
-            Some(Usage(report)) => {
-                self.record_usage(&report);
-                Ok(())
-            }
-            Some(Hello(_)) => Err(ValidationError::field("hello", "must be sent only once").into()),
-            None => Err(ValidationError::field("message", "is required").into()),
+            Some(Progress(progress)) => self.record_progress(progress)?,
+            Some(Usage(report)) => self.record_usage(&report),
+            Some(Hello(_)) => return Err(invalid("hello", "must be sent only once")),
+            None => return Err(invalid("message", "is required")),
         }
+        Ok(())
     }
 
     /// Records the node's resource usage, and sends the node the usage histories of tasks that migrated to
@@ -204,7 +195,7 @@ impl ActiveSession {
         if self.cluster.handle().status().is_leader {
             Status::aborted("the node agent's session with the leader has ended; the agent must reconnect")
         } else {
-            not_leader(self.cluster.leader_address().as_deref())
+            self.cluster.not_leader()
         }
     }
 
@@ -221,7 +212,7 @@ impl ActiveSession {
             return;
         }
         let cluster = self.cluster.clone();
-        self.proposals.push(Box::pin(async move { cluster.propose_local(Command::new(0, op)).await }));
+        self.proposals.push(Box::pin(async move { cluster.propose_as_leader(op).await }));
     }
 
     /// Asks a Raft quorum to confirm that this scheduler is still the leader, so that the node's latest
@@ -268,10 +259,4 @@ impl ActiveSession {
         self.sent = Some(next);
         Some(wire::SchedulerMessage { message: Some(message) })
     }
-}
-
-/// Checks the result of proposing a node's status report to Raft. An error ends the agent's session, because
-/// the report may be lost; the agent reports everything again when it reconnects.
-fn check_proposal(result: Result<AppliedProposal, ProposeError>) -> Result<(), Status> {
-    result?.result.map(|_| ()).map_err(refusal_status)
 }

@@ -58,10 +58,8 @@ impl PendingReports {
         truncate_texts(&mut report);
         let bytes = self.bytes + report.encoded_len();
         if bytes > PENDING_BYTES_MAX {
-            return Err(ValidationError::field(
-                "report",
-                format!("pending reports exceed {PENDING_BYTES_MAX} bytes"),
-            ));
+            let problem = format!("pending reports exceed {PENDING_BYTES_MAX} bytes");
+            return Err(ValidationError::field("report", problem));
         }
         let tasks: Vec<TaskReport> = convert_all(report.tasks)?;
         let mut migrations: Vec<MigrationReport> = convert_all(report.migrations)?;
@@ -69,10 +67,8 @@ impl PendingReports {
         let checkpoints: Vec<CheckpointReport> = convert_all(report.checkpoints)?;
         let images: Vec<ImageReport> = convert_all(report.images)?;
         if self.batch.images.len() + images.len() > IMAGES_MAX {
-            return Err(ValidationError::field(
-                "images",
-                format!("exceeds the limit of {IMAGES_MAX} images"),
-            ));
+            let problem = format!("exceeds the limit of {IMAGES_MAX} images");
+            return Err(ValidationError::field("images", problem));
         }
         let discarded = report.discarded_volumes.iter().map(|dir| dir.parse::<VolumeDir>());
         let discarded = discarded.collect::<Result<Vec<_>, _>>();
