@@ -52,31 +52,31 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     timing::check(&voters, liveness).await?;
     let (handle, failure) = in_runtime(raft_runtime, || start_replica(&config, &voters))?;
     let cluster = Cluster::new(handle, voters, liveness, vault);
-    let contacts = SessionRegistry::new(liveness);
+    let sessions = SessionRegistry::new(liveness);
     let stop = CancellationToken::new();
     // Also stops the servers if startup fails.
     let _stop_on_drop = stop.drop_guard_ref();
     let transfers = ProgressTracker::default();
-    let places = EndpointsService::new(cluster.clone());
+    let endpoints = EndpointsService::new(cluster.clone());
     let agents = AgentChannels::new(credentials.clone());
     let pull = Api::new(cluster.clone(), credentials.clone(), transfers.clone()).puller();
     let services = Services {
         cluster: cluster.clone(),
-        contacts: contacts.clone(),
+        sessions: sessions.clone(),
         transfers: transfers.clone(),
-        endpoints: places.clone(),
+        endpoints: endpoints.clone(),
         credentials,
     };
     let tcp = tokio::spawn(services.serve_tcp(config.listen, raft_runtime, stop.clone())?);
     let unix = tokio::spawn(services.serve_unix(&config.unix_socket, stop.clone())?);
     let mut background = JoinSet::new();
     background.spawn(transfers::follow_leader(cluster.clone(), transfers.clone()));
-    background.spawn(notifier::run(cluster.clone(), contacts.clone()));
-    background.spawn(upgrade::run(cluster.clone(), contacts.clone()));
-    background.spawn(contacts.clone().observe_leaders(cluster.clone()));
-    background.spawn(places.run());
+    background.spawn(notifier::run(cluster.clone(), sessions.clone()));
+    background.spawn(upgrade::run(cluster.clone(), sessions.clone()));
+    background.spawn(sessions.clone().observe_leaders(cluster.clone()));
+    background.spawn(endpoints.run());
     let planning = config.planning();
-    background.spawn(Leader { cluster: cluster.clone(), contacts, transfers, agents, planning, pull }.run());
+    background.spawn(Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run());
     tracing::info!(id = config.id, listen = %config.listen, "serving");
     let ended = wait_for_shutdown(failure).await;
     if ended.is_ok() {

@@ -45,28 +45,28 @@ enum BootstrapError {
 /// # Errors
 /// Fails if a scheduler is unreachable, or if there are signs of an earlier cluster.
 pub async fn run(cluster: &Cluster, request: &BootstrapRequest) -> Result<BootstrapResponse, Status> {
-    let founding = match plan(&cluster.statuses().await, request)? {
-        BootstrapPlan::Initialize(founding) => founding,
+    let members = match plan(&cluster.statuses().await, request)? {
+        BootstrapPlan::Initialize(members) => members,
         BootstrapPlan::Exists(cluster_id) => return Ok(BootstrapResponse { cluster_id, created: false }),
     };
     let found = cluster.voters().values().map(async |voter| match &voter.channel {
-        None => bootstrap_local(cluster, founding.clone()).await,
+        None => bootstrap_local(cluster, members.clone()).await,
         Some(channel) => RaftClient::new(channel.clone())
-            .initialize(InitializeRequest { nonces: founding.0.clone() })
+            .initialize(InitializeRequest { nonces: members.0.clone() })
             .await
             .map(drop),
     });
     try_join_all(found).await?;
-    Ok(BootstrapResponse { cluster_id: founding.cluster().to_string(), created: true })
+    Ok(BootstrapResponse { cluster_id: members.cluster().to_string(), created: true })
 }
 
 /// Initializes this scheduler as a member of the new cluster.
 ///
 /// # Errors
-/// Fails if this scheduler belongs to another cluster, or if `founding` lacks this process's nonce.
-pub async fn bootstrap_local(cluster: &Cluster, founding: BootstrapMembers) -> Result<(), Status> {
-    let (id, cluster_id) = (cluster.id(), founding.cluster());
-    let found = cluster.handle().bootstrap(founding).await;
+/// Fails if this scheduler belongs to another cluster, or if `members` lacks this process's nonce.
+pub async fn bootstrap_local(cluster: &Cluster, members: BootstrapMembers) -> Result<(), Status> {
+    let (id, cluster_id) = (cluster.id(), members.cluster());
+    let found = cluster.handle().bootstrap(members).await;
     let found = found.ok_or_else(|| Status::unavailable(format!("scheduler {id} is shutting down")))?;
     found.map_err(|error| Status::failed_precondition(format!("scheduler {id}: {error}")))?;
     tracing::info!(cluster = %cluster_id, "bootstrapped the cluster");
@@ -85,12 +85,12 @@ fn plan(schedulers: &[SchedulerStatus], request: &BootstrapRequest) -> Result<Bo
     if let Some(other) = schedulers.iter().find(differs) {
         return Err(BootstrapError::ConfigsDiffer(first.id, other.id));
     }
-    let founding = BootstrapMembers(schedulers.iter().map(|one| (one.id, one.bootstrap_nonce)).collect());
+    let members = BootstrapMembers(schedulers.iter().map(|one| (one.id, one.bootstrap_nonce)).collect());
     if let Some(member) = schedulers.iter().find(|one| !one.cluster_id.is_empty()) {
         let cluster = member.cluster_id.clone();
         return match schedulers.iter().find(|one| one.cluster_id != cluster) {
             None => Ok(BootstrapPlan::Exists(cluster)),
-            Some(_) if cluster == founding.cluster().to_string() => Ok(BootstrapPlan::Initialize(founding)),
+            Some(_) if cluster == members.cluster().to_string() => Ok(BootstrapPlan::Initialize(members)),
             Some(other) => Err(BootstrapError::HasCluster { id: member.id, cluster, other: other.id }),
         };
     }
@@ -98,7 +98,7 @@ fn plan(schedulers: &[SchedulerStatus], request: &BootstrapRequest) -> Result<Bo
         Some((node, reason)) => {
             Err(BootstrapError::NodesOfAnotherCluster { node: node.clone(), reason: reason.clone() })
         }
-        None => Ok(BootstrapPlan::Initialize(founding)),
+        None => Ok(BootstrapPlan::Initialize(members)),
     }
 }
 
@@ -131,17 +131,17 @@ mod tests {
         plan(&schedulers, &BootstrapRequest { force })
     }
 
-    fn founding() -> BootstrapMembers {
+    fn members() -> BootstrapMembers {
         BootstrapMembers([(1, 10), (2, 20)].into())
     }
 
     #[test]
     fn bootstrap_is_idempotent_and_resumable() {
-        let id = founding().cluster().to_string();
-        assert_eq!(check(false, |_| {}), Ok(BootstrapPlan::Initialize(founding())));
+        let id = members().cluster().to_string();
+        assert_eq!(check(false, |_| {}), Ok(BootstrapPlan::Initialize(members())));
         assert_eq!(
             check(false, |all| all[1].cluster_id = id.clone()),
-            Ok(BootstrapPlan::Initialize(founding()))
+            Ok(BootstrapPlan::Initialize(members()))
         );
         let restarted = check(false, |all| all.iter_mut().for_each(|one| one.cluster_id = "c".into()));
         assert_eq!(restarted, Ok(BootstrapPlan::Exists("c".into())));
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn wiped_scheduler_is_not_bootstrapped_again() {
         let wiped = check(true, |all| {
-            all[0].cluster_id = founding().cluster().to_string();
+            all[0].cluster_id = members().cluster().to_string();
             all[1].bootstrap_nonce = 21;
         });
         assert!(matches!(wiped, Err(BootstrapError::HasCluster { id: 1, other: 2, .. })), "{wiped:?}");
@@ -174,6 +174,6 @@ mod tests {
         let calls =
             |all: &mut [SchedulerStatus; 2]| all[1].refused_nodes = [("n".into(), "why".into())].into();
         assert!(matches!(check(false, calls), Err(BootstrapError::NodesOfAnotherCluster { .. })));
-        assert_eq!(check(true, calls), Ok(BootstrapPlan::Initialize(founding())));
+        assert_eq!(check(true, calls), Ok(BootstrapPlan::Initialize(members())));
     }
 }

@@ -189,13 +189,13 @@ impl Cluster {
 
     /// Rejects an operation that needs a newer cluster version, naming the schedulers that block the upgrade.
     async fn check_cluster_version(&self, op: &Op) -> Result<(), ProposeError> {
-        let (needs, level) = (op.min_version(), self.handle.view(State::cluster_version));
-        if needs <= level {
+        let (needs, current) = (op.min_version(), self.handle.view(State::cluster_version));
+        if needs <= current {
             return Ok(());
         }
         let behind = self.statuses().await.into_iter().filter_map(|one| upgrade_blocker(&one, needs));
         let behind = behind.collect::<Vec<_>>().join(", ");
-        Err(ProposeError::ClusterVersionTooOld { needs, level, behind })
+        Err(ProposeError::ClusterVersionTooOld { needs, current, behind })
     }
 
     /// Generates a request ID that is unique in the cluster.
@@ -327,14 +327,14 @@ fn classify_forward_error(status: Status) -> ProposeError {
 }
 
 /// Returns why a scheduler blocks the upgrade to a cluster version, or `None` if it doesn't.
-pub fn upgrade_blocker(status: &SchedulerStatus, level: ClusterVersion) -> Option<String> {
+pub fn upgrade_blocker(status: &SchedulerStatus, current: ClusterVersion) -> Option<String> {
     let id = status.id;
     if !status.reachable {
         return Some(format!("scheduler {id} is unreachable"));
     }
     let supported = ClusterVersion::from_number(status.cluster_version);
     let version = &status.version;
-    (supported < level)
+    (supported < current)
         .then(|| format!("scheduler {id} ({version}) supports cluster versions up to {supported}"))
 }
 

@@ -227,10 +227,10 @@ fn max_cluster_version(configured: Option<u32>) -> Result<ClusterVersion, String
         ClusterVersion::LATEST
     };
     match configured.map(ClusterVersion::from_number) {
-        Some(level) if level < ClusterVersion::FIRST => {
+        Some(version) if version < ClusterVersion::FIRST => {
             Err(format!("cluster_version_max: must be at least {}", ClusterVersion::FIRST))
         }
-        Some(level) => Ok(level.min(supported)),
+        Some(version) => Ok(version.min(supported)),
         None => Ok(supported),
     }
 }

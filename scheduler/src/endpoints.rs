@@ -99,10 +99,10 @@ impl EndpointsService {
     /// whether the catalog changed. Lock order: the cluster state first, then [`EndpointState`].
     fn catch_up(&self) -> bool {
         self.cluster.handle().view_with_ring(|state, ring| {
-            let mut board = self.shared.lock();
-            let moved = board.map.catch_up(state, ring);
-            board.subscribers.moved(&moved);
-            board.catalog.catch_up(state, ring)
+            let mut shared = self.shared.lock();
+            let moved = shared.map.catch_up(state, ring);
+            shared.subscribers.moved(&moved);
+            shared.catalog.catch_up(state, ring)
         })
     }
 
@@ -242,17 +242,18 @@ impl NodeStream {
     }
 
     fn update_subscription(&self, request: EndpointSubscription) -> Result<(), Status> {
-        let mut board = self.shared.lock();
-        board.subscribers.unsubscribe(self.id, &request.unsubscribe);
-        let followed = board.subscribers.subscribe(self.id, request.subscribe);
+        let mut shared = self.shared.lock();
+        shared.subscribers.unsubscribe(self.id, &request.unsubscribe);
+        let followed = shared.subscribers.subscribe(self.id, request.subscribe);
         followed.map_err(|error| Status::resource_exhausted(error.to_string()))
     }
 
     fn next_response(&mut self) -> Result<wire::EndpointUpdateResponse, Status> {
-        let mut board = self.shared.lock();
-        let owed = board.subscribers.take_pending(self.id);
-        let owed = owed.ok_or_else(|| Status::aborted("superseded by a newer stream from the same node"))?;
-        let catalog = self.catalog.as_mut().and_then(|reader| board.catalog.since(&mut reader.read));
-        Ok(EndpointUpdate { catalog, ..board.map.look_up(owed) }.into())
+        let mut shared = self.shared.lock();
+        let pending = shared.subscribers.take_pending(self.id);
+        let pending =
+            pending.ok_or_else(|| Status::aborted("superseded by a newer stream from the same node"))?;
+        let catalog = self.catalog.as_mut().and_then(|reader| shared.catalog.since(&mut reader.read));
+        Ok(EndpointUpdate { catalog, ..shared.map.look_up(pending) }.into())
     }
 }

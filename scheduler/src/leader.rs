@@ -57,7 +57,7 @@ const LOG_TAIL_CHARS: usize = 2_000;
 /// The reconciliation loop's dependencies.
 pub struct Leader {
     pub cluster: Cluster,
-    pub contacts: SessionRegistry,
+    pub sessions: SessionRegistry,
     pub transfers: ProgressTracker,
     pub agents: AgentChannels,
     pub planning: PlannerConfig,
@@ -68,18 +68,18 @@ impl Leader {
     /// Runs the reconciliation loop whenever this scheduler is the Raft leader. Returns when its Raft replica
     /// stops.
     pub async fn run(self) {
-        let Leader { cluster, contacts, transfers, .. } = &self;
+        let Leader { cluster, sessions, transfers, .. } = &self;
         let mut raft_status = cluster.handle().subscribe_status();
         while let Ok(term) = raft_status.wait_for(|now| now.is_leader).await.map(|now| now.term) {
-            let is_open = cluster.handle().view(|state| contacts.admission().is_open(state, term));
+            let is_open = cluster.handle().view(|state| sessions.admission().is_open(state, term));
             if !is_open || cluster.handle().read_index().await.is_none() {
                 sleep(Duration::from_millis(10)).await;
                 continue;
             }
             tracing::info!(term, "acquired leadership");
-            contacts.begin_term(cluster.handle().view(CheckpointAssignments::of));
+            sessions.begin_term(cluster.handle().view(CheckpointAssignments::of));
             self.lead(term, &mut raft_status).await;
-            contacts.end_term();
+            sessions.end_term();
             transfers.clear();
             cluster.with_metrics(|_, metrics, _| *metrics = Metrics::default());
             tracing::info!(term, "lost leadership");
@@ -103,7 +103,7 @@ impl Leader {
                 CHECK_INTERVAL
             };
             if next_check <= started {
-                let liveness = self.cluster.handle().view(|state| self.contacts.check_liveness(state));
+                let liveness = self.cluster.handle().view(|state| self.sessions.check_liveness(state));
                 planning.silent = liveness.silent;
                 steps.extend(liveness.verdicts.into_iter().map(liveness_step));
                 next_check = started + pause;
@@ -244,8 +244,8 @@ async fn fetch_log_tail(
         };
         let mut responses = agents.peer_client(node, address)?.logs(request).await?.into_inner();
         let mut tail = String::new();
-        while let Some(answer) = responses.message().await? {
-            answer.lines.iter().for_each(|line| tail.push_str(&String::from_utf8_lossy(&line.text)));
+        while let Some(response) = responses.message().await? {
+            response.lines.iter().for_each(|line| tail.push_str(&String::from_utf8_lossy(&line.text)));
         }
         if !tail.trim().is_empty() {
             let from =

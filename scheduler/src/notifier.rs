@@ -12,17 +12,16 @@ const WAKE_BATCH_SIZE: usize = 32;
 
 /// After each cluster state change, wakes the sessions of the node agents that it affects. Returns when this
 /// scheduler's Raft replica stops.
-pub async fn run(cluster: Cluster, contacts: SessionRegistry) {
+pub async fn run(cluster: Cluster, sessions: SessionRegistry) {
     let mut applied = cluster.handle().subscribe_applied();
     while applied.changed().await.is_ok() {
         let affected = cluster.handle().take_affected();
         if !affected.is_empty() {
             let checkpoint_assignments =
                 affected.checkpoints.then(|| cluster.handle().view(CheckpointAssignments::of));
-            for sessions in
-                contacts.affected_sessions(&affected, checkpoint_assignments).chunks(WAKE_BATCH_SIZE)
+            for batch in sessions.affected_sessions(&affected, checkpoint_assignments).chunks(WAKE_BATCH_SIZE)
             {
-                sessions.iter().for_each(|session| session.notify_one());
+                batch.iter().for_each(|session| session.notify_one());
                 yield_now().await;
             }
         }

@@ -41,7 +41,7 @@ pub struct Services {
     /// The replicated cluster state.
     pub cluster: Cluster,
     /// The registry of agent sessions.
-    pub contacts: SessionRegistry,
+    pub sessions: SessionRegistry,
     /// Progress of running migrations.
     pub transfers: ProgressTracker,
     /// The service that streams endpoint locations to nodes.
@@ -70,7 +70,7 @@ impl Services {
         let mut builder = self.user_routes()?;
         let (cluster, transfers) = (|| self.cluster.clone(), || self.transfers.clone());
         let sessions =
-            SessionService { cluster: cluster(), contacts: self.contacts.clone(), transfers: transfers() };
+            SessionService { cluster: cluster(), sessions: self.sessions.clone(), transfers: transfers() };
         builder.add_service(InterceptedService::new(sessions.server(), nodes_only));
         builder.add_service(RaftService { cluster: cluster(), transfers: transfers() }.server());
         builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));

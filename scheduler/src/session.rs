@@ -52,7 +52,7 @@ const HELLO_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug, Clone)]
 pub struct SessionService {
     pub cluster: Cluster,
-    pub contacts: SessionRegistry,
+    pub sessions: SessionRegistry,
     pub transfers: ProgressTracker,
 }
 
@@ -77,21 +77,21 @@ impl SessionService {
     async fn register(
         &self,
         name: &NodeName,
-        about: NodeInfo,
+        info: NodeInfo,
         protocol: ProtocolRange,
     ) -> Result<Attachment, Status> {
-        let level = self.cluster.handle().view(State::cluster_version);
-        check_agent(name, &protocol, level)?;
-        let op = Op::RegisterNode { name: name.clone(), info: Box::new(about) };
+        let cluster_version = self.cluster.handle().view(State::cluster_version);
+        check_agent(name, &protocol, cluster_version)?;
+        let op = Op::RegisterNode { name: name.clone(), info: Box::new(info) };
         let applied = self.cluster.propose_local(Command::new(0, op)).await?;
         let Reply::Session { session } = applied.result.map_err(refusal_status)? else {
             return Err(Status::internal("node registration did not return a session"));
         };
         self.cluster.handle().wait_applied(applied.index).await;
         let leader = || self.cluster.not_leader();
-        let signals = self.contacts.register(name, session, *protocol.end()).ok_or_else(leader)?;
+        let signals = self.sessions.register(name, session, *protocol.end()).ok_or_else(leader)?;
         let welcome = self.cluster.handle().view(|state| self.welcome(state, name));
-        Ok(Attachment { session, level, welcome, signals })
+        Ok(Attachment { session, cluster_version, welcome, signals })
     }
 
     /// Records in the Raft log the volumes on a node's disk that the cluster state doesn't know. Must
@@ -112,7 +112,7 @@ impl SessionService {
     }
 
     fn welcome(&self, state: &State, name: &NodeName) -> wire::Welcome {
-        let timing = self.contacts.timing();
+        let timing = self.sessions.timing();
         wire::Welcome {
             cluster_cidr: state.cidr().to_string(),
             overlay_ip: state.node(name).map(|node| node.overlay_ip.to_string()).unwrap_or_default(),
@@ -127,7 +127,7 @@ impl SessionService {
 struct Attachment {
     session: u64,
     /// The cluster version, read just before the node was registered.
-    level: ClusterVersion,
+    cluster_version: ClusterVersion,
     welcome: wire::Welcome,
     signals: SessionSignals,
 }
@@ -142,19 +142,20 @@ impl AgentSession for SessionService {
         let mut hello = hello(&mut messages).await?;
         let volumes = std::mem::take(&mut hello.volumes);
         let (protocol, seen) = (hello.oldest_protocol..=hello.protocol, hello.seen.map(Into::into));
-        let (name, about) = hello.try_into()?;
+        let (name, info) = hello.try_into()?;
         if name != holder {
             return Err(auth::denied(format!("the certificate of {holder} is not valid for node {name}")));
         }
         self.admit(&name, seen).await?;
-        let Attachment { session, level, welcome, signals } = self.register(&name, about, protocol).await?;
+        let Attachment { session, cluster_version, welcome, signals } =
+            self.register(&name, info, protocol).await?;
         self.record_unknown_volumes(&name, volumes).await?;
         tracing::info!(node = %name, "agent attached");
         let (queue, responses) = mpsc::channel(SESSION_QUEUE_LEN);
         let welcome = wire::SchedulerMessage { message: Some(Message::Welcome(welcome)) };
         // This can't fail: the queue is empty and its receiver is still in scope.
         let _ = queue.try_send(Ok(welcome));
-        let attached = ActiveSession::new((name, session, level), self.clone(), queue);
+        let attached = ActiveSession::new((name, session, cluster_version), self.clone(), queue);
         tokio::spawn(attached.run(messages, signals));
         Ok(Response::new(ReceiverStream::new(responses)))
     }

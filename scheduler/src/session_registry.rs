@@ -150,16 +150,16 @@ impl SessionRegistry {
     /// also stores the new list of checkpoints that each node must take and keep.
     pub fn affected_sessions(
         &self,
-        concerned: &AffectedNodes,
+        affected: &AffectedNodes,
         checkpoint_assignments: Option<CheckpointAssignments>,
     ) -> Vec<Arc<Notify>> {
         let mut term = self.term.lock();
-        let mut nodes = concerned.nodes.clone();
+        let mut nodes = affected.nodes.clone();
         if let Some(checkpoint_assignments) = checkpoint_assignments {
             nodes.extend(checkpoint_assignments.changed_since(&term.checkpoint_assignments).cloned());
             term.checkpoint_assignments = Arc::new(checkpoint_assignments);
         }
-        match concerned.all {
+        match affected.all {
             true => term.sessions.values().map(|open| open.changed.clone()).collect(),
             false => nodes.iter().filter_map(|n| Some(term.sessions.get(n)?.changed.clone())).collect(),
         }

@@ -33,15 +33,15 @@ pub type ProgressSender = mpsc::Sender<Result<wire::TransferProgress, Status>>;
 impl ProgressTracker {
     /// Records the progress that an agent reported for a migration.
     pub fn record(&self, id: MigrationId, progress: TransferStatus) {
-        self.latest.send_if_modified(|board| board.insert(id, progress) != Some(progress));
+        self.latest.send_if_modified(|progress_by_id| progress_by_id.insert(id, progress) != Some(progress));
     }
 
     /// Drops the progress of migrations for which `is_open` returns false.
     pub fn retain(&self, is_open: impl Fn(MigrationId) -> bool) {
-        self.latest.send_if_modified(|board| {
-            let before = board.len();
-            board.retain(|id, _| is_open(*id));
-            board.len() < before
+        self.latest.send_if_modified(|progress_by_id| {
+            let before = progress_by_id.len();
+            progress_by_id.retain(|id, _| is_open(*id));
+            progress_by_id.len() < before
         });
     }
 
@@ -69,18 +69,18 @@ impl ProgressTracker {
         self.latest.borrow().keys().copied().collect()
     }
 
-    fn replace(&self, board: ProgressByMigration) {
+    fn replace(&self, progress_by_id: ProgressByMigration) {
         self.latest.send_if_modified(|old| {
-            let changed = *old != board;
-            *old = board;
+            let changed = *old != progress_by_id;
+            *old = progress_by_id;
             changed
         });
     }
 }
 
 /// Converts the progress of all migrations to its protobuf message.
-pub fn to_wire(board: &ProgressByMigration) -> wire::TransferProgress {
-    let migrations = board.iter().map(|(id, progress)| (*id, *progress).into());
+pub fn to_wire(progress_by_id: &ProgressByMigration) -> wire::TransferProgress {
+    let migrations = progress_by_id.iter().map(|(id, progress)| (*id, *progress).into());
     wire::TransferProgress { migrations: migrations.collect() }
 }
 
@@ -91,16 +91,16 @@ fn from_wire(message: wire::TransferProgress) -> Result<ProgressByMigration, Val
 /// Streams rate-limited migration progress updates to one Raft follower, until this scheduler loses
 /// leadership.
 pub async fn stream_to_follower(cluster: Cluster, transfers: ProgressTracker, to: ProgressSender) {
-    let (mut board, mut raft_status) = (transfers.subscribe(), cluster.handle().subscribe_status());
+    let (mut progress_by_id, mut raft_status) = (transfers.subscribe(), cluster.handle().subscribe_status());
     loop {
-        let message = to_wire(&board.borrow_and_update());
+        let message = to_wire(&progress_by_id.borrow_and_update());
         if to.send(Ok(message)).await.is_err() {
             return;
         }
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         // Cancel safe: all three arms only signal a change.
         tokio::select! {
-            changed = board.changed() => if changed.is_err() { return },
+            changed = progress_by_id.changed() => if changed.is_err() { return },
             _ = raft_status.wait_for(|raft_status| !raft_status.is_leader) => return,
             () = to.closed() => return,
         }
@@ -124,7 +124,7 @@ pub async fn follow_leader(cluster: Cluster, transfers: ProgressTracker) {
 async fn copy(mut stream: Streaming<wire::TransferProgress>, transfers: &ProgressTracker) {
     while let Ok(Some(message)) = stream.message().await {
         match from_wire(message) {
-            Ok(board) => transfers.replace(board),
+            Ok(progress_by_id) => transfers.replace(progress_by_id),
             Err(error) => {
                 return tracing::warn!(%error, "received invalid migration progress from the leader");
             }
@@ -144,8 +144,8 @@ mod tests {
         transfers.record(MigrationId(1), progress);
         transfers.record(MigrationId(2), TransferStatus::default());
         assert!(receiver.has_changed().unwrap());
-        let board = receiver.borrow_and_update().clone();
-        assert_eq!(from_wire(to_wire(&board)).unwrap(), board);
+        let progress_by_id = receiver.borrow_and_update().clone();
+        assert_eq!(from_wire(to_wire(&progress_by_id)).unwrap(), progress_by_id);
         transfers.record(MigrationId(1), progress);
         assert!(!receiver.has_changed().unwrap());
         transfers.retain(|id| id == MigrationId(1));

@@ -20,16 +20,20 @@ const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub type ProtocolRange = RangeInclusive<u32>;
 
 /// Returns the agent protocol version for a cluster version. The two numbers increase together.
-fn agent_protocol(level: ClusterVersion) -> u32 {
-    level.number()
+fn agent_protocol(cluster_version: ClusterVersion) -> u32 {
+    cluster_version.number()
 }
 
 /// Checks that an agent supports the cluster's agent protocol version.
 ///
 /// # Errors
 /// Fails if the agent is too old or too new. The message names both versions.
-pub fn check_agent(node: &NodeName, supported: &ProtocolRange, level: ClusterVersion) -> Result<(), Status> {
-    let needed = agent_protocol(level);
+pub fn check_agent(
+    node: &NodeName,
+    supported: &ProtocolRange,
+    cluster_version: ClusterVersion,
+) -> Result<(), Status> {
+    let needed = agent_protocol(cluster_version);
     let (reason, age, nearest) = match needed {
         _ if supported.contains(&needed) => return Ok(()),
         _ if needed > *supported.end() => ("AgentTooOld", "old", supported.end()),
@@ -44,25 +48,25 @@ pub fn check_agent(node: &NodeName, supported: &ProtocolRange, level: ClusterVer
 
 /// Raises the cluster version whenever this scheduler is the Raft leader and all schedulers and node agents
 /// support the next one. Returns when this scheduler's Raft replica stops.
-pub async fn run(cluster: Cluster, contacts: SessionRegistry) {
+pub async fn run(cluster: Cluster, sessions: SessionRegistry) {
     let mut raft_status = cluster.handle().subscribe_status();
     while raft_status.wait_for(|raft_status| raft_status.is_leader).await.is_ok() {
         // A proposal fails if the state or the leader has changed. The next iteration checks again.
-        if let Some(to) = next_cluster_version(&cluster, &contacts).await
+        if let Some(to) = next_cluster_version(&cluster, &sessions).await
             && cluster.propose_as_leader(Op::RaiseClusterVersion { to }).await.is_ok()
         {
-            tracing::info!(level = %to, "raised the cluster version");
+            tracing::info!(cluster_version = %to, "raised the cluster version");
         }
         sleep(UPGRADE_CHECK_INTERVAL).await;
     }
 }
 
 /// Returns the next cluster version if all schedulers and agents support it.
-async fn next_cluster_version(cluster: &Cluster, contacts: &SessionRegistry) -> Option<ClusterVersion> {
+async fn next_cluster_version(cluster: &Cluster, sessions: &SessionRegistry) -> Option<ClusterVersion> {
     let next = cluster.handle().view(State::cluster_version).next();
     let protocol = agent_protocol(next);
     let is_known_here = upgrade_blocker(&cluster.local_status(), next).is_none();
-    if !is_known_here || !cluster.handle().view(|state| contacts.all_support(state, protocol)) {
+    if !is_known_here || !cluster.handle().view(|state| sessions.all_support(state, protocol)) {
         return None;
     }
     let schedulers = cluster.statuses().await;
@@ -75,8 +79,8 @@ mod tests {
 
     #[test]
     fn incompatible_agent_error_names_both_versions() {
-        let check = |speaks, level| {
-            let checked = check_agent(&"node-1".parse().unwrap(), &speaks, level);
+        let check = |speaks, cluster_version| {
+            let checked = check_agent(&"node-1".parse().unwrap(), &speaks, cluster_version);
             checked.err().map(|refused| refused.message().to_owned()).unwrap_or_default()
         };
         assert_eq!(

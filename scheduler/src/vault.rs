@@ -92,7 +92,7 @@ impl Vault {
     /// # Errors
     /// Fails if the vault has no key.
     pub fn seal(&self, id: &SecretId, entries: &SecretEntries) -> Result<SealedValues, VaultError> {
-        self.map_values(id, entries, |keys, place, value| keys.seal(place, value))
+        self.map_values(id, entries, |keys, path, value| keys.seal(path, value))
     }
 
     /// Decrypts the values of a secret.

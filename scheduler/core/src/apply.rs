@@ -169,12 +169,12 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::PutSecret(request) => secrets::put(state, request),
         Op::DeleteSecret { id } => secrets::delete(state, id),
         Op::CreateMigration { tasks, target, overrides, reason, chosen } => {
-            let aim = match (target, chosen) {
+            let selection = match (target, chosen) {
                 (Some(target), _) => TargetSelection::Node(target),
                 (None, Some(chosen)) => TargetSelection::Chosen(chosen),
                 (None, None) => TargetSelection::Best,
             };
-            migrations::create(state, tasks, aim, overrides, reason)
+            migrations::create(state, tasks, selection, overrides, reason)
         }
         Op::Rebalance { trigger, chosen } => migrations::rebalance(state, chosen, *trigger),
         Op::ConfigureBalancer { mode, eagerness, quiet_hours } => {

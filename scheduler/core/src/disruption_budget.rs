@@ -40,8 +40,8 @@ impl<'a> DisruptionBudgets<'a> {
 
 /// Returns how many more tasks of a workload may become unavailable.
 fn remaining_budget(state: &State, workload: &Workload) -> u32 {
-    let Some(may_be_missing) = workload.spec.max_unavailable else { return u32::MAX };
-    available_count(state, workload).saturating_sub(desired_count(workload).saturating_sub(may_be_missing))
+    let Some(max_unavailable) = workload.spec.max_unavailable else { return u32::MAX };
+    available_count(state, workload).saturating_sub(desired_count(workload).saturating_sub(max_unavailable))
 }
 
 /// Checks that the disruption budget lets a drain or the balancer migrate a task, now or after in-progress
@@ -52,10 +52,11 @@ fn remaining_budget(state: &State, workload: &Workload) -> u32 {
 pub(crate) fn check_disruption_budget(state: &State, task: &Task) -> Result<(), Refusal> {
     let Some(workload) = state.workload(&task.id.workload) else { return Ok(()) };
     let Some(max_unavailable) = workload.spec.max_unavailable else { return Ok(()) };
-    let moves = |task: &&Task| task.migration.is_some() && task.observed.is_ready();
-    let moving = u32::try_from(state.desired_tasks_of(workload).filter(moves).count()).unwrap_or(u32::MAX);
+    let is_migrating = |task: &&Task| task.migration.is_some() && task.observed.is_ready();
+    let migrating =
+        u32::try_from(state.desired_tasks_of(workload).filter(is_migrating).count()).unwrap_or(u32::MAX);
     let missing =
-        desired_count(workload).saturating_sub(available_count(state, workload).saturating_add(moving));
+        desired_count(workload).saturating_sub(available_count(state, workload).saturating_add(migrating));
     if missing < max_unavailable || !is_available(state, task) {
         return Ok(());
     }

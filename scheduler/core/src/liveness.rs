@@ -153,10 +153,10 @@ impl LivenessTracker {
     pub fn verdicts(&mut self, state: &State, now_ms: u64) -> Vec<Op> {
         let mut verdicts = Vec::new();
         let sets = state.witnesses().known_at(0);
-        let seats: Vec<_> = sets.map(|witnesses| self.count_witnesses(state, witnesses, now_ms)).collect();
+        let counts: Vec<_> = sets.map(|witnesses| self.count_witnesses(state, witnesses, now_ms)).collect();
         for node in state.nodes().values() {
             let session = self.ensure_session(&node.name, state.session(&node.name).unwrap_or_default());
-            if node.is_ready() && self.check_lost(state, node, session, &seats, now_ms) {
+            if node.is_ready() && self.check_lost(state, node, session, &counts, now_ms) {
                 verdicts.push(Op::MarkNodeLost { node: node.name.clone(), session: session.number });
             }
         }
@@ -183,12 +183,12 @@ impl LivenessTracker {
         state: &State,
         node: &Node,
         session: Session,
-        seats: &[WitnessCounts],
+        counts: &[WitnessCounts],
         now_ms: u64,
     ) -> bool {
         let silent = now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.loss_ms;
         let lost =
-            session.lost || (silent && (node.deleting || self.reaches_enough_witnesses(state, node, seats)));
+            session.lost || (silent && (node.deleting || self.reaches_enough_witnesses(state, node, counts)));
         // A session that has just started may not be in the state yet.
         let lost = lost && state.session(&node.name) == Some(session.number);
         if lost && let Some(session) = self.sessions.get_mut(&node.name) {
@@ -199,10 +199,10 @@ impl LivenessTracker {
 
     /// Whether the leader is in contact with enough witness nodes that the unresponsive node can't renew its
     /// leases on its own. It could do so only if a majority of the witnesses reported no leader.
-    fn reaches_enough_witnesses(&self, state: &State, silent: &Node, seats: &[WitnessCounts]) -> bool {
+    fn reaches_enough_witnesses(&self, state: &State, silent: &Node, counts: &[WitnessCounts]) -> bool {
         let acked_generation = self.sessions.get(&silent.name).map_or(0, |session| session.acked_generation);
         let total = state.witnesses().known_at(acked_generation).count();
-        let later = state.witnesses().known_at(acked_generation).zip(&seats[seats.len() - total..]);
+        let later = state.witnesses().known_at(acked_generation).zip(&counts[counts.len() - total..]);
         later.into_iter().all(|(witnesses, WitnessCounts { total, in_contact })| {
             match witnesses.contains(&silent.name) {
                 true => 2 * in_contact >= *total,

@@ -82,13 +82,13 @@ pub(crate) fn limit_scopes<'a>(members: impl IntoIterator<Item = &'a Migration>)
 /// The number of migration groups in progress on each node and between each pair of nodes. A committed
 /// migration with a lost target node doesn't count, because the target may never come back to finish it.
 pub(crate) fn in_progress(state: &State) -> BTreeMap<LimitScope<'_>, u32> {
-    let rests = |m: &Migration| !m.is_undecided() && !state.is_ready(&m.target);
+    let is_stalled = |m: &Migration| !m.is_undecided() && !state.is_ready(&m.target);
     let mut seen = BTreeSet::new();
     let mut count = BTreeMap::new();
-    for migration in state.migrations().values().filter(|m| m.is_in_progress() && !rests(m)) {
-        for site in scopes_of(migration) {
-            if seen.insert((group_key(migration), site)) {
-                *count.entry(site).or_insert(0) += 1;
+    for migration in state.migrations().values().filter(|m| m.is_in_progress() && !is_stalled(m)) {
+        for scope in scopes_of(migration) {
+            if seen.insert((group_key(migration), scope)) {
+                *count.entry(scope).or_insert(0) += 1;
             }
         }
     }
@@ -99,10 +99,10 @@ pub(crate) fn in_progress(state: &State) -> BTreeMap<LimitScope<'_>, u32> {
 /// are below their limits of concurrent migrations.
 pub(crate) fn can_start(state: &State, members: &[Migration], limit: impl Fn(LimitScope<'_>) -> u32) -> bool {
     let busy = in_progress(state);
-    let place = |site: LimitScope<'_>| busy.get(&site).copied().unwrap_or(0) < limit(site);
+    let has_capacity = |scope: LimitScope<'_>| busy.get(&scope).copied().unwrap_or(0) < limit(scope);
     let open = |node: &NodeName| state.node(node).is_some_and(|node| node.is_schedulable());
     members.iter().all(|m| m.phase == MigrationPhase::Requested && open(&m.target))
-        && limit_scopes(members).into_iter().all(place)
+        && limit_scopes(members).into_iter().all(has_capacity)
 }
 
 /// Whether a migration group whose pre-copy doesn't converge may be forced to freeze.

@@ -144,11 +144,11 @@ impl TaskRequirements {
         state: &State,
         task: &Task,
         template: &Template,
-        carried: RestoreRequirements,
+        restore: RestoreRequirements,
     ) -> TaskRequirements {
         let workload = state.workload(&task.id.workload);
         TaskRequirements {
-            restore: Some(carried),
+            restore: Some(restore),
             source_node: task.node.clone(),
             leftovers: leftovers(state, &task.id),
             firewall: workload.is_some_and(|workload| TaskRequirements::of_spec(&workload.spec).firewall),
@@ -200,11 +200,11 @@ fn feasible_with(
 ) -> Result<(), PlacementBlocker> {
     match &needs.pinned {
         // Taints and affinity don't keep a task from its volumes: it starts on their node and then migrates.
-        Some(home) => check_pinned_node(home, node).and_then(|()| check_node_features(needs, node))?,
+        Some(pinned) => check_pinned_node(pinned, node).and_then(|()| check_node_features(needs, node))?,
         None => check_schedulable(node).and_then(|()| check_node_matches(needs, node))?,
     }
-    if let Some(carried) = &needs.restore {
-        params::check_target(carried, &node.info.capabilities)?;
+    if let Some(restore) = &needs.restore {
+        params::check_target(restore, &node.info.capabilities)?;
     }
     if let Some((_, migration)) = needs.leftovers.iter().find(|(name, _)| *name == node.name) {
         return Err(PlacementBlocker::Leftover { migration: *migration });
@@ -240,17 +240,17 @@ fn check_node_features(needs: &TaskRequirements, node: &Node) -> Result<(), Plac
 
 /// Checks that `node` is the task's pinned node and is ready. A pinned task starts there even if the node is
 /// cordoned. If the node is draining, the task migrates as soon as it runs, unless it is a daemon task.
-fn check_pinned_node(home: &PinnedNode, node: &Node) -> Result<(), PlacementBlocker> {
-    match (home.node == node.name, node.liveness, home.volume.clone()) {
+fn check_pinned_node(pinned: &PinnedNode, node: &Node) -> Result<(), PlacementBlocker> {
+    match (pinned.node == node.name, node.liveness, pinned.volume.clone()) {
         (true, Liveness::Ready, _) => Ok(()),
         (true, Liveness::Lost, Some(volume)) => {
             Err(PlacementBlocker::VolumeLost { volume: volume.into(), node: node.name.clone() })
         }
         (true, Liveness::Lost, None) => Err(PlacementBlocker::Lost),
         (false, _, Some(volume)) => {
-            Err(PlacementBlocker::VolumeOnOtherNode { volume: volume.into(), node: home.node.clone() })
+            Err(PlacementBlocker::VolumeOnOtherNode { volume: volume.into(), node: pinned.node.clone() })
         }
-        (false, _, None) => Err(PlacementBlocker::BoundToOtherNode { node: home.node.clone() }),
+        (false, _, None) => Err(PlacementBlocker::BoundToOtherNode { node: pinned.node.clone() }),
     }
 }
 
@@ -260,7 +260,7 @@ fn check_host_paths(needs: &TaskRequirements, node: &Capabilities) -> Result<(),
     for path in &needs.host_paths {
         let is_shared = |offers: &Capabilities| offers.host_paths.get(path).copied();
         let shared = is_shared(node).ok_or_else(|| PlacementBlocker::HostPath { path: path.clone() })?;
-        let left = needs.restore.as_ref().and_then(|carried| is_shared(&carried.source));
+        let left = needs.restore.as_ref().and_then(|restore| is_shared(&restore.source));
         if needs.restore.is_some() && !(shared && left == Some(true)) {
             return Err(PlacementBlocker::NotShared { path: path.clone() });
         }

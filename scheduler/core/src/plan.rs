@@ -74,8 +74,8 @@ impl Default for PlannerConfig {
 
 impl PlannerConfig {
     /// Returns the limit on concurrent migrations for a node or a pair of nodes.
-    fn limit(&self, site: LimitScope<'_>) -> u32 {
-        match site {
+    fn limit(&self, scope: LimitScope<'_>) -> u32 {
+        match scope {
             LimitScope::Node(node) => {
                 self.node_migration_limits.get(node).copied().unwrap_or(self.migrations_per_node)
             }

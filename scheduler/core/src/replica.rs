@@ -244,9 +244,9 @@ impl Replica {
     /// The proposal was rejected. Nothing is changed.
     pub fn propose(&mut self, command: &Command) -> Result<Ticket, SubmitError> {
         self.check_leader()?;
-        let (needs, level) = (command.op.min_version(), self.state.cluster_version());
-        if needs > level {
-            return Err(SubmitError::VersionTooLow { needs, level });
+        let (needs, current) = (command.op.min_version(), self.state.cluster_version());
+        if needs > current {
+            return Err(SubmitError::VersionTooLow { needs, current });
         }
         let before = self.raw.raft.raft_log.last_index();
         self.append(command)?;
@@ -534,8 +534,8 @@ impl Replica {
 
 /// Checks that this scheduler supports the given cluster version.
 fn check_version(config: &ReplicaConfig, version: ClusterVersion) -> Result<(), UnsupportedClusterVersion> {
-    let knows = config.max_version;
-    if version > knows { Err(UnsupportedClusterVersion { level: version, knows }) } else { Ok(()) }
+    let supported = config.max_version;
+    if version > supported { Err(UnsupportedClusterVersion { current: version, supported }) } else { Ok(()) }
 }
 
 fn log_entry(entry: &Entry) -> LogEntry {

@@ -93,7 +93,7 @@ pub struct State {
     /// Workloads that have an `affinity.with` or `affinity.awayFrom` rule.
     with_affinity: BTreeSet<WorkloadName>,
     changes: Vec<Change>,
-    concerned: AffectedNodes,
+    affected: AffectedNodes,
     /// The user whose command is being applied.
     user: Option<String>,
 }
@@ -137,7 +137,7 @@ impl State {
             with_affinity: with_affinity.map(|workload| workload.name.clone()).collect(),
             tables,
             changes: Vec::new(),
-            concerned: AffectedNodes::default(),
+            affected: AffectedNodes::default(),
             user: None,
         }
     }

@@ -50,16 +50,16 @@ impl AgentConnection {
     }
 
     /// Extracts the message from a node agent's gRPC response, prefixing any error with the node name.
-    pub(super) fn unwrap_response<T>(&self, answer: RpcResult<T>) -> Result<T, Status> {
-        answer.map(Response::into_inner).map_err(|status| relayed(&status, self.node.as_str()))
+    pub(super) fn unwrap_response<T>(&self, response: RpcResult<T>) -> Result<T, Status> {
+        response.map(Response::into_inner).map_err(|status| relayed(&status, self.node.as_str()))
     }
 
     /// Forwards a node agent's gRPC response stream to the API client.
     pub(super) fn relay<T: Send + 'static>(
         &self,
-        answer: RpcResult<Streaming<T>>,
+        response: RpcResult<Streaming<T>>,
     ) -> RpcResult<ResponseStream<T>> {
-        Ok(Response::new(relay(self.unwrap_response(answer)?, self.node.to_string())))
+        Ok(Response::new(relay(self.unwrap_response(response)?, self.node.to_string())))
     }
 }
 

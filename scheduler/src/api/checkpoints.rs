@@ -94,8 +94,8 @@ impl Checkpoints for Api {
             self.read(|state| export_source(state, &name)).await?.map_err(refusal_status)?;
         self.audit_access(format!("checkpoint/{name}"), "Export", format!("from {node}")).await?;
         let request = wire::FetchCheckpointRequest { name: name.into(), digest };
-        let answer = self.agents.peer_client(&node, address)?.export_checkpoint(request).await;
-        let chunks = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
+        let response = self.agents.peer_client(&node, address)?.export_checkpoint(request).await;
+        let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(Response::new(relay(chunks, node.to_string())))
     }
 
@@ -109,8 +109,8 @@ impl Checkpoints for Api {
         let name: CheckpointName = parse_field(name, "name")?;
         let (node, address) = self.read(|state| import_target(state, &name)).await??;
         let (messages, broken) = forward_until_error(first, file, size_limit());
-        let answer = self.agents.peer_client(&node, address)?.import_checkpoint(messages).await;
-        let imported = broken.finish(answer, &node)?;
+        let response = self.agents.peer_client(&node, address)?.import_checkpoint(messages).await;
+        let imported = broken.finish(response, &node)?;
         self.announce_checkpoint(node, name, imported).await.map(Response::new)
     }
 }

@@ -49,10 +49,10 @@ impl Api {
             .into_iter()
             .map(|check| async { timeout(CHECK_TIMEOUT, self.query_holders(check?)).await.ok()? });
         let (mut violations, mut warnings) = (Vec::new(), Vec::new());
-        for (i, answer) in join_all(responses).await.into_iter().enumerate() {
-            let answer = answer.unwrap_or_default();
-            warnings.extend(answer.warnings);
-            violations.extend(answer.violations.into_iter().map(|found| Violation {
+        for (i, response) in join_all(responses).await.into_iter().enumerate() {
+            let response = response.unwrap_or_default();
+            warnings.extend(response.warnings);
+            violations.extend(response.violations.into_iter().map(|found| Violation {
                 field: format!("{}.{}", template.container_path(i), found.field),
                 problem: found.problem,
             }));
@@ -76,7 +76,7 @@ impl Api {
         }
         loop {
             match requests.next().await? {
-                Ok(answer) => return Some(answer.into_inner()),
+                Ok(response) => return Some(response.into_inner()),
                 Err(status) => tracing::debug!("a node failed to check a container: {}", status.message()),
             }
         }

@@ -68,9 +68,9 @@ impl Containers for Api {
         let mut responses =
             stream::iter(by_node).map(|tasks| self.stats_of_node(tasks)).buffer_unordered(STATS_NODES_MAX);
         let mut all = wire::StatsResponse::default();
-        while let Some(answer) = responses.next().await {
-            match answer {
-                Ok(answer) => all.containers.extend(answer.containers),
+        while let Some(response) = responses.next().await {
+            match response {
+                Ok(response) => all.containers.extend(response.containers),
                 Err(status) => all.warnings.push(status.message().to_owned()),
             }
         }
@@ -97,10 +97,10 @@ impl Api {
     /// Fetches statistics for the named tasks, which must all run on one node.
     async fn stats_of_node(&self, names: Vec<String>) -> Result<wire::StatsResponse, Status> {
         let agent = self.connect_to_task(names.first().ok_or_else(|| missing("names"))?).await?;
-        let answer =
+        let response =
             tokio::time::timeout(STATS_TIMEOUT, agent.containers().stats(wire::StatsRequest { names })).await;
         let timed_out = |_| Err(Status::deadline_exceeded("timed out fetching container statistics"));
-        agent.unwrap_response(answer.unwrap_or_else(timed_out))
+        agent.unwrap_response(response.unwrap_or_else(timed_out))
     }
 }
 

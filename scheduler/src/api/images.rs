@@ -44,13 +44,13 @@ impl Images for Api {
         let (node, address) =
             receiver.ok_or_else(|| no_node("no node is ready to import the image; start a node agent"))?;
         let (messages, broken) = stream::forward_until_error(first, archive, |_| Ok(()));
-        let answer = self.agents.peer_client(&node, address)?.import_image(messages).await;
-        let answer = broken.finish(answer, &node)?;
-        self.read(|state| check_names(state, &start, &answer.images)).await?.map_err(|problem| {
+        let response = self.agents.peer_client(&node, address)?.import_image(messages).await;
+        let response = broken.finish(response, &node)?;
+        self.read(|state| check_names(state, &start, &response.images)).await?.map_err(|problem| {
             Status::failed_precondition(format!("failed to import the archive: {node} returned {problem}"))
         })?;
         let mut images = Vec::new();
-        for image in answer.images {
+        for image in response.images {
             images.push(self.announce(node.clone(), image).await?);
         }
         Ok(Response::new(wire::ImportImageResponse { images }))
@@ -66,9 +66,9 @@ impl Images for Api {
 
     async fn tag(&self, request: Request<wire::CopyImageRequest>) -> RpcResult<wire::Image> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().source).await?;
-        let answer =
+        let response =
             agent.tag(wire::Image { reference: normalized(&request.get_ref().target), ..image }).await;
-        let tagged = answer.map_err(|status| agent_error(&status, &node))?.into_inner();
+        let tagged = response.map_err(|status| agent_error(&status, &node))?.into_inner();
         self.announce_as(&request.get_ref().target, node, tagged).await.map(Response::new)
     }
 

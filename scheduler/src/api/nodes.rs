@@ -115,19 +115,20 @@ impl Nodes for Api {
         let node: NodeName = parse_field(&request.into_inner().name, "name")?;
         let address = self.read(|state| state.node(&node).map(|found| found.info.peer_address)).await?;
         let address = address.ok_or_else(|| refusal_status(Refusal::UnknownNode { node: node.clone() }))?;
-        let answer = self.agents.peer_client(&node, address)?.connections(wire::ConnectionsRequest {}).await;
-        let mut answer = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
+        let response =
+            self.agents.peer_client(&node, address)?.connections(wire::ConnectionsRequest {}).await;
+        let mut response = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         let names = self.read(|state| {
             let tasks = state.tasks().values();
             tasks.map(|task| (task.ip.to_string(), task.id.to_string())).collect::<BTreeMap<_, _>>()
         });
         let names = names.await?;
-        for task in &mut answer.tasks {
+        for task in &mut response.tasks {
             if let Some(name) = names.get(&task.task) {
                 task.task.clone_from(name);
             }
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 }
 

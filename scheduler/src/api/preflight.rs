@@ -67,13 +67,13 @@ impl Api {
         let SourcePreflight { migration, source_address, request, scheduler_finding } = preflight;
         let inspection = async {
             let mut agent = self.agents.peer_client(&migration.source, source_address)?;
-            let answer = tokio::time::timeout(PREFLIGHT_TIMEOUT, agent.preflight(request)).await;
-            answer.map_err(|_| Status::deadline_exceeded("timed out"))?
+            let response = tokio::time::timeout(PREFLIGHT_TIMEOUT, agent.preflight(request)).await;
+            response.map_err(|_| Status::deadline_exceeded("timed out"))?
         };
         let (mut findings, estimate) = match inspection.await {
-            Ok(answer) => {
-                let answer = answer.into_inner();
-                (answer.findings, answer.estimate)
+            Ok(response) => {
+                let response = response.into_inner();
+                (response.findings, response.estimate)
             }
             Err(status) => (vec![inspection_failed(&migration.source, &status)], None),
         };

@@ -48,9 +48,9 @@ impl Registries for Api {
             let tried = tried.clone();
             async move { agent.check(tried).await }
         };
-        let answer = failover::first_response(self.candidates("").await?, check).await?;
+        let response = failover::first_response(self.candidates("").await?, check).await?;
         self.store(&new).await?;
-        Ok(answer)
+        Ok(response)
     }
 
     async fn logout(&self, request: Request<wire::LogoutRequest>) -> RpcResult<wire::LogoutResponse> {

@@ -33,12 +33,12 @@ impl Secrets for Api {
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         let op =
             Op::PutSecret(SecretWrite { id: id.clone(), values, mode, deferred, project: request.project });
-        let answer = self.write(op, options, |state, reply| {
+        let response = self.write(op, options, |state, reply| {
             let Reply::Secret { change, effects } = reply else { return None };
             let secret = Some(render_secret(state, state.secret(&id)?));
             Some(wire::PutSecretResponse { secret, change: render_change(change).into(), effects })
         });
-        answer.await?.map(Response::new).ok_or_else(|| concurrently_deleted(&id.to_string()))
+        response.await?.map(Response::new).ok_or_else(|| concurrently_deleted(&id.to_string()))
     }
 
     async fn list(&self, request: Request<wire::ListSecretsRequest>) -> RpcResult<wire::ListSecretsResponse> {

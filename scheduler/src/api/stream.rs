@@ -51,5 +51,5 @@ pub(super) fn relay<T: Send + 'static>(
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     from: String,
 ) -> ResponseStream<T> {
-    Box::pin(responses.map(move |answer| answer.map_err(|status| relayed(&status, &from))))
+    Box::pin(responses.map(move |response| response.map_err(|status| relayed(&status, &from))))
 }

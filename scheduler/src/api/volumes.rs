@@ -33,7 +33,7 @@ impl Volumes for Api {
         let (mut list, dirs) = list.await?;
         let measured = join_all(dirs.into_iter().map(|(node, dirs)| self.measure(node, dirs))).await;
         let mut usage: BTreeMap<_, _> =
-            measured.into_iter().flatten().flat_map(|answer| answer.usage).collect();
+            measured.into_iter().flatten().flat_map(|response| response.usage).collect();
         list.volumes.iter_mut().for_each(|volume| volume.usage = usage.remove(&volume.dir));
         Ok(Response::new(list))
     }
@@ -89,8 +89,8 @@ impl Volumes for Api {
         }
         let dirs = volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
         let request = wire::ExportVolumeRequest { dirs: dirs.collect() };
-        let answer = self.agents.peer_client(&node, address)?.export_volume(request).await;
-        let chunks = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
+        let response = self.agents.peer_client(&node, address)?.export_volume(request).await;
+        let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(Response::new(relay(chunks, node.to_string())))
     }
 
@@ -116,8 +116,8 @@ impl Volumes for Api {
         let (messages, broken) =
             forward_until_error(RequestMessage::Start(start), file.map(to_store_message), |_| Ok(()));
         let messages = messages.map(|message| wire::StoreVolumeRequest { message: Some(message) });
-        let answer = self.agents.peer_client(&node, address)?.import_volume(messages).await;
-        let stored = broken.finish(answer, &node)?.volumes;
+        let response = self.agents.peer_client(&node, address)?.import_volume(messages).await;
+        let stored = broken.finish(response, &node)?.volumes;
         let volumes = stored.iter().map(imported).collect::<Result<Vec<_>, _>>()?;
         let dirs: Vec<VolumeDir> = volumes.iter().map(|volume| volume.dir.clone()).collect();
         let options = WriteOptions { request_id: String::new(), validate_only: false };
@@ -204,8 +204,8 @@ fn import_target(state: &State, slot: &TaskId) -> Option<(NodeName, SocketAddr, 
     // A sparse volume, which reserves less than its size, can be restored even if no node could reserve the
     // full size.
     let sparse = state.volumes().all_of_slot(slot).filter(|volume| volume.reserved_bytes < volume.size_bytes);
-    let most_bytes = sparse.map(|volume| volume.size_bytes).fold(state.free(best).disk_bytes, u64::max);
-    Some((best.name.clone(), best.info.peer_address, most_bytes))
+    let max_bytes = sparse.map(|volume| volume.size_bytes).fold(state.free(best).disk_bytes, u64::max);
+    Some((best.name.clone(), best.info.peer_address, max_bytes))
 }
 
 fn render_all<'a>(state: &State, volumes: impl Iterator<Item = &'a Volume>) -> wire::ListVolumesResponse {

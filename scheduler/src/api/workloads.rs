@@ -42,14 +42,14 @@ impl Workloads for Api {
             spec: Box::new(spec),
             etag: optional_etag(request.etag),
         };
-        let answer = |state: &State, reply| {
+        let respond = |state: &State, reply| {
             let mut response = apply_response(state, &name, reply);
             response.warnings.extend(image_warnings.into_iter().chain(port_warning));
             Response::new(response)
         };
         if !request.validate_only {
             let options = WriteOptions { request_id: request.request_id, validate_only: false };
-            return self.write(op, options, answer).await;
+            return self.write(op, options, respond).await;
         }
         let mut state = self.read(State::clone).await?;
         for secret in request.assumed_secrets {
@@ -57,7 +57,7 @@ impl Workloads for Api {
             state.assume_secret(&id, &secret.keys);
         }
         let pulls = super::images::assume_pulled(&mut state, &template);
-        let mut response = dry_run(state, op, answer)?;
+        let mut response = dry_run(state, op, respond)?;
         response.get_mut().warnings.extend(pulls);
         Ok(response)
     }

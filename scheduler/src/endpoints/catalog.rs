@@ -102,8 +102,8 @@ impl Catalog {
     /// Marks a workload as changed in a new version of the service catalog, and returns its catalog entry.
     fn mark_changed(&mut self, name: WorkloadName) -> &mut Option<Service> {
         self.version += 1;
-        let (edition, service) = self.services.entry(name.clone()).or_default();
-        self.changed.remove(&std::mem::replace(edition, self.version));
+        let (version, service) = self.services.entry(name.clone()).or_default();
+        self.changed.remove(&std::mem::replace(version, self.version));
         self.changed.insert(self.version, name);
         service
     }

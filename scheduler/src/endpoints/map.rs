@@ -38,16 +38,16 @@ impl EndpointMap {
         };
         let mut present: BTreeMap<Change, Option<Location>> = BTreeMap::new();
         for change in changed {
-            let place = location_of(state, &change);
+            let location = location_of(state, &change);
             if let Change::Node(name) = &change
-                && self.locations.get(&change) != place.as_ref()
+                && self.locations.get(&change) != location.as_ref()
             {
                 // A node's tasks change location with the node.
                 present.extend(tasks_on(state, name).map(|task| (task.clone(), location_of(state, &task))));
             } else if !matches!(change, Change::Task(_)) {
                 continue;
             }
-            present.insert(change, place);
+            present.insert(change, location);
         }
         (self.index, self.position) = (state.applied(), state.identity().position());
         self.replace(present)
@@ -71,8 +71,8 @@ impl EndpointMap {
                 before.insert(address, self.nodes.remove(&address));
             }
         }
-        for (object, place) in present {
-            let Some((address, node)) = place else { continue };
+        for (object, location) in present {
+            let Some((address, node)) = location else { continue };
             before.entry(address).or_default();
             self.nodes.insert(address, node);
             self.locations.insert(object, (address, node));
@@ -121,7 +121,7 @@ mod tests {
     fn replace_reports_only_moved_addresses() {
         let mut map = EndpointMap::default();
         let mut check = |present: &[(&str, Option<Location>)], moved: &[Ipv4Addr]| {
-            let present = present.iter().map(|(name, place)| (task(name), *place));
+            let present = present.iter().map(|(name, location)| (task(name), *location));
             assert_eq!(map.replace(present.collect()), moved.iter().copied().collect());
         };
         check(&[("a-0", Some((ADDRESS, NODE_1))), ("a-1", None)], &[ADDRESS]);

@@ -72,10 +72,10 @@ impl Subscribers {
 
     /// Closes a node's stream of endpoint locations and drops its subscriptions. Idempotent.
     pub(super) fn close(&mut self, stream: StreamId) {
-        let Some(follower) = self.streams.remove(&stream) else { return };
-        self.by_node.remove(&follower.node);
-        follower.addresses.iter().for_each(|address| self.forget(*address, stream));
-        follower.wake.notify_one();
+        let Some(subscriber) = self.streams.remove(&stream) else { return };
+        self.by_node.remove(&subscriber.node);
+        subscriber.addresses.iter().for_each(|address| self.forget(*address, stream));
+        subscriber.wake.notify_one();
     }
 
     /// Subscribes a node's stream to IP addresses. Which node hosts each address is sent now, and again
@@ -88,10 +88,10 @@ impl Subscribers {
         stream: StreamId,
         wanted: BTreeSet<Ipv4Addr>,
     ) -> Result<(), TooManySubscriptions> {
-        let Some(follower) = self.streams.get_mut(&stream) else { return Ok(()) };
-        let requested = follower.addresses.union(&wanted).count();
+        let Some(subscriber) = self.streams.get_mut(&stream) else { return Ok(()) };
+        let requested = subscriber.addresses.union(&wanted).count();
         if requested > SUBSCRIPTIONS_MAX {
-            return Err(TooManySubscriptions { node: follower.node.clone(), requested });
+            return Err(TooManySubscriptions { node: subscriber.node.clone(), requested });
         }
         if wanted.is_empty() {
             return Ok(());
@@ -99,16 +99,16 @@ impl Subscribers {
         for address in &wanted {
             self.by_address.entry(*address).or_default().insert(stream);
         }
-        follower.addresses.extend(&wanted);
-        follower.mark_pending(wanted);
+        subscriber.addresses.extend(&wanted);
+        subscriber.mark_pending(wanted);
         Ok(())
     }
 
     /// Stops sending location updates for the given IP addresses on a node's stream.
     pub(super) fn unsubscribe(&mut self, stream: StreamId, unwanted: &BTreeSet<Ipv4Addr>) {
-        let Some(follower) = self.streams.get_mut(&stream) else { return };
-        follower.addresses.retain(|address| !unwanted.contains(address));
-        follower.pending.retain(|address| !unwanted.contains(address));
+        let Some(subscriber) = self.streams.get_mut(&stream) else { return };
+        subscriber.addresses.retain(|address| !unwanted.contains(address));
+        subscriber.pending.retain(|address| !unwanted.contains(address));
         unwanted.iter().for_each(|address| self.forget(*address, stream));
     }
 
@@ -126,8 +126,8 @@ impl Subscribers {
     pub(super) fn moved(&mut self, addresses: &BTreeSet<Ipv4Addr>) {
         for address in addresses {
             for stream in self.by_address.get(address).into_iter().flatten() {
-                if let Some(follower) = self.streams.get_mut(stream) {
-                    follower.mark_pending([*address]);
+                if let Some(subscriber) = self.streams.get_mut(stream) {
+                    subscriber.mark_pending([*address]);
                 }
             }
         }
@@ -136,7 +136,7 @@ impl Subscribers {
     /// Takes the IP addresses whose location has yet to be sent on a node's stream. Returns `None` if the
     /// stream is closed.
     pub(super) fn take_pending(&mut self, stream: StreamId) -> Option<BTreeSet<Ipv4Addr>> {
-        self.streams.get_mut(&stream).map(|follower| std::mem::take(&mut follower.pending))
+        self.streams.get_mut(&stream).map(|subscriber| std::mem::take(&mut subscriber.pending))
     }
 }
 

@@ -31,7 +31,7 @@ pub enum ProposeError {
     Unknown,
     /// The write needs a newer cluster version than some schedulers or agents support.
     #[error(
-        "this operation requires cluster version {needs}, but the cluster is at version {level}: {}; upgrade all schedulers and \
+        "this operation requires cluster version {needs}, but the cluster is at version {current}: {}; upgrade all schedulers and \
         agents and retry (`clusterctl cluster status` shows their versions)",
         if behind.is_empty() { "a node agent is too old" } else { behind }
     )]
@@ -39,7 +39,7 @@ pub enum ProposeError {
         /// The cluster version that the write requires.
         needs: ClusterVersion,
         /// The current cluster version.
-        level: ClusterVersion,
+        current: ClusterVersion,
         /// A description of the schedulers that keep the cluster version from being raised, because they are
         /// too old or unreachable.
         behind: String,
@@ -74,8 +74,8 @@ impl From<SubmitError> for ProposeError {
         match error {
             SubmitError::NotLeader { .. } | SubmitError::NotReady => ProposeError::NotLeader(None),
             SubmitError::Busy => ProposeError::Overloaded,
-            SubmitError::VersionTooLow { needs, level } => {
-                ProposeError::ClusterVersionTooOld { needs, level, behind: String::new() }
+            SubmitError::VersionTooLow { needs, current } => {
+                ProposeError::ClusterVersionTooOld { needs, current, behind: String::new() }
             }
             SubmitError::Encode(error) => error.into(),
         }

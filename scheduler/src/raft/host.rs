@@ -193,9 +193,9 @@ impl RaftHandle {
 
     /// Durably initializes this scheduler's empty Raft replica as a voter of a new cluster. Returns `None` if
     /// the Raft thread has stopped.
-    pub async fn bootstrap(&self, founding: BootstrapMembers) -> Option<Result<(), StartError>> {
+    pub async fn bootstrap(&self, members: BootstrapMembers) -> Option<Result<(), StartError>> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        self.inbox.send(Input::Bootstrap(founding, reply_tx)).await.ok()?;
+        self.inbox.send(Input::Bootstrap(members, reply_tx)).await.ok()?;
         reply_rx.await.ok()
     }
 
@@ -306,7 +306,7 @@ impl Host {
                 () = yield_now(), if has_more => {}
             }
             let effects = self.process_ready()?;
-            self.bootstrap_waiters.drain(..).for_each(|answer| drop(answer.send(Ok(()))));
+            self.bootstrap_waiters.drain(..).for_each(|reply| drop(reply.send(Ok(()))));
             has_more = effects.is_some();
             effects.into_iter().for_each(|effects| self.respond(effects));
             self.publish();
@@ -319,20 +319,20 @@ impl Host {
         let mut readers = Vec::new();
         for input in batch {
             match input {
-                Input::Propose(command, answer) => {
+                Input::Propose(command, reply) => {
                     let now_ms = shared.now_ms(replica.state());
                     match replica.propose(&Command { now_ms, ..*command }) {
-                        Ok(ticket) => drop(self.proposals.insert(ticket, answer)),
+                        Ok(ticket) => drop(self.proposals.insert(ticket, reply)),
                         // Here and below, the caller may have stopped waiting, which is harmless.
-                        Err(refused) => drop(answer.send(Err(refused.into()))),
+                        Err(refused) => drop(reply.send(Err(refused.into()))),
                     }
                 }
-                Input::Read(answer) => readers.push(answer),
+                Input::Read(reply) => readers.push(reply),
                 Input::Transfer(to) => replica.transfer_leader(to),
                 Input::Step(message) => self.step(replica, &message),
-                Input::Bootstrap(founding, answer) => match replica.bootstrap(&founding) {
-                    Ok(()) => self.bootstrap_waiters.push(answer),
-                    Err(error) => drop(answer.send(Err(error))),
+                Input::Bootstrap(members, reply) => match replica.bootstrap(&members) {
+                    Ok(()) => self.bootstrap_waiters.push(reply),
+                    Err(error) => drop(reply.send(Err(error))),
                 },
             }
         }
@@ -421,9 +421,9 @@ impl Host {
     }
 
     fn respond(&mut self, effects: Effects) {
-        for answer in effects.responses {
-            let Some(waiting) = self.proposals.remove(&answer.ticket) else { continue };
-            let _ = waiting.send(answer.result.map_err(ProposeError::from));
+        for reply in effects.responses {
+            let Some(waiting) = self.proposals.remove(&reply.ticket) else { continue };
+            let _ = waiting.send(reply.result.map_err(ProposeError::from));
         }
         for read in effects.reads {
             if let (Some(readers), Ok(index)) = (self.reads.remove(&read.ticket), read.index) {

@@ -37,11 +37,11 @@ impl SessionService {
             holding.await.map_err(|error| Status::internal(error.to_string()))??;
             return Err(self.refuse(node, mismatch));
         }
-        self.contacts.admission().record_response(term, node);
+        self.sessions.admission().record_response(term, node);
         if handle.view(|state| state.identity().hold().is_some()) {
             return Err(refusal_status(Refusal::ClusterOnHold));
         }
-        let serving = timeout(ADMISSION_WAIT, self.contacts.until_serving()).await;
+        let serving = timeout(ADMISSION_WAIT, self.sessions.until_serving()).await;
         serving.map_err(|_| {
             Status::unavailable("the new leader is waiting for the other nodes to report their log positions, to check that its Raft log is complete")
         })
@@ -52,12 +52,12 @@ impl SessionService {
     async fn hold_for(self, node: NodeName, seen: LogPosition, term: u64) -> Result<(), Status> {
         // Confirm leadership first: a deposed leader also lags, and must not mistake that for lost entries.
         self.cluster.local_read_index().await?;
-        if self.contacts.admission().has_responded(term, &node) {
+        if self.sessions.admission().has_responded(term, &node) {
             return Ok(());
         }
         let op = Op::HoldCluster { node: node.clone(), seen };
         self.cluster.propose_as_leader(op).await?;
-        self.contacts.admission().record_response(term, &node);
+        self.sessions.admission().record_response(term, &node);
         tracing::error!(%node, "the cluster is on hold: {}; see docs/recovery.md", LogMismatch::Behind { seen });
         Ok(())
     }

@@ -39,9 +39,9 @@ pub(super) struct ActiveSession {
     session: u64,
     /// The cluster version when the node agent opened this session. The agent must reconnect when the version
     /// rises, because under an older version parts of its `Hello` message may have been ignored.
-    level: ClusterVersion,
+    cluster_version: ClusterVersion,
     cluster: Cluster,
-    contacts: SessionRegistry,
+    sessions: SessionRegistry,
     transfers: ProgressTracker,
     queue: ResponseSender,
     /// The assignment (everything that the node must run and know) last sent to the agent. `None` until the
@@ -65,17 +65,17 @@ type SessionEnd = Option<Status>;
 
 impl ActiveSession {
     pub(super) fn new(
-        (name, session, level): (NodeName, u64, ClusterVersion),
-        SessionService { cluster, contacts, transfers }: SessionService,
+        (name, session, cluster_version): (NodeName, u64, ClusterVersion),
+        SessionService { cluster, sessions, transfers }: SessionService,
         queue: ResponseSender,
     ) -> ActiveSession {
         ActiveSession {
             pending_reports: PendingReports::new(name.clone(), session),
             name,
             session,
-            level,
+            cluster_version,
             cluster,
-            contacts,
+            sessions,
             transfers,
             queue,
             sent: None,
@@ -132,11 +132,13 @@ impl ActiveSession {
     fn handle_message(&mut self, message: wire::AgentMessage) -> Result<(), Status> {
         match message.message {
             Some(Report(report)) => self.pending_reports.add(report)?,
-            Some(Heartbeat(_)) if self.cluster.handle().view(State::cluster_version) > self.level => {
+            Some(Heartbeat(_))
+                if self.cluster.handle().view(State::cluster_version) > self.cluster_version =>
+            {
                 return Err(self.superseded());
             }
             Some(Heartbeat(wire::Heartbeat { sequence, generation })) => {
-                match self.contacts.heartbeat(&self.name, self.session, generation) {
+                match self.sessions.heartbeat(&self.name, self.session, generation) {
                     HeartbeatAction::Acknowledge => self.unconfirmed = Some(sequence),
                     HeartbeatAction::Close => return Err(self.superseded()),
                 }
@@ -223,7 +225,7 @@ impl ActiveSession {
             return;
         }
         if let Some(sequence) = self.unconfirmed.take() {
-            let (handle, at) = (self.cluster.handle().clone(), self.contacts.next_confirmation());
+            let (handle, at) = (self.cluster.handle().clone(), self.sessions.next_confirmation());
             self.confirming.push(Box::pin(async move {
                 sleep_until(at.into()).await;
                 handle.read_index().await.map(|_| sequence)
@@ -244,7 +246,7 @@ impl ActiveSession {
     /// Returns the next message with the node's assignment (everything that it must run and know): the full
     /// assignment first, then diffs. `None` if nothing changed.
     fn next_assignment(&mut self) -> Option<wire::SchedulerMessage> {
-        let checkpoint_assignments = self.contacts.checkpoint_assignments();
+        let checkpoint_assignments = self.sessions.checkpoint_assignments();
         let (next, diff, lacks_images) = self.cluster.handle().view(|state| {
             let next = assignment_with(state, &self.name, &checkpoint_assignments);
             let diff = self.sent.as_ref().map(|sent| diff_to_send(state, sent, &next));

@@ -35,35 +35,35 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
     };
     // Taints only keep new tasks away: a daemon task can't migrate, and taints don't evict.
     let admits = |node: &&Node| fits(node) && check_taints(&template.tolerations, node).is_ok();
-    let mut seats = workload.daemon_slots.clone();
-    seats.retain(|_, name| state.node(name).is_some_and(fits));
+    let mut slots = workload.daemon_slots.clone();
+    slots.retain(|_, name| state.node(name).is_some_and(fits));
     // First the nodes that already have a task of the workload: they may have been ineligible for a while.
     for find in [existing_slot, free_slot] {
         for node in state.nodes().values().filter(admits) {
-            if !seats.values().any(|name| *name == node.name)
-                && let Some(slot) = find(state, workload, &seats, &node.name)
+            if !slots.values().any(|name| *name == node.name)
+                && let Some(slot) = find(state, workload, &slots, &node.name)
             {
-                seats.insert(slot, node.name.clone());
+                slots.insert(slot, node.name.clone());
             }
         }
     }
-    seats
+    slots
 }
 
 type DaemonSlots = BTreeMap<u32, NodeName>;
 
 /// The ordinal (slot) of the daemon workload's task on this node, unless that ordinal has been reassigned to
 /// another node.
-fn existing_slot(state: &State, workload: &Workload, seats: &DaemonSlots, node: &NodeName) -> Option<u32> {
+fn existing_slot(state: &State, workload: &Workload, slots: &DaemonSlots, node: &NodeName) -> Option<u32> {
     let mut there = state.tasks_of(&workload.name).filter(|task| task.node.as_ref() == Some(node));
-    there.find(|task| !seats.contains_key(&task.id.slot)).map(|task| task.id.slot)
+    there.find(|task| !slots.contains_key(&task.id.slot)).map(|task| task.id.slot)
 }
 
 /// The daemon workload's first unassigned task ordinal (slot) whose volumes, if any, are on this node.
-fn free_slot(state: &State, workload: &Workload, seats: &DaemonSlots, node: &NodeName) -> Option<u32> {
+fn free_slot(state: &State, workload: &Workload, slots: &DaemonSlots, node: &NodeName) -> Option<u32> {
     let suits = |slot: &u32| {
         let id = TaskId { workload: workload.name.clone(), slot: *slot };
-        !seats.contains_key(slot) && state.volumes().of_slot(&id).all(|volume| volume.node == *node)
+        !slots.contains_key(slot) && state.volumes().of_slot(&id).all(|volume| volume.node == *node)
     };
     (0..u32::MAX).find(suits)
 }

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) fn create(
     state: &mut State,
     tasks: &BTreeSet<TaskId>,
-    aim: TargetSelection<'_>,
+    selection: TargetSelection<'_>,
     overrides: &MigrationOverrides,
     reason: &str,
 ) -> OpResult {
@@ -31,13 +31,13 @@ pub(super) fn create(
     }
     let mut group = None;
     let mut ids = Vec::new();
-    for (task, way) in check_migrations(ClusterSnapshot::new(state), tasks, overrides, aim)? {
+    for (task, feasible) in check_migrations(ClusterSnapshot::new(state), tasks, overrides, selection)? {
         let id = state.next_migration();
         if tasks.len() > 1 {
             // The group takes its first member's id, which makes it unique.
             group.get_or_insert(GroupId(id.0));
         }
-        request(state, (id, group), &task, way, reason)?;
+        request(state, (id, group), &task, feasible, reason)?;
         ids.push(id);
     }
     Ok(Reply::Migrations { ids })
@@ -52,9 +52,9 @@ pub(super) fn rebalance(state: &mut State, plan: &[PlannedMigration], trigger: R
     let mut ids = Vec::new();
     for PlannedMigration { task, target, reason } in plan {
         let planned = MigrationRequest { target: Some(target), ..MigrationRequest::new(task) };
-        if let Ok(way) = check_migration(&ClusterSnapshot::new(state), planned) {
+        if let Ok(feasible) = check_migration(&ClusterSnapshot::new(state), planned) {
             let id = state.next_migration();
-            request(state, (id, None), task, way, reason)?;
+            request(state, (id, None), task, feasible, reason)?;
             ids.push(id);
         }
     }
@@ -68,21 +68,21 @@ fn request(
     state: &mut State,
     (id, group): (MigrationId, Option<GroupId>),
     task: &TaskId,
-    way: FeasibleMigration,
+    feasible: FeasibleMigration,
     reason: &str,
 ) -> Result<(), Refusal> {
     let epoch = state.require_task(task)?.epoch;
-    let message = format!("{task} from {} to {}: {reason}", way.source, way.target);
+    let message = format!("{task} from {} to {}: {reason}", feasible.source, feasible.target);
     let reason = state.user().map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
     state.epoch_grants_mut().reserve(task, epoch.next());
     state.put_migration(Migration {
         id,
         group,
         task: task.clone(),
-        source: way.source,
-        target: way.target,
+        source: feasible.source,
+        target: feasible.target,
         epoch,
-        params: way.params,
+        params: feasible.params,
         phase: MigrationPhase::Requested,
         forced: false,
         reason,
@@ -108,7 +108,7 @@ pub(super) fn reserve(
     link_limit: Option<u32>,
 ) -> OpResult {
     let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
-    let limit = |site: LimitScope<'_>| match site {
+    let limit = |scope: LimitScope<'_>| match scope {
         LimitScope::Node(node) => limits.get(node).copied().unwrap_or(0),
         LimitScope::Link(..) => link_limit.unwrap_or(u32::MAX),
     };

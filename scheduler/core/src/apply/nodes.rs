@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 
 /// Registers a node agent's new session with the leader. The node keeps the tasks it owns; if it was declared
 /// lost since its last session, some may have been reassigned.
-pub(super) fn register(state: &mut State, name: &NodeName, about: &NodeInfo) -> OpResult {
-    check_addresses(state, name, about)?;
+pub(super) fn register(state: &mut State, name: &NodeName, info: &NodeInfo) -> OpResult {
+    check_addresses(state, name, info)?;
     match state.node(name).cloned() {
-        Some(old) => reregister(state, old, about),
-        None => join(state, name, about)?,
+        Some(old) => reregister(state, old, info),
+        None => join(state, name, info)?,
     }
     daemons::reassign_slots(state);
     let session = state.start_session(name);
@@ -47,15 +47,15 @@ fn check_addresses(state: &State, name: &NodeName, new: &NodeInfo) -> Result<(),
     Err(Refusal::invalid("address", problem))
 }
 
-fn reregister(state: &mut State, old: Node, about: &NodeInfo) {
+fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     let name = old.name.clone();
-    let booted = old.info.boot_id != about.boot_id;
+    let booted = old.info.boot_id != info.boot_id;
     if booted {
         abort_of_node(state, &name, "was rebooted");
     }
     let came_back = old.liveness == Liveness::Lost;
     let since_ms = if came_back { state.clock_ms() } else { old.since_ms };
-    let mut node = Node { info: about.clone(), liveness: Liveness::Ready, since_ms, ..old.clone() };
+    let mut node = Node { info: info.clone(), liveness: Liveness::Ready, since_ms, ..old.clone() };
     relabel(&mut node);
     if node != old {
         state.put_node(node);
@@ -69,13 +69,13 @@ fn reregister(state: &mut State, old: Node, about: &NodeInfo) {
     }
 }
 
-fn join(state: &mut State, name: &NodeName, about: &NodeInfo) -> Result<(), Refusal> {
+fn join(state: &mut State, name: &NodeName, info: &NodeInfo) -> Result<(), Refusal> {
     let (cidr, now_ms) = (state.cidr(), state.clock_ms());
     let no_address = || Refusal::NoAddress { cidr: cidr.to_string() };
     let overlay_ip = state.addresses_mut().allocate_for(name.as_str()).ok_or_else(no_address)?;
     state.put_node(Node {
         name: name.clone(),
-        info: about.clone(),
+        info: info.clone(),
         overlay_ip,
         liveness: Liveness::Ready,
         since_ms: now_ms,

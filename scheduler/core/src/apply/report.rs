@@ -272,9 +272,9 @@ fn finish_target(state: &mut State, migration: &Migration, to: MigrationPhase) {
 
 /// Unlinks a migration from its task once the task has resumed on the target.
 fn release_task(state: &mut State, migration: &Migration) {
-    let concerned = state.task(&migration.task).is_some_and(|task| task.migration == Some(migration.id));
+    let is_linked = state.task(&migration.task).is_some_and(|task| task.migration == Some(migration.id));
     let over = state.migration(migration.id).is_some_and(|m| m.phase >= MigrationPhase::Resumed);
-    if concerned && over {
+    if is_linked && over {
         state.edit_task(&migration.task, |task| {
             task.migration = None;
             task.migration_history.record_success(migration.stats.freeze_us / 1000);

@@ -23,20 +23,20 @@ fn expansions(state: &State, workload: &Workload, template: &Template) -> Vec<Ex
     let tasks = state.tasks_of(&workload.name);
     let present = tasks.filter(|task| task.revision == workload.revision && task.node.is_some());
     let volumes: Vec<&Volume> = present.flat_map(|task| state.volumes().of_slot(&task.id)).collect();
-    let mut growths = Vec::new();
+    let mut found = Vec::new();
     let mut seen = BTreeSet::new();
     for (field, wanted) in template.volume_fields().filter(|(_, wanted)| seen.insert(&wanted.name)) {
         let differs = |volume: &Volume| {
             volume.size_bytes < wanted.size.0 || volume.reserved_bytes != wanted.reserved_bytes()
         };
         let changed = volumes.iter().filter(|volume| volume.id.name == wanted.name && differs(volume));
-        growths.extend(changed.map(|volume| Expansion {
+        found.extend(changed.map(|volume| Expansion {
             volume: Volume::clone(volume),
             wanted: wanted.clone(),
             field: field.clone(),
         }));
     }
-    growths
+    found
 }
 
 /// Refuses a template whose volumes can't be expanded on their current nodes.
@@ -48,8 +48,8 @@ pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> 
         let on_node = promised.entry(volume.node.clone()).or_default();
         *on_node = on_node.saturating_add(more);
         let free = state.node(&volume.node).map_or(u64::MAX, |node| state.free(node).disk_bytes);
-        let moves = |m: &&Migration| m.task == volume.id.task && m.is_undecided();
-        let problem = if let Some(migration) = state.migrations().values().find(moves) {
+        let is_migrating = |m: &&Migration| m.task == volume.id.task && m.is_undecided();
+        let problem = if let Some(migration) = state.migrations().values().find(is_migrating) {
             format!(
                 "volume {} can't be expanded during migration {}; apply again when the migration has finished",
                 volume.id, migration.id

@@ -131,8 +131,8 @@ pub(super) fn commit(state: &mut State, migration: &Migration) {
 
 /// Discards the volume data that the target of an aborted migration has received.
 pub(super) fn abort(state: &mut State, migration: &Migration) {
-    let carried = state.carried_volumes(&migration.task);
-    for dir in carried.map(|volume| volume.dir.for_migration(migration.id)).collect::<Vec<_>>() {
+    let volumes = state.carried_volumes(&migration.task);
+    for dir in volumes.map(|volume| volume.dir.for_migration(migration.id)).collect::<Vec<_>>() {
         state.discard_volume(&migration.target, dir);
     }
 }

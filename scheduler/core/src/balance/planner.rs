@@ -81,13 +81,13 @@ impl<'a> Planner<'a> {
         now_ms: u64,
         trigger: RebalanceTrigger,
     ) -> Planner<'a> {
-        let (mut migrations_by_node, mut under_way) = (BTreeMap::new(), 0);
+        let (mut migrations_by_node, mut in_progress) = (BTreeMap::new(), 0);
         let is_active = |m: &&dray_model::Migration| {
             m.is_undecided()
                 || (!m.phase.is_final() && state.is_ready(&m.target) && state.is_ready(&m.source))
         };
         for migration in state.migrations().values().filter(is_active) {
-            under_way += 1;
+            in_progress += 1;
             for node in [&migration.source, &migration.target] {
                 *migrations_by_node.entry(node).or_default() += 1;
             }
@@ -106,7 +106,7 @@ impl<'a> Planner<'a> {
             touched: BTreeSet::new(),
             trigger,
             migrations_left: match trigger {
-                RebalanceTrigger::Automatic => MIGRATIONS_MAX.saturating_sub(under_way),
+                RebalanceTrigger::Automatic => MIGRATIONS_MAX.saturating_sub(in_progress),
                 RebalanceTrigger::User(max_migrations) => max_migrations.min(MIGRATIONS_MAX),
             },
             migrations_by_node,
@@ -247,7 +247,7 @@ impl<'a> Planner<'a> {
         let precopies = |source| best_engine(source, &target.info.capabilities) != TrackingEngine::None;
         self.may_use(&target.name)
             && !self.failing.contains(&target.name)
-            && constraints.needs.restore.as_ref().is_some_and(|carried| precopies(&carried.source))
+            && constraints.needs.restore.as_ref().is_some_and(|restore| precopies(&restore.source))
     }
 
     pub(super) fn rank(&mut self, constraints: Constraints) -> Ranking<'a> {

@@ -79,8 +79,8 @@ fn check_leaves(snapshot: &mut ClusterSnapshot<'_>, task: &Task) -> Result<(), R
     }
     check_disruption_budget(snapshot.state(), task)?;
     match check_migration(snapshot, MigrationRequest::new(&task.id)) {
-        Ok(way) => {
-            snapshot.migrate(task, &way.target);
+        Ok(feasible) => {
+            snapshot.migrate(task, &feasible.target);
             Ok(())
         }
         // These conditions are transient: afterwards the task is gone or can migrate.

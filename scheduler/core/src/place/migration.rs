@@ -71,11 +71,11 @@ pub(crate) fn migration_constraints<'a>(
     let policy = policy(state, request)?;
     let source = check_task(state, task, &policy)?;
     let template = state.template(&id.workload, task.revision).ok_or_else(unknown)?;
-    let carried = RestoreRequirements {
+    let restore = RestoreRequirements {
         source: source.info.capabilities.clone(),
         precopy: matches!(policy.mode, MigrationMode::PreCopy | MigrationMode::PostCopy),
     };
-    let needs = TaskRequirements::to_migrate(state, task, template, carried);
+    let needs = TaskRequirements::to_migrate(state, task, template, restore);
     let mut constraints = Constraints::new(snapshot, &id.workload, needs);
     constraints.demand = snapshot.demand(task);
     Ok((constraints, policy, source))
@@ -108,12 +108,12 @@ pub(crate) fn check_migrations(
             TargetSelection::Chosen(chosen) => chosen.get(task),
             TargetSelection::Best => None,
         };
-        let way = check_migration(&snapshot, MigrationRequest { task, target, overrides })?;
+        let feasible = check_migration(&snapshot, MigrationRequest { task, target, overrides })?;
         if let (TargetSelection::Chosen(_), None) = (selection, target) {
             return Err(Refusal::Stale { what: format!("no node can run {task}") });
         }
-        snapshot.state().task(task).inspect(|task| snapshot.migrate(task, &way.target));
-        Ok((task.clone(), way))
+        snapshot.state().task(task).inspect(|task| snapshot.migrate(task, &feasible.target));
+        Ok((task.clone(), feasible))
     };
     tasks.iter().map(check).collect()
 }
@@ -124,8 +124,8 @@ pub fn choose_targets(
     tasks: &BTreeSet<TaskId>,
     overrides: &MigrationOverrides,
 ) -> BTreeMap<TaskId, NodeName> {
-    let ways = check_migrations(snapshot, tasks, overrides, TargetSelection::Best).unwrap_or_default();
-    ways.into_iter().map(|(task, way)| (task, way.target)).collect()
+    let feasible = check_migrations(snapshot, tasks, overrides, TargetSelection::Best).unwrap_or_default();
+    feasible.into_iter().map(|(task, feasible)| (task, feasible.target)).collect()
 }
 
 /// Returns the workload's migration policy with the request's overrides applied.

@@ -57,10 +57,10 @@ pub(crate) fn best_engine(source: &Capabilities, target: &Capabilities) -> Track
 /// # Errors
 /// The first capability that the target lacks.
 pub(super) fn check_target(
-    carried: &RestoreRequirements,
+    restore: &RestoreRequirements,
     target: &Capabilities,
 ) -> Result<(), PlacementBlocker> {
-    let source = &carried.source;
+    let source = &restore.source;
     if target.criu.is_empty() {
         return Err(PlacementBlocker::NoCriu);
     }
@@ -72,7 +72,7 @@ pub(super) fn check_target(
     if !lacks.is_empty() {
         return Err(PlacementBlocker::CpuFeatures { lacks: lacks.join(", ") });
     }
-    if carried.precopy && best_engine(source, target) == TrackingEngine::None {
+    if restore.precopy && best_engine(source, target) == TrackingEngine::None {
         return Err(PlacementBlocker::NoDirtyTracking);
     }
     Ok(())
@@ -135,8 +135,8 @@ mod tests {
     #[test]
     fn blocker_names_missing_capability() {
         let check = |source: &Capabilities, target: &Capabilities, precopy| {
-            let carried = RestoreRequirements { source: source.clone(), precopy };
-            check_target(&carried, target).map_err(|blocker| blocker.to_string())
+            let restore = RestoreRequirements { source: source.clone(), precopy };
+            check_target(&restore, target).map_err(|blocker| blocker.to_string())
         };
         let source = node("4.2.1", &[], &["avx", "avx512f", "sse"]);
         let refused = |text: &str| Err(text.to_owned());

@@ -99,7 +99,7 @@ fn score<'a>(
 ) -> Result<Score<'a>, PlacementBlocker> {
     constraints.check(snapshot, node, Horizon::Now)?;
     let (needs, fit) = (&constraints.needs, constraints.fit(snapshot, node));
-    let moves = needs.restore.as_ref().filter(|_| needs.source_node.is_some());
+    let migration = needs.restore.as_ref().filter(|_| needs.source_node.is_some());
     let loads = snapshot.load(&node.name).map(|load| (load, load.with(&constraints.demand)));
     let reserved = snapshot
         .reserved(&node.name, Horizon::Now)
@@ -109,8 +109,8 @@ fn score<'a>(
     let cost = |load: &NodeLoad| load.cost().max(load.current_cpu_cost());
     let counted = needs.counted.iter().filter(|(_, count)| **count > 0);
     Ok(Score {
-        needs_stop_copy: moves.is_some_and(|carried| {
-            best_engine(&carried.source, &node.info.capabilities) == TrackingEngine::None
+        needs_stop_copy: migration.is_some_and(|restore| {
+            best_engine(&restore.source, &node.info.capabilities) == TrackingEngine::None
         }),
         rules: fit.above_load(),
         is_unawaited: !constraints.is_awaited(snapshot, &node.name),

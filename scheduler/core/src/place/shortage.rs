@@ -56,17 +56,17 @@ pub(crate) fn rule_warnings(state: &State, name: &WorkloadName, spec: &WorkloadS
     let Template { affinity, topology_spread, counted_resources, .. } = &spec.template;
     let no_node = |has: &dyn Fn(&NodeInfo) -> bool| !state.nodes().values().any(|node| has(&node.info));
     let mut warnings = Vec::new();
-    for rule in topology_spread.iter().filter(|rule| no_node(&|about| about.labels.contains_key(&rule.key))) {
+    for rule in topology_spread.iter().filter(|rule| no_node(&|info| info.labels.contains_key(&rule.key))) {
         let key = &rule.key;
         warnings.push(format!(
             "topologySpread: no node has the label {key}; set it with `clusterctl label node NODE {key}=a`"
         ));
     }
-    for rule in affinity.preferred().filter(|rule| no_node(&|about| rule.selects(&about.labels))) {
+    for rule in affinity.preferred().filter(|rule| no_node(&|info| rule.selects(&info.labels))) {
         warnings.push(format!("affinity.nodes: no node matches `{rule}`"));
     }
     for (resource, amount) in counted_resources {
-        if no_node(&|about| about.capabilities.counted.get(resource).unwrap_or(&0) >= amount) {
+        if no_node(&|info| info.capabilities.counted.get(resource).unwrap_or(&0) >= amount) {
             warnings.push(format!("countedResources: no node offers {amount} {resource} (see `[capacity.counted]` in the node agent's config)"));
         }
     }
@@ -91,7 +91,7 @@ pub(crate) fn rule_warnings(state: &State, name: &WorkloadName, spec: &WorkloadS
                 "autoscaling: the workload will be scaled to {bounded} replicas; change minReplicas or maxReplicas instead"
             ));
         }
-        if no_node(&|about| about.capacity.cpu_millis >= target.0) {
+        if no_node(&|info| info.capacity.cpu_millis >= target.0) {
             warnings.push(format!("autoscaling.targetCpu: no node has {target} CPUs; specify an amount such as 500m, not a percentage"));
         }
     }

@@ -64,10 +64,10 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     }
     let needs =
         TaskRequirements::to_start(state, &task.id, &workload.spec, &start_source(state, task, workload));
-    if let Some(home) = needs.pinned.as_ref().filter(|home| !state.is_ready(&home.node)) {
-        let volume = home.volume.as_ref().map(|volume| format!(" and holds volume {volume}"));
+    if let Some(pinned) = needs.pinned.as_ref().filter(|pinned| !state.is_ready(&pinned.node)) {
+        let volume = pinned.volume.as_ref().map(|volume| format!(" and holds volume {volume}"));
         let failover = failover_hint(state, task).unwrap_or_default();
-        let (node, volume) = (&home.node, volume.unwrap_or_default());
+        let (node, volume) = (&pinned.node, volume.unwrap_or_default());
         return Some(format!("waiting for {node}, which is lost{volume}{failover}"));
     }
     let mut snapshot = ClusterSnapshot::new(state);
@@ -83,7 +83,7 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     if let Some(node) = constraints.reserve_after_departures(&mut snapshot) {
         return Some(waits_for(node));
     }
-    let volume = constraints.needs.pinned.as_ref().and_then(|home| home.volume.as_ref());
+    let volume = constraints.needs.pinned.as_ref().and_then(|pinned| pinned.volume.as_ref());
     let remedy = volume.map(|volume| {
         format!("; run `clusterctl volume move {volume} --to NODE` to start it on another node")
     });

@@ -26,13 +26,13 @@ pub(super) fn plan_drains<'a>(
 ) {
     let state = snapshot.state();
     let draining = || state.nodes().values().filter(|node| node.draining);
-    let mut under_way: usize = draining().map(|node| outgoing_migrations(state, &node.name)).sum();
+    let mut in_progress: usize = draining().map(|node| outgoing_migrations(state, &node.name)).sum();
     for node in draining() {
         plan_restarts_elsewhere(state, node, plan);
         plan_completion(snapshot, node, plan);
         let mut here = outgoing_migrations(state, &node.name);
         for task in to_drain(state, &node.name) {
-            if here >= config.migrations_per_drain || under_way >= config.drain_migrations_max {
+            if here >= config.migrations_per_drain || in_progress >= config.drain_migrations_max {
                 break;
             }
             let is_backing_off =
@@ -42,7 +42,7 @@ pub(super) fn plan_drains<'a>(
                 && plan_migration(snapshot, budgets, node, task, plan)
             {
                 here += 1;
-                under_way += 1;
+                in_progress += 1;
             }
         }
     }
@@ -78,15 +78,15 @@ fn plan_migration<'a>(
     task: &'a Task,
     plan: &mut Plan,
 ) -> bool {
-    let Ok(way) = check_migration(snapshot, MigrationRequest::new(&task.id)) else { return false };
+    let Ok(feasible) = check_migration(snapshot, MigrationRequest::new(&task.id)) else { return false };
     if !budgets.take(task) {
         return false;
     }
-    snapshot.migrate(task, &way.target);
+    snapshot.migrate(task, &feasible.target);
     let reason = format!("{DRAIN_REASON_PREFIX}{}", node.name);
     let op = Op::CreateMigration {
         tasks: BTreeSet::from([task.id.clone()]),
-        target: Some(way.target),
+        target: Some(feasible.target),
         overrides: Box::default(),
         reason: reason.clone(),
         chosen: None,

@@ -20,27 +20,27 @@ pub(super) fn plan_admissions(state: &State, config: &PlannerConfig, plan: &mut 
             plan.push(Op::AbortMigration { id: first.id, failure }, "the migration can no longer start");
             continue;
         }
-        let sites = migration_group::limit_scopes(members.iter().copied());
-        let full = |site: &LimitScope<'_>| {
-            waited_for.contains(site) || busy.get(site).copied().unwrap_or(0) >= config.limit(*site)
+        let scopes = migration_group::limit_scopes(members.iter().copied());
+        let full = |scope: &LimitScope<'_>| {
+            waited_for.contains(scope) || busy.get(scope).copied().unwrap_or(0) >= config.limit(*scope)
         };
-        let lacks: Vec<LimitScope<'_>> = sites.iter().copied().filter(full).collect();
+        let lacks: Vec<LimitScope<'_>> = scopes.iter().copied().filter(full).collect();
         if !lacks.is_empty() {
             let links_only = lacks.into_iter().all(LimitScope::is_link);
-            waited_for.extend(sites.into_iter().filter(|site| !links_only || site.is_link()));
+            waited_for.extend(scopes.into_iter().filter(|scope| !links_only || scope.is_link()));
             continue;
         }
-        plan.push(reserve_op(first.id, &sites, config), "next in the migration queue");
-        sites.into_iter().for_each(|site| *busy.entry(site).or_insert(0) += 1);
+        plan.push(reserve_op(first.id, &scopes, config), "next in the migration queue");
+        scopes.into_iter().for_each(|scope| *busy.entry(scope).or_insert(0) += 1);
     }
 }
 
-fn reserve_op(id: MigrationId, sites: &BTreeSet<LimitScope<'_>>, config: &PlannerConfig) -> Op {
-    let node = |site: &LimitScope<'_>| match site {
-        LimitScope::Node(node) => Some(((*node).clone(), config.limit(*site))),
+fn reserve_op(id: MigrationId, scopes: &BTreeSet<LimitScope<'_>>, config: &PlannerConfig) -> Op {
+    let node = |scope: &LimitScope<'_>| match scope {
+        LimitScope::Node(node) => Some(((*node).clone(), config.limit(*scope))),
         LimitScope::Link(..) => None,
     };
-    let limits = sites.iter().filter_map(node).collect();
+    let limits = scopes.iter().filter_map(node).collect();
     Op::ReserveMigration { id, limits, link_limit: config.migrations_per_link }
 }
 

@@ -176,8 +176,8 @@ impl<'a> Update<'a> {
     /// Whether a daemon task's node is lost or has never had capacity for it. A rolling update doesn't wait
     /// for such tasks.
     fn is_unavailable_daemon(&self, task: &Task) -> bool {
-        let Some(seat) = self.workload.daemon_slots.get(&task.id.slot) else { return false };
-        let is_lost = !self.state.is_ready(seat);
+        let Some(node) = self.workload.daemon_slots.get(&task.id.slot) else { return false };
+        let is_lost = !self.state.is_ready(node);
         is_lost || (self.state.is_vacant(task) && task.observed.phase == TaskPhase::Pending)
     }
 

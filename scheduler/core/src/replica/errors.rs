@@ -51,14 +51,14 @@ pub enum StartError {
 /// The cluster version is newer than this scheduler supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this scheduler is too old: the cluster is at version {level}, but it supports only versions up to {knows}; install the \
+    "this scheduler is too old: the cluster is at version {current}, but it supports only versions up to {supported}; install the \
      release that the other schedulers run"
 )]
 pub struct UnsupportedClusterVersion {
     /// The cluster's current version.
-    pub level: ClusterVersion,
+    pub current: ClusterVersion,
     /// The highest cluster version that this scheduler supports.
-    pub knows: ClusterVersion,
+    pub supported: ClusterVersion,
 }
 
 /// An error that must stop the scheduler, because continuing could make the schedulers' copies of the cluster
@@ -155,12 +155,12 @@ pub enum SubmitError {
     #[error("the leader was just elected and is not ready yet; retry shortly")]
     NotReady,
     /// The operation requires a higher cluster version.
-    #[error("this operation requires cluster version {needs}, but the cluster is at version {level}")]
+    #[error("this operation requires cluster version {needs}, but the cluster is at version {current}")]
     VersionTooLow {
         /// The cluster version that the proposed operation requires.
         needs: ClusterVersion,
         /// The cluster's current version.
-        level: ClusterVersion,
+        current: ClusterVersion,
     },
     #[error("too many pending Raft proposals; retry shortly")]
     Busy,

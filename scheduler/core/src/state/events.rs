@@ -143,17 +143,17 @@ impl EventLog {
     }
 
     fn insert(&mut self, position: u64, event: Arc<Event>) {
-        for share in buckets_of(&event) {
-            self.buckets.entry(share).or_default().insert(position);
+        for bucket in buckets_of(&event) {
+            self.buckets.entry(bucket).or_default().insert(position);
         }
         self.kept.insert(position, event);
     }
 
     fn remove(&mut self, position: u64) -> Option<Arc<Event>> {
         let event = self.kept.remove(&position)?;
-        for share in buckets_of(&event) {
-            if self.buckets.get_mut(&share).is_some_and(|all| all.remove(&position) && all.is_empty()) {
-                self.buckets.remove(&share);
+        for bucket in buckets_of(&event) {
+            if self.buckets.get_mut(&bucket).is_some_and(|all| all.remove(&position) && all.is_empty()) {
+                self.buckets.remove(&bucket);
             }
         }
         Some(event)

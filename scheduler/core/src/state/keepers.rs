@@ -63,29 +63,29 @@ impl KeeperIndex {
     /// ready, was lost or was removed. Returns the nodes whose set of images changed.
     pub(super) fn update_node(&mut self, tables: &StateTables, name: &NodeName) -> BTreeSet<NodeName> {
         let ready = tables.nodes.get(name).is_some_and(Node::is_ready);
-        let mut concerned = BTreeSet::new();
-        for (reference, share) in &mut self.images {
+        let mut affected = BTreeSet::new();
+        for (reference, keepers) in &mut self.images {
             let Some(image) = tables.images.get(reference) else { continue };
-            let before = share.clone();
+            let before = keepers.clone();
             match ready {
-                true => insert_ranked(share, IMAGE_COPIES, name, |node| weight(&image.digest, node)),
-                false if share.contains(name) => *share = image_keepers(&tables.nodes, image),
+                true => insert_ranked(keepers, IMAGE_COPIES, name, |node| weight(&image.digest, node)),
+                false if keepers.contains(name) => *keepers = image_keepers(&tables.nodes, image),
                 false => {}
             }
-            let changed = before.iter().filter(|node| !share.contains(node));
-            concerned.extend(changed.chain(share.iter().filter(|node| !before.contains(node))).cloned());
+            let changed = before.iter().filter(|node| !keepers.contains(node));
+            affected.extend(changed.chain(keepers.iter().filter(|node| !before.contains(node))).cloned());
         }
-        for (reference, share_of) in &mut self.checkpoints {
+        for (reference, keepers) in &mut self.checkpoints {
             let Some(checkpoint) = tables.checkpoints.get(reference) else { continue };
             match ready {
                 true if is_shared(checkpoint) => {
-                    insert_ranked(share_of, CHECKPOINT_COPIES, name, |node| rank(checkpoint, node));
+                    insert_ranked(keepers, CHECKPOINT_COPIES, name, |node| rank(checkpoint, node));
                 }
-                false if share_of.contains(name) => *share_of = checkpoint_keepers(&tables.nodes, checkpoint),
+                false if keepers.contains(name) => *keepers = checkpoint_keepers(&tables.nodes, checkpoint),
                 true | false => {}
             }
         }
-        concerned
+        affected
     }
 }
 

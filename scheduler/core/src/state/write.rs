@@ -42,12 +42,12 @@ impl State {
     /// Returns the nodes whose assignments must be sent again, because of changes to the cluster state since
     /// the last call.
     pub(crate) fn take_affected(&mut self) -> AffectedNodes {
-        std::mem::take(&mut self.concerned)
+        std::mem::take(&mut self.affected)
     }
 
     pub(crate) fn set_cluster_version(&mut self, level: ClusterVersion) {
         self.tables.level = level;
-        self.concerned = AffectedNodes::all();
+        self.affected = AffectedNodes::all();
     }
 
     /// Edits the set of witness nodes, which a node agent asks before it renews its own tasks' leases while
@@ -55,7 +55,7 @@ impl State {
     pub(crate) fn edit_witnesses(&mut self, edit: impl FnOnce(&mut WitnessSets)) {
         let before = self.witnesses().since();
         edit(&mut self.tables.witness_sets);
-        self.concerned.all |= self.witnesses().since() != before;
+        self.affected.all |= self.witnesses().since() != before;
     }
 
     pub(crate) fn set_balancer(&mut self, settings: BalancerSettings) {
@@ -112,7 +112,7 @@ impl State {
         }
         if old.is_none_or(|old| old.spec.network() != network) {
             let nodes: Vec<NodeName> = self.tasks_of(&name).filter_map(|task| task.node.clone()).collect();
-            self.concerned.nodes.extend(nodes);
+            self.affected.nodes.extend(nodes);
         }
         self.progress.recount(&self.tables, &name);
         self.prune_templates(&name);
@@ -235,8 +235,8 @@ impl State {
         }
         if old.is_none_or(|old| addresses_of(&old) != addresses) {
             self.affect_replication_sources(&name);
-            self.concerned.all |= self.witnesses().contains(&name);
-            self.concerned.checkpoints = true;
+            self.affected.all |= self.witnesses().contains(&name);
+            self.affected.checkpoints = true;
         }
         self.affect_node(&name);
         self.changes.push(Change::Node(name));
@@ -255,7 +255,7 @@ impl State {
         self.tables.sessions.remove(&node.name);
         self.tables.addresses.retain_for(node.name.as_str(), node.overlay_ip);
         self.reindex_node(&node.name);
-        self.concerned.all |= self.witnesses().contains(&node.name);
+        self.affected.all |= self.witnesses().contains(&node.name);
         self.affect_node(&node.name);
         self.changes.push(Change::Node(node.name.clone()));
     }
@@ -264,9 +264,9 @@ impl State {
     /// have to take over storing its container images and checkpoints.
     fn reindex_node(&mut self, name: &NodeName) {
         self.progress.recount_all(&self.tables, &self.usage.of_node(name).tasks);
-        let concerned = self.keepers.update_node(&self.tables, name);
-        self.concerned.nodes.extend(concerned);
-        self.concerned.checkpoints = true;
+        let affected = self.keepers.update_node(&self.tables, name);
+        self.affected.nodes.extend(affected);
+        self.affected.checkpoints = true;
     }
 
     /// Starts a new session for a node's agent when it registers. The session ID is the current Raft log
@@ -290,7 +290,7 @@ impl State {
         self.usage.count_migration(&self.tables, &migration);
         self.changes.push(Change::Migration(migration.id));
         let (id, group) = (migration.id, migration.group);
-        self.concerned.nodes.extend([migration.source.clone(), migration.target.clone()]);
+        self.affected.nodes.extend([migration.source.clone(), migration.target.clone()]);
         let forgotten = self.tables.migrations.put(migration);
         self.changes.extend(forgotten.map(Change::Migration));
         // A migration group is frozen together, so the nodes of every member need this update.
@@ -312,7 +312,7 @@ impl State {
         let reference = image.reference.clone();
         self.tables.images.insert(reference.clone(), image);
         self.keepers.update_image(&self.tables, &reference);
-        self.concerned.all = true;
+        self.affected.all = true;
         self.changes.push(Change::Image(reference));
     }
 
@@ -325,7 +325,7 @@ impl State {
             // No node could fetch the image anymore.
             self.remove_image(reference);
         } else if changed {
-            self.concerned.nodes.insert(node.clone());
+            self.affected.nodes.insert(node.clone());
             self.changes.push(Change::Image(reference.to_owned()));
         }
     }
@@ -333,7 +333,7 @@ impl State {
     pub(crate) fn remove_image(&mut self, reference: &str) {
         self.tables.images.remove(reference);
         self.keepers.update_image(&self.tables, reference);
-        self.concerned.all = true;
+        self.affected.all = true;
         self.changes.push(Change::Image(reference.to_owned()));
     }
 
@@ -356,8 +356,8 @@ impl State {
     fn uncount_volume(&mut self, id: &VolumeId) {
         if let Some(old) = self.tables.volumes.records().get(id) {
             self.usage.drop_volume(old);
-            self.concerned.nodes.insert(old.node.clone());
-            self.concerned.nodes.extend(old.replica.iter().map(|copy| copy.node.clone()));
+            self.affected.nodes.insert(old.node.clone());
+            self.affected.nodes.extend(old.replica.iter().map(|copy| copy.node.clone()));
         }
     }
 
@@ -365,7 +365,7 @@ impl State {
     pub(crate) fn discard_volume(&mut self, node: &NodeName, dir: VolumeDir) {
         if self.node(node).is_some() {
             self.tables.volumes.discarded.entry(node.clone()).or_default().insert(dir);
-            self.concerned.nodes.insert(node.clone());
+            self.affected.nodes.insert(node.clone());
         }
     }
 
@@ -373,7 +373,7 @@ impl State {
     pub(crate) fn volume_discarded(&mut self, node: &NodeName, dir: &VolumeDir) {
         let Some(dirs) = self.tables.volumes.discarded.get_mut(node) else { return };
         if dirs.remove(dir) {
-            self.concerned.nodes.insert(node.clone());
+            self.affected.nodes.insert(node.clone());
         }
         if dirs.is_empty() {
             self.forget_discarded_volumes(node);
@@ -389,7 +389,7 @@ impl State {
     fn affect_volume_nodes(&mut self, workload: &WorkloadName) {
         let theirs =
             self.tables.volumes.records().values().filter(|volume| volume.id.task.workload == *workload);
-        self.concerned.nodes.extend(theirs.map(|volume| volume.node.clone()));
+        self.affected.nodes.extend(theirs.map(|volume| volume.node.clone()));
     }
 
     /// Marks the nodes that replicate volumes to node `name` as needing a new assignment, because the
@@ -397,14 +397,14 @@ impl State {
     fn affect_replication_sources(&mut self, name: &NodeName) {
         let volumes = self.tables.volumes.records().values();
         let copied = volumes.filter(|volume| volume.replica.as_ref().is_some_and(|copy| copy.node == *name));
-        self.concerned.nodes.extend(copied.map(|volume| volume.node.clone()));
+        self.affected.nodes.extend(copied.map(|volume| volume.node.clone()));
     }
 
     /// Marks as needing a new assignment: a volume's node, its replica's node, and the nodes that its task is
     /// migrating between.
     fn affect_volume(&mut self, volume: &Volume) {
-        self.concerned.nodes.insert(volume.node.clone());
-        self.concerned.nodes.extend(volume.replica.iter().map(|copy| copy.node.clone()));
+        self.affected.nodes.insert(volume.node.clone());
+        self.affected.nodes.extend(volume.replica.iter().map(|copy| copy.node.clone()));
         self.affect_migration_nodes(|migration| migration.task == volume.id.task);
         self.changes.push(Change::Volume(volume.id.clone()));
     }
@@ -423,7 +423,7 @@ impl State {
 
     fn checkpoint_changed(&mut self, name: CheckpointName) {
         self.keepers.update_checkpoint(&self.tables, &name);
-        self.concerned.checkpoints = true;
+        self.affected.checkpoints = true;
         self.affect_superseded_image_holders();
         self.changes.push(Change::Checkpoint(name));
     }
@@ -431,23 +431,23 @@ impl State {
     /// Marks a task's node, and the nodes that the task is migrating between, as needing a new assignment
     /// from the leader.
     pub(super) fn affect_task(&mut self, task: &Task) {
-        self.concerned.nodes.extend(task.node.clone());
+        self.affected.nodes.extend(task.node.clone());
         // The node that replicates the slot's volumes must learn when they become idle. After a failover, it isn't the task's node.
         let replicated = self.tables.volumes.of_slot(&task.id).filter(|volume| volume.replica.is_some());
-        self.concerned.nodes.extend(replicated.map(|volume| volume.node.clone()));
-        self.concerned.checkpoints |= task.restore.is_some();
+        self.affected.nodes.extend(replicated.map(|volume| volume.node.clone()));
+        self.affected.checkpoints |= task.restore.is_some();
         self.affect_migration_nodes(|migration| migration.task == task.id);
     }
 
     /// Marks a node, and its peers in unfinished migrations, as needing a new assignment from the leader.
     fn affect_node(&mut self, name: &NodeName) {
-        self.concerned.nodes.insert(name.clone());
+        self.affected.nodes.insert(name.clone());
         self.affect_migration_nodes(|migration| migration.source == *name || migration.target == *name);
     }
 
     fn affect_migration_nodes(&mut self, selects: impl Fn(&Migration) -> bool) {
         let open = self.tables.migrations.records.values().filter(|m| !m.phase.is_final() && selects(m));
-        self.concerned.nodes.extend(open.flat_map(|m| [m.source.clone(), m.target.clone()]));
+        self.affected.nodes.extend(open.flat_map(|m| [m.source.clone(), m.target.clone()]));
     }
 
     /// Marks the nodes that store superseded container images (whose name now refers to other content) as
@@ -455,7 +455,7 @@ impl State {
     fn affect_superseded_image_holders(&mut self) {
         for image in self.tables.images.values().filter(|image| image.is_superseded()) {
             let keepers = self.keepers.of_image(&image.reference);
-            self.concerned.nodes.extend(image.holders.iter().chain(keepers).cloned());
+            self.affected.nodes.extend(image.holders.iter().chain(keepers).cloned());
         }
     }
 

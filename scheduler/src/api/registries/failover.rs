@@ -25,7 +25,7 @@ where
     loop {
         let (node, agent) = left.pop_front().ok_or_else(no_node)?;
         match call(agent).await {
-            Ok(answer) => return Ok(Response::new(answer.into_inner())),
+            Ok(response) => return Ok(Response::new(response.into_inner())),
             Err(status) if is_node_failure(&status) && !left.is_empty() => {}
             Err(status) => return Err(agent_error(&status, &node)),
         }
