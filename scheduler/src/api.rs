@@ -140,5 +140,5 @@ struct WriteOptions {
 /// Returns the error for an API object that was deleted after a request wrote it, but before it could be read
 /// back for the response.
 fn concurrently_deleted(what: &str) -> Status {
-    Status::aborted(format!("{what} was deleted concurrently"))
+    Status::aborted(format!("the request succeeded, but {what} was deleted right afterwards"))
 }

@@ -50,7 +50,9 @@ pub fn users_only(mut request: Request<()>) -> Result<Request<()>, Status> {
 pub fn scheduler<T>(request: &Request<T>) -> Result<u64, Status> {
     match Peer::of_request(request)? {
         Peer::Scheduler(id) => Ok(id),
-        other @ (Peer::Node(_) | Peer::User(_)) => Err(denied(format!("{other} is not a scheduler"))),
+        other @ (Peer::Node(_) | Peer::User(_)) => {
+            Err(denied(format!("only schedulers may make this call, and {other} is not one")))
+        }
     }
 }
 
@@ -61,7 +63,9 @@ pub fn scheduler<T>(request: &Request<T>) -> Result<u64, Status> {
 pub fn node<T>(request: &Request<T>) -> Result<NodeName, Status> {
     match Peer::of_request(request)? {
         Peer::Node(name) => Ok(name),
-        other @ (Peer::Scheduler(_) | Peer::User(_)) => Err(denied(format!("{other} is not a node"))),
+        other @ (Peer::Scheduler(_) | Peer::User(_)) => {
+            Err(denied(format!("only node agents may make this call, and {other} is not one")))
+        }
     }
 }
 

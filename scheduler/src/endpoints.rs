@@ -131,7 +131,8 @@ impl wire::endpoints_server::Endpoints for EndpointsService {
     ) -> RpcResult<Self::WatchStream> {
         let node = auth::node(&request)?;
         let mut requests = request.into_inner();
-        let timed_out = |_| Status::deadline_exceeded("timed out waiting for the node's first request");
+        let timed_out =
+            |_| Status::deadline_exceeded("timed out waiting for the node to subscribe to endpoints");
         let first = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await.map_err(timed_out)??;
         let first = first.ok_or_else(|| ValidationError::field("follow", "is required"))?;
         let first = EndpointSubscription::try_from(first)?;
@@ -252,7 +253,7 @@ impl NodeStream {
         let mut shared = self.shared.lock();
         let pending = shared.subscribers.take_pending(self.id);
         let pending =
-            pending.ok_or_else(|| Status::aborted("superseded by a newer stream from the same node"))?;
+            pending.ok_or_else(|| Status::aborted("the node has opened a newer stream of endpoints"))?;
         let catalog = self.catalog.as_mut().and_then(|reader| shared.catalog.since(&mut reader.read));
         Ok(EndpointUpdate { catalog, ..shared.map.look_up(pending) }.into())
     }

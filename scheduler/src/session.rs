@@ -163,7 +163,8 @@ impl AgentSession for SessionService {
 
 async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hello, Status> {
     let first = timeout(HELLO_TIMEOUT, messages.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the agent's hello"))??;
+    let first = first
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for the agent to describe its node"))??;
     match first.and_then(|first| first.message) {
         Some(Hello(hello)) if hello.encoded_len() > HELLO_BYTES_MAX => {
             Err(ValidationError::field("hello", format!("exceeds {HELLO_BYTES_MAX} bytes")).into())

@@ -23,7 +23,7 @@ pub enum Refusal {
          tasks keep running; run `clusterctl cluster status` for recovery steps"
     )]
     ClusterOnHold,
-    #[error("the cluster is not on hold")]
+    #[error("there is nothing to resume: the cluster is not on hold, and accepts changes")]
     ClusterNotOnHold,
     #[error("task {task} not found")]
     UnknownTask { task: TaskId },
@@ -160,7 +160,9 @@ pub enum Refusal {
         task: TaskId,
     },
     /// The chain of incremental checkpoints is at its limit; a longer one couldn't be restored.
-    #[error("checkpoint {base} is at the maximum chain length; take a full checkpoint (omit --base)")]
+    #[error(
+        "checkpoint {base} is at the maximum chain length for incremental checkpoints; take a full checkpoint (omit --base)"
+    )]
     ChainTooLong { base: CheckpointName },
     /// The checkpoint is still in progress or has failed.
     #[error("checkpoint {name} is not ready: {why}")]
@@ -248,7 +250,7 @@ pub enum Refusal {
     #[error("session {session} of node {node} has expired; the agent must register again")]
     SessionExpired { node: NodeName, session: u64 },
     /// The cluster state changed between planning the command and applying it from the Raft log.
-    #[error("stale command, its precondition no longer holds: {what}")]
+    #[error("the cluster changed after the scheduler planned this step, which assumed that {what}")]
     Stale {
         /// The precondition that held when the command was planned.
         what: String,

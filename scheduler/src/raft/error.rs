@@ -12,7 +12,7 @@ pub enum ProposeError {
     Refused(Box<Refusal>),
     /// The write requires the Raft leader, which this scheduler isn't, and had no effect. Holds the leader's
     /// address, if known.
-    #[error("this scheduler is not the leader")]
+    #[error("this scheduler is not the Raft leader")]
     NotLeader(Option<String>),
     /// There is no Raft leader, or the leader is unreachable.
     #[error(
@@ -45,10 +45,12 @@ pub enum ProposeError {
         behind: String,
     },
     /// The Raft leader has too many pending proposals.
-    #[error("the leader is overloaded; retry later")]
+    #[error("the leading scheduler has too many pending changes, so nothing was changed; retry later")]
     Overloaded,
     /// A command or result failed to encode or decode, due to a bug or mismatched scheduler versions.
-    #[error("malformed message between schedulers: {0}")]
+    #[error(
+        "failed to pass a change between schedulers: {0}; check that all schedulers run the same release"
+    )]
     Malformed(String),
 }
 
@@ -56,7 +58,7 @@ pub enum ProposeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// The read requires the Raft leader, which this scheduler isn't. Holds the leader's address, if known.
-    #[error("this scheduler is not the leader")]
+    #[error("this scheduler is not the Raft leader")]
     NotLeader(Option<String>),
     /// No Raft leader confirmed the linearizable read (ReadIndex) in time.
     #[error("no leader is elected; retry when a quorum of the schedulers is available")]

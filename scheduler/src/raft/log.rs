@@ -51,11 +51,13 @@ pub enum LogError {
     #[error(transparent)]
     Wal(#[from] WalError),
     /// Another scheduler process holds the lock on the data directory.
-    #[error("{path} is in use by another process")]
+    #[error("{path} is in use by another process; stop the other scheduler, or choose another data_dir")]
     InUse { path: PathBuf },
     /// A Raft snapshot exists without `raft.log`: the data directory was partly deleted or incompletely
     /// copied.
-    #[error("{path} is missing, although {snapshot} exists. Nothing was changed; see docs/recovery.md")]
+    #[error(
+        "the Raft log {path} is missing, although its snapshot {snapshot} exists. Nothing was changed; see docs/recovery.md"
+    )]
     Incomplete {
         /// Path of the missing WAL file.
         path: PathBuf,
@@ -73,7 +75,7 @@ pub enum LogError {
     },
     /// A record in the write-ahead log has a valid checksum but invalid contents, due to a bug or a different
     /// release.
-    #[error("record {record} of {path} {problem}")]
+    #[error("failed to replay record {record} of the Raft log {path}: {problem}; see docs/recovery.md")]
     InvalidRecord {
         path: PathBuf,
         /// Zero-based position of the record in the WAL.
@@ -257,11 +259,11 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
         let entries = record.entries.into_iter();
         kept.extend(entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect());
         if let Some((before, after)) = gap(&kept.entries) {
-            return Err(bad(number, format!("has a gap: entry {after} follows entry {before}")));
+            return Err(bad(number, format!("the log has a gap: entry {after} follows entry {before}")));
         }
     }
     if payloads.is_empty() {
-        return Err(bad(0, "is missing".into()));
+        return Err(bad(0, "the record is missing".into()));
     }
     Ok(kept)
 }

@@ -17,7 +17,9 @@ pub struct ChangeRing {
 
 /// An API watch tried to resume from a Raft log index whose changes are no longer retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("changes before index {floor} have been compacted; list again and watch from the returned index")]
+#[error(
+    "can't resume the watch: changes before index {floor} have been compacted; list again and watch from the returned index"
+)]
 pub struct Compacted {
     /// The oldest Raft log index from which an API watch can resume.
     pub floor: u64,

@@ -80,7 +80,7 @@ pub enum WalError {
         problem: String,
     },
     /// A record is larger than the write-ahead log's format allows.
-    #[error("a record of {bytes} bytes is too large for {path}")]
+    #[error("failed to append {bytes} bytes to the Raft log {path}: a record is limited to 4 GiB")]
     TooLarge { path: PathBuf, bytes: usize },
 }
 

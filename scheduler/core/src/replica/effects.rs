@@ -108,7 +108,7 @@ pub struct AppliedProposal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LeadershipLost {
     /// Another Raft leader's log entry replaced the proposed command, so it wasn't applied.
-    #[error("the leader changed; the command was not applied")]
+    #[error("the Raft leader changed, and the command was not applied; retry it")]
     Dropped,
     /// This scheduler lost Raft leadership before it learned the outcome of the proposal or read.
     #[error(

@@ -18,7 +18,7 @@ pub enum StartError {
     #[error("failed to decode the cluster state in the stored Raft snapshot")]
     State(#[from] DecodeError),
     /// The cluster version is newer than this scheduler supports.
-    #[error("{0}")]
+    #[error(transparent)]
     Version(#[from] UnsupportedClusterVersion),
     /// The configured Raft voters (`[peers]`) differ from those in the Raft log.
     #[error(
@@ -38,7 +38,9 @@ pub enum StartError {
     AlreadyBootstrapped(ClusterId),
     /// The request to bootstrap the cluster doesn't list this scheduler process, or lists different Raft
     /// voters.
-    #[error("this scheduler has restarted since the bootstrap started, or its [peers] differ")]
+    #[error(
+        "failed to join the new cluster: this scheduler restarted during the bootstrap, or its [peers] differ from the others'; check [peers] and run `clusterctl cluster bootstrap` again"
+    )]
     NotABootstrapMember,
     /// Encoding the empty cluster state as the first Raft snapshot failed, which indicates a bug.
     #[error("failed to encode the initial Raft snapshot")]
@@ -72,7 +74,7 @@ pub enum FatalError {
         cause: DecodeError,
     },
     /// The cluster version is newer than this scheduler supports.
-    #[error("{0}")]
+    #[error(transparent)]
     Version(#[from] UnsupportedClusterVersion),
     /// The Raft log contains a membership change, which Dray never proposes.
     #[error("log entry {index} changes the Raft membership, which is unsupported")]
@@ -135,7 +137,7 @@ pub enum StepError {
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     OtherCluster { theirs: ClusterId, own: Option<ClusterId> },
-    #[error("received a Raft message addressed to voter {to}")]
+    #[error("received a Raft message addressed to scheduler {to}; check the addresses in [peers]")]
     Misdirected { to: u64 },
     /// raft-rs rejected the message.
     #[error("failed to process a Raft message")]
@@ -146,7 +148,7 @@ pub enum StepError {
 #[derive(Debug, thiserror::Error)]
 pub enum SubmitError {
     /// Another voter is the leader, or there is no leader.
-    #[error("not the leader")]
+    #[error("this scheduler is not the Raft leader")]
     NotLeader {
         /// The Raft id of the leader, if it is known.
         leader: Option<u64>,
