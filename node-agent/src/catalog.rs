@@ -4,8 +4,8 @@
 //! The catalog is also persisted, so a restarted agent can answer DNS queries immediately, even if no
 //! scheduler is running.
 
-use crate::machine::Machine;
-use dray_linux::file::replace_file;
+use crate::files::{read_json, write_json};
+use crate::machine::{Machine, blocking};
 use dray_model::catalog::{self, CatalogChange};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,8 +22,7 @@ impl Catalog {
     /// Loads the catalog that the previous agent process persisted, or starts with an empty one.
     pub(crate) fn open(machine: &Machine) -> Catalog {
         let path: PathBuf = machine.config.run_dir.join("catalog.json");
-        let known = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        let known: catalog::Catalog = known.unwrap_or_default();
+        let known: catalog::Catalog = read_json(&path).ok().flatten().unwrap_or_default();
         Catalog { path: path.into(), current: Arc::new(watch::Sender::new(Arc::new(known))) }
     }
 
@@ -46,11 +45,8 @@ impl Catalog {
         let mut changes = self.watch();
         while changes.changed().await.is_ok() {
             let (path, known) = (self.path.clone(), changes.borrow_and_update().clone());
-            let written = tokio::task::spawn_blocking(move || {
-                replace_file(&path, &serde_json::to_vec(&*known)?).map_err(std::io::Error::other)
-            });
-            if let Ok(Err(error)) = written.await {
-                tracing::warn!("failed to write {}: {error}", self.path.display());
+            if let Err(error) = blocking(move || write_json(&path, &*known)).await {
+                tracing::warn!("{error:#}");
             }
         }
     }

@@ -21,7 +21,7 @@ pub(crate) use sync::{ensure_chain, refresh, scan_store, sync_store};
 pub(crate) use writer::CheckpointWriter;
 
 use crate::handle::NodeHandle;
-use crate::machine::Machine;
+use crate::machine::{Machine, blocking};
 use crate::pending_imports::PendingImports;
 use anyhow::Result;
 use dray_model::ids::CheckpointName;
@@ -68,12 +68,11 @@ impl Checkpoints {
     }
 
     /// Runs a blocking operation on the node's checkpoint files on a worker thread.
-    pub(crate) async fn blocking<T, F>(&self, work: F) -> Result<T>
-    where
-        T: Send + 'static,
-        F: FnOnce(&CheckpointStore) -> Result<T> + Send + 'static,
-    {
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&CheckpointStore) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let store = self.store.clone();
-        self.machine.blocking(move |_| work(&store)).await
+        blocking(move || work(&store)).await
     }
 }

@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result};
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
 use dray_proto::v1::NodeWarning;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -94,15 +95,14 @@ impl NodeHandle {
     /// Looks up a task instance in the node's assignment (desired state). Fails if the task was unassigned,
     /// or reassigned with a new fencing epoch.
     pub(crate) fn task(&self, id: &InstanceId) -> Result<TaskAssignment> {
-        let assignment = self.assignment.borrow();
-        let task = assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch);
-        task.cloned().with_context(|| format!("task {id} is no longer assigned to this node"))
+        let task = self.assignment.borrow().task(id).cloned();
+        task.with_context(|| format!("task {id} is no longer assigned to this node"))
     }
 
     /// Logs a warning and queues it for the leader to record as a node event. `reason` is one CamelCase word.
     pub(crate) fn warn(&self, reason: &str, message: String) {
         tracing::warn!(reason, "{message}");
-        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warnings = self.warnings.lock();
         if warnings.len() < WARNINGS_MAX {
             warnings.push(NodeWarning { reason: reason.to_owned(), message });
         }
@@ -110,7 +110,7 @@ impl NodeHandle {
 
     /// Drains the warnings queued for the leader.
     pub(crate) fn take_warnings(&self) -> Vec<NodeWarning> {
-        std::mem::take(&mut self.warnings.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.warnings.lock())
     }
 
     /// Sends a message to the node actor (the agent's main event loop).

@@ -178,18 +178,12 @@ pub(crate) async fn layers(
         let name = dray_model::image::name(name);
         format!("image {name} not found on any node: run `clusterctl image pull {name}`, or import it again with `clusterctl image import FILE --name {name}`")
     })?;
-    let digest = ensure(images, image).await?;
-    let name = image.reference.clone();
-    images
-        .machine
-        .blocking(move |machine| {
-            let image = machine.images.image(&digest)?;
-            machine
-                .images
-                .stack(&image, &machine.limits.image)
-                .with_context(|| format!("failed to unpack image {name}"))
-        })
-        .await
+    let (digest, name) = (ensure(images, image).await?, image.reference.clone());
+    let unpack = move |machine: &Machine| {
+        let layers = machine.images.stack(&machine.images.image(&digest)?, &machine.limits.image);
+        layers.with_context(|| format!("failed to unpack image {name}"))
+    };
+    images.machine.blocking(unpack).await
 }
 
 /// Fetches a container image from another node, unless this node already has it.
@@ -228,13 +222,11 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
 /// `reference` pinned to `digest`. Only imports create names without a digest.
 async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest) -> Result<bool> {
     let (pinned, wanted) = (reference.pinned(digest), digest.clone());
-    let (known, named) = images
-        .machine
-        .blocking(move |machine| {
-            let known = machine.images.list()?.iter().any(|(name, digest)| name.pinned(digest) == pinned);
-            Ok((known, !known && machine.images.tag(&pinned, &wanted)?))
-        })
-        .await?;
+    let tag = move |machine: &Machine| {
+        let known = machine.images.list()?.iter().any(|(name, digest)| name.pinned(digest) == pinned);
+        Ok((known, !known && machine.images.tag(&pinned, &wanted)?))
+    };
+    let (known, named) = images.machine.blocking(tag).await?;
     if named {
         refresh(images).await;
     }

@@ -36,6 +36,7 @@
 //! contact           the last contact with a leader, and the resulting lease
 //! handle            the handle through which other modules talk to the node actor
 //! machine           configuration, runtime, cgroups, image store, CRIU, network
+//! files             file operations whose errors name the file
 //! failpoint         fault injection for tests
 //! clock             a stopwatch for the steps of a migration
 //! telemetry         the agent's logging setup
@@ -48,6 +49,7 @@ mod contact;
 mod dns;
 mod endpoints;
 mod failpoint;
+mod files;
 mod handle;
 mod images;
 mod instance;

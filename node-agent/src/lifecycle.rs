@@ -89,11 +89,11 @@ impl Lifecycle {
 
     /// Runs blocking work that creates resources for a task instance. Removal of the instance waits for the
     /// work to finish.
-    pub(crate) async fn run_tracked<T, F>(&self, id: &InstanceId, work: F) -> Result<T>
-    where
-        T: Send + 'static,
-        F: FnOnce(&Machine) -> Result<T> + Send + 'static,
-    {
+    pub(crate) async fn run_tracked<T: Send + 'static>(
+        &self,
+        id: &InstanceId,
+        work: impl FnOnce(&Machine) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let machine = self.machine.clone();
         self.workers.spawn(id, move || work(&machine)).await.context("worker thread panicked")?
     }

@@ -12,6 +12,8 @@ mod ports;
 
 pub(crate) use config::{Config, Encryption};
 
+use crate::failpoint;
+use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::criu::Criu;
 use container_image::ImageStore;
@@ -19,6 +21,7 @@ use container_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
 use container_runtime::{CgroupRoot, CgroupVersion, Runtime};
 use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
+use dray_model::ids::InstanceId;
 use dray_model::node::NodeInfo;
 use dray_proto::tls::{CertificateFiles, Credentials};
 use limits::NodeLimits;
@@ -30,6 +33,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
+use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
 /// Shared handle to the node's configuration, container runtime, cgroups, image store, CRIU and network.
@@ -170,15 +174,41 @@ impl Machine {
         self.network.get().context("this node has not joined its cluster yet")
     }
 
-    /// Runs blocking work on tokio's blocking thread pool, so that it doesn't stall the async workers.
-    pub(crate) async fn blocking<T, F>(&self, work: F) -> Result<T>
-    where
-        T: Send + 'static,
-        F: FnOnce(&Machine) -> Result<T> + Send + 'static,
-    {
+    /// Runs blocking work that needs the machine on tokio's blocking thread pool.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Machine) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let machine = self.clone();
-        tokio::task::spawn_blocking(move || work(&machine)).await.context("worker thread panicked")?
+        blocking(move || work(&machine)).await
     }
+
+    /// Runs blocking work that concerns one task instance on tokio's blocking thread pool.
+    pub(crate) async fn blocking_for<T: Send + 'static>(
+        &self,
+        id: &InstanceId,
+        work: impl FnOnce(&Machine, &InstanceId) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (machine, id) = (self.clone(), id.clone());
+        blocking(move || work(&machine, &id)).await
+    }
+
+    /// Runs the action that a test has configured for a [`failpoint`] on this node, if any.
+    pub(crate) async fn failpoint(&self, point: &str) -> Result<()> {
+        failpoint::reach(&self.config.name, point).await
+    }
+
+    /// [`Machine::failpoint`] for a blocking thread.
+    pub(crate) fn failpoint_blocking(&self, point: &str) -> Result<()> {
+        Handle::current().block_on(self.failpoint(point))
+    }
+}
+
+/// Runs blocking work on tokio's blocking thread pool, so that it doesn't stall the async workers.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(work).await.context("worker thread panicked")?
 }
 
 /// Creates a directory that container users can traverse but not list (mode 0711).
@@ -192,10 +222,8 @@ pub(crate) fn private_dir(path: &Path) -> Result<()> {
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<()> {
-    std::fs::create_dir_all(path).with_context(|| format!("failed to create {}", path.display()))?;
-    let mode = std::fs::Permissions::from_mode(mode);
-    std::fs::set_permissions(path, mode)
-        .with_context(|| format!("failed to set the mode of {}", path.display()))
+    std::fs::create_dir_all(path).failed_to("create", path)?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).failed_to("set the mode of", path)
 }
 
 /// Makes `dir` a shared mount, so that later mounts below it propagate to mount namespaces copied from this

@@ -14,7 +14,7 @@ use crate::contact::LeaderContact;
 use crate::handle::{IncomingMigration, NodeChannels, NodeMessage, publish};
 use crate::instance::thaw_all;
 use crate::lifecycle;
-use crate::machine::Machine;
+use crate::machine::{Machine, blocking};
 use agent_core::observed::{ContainerRun, probe_targets};
 use agent_core::reconcile::{mark_started, waiting_instance};
 use agent_core::{
@@ -110,11 +110,7 @@ impl NodeActor {
 
     /// Runs the node actor (the agent's main reconcile loop) for the lifetime of the agent.
     pub(crate) async fn run(mut self) -> Result<()> {
-        tokio::spawn(sync_positions(
-            self.machine.clone(),
-            self.store.clone(),
-            self.channels.assignment.subscribe(),
-        ));
+        tokio::spawn(sync_positions(self.store.clone(), self.channels.assignment.subscribe()));
         loop {
             if self.persist_retry_at_ms.is_some_and(|at_ms| at_ms <= unix_ms()) {
                 self.persist().await;
@@ -181,7 +177,7 @@ impl NodeActor {
     /// later, because its next actions may free disk space.
     async fn persist(&mut self) {
         let (persisted, page) = (self.store.clone(), self.state.clone());
-        let written = self.machine.blocking(move |_| persisted.write(&page)).await;
+        let written = blocking(move || persisted.write(&page)).await;
         self.persist_retry_at_ms = written.is_err().then(|| unix_ms() + PERSIST_RETRY_MS);
         if let Err(error) = written {
             tracing::warn!("failed to persist the assignment; retrying: {error:#}");
@@ -242,7 +238,7 @@ impl NodeActor {
     /// expires.
     fn renew_leases(&self) {
         for task in self.state.assignment.tasks.values() {
-            let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
+            let id = task.instance();
             let runs = self.observed.instances.contains_key(&id);
             if runs && task.on_node_loss.is_leased() {
                 tokio::spawn(lifecycle::renew(self.parts.lifecycle.clone(), id));
@@ -253,15 +249,11 @@ impl NodeActor {
 
 /// Syncs the Raft log position of the node's accepted assignments to disk. Runs separately, because the
 /// agent's main loop must never wait for an fsync.
-async fn sync_positions(
-    machine: Machine,
-    persisted: Arc<StateStore>,
-    mut accepted: watch::Receiver<Arc<Assignment>>,
-) {
+async fn sync_positions(persisted: Arc<StateStore>, mut accepted: watch::Receiver<Arc<Assignment>>) {
     while accepted.changed().await.is_ok() {
         let Some(position) = accepted.borrow_and_update().position else { continue };
         let persisted = persisted.clone();
-        if let Err(error) = machine.blocking(move |_| persisted.write_position(&position)).await {
+        if let Err(error) = blocking(move || persisted.write_position(&position)).await {
             tracing::warn!("failed to persist the Raft log position; retrying: {error:#}");
             accepted.mark_changed();
         }

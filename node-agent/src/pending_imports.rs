@@ -4,8 +4,9 @@
 //! The node garbage-collects whatever is not assigned to it. A fresh import can't be assigned yet, so it gets
 //! a grace period.
 
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long an imported container image or checkpoint is protected from garbage collection while it waits to
@@ -29,18 +30,18 @@ impl<K: Ord + Clone> PendingImports<K> {
 
     /// Protects a newly imported image or checkpoint from garbage collection for `timeout`.
     pub(crate) fn insert_with_timeout(&self, imported: K, timeout: Duration) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(imported, Instant::now() + timeout);
+        self.0.lock().insert(imported, Instant::now() + timeout);
     }
 
     /// Stops protecting the imported images or checkpoints that have reached the Raft log (`is_known`) or
     /// whose grace period has expired.
     pub(crate) fn prune(&self, is_known: impl Fn(&K) -> bool) {
-        let mut imported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut imported = self.0.lock();
         imported.retain(|key, until| Instant::now() < *until && !is_known(key));
     }
 
     /// All imported images or checkpoints that may not be in the Raft log yet.
     pub(crate) fn all(&self) -> BTreeSet<K> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect()
+        self.0.lock().keys().cloned().collect()
     }
 }

@@ -114,7 +114,7 @@ impl Secrets {
     }
 
     async fn update(&self, task: &TaskAssignment) -> Result<()> {
-        let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
+        let id = task.instance();
         for container in &task.template.containers {
             let changes = container.files.iter().any(|file| file.on_change == OnChange::Update);
             if !changes || !self.store.lock().is_outdated(&id, container) {

@@ -4,13 +4,14 @@
 //! The agent also keeps each task's usage history, solely so that it can hand it to a new leader.
 
 use crate::handle::NodeHandle;
-use crate::instance::{InstanceContainer, runtime_id};
+use crate::instance::InstanceContainer;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::CgroupUsage;
 use dray_linux::clock::{boot_ms, unix_ms};
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
+use dray_model::spec::Container;
 use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories};
 use procfs::{Current, CurrentSI, KernelStats, Meminfo};
 use std::collections::BTreeMap;
@@ -94,19 +95,13 @@ fn is_memory_high(machine: &Machine) -> bool {
 fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
     let mut tasks = BTreeMap::new();
     for task in assignment.tasks.values() {
-        let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
-        let running =
-            InstanceContainer::containers(&id, task).into_iter().filter_map(|(member, container)| {
-                let usage = machine
-                    .cgroups
-                    .instance(&runtime_id(&member))
-                    .usage()
-                    .ok()
-                    .filter(|usage| usage.pids > 0)?;
-                Some((member.number, (usage, container.resources.limits.cpu.map(|limit| limit.0))))
-            });
-        let running = running.collect();
-        tasks.insert(id, running);
+        let id = task.instance();
+        let running = |(member, container): (InstanceContainer, &Container)| {
+            let usage = machine.cgroup(&member).usage().ok().filter(|usage| usage.pids > 0)?;
+            Some((member.number, (usage, container.resources.limits.cpu.map(|limit| limit.0))))
+        };
+        let containers = InstanceContainer::containers(&id, task);
+        tasks.insert(id, containers.into_iter().filter_map(running).collect());
     }
     let cpu = KernelStats::current().context("failed to read /proc/stat")?.total;
     let idle = cpu.idle + cpu.iowait.unwrap_or(0);

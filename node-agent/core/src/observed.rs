@@ -533,10 +533,7 @@ pub type ContainerRun = (InstanceId, u32);
 /// throttled and an exec probe would block the dump. Probes are also suspended while its memory is being
 /// filled in, while it is paused, and while one of its sidecars restarts.
 pub fn probe_targets(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<ContainerRun> {
-    let is_owned = |id: &InstanceId| {
-        let task = assignment.tasks.get(&id.task);
-        task.is_some_and(|task| task.epoch == id.epoch && task.desired == DesiredState::Run)
-    };
+    let is_owned = |id| assignment.task(id).is_some_and(|task| task.desired == DesiredState::Run);
     let runs = |have: &Instance| {
         have.stage == InstanceStage::Running
             && !have.filling

@@ -208,7 +208,7 @@ pub fn waiting_instance<'a>(
 ) -> Option<(InstanceId, &'a MigrationAssignment)> {
     let assigned = assignment.migrations.get(&migration);
     let assigned = assigned.filter(|assigned| assigned.side == Side::Target && assigned.peer == *from)?;
-    let id = InstanceId { task: assigned.task.task.clone(), epoch: assigned.task.epoch };
+    let id = assigned.task.instance();
     let have = observed.instances.get(&id).filter(|have| have.stage == InstanceStage::Waiting)?;
     have.migration.as_ref().filter(|part| part.migration == migration)?;
     Some((id, assigned))
@@ -220,15 +220,16 @@ fn new_local_migration(migration: MigrationId) -> LocalMigration {
 
 /// Returns the IDs of all task instances that are assigned to this node or exist on it.
 fn instances(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<InstanceId> {
-    let tasks = assignment.tasks.values();
-    let incoming = assignment.migrations.values().filter(|m| m.side == Side::Target).map(|m| &m.task);
-    let assigned = tasks.chain(incoming).map(|t| InstanceId { task: t.task.clone(), epoch: t.epoch });
-    assigned.chain(observed.instances.keys().cloned()).collect()
+    assignment
+        .owned_and_incoming()
+        .map(TaskAssignment::instance)
+        .chain(observed.instances.keys().cloned())
+        .collect()
 }
 
 fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
     let undecided = |m: &&MigrationAssignment| m.phase < MigrationPhase::Committed && m.task.task == id.task;
-    if let Some(task) = assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch) {
+    if let Some(task) = assignment.task(id) {
         return match task.desired {
             DesiredState::Run => {
                 let mut outgoing = assignment.migrations.values().filter(undecided);

@@ -90,7 +90,7 @@ fn changed<K: Ord + Clone, V: PartialEq + Clone>(
 }
 
 fn task_report(task: &TaskAssignment, observed: &ObservedState) -> TaskReport {
-    let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
+    let id = task.instance();
     let have = observed.instances.get(&id);
     // After a reboot, the leftovers of a completed task can look like a failure.
     let have = have.filter(|_| !task.finished || task.desired == DesiredState::Stop);
@@ -317,7 +317,7 @@ fn has_run(stage: InstanceStage) -> bool {
 }
 
 fn target(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(Milestone, MigrationStats)> {
-    let id = InstanceId { task: migration.task.task.clone(), epoch: migration.task.epoch };
+    let id = migration.task.instance();
     let have = observed.instances.get(&id);
     let part = have.and_then(|have| local_migration(have, migration.migration));
     if migration.phase >= MigrationPhase::Committed {

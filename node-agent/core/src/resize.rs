@@ -13,7 +13,7 @@ pub fn instances_to_resize(old: &Assignment, new: &Assignment, observed: &Observ
         old.generation > 0 && before.is_some_and(|before| has_same_resources(before, task))
     };
     let changed = new.tasks.values().filter(|task| !is_unchanged(task));
-    let instances = changed.map(|task| InstanceId { task: task.task.clone(), epoch: task.epoch });
+    let instances = changed.map(TaskAssignment::instance);
     instances.filter(|id| observed.instances.contains_key(id)).collect()
 }
 

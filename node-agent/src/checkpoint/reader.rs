@@ -5,6 +5,7 @@ use super::format::{
     BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SECTION_MAX, SectionKind, block_lengths, read_preamble,
     read_section,
 };
+use crate::files::PathContext as _;
 use crate::transfer::CHUNK_BYTES;
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
@@ -53,7 +54,7 @@ struct DecodedSection {
 
 impl ChainFile {
     fn open(path: &Path) -> Result<ChainFile> {
-        Self::scan(path).with_context(|| format!("failed to read checkpoint file {}", path.display()))
+        Self::scan(path).failed_to("read checkpoint file", path)
     }
 
     /// Reads and validates the whole file, so that nothing is restored from a corrupt checkpoint.

@@ -3,18 +3,19 @@
 //! A file is written under a temporary extension and renamed once it is fully on disk. If the agent is killed
 //! in between, the restarted agent removes the temporary file when it opens the store.
 
-use anyhow::{Context as _, Result, ensure};
+use crate::files::{PathContext as _, remove_file};
+use anyhow::{Result, ensure};
 use container_image::Digest;
 use dray_model::checkpoint::CheckpointFile;
 use dray_model::ids::CheckpointName;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{ErrorKind, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 /// Extension of complete checkpoint files.
 const CHECKPOINT_EXTENSION: &str = "dray";
@@ -45,7 +46,7 @@ impl TempCheckpoint {
 impl Drop for TempCheckpoint {
     fn drop(&mut self) {
         // On failure, the file is removed at the next agent start.
-        let _ = remove(&self.0);
+        let _ = remove_file(&self.0);
     }
 }
 
@@ -53,17 +54,14 @@ impl CheckpointStore {
     /// Opens or creates the checkpoint directory, and removes incomplete files left by a previous agent
     /// process.
     pub(crate) fn open(dir: PathBuf) -> Result<CheckpointStore> {
-        let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-        made.with_context(|| format!("failed to create {}", dir.display()))?;
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).failed_to("create", &dir)?;
         let is_left = |path: &PathBuf| match path.extension().and_then(OsStr::to_str) {
             Some(TEMP_EXTENSION) => true,
             // Orphaned digest: the agent was killed before renaming the checkpoint, or after removing it.
             Some(DIGEST_EXTENSION) => !path.with_extension(CHECKPOINT_EXTENSION).exists(),
             Some(_) | None => false,
         };
-        entries(&dir)?.filter(is_left).try_for_each(|path| {
-            remove(&path).with_context(|| format!("failed to remove {}", path.display()))
-        })?;
+        entries(&dir)?.filter(is_left).try_for_each(|path| remove_file(&path))?;
         Ok(CheckpointStore { dir, next: AtomicU64::new(1), rename_lock: Mutex::default() })
     }
 
@@ -85,28 +83,28 @@ impl CheckpointStore {
     /// Renames a complete checkpoint file to its final name, replacing any existing checkpoint. `file`
     /// describes the new file.
     pub(crate) fn commit(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
-        let _turn = self.rename_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        self.put(path, name, file).with_context(|| format!("failed to store {}", self.path(name).display()))
+        let _turn = self.rename_lock.lock();
+        self.put(path, name, file).failed_to("store", &self.path(name))
     }
 
     /// Renames a complete checkpoint file to its final name. Fails if the checkpoint already exists.
     pub(crate) fn commit_new(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
-        let _turn = self.rename_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.rename_lock.lock();
         ensure!(!self.path(name).exists(), "checkpoint {name} already exists on this node");
-        self.put(path, name, file).with_context(|| format!("failed to store {}", self.path(name).display()))
+        self.put(path, name, file).failed_to("store", &self.path(name))
     }
 
     /// Installs a checkpoint file in a crash-safe order: even after a power loss, a file under its final name
     /// has a matching digest file.
-    fn put(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> std::io::Result<()> {
+    fn put(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
         let sync = || File::open(&self.dir)?.sync_all();
-        remove(&self.path(name))?;
+        remove_file(&self.path(name))?;
         sync()?;
         let mut beside = File::create(self.digest_path(name))?;
         beside.write_all(file.digest.as_bytes())?;
         beside.sync_all()?;
         std::fs::rename(path, self.path(name))?;
-        sync()
+        Ok(sync()?)
     }
 
     /// Lists the checkpoints with their digests.
@@ -122,33 +120,24 @@ impl CheckpointStore {
 
     /// Removes a checkpoint if it exists.
     pub(crate) fn remove(&self, name: &CheckpointName) -> Result<()> {
-        let removed = remove(&self.path(name)).and_then(|()| remove(&self.digest_path(name)));
-        removed.with_context(|| format!("failed to remove {}", self.path(name).display()))
+        remove_file(&self.path(name))?;
+        remove_file(&self.digest_path(name))
     }
 }
 
 /// Computes the digest and size of a checkpoint file by reading all of it.
 pub(crate) fn describe(path: &Path, at_ms: u64) -> Result<CheckpointFile> {
-    let reading = || format!("failed to read {}", path.display());
-    let mut file = File::open(path).with_context(reading)?;
-    let (digest, size_bytes) = Digest::of_reader(&mut file).with_context(reading)?;
+    let mut file = File::open(path).failed_to("read", path)?;
+    let (digest, size_bytes) = Digest::of_reader(&mut file).failed_to("read", path)?;
     Ok(CheckpointFile { digest: digest.to_string(), size_bytes, at_ms })
 }
 
 /// Creates a file that only root can read. Fails if the file already exists.
 pub(crate) fn create(path: &Path) -> Result<File> {
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-    file.with_context(|| format!("failed to create {}", path.display()))
+    File::options().write(true).create_new(true).mode(0o600).open(path).failed_to("create", path)
 }
 
 fn entries(dir: &Path) -> Result<impl Iterator<Item = PathBuf>> {
-    let entries = std::fs::read_dir(dir).with_context(|| format!("failed to list {}", dir.display()))?;
+    let entries = std::fs::read_dir(dir).failed_to("list", dir)?;
     Ok(entries.filter_map(|entry| entry.ok().map(|entry| entry.path())))
-}
-
-fn remove(path: &Path) -> std::io::Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _gone => Ok(()),
-    }
 }

@@ -3,8 +3,9 @@
 
 use super::progress::ProgressTracker;
 use super::registry::with_hint;
-use crate::machine::Machine;
-use anyhow::{Context as _, Result, anyhow, ensure};
+use crate::files::PathContext as _;
+use crate::machine::{Machine, blocking};
+use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
 use container_image::{Blob, Digest, Image, ImageDocuments, ImageIngest, ImageReference, IngestError, Layer};
 use container_registry::Repository;
@@ -101,9 +102,7 @@ impl ImageFetch<'_> {
         ensure!(blob_bytes <= most, "image size exceeds the limit of {most} bytes (`limits.image`)");
         let root = self.machine.images.root();
         let reserve = &self.machine.limits.reserve;
-        let free = reserve
-            .free_bytes()
-            .with_context(|| format!("failed to get the free space of {}", root.display()))?;
+        let free = reserve.free_bytes().failed_to("get the free space of", root)?;
         // Image metadata doesn't record a layer's unpacked size. Use the blob size as a lower bound.
         let (needed, free) =
             (blob_bytes.saturating_mul(1 + u64::from(self.unpack)), free.saturating_sub(reserve.bytes));
@@ -119,7 +118,7 @@ impl ImageFetch<'_> {
 
     async fn layer(&self, arrival: &Arc<ImageIngest>, layer: &Layer) -> Result<()> {
         let (store, blob) = (arrival.clone(), layer.blob.clone());
-        let Some(_claim) = self.machine.blocking(move |_| Ok(store.claim(&blob)?)).await? else {
+        let Some(_claim) = blocking(move || Ok(store.claim(&blob)?)).await? else {
             self.progress.set_transferred(&layer.blob.digest, layer.blob.size);
             return Ok(());
         };

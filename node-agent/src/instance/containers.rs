@@ -5,19 +5,15 @@
 //! (`site-0@3.writer`) with its own shim, cgroup and directories. The container list is written to disk
 //! before the first container is created, so the agent can find them all without an assignment.
 
-use super::{remove_file, runtime_id};
+use crate::files::{read_json, remove_file, write_json, write_json_durably};
 use crate::machine::{Machine, private_dir};
 use agent_core::multi_container::{ExitCause, ExitedContainer};
 use anyhow::{Context as _, Result};
-use dray_linux::file::replace_file_durably;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Container;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use std::fmt;
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// File in the directory of a sidecar or init container, recording that it has finished while the task keeps
 /// running.
@@ -73,10 +69,8 @@ impl InstanceContainer {
     /// Lists the containers in a task's template, each with a copy of the task reduced to that single
     /// container.
     pub(crate) fn all_of(id: &InstanceId, task: &TaskAssignment) -> Vec<(InstanceContainer, TaskAssignment)> {
-        InstanceContainer::containers(id, task)
-            .into_iter()
-            .map(|(member, one)| (member, task.with_only(one)))
-            .collect()
+        let containers = InstanceContainer::containers(id, task).into_iter();
+        containers.map(|(member, one)| (member, task.with_only(one))).collect()
     }
 
     /// Looks up a task's container by name. An empty name selects the main container.
@@ -115,25 +109,23 @@ impl InstanceContainer {
 
     /// The exit record of this sidecar or init container, if it has finished while the task keeps running.
     pub(crate) fn finished(&self, machine: &Machine) -> Option<ExitedContainer> {
-        self.secondary_name().and_then(|_| read(&file(machine, self, FINISHED_FILE)).ok()?)
+        self.secondary_name().and_then(|_| read_json(&file(machine, self, FINISHED_FILE)).ok()?)
     }
 
     /// Records that this sidecar or init container has finished while the task keeps running.
     pub(crate) fn record_finished(&self, machine: &Machine, finished: &ExitedContainer) -> Result<()> {
-        let path = file(machine, self, FINISHED_FILE);
         // No fsync: this is written during a freeze, and the task would not survive a power loss anyway.
-        dray_linux::file::replace_file(&path, &serde_json::to_vec(finished)?)
-            .with_context(|| format!("failed to write {}", path.display()))
+        write_json(&file(machine, self, FINISHED_FILE), finished)
     }
 
     /// Number of consecutive exits of a sidecar before its current run.
     pub(crate) fn earlier_exits(&self, machine: &Machine) -> u32 {
-        read(&file(machine, self, EXITS_FILE)).ok().flatten().unwrap_or(0)
+        read_json(&file(machine, self, EXITS_FILE)).ok().flatten().unwrap_or(0)
     }
 
     /// Records [`InstanceContainer::earlier_exits`], which determines the next restart backoff.
     pub(crate) fn record_earlier_exits(&self, machine: &Machine, exits: u32) -> Result<()> {
-        write(&file(machine, self, EXITS_FILE), &exits)
+        write_json_durably(&file(machine, self, EXITS_FILE), &exits)
     }
 }
 
@@ -145,23 +137,17 @@ pub(crate) fn instance_of(name: &str) -> Option<InstanceId> {
 
 /// All containers of a task instance, main container first.
 pub(crate) fn list_containers(machine: &Machine, id: &InstanceId) -> Result<Vec<InstanceContainer>> {
-    let Some(names) = read::<Vec<String>>(&list_file(machine, id))? else {
-        return Ok(vec![InstanceContainer::main(id)]);
-    };
-    Ok(names
-        .into_iter()
-        .zip(0..)
-        .map(|(name, number)| InstanceContainer { instance: id.clone(), number, name })
-        .collect())
+    let names = read_json(&list_file(machine, id))?.unwrap_or_else(|| vec![String::new()]);
+    let container = |(name, number)| InstanceContainer { instance: id.clone(), number, name };
+    Ok(names.into_iter().zip(0..).map(container).collect())
 }
 
 /// The containers of a task instance that have not finished, main container first. Only these are frozen and
 /// migrated.
 pub(crate) fn active_containers(machine: &Machine, id: &InstanceId) -> Result<Vec<InstanceContainer>> {
-    Ok(list_containers(machine, id)?
-        .into_iter()
-        .filter(|member| member.finished(machine).is_none())
-        .collect())
+    let mut containers = list_containers(machine, id)?;
+    containers.retain(|member| member.finished(machine).is_none());
+    Ok(containers)
 }
 
 /// Writes a task instance's container list to disk. A single-container task needs no list.
@@ -169,7 +155,7 @@ pub(crate) fn write_container_list(machine: &Machine, id: &InstanceId, task: &Ta
     let names: Vec<String> =
         InstanceContainer::containers(id, task).into_iter().map(|(member, _)| member.name).collect();
     private_dir(&list_dir(machine))?;
-    write(&list_file(machine, id), &names)
+    write_json_durably(&list_file(machine, id), &names)
 }
 
 /// Removes a task instance's container list from disk. Call this after all its containers have been removed.
@@ -179,23 +165,22 @@ pub(crate) fn remove_container_list(machine: &Machine, id: &InstanceId) -> Resul
 
 /// The recorded cause of a task's exit: the exit of a sidecar or init container, or a kill by the agent.
 pub(crate) fn exit_cause(machine: &Machine, id: &InstanceId) -> Option<ExitCause> {
-    cause_files(machine, id).iter().find_map(|file| read(file).ok()?)
+    cause_files(machine, id).iter().find_map(|file| read_json(file).ok()?)
 }
 
 /// Records which container caused the task to exit. The first recorded cause wins.
 pub(crate) fn record_exit_cause(machine: &Machine, id: &InstanceId, first: &ExitCause) -> Result<()> {
-    let [durable, spare] = cause_files(machine, id);
     if exit_cause(machine, id).is_some() {
-        Ok(())
-    } else {
-        write(&durable, first).or_else(|_| write(&spare, first))
+        return Ok(());
     }
+    let [durable, spare] = cause_files(machine, id);
+    write_json_durably(&durable, first).or_else(|_| write_json_durably(&spare, first))
 }
 
 /// Paths of the file that records why a task exited: on disk, and a fallback in the run directory for when
 /// the disk is full.
 fn cause_files(machine: &Machine, id: &InstanceId) -> [PathBuf; 2] {
-    [file(machine, id, CAUSE_FILE), machine.runtime.instance_run_dir(&runtime_id(id)).join(CAUSE_FILE)]
+    [file(machine, id, CAUSE_FILE), machine.instance_run_dir(id).join(CAUSE_FILE)]
 }
 
 fn list_dir(machine: &Machine) -> PathBuf {
@@ -207,18 +192,5 @@ fn list_file(machine: &Machine, id: &InstanceId) -> PathBuf {
 }
 
 pub(super) fn file(machine: &Machine, id: &impl ContainerName, name: &str) -> PathBuf {
-    machine.runtime.instance_dir(&runtime_id(id)).join(name)
-}
-
-pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    let bytes = match std::fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        bytes => bytes.with_context(|| format!("failed to read {}", path.display()))?,
-    };
-    serde_json::from_slice(&bytes).with_context(|| format!("failed to parse {}", path.display()))
-}
-
-pub(super) fn write(path: &Path, value: &impl Serialize) -> Result<()> {
-    replace_file_durably(path, &serde_json::to_vec(value)?)
-        .with_context(|| format!("failed to write {}", path.display()))
+    machine.instance_dir(id).join(name)
 }

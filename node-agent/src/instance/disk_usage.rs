@@ -1,7 +1,7 @@
 //! Measures the disk usage of a container's writable layer. The container may modify its files during the
 //! scan.
 
-use super::{InstanceContainer, runtime_id, upper_dir};
+use super::{InstanceContainer, upper_dir};
 use crate::machine::Machine;
 use container_checkpoint::bounded::TEXT_BYTES_MAX;
 use container_checkpoint::preflight::TargetRequirements;
@@ -38,7 +38,7 @@ pub(crate) struct TaskDemand {
 pub(crate) fn written_bytes(machine: &Machine, member: &InstanceContainer) -> u64 {
     let mut sum = DiskUsage::default();
     sum.add_tree(&upper_dir(machine, member));
-    let pids = machine.cgroups.instance(&runtime_id(member)).pids().unwrap_or_default();
+    let pids = machine.cgroup(member).pids().unwrap_or_default();
     let is_of_root =
         |file: &PathBuf| rustix::fs::statfs(file).is_ok_and(|fs| fs.f_type == libc::OVERLAYFS_SUPER_MAGIC);
     let deleted = pids.into_iter().filter_map(living_thread).flat_map(deleted_files).filter(is_of_root);

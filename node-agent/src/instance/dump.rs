@@ -1,8 +1,9 @@
 //! The directory that CRIU dumps a task's containers into, or restores them from.
 
-use super::{ContainerName, list_containers, runtime_id};
+use super::{ContainerName, list_containers};
+use crate::files::PathContext as _;
 use crate::machine::Machine;
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use container_checkpoint::dump::CriuLogLevel;
 use container_checkpoint::preflight::free_bytes;
 use container_runtime::remove_tree;
@@ -16,9 +17,7 @@ const RESERVED_BYTES: u64 = 8 << 20;
 /// Bytes currently available for CRIU dumps in the run directory.
 pub(crate) fn dump_free_bytes(machine: &Machine) -> Result<u64> {
     let dir = &machine.config.run_dir;
-    let free =
-        free_bytes(dir).with_context(|| format!("failed to get the free space of {}", dir.display()))?;
-    Ok(free.saturating_sub(RESERVED_BYTES))
+    Ok(free_bytes(dir).failed_to("get the free space of", dir)?.saturating_sub(RESERVED_BYTES))
 }
 
 /// The directory for a container's CRIU dump, on both the migration's source and target. It is in memory if
@@ -35,30 +34,28 @@ pub(crate) fn dump_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
 pub(crate) fn criu_logs(machine: &Machine, id: &impl ContainerName) -> Result<(PathBuf, CriuLogLevel)> {
     let kept = std::env::var_os("DRAY_CRIU_LOGS").map(PathBuf::from).filter(|dir| dir.is_dir());
     let Some(kept) = kept else {
-        return Ok((machine.runtime.instance_dir(&runtime_id(id)), CriuLogLevel::Errors));
+        return Ok((machine.instance_dir(id), CriuLogLevel::Errors));
     };
     let dir = kept.join(id.to_string());
-    std::fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
+    std::fs::create_dir_all(&dir).failed_to("create", &dir)?;
     Ok((dir, CriuLogLevel::Everything))
 }
 
 /// Creates an empty directory accessible only to root, replacing any existing one.
 pub(crate) fn recreate_dir(dir: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
-    remove_tree(dir).with_context(|| format!("failed to remove {}", dir.display()))?;
-    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.with_context(|| format!("failed to create {}", dir.display()))
+    remove_tree(dir).failed_to("remove", dir)?;
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).failed_to("create", dir)
 }
 
 /// Removes the CRIU dumps of a task instance's containers. The caller must await the removal, because the
 /// next dump reuses the directory.
 pub(crate) async fn remove_dump(machine: &Machine, id: &InstanceId) {
-    let id = id.clone();
-    let remove = move |machine: &Machine| {
-        list_containers(machine, &id)?
+    let remove = |machine: &Machine, id: &InstanceId| {
+        list_containers(machine, id)?
             .iter()
             .try_for_each(|member| Ok(remove_tree(&dump_dir(machine, member))?))
     };
     // On failure, the dump is removed later with the instance.
-    let _ = machine.blocking(remove).await;
+    let _ = machine.blocking_for(id, remove).await;
 }

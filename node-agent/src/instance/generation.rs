@@ -3,6 +3,7 @@
 //! The file is part of the container's writable layer, so a migration carries it over unchanged.
 
 use super::{list_containers, upper_dir};
+use crate::files::PathContext as _;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::{SeedContent, SeedFile};
@@ -28,7 +29,7 @@ pub(crate) fn next_generation(machine: &Machine, id: &InstanceId) -> Result<()> 
         // The container may have replaced the file with a symlink. Also, CRIU rejects an open file whose size
         // has changed.
         if file.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() == new.len() as u64) {
-            fs::write(&file, new).with_context(|| format!("failed to write {}", file.display()))?;
+            fs::write(&file, new).failed_to("write", &file)?;
         }
     }
     Ok(())

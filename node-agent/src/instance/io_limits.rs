@@ -4,9 +4,10 @@
 //! The rates are stored in the container's directory, so they can be lifted during a freeze and restored even
 //! after an agent restart.
 
-use super::containers::{file, read, write};
+use super::containers::file;
 use super::volumes::{LocalVolume, user};
 use super::{InstanceContainer, active_containers, runtime_id, volumes};
+use crate::files::{read_json, write_json_durably};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::IoRates;
@@ -69,7 +70,7 @@ impl InstanceContainer {
             bytes: [limits.read_bps, limits.write_bps].map(|rate| rate.map(|rate| rate.0)),
             requests: [limits.read_iops, limits.write_iops].map(|rate| rate.map(u64::from)),
         };
-        write(&file(machine, self, IO_LIMITS_FILE), &rates)
+        write_json_durably(&file(machine, self, IO_LIMITS_FILE), &rates)
     }
 
     /// Applies the container's recorded I/O limits, if any.
@@ -78,7 +79,7 @@ impl InstanceContainer {
     }
 
     fn set_io_limits(&self, machine: &Machine, choose: fn(IoRates) -> IoRates) -> Result<()> {
-        let Some(recorded) = read(&file(machine, self, IO_LIMITS_FILE))? else { return Ok(()) };
+        let Some(recorded) = read_json(&file(machine, self, IO_LIMITS_FILE))? else { return Ok(()) };
         let cgroup = machine.cgroups.instance_with_io(&runtime_id(self));
         for home in volumes(machine, &self.instance)?.values().filter(|home| home.is_mounted()) {
             cgroup.limit_io(home.mount_point().metadata()?.dev(), choose(recorded))?;

@@ -1,7 +1,7 @@
 //! Locations of a task's logs: one for the current container, and one for the container before the last
 //! restart. Both migrate with the task.
 
-use super::{ContainerName, InstanceContainer, list_containers, runtime_id};
+use super::{ContainerName, InstanceContainer, list_containers};
 use crate::machine::Machine;
 use crate::transfer::Archive;
 use anyhow::Result;
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 /// The log directory of a container's current run.
 pub(crate) fn log_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
-    machine.runtime.instance_dir(&runtime_id(id)).join("logs")
+    machine.instance_dir(id).join("logs")
 }
 
 /// The log directory of the previous container, from before the last restart.

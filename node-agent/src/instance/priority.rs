@@ -5,14 +5,13 @@
 //! any freeze is in progress, and get whatever CPU time is left. Their weights are not saved, because they
 //! can be derived from the assignment.
 
-use super::{InstanceContainer, runtime_id};
+use super::InstanceContainer;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
 use container_runtime::CpuClass;
 use dray_model::ids::InstanceId;
-use dray_model::migration::Side;
 use dray_model::spec::Resources;
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::Duration;
 
 /// How long a migrating task keeps its CPU priority after the guard is dropped. On the target, the guard is
@@ -68,12 +67,10 @@ pub(crate) fn cpu_shares(Resources { requests, limits }: Resources) -> u64 {
 }
 
 fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<InstanceId>)) {
-    let mut freezing = FREEZING.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut freezing = FREEZING.lock();
     change(&mut freezing);
-    let assignment = node.assignment();
-    let arriving = assignment.migrations.values().filter(|migration| migration.side == Side::Target);
-    for task in assignment.tasks.values().chain(arriving.map(|migration| &migration.task)) {
-        let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
+    for task in node.assignment().owned_and_incoming() {
+        let id = task.instance();
         for (member, container) in InstanceContainer::containers(&id, task) {
             let shares = cpu_shares(container.resources);
             let class = match (freezing.is_empty(), freezing.contains(&id)) {
@@ -81,7 +78,7 @@ fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<Ins
                 (false, true) => CpuClass::Weighted(shares.max(FREEZING_SHARES)),
                 (false, false) => CpuClass::Idle,
             };
-            if let Err(error) = machine.cgroups.instance(&runtime_id(&member)).set_cpu_class(class) {
+            if let Err(error) = machine.cgroup(&member).set_cpu_class(class) {
                 tracing::warn!(instance = %member, "failed to set the scheduling class: {:#}", anyhow::anyhow!(error));
             }
         }

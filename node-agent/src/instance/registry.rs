@@ -1,8 +1,9 @@
 //! A thread-safe map keyed by the ID of a task instance.
 
 use dray_model::ids::InstanceId;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// A thread-safe map keyed by the ID of a task instance. Cheap to clone; clones share the same map.
 #[derive(Debug)]
@@ -22,7 +23,7 @@ impl<T> Default for InstanceMap<T> {
 
 impl<T> InstanceMap<T> {
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<InstanceId, T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn put(&self, id: &InstanceId, value: T) {

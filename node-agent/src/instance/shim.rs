@@ -2,8 +2,10 @@
 
 use super::ContainerName;
 use crate::machine::Machine;
-use anyhow::{Result, bail};
-use container_runtime::{AdoptError, Adopted, Container, ShimState, StateError};
+use anyhow::{Context as _, Result, bail};
+use container_checkpoint::Freezer;
+use container_runtime::{AdoptError, Adopted, Cgroup, Container, ShimState, StateError};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// Delay before retrying a request to an unresponsive shim (a container's parent process).
@@ -13,6 +15,37 @@ const SHIM_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) fn runtime_id(id: &impl ContainerName) -> container_runtime::InstanceId {
     container_runtime::InstanceId::new(id.to_string())
         .unwrap_or_else(|error| unreachable!("instance IDs are always valid directory names: {error}"))
+}
+
+/// Lookups of a container's resources on this node.
+impl Machine {
+    pub(crate) fn cgroup(&self, id: &impl ContainerName) -> Cgroup {
+        self.cgroups.instance(&runtime_id(id))
+    }
+
+    /// The container's directory on disk.
+    pub(crate) fn instance_dir(&self, id: &impl ContainerName) -> PathBuf {
+        self.runtime.instance_dir(&runtime_id(id))
+    }
+
+    /// The container's directory for state that a reboot may delete.
+    pub(crate) fn instance_run_dir(&self, id: &impl ContainerName) -> PathBuf {
+        self.runtime.instance_run_dir(&runtime_id(id))
+    }
+
+    /// Connects to the container's shim, or reads its last state if it has exited.
+    pub(crate) fn adopt(&self, id: &impl ContainerName) -> Result<Adopted, AdoptError> {
+        self.runtime.adopt(&runtime_id(id))
+    }
+
+    /// The state that the container's shim last wrote to its state file.
+    pub(crate) fn last_state(&self, id: &impl ContainerName) -> Result<Option<ShimState>, StateError> {
+        self.runtime.last_state(&runtime_id(id))
+    }
+
+    pub(crate) fn freezer(&self, id: &impl ContainerName) -> Result<Freezer> {
+        Ok(Freezer::at(self.cgroup(id).freezer_dir().context("the container's cgroup has no freezer")?)?)
+    }
 }
 
 /// Reconnects to a container's shim. May never return: retries until the shim responds or is confirmed dead.
@@ -33,7 +66,7 @@ pub(crate) async fn find(machine: &Machine, id: &impl ContainerName) -> Result<A
 
 /// Returns a container's handle and state. Fails if its shim has exited.
 pub(crate) fn live(machine: &Machine, id: &impl ContainerName) -> Result<(Container, ShimState)> {
-    match machine.runtime.adopt(&runtime_id(id))? {
+    match machine.adopt(id)? {
         Adopted::Live(container, state) => Ok((container, *state)),
         Adopted::Dead(_) => bail!("the container's shim has exited"),
     }

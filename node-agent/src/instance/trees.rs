@@ -2,7 +2,7 @@
 
 use super::logs::log_trees;
 use super::volumes::volumes;
-use super::{ContainerName, InstanceContainer, active_containers, runtime_id};
+use super::{ContainerName, InstanceContainer, active_containers};
 use crate::machine::Machine;
 use crate::transfer::Archive;
 use anyhow::{Context as _, Result};
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 /// The overlayfs upper directory, which holds everything a container has written to its root filesystem.
 pub(crate) fn upper_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
-    machine.runtime.instance_dir(&runtime_id(id)).join("writable").join("upper")
+    machine.instance_dir(id).join("writable").join("upper")
 }
 
 /// The writable layers of a task's unfinished containers, each with the ID of the archive that transfers it

@@ -10,6 +10,7 @@
 
 pub(crate) mod fill;
 
+use crate::files::PathContext as _;
 use crate::handle::NodeHandle;
 use crate::machine::{Machine, private_dir};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -79,8 +80,7 @@ impl LocalVolume {
 
     /// Mounts the volume, creating the mount point if necessary.
     pub(crate) fn mount(&self) -> Result<()> {
-        std::fs::create_dir_all(self.mount_point())
-            .with_context(|| format!("failed to create {}", self.mount_point().display()))?;
+        std::fs::create_dir_all(self.mount_point()).failed_to("create", &self.mount_point())?;
         Ok(volume::mount_as(self.provisioning, &self.image(), &self.mount_point())?)
     }
 
@@ -104,7 +104,7 @@ impl LocalVolume {
     /// Deletes the volume's directory. Allowed only for volumes that the cluster state (Raft log) doesn't
     /// list or has released for deletion.
     pub(crate) fn remove(&self) -> Result<()> {
-        remove_tree(&self.dir).with_context(|| format!("failed to remove {}", self.dir.display()))
+        remove_tree(&self.dir).failed_to("remove", &self.dir)
     }
 
     /// Whether the volume's complete filesystem image exists.
@@ -143,9 +143,7 @@ pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, st
         let image = local_volume(machine, &dir).image();
         match image.metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            found => {
-                stored.insert(dir, found.with_context(|| format!("failed to stat {}", image.display()))?);
-            }
+            found => drop(stored.insert(dir, found.failed_to("stat", &image)?)),
         }
     }
     Ok(stored)
@@ -159,9 +157,7 @@ fn links_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
 /// The volumes that a task instance uses, by name.
 pub(crate) fn volumes(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, LocalVolume>> {
     let volume = |(name, link): (String, PathBuf)| {
-        let home =
-            std::fs::read_link(&link).with_context(|| format!("failed to read link {}", link.display()))?;
-        Ok((name, LocalVolume::at(machine, home)))
+        Ok((name, LocalVolume::at(machine, link.read_link().failed_to("read link", &link)?)))
     };
     entries(&links_dir(machine, id))?.into_iter().map(volume).collect()
 }
@@ -173,7 +169,7 @@ fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     };
     match std::fs::read_dir(dir).and_then(|entries| entries.map(named).collect()) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries.with_context(|| format!("failed to list {}", dir.display())),
+        entries => entries.failed_to("list", dir),
     }
 }
 
@@ -340,7 +336,7 @@ pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
         }
     }
     let dir = links_dir(machine, id);
-    remove_tree(&dir).with_context(|| format!("failed to remove {}", dir.display()))
+    remove_tree(&dir).failed_to("remove", &dir)
 }
 
 /// Deletes a volume whose deletion the cluster has committed to the Raft log. Fails if a task instance still
@@ -377,14 +373,4 @@ pub(crate) fn thaw_all(machine: &Machine) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Removes a file if it exists.
-pub(crate) fn remove_file(path: &Path) -> Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("failed to remove {}", path.display()))
-        }
-        _ => Ok(()),
-    }
 }

@@ -2,7 +2,7 @@
 //! its lease expires.
 
 use super::Lifecycle;
-use crate::instance::{InstanceContainer, active_containers, runtime_id};
+use crate::instance::{InstanceContainer, active_containers};
 use anyhow::{Context as _, Result};
 use container_runtime::Adopted;
 use dray_model::assignment::TaskAssignment;
@@ -21,16 +21,16 @@ pub(crate) async fn lease(lifecycle: &Lifecycle, task: &TaskAssignment) -> Resul
 /// Sends the node's current lease expiry to the shims of a task's containers. A shim freezes its container
 /// when the lease expires.
 pub(crate) async fn renew(lifecycle: Lifecycle, id: InstanceId) {
-    let (name, contact) = (id.clone(), lifecycle.contact.clone());
-    let renewed = lifecycle.machine.blocking(move |machine| {
+    let contact = lifecycle.contact.clone();
+    let renewed = lifecycle.machine.blocking_for(&id, move |machine, id| {
         let renew = |member: &InstanceContainer| {
-            if let Adopted::Live(container, _) = machine.runtime.adopt(&runtime_id(member))? {
+            if let Adopted::Live(container, _) = machine.adopt(member)? {
                 container.lease(Some(contact.expires_ms()))?;
             }
             Ok(())
         };
         // Renew all leases before checking for errors, so that one failing shim doesn't affect the others.
-        let renewed: Vec<Result<()>> = active_containers(machine, &name)?.iter().map(renew).collect();
+        let renewed: Vec<Result<()>> = active_containers(machine, id)?.iter().map(renew).collect();
         renewed.into_iter().collect::<Result<()>>()
     });
     if let Err(error) = renewed.await {

@@ -16,8 +16,7 @@ use super::watch::{ExitInfo, listen, lost_exit};
 use super::{Lifecycle, lease, model_exit};
 use crate::handle::NodeMessage;
 use crate::instance::{
-    ContainerName, InstanceContainer, active_containers, exit_cause, list_containers, live,
-    record_exit_cause, runtime_id,
+    ContainerName, InstanceContainer, active_containers, exit_cause, list_containers, live, record_exit_cause,
 };
 use crate::machine::{Machine, private_dir};
 use crate::probe::{ProbeLocks, Prober, load_health, task_health, until_ready};
@@ -141,7 +140,7 @@ async fn wait_for(
 /// Starts watching a task's unfinished sidecars and init containers for their exit.
 pub(crate) fn watch_sidecars(lifecycle: &Lifecycle, id: &InstanceId) -> Result<()> {
     for member in active_containers(&lifecycle.machine, id)?.into_iter().skip(1) {
-        match lifecycle.machine.runtime.adopt(&runtime_id(&member))? {
+        match lifecycle.machine.adopt(&member)? {
             Adopted::Live(container, state) => {
                 watch_sidecar(lifecycle, member, &container)?;
                 // A previous agent process died while restarting this sidecar. Killing it triggers another
@@ -175,7 +174,7 @@ pub(crate) fn watch_sidecar(
 
 /// Kills the sidecars and init containers of a task whose main container is not running.
 pub(crate) fn kill_sidecars(machine: &Machine, id: &InstanceId) {
-    let kill = |member: &InstanceContainer| Ok(machine.cgroups.instance(&runtime_id(member)).kill_all()?);
+    let kill = |member: &InstanceContainer| Ok(machine.cgroup(member).kill_all()?);
     if let Err(error) = active_containers(machine, id).and_then(|all| all.iter().skip(1).try_for_each(kill)) {
         tracing::warn!(instance = %id, "failed to kill the task's secondary containers: {error:#}");
     }
@@ -234,7 +233,7 @@ fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
 }
 
 fn recorded_state(machine: &Machine, id: &impl ContainerName) -> Option<ShimState> {
-    machine.runtime.last_state(&runtime_id(id)).ok()?
+    machine.last_state(id).ok()?
 }
 
 /// One run of a container, as seen by its watcher thread. A restarted container reuses the name, so a late
@@ -252,11 +251,7 @@ pub(super) struct ContainerRun {
 impl ContainerRun {
     pub(super) fn current(lifecycle: &Lifecycle, member: &InstanceContainer) -> Result<ContainerRun> {
         let is_multi_container = list_containers(&lifecycle.machine, &member.instance)?.len() > 1;
-        let own = if is_multi_container {
-            lifecycle.machine.runtime.last_state(&runtime_id(member))?
-        } else {
-            None
-        };
+        let own = if is_multi_container { lifecycle.machine.last_state(member)? } else { None };
         let (id, shim) = (member.instance.clone(), own.map(|state| state.shim));
         Ok(ContainerRun {
             lifecycle: lifecycle.clone(),
@@ -356,7 +351,7 @@ impl ContainerRun {
         let machine = &self.lifecycle.machine;
         if self.shim.is_none() {
             // A restart removed the old container but failed to create the new one.
-            private_dir(&machine.runtime.instance_dir(&runtime_id(&self.member)))?;
+            private_dir(&machine.instance_dir(&self.member))?;
         }
         self.member.record_finished(machine, finished)?;
         self.send_event(InstanceEvent::HealthChanged(task_health(machine, &self.id)));

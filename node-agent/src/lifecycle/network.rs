@@ -1,6 +1,6 @@
 //! Sets up container networking, and buffers a restored container's packets until it resumes.
 
-use crate::machine::Machine;
+use crate::machine::{Machine, blocking};
 use anyhow::{Context as _, Result};
 use container_network::{IncomingBuffer, NetNs, OutgoingBuffer, VethSpec};
 use container_runtime::{Container, ProcessHandle};
@@ -25,9 +25,9 @@ pub(crate) async fn return_packets(machine: &Machine, hold: IncomingBuffer) -> R
 }
 
 /// Opens a container's init process (PID 1).
-pub(crate) async fn init_of(machine: &Machine, container: &Container) -> Result<ProcessHandle> {
+pub(crate) async fn init_of(container: &Container) -> Result<ProcessHandle> {
     let container = container.clone();
-    machine.blocking(move |_| container.init()?.context("the container's init process has exited")).await
+    blocking(move || container.init()?.context("the container's init process has exited")).await
 }
 
 /// Attaches the network namespace of a container's `init` process to the node's bridge and assigns the task's
@@ -49,9 +49,9 @@ pub(crate) async fn connect(
 }
 
 /// Allows unprivileged ping for all users in a container. Best effort: failures are only logged.
-pub(crate) async fn allow_ping(machine: &Machine, init: ProcessHandle) {
+pub(crate) async fn allow_ping(init: ProcessHandle) {
     let pid = init.pid();
-    if let Err(error) = machine.blocking(move |_| Ok(container_network::allow_ping(init)?)).await {
+    if let Err(error) = blocking(move || Ok(container_network::allow_ping(init)?)).await {
         tracing::debug!(pid, "failed to allow unprivileged ping in the container: {error:#}");
     }
 }

@@ -8,13 +8,12 @@ use super::Lifecycle;
 use super::bundle::cpu_quota;
 use super::multi_container::KILL_TIMEOUT;
 use super::watch::lost_exit;
-use crate::instance::{InstanceContainer, live, record_exit_cause, runtime_id, upper_dir, written_bytes};
+use crate::instance::{InstanceContainer, live, record_exit_cause, upper_dir, written_bytes};
 use crate::machine::Machine;
 use agent_core::disk::{DiskLimits, DiskUsage};
 use agent_core::multi_container::ExitCause;
 use anyhow::{Result, anyhow, ensure};
 use container_runtime::{ContainerPhase, remove_tree};
-use dray_model::ids::InstanceId;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
@@ -62,9 +61,7 @@ async fn enforce(
     let scan = lifecycle.machine.blocking(move |machine| {
         limit_parent_cgroup(machine);
         let tasks = assignment.tasks.values();
-        let members = tasks.flat_map(|task| {
-            InstanceContainer::containers(&InstanceId { task: task.task.clone(), epoch: task.epoch }, task)
-        });
+        let members = tasks.flat_map(|task| InstanceContainer::containers(&task.instance(), task));
         let measure = |(member, _)| Some((run_of(machine, &member)?, written_bytes(machine, &member)));
         Ok(DiskUsage {
             free_bytes: machine.limits.reserve.free_bytes()?,
@@ -114,7 +111,7 @@ fn limit_parent_cgroup(machine: &Machine) {
 }
 
 fn run_of(machine: &Machine, member: &InstanceContainer) -> Option<RunId> {
-    Some((member.clone(), machine.runtime.last_state(&runtime_id(member)).ok()??.created_at_ms))
+    Some((member.clone(), machine.last_state(member).ok()??.created_at_ms))
 }
 
 /// Kills a container and deletes its writable layer, which would otherwise remain if the task never restarts.

@@ -5,7 +5,8 @@
 //! marker is created before the freeze and removed after the thaw. The main container is frozen first and
 //! thawed last.
 
-use crate::instance::{UnlimitedIo, active_containers, live, runtime_id};
+use crate::files::PathContext as _;
+use crate::instance::{UnlimitedIo, active_containers, live};
 use crate::machine::Machine;
 use crate::probe;
 use crate::send::resume;
@@ -50,9 +51,7 @@ async fn change(
     id: &InstanceId,
     ensure: fn(&Machine, &InstanceId) -> Result<()>,
 ) -> InstanceEvent {
-    let own = id.clone();
-    let failure =
-        machine.blocking(move |machine| ensure(machine, &own)).await.err().map(|error| format!("{error:#}"));
+    let failure = machine.blocking_for(id, ensure).await.err().map(|error| format!("{error:#}"));
     if let Some(failure) = &failure {
         tracing::warn!(instance = %id, "{failure}");
         tokio::time::sleep(PAUSE_RETRY_INTERVAL).await;
@@ -87,9 +86,9 @@ pub(super) fn ensure_unpaused(machine: &Machine, id: &InstanceId) -> Result<()> 
     for member in active_containers(machine, id)? {
         probe::extend_start_period(machine, &member, since.elapsed().unwrap_or_default());
     }
-    std::fs::remove_file(&mark).with_context(|| format!("failed to remove {}", mark.display()))
+    std::fs::remove_file(&mark).failed_to("remove", &mark)
 }
 
 fn marker_path(machine: &Machine, id: &InstanceId) -> PathBuf {
-    machine.runtime.instance_run_dir(&runtime_id(id)).join("paused")
+    machine.instance_run_dir(id).join("paused")
 }

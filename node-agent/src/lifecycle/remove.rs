@@ -3,7 +3,6 @@
 use super::Lifecycle;
 use super::multi_container::stop_survivors;
 use super::network::return_packets;
-use crate::failpoint;
 use crate::instance::{
     InstanceContainer, close_volumes, dump_dir, list_containers, log_dir, previous_log_dir,
     remove_container_list, runtime_id,
@@ -33,7 +32,7 @@ const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Removes a task instance from this node completely and returns the outcome as an event.
 pub(crate) async fn remove(lifecycle: &Lifecycle, id: &InstanceId) -> InstanceEvent {
     let cleared = async {
-        failpoint::reach(&lifecycle.machine.config.name, "removing").await?;
+        lifecycle.machine.failpoint("removing").await?;
         stop_survivors(lifecycle, id).await?;
         clear(lifecycle, id, Retention::Discard).await
     };
@@ -54,24 +53,20 @@ pub(crate) async fn clear(lifecycle: &Lifecycle, id: &InstanceId, retention: Ret
     send::kill(&lifecycle.source, id).await?;
     lifecycle.workers.wait(id).await;
     lifecycle.survivors.take(id);
-    let (name, secrets) = (id.clone(), lifecycle.secrets.clone());
-    lifecycle
-        .machine
-        .blocking(move |machine| {
-            // Delete the main container last: a restarted agent finds the others through it.
-            list_containers(machine, &name)?
-                .iter()
-                .rev()
-                .try_for_each(|member| delete(machine, member, retention))?;
-            if retention == Retention::Discard {
-                secrets.remove(&name)?;
-                close_volumes(machine, &name)?;
-                remove_container_list(machine, &name)?;
-            }
-            Ok(())
-        })
-        .await
-        .context("failed to delete the container")?;
+    let secrets = lifecycle.secrets.clone();
+    let delete_all = move |machine: &Machine, id: &InstanceId| {
+        // Delete the main container last: a restarted agent finds the others through it.
+        for member in list_containers(machine, id)?.iter().rev() {
+            delete(machine, member, retention)?;
+        }
+        if retention == Retention::Discard {
+            secrets.remove(id)?;
+            close_volumes(machine, id)?;
+            remove_container_list(machine, id)?;
+        }
+        Ok(())
+    };
+    lifecycle.machine.blocking_for(id, delete_all).await.context("failed to delete the container")?;
     if let Ok(network) = lifecycle.machine.network() {
         network.delete_veth(&id.to_string()).await.context("failed to delete the container's veth pair")?;
         if let Some(packets) = lifecycle.packets.take(id) {

@@ -2,7 +2,7 @@
 
 use super::Lifecycle;
 use super::bundle::limits;
-use crate::instance::{InstanceContainer, grow_in_use, runtime_id};
+use crate::instance::{InstanceContainer, grow_in_use};
 use crate::machine::Machine;
 use crate::send::is_throttled;
 use crate::volumes::is_in_transfer;
@@ -19,13 +19,12 @@ const RESIZE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Applies the assigned resource limits and volume sizes to a running task, retrying until it succeeds.
 pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
     let mut last_message = String::new();
-    while let Some(task) = assigned(&lifecycle, &id) {
-        let (own, wanted) = (id.clone(), task.clone());
+    while let Ok(task) = lifecycle.node.task(&id) {
+        let wanted = task.clone();
         let is_settled = !is_in_transfer(&lifecycle.node.assignment(), &id.task);
-        let adjusted = lifecycle
-            .machine
-            .blocking(move |machine| if is_settled { try_resize(machine, &own, &wanted) } else { Ok(None) })
-            .await;
+        let attempt =
+            lifecycle.machine.blocking_for(&id, move |machine, id| try_resize(machine, id, &wanted));
+        let adjusted = if is_settled { attempt.await } else { Ok(None) };
         let message = match &adjusted {
             Ok(message) => message.clone().unwrap_or_default(),
             Err(error) => format!("failed to resize, keeping the previous resources: {error:#}"),
@@ -36,7 +35,7 @@ pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
             last_message = message;
         }
         let is_done = matches!(adjusted, Ok(Some(_)));
-        if is_done && assigned(&lifecycle, &id).is_none_or(|now| has_same_resources(&now, &task)) {
+        if is_done && lifecycle.node.task(&id).ok().is_none_or(|now| has_same_resources(&now, &task)) {
             return;
         }
         if !is_done {
@@ -48,29 +47,22 @@ pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
 /// Makes one attempt to apply a task's new resource limits and volume sizes. Returns a status message for the
 /// user (possibly empty), or `None` if it must be retried later.
 fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<Option<String>> {
-    let cgroup = machine.cgroups.instance(&runtime_id(id));
+    let cgroup = machine.cgroup(id);
     // A container being created may still get the old limits, and a throttled pre-copy restores the old CPU
     // quota when it ends.
     if !cgroup.exists() || is_throttled(machine, id) {
         return Ok(None);
     }
     let waits = grow_in_use(machine, &task.volumes)?;
-    for (member, own) in
-        InstanceContainer::all_of(id, task).iter().filter(|(member, _)| member.finished(machine).is_none())
-    {
-        let (cgroup, resources) =
-            (machine.cgroups.instance(&runtime_id(member)), own.template.container().resources);
+    let containers = InstanceContainer::containers(id, task);
+    for (member, spec) in containers.iter().filter(|(member, _)| member.finished(machine).is_none()) {
+        let cgroup = machine.cgroup(member);
         if !cgroup.exists() {
             return Ok(None);
         }
         cgroup
-            .replace_limits(&limits(resources, machine.cpu_limit_millis()))
+            .replace_limits(&limits(spec.resources, machine.cpu_limit_millis()))
             .map_err(|error| member.error_context(error.into()))?;
     }
     Ok(Some(waits.unwrap_or_default()))
-}
-
-fn assigned(lifecycle: &Lifecycle, id: &InstanceId) -> Option<TaskAssignment> {
-    let assignment = lifecycle.node.assignment();
-    assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch).cloned()
 }

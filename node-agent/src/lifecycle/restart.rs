@@ -9,7 +9,7 @@ use super::start::{ContainerPlan, plans};
 use super::watch::lost_exit;
 use super::{Lifecycle, lease, watch_after};
 use crate::instance::{InstanceContainer, VolumeContents, active_containers, exit_cause, live, runtime_id};
-use crate::machine::Machine;
+use crate::machine::{Machine, blocking};
 use crate::probe;
 use agent_core::InstanceEvent;
 use agent_core::multi_container::{ExitCause, SidecarExit};
@@ -33,18 +33,17 @@ pub(super) async fn surviving_sidecar(
     if !lifecycle.survivors.lock().contains_key(id) {
         return Ok(None);
     }
-    let id = id.clone();
-    let find = move |machine: &Machine| {
+    let find = |machine: &Machine, id: &InstanceId| {
         let runs = |member: &InstanceContainer| {
             live(machine, member).is_ok_and(|(_, state)| {
                 state.phase == ContainerPhase::Running && !state.paused && !state.loading_pages
             })
         };
-        let sidecars = active_containers(machine, &id)?.split_off(1);
-        let all_run = exit_cause(machine, &id).is_none() && sidecars.iter().all(runs);
+        let sidecars = active_containers(machine, id)?.split_off(1);
+        let all_run = exit_cause(machine, id).is_none() && sidecars.iter().all(runs);
         Ok(sidecars.into_iter().next().filter(|_| all_run))
     };
-    lifecycle.machine.blocking(find).await
+    lifecycle.machine.blocking_for(id, find).await
 }
 
 /// Replaces a task's main container while its sidecars keep running. The new container's exit is not reported
@@ -73,7 +72,7 @@ pub(crate) async fn stop_sidecar(lifecycle: &Lifecycle, id: &InstanceId, name: &
         let (member, _) = InstanceContainer::named(id, &lifecycle.node.task(id)?, name)?;
         let run = ContainerRun::current(lifecycle, &member)?;
         // Don't use `run_tracked`: removing the instance must not wait for the grace period.
-        lifecycle.machine.blocking(move |_| run.stop(&[member])).await
+        blocking(move || run.stop(&[member])).await
     };
     if let Err(error) = stop.await {
         tracing::warn!(instance = %id, "failed to stop sidecar {name}: {error:#}");
@@ -109,10 +108,8 @@ pub(crate) async fn restart_sidecar(
         tracing::warn!(instance = %member, "failed to restart the sidecar: {error:#}");
         fail(lifecycle, member, backoff.consecutive_exits, format!("failed to restart: {error:#}")).await;
     }
-    lifecycle
-        .node
-        .send_event(id, InstanceEvent::HealthChanged(probe::task_health(&lifecycle.machine, id)))
-        .await;
+    let health = probe::task_health(&lifecycle.machine, id);
+    lifecycle.node.send_event(id, InstanceEvent::HealthChanged(health)).await;
 }
 
 /// Replaces a container with a newly created one, keeping the old log as the previous log.
@@ -130,7 +127,7 @@ async fn replace(lifecycle: &Lifecycle, task: &TaskAssignment, plan: ContainerPl
 async fn fail(lifecycle: &Lifecycle, member: InstanceContainer, earlier_exits: u32, reason: String) {
     let (id, watcher) = (member.instance.clone(), lifecycle.clone());
     let fail = move |machine: &Machine| {
-        let _never_created = machine.cgroups.instance(&runtime_id(&member)).kill_all();
+        let _never_created = machine.cgroup(&member).kill_all();
         let cause = ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason) };
         let exited = SidecarExit { cause, failed_probe: false, ran: Duration::ZERO, earlier_exits };
         ContainerRun::current(&watcher, &member).map(|run| run.sidecar_exited(exited))

@@ -8,11 +8,11 @@ use super::network::{allow_ping, connect, init_of};
 use super::remove::{Retention, clear};
 use super::restart::{restart_main, surviving_sidecar};
 use super::{Lifecycle, watch_after};
+use crate::images;
 use crate::instance::{
     InstanceContainer, VolumeContents, criu_logs, dump_dir, recreate_dir, runtime_id, write_container_list,
 };
-use crate::machine::{Machine, searchable_dir};
-use crate::{failpoint, images};
+use crate::machine::{Machine, blocking, searchable_dir};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::restore::TcpRestoreMode;
 use container_checkpoint::verify::VerifyMode;
@@ -37,9 +37,9 @@ pub(crate) async fn start(
     let mut others = plans(lifecycle, id, task, VolumeContents::Local).await?;
     let main = others.remove(0);
     let container = lifecycle.run_tracked(id, move |machine| main.create(machine)).await?;
-    let init = init_of(&lifecycle.machine, &container).await?;
+    let init = init_of(&container).await?;
     connect(&lifecycle.machine, id, task.ip, &init).await?;
-    allow_ping(&lifecycle.machine, init).await;
+    allow_ping(init).await;
     lifecycle.policy.wait_for_firewall(id, task).await?;
     let network = lifecycle.machine.network()?;
     network
@@ -56,13 +56,11 @@ pub(crate) async fn start(
         // completed.
         let lease = lease(lifecycle, task).await?;
         watch_after(start_reported, lifecycle.clone(), id.clone(), &container)?;
-        lifecycle
-            .machine
-            .blocking(move |_| {
-                container.lease(lease)?;
-                Ok(container.start()?)
-            })
-            .await?;
+        blocking(move || {
+            container.lease(lease)?;
+            Ok(container.start()?)
+        })
+        .await?;
         watch_sidecars(lifecycle, id)
     };
     run.await.inspect_err(|_| kill_sidecars(&lifecycle.machine, id))?;
@@ -172,12 +170,12 @@ pub(crate) async fn prepare(
             "the container's shim reported the ID of another container"
         );
     }
-    failpoint::reach(&lifecycle.machine.config.name, "target-prepared").await
+    lifecycle.machine.failpoint("target-prepared").await
 }
 
 /// How thoroughly restored processes are compared with the dumped ones. It is the same for migrations and
 /// checkpoint restores.
 async fn verification(lifecycle: &Lifecycle) -> VerifyMode {
-    let carrying = failpoint::reach(&lifecycle.machine.config.name, "target-carrying").await;
+    let carrying = lifecycle.machine.failpoint("target-carrying").await;
     carrying.map_or(VerifyMode::WithoutCarrying, |()| lifecycle.machine.config.migration.verify)
 }

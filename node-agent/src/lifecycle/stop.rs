@@ -34,11 +34,8 @@ pub(crate) async fn stop(
     }
     let started = Instant::now();
     loop {
-        let Err(error) =
-            try_stop(lifecycle, id, signal.clone(), grace.saturating_sub(started.elapsed())).await
-        else {
-            return None;
-        };
+        let grace_left = grace.saturating_sub(started.elapsed());
+        let Err(error) = try_stop(lifecycle, id, signal.clone(), grace_left).await else { return None };
         tracing::warn!(instance = %id, "failed to stop container: {error:#}");
         if started.elapsed() >= grace {
             return Some(InstanceEvent::StopFailed { message: format!("{error:#}") });
@@ -58,21 +55,18 @@ async fn try_stop(
         .context("timed out waiting for the container's shim")?;
     let Adopted::Live(container, _) = found? else { return Ok(()) };
     // Unpause first: a frozen process couldn't use its grace period.
-    let own = id.clone();
-    lifecycle.machine.blocking(move |machine| ensure_unpaused(machine, &own)).await?;
+    lifecycle.machine.blocking_for(id, ensure_unpaused).await?;
     let image = lifecycle.node.assignment().tasks.get(&id.task).and_then(|task| task.image.clone());
-    lifecycle
-        .machine
-        .blocking(move |machine| {
-            let signal = choose_signal(machine, signal, image.as_ref());
-            let Some(init) = container.init()? else { return Ok(()) };
-            container.signal(signal)?;
-            if !init.wait(grace)? {
-                container.kill_all()?;
-            }
-            Ok(())
-        })
-        .await
+    let signal_then_kill = move |machine: &Machine| {
+        let signal = choose_signal(machine, signal, image.as_ref());
+        let Some(init) = container.init()? else { return Ok(()) };
+        container.signal(signal)?;
+        if !init.wait(grace)? {
+            container.kill_all()?;
+        }
+        Ok(())
+    };
+    lifecycle.machine.blocking(signal_then_kill).await
 }
 
 /// Chooses a container's stop signal: the template's, else the image's, else SIGTERM.

@@ -3,7 +3,7 @@
 
 use super::Lifecycle;
 use super::multi_container::{ContainerRun, task_exit};
-use crate::instance::{InstanceContainer, runtime_id};
+use crate::instance::InstanceContainer;
 use agent_core::InstanceEvent;
 use agent_core::backoff::is_stable;
 use anyhow::{Context as _, Result};
@@ -166,7 +166,7 @@ pub(crate) fn lost_exit() -> Exit {
 
 /// Whether the container ran long enough to reset its restart backoff.
 fn stable(lifecycle: &Lifecycle, id: &InstanceId) -> bool {
-    let Ok(Some(state)) = lifecycle.machine.runtime.last_state(&runtime_id(id)) else { return false };
+    let Ok(Some(state)) = lifecycle.machine.last_state(id) else { return false };
     let policy = lifecycle.node.assignment().tasks.get(&id.task).map(|task| task.template.restart.clone());
     let ran = state.exit.zip(state.started_at_ms).map(|(exit, at)| exit.finished_at_ms.saturating_sub(at));
     policy.zip(ran).is_some_and(|(policy, ms)| is_stable(&policy, Duration::from_millis(ms)))

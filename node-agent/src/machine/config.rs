@@ -1,5 +1,6 @@
 //! The agent's configuration file (TOML). Unknown keys are rejected.
 
+use crate::files::PathContext as _;
 use anyhow::{Context, Result, ensure};
 use container_checkpoint::verify::VerifyMode;
 use dray_model::address::ID_RANGE;
@@ -201,8 +202,7 @@ fn default_port() -> u16 {
 impl Config {
     /// Reads and validates a configuration file.
     pub(crate) fn load(path: &Path) -> Result<Config> {
-        let text =
-            std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
+        let text = std::fs::read_to_string(path).failed_to("read", path)?;
         let config = Config::parse(&text).with_context(|| path.display().to_string())?;
         Ok(config)
     }

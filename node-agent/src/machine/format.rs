@@ -1,7 +1,8 @@
 //! The format version of the agent's data directory. A directory with another version is rejected before
 //! anything in it is modified.
 
-use anyhow::{Context as _, Result, ensure};
+use crate::files::PathContext as _;
+use anyhow::{Result, ensure};
 use dray_linux::file::replace_file_durably;
 use std::fs;
 use std::io::ErrorKind;
@@ -19,12 +20,11 @@ pub(super) fn ensure_supported(data_dir: &Path) -> Result<()> {
     let found = match fs::read_to_string(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             if !data_dir.join("ledger").exists() {
-                return record(data_dir, &file)
-                    .with_context(|| format!("failed to write {}", file.display()));
+                return record(data_dir, &file).failed_to("write", &file);
             }
             UNRECORDED.into()
         }
-        read => read.with_context(|| format!("failed to read {}", file.display()))?,
+        read => read.failed_to("read", &file)?,
     };
     ensure!(
         found.trim() == FORMAT,

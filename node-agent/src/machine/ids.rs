@@ -5,6 +5,7 @@
 //! no container is running.
 
 use super::config::Config;
+use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, ensure};
 use dray_linux::file::replace_file;
 use dray_model::ClusterCidr;
@@ -24,8 +25,7 @@ pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
         fs::read_dir(config.run_dir.join("containers"))?.next().is_none(),
         "first_id can't change while this node has containers with IDs starting at {before}: revert it and drain the node, or reboot the node"
     );
-    replace_file(&record, config.first_id.to_string().as_bytes())
-        .with_context(|| format!("failed to write {}", record.display()))
+    replace_file(&record, config.first_id.to_string().as_bytes()).failed_to("write", &record)
 }
 
 /// Checks that there are enough host UIDs and GIDs to give each address in the cluster CIDR its own range.

@@ -2,6 +2,7 @@
 
 use super::config::Config;
 use super::node_info::{memory_bytes, read};
+use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, ensure};
 use container_image::{DiskReserve, UnpackLimits};
 use dray_model::MemoryBytes;
@@ -23,8 +24,7 @@ impl NodeLimits {
     pub(super) fn from_config(config: &Config) -> Result<NodeLimits> {
         let (limits, dir) = (config.limits, config.data_dir.clone());
         let or = |set: Option<MemoryBytes>, default| set.map_or(default, |bytes| bytes.0);
-        let disk = rustix::fs::statvfs(&dir)
-            .with_context(|| format!("failed to get the disk size of {}", dir.display()))?;
+        let disk = rustix::fs::statvfs(&dir).failed_to("get the disk size of", &dir)?;
         // A tmpfs without a limit reports zero blocks.
         let disk = if disk.f_blocks == 0 { u64::MAX } else { disk.f_blocks.saturating_mul(disk.f_frsize) };
         let memory = memory_bytes(&read("/proc/meminfo")?).context("/proc/meminfo has no MemTotal")?;

@@ -2,6 +2,7 @@
 
 use super::config::Config;
 use super::limits::NodeLimits;
+use crate::files::PathContext as _;
 use anyhow::{Context, Result};
 use container_checkpoint::dirty::TrackingEngine as Tracking;
 use container_checkpoint::preflight::cpu;
@@ -108,7 +109,7 @@ fn disk_bytes(data_dir: &Path) -> Result<u64> {
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         std::io::Result::Ok((free + taken_by_volumes(&data_dir.join("volumes"))?) / 10 * 9)
     };
-    measured().with_context(|| format!("failed to measure the disk capacity of {}", data_dir.display()))
+    measured().failed_to("measure the disk capacity of", data_dir)
 }
 
 fn taken_by_volumes(dir: &Path) -> std::io::Result<u64> {

@@ -6,9 +6,8 @@ use crate::machine::Machine;
 use anyhow::Result;
 use container_network::{NetNs, Transport};
 use container_runtime::ProcessHandle;
-use dray_model::assignment::Assignment;
+use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::Catalog;
-use dray_model::ids::InstanceId;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -80,13 +79,11 @@ pub(super) async fn set_mtu(machine: &Machine, assignment: Arc<Assignment>, mtu:
 
 /// The network namespaces of the tasks running on this node.
 fn namespaces(machine: &Machine, assignment: &Assignment) -> Vec<NetNs> {
-    let namespace = |id: InstanceId| {
-        let (_, state) = live(machine, &id).ok()?;
+    let namespace = |task: &TaskAssignment| {
+        let (_, state) = live(machine, &task.instance()).ok()?;
         ProcessHandle::open(state.init?).ok()??.open_netns().ok().map(NetNs::from)
     };
-    let instances =
-        assignment.tasks.values().map(|task| InstanceId { task: task.task.clone(), epoch: task.epoch });
-    instances.filter_map(namespace).collect()
+    assignment.tasks.values().filter_map(namespace).collect()
 }
 
 #[cfg(test)]

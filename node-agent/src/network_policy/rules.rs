@@ -4,8 +4,6 @@
 use container_network::{FirewallRules, MTU_MIN, PublishedPort, Service, Transport};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::{self, Catalog};
-use dray_model::ids::InstanceId;
-use dray_model::migration::Side;
 use dray_model::spec::{Egress, NetworkPolicy, Protocol, SessionAffinity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -40,12 +38,10 @@ fn is_key(text: &str) -> bool {
 
 /// Computes the node's firewall rules.
 pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_access: bool) -> FirewallRules {
-    let coming = assignment.migrations.values().filter(|migration| migration.side == Side::Target);
-    let tasks: Vec<&TaskAssignment> =
-        assignment.tasks.values().chain(coming.map(|migration| &migration.task)).collect();
+    let tasks: Vec<&TaskAssignment> = assignment.owned_and_incoming().collect();
     let closed = tasks.iter().filter_map(|task| Some((task.ip, allowed_sources(task, catalog)?)));
     let sealed = tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
-    let name = |task: &&TaskAssignment| InstanceId { task: task.task.clone(), epoch: task.epoch }.to_string();
+
     // Treat migrating tasks as remote, so that a new connection works on whichever node the task ends up.
     let moving: BTreeSet<Ipv4Addr> =
         assignment.migrations.values().map(|migration| migration.task.ip).collect();
@@ -54,7 +50,7 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_acces
     FirewallRules {
         published: catalog.services.values().flat_map(|service| published(service, &local_tasks)).collect(),
         local_tasks,
-        instances: tasks.iter().map(|task| (name(task), task.ip)).collect(),
+        instances: tasks.iter().map(|task| (task.instance().to_string(), task.ip)).collect(),
         ingress_restricted: closed.collect(),
         egress_denied: sealed.collect(),
         nodes: catalog.nodes.iter().map(|(underlay, node)| (*underlay, node.ip)).collect(),

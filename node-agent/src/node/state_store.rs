@@ -11,16 +11,14 @@
 //! have to wait for the disk. The assignment's log position is copied to `position.json` shortly afterwards,
 //! so that a rebooted node still knows its cluster and how far the log had advanced.
 
+use crate::files::{read_json, write_json, write_json_durably};
 use crate::machine::{NodeAddressing, private_dir};
 use anyhow::{Context, Result};
-use dray_linux::file::{replace_file, replace_file_durably};
 use dray_model::LogPosition;
 use dray_model::assignment::Assignment;
-use serde::de::DeserializeOwned;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::path::PathBuf;
 
 /// On-disk store for the node's cluster membership, its assignment (desired state) and the assignment's Raft
 /// log position.
@@ -83,68 +81,47 @@ impl StateStore {
     /// Reads the node's persisted state, or an empty one if there is none. The generation (version) of the
     /// stored assignment is reset to zero, which marks it as not yet confirmed by a leader.
     pub(crate) fn read(&self) -> Result<PersistedState> {
-        let membership: Membership = read(&self.membership_path())?.unwrap_or_default();
-        let accepted = read::<AssignmentFile>(&self.assignment_path()).unwrap_or_else(|error| {
+        let membership: Membership = read_json(&self.membership_path())?.unwrap_or_default();
+        let accepted = read_json::<AssignmentFile>(&self.assignment_path()).unwrap_or_else(|error| {
             // Only a power loss corrupts this file, and no container survives one.
             tracing::warn!("failed to read the persisted assignment; starting without it: {error:#}");
             None
         });
         let accepted = accepted.filter(|accepted| accepted.boot_id == self.boot_id);
         let assignment = accepted.map(|accepted| accepted.assignment).unwrap_or_default();
-        let position = LogPosition::latest([read(&self.position_path())?, assignment.position]);
+        let position = LogPosition::latest([read_json(&self.position_path())?, assignment.position]);
         Ok(PersistedState { membership, assignment: Assignment { generation: 0, position, ..assignment } })
     }
 
     /// Durably writes the Raft log position of the node's assignment, so that it survives a reboot. Blocks on
     /// fsync.
     pub(crate) fn write_position(&self, position: &LogPosition) -> Result<()> {
-        replace(&self.position_path(), position, replace_file_durably)
+        write_json_durably(&self.position_path(), position)
     }
 
     /// Persists the node's assignment and cluster membership, each in its own file. Each file is replaced
     /// atomically, and a failure to write one doesn't prevent writing the other.
     pub(crate) fn write(&self, page: &PersistedState) -> Result<()> {
         let accepted = AssignmentFile { boot_id: self.boot_id.clone(), assignment: page.assignment.clone() };
-        let written = replace(&self.assignment_path(), &accepted, replace_file);
+        let written = write_json(&self.assignment_path(), &accepted);
         self.write_membership(&page.membership).and(written)
     }
 
     fn write_membership(&self, health_status: &Membership) -> Result<()> {
-        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut synced = self.synced.lock();
         if synced.as_ref() != Some(health_status) {
-            replace(&self.membership_path(), health_status, replace_file_durably)?;
+            write_json_durably(&self.membership_path(), health_status)?;
             *synced = Some(health_status.clone());
         }
         Ok(())
     }
 }
 
-/// Reads and parses a JSON file. Returns `None` if the file doesn't exist.
-fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    match std::fs::read(path) {
-        Ok(bytes) => {
-            let content = serde_json::from_slice(&bytes);
-            content.map(Some).with_context(|| format!("failed to parse {}", path.display()))
-        }
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("failed to read {}", path.display())),
-    }
-}
-
-/// Serializes `content` as JSON and replaces the file using `put`, which decides whether the write is synced.
-fn replace(
-    path: &Path,
-    content: &impl Serialize,
-    put: fn(&Path, &[u8]) -> std::io::Result<()>,
-) -> Result<()> {
-    let bytes = serde_json::to_vec(content).context("failed to serialize the node state")?;
-    put(path, &bytes).with_context(|| format!("failed to write {}", path.display()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt as _;
+    use std::path::Path;
 
     fn open_store(dir: &Path) -> StateStore {
         std::fs::create_dir_all(dir.join("run")).unwrap();

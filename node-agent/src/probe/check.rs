@@ -2,7 +2,7 @@
 
 use super::locks::ProbeGuard;
 use super::{command, http};
-use crate::instance::{InstanceContainer, runtime_id};
+use crate::instance::InstanceContainer;
 use crate::machine::Machine;
 use agent_core::health::ProbeFailure;
 use dray_model::health::ProbeCheck;
@@ -16,7 +16,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 /// Whether a container is frozen and so can't respond to probes. Returns false if the state can't be read.
 pub(super) fn is_frozen(machine: &Machine, id: &InstanceContainer) -> bool {
-    machine.cgroups.instance(&runtime_id(id)).is_frozen().unwrap_or_default()
+    machine.cgroup(id).is_frozen().unwrap_or_default()
 }
 
 /// Runs one health check. Dropping the future aborts the check. The probe lock `guard`, which holds off

@@ -3,9 +3,9 @@
 use super::check::failure;
 use super::locks::ProbeGuard;
 use crate::instance::{InstanceContainer, live};
-use crate::machine::Machine;
+use crate::machine::{Machine, blocking};
 use agent_core::health::ProbeFailure;
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use container_runtime::{Exec, ExecExit, ExecRequest, ExecStdio};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{Shutdown, shutdown};
@@ -34,17 +34,14 @@ pub(super) async fn run(
         let line = KillOnDrop(exec.as_fd().try_clone_to_owned()?);
         Ok((exec, line, guard))
     });
-    let (exec, _line, guard) = begun
-        .await
-        .map_err(|error| failure(format!("failed to run {}: {error:#}", display_name(command))))?;
-    let ended = tokio::task::spawn_blocking(move || {
+    let not_run = |error| failure(format!("failed to run {}: {error:#}", display_name(command)));
+    let (exec, _line, guard) = begun.await.map_err(not_run)?;
+    let ended = blocking(move || {
         let ended = wait_with_output(exec);
         drop(guard);
         ended
     });
-    let ended = ended.await.context("worker thread panicked").flatten();
-    let (exit, output) =
-        ended.map_err(|error| failure(format!("failed to run {}: {error:#}", display_name(command))))?;
+    let (exit, output) = ended.await.map_err(not_run)?;
     match exit.code {
         0 => Ok(()),
         code => Err(ProbeFailure {

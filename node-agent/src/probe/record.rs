@@ -1,28 +1,22 @@
 //! Stores a container's probe results in a file in its shim's run directory.
 
-use crate::instance::{ContainerName, InstanceContainer, list_containers, runtime_id};
+use crate::files::{read_json, write_json};
+use crate::instance::{ContainerName, InstanceContainer, list_containers};
 use crate::machine::Machine;
 use agent_core::health::{HealthRecord, HealthStatus};
 use agent_core::multi_container::combined_health;
-use anyhow::{Context as _, Result};
-use dray_linux::file::replace_file;
 use dray_model::ids::InstanceId;
 use std::path::PathBuf;
 use std::time::Duration;
 
 fn path(machine: &Machine, id: &impl ContainerName) -> PathBuf {
-    machine.runtime.instance_run_dir(&runtime_id(id)).join("health.json")
+    machine.instance_run_dir(id).join("health.json")
 }
 
 /// Writes a container's probe results. If the write fails, a restarted agent assumes that the container is
 /// healthy.
 pub(crate) fn save_health(machine: &Machine, id: &impl ContainerName, record: &HealthRecord) {
-    let path = path(machine, id);
-    let write = || -> Result<()> {
-        let text = serde_json::to_vec(record)?;
-        replace_file(&path, &text).with_context(|| format!("failed to write {}", path.display()))
-    };
-    if let Err(error) = write() {
+    if let Err(error) = write_json(&path(machine, id), record) {
         tracing::warn!(instance = %id, "failed to save probe results: {error:#}");
     }
 }
@@ -37,7 +31,7 @@ pub(crate) fn extend_start_period(machine: &Machine, id: &InstanceContainer, by:
 
 /// Reads a container's probe results. Returns `None` if the file is missing or invalid.
 pub(crate) fn load_health(machine: &Machine, id: &impl ContainerName) -> Option<HealthRecord> {
-    serde_json::from_slice(&std::fs::read(path(machine, id)).ok()?).ok()
+    read_json(&path(machine, id)).ok()?
 }
 
 /// A task's health, aggregated from the stored probe results of all its containers.

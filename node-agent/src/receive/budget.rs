@@ -6,7 +6,8 @@
 
 use anyhow::{Context as _, Result};
 use container_checkpoint::PAGE_BYTES;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 /// A task's memory may grow during its migration, so the source may send this multiple of the size that it
 /// declared, plus [`GROWTH_ALLOWANCE_BYTES`].
@@ -31,20 +32,16 @@ impl MemoryBudget {
     /// Reserves memory for an incoming migration whose source declared that the task uses `needs_bytes`.
     pub(super) fn reserve(&self, needs_bytes: u64) -> Result<MemoryReservation> {
         let available = available()?;
-        let mut shared = self.lock();
+        let mut shared = self.0.lock();
         let bytes = reservation_size(available, *shared, needs_bytes);
         *shared += bytes;
         Ok(MemoryReservation { budget: self.clone(), bytes })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, u64> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
-        *self.budget.lock() -= self.bytes;
+        *self.budget.0.lock() -= self.bytes;
     }
 }
 
@@ -97,6 +94,6 @@ mod tests {
         // Not necessarily zero: more memory may have become available in the meantime.
         assert!(budget.reserve(1 << 60).unwrap().bytes < all.bytes / 2);
         drop(all);
-        assert_eq!(*budget.lock(), 0);
+        assert_eq!(*budget.0.lock(), 0);
     }
 }

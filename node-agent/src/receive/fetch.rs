@@ -12,6 +12,7 @@
 
 use super::MigrationTarget;
 use crate::instance::{InstanceContainer, active_containers, find};
+use crate::machine::blocking;
 use crate::transfer::{LiveProgress, decode, process_number, runs};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::pager::supply::{PageRequest, PageResponse, PagerConnection, SUPPLY_BYTES_MAX};
@@ -178,7 +179,7 @@ async fn session(
     let mut urgent = PageStream::open(channel.clone(), migration.migration, number, false).await?;
     let mut background = PageStream::open(channel, migration.migration, number, true).await?;
     let container = container.clone();
-    let line = target.machine.blocking(move |_| Ok(container.supply_pages()?)).await?;
+    let line = blocking(move || Ok(container.supply_pages()?)).await?;
     let line = register_async(line)?;
     loop {
         let waits = !urgent.pending.is_empty() || !background.pending.is_empty();

@@ -10,10 +10,9 @@ use super::stream::receive_all;
 use super::unpack::{FileOwnership, IncomingTask};
 use crate::checkpoint::{CheckpointChain, ensure_chain};
 use crate::clock::Stopwatch;
-use crate::failpoint;
 use crate::instance::next_generation;
 use crate::lifecycle::{lease, prepare};
-use crate::machine::Machine;
+use crate::machine::{Machine, blocking};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::preflight::TargetRequirements;
 use container_checkpoint::restore::TcpRestoreMode;
@@ -35,7 +34,7 @@ pub(crate) async fn restore_checkpoint(
     registered: oneshot::Receiver<()>,
 ) -> Result<()> {
     let files = ensure_chain(&target.checkpoints, checkpoint).await?;
-    let file = target.machine.blocking(move |_| CheckpointChain::open(&files)).await?;
+    let file = blocking(move || CheckpointChain::open(&files)).await?;
     let needs = check(&target.machine, &file)?;
     prepare(&target.lifecycle, id, task, TcpRestoreMode::Close).await?;
     let ownership = FileOwnership { ip: task.ip, previous_first_id: Some(file.header().first_id) };
@@ -50,7 +49,7 @@ pub(crate) async fn restore_checkpoint(
         ready.abort().await;
         return Err(error);
     }
-    failpoint::reach(&target.machine.config.name, "checkpoint-restored").await?;
+    target.machine.failpoint("checkpoint-restored").await?;
     ready.ensure_held().await?;
     loop {
         let released = async { try_release(target, id, task, lease(&target.lifecycle, task).await?).await };

@@ -12,7 +12,6 @@ use super::store::{PageWriter, StoreCommand};
 use super::unpack::{ArchiveDestination, IncomingTask, UnpackedArchive, unpack_round};
 use super::{MigrationTarget, contents};
 use crate::clock::Stopwatch;
-use crate::failpoint;
 use crate::instance::{trees, volumes};
 use crate::machine::Machine;
 use crate::transfer::{
@@ -112,7 +111,7 @@ impl Inbox {
         let storing = match self.page_writer.take() {
             Some(storing) => storing,
             None => {
-                failpoint::reach(&self.target.machine.config.name, "target-receiving-pages").await?;
+                self.target.machine.failpoint("target-receiving-pages").await?;
                 PageWriter::spawn(&self.target, &self.incoming.id, self.incoming.needs.memory_bytes)?
             }
         };
@@ -192,17 +191,17 @@ impl Inbox {
         // If checksums are required but were not sent, an empty list makes verification fail.
         let required = (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
         if let Some(expected) = self.checksums.or(required) {
-            let id = self.incoming.id.clone();
-            let verify =
-                move |machine: &Machine| contents::verify(machine, &id, &files, &expected).map(|()| files);
-            files = self.target.machine.blocking(verify).await?;
+            let verify = move |machine: &Machine, id: &_| {
+                contents::verify(machine, id, &files, &expected).map(|()| files)
+            };
+            files = self.target.machine.blocking_for(&self.incoming.id, verify).await?;
             clock.lap("checksums");
         }
         if !self.incoming.volumes.is_empty() {
             complete_volumes(&self.target.machine, self.incoming.clone(), files).await?;
             clock.lap("volumes");
         }
-        failpoint::reach(&self.target.machine.config.name, "target-sealed").await?;
+        self.target.machine.failpoint("target-sealed").await?;
         Ok(ReceivedTask {
             metadata: self.metadata.context("the migration source sent no task metadata")?,
             memory,

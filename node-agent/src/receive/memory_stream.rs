@@ -58,7 +58,7 @@ fn incoming(target: &MigrationTarget, source: &NodeName, start: &MigrateStart) -
     let assigned = assigned.filter(|m| m.peer == *source && m.task.epoch == Epoch(start.epoch));
     let assigned = assigned
         .ok_or_else(|| Status::permission_denied(format!("{source} is not the source of {migration}")))?;
-    Ok(InstanceId { task: assigned.task.task.clone(), epoch: assigned.task.epoch })
+    Ok(assigned.task.instance())
 }
 
 async fn wait_for_store(target: &MigrationTarget, id: &InstanceId) -> Result<StoreSender, Status> {

@@ -15,7 +15,6 @@ use super::restore::PreparedRestore;
 use super::stream::{ResponseSender, SourceFailed, receive_all, respond};
 use super::unpack::{FileOwnership, IncomingTask};
 use crate::clock::Stopwatch;
-use crate::failpoint;
 use crate::handle::{IncomingMigration, NodeMessage};
 use agent_core::InstanceEvent;
 use agent_core::versions::{TransferPeer, VersionRange, negotiate};
@@ -154,9 +153,9 @@ async fn receive_and_restore(
     let mut clock = Stopwatch::start(Side::Target);
     let received = receive_all(inbox, ready, requests, answer, &mut clock).await?;
     respond(answer, migrate_response::Message::Received(true)).await;
-    failpoint::reach(&target.machine.config.name, "target-received").await?;
+    target.machine.failpoint("target-received").await?;
     ready.restore(received, &mut clock).await?;
-    failpoint::reach(&target.machine.config.name, "target-restored").await?;
+    target.machine.failpoint("target-restored").await?;
     clock.split("verify", ready.ensure_held().await?);
     Ok(clock.steps)
 }

@@ -1,7 +1,6 @@
 //! Resumes a restored container once this node owns the task.
 
 use super::MigrationTarget;
-use crate::failpoint;
 use crate::instance::{active_containers, find, live, remove_dump, restore_io_limits, trees};
 use crate::lifecycle::{self, PacketBuffers, model_exit};
 use crate::machine::Machine;
@@ -72,7 +71,7 @@ pub(super) async fn exit_status(machine: &Machine, id: &InstanceId) -> Option<(E
 
 /// Returns the assigned task and its lease expiry. If the task requires a lease, waits for one.
 async fn task_with_lease(target: &MigrationTarget, id: &InstanceId) -> Result<(TaskAssignment, Option<u64>)> {
-    failpoint::reach(&target.machine.config.name, "target-committed").await?;
+    target.machine.failpoint("target-committed").await?;
     let task = target.node.task(id)?;
     let lease = lifecycle::lease(&target.lifecycle, &task).await?;
     Ok((task, lease))
@@ -89,14 +88,13 @@ pub(super) async fn try_release(
     let packets = target.lifecycle.packets.take(id);
     let frozen_us = packets.as_ref().map(|packets| packets.frozen_us);
     let resume = async {
-        failpoint::reach(&target.machine.config.name, "target-resuming").await?;
-        let instance = id.clone();
-        let resume = move |machine: &Machine| {
-            restore_io_limits(machine, &instance);
+        target.machine.failpoint("target-resuming").await?;
+        let resume = move |machine: &Machine, id: &InstanceId| {
+            restore_io_limits(machine, id);
             // All containers resume together. The main container goes last: while it is still held, a
             // restarted agent releases all of them.
             let mut released = Vec::new();
-            for member in active_containers(machine, &instance)?.iter().rev() {
+            for member in active_containers(machine, id)?.iter().rev() {
                 let (container, _) = live(machine, member)?;
                 if container.lease(lease)?.held == Some(RestoreHook::PostRestore) && !member.is_main() {
                     container.reply_to_hook(RestoreHook::PostRestore, true)?;
@@ -105,7 +103,7 @@ pub(super) async fn try_release(
             }
             released.iter().rev().try_for_each(run)
         };
-        target.machine.blocking(resume).await
+        target.machine.blocking_for(id, resume).await
     };
     // The container's sockets are restored, so no packet will trigger a TCP reset.
     match packets {
@@ -122,7 +120,7 @@ pub(super) async fn try_release(
             resume.await?;
         }
     }
-    if let Err(error) = failpoint::reach(&target.machine.config.name, "target-filling").await {
+    if let Err(error) = target.machine.failpoint("target-filling").await {
         tracing::warn!(instance = %id, "ignoring error after container resumed: {error:#}");
     }
     Ok(frozen_us)
@@ -131,21 +129,19 @@ pub(super) async fn try_release(
 /// Unblocks the container's loopback interface, which stays blocked if the agent was killed during the
 /// restore.
 async fn open_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
-    let id = id.clone();
-    let open = move |machine: &Machine| {
-        let init = live(machine, &id)?.1.init.context("the container has no init process")?;
+    let open = |machine: &Machine, id: &InstanceId| {
+        let init = live(machine, id)?.1.init.context("the container has no init process")?;
         let init = ProcessHandle::open(init)?.context("the container has exited")?;
         loopback::unblock(init.open_netns()?).context("failed to unblock the container's loopback interface")
     };
-    machine.blocking(open).await
+    machine.blocking_for(id, open).await
 }
 
 /// Syncs a migrated container's files to disk. Data that the container fsynced on the source node must be
 /// durable on the target before the migration completes.
 async fn sync_files(machine: &Machine, id: &InstanceId) {
-    let name = id.clone();
     let synced = machine
-        .blocking(move |machine| trees(machine, &name)?.iter().try_for_each(|(_, dir)| Ok(sync(dir)?)));
+        .blocking_for(id, |machine, id| trees(machine, id)?.iter().try_for_each(|(_, dir)| Ok(sync(dir)?)));
     if let Err(error) = synced.await {
         tracing::error!(instance = %id, "failed to sync container files: {error:#}");
     }

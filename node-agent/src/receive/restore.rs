@@ -4,21 +4,18 @@ use super::MigrationTarget;
 use super::fetch::fetch;
 use super::inbox::ReceivedTask;
 use crate::clock::Stopwatch;
-use crate::failpoint;
-use crate::instance::{
-    FreezePriority, InstanceContainer, active_containers, list_containers, live, runtime_id,
-};
+use crate::instance::{FreezePriority, InstanceContainer, active_containers, list_containers, live};
 use crate::lifecycle::{
     PacketBuffers, allow_ping, connect, init_of, return_packets, watch_after, watch_sidecar,
 };
-use crate::machine::Machine;
+use crate::machine::{Machine, blocking};
 use crate::probe::{save_health, task_health};
 use crate::transfer::TaskMetadata;
 use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use container_checkpoint::criu::FastCgroupAttach;
 use container_checkpoint::sockets::wake_local_senders;
-use container_checkpoint::{Freezer, SealedStore, loopback};
+use container_checkpoint::{SealedStore, loopback};
 use container_network::{IncomingBuffer, NetNs, OutgoingBuffer, add_loopback_address};
 use container_runtime::{Adopted, Container, ProcessHandle, RestoreHook, ShimEvent};
 use dray_model::assignment::TaskAssignment;
@@ -77,14 +74,11 @@ impl PreparedRestore {
         registered: oneshot::Receiver<()>,
     ) -> Result<PreparedRestore> {
         let ip = task.ip;
-        let name = id.clone();
-        let container = target
-            .machine
-            .blocking(move |machine| match machine.runtime.adopt(&runtime_id(&name))? {
-                Adopted::Live(container, _) => Ok(container),
-                Adopted::Dead(_) => bail!("the container's shim exited while waiting to restore it"),
-            })
-            .await?;
+        let adopt = |machine: &Machine, id: &InstanceId| match machine.adopt(id)? {
+            Adopted::Live(container, _) => Ok(container),
+            Adopted::Dead(_) => bail!("the container's shim exited while waiting to restore it"),
+        };
+        let container = target.machine.blocking_for(id, adopt).await?;
         let events = watch_after(registered, target.lifecycle.clone(), id.clone(), &container)?;
         let incoming = Some(target.machine.network()?.prepare_incoming(ip)?);
         Ok(PreparedRestore {
@@ -110,7 +104,7 @@ impl PreparedRestore {
         if self.fast_cgroup_attach.is_some() {
             return;
         }
-        let cgroup = self.target.machine.cgroups.instance(&runtime_id(&self.id));
+        let cgroup = self.target.machine.cgroup(&self.id);
         let Some(dir) = cgroup.dirs().next().map(Path::to_owned) else { return };
         let (target, id) = (self.target.clone(), self.id.clone());
         let poised = tokio::task::spawn_blocking(move || {
@@ -131,7 +125,7 @@ impl PreparedRestore {
             // be released.
             self.buffering = true;
             self.target.machine.network()?.start_buffering_incoming(incoming).await?;
-            failpoint::reach(&self.target.machine.config.name, "target-holding").await?;
+            self.target.machine.failpoint("target-holding").await?;
         }
         Ok(())
     }
@@ -144,11 +138,11 @@ impl PreparedRestore {
         if !received.memory.is_empty() {
             target.node.send_event(id, InstanceEvent::Filling).await;
         }
-        start_restore(&target.machine, &self.container, received.memory.remove(&0)).await?;
+        start_restore(&self.container, received.memory.remove(&0)).await?;
         fetch(target, id);
         let pid = wait_for_hook(&mut self.events, RestoreHook::SetupNamespaces).await?;
-        failpoint::reach(&target.machine.config.name, "target-joining").await?;
-        let init = match init_of(&target.machine, &self.container).await {
+        target.machine.failpoint("target-joining").await?;
+        let init = match init_of(&self.container).await {
             Ok(init) => init,
             Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
         };
@@ -156,9 +150,9 @@ impl PreparedRestore {
         let joined = connect_namespace(&target.machine, id, (self.ip, self.secondary_ip), &init).await;
         clock.lap("connect");
         let answered = match joined {
-            Ok(outgoing) => continue_hook(&target.machine, &self.container, RestoreHook::SetupNamespaces)
-                .await
-                .map(|()| outgoing),
+            Ok(outgoing) => {
+                continue_hook(&self.container, RestoreHook::SetupNamespaces).await.map(|()| outgoing)
+            }
             Err(error) => Err(error),
         };
         let outgoing = match answered {
@@ -167,7 +161,7 @@ impl PreparedRestore {
         };
         if !self.share_processes {
             for Sidecar { member, container, .. } in &self.sidecars {
-                start_restore(&target.machine, container, received.memory.remove(&member.number)).await?;
+                start_restore(container, received.memory.remove(&member.number)).await?;
             }
         }
         // Runs while CRIU creates the processes, none of which has executed yet.
@@ -180,21 +174,16 @@ impl PreparedRestore {
         // The drop joins a thread, so it blocks.
         tokio::task::spawn_blocking(move || drop(moves));
         self.await_processes(received.memory).await?;
-        failpoint::reach(&target.machine.config.name, "target-restoring").await?;
+        target.machine.failpoint("target-restoring").await?;
         let namespace = init.open_netns().context("failed to open the container's network namespace")?;
-        target
-            .machine
-            .blocking(move |_| {
-                loopback::unblock(namespace).context("failed to unblock the container's loopback interface")
-            })
-            .await?;
+        blocking(move || {
+            loopback::unblock(namespace).context("failed to unblock the container's loopback interface")
+        })
+        .await?;
         clock.lap("restore processes");
         resolve_peers(&target.machine, pid);
         wake_senders(&target.machine, id);
-        tokio::spawn({
-            let machine = target.machine.clone();
-            async move { allow_ping(&machine, init).await }
-        });
+        tokio::spawn(allow_ping(init));
         if let Some(health) = received.metadata.health {
             save_health(&target.machine, id, &health);
             let all = if self.sidecars.is_empty() { health.status } else { task_health(&target.machine, id) };
@@ -243,8 +232,7 @@ impl PreparedRestore {
         }
         main.await?;
         for sidecar in &mut self.sidecars {
-            start_restore(&self.target.machine, &sidecar.container, memory.remove(&sidecar.member.number))
-                .await?;
+            start_restore(&sidecar.container, memory.remove(&sidecar.member.number)).await?;
             sidecar.restored().await?;
         }
         Ok(())
@@ -257,7 +245,7 @@ impl PreparedRestore {
     pub(crate) async fn ensure_held(&mut self) -> Result<u64> {
         for Sidecar { member, container, .. } in &self.sidecars {
             let container = container.clone();
-            let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
+            let state = blocking(move || Ok(container.status()?)).await?;
             ensure!(
                 state.held == Some(RestoreHook::PostRestore),
                 "CRIU's restore of container {} ended before the migration was committed",
@@ -265,7 +253,7 @@ impl PreparedRestore {
             );
         }
         let container = self.container.clone();
-        let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
+        let state = blocking(move || Ok(container.status()?)).await?;
         if state.held == Some(RestoreHook::PostRestore) {
             return Ok(state.verified_us);
         }
@@ -291,17 +279,13 @@ impl Sidecar {
     }
 }
 
-async fn start_restore(machine: &Machine, container: &Container, memory: Option<SealedStore>) -> Result<()> {
+async fn start_restore(container: &Container, memory: Option<SealedStore>) -> Result<()> {
     let container = container.clone();
-    machine
-        .blocking(move |_| {
-            match memory {
-                Some(memory) => container.restore_with(memory)?,
-                None => container.restore()?,
-            };
-            Ok(())
-        })
-        .await
+    let restore = move || match memory {
+        Some(memory) => Ok(container.restore_with(memory)?),
+        None => Ok(container.restore()?),
+    };
+    blocking(restore).await.map(drop)
 }
 
 /// Connects the restored network namespace, with external traffic and the loopback interface still blocked.
@@ -312,11 +296,10 @@ async fn connect_namespace(
     init: &ProcessHandle,
 ) -> Result<OutgoingBuffer> {
     let namespace = init.open_netns().context("failed to open the container's network namespace")?;
-    machine
-        .blocking(move |_| {
-            loopback::block(namespace).context("failed to block the container's loopback interface")
-        })
-        .await?;
+    blocking(move || {
+        loopback::block(namespace).context("failed to block the container's loopback interface")
+    })
+    .await?;
     connect(machine, id, ip, init).await?;
     if let Some(also) = also {
         let namespace =
@@ -348,12 +331,7 @@ fn resolve_peers(machine: &Machine, pid: i32) {
 fn wake_senders(machine: &Machine, id: &InstanceId) {
     let (machine, id) = (machine.clone(), id.clone());
     tokio::task::spawn_blocking(move || {
-        let wake = |member: &InstanceContainer| {
-            let cgroup = machine.cgroups.instance(&runtime_id(member));
-            let freezer =
-                Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?)?;
-            Ok(wake_local_senders(&freezer)?)
-        };
+        let wake = |member: &InstanceContainer| Ok(wake_local_senders(&machine.freezer(member)?)?);
         if let Err(error) =
             active_containers(&machine, &id).and_then(|members| members.iter().try_for_each(wake))
         {
@@ -362,14 +340,9 @@ fn wake_senders(machine: &Machine, id: &InstanceId) {
     });
 }
 
-async fn continue_hook(machine: &Machine, container: &Container, hook: RestoreHook) -> Result<()> {
+async fn continue_hook(container: &Container, hook: RestoreHook) -> Result<()> {
     let container = container.clone();
-    machine
-        .blocking(move |_| {
-            container.reply_to_hook(hook, true)?;
-            Ok(())
-        })
-        .await
+    blocking(move || Ok(container.reply_to_hook(hook, true)?)).await.map(drop)
 }
 
 /// Waits briefly for an event from the container's shim that explains why the CRIU restore failed.

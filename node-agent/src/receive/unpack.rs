@@ -1,10 +1,10 @@
 //! Writes a migrating task's file trees and volumes to the target node's disk, one pre-copy round at a time.
 
 use super::budget::max_transfer_bytes;
-use crate::failpoint;
+use crate::files::{PathContext as _, remove_file};
 use crate::instance::{
     InstanceContainer, LocalVolume, dump_dir, dump_free_bytes, list_containers, live, log_dir,
-    previous_log_dir, recreate_dir, remove_file, runtime_id, upper_dir, volumes,
+    previous_log_dir, recreate_dir, runtime_id, upper_dir, volumes,
 };
 use crate::machine::Machine;
 use crate::transfer::{Archive, ArchiveReader, TaskMetadata, TreeChecksums};
@@ -21,7 +21,6 @@ use std::io::Read;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
 use std::path::{Path, PathBuf};
-use tokio::runtime::Handle;
 
 /// Number of UIDs, and of GIDs, in a container's ID range.
 const IDS_PER_CONTAINER: u32 = 65_536;
@@ -76,7 +75,7 @@ pub(crate) fn unpack_round(
         let list = serde_json::from_reader(std::io::BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)));
         return Ok(UnpackedArchive::Checksums(list.context("failed to parse the source's checksums")?));
     }
-    Handle::current().block_on(failpoint::reach(&machine.config.name, "target-unpacking"))?;
+    machine.failpoint_blocking("target-unpacking")?;
     let mut files = match files {
         Some(files) => files,
         None => open(machine, coming, id, archive)?,
@@ -215,9 +214,7 @@ fn shift_owners(dir: &Path, from: u32, to: u32) -> Result<()> {
     let mut pending = vec![dir.to_owned()];
     while let Some(path) = pending.pop() {
         if shift_owner(&path, from, to)?.is_dir() {
-            for entry in
-                std::fs::read_dir(&path).with_context(|| format!("failed to list {}", path.display()))?
-            {
+            for entry in std::fs::read_dir(&path).failed_to("list", &path)? {
                 pending.push(entry?.path());
             }
         }
@@ -230,8 +227,7 @@ fn shift_owner(path: &Path, from: u32, to: u32) -> Result<Metadata> {
     let meta = path.symlink_metadata().with_context(|| path.display().to_string())?;
     let (user, group) = (moved(meta.uid()), moved(meta.gid()));
     if user.is_some() || group.is_some() {
-        lchown(path, user, group)
-            .with_context(|| format!("failed to change the owner of {}", path.display()))?;
+        lchown(path, user, group).failed_to("change the owner of", path)?;
         // chown clears the setuid and setgid bits.
         if !meta.is_symlink() && meta.mode() & 0o6000 != 0 {
             set_permissions(path, meta.permissions())?;

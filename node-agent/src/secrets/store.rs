@@ -11,6 +11,7 @@
 //! container also mounts a directory from the same tmpfs.
 
 use super::FetchedSecrets;
+use crate::files::PathContext as _;
 use crate::machine::{is_mount_point, private_dir};
 use anyhow::{Context as _, Result, ensure};
 use container_runtime::{Mount, bind_shared, remove_tree};
@@ -112,7 +113,7 @@ fn ensure_tmpfs(dir: &Path) -> Result<()> {
     }
     let with = |options| mount("dray-secrets", dir, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options);
     let mounted = with(c"mode=700,noswap").or_else(|_| with(c"mode=700"));
-    mounted.with_context(|| format!("failed to mount a tmpfs at {}", dir.display()))
+    mounted.failed_to("mount a tmpfs at", dir)
 }
 
 /// Returns the path at which a secret or config is cached. The file is named after the reference's `pin`, a

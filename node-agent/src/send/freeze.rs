@@ -12,7 +12,6 @@ use super::stream::MigrationStream;
 use super::task::DumpCandidate;
 use super::throttle::Throttle;
 use super::trees::{FileSender, SentFiles};
-use crate::failpoint;
 use crate::instance::{FreezePriority, InstanceMap, lift_io_limits, remove_dump};
 use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -431,8 +430,7 @@ impl DumpThread {
         if let Some(blocker) = self.subject.shared_file_blocker()? {
             return Err(anyhow!("{blocker}"));
         }
-        let node = &self.source.machine.config.name;
-        self.runtime.block_on(failpoint::reach(node, "source-dumping"))?;
+        self.source.machine.failpoint_blocking("source-dumping")?;
         self.ensure_not_canceled()?;
         let carried: ExcludedMemory = last
             .iter()
@@ -454,8 +452,7 @@ impl DumpThread {
     /// Lets tests omit a changed memory page or volume writes from a migration, to show that
     /// `verify: contents` detects the loss.
     fn inject_losses(&self, left: &mut RemainingState) -> Result<()> {
-        let fails =
-            |point| self.runtime.block_on(failpoint::reach(&self.source.machine.config.name, point)).is_err();
+        let fails = |point| self.source.machine.failpoint_blocking(point).is_err();
         left.memory.iter_mut().for_each(|memory| memory.loses_page = fails("source-tracking-pages"));
         if fails("source-tracking-volumes") { left.trees.lose_volume_writes() } else { Ok(()) }
     }

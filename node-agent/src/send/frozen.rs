@@ -6,7 +6,6 @@
 
 use super::MigrationSource;
 use super::freeze::{DumpThreadResult, FreezeCost, FrozenContainer};
-use crate::failpoint;
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::{DumpOutcome, PostDumpAction};
 use container_network::IncomingBuffer;
@@ -41,7 +40,7 @@ pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()
     if let Some(cost) = cost {
         record_freeze_cost(source, id, cost);
     }
-    failpoint::reach(&source.machine.config.name, "source-committed").await?;
+    source.machine.failpoint("source-committed").await?;
     if let Some(packets) = packets {
         // Forward the packets first, because clients are waiting.
         forward_packets(source, id, packets);

@@ -3,8 +3,9 @@
 use agent_core::converge::ASSUMED_FREEZE_OVERHEAD;
 use dray_model::NodeName;
 use dray_model::ids::TaskId;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum number of tasks whose past freeze times are remembered. The least recently frozen task is evicted
@@ -56,13 +57,9 @@ impl State {
 }
 
 impl MigrationHistory {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the expected costs of migrating `task` to `node`.
     pub(crate) fn costs(&self, task: &TaskId, node: &NodeName) -> PastCosts {
-        let state = self.state();
+        let state = self.0.lock();
         let measured_for_task = state.fixed.iter().any(|(known, _)| known == task);
         PastCosts {
             bandwidth: state.bandwidth.get(node).copied(),
@@ -73,12 +70,12 @@ impl MigrationHistory {
 
     /// Records the bandwidth to a node, in bytes per second.
     pub(crate) fn record_bandwidth(&self, node: &NodeName, bandwidth: u64) {
-        self.state().bandwidth.insert(node.clone(), bandwidth);
+        self.0.lock().bandwidth.insert(node.clone(), bandwidth);
     }
 
     /// Records a task's freeze time, excluding the time spent waiting for memory and files to be sent.
     pub(crate) fn record_freeze(&self, task: &TaskId, took: Duration) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let fixed = state.take(task).map_or(took, |before| (before * 3 + took) / 4);
         if state.fixed.len() == TASKS_MAX {
             state.fixed.pop_front();
@@ -150,6 +147,6 @@ mod tests {
         }
         check(&history, "old-0", 20);
         check(&history, "web-0", 900);
-        assert_eq!(history.state().fixed.len(), TASKS_MAX);
+        assert_eq!(history.0.lock().fixed.len(), TASKS_MAX);
     }
 }

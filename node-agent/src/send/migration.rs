@@ -18,8 +18,8 @@ use super::task::DumpCandidate;
 use super::throttle::{Throttle, lift_throttle};
 use super::trees::FileSender;
 use super::{MigrationSource, stop_and_copy, thaw};
-use crate::failpoint;
 use crate::instance::lift_io_limits;
+use crate::machine::{Machine, blocking};
 use crate::transfer::CHUNK_BYTES;
 use agent_core::InstanceEvent;
 use agent_core::connections::ConnectionScaler;
@@ -116,8 +116,7 @@ pub(crate) async fn send(
 
 /// Restores the CPU quota of a container that keeps running, if it was throttled.
 pub(super) async fn unthrottle(source: &MigrationSource, id: &InstanceId) {
-    let name = id.clone();
-    if let Err(error) = source.machine.blocking(move |machine| lift_throttle(machine, &name)).await {
+    if let Err(error) = source.machine.blocking_for(id, lift_throttle).await {
         tracing::error!(instance = %id, "failed to restore the container's CPU quota: {error:#}");
     }
 }
@@ -156,24 +155,21 @@ pub(super) async fn preflight(
     id: &InstanceId,
     params: MigrationParams,
 ) -> Result<DumpCandidate> {
-    let id = id.clone();
-    source
-        .machine
-        .blocking(move |machine| {
-            let mut subject = DumpCandidate::inspect(machine, &id)?;
-            if params.verify == Verification::Contents {
-                subject.require_checksums();
-            }
-            // Clear leftovers of an earlier dump before the free space is measured.
-            subject.clear_dumps()?;
-            subject.check(machine, params)?;
-            lift_throttle(machine, &id)?;
-            // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
-            // canceled.
-            lift_io_limits(machine, &id);
-            Ok(subject)
-        })
-        .await
+    let check = move |machine: &Machine, id: &InstanceId| {
+        let mut subject = DumpCandidate::inspect(machine, id)?;
+        if params.verify == Verification::Contents {
+            subject.require_checksums();
+        }
+        // Clear leftovers of an earlier dump before the free space is measured.
+        subject.clear_dumps()?;
+        subject.check(machine, params)?;
+        lift_throttle(machine, id)?;
+        // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
+        // canceled.
+        lift_io_limits(machine, id);
+        Ok(subject)
+    };
+    source.machine.blocking_for(id, check).await
 }
 
 /// Statistics of the pre-copy phase.
@@ -265,7 +261,7 @@ impl OutgoingTransfer<'_> {
 
     /// Copies memory and files while the task runs. Can be canceled at any time, and fills in `stats` even then.
     async fn precopy(&self, mut precopy: Precopy, stats: &mut PrecopyStats) -> Result<RemainingState> {
-        let (result, precopy) = self.source.machine.blocking(move |_| Ok((precopy.run(), precopy))).await?;
+        let (result, precopy) = blocking(move || Ok((precopy.run(), precopy))).await?;
         let Precopy { memory, trees, rounds, throttle_percent, converge, fixed_freeze_cost, .. } = precopy;
         *stats = PrecopyStats { rounds, throttle_percent };
         if let Err(error) = result {
@@ -338,12 +334,11 @@ impl OutgoingTransfer<'_> {
 
     /// Sends the frozen task's state that has not been sent by the time CRIU finishes its dump.
     async fn send_final_state(&self, dumped: CompletedDump) -> Result<MigrationStats> {
-        let node = &self.source.machine.config.name;
         let carry = async {
-            failpoint::reach(node, "source-frozen").await?;
+            self.source.machine.failpoint("source-frozen").await?;
             let stats =
                 stop_and_copy::send_final_state(self.source, &self.subject, &self.stream, dumped).await?;
-            failpoint::reach(node, "source-sent").await?;
+            self.source.machine.failpoint("source-sent").await?;
             anyhow::Ok(stats)
         };
         tokio::select! {

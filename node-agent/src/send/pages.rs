@@ -4,9 +4,8 @@
 //! stateless, so after either agent restarts, the target only has to repeat its request.
 
 use super::MigrationSource;
-use crate::failpoint;
-use crate::instance::{InstanceContainer, active_containers, runtime_id};
-use crate::machine::Machine;
+use crate::instance::{InstanceContainer, active_containers};
+use crate::machine::{Machine, blocking};
 use crate::transfer::{Pacer, Pages, encode, process_number, ranges};
 use agent_core::compression::AdaptiveCompression;
 use anyhow::{Context as _, anyhow};
@@ -84,7 +83,7 @@ pub(crate) async fn serve_pages(
     if assigned.peer != target {
         return Err(Status::permission_denied(format!("{target} is not the target of {migration}")));
     }
-    let reached = failpoint::reach(&source.machine.config.name, "source-lending").await;
+    let reached = source.machine.failpoint("source-lending").await;
     reached.map_err(|error| ServeError::Transient(error).status())?;
     let limit = assigned.params.bandwidth_bytes_per_s;
     let pacer = start.background.then(|| source.pacer.limited(limit));
@@ -136,7 +135,7 @@ fn frozen_processes(
 
 fn frozen_in(machine: &Machine, id: &InstanceContainer) -> Result<BTreeMap<u32, i32>, ServeError> {
     let gone = || ServeError::Lost(format!("{id} no longer exists on {}", machine.config.name));
-    let cgroup = machine.cgroups.instance(&runtime_id(id));
+    let cgroup = machine.cgroup(id);
     let freezer = match Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?) {
         Err(FreezerError::NoFreezer { .. }) => return Err(gone()),
         freezer => freezer?,
@@ -176,7 +175,7 @@ impl PageServer {
         // Once the migration leaves the assignment, the processes may be killed at any time.
         assigned(&self.source, self.migration).map_err(ServeError::status)?;
         let (processes, process) = (self.processes.clone(), wanted.process);
-        let read = self.source.machine.blocking(move |_| Ok(read(&processes, process, &pages))).await;
+        let read = blocking(move || Ok(read(&processes, process, &pages))).await;
         let read = read.unwrap_or_else(|error| Err(error.into())).map_err(ServeError::status)?;
         let messages: Vec<_> = read.into_iter().map(|pages| encode(pages, &mut self.compression)).collect();
         if let Some(pacer) = &self.pacer {

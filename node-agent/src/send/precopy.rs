@@ -15,7 +15,6 @@ use super::progress::ProgressReporter;
 use super::stream::MigrationStream;
 use super::throttle::Throttle;
 use super::trees::FileSender;
-use crate::failpoint;
 use crate::transfer::OutboxItem;
 use agent_core::InstanceEvent;
 use agent_core::connections::ConnectionScaler;
@@ -88,7 +87,7 @@ impl Precopy {
     }
 
     fn copy(&mut self) -> Result<()> {
-        self.reach("source-precopy")?;
+        self.source.machine.failpoint_blocking("source-precopy")?;
         self.send_logs()?;
         let mut state = RoundState {
             began: Instant::now(),
@@ -112,13 +111,13 @@ impl Precopy {
                 PrecopyAction::Freeze | PrecopyAction::Force => {
                     self.stream.outbox.lift_limit();
                     tracing::info!(instance = %self.id, rounds = self.rounds.len(), reason = &*decision.reason, "freezing task");
-                    return self.reach("source-converged");
+                    return self.source.machine.failpoint_blocking("source-converged");
                 }
                 PrecopyAction::Cancel => bail!("{}", decision.reason),
                 PrecopyAction::Throttle { permille } => {
                     self.throttle.apply(permille)?;
                     self.throttle_percent = (1000 - permille.min(1000)) / 10;
-                    self.reach("source-throttled")?;
+                    self.source.machine.failpoint_blocking("source-throttled")?;
                     self.round(&mut state, Duration::ZERO)?;
                 }
                 PrecopyAction::Send { pause } => self.round(&mut state, pause)?,
@@ -314,10 +313,6 @@ impl Precopy {
 
     fn report(&self, event: InstanceEvent) {
         Handle::current().block_on(self.source.node.send_event(&self.id, event));
-    }
-
-    fn reach(&self, point: &str) -> Result<()> {
-        Handle::current().block_on(failpoint::reach(&self.source.machine.config.name, point))
     }
 }
 

@@ -6,8 +6,8 @@ use super::freeze::CompletedDump;
 use super::stream::MigrationStream;
 use super::task::DumpCandidate;
 use super::trees::{self, SentFiles};
-use crate::failpoint;
 use crate::instance::{InstanceContainer, list_containers};
+use crate::machine::Machine;
 use crate::probe::load_health;
 use crate::transfer::{Archive, OutboxItem, SidecarMetadata, TaskMetadata};
 use anyhow::{Context as _, Result};
@@ -20,7 +20,6 @@ use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationStats, MigrationStep, Side};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 /// Sends the CRIU images and the remaining state, and waits until the target confirms that it has received
@@ -54,34 +53,32 @@ pub(super) async fn send_final_state(
         .map(|one| (Archive::Checkpoint.for_container(one.member.secondary_name()), one.spec.images.clone()))
         .collect();
     let (outbox, with_checksums) = (stream.outbox.clone(), subject.spec.checksums);
-    let frozen = source
-        .machine
-        .blocking(move |machine| {
-            let mut writer = outbox.archive(Archive::Metadata.to_string());
-            serde_json::to_writer(&mut writer, &note)?;
-            writer.finish()?;
-            Handle::current().block_on(failpoint::reach(&machine.config.name, "source-sending"))?;
-            let mut is_renamed = false;
-            for (archive, dump) in dumps {
-                trees::send(&outbox, &archive, &mut Tree::open(&dump)?, &[])?;
-                is_renamed |= has_link_remaps(&dump)?;
-            }
-            if is_renamed {
-                // CRIU created links to open but deleted files, so the file trees have changed.
-                drop(volumes.take());
-                trees.send_frozen()?;
-            }
-            let frozen = match volumes {
-                Some(frozen) => frozen,
-                None => trees.finish_volumes()?,
-            };
-            if with_checksums {
-                trees.send_checksums(&frozen)?;
-            }
-            outbox.put(OutboxItem::End)?;
-            Ok(frozen)
-        })
-        .await?;
+    let send_rest = move |machine: &Machine| {
+        let mut writer = outbox.archive(Archive::Metadata.to_string());
+        serde_json::to_writer(&mut writer, &note)?;
+        writer.finish()?;
+        machine.failpoint_blocking("source-sending")?;
+        let mut is_renamed = false;
+        for (archive, dump) in dumps {
+            trees::send(&outbox, &archive, &mut Tree::open(&dump)?, &[])?;
+            is_renamed |= has_link_remaps(&dump)?;
+        }
+        if is_renamed {
+            // CRIU created links to open but deleted files, so the file trees have changed.
+            drop(volumes.take());
+            trees.send_frozen()?;
+        }
+        let frozen = match volumes {
+            Some(frozen) => frozen,
+            None => trees.finish_volumes()?,
+        };
+        if with_checksums {
+            trees.send_checksums(&frozen)?;
+        }
+        outbox.put(OutboxItem::End)?;
+        Ok(frozen)
+    };
+    let frozen = source.machine.blocking(send_rest).await?;
     // Keep the volumes frozen until the migration commits or aborts. If it already has, they are thawed here.
     source.frozen.edit(id, |container| container.volumes = frozen);
     stream.received().await?;

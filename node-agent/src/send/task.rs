@@ -2,7 +2,7 @@
 
 use crate::instance::{
     InstanceContainer, TaskDemand, active_containers, criu_logs, disk_bytes, dump_dir, dump_free_bytes,
-    recreate_dir, runtime_id, written_bytes,
+    recreate_dir, written_bytes,
 };
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -11,7 +11,7 @@ use container_checkpoint::preflight::{
     Blocker, PreflightReport, TargetRequirements, confirm_blockers, find_shared_open_file,
     have_unix_connection, inspect, inspect_frozen, quick_inspect,
 };
-use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces};
+use container_checkpoint::{DumpSpec, SharedNamespaces};
 use container_runtime::{Adopted, Container, MountBacking, ShimState};
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, TrackingEngine};
@@ -99,16 +99,15 @@ impl DumpCandidate {
     }
 
     fn inspect_container(machine: &Machine, id: &InstanceContainer) -> Result<DumpCandidate> {
-        let name = runtime_id(id);
-        let Adopted::Live(container, state) = machine.runtime.adopt(&name)? else {
+        let Adopted::Live(container, state) = machine.adopt(id)? else {
             return Err(anyhow!("the container is not running"));
         };
         let init = state.init.context("the container has no init process")?.pid;
-        let cgroup = machine.cgroups.instance(&name);
+
         let (logs, log_level) = criu_logs(machine, id)?;
         let spec = DumpSpec {
             init,
-            freezer: Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?)?,
+            freezer: machine.freezer(id)?,
             images: dump_dir(machine, id),
             logs,
             mounts: state.externals.iter().map(|external| external.path.clone()).collect(),

@@ -2,13 +2,12 @@
 
 use super::frozen;
 use super::{MigrationSource, lift_throttle};
-use crate::failpoint;
-use crate::instance::{InstanceContainer, active_containers, live, remove_dump, runtime_id};
+use crate::instance::{InstanceContainer, active_containers, live, remove_dump};
 use crate::machine::Machine;
 use agent_core::InstanceEvent;
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use container_checkpoint::traced::wait_untraced;
-use container_checkpoint::{Freezer, PostDumpAction, sockets};
+use container_checkpoint::{PostDumpAction, sockets};
 use container_network::IncomingBuffer;
 use container_runtime::Adopted;
 use dray_model::ids::InstanceId;
@@ -58,12 +57,12 @@ pub(crate) async fn thaw_detached(
 ) -> Result<()> {
     let name = id.to_string();
     let network = source.machine.network()?;
-    let instance = id.clone();
-    failpoint::reach(&source.machine.config.name, "source-thawing").await?;
-    source.machine.blocking(move |machine| repair(machine, &instance)).await?;
+
+    source.machine.failpoint("source-thawing").await?;
+    source.machine.blocking_for(id, repair).await?;
     network.unblock_ingress(&name, ip).await?;
-    let instance = id.clone();
-    source.machine.blocking(move |machine| resume(machine, &instance)).await?;
+
+    source.machine.blocking_for(id, resume).await?;
     // The container is running now, so later failures are only logged.
     if let Some(packets) = packets
         && let Err(error) = network.release_to_instance(packets, &name).await
@@ -78,7 +77,7 @@ pub(crate) async fn thaw_detached(
 /// partway, the restarted agent finds it frozen and thaws all of them.
 pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in active_containers(machine, id)?.iter().skip(1) {
-        if let Adopted::Live(container, _) = machine.runtime.adopt(&runtime_id(member))? {
+        if let Adopted::Live(container, _) = machine.adopt(member)? {
             container.resume()?;
         }
     }
@@ -94,9 +93,7 @@ fn repair(machine: &Machine, id: &InstanceId) -> Result<()> {
 }
 
 fn repair_container(machine: &Machine, id: &InstanceContainer) -> Result<()> {
-    let cgroup = machine.cgroups.instance(&runtime_id(id));
-    let dir = cgroup.freezer_dir().context("the container's cgroup has no freezer")?;
-    let freezer = Freezer::at(dir)?;
+    let freezer = machine.freezer(id)?;
     wait_untraced(&freezer, CRIU_DETACH_TIMEOUT)?;
     // When CRIU detaches, it may leave the container running for a moment.
     freezer.freeze(FREEZE_TIMEOUT)?;

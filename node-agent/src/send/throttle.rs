@@ -4,13 +4,12 @@
 //! directory. The quota is restored from that file at the end of pre-copy, after a failed migration, or by a
 //! restarted agent.
 
-use crate::instance::{ContainerName, InstanceContainer, active_containers, restore_io_limits, runtime_id};
+use crate::files::{PathContext as _, read_json, write_json};
+use crate::instance::{ContainerName, InstanceContainer, active_containers, restore_io_limits};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::{Cgroup, CpuQuota};
-use dray_linux::file::replace_file;
 use dray_model::ids::InstanceId;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -23,11 +22,8 @@ pub(super) struct Throttle(Vec<Quota>);
 
 impl Throttle {
     pub(super) fn new(machine: &Machine, id: &InstanceId) -> Result<Throttle> {
-        active_containers(machine, id)?
-            .iter()
-            .map(|member| Quota::new(machine, member))
-            .collect::<Result<_>>()
-            .map(Throttle)
+        let members = active_containers(machine, id)?;
+        Ok(Throttle(members.iter().map(|member| Quota::new(machine, member)).collect::<Result<_>>()?))
     }
 
     /// Limits each container to `permille` thousandths of its unthrottled CPU usage.
@@ -54,7 +50,7 @@ struct Quota {
 
 impl Quota {
     fn new(machine: &Machine, id: &InstanceContainer) -> Result<Quota> {
-        let cgroup = machine.cgroups.instance(&runtime_id(id));
+        let cgroup = machine.cgroup(id);
         let since = (Instant::now(), cgroup.usage()?.cpu_us);
         Ok(Quota { file: file(machine, id), cgroup, since, used_millis: None })
     }
@@ -84,10 +80,8 @@ impl Quota {
 /// migration changed them. Idempotent.
 pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
     restore_io_limits(machine, id);
-    active_containers(machine, id)?
-        .iter()
-        .rev()
-        .try_for_each(|id| lift(&file(machine, id), &machine.cgroups.instance(&runtime_id(id))))
+    let members = active_containers(machine, id)?;
+    members.iter().rev().try_for_each(|id| lift(&file(machine, id), &machine.cgroup(id)))
 }
 
 /// Returns whether a migration has throttled a task's CPU, in which case its saved CPU quota will be restored
@@ -97,26 +91,17 @@ pub(crate) fn is_throttled(machine: &Machine, id: &InstanceId) -> bool {
 }
 
 fn file(machine: &Machine, id: &impl ContainerName) -> PathBuf {
-    machine.runtime.instance_dir(&runtime_id(id)).join("throttle.json")
+    machine.instance_dir(id).join("throttle.json")
 }
 
 /// Saves a container's original CPU quota to `file`. An existing file is kept, because the current quota may
 /// already be a throttled one.
 fn persist(file: &Path, quota: CpuQuota) -> Result<()> {
-    if file.exists() {
-        return Ok(());
-    }
-    replace_file(file, &serde_json::to_vec(&quota)?)
-        .with_context(|| format!("failed to write {}", file.display()))
+    if file.exists() { Ok(()) } else { write_json(file, &quota) }
 }
 
 fn lift(file: &Path, cgroup: &Cgroup) -> Result<()> {
-    let bytes = match std::fs::read(file) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        read => read.with_context(|| format!("failed to read {}", file.display()))?,
-    };
-    let quota =
-        serde_json::from_slice(&bytes).with_context(|| format!("failed to parse {}", file.display()))?;
+    let Some(quota) = read_json(file)? else { return Ok(()) };
     cgroup.set_cpu_quota(quota).context("failed to restore the CPU quota")?;
-    std::fs::remove_file(file).with_context(|| format!("failed to remove {}", file.display()))
+    std::fs::remove_file(file).failed_to("remove", file)
 }

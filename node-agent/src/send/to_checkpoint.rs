@@ -10,7 +10,7 @@ use crate::checkpoint::{
     CheckpointChain, CheckpointHeader, CheckpointStore, CheckpointTrailer, CheckpointWriter, describe,
     ensure_chain, refresh,
 };
-use crate::failpoint;
+use crate::machine::blocking;
 use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_linux::clock::unix_us;
@@ -124,7 +124,7 @@ impl CheckpointJob<'_> {
             written_by: format!("dray {}", env!("CARGO_PKG_VERSION")),
         };
         let path = self.path.to_owned();
-        self.source.machine.blocking(move |_| create_writer(&path, &header, &base)).await
+        blocking(move || create_writer(&path, &header, &base)).await
     }
 
     /// Completes the checkpoint file, syncs it to disk and renames it to its final name.
@@ -143,7 +143,7 @@ impl CheckpointJob<'_> {
             took_us,
         };
         let (path, name) = (self.path.to_owned(), self.assigned.checkpoint.clone());
-        failpoint::reach(&self.source.machine.config.name, "checkpoint-written").await?;
+        self.source.machine.failpoint("checkpoint-written").await?;
         let finish = move |store: &CheckpointStore| {
             writer.finish(&CheckpointTrailer { at_ms, stats })?;
             let file = describe(&path, at_ms)?;

@@ -4,7 +4,7 @@ use super::{AgentService, ResponseStream};
 use crate::instance::live;
 use anyhow::Context as _;
 use container_network::NetNs;
-use dray_model::ids::{InstanceId, TaskId};
+use dray_model::ids::TaskId;
 use dray_proto::v1::forward_request::Message;
 use dray_proto::v1::{ForwardRequest, ForwardResponse};
 use std::io::{self, ErrorKind};
@@ -54,7 +54,7 @@ async fn connect(agent: &AgentService, task: &TaskId, port: u16) -> io::Result<T
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((assigned.ip, port))).await;
     match connected.map_err(|_| io::Error::from(ErrorKind::TimedOut))? {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-            let id = InstanceId { task: task.clone(), epoch: assigned.epoch };
+            let id = assigned.instance();
             let within = agent.machine.blocking(move |machine| {
                 let (container, _) = live(machine, &id)?;
                 let init = container.init()?.context("container has no running process")?;

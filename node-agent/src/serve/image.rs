@@ -2,7 +2,7 @@
 
 use super::{ResponseStream, internal_error};
 use crate::images::{self, Images};
-use crate::machine::Machine;
+use crate::machine::{Machine, blocking};
 use anyhow::{Context as _, Result, ensure};
 use container_image::{ImageConfig, ImageReference, ImportError, ImportOptions, ImportedImage};
 use dray_linux::clock::unix_ms;
@@ -79,7 +79,7 @@ pub(super) async fn import(
     });
     let reader = SyncIoBridge::new(StreamReader::new(chunks));
     let here = images.clone();
-    let imported = images.machine.blocking(move |_| import_archive(&here, reader, reference)).await;
+    let imported = blocking(move || import_archive(&here, reader, reference)).await;
     images::refresh(images).await;
     if imported.is_err() {
         images::collect_garbage(images).await;

@@ -6,12 +6,13 @@ mod selection;
 
 use super::threads::spawn_limited;
 use super::{AgentService, ResponseStream};
-use crate::instance::{InstanceContainer, exit_cause, log_dir, previous_log_dir, runtime_id};
+use crate::instance::{InstanceContainer, exit_cause, log_dir, previous_log_dir};
 use crate::lifecycle::model_exit;
 use crate::probe::task_health;
 use agent_core::backoff::should_restart;
 use anyhow::{Context as _, Result};
 use dray_linux::clock::unix_ms;
+use dray_model::assignment::TaskAssignment;
 use dray_model::ids::{InstanceId, TaskId};
 use dray_proto::v1::{LogCursor, LogsRequest, LogsResponse};
 use files::{LogEntry, LogReader};
@@ -63,12 +64,7 @@ fn instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, Status> {
         .list()
         .map_err(|error| Status::internal(format!("failed to list containers: {error}")))?;
     let ids = names.iter().filter_map(|name| name.as_str().parse::<InstanceId>().ok());
-    let assigned = agent
-        .node
-        .assignment()
-        .tasks
-        .get(task)
-        .map(|own| InstanceId { task: task.clone(), epoch: own.epoch });
+    let assigned = agent.node.assignment().tasks.get(task).map(TaskAssignment::instance);
     let restarting =
         assigned.filter(|id| previous_log_dir(&agent.machine, &InstanceContainer::main(id)).is_dir());
     let newest = ids.filter(|id| id.task == *task).max_by_key(|id| id.epoch).or(restarting);
@@ -79,12 +75,8 @@ fn instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, Status> {
 /// exited and won't restart.
 fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
     let id = &member.instance;
-    let restart = {
-        let assignment = agent.node.assignment();
-        let task = assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch);
-        task.map(|task| task.template.restart.clone())
-    };
-    let state = agent.machine.runtime.last_state(&runtime_id(member)).ok().flatten();
+    let restart = agent.node.assignment().task(id).map(|task| task.template.restart.clone());
+    let state = agent.machine.last_state(member).ok().flatten();
     let runs = state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
     let finished = member.finished(&agent.machine);
     let restarts = finished.as_ref().is_some_and(|finished| finished.restart.is_some());

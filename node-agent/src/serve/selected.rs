@@ -4,7 +4,7 @@ use super::{AgentService, internal_error};
 use crate::instance::{InstanceContainer, runtime_id};
 use container_runtime::{Adopted, Container, ContainerPhase, ShimState};
 use dray_model::assignment::{Assignment, TaskAssignment};
-use dray_model::ids::{InstanceId, TaskId};
+use dray_model::ids::TaskId;
 use dray_model::spec;
 use dray_proto::v1::ContainerRef;
 use tonic::Status;
@@ -24,8 +24,7 @@ impl SelectedContainer {
         let id: TaskId = wanted.task.parse().map_err(|e| Status::invalid_argument(format!("{e}")))?;
         let task = agent.node.assignment().tasks.get(&id).cloned();
         let task = task.ok_or_else(|| Status::not_found(format!("task {id} not found on this node")))?;
-        let named =
-            InstanceContainer::named(&InstanceId { task: id, epoch: task.epoch }, &task, &wanted.container);
+        let named = InstanceContainer::named(&task.instance(), &task, &wanted.container);
         let (member, task) = named.map_err(|error| Status::not_found(format!("{error:#}")))?;
         Ok(SelectedContainer { spec: task.template.containers[0].clone(), name: runtime_id(&member), task })
     }

@@ -15,8 +15,9 @@ use dray_proto::v1::{
     MigrateRequest, MigrateRound,
 };
 use futures::{Stream, StreamExt as _};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -164,14 +165,14 @@ impl Outbox {
 
     /// Starts sending memory pages over an additional parallel connection.
     pub(crate) fn add_memory_stream(&self, stream: mpsc::Sender<OutboxItem>) {
-        self.lock().push(stream);
+        self.memory_streams.lock().push(stream);
     }
 
     /// Stops using the parallel connections, so that all data goes over the migration's main connection
     /// again. The caller must first wait until the target node has stored everything sent on the parallel
     /// ones.
     pub(crate) fn close_memory_streams(&self) {
-        self.lock().clear();
+        self.memory_streams.lock().clear();
     }
 
     /// Starts a new pre-copy round, in which pages may use the parallel connections again. The migration's
@@ -180,17 +181,13 @@ impl Outbox {
         self.in_order.store(false, Ordering::Relaxed);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<mpsc::Sender<OutboxItem>>> {
-        self.memory_streams.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Picks the connection to the migration's target that carries `item`. Memory pages go to the one whose
     /// queue has the most free capacity. Their order doesn't matter, because within a pre-copy round no page
     /// is sent twice, or both discarded and sent. All other items use the main connection.
     fn queue_for(&self, item: &OutboxItem) -> mpsc::Sender<OutboxItem> {
         match item {
             OutboxItem::Pages(_) if !self.in_order.load(Ordering::Relaxed) => {
-                let streams = self.lock();
+                let streams = self.memory_streams.lock();
                 let all = std::iter::once(&self.items).chain(streams.iter());
                 all.max_by_key(|way| way.capacity()).unwrap_or(&self.items).clone()
             }
@@ -460,9 +457,7 @@ impl Pacer {
             return Duration::ZERO;
         }
         let now_us = u64::try_from(self.epoch.elapsed().as_micros()).unwrap_or(u64::MAX);
-        let take = |pace: &Mutex<RateLimiter>| {
-            pace.lock().unwrap_or_else(PoisonError::into_inner).take(bytes, now_us)
-        };
+        let take = |pace: &Mutex<RateLimiter>| pace.lock().take(bytes, now_us);
         Duration::from_micros(take(&self.own).max(take(&self.node)))
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use crate::cluster::LogPosition;
-use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
+use crate::ids::{CheckpointName, Epoch, InstanceId, MigrationId, NodeName, TaskId};
 use crate::migration::{FreezeTrigger, MigrationParams, MigrationPhase, MigrationStats, Milestone, Side};
 use crate::spec::{NetworkPolicy, NodeLossPolicy, Template};
 use crate::task::{ContainerStatus, DesiredState, Exit, TaskPhase, TransferPhase};
@@ -75,6 +75,13 @@ pub struct TaskAssignment {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
     pub network: NetworkPolicy,
+}
+
+impl TaskAssignment {
+    /// The ID of the task at this fencing epoch.
+    pub fn instance(&self) -> InstanceId {
+        InstanceId { task: self.task.clone(), epoch: self.epoch }
+    }
 }
 
 /// A volume that belongs to a task.
@@ -257,6 +264,17 @@ pub struct GenerationMismatch {
 }
 
 impl Assignment {
+    /// The task of an instance, unless it was unassigned or reassigned with another fencing epoch.
+    pub fn task(&self, id: &InstanceId) -> Option<&TaskAssignment> {
+        self.tasks.get(&id.task).filter(|task| task.epoch == id.epoch)
+    }
+
+    /// The tasks that the node owns, followed by those that are migrating to it.
+    pub fn owned_and_incoming(&self) -> impl Iterator<Item = &TaskAssignment> {
+        let incoming = self.migrations.values().filter(|migration| migration.side == Side::Target);
+        self.tasks.values().chain(incoming.map(|migration| &migration.task))
+    }
+
     /// Returns the diff that turns `self` into `next`.
     pub fn diff(&self, next: &Assignment) -> AssignmentDiff {
         AssignmentDiff {

@@ -1,6 +1,7 @@
 //! Attaches a client to the stdio of a container's main process. The container keeps running when the client
 //! disconnects.
 
+use crate::machine::blocking;
 use crate::serve::exec::resize;
 use crate::serve::pipes::{async_fd, write_all};
 use crate::serve::selected::SelectedContainer;
@@ -30,9 +31,7 @@ pub(super) async fn attach(
     };
     let chosen = SelectedContainer::find(agent, &wanted)?;
     let container = chosen.running(agent).await?;
-    let ends = agent
-        .machine
-        .blocking(move |_| container.attach().context("failed to attach to the container"))
+    let ends = blocking(move || container.attach().context("failed to attach to the container"))
         .await
         .map_err(|error| internal_error(&error))?;
     let (output, input) = (async_fd(ends.output)?, ends.input.map(async_fd).transpose()?);

@@ -1,6 +1,7 @@
 //! Reads a container's log across its rotated files, including while it is being written.
 
-use anyhow::{Context as _, Result};
+use crate::files::PathContext as _;
+use anyhow::Result;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use container_runtime::log_files;
 use dray_proto::v1::{LogCursor, LogLine, Stream};
@@ -112,7 +113,7 @@ impl LogFile {
     fn open(path: &Path, start_offset: u64) -> Result<Option<LogFile>> {
         let file = match File::open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            file => file.with_context(|| format!("failed to open {}", path.display()))?,
+            file => file.failed_to("open", path)?,
         };
         let inode = file.metadata()?.ino();
         let reader = BufReader::new(file);
