@@ -35,6 +35,7 @@
 //! transfer          the data streams of a migration
 //! contact           the last contact with a leader, and the resulting lease
 //! handle            the handle through which other modules talk to the node actor
+//! rpc               gRPC clients, response streams and error statuses
 //! machine           configuration, runtime, cgroups, image store, CRIU, network
 //! files             file operations whose errors name the file
 //! failpoint         fault injection for tests
@@ -61,6 +62,7 @@ mod node;
 mod pending_imports;
 mod probe;
 mod receive;
+mod rpc;
 mod secrets;
 mod send;
 mod serve;

@@ -24,6 +24,7 @@ use crate::lifecycle;
 use crate::machine::Machine;
 use crate::probe::ProbeLocks;
 use crate::receive::{self, MigrationTarget};
+use crate::rpc::{self, ResponseStream};
 use crate::send::{self, MigrationSource};
 use crate::volumes::{self, VolumeService};
 use anyhow::{Context as _, Result};
@@ -34,20 +35,17 @@ use dray_proto::v1::containers_server::ContainersServer;
 use dray_proto::v1::node_images_server::NodeImagesServer;
 use dray_proto::v1::peer_server::{Peer, PeerServer};
 use dray_proto::v1::{
-    CheckContainerRequest, CheckContainerResponse, ListeningPortsRequest, ListeningPortsResponse,
-};
-use dray_proto::v1::{
-    CheckpointChunk, ConnectionsRequest, ConnectionsResponse, ContactRequest, ContactResponse, ExecRequest,
-    ExecResponse, ExportVolumeRequest, FetchCheckpointRequest, ForwardRequest, ForwardResponse,
-    ImportCheckpointRequest, ImportCheckpointResponse, ImportImageRequest, ImportImageResponse, LogsRequest,
-    LogsResponse, MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse,
-    OfferRequest, OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse,
-    ReplicateVolumeRequest, ReplicateVolumeResponse, StoreVolumeRequest, StoreVolumeResponse,
-    TaskConnections, VolumeChunk,
+    CheckContainerRequest, CheckContainerResponse, CheckpointChunk, ConnectionsRequest, ConnectionsResponse,
+    ContactRequest, ContactResponse, ExecRequest, ExecResponse, ExportVolumeRequest, FetchCheckpointRequest,
+    ForwardRequest, ForwardResponse, ImportCheckpointRequest, ImportCheckpointResponse, ImportImageRequest,
+    ImportImageResponse, ListeningPortsRequest, ListeningPortsResponse, LogsRequest, LogsResponse,
+    MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest,
+    OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse, ReplicateVolumeRequest,
+    ReplicateVolumeResponse, StoreVolumeRequest, StoreVolumeResponse, TaskConnections, VolumeChunk,
 };
 use std::sync::Arc;
 use std::time::Duration;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum size of a gRPC message, in bytes.
@@ -73,14 +71,10 @@ pub(crate) struct AgentService {
 /// Runs the gRPC server for the lifetime of the agent.
 pub(crate) async fn serve(agent: AgentService) -> Result<()> {
     let listen = agent.machine.config.listen;
-    let listener = tokio::net::TcpListener::bind(listen)
-        .await
-        .with_context(|| format!("failed to listen on {listen}"))?;
-    let callers = agent
-        .machine
-        .credentials
-        .incoming(listener)
-        .context("failed to configure TLS with the node's certificates")?;
+    let listener =
+        TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
+    let callers = agent.machine.credentials.incoming(listener);
+    let callers = callers.context("failed to configure TLS with the node's certificates")?;
     let service = PeerServer::new(agent.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -99,8 +93,7 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
         .with_context(|| format!("gRPC server on {listen} failed"))
 }
 
-/// The response stream of a server-streaming RPC.
-type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Rejects all callers except schedulers and agents, before the request body is read.
 fn daemons_only(request: Request<()>) -> Result<Request<()>, Status> {
@@ -130,11 +123,6 @@ fn refuse(caller: &Caller) -> Status {
     Status::permission_denied(format!("{caller} is not allowed to call this node agent RPC"))
 }
 
-/// Converts an agent error to a gRPC `Internal` status.
-fn internal_error(error: &anyhow::Error) -> Status {
-    Status::internal(format!("{error:#}"))
-}
-
 #[tonic::async_trait]
 impl Peer for AgentService {
     type MigrateStream = ResponseStream<MigrateResponse>;
@@ -148,10 +136,7 @@ impl Peer for AgentService {
     type ExecStream = ResponseStream<ExecResponse>;
     type ForwardStream = ResponseStream<ForwardResponse>;
 
-    async fn migrate(
-        &self,
-        request: Request<Streaming<MigrateRequest>>,
-    ) -> Result<Response<Self::MigrateStream>, Status> {
+    async fn migrate(&self, request: Request<Streaming<MigrateRequest>>) -> RpcResult<Self::MigrateStream> {
         let source = require_node(&request)?;
         receive::receive(self.target.clone(), source, request.into_inner()).await.map(Response::new)
     }
@@ -159,17 +144,14 @@ impl Peer for AgentService {
     async fn migrate_memory(
         &self,
         request: Request<Streaming<MigrateRequest>>,
-    ) -> Result<Response<Self::MigrateMemoryStream>, Status> {
+    ) -> RpcResult<Self::MigrateMemoryStream> {
         let source = require_node(&request)?;
         receive::receive_memory_stream(self.target.clone(), source, request.into_inner())
             .await
             .map(Response::new)
     }
 
-    async fn pages(
-        &self,
-        request: Request<Streaming<PagesRequest>>,
-    ) -> Result<Response<Self::PagesStream>, Status> {
+    async fn pages(&self, request: Request<Streaming<PagesRequest>>) -> RpcResult<Self::PagesStream> {
         let target = require_node(&request)?;
         send::lend_pages(self.source.clone(), target, request.into_inner()).await.map(Response::new)
     }
@@ -177,7 +159,7 @@ impl Peer for AgentService {
     async fn import_image(
         &self,
         request: Request<Streaming<ImportImageRequest>>,
-    ) -> Result<Response<ImportImageResponse>, Status> {
+    ) -> RpcResult<ImportImageResponse> {
         require_scheduler(&request)?;
         image::import(&self.images, request.into_inner()).await.map(Response::new)
     }
@@ -185,7 +167,7 @@ impl Peer for AgentService {
     async fn fetch_checkpoint(
         &self,
         request: Request<FetchCheckpointRequest>,
-    ) -> Result<Response<Self::FetchCheckpointStream>, Status> {
+    ) -> RpcResult<Self::FetchCheckpointStream> {
         let reader = require_node(&request)?;
         checkpoint::fetch(&self.checkpoints, &reader, request.get_ref()).map(Response::new)
     }
@@ -193,7 +175,7 @@ impl Peer for AgentService {
     async fn export_checkpoint(
         &self,
         request: Request<FetchCheckpointRequest>,
-    ) -> Result<Response<Self::ExportCheckpointStream>, Status> {
+    ) -> RpcResult<Self::ExportCheckpointStream> {
         require_scheduler(&request)?;
         checkpoint::export(&self.checkpoints, request.get_ref()).await.map(Response::new)
     }
@@ -201,7 +183,7 @@ impl Peer for AgentService {
     async fn import_checkpoint(
         &self,
         request: Request<Streaming<ImportCheckpointRequest>>,
-    ) -> Result<Response<ImportCheckpointResponse>, Status> {
+    ) -> RpcResult<ImportCheckpointResponse> {
         require_scheduler(&request)?;
         checkpoint::import(&self.checkpoints, request.into_inner()).await.map(Response::new)
     }
@@ -209,7 +191,7 @@ impl Peer for AgentService {
     async fn replicate_volume(
         &self,
         request: Request<Streaming<ReplicateVolumeRequest>>,
-    ) -> Result<Response<Self::ReplicateVolumeStream>, Status> {
+    ) -> RpcResult<Self::ReplicateVolumeStream> {
         let source = require_node(&request)?;
         volumes::receive(self.volumes.clone(), source, request.into_inner()).await.map(Response::new)
     }
@@ -217,65 +199,53 @@ impl Peer for AgentService {
     async fn export_volume(
         &self,
         request: Request<ExportVolumeRequest>,
-    ) -> Result<Response<Self::ExportVolumeStream>, Status> {
+    ) -> RpcResult<Self::ExportVolumeStream> {
         require_scheduler(&request)?;
-        let dirs = request
-            .into_inner()
-            .dirs
-            .into_iter()
-            .map(|(name, dir)| Ok((name, volumes::parse_volume_dir(&dir)?)));
-        let dirs = dirs.collect::<Result<_>>().map_err(|error| internal_error(&error))?;
+        let parse = |(name, dir): (String, String)| Some((name, dir.parse().ok()?));
+        let dirs: Option<_> = request.into_inner().dirs.into_iter().map(parse).collect();
+        let dirs = dirs.ok_or_else(|| Status::internal("invalid volume name"))?;
         Ok(Response::new(volumes::export(self.volumes.clone(), dirs)))
     }
 
     async fn measure_volumes(
         &self,
         request: Request<MeasureVolumesRequest>,
-    ) -> Result<Response<MeasureVolumesResponse>, Status> {
+    ) -> RpcResult<MeasureVolumesResponse> {
         require_scheduler(&request)?;
         let dirs = request.into_inner().dirs;
         let measured = self.machine.blocking(move |machine| Ok(volumes::measure(machine, dirs))).await;
-        measured.map(Response::new).map_err(|error| internal_error(&error))
+        measured.map(Response::new).map_err(rpc::internal)
     }
 
     async fn import_volume(
         &self,
         request: Request<Streaming<StoreVolumeRequest>>,
-    ) -> Result<Response<StoreVolumeResponse>, Status> {
+    ) -> RpcResult<StoreVolumeResponse> {
         require_scheduler(&request)?;
         volumes::import(&self.volumes, request.into_inner()).await.map(Response::new)
     }
 
-    async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+    async fn logs(&self, request: Request<LogsRequest>) -> RpcResult<Self::LogsStream> {
         require_scheduler(&request)?;
         logs::logs(self.clone(), request.into_inner()).await.map(Response::new)
     }
 
-    async fn exec(
-        &self,
-        request: Request<Streaming<ExecRequest>>,
-    ) -> Result<Response<Self::ExecStream>, Status> {
+    async fn exec(&self, request: Request<Streaming<ExecRequest>>) -> RpcResult<Self::ExecStream> {
         require_scheduler(&request)?;
         exec::exec(self.clone(), request.into_inner()).await.map(Response::new)
     }
 
-    async fn forward(
-        &self,
-        request: Request<Streaming<ForwardRequest>>,
-    ) -> Result<Response<Self::ForwardStream>, Status> {
+    async fn forward(&self, request: Request<Streaming<ForwardRequest>>) -> RpcResult<Self::ForwardStream> {
         require_scheduler(&request)?;
         forward::forward(self, request.into_inner()).await.map(Response::new)
     }
 
-    async fn preflight(
-        &self,
-        request: Request<PreflightRequest>,
-    ) -> Result<Response<PreflightResponse>, Status> {
+    async fn preflight(&self, request: Request<PreflightRequest>) -> RpcResult<PreflightResponse> {
         require_scheduler(&request)?;
         preflight::preflight(&self.source, &self.probe_locks, request.into_inner()).await.map(Response::new)
     }
 
-    async fn offer(&self, request: Request<OfferRequest>) -> Result<Response<OfferResponse>, Status> {
+    async fn offer(&self, request: Request<OfferRequest>) -> RpcResult<OfferResponse> {
         require_node(&request)?;
         offer::handle_offer(&self.machine, request.into_inner()).await.map(Response::new)
     }
@@ -283,22 +253,19 @@ impl Peer for AgentService {
     async fn check_container(
         &self,
         request: Request<CheckContainerRequest>,
-    ) -> Result<Response<CheckContainerResponse>, Status> {
+    ) -> RpcResult<CheckContainerResponse> {
         require_scheduler(&request)?;
         let CheckContainerRequest { container, digest } = request.into_inner();
         let container = container.unwrap_or_default().try_into()?;
         let found =
             self.machine.blocking(move |machine| lifecycle::check(machine, &container, &digest)).await;
-        found.map(Response::new).map_err(|error| internal_error(&error))
+        found.map(Response::new).map_err(rpc::internal)
     }
 
-    async fn connections(
-        &self,
-        request: Request<ConnectionsRequest>,
-    ) -> Result<Response<ConnectionsResponse>, Status> {
+    async fn connections(&self, request: Request<ConnectionsRequest>) -> RpcResult<ConnectionsResponse> {
         require_scheduler(&request)?;
         let passing = self.machine.blocking(|machine| Ok(machine.network()?.count_nat_flows()?)).await;
-        let passing = passing.map_err(|error| internal_error(&error))?.into_iter();
+        let passing = passing.map_err(rpc::internal)?.into_iter();
         let tasks = passing.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
         Ok(Response::new(ConnectionsResponse { tasks }))
     }
@@ -306,16 +273,12 @@ impl Peer for AgentService {
     async fn listening_ports(
         &self,
         request: Request<ListeningPortsRequest>,
-    ) -> Result<Response<ListeningPortsResponse>, Status> {
+    ) -> RpcResult<ListeningPortsResponse> {
         require_scheduler(&request)?;
-        self.machine
-            .blocking(Machine::listening_ports)
-            .await
-            .map(Response::new)
-            .map_err(|error| internal_error(&error))
+        self.machine.blocking(Machine::listening_ports).await.map(Response::new).map_err(rpc::internal)
     }
 
-    async fn contact(&self, request: Request<ContactRequest>) -> Result<Response<ContactResponse>, Status> {
+    async fn contact(&self, request: Request<ContactRequest>) -> RpcResult<ContactResponse> {
         require_node(&request)?;
         Ok(Response::new(ContactResponse { age_ms: self.contact.age_ms() }))
     }

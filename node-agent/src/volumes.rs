@@ -5,7 +5,6 @@
 //! task's volumes -> snapshot -> send -> (network) -> receive -> replica -> (snapshot time) -> leader
 //! ```
 
-mod chunks;
 mod discard;
 mod export;
 mod receive;
@@ -52,7 +51,7 @@ impl VolumeService {
     }
 }
 
-pub(crate) use export::{export, import, parse_volume_dir};
+pub(crate) use export::{export, import};
 pub(crate) use receive::receive;
 pub(crate) use usage::measure;
 

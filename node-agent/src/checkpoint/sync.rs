@@ -4,6 +4,7 @@
 use super::Checkpoints;
 use super::store::{CheckpointStore, TempCheckpoint, create, describe};
 use crate::handle::publish;
+use crate::rpc;
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CHAIN_MAX, CheckpointFile};
@@ -137,8 +138,7 @@ async fn fetch(
     let mut peer =
         PeerClient::new(checkpoints.machine.credentials.channel_to(holder, ExpectedPeer::AnyNode)?);
     let request = FetchCheckpointRequest { name: name.to_string(), digest: file.digest.clone() };
-    let chunks =
-        peer.fetch_checkpoint(request).await.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+    let chunks = peer.fetch_checkpoint(request).await.map_err(rpc::remote_error)?;
     receive(checkpoints, chunks.into_inner(), checkpoints.store.temp_file(), name, file).await
 }
 
@@ -151,9 +151,7 @@ async fn receive(
 ) -> Result<()> {
     let mut to = create(draft.path())?;
     let mut left = file.size_bytes;
-    while let Some(chunk) =
-        chunks.message().await.map_err(|status| anyhow::anyhow!("{}", status.message()))?
-    {
+    while let Some(chunk) = chunks.message().await.map_err(rpc::remote_error)? {
         left = left
             .checked_sub(chunk.data.len() as u64)
             .context("peer sent more data than the checkpoint file's size")?;

@@ -4,12 +4,10 @@
 use super::SessionContext;
 use crate::handle::{NodeHandle, NodeMessage};
 use crate::machine::Machine;
+use crate::rpc;
 use agent_core::fence;
 use dray_linux::clock::boot_ms;
-use dray_proto::connect::ExpectedPeer;
-use dray_proto::tls::Peer;
 use dray_proto::v1::ContactRequest;
-use dray_proto::v1::peer_client::PeerClient;
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -43,9 +41,7 @@ pub(crate) async fn extend_leases(SessionContext { machine, node, contact }: Ses
 async fn query_peers(machine: &Machine, node: &NodeHandle) -> Vec<Option<Option<Duration>>> {
     let assignment = node.assignment();
     let asked = assignment.peers.iter().map(|(name, peer)| async move {
-        let whom = ExpectedPeer::Exactly(Peer::Node(name.clone()));
-        let channel = machine.credentials.channel_to(&peer.peer_address.to_string(), whom).ok()?;
-        let mut peer = PeerClient::new(channel);
+        let mut peer = rpc::peer_client(machine, name, peer.peer_address).ok()?;
         let answer = timeout(CONTACT_TIMEOUT, peer.contact(ContactRequest {})).await.ok()?.ok()?;
         Some(answer.into_inner().age_ms.map(Duration::from_millis))
     });

@@ -13,6 +13,7 @@
 use super::MigrationTarget;
 use crate::instance::{InstanceContainer, active_containers, find};
 use crate::machine::blocking;
+use crate::rpc;
 use crate::transfer::{LiveProgress, decode, process_number, runs};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::pager::supply::{PageRequest, PageResponse, PagerConnection, SUPPLY_BYTES_MAX};
@@ -21,8 +22,6 @@ use container_runtime::{Adopted, Container, ContainerPhase};
 use dray_model::assignment::{Assignment, MigrationAssignment};
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::Side;
-use dray_proto::connect::ExpectedPeer;
-use dray_proto::tls::Peer;
 use dray_proto::v1::pages_request::Message;
 use dray_proto::v1::peer_client::PeerClient;
 use dray_proto::v1::{PagesRequest, PagesResponse, PagesStart, PagesWanted};
@@ -172,12 +171,9 @@ async fn session(
     (container, number): (&Container, u32),
     migration: &MigrationAssignment,
 ) -> Result<(), FetchError> {
-    let channel = target.machine.credentials.channel_to(
-        &migration.peer_address.to_string(),
-        ExpectedPeer::Exactly(Peer::Node(migration.peer.clone())),
-    )?;
-    let mut urgent = PageStream::open(channel.clone(), migration.migration, number, false).await?;
-    let mut background = PageStream::open(channel, migration.migration, number, true).await?;
+    let source = rpc::peer_client(&target.machine, &migration.peer, migration.peer_address)?;
+    let mut urgent = PageStream::open(source.clone(), migration.migration, number, false).await?;
+    let mut background = PageStream::open(source, migration.migration, number, true).await?;
     let container = container.clone();
     let line = blocking(move || Ok(container.supply_pages()?)).await?;
     let line = register_async(line)?;
@@ -213,7 +209,7 @@ struct PageStream {
 
 impl PageStream {
     async fn open(
-        channel: Channel,
+        mut source: PeerClient<Channel>,
         migration: MigrationId,
         container: u32,
         background: bool,
@@ -222,7 +218,7 @@ impl PageStream {
         let (requests, stream) = mpsc::channel(MAX_PENDING_REQUESTS + 1);
         let start = PagesStart { migration: migration.to_string(), background };
         requests.try_send(PagesRequest { message: Some(Message::Start(start)) })?;
-        let mut source = PeerClient::new(channel);
+
         let opened = source.pages(ReceiverStream::new(stream));
         let opened = tokio::time::timeout(SOURCE_RESPONSE_TIMEOUT, opened)
             .await

@@ -6,17 +6,18 @@
 
 use super::MigrationTarget;
 use super::store::StoreCommand;
+use super::stream::{read_start, respond};
+use crate::rpc::{self, ResponseSender, ResponseStream};
 use crate::transfer::decode;
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_model::NodeName;
 use dray_model::ids::{Epoch, InstanceId, MigrationId};
 use dray_model::migration::Side;
 use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::{MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, migrate_response};
+use dray_proto::v1::{MigrateRequest, MigrateResponse, MigrateStored, migrate_response};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// How long an additional migration connection waits for the first memory pages to arrive on the main
@@ -30,32 +31,32 @@ pub(crate) async fn receive(
     target: MigrationTarget,
     source: NodeName,
     mut requests: Streaming<MigrateRequest>,
-) -> Result<ReceiverStream<Result<MigrateResponse, Status>>, Status> {
-    let first = requests.message().await?.and_then(|request| request.message);
-    let Some(Message::Start(start)) = first else {
-        return Err(Status::invalid_argument("the first message must identify the migration"));
-    };
-    let id = incoming(&target, &source, &start)?;
+) -> Result<ResponseStream<MigrateResponse>, Status> {
+    let (migration, start) = read_start(&mut requests).await?;
+    let id = incoming(&target, &source, migration, Epoch(start.epoch))?;
     let commands = wait_for_store(&target, &id).await?;
     let (answer, answers) = mpsc::channel(4);
     tokio::spawn(async move {
         if let Err(error) = receive_pages(requests, &commands, &answer).await {
             tracing::warn!(instance = %id, "failed to receive parallel memory stream: {error:#}");
             // The send fails only if the source has disconnected.
-            let _ = answer.send(Err(Status::aborted(format!("{error:#}")))).await;
+            let _ = answer.send(Err(rpc::aborted(error))).await;
         }
     });
-    Ok(ReceiverStream::new(answers))
+    Ok(answers.into())
 }
 
 /// Looks up, in this node's assignment (desired state), the task instance that the node `source` is migrating
 /// here.
-fn incoming(target: &MigrationTarget, source: &NodeName, start: &MigrateStart) -> Result<InstanceId, Status> {
-    let malformed = |_| Status::invalid_argument("invalid migration ID");
-    let migration: MigrationId = start.migration.parse().map_err(malformed)?;
+fn incoming(
+    target: &MigrationTarget,
+    source: &NodeName,
+    migration: MigrationId,
+    epoch: Epoch,
+) -> Result<InstanceId, Status> {
     let assignment = target.node.assignment();
     let assigned = assignment.migrations.get(&migration).filter(|m| m.side == Side::Target);
-    let assigned = assigned.filter(|m| m.peer == *source && m.task.epoch == Epoch(start.epoch));
+    let assigned = assigned.filter(|m| m.peer == *source && m.task.epoch == epoch);
     let assigned = assigned
         .ok_or_else(|| Status::permission_denied(format!("{source} is not the source of {migration}")))?;
     Ok(assigned.task.instance())
@@ -71,7 +72,7 @@ async fn wait_for_store(target: &MigrationTarget, id: &InstanceId) -> Result<Sto
 async fn receive_pages(
     mut requests: Streaming<MigrateRequest>,
     commands: &StoreSender,
-    answer: &mpsc::Sender<Result<MigrateResponse, Status>>,
+    answer: &ResponseSender<MigrateResponse>,
 ) -> Result<()> {
     let over = || anyhow!("this node no longer accepts memory pages for the migration");
     // The source closes the connection after the last round.
@@ -86,9 +87,7 @@ async fn receive_pages(
                 commands.send(StoreCommand::Barrier(done)).await.map_err(|_| over())?;
                 settled.await.map_err(|_| over())?;
                 let stored = MigrateStored { round: round.number, position: 0 };
-                let message = Some(migrate_response::Message::Stored(stored));
-                // The send fails only if the source has disconnected.
-                let _ = answer.send(Ok(MigrateResponse { message })).await;
+                respond(answer, migrate_response::Message::Stored(stored)).await;
             }
             other => bail!("unexpected message on a memory stream: {other:?}"),
         }

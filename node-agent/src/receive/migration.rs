@@ -12,10 +12,11 @@ use super::MigrationTarget;
 use super::inbox::Inbox;
 use super::requirements::check_requirements;
 use super::restore::PreparedRestore;
-use super::stream::{ResponseSender, SourceFailed, receive_all, respond};
+use super::stream::{SourceFailed, read_start, receive_all, respond};
 use super::unpack::{FileOwnership, IncomingTask};
 use crate::clock::Stopwatch;
 use crate::handle::{IncomingMigration, NodeMessage};
+use crate::rpc::{ResponseSender, ResponseStream};
 use agent_core::InstanceEvent;
 use agent_core::versions::{TransferPeer, VersionRange, negotiate};
 use anyhow::{Result, anyhow, ensure};
@@ -23,10 +24,8 @@ use container_checkpoint::preflight::TargetRequirements;
 use dray_model::NodeName;
 use dray_model::ids::MigrationId;
 use dray_model::migration::{MigrationStep, Side};
-use dray_proto::v1::migrate_request::Message;
 use dray_proto::v1::{MigrateRequest, MigrateResponse, MigrateStart, migrate_response};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 type Requests = Streaming<MigrateRequest>;
@@ -36,13 +35,8 @@ pub(crate) async fn receive(
     target: MigrationTarget,
     source: NodeName,
     mut requests: Requests,
-) -> Result<ReceiverStream<Result<MigrateResponse, Status>>, Status> {
-    let first = requests.message().await?.and_then(|request| request.message);
-    let Some(Message::Start(start)) = first else {
-        return Err(Status::invalid_argument("the first message must identify the migration"));
-    };
-    let migration: MigrationId =
-        start.migration.parse().map_err(|_| Status::invalid_argument("invalid migration ID"))?;
+) -> Result<ResponseStream<MigrateResponse>, Status> {
+    let (migration, start) = read_start(&mut requests).await?;
     let incoming = authorize(&target, migration, source).await?;
     let needs = match check_compatibility(&target, &incoming, &start) {
         Ok(needs) => needs,
@@ -71,7 +65,7 @@ pub(crate) async fn receive(
             }
         }
     });
-    Ok(ReceiverStream::new(answers))
+    Ok(answers.into())
 }
 
 /// Parses a migrating task's requirements. Fails if this node doesn't meet them or doesn't support the source
@@ -125,7 +119,7 @@ async fn run_migration(
     incoming: &IncomingMigration,
     inbox: Inbox,
     requests: Requests,
-    answer: &ResponseSender,
+    answer: &ResponseSender<MigrateResponse>,
 ) -> Result<Vec<MigrationStep>> {
     let (registered_tx, registered_rx) = oneshot::channel();
     let mut ready =
@@ -148,7 +142,7 @@ async fn receive_and_restore(
     ready: &mut PreparedRestore,
     inbox: Inbox,
     requests: Requests,
-    answer: &ResponseSender,
+    answer: &ResponseSender<MigrateResponse>,
 ) -> Result<Vec<MigrationStep>> {
     let mut clock = Stopwatch::start(Side::Target);
     let received = receive_all(inbox, ready, requests, answer, &mut clock).await?;

@@ -4,27 +4,35 @@ use super::inbox::{Inbox, ReceivedTask};
 use super::restore::PreparedRestore;
 use super::store::StoreCommand;
 use crate::clock::Stopwatch;
+use crate::rpc::ResponseSender;
 use crate::transfer::METADATA_ARCHIVE;
 use anyhow::{Context as _, Result, anyhow, bail};
+use dray_model::ids::MigrationId;
 use dray_model::migration::Side;
 use dray_proto::status::agent_error_message;
 use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::{MigrateRequest, MigrateResponse, MigrateStored, migrate_response};
+use dray_proto::v1::{MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, migrate_response};
 use futures::{Stream, StreamExt as _};
-use tokio::sync::mpsc;
-use tonic::Status;
+use tonic::{Status, Streaming};
 
 /// A failure that the migration source reported, with its reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct SourceFailed(String);
 
-/// Channel for responses to the migration source.
-pub(crate) type ResponseSender = mpsc::Sender<Result<MigrateResponse, Status>>;
+/// Reads the message with which a source node opens a stream, and parses its migration ID.
+pub(super) async fn read_start(
+    requests: &mut Streaming<MigrateRequest>,
+) -> Result<(MigrationId, MigrateStart), Status> {
+    let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message) else {
+        return Err(Status::invalid_argument("the first message must identify the migration"));
+    };
+    Ok((start.migration.parse().map_err(|_| Status::invalid_argument("invalid migration ID"))?, start))
+}
 
 /// Sends a response to the migration's source node. A disconnected source is ignored, because the migration's
 /// outcome is decided by the commit or abort in the Raft log.
-pub(crate) async fn respond(responses: &ResponseSender, message: migrate_response::Message) {
+pub(crate) async fn respond(responses: &ResponseSender<MigrateResponse>, message: migrate_response::Message) {
     let _ = responses.send(Ok(MigrateResponse { message: Some(message) })).await;
 }
 
@@ -34,7 +42,7 @@ pub(crate) async fn receive_all(
     mut inbox: Inbox,
     ready: &mut PreparedRestore,
     mut requests: impl Stream<Item = Result<MigrateRequest, Status>> + Unpin,
-    responses: &ResponseSender,
+    responses: &ResponseSender<MigrateResponse>,
     clock: &mut Stopwatch,
 ) -> Result<ReceivedTask> {
     let mut between_rounds = true;

@@ -6,6 +6,7 @@
 use super::MigrationSource;
 use crate::instance::{InstanceContainer, active_containers};
 use crate::machine::{Machine, blocking};
+use crate::rpc::{self, ResponseSender, ResponseStream};
 use crate::transfer::{Pacer, Pages, encode, process_number, ranges};
 use agent_core::compression::AdaptiveCompression;
 use anyhow::{Context as _, anyhow};
@@ -22,7 +23,6 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// Maximum amount of memory that a post-copy target may ask for in one request, in bytes.
@@ -72,7 +72,7 @@ pub(crate) async fn serve_pages(
     source: MigrationSource,
     target: NodeName,
     mut requests: Streaming<PagesRequest>,
-) -> Result<ReceiverStream<Result<PagesResponse, Status>>, Status> {
+) -> Result<ResponseStream<PagesResponse>, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must identify the migration"));
@@ -95,7 +95,7 @@ pub(crate) async fn serve_pages(
     let lender = PageServer { source, migration, processes: Arc::new(processes), pacer, compression };
     let (answer, answers) = mpsc::channel(2);
     tokio::spawn(lender.serve(requests, answer));
-    Ok(ReceiverStream::new(answers))
+    Ok(answers.into())
 }
 
 /// Finds a post-copy migration in this node's assignment (its desired state). If it is not listed, the task's
@@ -151,11 +151,7 @@ fn frozen_in(machine: &Machine, id: &InstanceContainer) -> Result<BTreeMap<u32, 
 }
 
 impl PageServer {
-    async fn serve(
-        mut self,
-        mut requests: Streaming<PagesRequest>,
-        answer: mpsc::Sender<Result<PagesResponse, Status>>,
-    ) {
+    async fn serve(mut self, mut requests: Streaming<PagesRequest>, answer: ResponseSender<PagesResponse>) {
         // A target that disconnects either has all pages or will reconnect.
         while let Ok(Some(PagesRequest { message: Some(Message::Wanted(wanted)) })) = requests.message().await
         {
@@ -168,7 +164,7 @@ impl PageServer {
     }
 
     async fn handle_request(&mut self, wanted: PagesWanted) -> Result<PagesResponse, Status> {
-        let pages = ranges(&wanted.runs).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let pages = ranges(&wanted.runs).map_err(rpc::invalid_argument)?;
         if pages.bytes() > REQUEST_BYTES_MAX {
             return Err(Status::invalid_argument("page request exceeds the size limit"));
         }

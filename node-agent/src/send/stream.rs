@@ -4,16 +4,14 @@
 use super::task::DumpCandidate;
 use super::{MigrationSource, version};
 use crate::machine::Machine;
+use crate::rpc::{self, ResponseSender};
 use crate::transfer::{Outbox, OutboxItem};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
-use dray_proto::connect::ExpectedPeer;
 use dray_proto::status::agent_error_message;
-use dray_proto::tls::Peer;
 use dray_proto::v1::migrate_request::Message;
 use dray_proto::v1::migrate_response::Message as ResponseMessage;
-use dray_proto::v1::peer_client::PeerClient;
 use dray_proto::v1::{
     MigrateFreezing, MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, OfferRequest,
 };
@@ -25,7 +23,6 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 /// How long a migration's source waits for the target to acknowledge that the migration has failed.
@@ -57,9 +54,9 @@ struct MemoryStream {
     responses: Streaming<MigrateResponse>,
 }
 
-fn channel(machine: &Machine, migration: &MigrationAssignment) -> Result<Channel> {
-    let expected_peer = ExpectedPeer::Exactly(Peer::Node(migration.peer.clone()));
-    Ok(machine.credentials.channel_to(&migration.peer_address.to_string(), expected_peer)?)
+/// Names the target node in an error that it has returned.
+fn target_error(migration: &MigrationAssignment, status: &Status) -> anyhow::Error {
+    anyhow!("{}: {}", migration.peer, agent_error_message(status))
 }
 
 fn start_message(migration: &MigrationAssignment, needs: Vec<u8>, version: u32) -> MigrateRequest {
@@ -82,10 +79,10 @@ impl MigrationStream {
         (id, subject): (&InstanceId, &DumpCandidate),
         cancel: &CancellationToken,
     ) -> Result<MigrationStream> {
-        let channel = channel(&source.machine, migration)?;
+        let mut target = rpc::peer_client(&source.machine, &migration.peer, migration.peer_address)?;
         let needs = serde_json::to_vec(&subject.requirements(&source.machine, id, migration.params)?)?;
-        let refused = |status: Status| anyhow!("{}: {}", migration.peer, agent_error_message(&status));
-        let mut target = PeerClient::new(channel);
+        let refused = |status| target_error(migration, &status);
+
         let offer = target.offer(OfferRequest { needs: needs.clone().into() }).await.map_err(refused)?;
         let here = &source.machine.config.name;
         let version = version::choose(here, &migration.peer, offer.get_ref())?;
@@ -100,7 +97,7 @@ impl MigrationStream {
     /// file and responds as a migration's target would.
     pub(super) fn local(
         cancel: &CancellationToken,
-    ) -> (MigrationStream, CheckpointMessages, mpsc::Sender<Result<MigrateResponse, Status>>) {
+    ) -> (MigrationStream, CheckpointMessages, ResponseSender<MigrateResponse>) {
         let first = MigrateRequest { message: Some(Message::Freezing(MigrateFreezing {})) };
         let (outbox, messages) = Outbox::local(first, cancel);
         let (answer, answers) = mpsc::channel(4);
@@ -128,9 +125,9 @@ impl MigrationStream {
     ) -> Result<()> {
         let (items, messages) =
             self.outbox.new_memory_stream(start_message(migration, Vec::new(), self.version));
-        let answers = PeerClient::new(channel(machine, migration)?).migrate_memory(messages).await;
+        let mut target = rpc::peer_client(machine, &migration.peer, migration.peer_address)?;
         let answers =
-            answers.map_err(|status| anyhow!("{}: {}", migration.peer, agent_error_message(&status)))?;
+            target.migrate_memory(messages).await.map_err(|status| target_error(migration, &status))?;
         self.outbox.add_memory_stream(items.clone());
         self.memory_streams.lock().await.push(MemoryStream { items, responses: answers.into_inner() });
         Ok(())

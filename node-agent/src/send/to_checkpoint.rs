@@ -11,6 +11,7 @@ use crate::checkpoint::{
     ensure_chain, refresh,
 };
 use crate::machine::blocking;
+use crate::rpc::{self, ResponseSender};
 use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_linux::clock::unix_us;
@@ -24,11 +25,7 @@ use futures::StreamExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
-
-type ResponseSender = mpsc::Sender<Result<MigrateResponse, Status>>;
 
 /// Takes a checkpoint and resumes the container. The container stays frozen if it is to be stopped
 /// afterwards, or if thawing fails.
@@ -171,7 +168,7 @@ fn frozen_us(stats: &MigrationStats) -> Option<u64> {
 fn write(
     mut writer: CheckpointWriter,
     mut messages: CheckpointMessages,
-    answer: &ResponseSender,
+    answer: &ResponseSender<MigrateResponse>,
 ) -> Result<CheckpointWriter> {
     let runtime = Handle::current();
     let done = write_all(&mut writer, &mut messages, &|response| {
@@ -179,7 +176,7 @@ fn write(
         let _ = runtime.block_on(answer.send(Ok(MigrateResponse { message: Some(response) })));
     });
     if let Err(error) = &done {
-        let _ = runtime.block_on(answer.send(Err(Status::aborted(format!("{error:#}")))));
+        let _ = runtime.block_on(answer.send(Err(rpc::aborted(error))));
     }
     done.map(|()| writer)
 }

@@ -1,10 +1,11 @@
 //! Serves checkpoint files to other nodes, and exports and imports them for users. An exported or imported
 //! file is always one full checkpoint, never an incremental one.
 
-use super::{ResponseStream, internal_error};
 use crate::checkpoint::{
     CheckpointChain, CheckpointHeader, CheckpointWriter, Checkpoints, create, describe, ensure_chain, refresh,
 };
+use crate::files::PathContext as _;
+use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
 use anyhow::{Context as _, Result, ensure};
 use dray_model::NodeName;
 use dray_model::ids::CheckpointName;
@@ -13,14 +14,10 @@ use dray_proto::v1::{
     CheckpointChunk, FetchCheckpointRequest, ImportCheckpointRequest, ImportCheckpointResponse,
 };
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::path::Path;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// Payload size of one streamed checkpoint message.
-const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum size of an imported checkpoint file, in bytes (1 TiB).
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
 
@@ -31,10 +28,9 @@ pub(super) fn fetch(
     node: &NodeName,
     request: &FetchCheckpointRequest,
 ) -> Result<ResponseStream<CheckpointChunk>, Status> {
-    let name = parse_name(&request.name)?;
+    let name: CheckpointName = request.name.parse().map_err(rpc::invalid_argument)?;
     let assignment = checkpoints.node.assignment();
-    let order = assignment.checkpoints.get(&name).filter(|order| order.readers.contains(node));
-    if order.is_none() {
+    if !assignment.checkpoints.get(&name).is_some_and(|order| order.readers.contains(node)) {
         return Err(Status::permission_denied(format!(
             "node {node} is not allowed to read checkpoint {name}"
         )));
@@ -43,7 +39,7 @@ pub(super) fn fetch(
         return Err(Status::not_found(format!("checkpoint {name} not found on this node")));
     }
     let path = checkpoints.store.path(&name);
-    Ok(spawn_stream(move |to| copy(File::open(&path).with_context(|| path.display().to_string())?, to)))
+    Ok(stream_from_thread(rpc::internal, move |to| copy(&path, to)))
 }
 
 /// Streams a checkpoint as a single self-contained file. An incremental checkpoint is first merged with those
@@ -52,12 +48,12 @@ pub(super) async fn export(
     checkpoints: &Checkpoints,
     request: &FetchCheckpointRequest,
 ) -> Result<ResponseStream<CheckpointChunk>, Status> {
-    let name = parse_name(&request.name)?;
-    let files = ensure_chain(checkpoints, &name).await.map_err(|error| internal_error(&error))?;
+    let name: CheckpointName = request.name.parse().map_err(rpc::invalid_argument)?;
+    let files = ensure_chain(checkpoints, &name).await.map_err(rpc::internal)?;
     let draft = checkpoints.store.temp_file();
-    Ok(spawn_stream(move |to| {
+    Ok(stream_from_thread(rpc::internal, move |to| {
         flatten(&files, draft.path())?;
-        copy(File::open(draft.path())?, to)
+        copy(draft.path(), to)
     }))
 }
 
@@ -71,28 +67,10 @@ fn flatten(files: &[std::path::PathBuf], to: &Path) -> Result<()> {
     writer.finish(chain.trailer())
 }
 
-fn spawn_stream(
-    work: impl FnOnce(&mpsc::Sender<Result<CheckpointChunk, Status>>) -> Result<()> + Send + 'static,
-) -> ResponseStream<CheckpointChunk> {
-    let (to, stream) = mpsc::channel(4);
-    tokio::task::spawn_blocking(move || {
-        if let Err(error) = work(&to) {
-            // Ignore a send failure: the client has disconnected.
-            let _ = to.blocking_send(Err(internal_error(&error)));
-        }
-    });
-    ReceiverStream::new(stream)
-}
-
-fn copy(mut file: File, to: &mpsc::Sender<Result<CheckpointChunk, Status>>) -> Result<()> {
-    loop {
-        let mut data = Vec::with_capacity(CHUNK_BYTES);
-        if Read::take(&mut file, CHUNK_BYTES as u64).read_to_end(&mut data)? == 0 {
-            return Ok(());
-        }
-        let sent = to.blocking_send(Ok(CheckpointChunk { data: data.into() }));
-        sent.ok().context("client disconnected")?;
-    }
+fn copy(path: &Path, to: &ResponseSender<CheckpointChunk>) -> Result<()> {
+    let mut writer = chunk_writer(to, |data| Ok(CheckpointChunk { data }));
+    std::io::copy(&mut File::open(path).failed_to("open", path)?, &mut writer)?;
+    Ok(writer.flush()?)
 }
 
 /// Imports a checkpoint file uploaded by a user, and returns its metadata.
@@ -103,12 +81,12 @@ pub(super) async fn import(
     let Some(Message::Name(name)) = requests.message().await?.and_then(|request| request.message) else {
         return Err(Status::invalid_argument("the first message must specify the checkpoint name"));
     };
-    let name = parse_name(&name)?;
+    let name: CheckpointName = name.parse().map_err(rpc::invalid_argument)?;
     if checkpoints.digest(&name).is_some() {
         return Err(Status::already_exists(format!("checkpoint {name} already exists on this node")));
     }
     let draft = checkpoints.store.temp_file();
-    let mut file = create(draft.path()).map_err(|error| internal_error(&error))?;
+    let mut file = create(draft.path()).map_err(rpc::internal)?;
     let mut bytes = 0;
     while let Some(request) = requests.message().await? {
         let Some(Message::Chunk(chunk)) = request.message else {
@@ -132,7 +110,7 @@ pub(super) async fn import(
         file.sync_all().context("failed to sync the checkpoint file")?;
         adopt(&here, draft.path(), &name)
     });
-    let response = adopted.await.map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
+    let response = adopted.await.map_err(rpc::invalid_argument)?;
     refresh(checkpoints).await;
     Ok(response)
 }
@@ -154,8 +132,4 @@ fn adopt(checkpoints: &Checkpoints, path: &Path, name: &CheckpointName) -> Resul
         stats: Some(trailer.stats.into()),
         capabilities: Some(header.capabilities.into()),
     })
-}
-
-fn parse_name(name: &str) -> Result<CheckpointName, Status> {
-    name.parse().map_err(|error| Status::invalid_argument(format!("{error}")))
 }

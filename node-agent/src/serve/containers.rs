@@ -5,7 +5,8 @@ mod changes;
 mod copy;
 mod usage;
 
-use super::{AgentService, ResponseStream, require_scheduler};
+use super::{AgentService, RpcResult, require_scheduler};
+use crate::rpc::ResponseStream;
 use dray_proto::v1::containers_server::Containers;
 use dray_proto::v1::{
     AttachRequest, AttachResponse, CommitRequest, ContainerRef, CopyInRequest, CopyOutRequest, CopyResponse,
@@ -21,47 +22,38 @@ impl Containers for AgentService {
     type CopyInStream = ResponseStream<CopyResponse>;
     type DiffStream = BoxStream<'static, Result<FileChange, Status>>;
 
-    async fn attach(
-        &self,
-        request: Request<Streaming<AttachRequest>>,
-    ) -> Result<Response<Self::AttachStream>, Status> {
+    async fn attach(&self, request: Request<Streaming<AttachRequest>>) -> RpcResult<Self::AttachStream> {
         require_scheduler(&request)?;
         attach::attach(self, request.into_inner()).await.map(Response::new)
     }
 
-    async fn copy_out(
-        &self,
-        request: Request<CopyOutRequest>,
-    ) -> Result<Response<Self::CopyOutStream>, Status> {
+    async fn copy_out(&self, request: Request<CopyOutRequest>) -> RpcResult<Self::CopyOutStream> {
         require_scheduler(&request)?;
         copy::copy_out(self, request.into_inner()).await.map(Response::new)
     }
 
-    async fn copy_in(
-        &self,
-        request: Request<Streaming<CopyInRequest>>,
-    ) -> Result<Response<Self::CopyInStream>, Status> {
+    async fn copy_in(&self, request: Request<Streaming<CopyInRequest>>) -> RpcResult<Self::CopyInStream> {
         require_scheduler(&request)?;
         copy::copy_in(self, request.into_inner()).await.map(Response::new)
     }
 
-    async fn top(&self, request: Request<ContainerRef>) -> Result<Response<TopResponse>, Status> {
+    async fn top(&self, request: Request<ContainerRef>) -> RpcResult<TopResponse> {
         require_scheduler(&request)?;
         usage::top(self, request.get_ref()).await.map(Response::new)
     }
 
-    async fn stats(&self, request: Request<StatsRequest>) -> Result<Response<StatsResponse>, Status> {
+    async fn stats(&self, request: Request<StatsRequest>) -> RpcResult<StatsResponse> {
         require_scheduler(&request)?;
         usage::stats(self, &request.get_ref().names).await.map(Response::new)
     }
 
-    async fn diff(&self, request: Request<ContainerRef>) -> Result<Response<Self::DiffStream>, Status> {
+    async fn diff(&self, request: Request<ContainerRef>) -> RpcResult<Self::DiffStream> {
         require_scheduler(&request)?;
         let changes = changes::diff(self, request.get_ref()).await?;
         Ok(Response::new(stream::iter(changes).map(Ok).boxed()))
     }
 
-    async fn commit(&self, request: Request<CommitRequest>) -> Result<Response<Image>, Status> {
+    async fn commit(&self, request: Request<CommitRequest>) -> RpcResult<Image> {
         require_scheduler(&request)?;
         changes::commit(self, request.into_inner()).await.map(Response::new)
     }

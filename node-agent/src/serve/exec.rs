@@ -4,10 +4,11 @@
 //! command exits, the client gets all of its output. Background processes that it leaves behind are not
 //! waited for, and their output is closed.
 
+use super::AgentService;
 use super::pipes::{async_fd, write_all};
 use super::selected::SelectedContainer;
 use super::threads::spawn_limited;
-use super::{AgentService, ResponseStream};
+use crate::rpc::{self, ResponseSender, ResponseStream};
 use anyhow::anyhow;
 use container_runtime::{Exec, ExecError, ExecRequest as RuntimeExecRequest, ExecStdio, TerminalSize};
 use dray_proto::v1::exec_request::Message;
@@ -20,7 +21,6 @@ use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// Maximum payload size of one exec output message.
@@ -31,8 +31,6 @@ const OUTPUT_GRACE: Duration = Duration::from_millis(250);
 /// Upper bound on the unread bytes that a terminal can buffer.
 const TERMINAL_BYTES_MAX: usize = 1 << 20;
 
-type ResponseSender = mpsc::Sender<Result<ExecResponse, Status>>;
-
 /// Runs the command specified in the stream's first message.
 pub(super) async fn exec(
     agent: AgentService,
@@ -42,17 +40,15 @@ pub(super) async fn exec(
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must specify the command"));
     };
-    let chosen = SelectedContainer::find(
-        &agent,
-        &ContainerRef { task: start.task.clone(), container: start.container.clone() },
-    )?;
+    let wanted = ContainerRef { task: start.task.clone(), container: start.container.clone() };
+    let chosen = SelectedContainer::find(&agent, &wanted)?;
     if chosen.task.paused {
         return Err(chosen.precondition_error("is paused; run `clusterctl unpause` first"));
     }
     let container = chosen.running(&agent).await?;
     let order = runtime_request(&start);
     let begun = spawn_limited(move || container.exec(&agent.machine.runtime, &order)).await;
-    let mut exec = begun.map_err(|error| super::internal_error(&error))?.map_err(refused)?;
+    let mut exec = begun.map_err(rpc::internal)?.map_err(refused)?;
     let stdio = exec.take_stdio().ok_or_else(|| Status::internal("exec session has no stdio"))?;
     let (answer, answers) = mpsc::channel(16);
     let (ends, control) = (CommandIo::of(stdio, start.stdin)?, async_fd(exec.as_fd().try_clone_to_owned()?)?);
@@ -61,7 +57,7 @@ pub(super) async fn exec(
         forward_until_exit(exec, &control, &ends.outputs, &answer).await;
         input.abort();
     });
-    Ok(ReceiverStream::new(answers))
+    Ok(answers.into())
 }
 
 fn runtime_request(start: &ExecStart) -> RuntimeExecRequest {
@@ -78,8 +74,7 @@ fn runtime_request(start: &ExecStart) -> RuntimeExecRequest {
 }
 
 fn refused(error: ExecError) -> Status {
-    let message = format!("{:#}", anyhow!(error));
-    Status::failed_precondition(message)
+    Status::failed_precondition(format!("{:#}", anyhow!(error)))
 }
 
 /// One of a command's output streams, with the function that wraps its bytes in a response message.
@@ -123,7 +118,7 @@ async fn forward_until_exit(
     mut exec: Exec,
     control: &AsyncFd<OwnedFd>,
     outputs: &[Output],
-    answer: &ResponseSender,
+    answer: &ResponseSender<ExecResponse>,
 ) {
     let pumps = join_all(outputs.iter().map(|output| pump(output, control, answer)));
     let has_ended = tokio::select! {
@@ -138,7 +133,11 @@ async fn forward_until_exit(
 }
 
 /// Forwards an exec command's stdout or stderr to the client, until it closes or the command exits.
-async fn pump((fd, wrap): &Output, control: &AsyncFd<OwnedFd>, answer: &ResponseSender) -> Option<()> {
+async fn pump(
+    (fd, wrap): &Output,
+    control: &AsyncFd<OwnedFd>,
+    answer: &ResponseSender<ExecResponse>,
+) -> Option<()> {
     let send = |bytes: Vec<u8>| answer.send(Ok(ExecResponse { message: Some(wrap(bytes.into())) }));
     let mut over = std::pin::pin!(async {
         let _ended = control.readable().await;

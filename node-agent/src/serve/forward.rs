@@ -1,7 +1,8 @@
 //! Port forwarding from users to tasks on this node.
 
-use super::{AgentService, ResponseStream};
+use super::AgentService;
 use crate::instance::live;
+use crate::rpc::{self, ResponseSender, ResponseStream};
 use anyhow::Context as _;
 use container_network::NetNs;
 use dray_model::ids::TaskId;
@@ -15,7 +16,6 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// Timeout for connecting to a task's port.
@@ -31,7 +31,7 @@ pub(super) async fn forward(
     let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message) else {
         return Err(Status::invalid_argument("the first message must specify the task and port"));
     };
-    let task: TaskId = start.to.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
+    let task: TaskId = start.to.parse().map_err(rpc::invalid_argument)?;
     let port = u16::try_from(start.port)
         .map_err(|_| Status::invalid_argument(format!("invalid port {}", start.port)))?;
     let stream = connect(agent, &task, port).await;
@@ -42,7 +42,7 @@ pub(super) async fn forward(
     let (answer, answers) = mpsc::channel(16);
     tokio::spawn(feed(requests, to_task));
     tokio::spawn(pump(from_task, answer));
-    Ok(ReceiverStream::new(answers))
+    Ok(answers.into())
 }
 
 /// Connects to the task's IP like any other task would, so that the connection survives a migration. If that
@@ -84,7 +84,7 @@ async fn feed(mut requests: Streaming<ForwardRequest>, mut to: OwnedWriteHalf) {
 }
 
 /// Forwards the task's data to the client until either side closes.
-async fn pump(mut from: OwnedReadHalf, answer: mpsc::Sender<Result<ForwardResponse, Status>>) {
+async fn pump(mut from: OwnedReadHalf, answer: ResponseSender<ForwardResponse>) {
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut count = 0;
     loop {

@@ -1,57 +1,18 @@
-//! Imports container images uploaded by users, and streams image data in chunks.
+//! Imports container images uploaded by users.
 
-use super::{ResponseStream, internal_error};
 use crate::images::{self, Images};
 use crate::machine::{Machine, blocking};
+use crate::rpc;
 use anyhow::{Context as _, Result, ensure};
 use container_image::{ImageConfig, ImageReference, ImportError, ImportOptions, ImportedImage};
 use dray_linux::clock::unix_ms;
 use dray_proto::v1::import_image_request::Message;
-use dray_proto::v1::{Image, ImageChunk, ImportImageRequest, ImportImageResponse};
+use dray_proto::v1::{Image, ImportImageRequest, ImportImageResponse};
 use std::collections::BTreeSet;
-use std::io::{Error, Read, Seek, Write};
-use tokio::sync::mpsc;
+use std::io::{Error, Read, Seek};
 use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::{Status, Streaming};
-
-/// Maximum payload size of one gRPC message that carries container image data.
-pub(super) const CHUNK_BYTES: usize = 256 << 10;
-
-/// Runs `write` on a blocking thread and streams its output as `ImageChunk` gRPC messages.
-pub(super) fn chunks_of(
-    write: impl FnOnce(&mut dyn Write) -> Result<()> + Send + 'static,
-) -> ResponseStream<ImageChunk> {
-    let (answers, stream) = mpsc::channel(4);
-    tokio::task::spawn_blocking(move || {
-        let mut writer =
-            std::io::BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { sender: answers.clone() });
-        if let Err(error) = write(&mut writer) {
-            // Ignore a send failure: the client has disconnected.
-            let _ = answers.blocking_send(Err(internal_error(&error)));
-        }
-    });
-    ReceiverStream::new(stream)
-}
-
-/// A writer that sends container image data as `ImageChunk` gRPC messages.
-struct ChunkWriter {
-    sender: mpsc::Sender<Result<ImageChunk, Status>>,
-}
-
-impl Write for ChunkWriter {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        let part = &bytes[..bytes.len().min(CHUNK_BYTES)];
-        let chunk = ImageChunk { data: part.to_vec().into() };
-        self.sender.blocking_send(Ok(chunk)).map_err(|_| Error::other("client disconnected"))?;
-        Ok(part.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
 
 /// Imports a container image archive uploaded by a user. The image is unpacked immediately, so that any
 /// problem is reported to the user.
@@ -63,13 +24,7 @@ pub(super) async fn import(
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must specify the image name"));
     };
-    let reference = match start.reference.as_str() {
-        "" => None,
-        text => Some(
-            text.parse::<ImageReference>()
-                .map_err(|e| Status::invalid_argument(format!("invalid image name {text:?}: {e}")))?,
-        ),
-    };
+    let reference = (!start.reference.is_empty()).then(|| parse_reference(&start.reference)).transpose()?;
     let chunks = requests.map(|request| match request.map(|request| request.message) {
         Ok(Some(Message::Chunk(bytes))) => Ok(bytes),
         Ok(Some(Message::Start(_)) | None) => {
@@ -84,16 +39,25 @@ pub(super) async fn import(
     if imported.is_err() {
         images::collect_garbage(images).await;
     }
-    let imported = imported.map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
-    let node = &images.machine.config.name;
-    let imported = imported.into_iter().map(|ImportedImage { reference, image }| Image {
+    let imported = imported.map_err(rpc::invalid_argument)?;
+    Ok(ImportImageResponse {
+        images: imported.iter().map(|image| describe(&images.machine, image)).collect(),
+    })
+}
+
+pub(super) fn parse_reference(text: &str) -> Result<ImageReference, Status> {
+    text.parse().map_err(|error| Status::invalid_argument(format!("invalid image name {text:?}: {error}")))
+}
+
+/// Describes an image that was just added to this node's image store.
+pub(super) fn describe(machine: &Machine, ImportedImage { reference, image }: &ImportedImage) -> Image {
+    Image {
         reference: reference.to_string(),
         digest: image.manifest.to_string(),
         size_bytes: image.size_bytes(),
-        nodes: vec![node.to_string()],
+        nodes: vec![machine.config.name.to_string()],
         imported_ms: unix_ms(),
-    });
-    Ok(ImportImageResponse { images: imported.collect() })
+    }
 }
 
 /// Imports a tar archive that contains container images or a plain root filesystem.

@@ -4,11 +4,12 @@
 mod files;
 mod selection;
 
+use super::AgentService;
 use super::threads::spawn_limited;
-use super::{AgentService, ResponseStream};
 use crate::instance::{InstanceContainer, exit_cause, log_dir, previous_log_dir};
 use crate::lifecycle::model_exit;
 use crate::probe::task_health;
+use crate::rpc::{self, ResponseSender, ResponseStream};
 use agent_core::backoff::should_restart;
 use anyhow::{Context as _, Result};
 use dray_linux::clock::unix_ms;
@@ -20,7 +21,6 @@ use selection::LogFilter;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// Maximum number of container log entries per gRPC message. An entry has up to 16 KiB, and a message may
@@ -29,14 +29,12 @@ const MAX_BATCH_ENTRIES: usize = 128;
 /// Polling interval when following a log.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-type ResponseSender = mpsc::Sender<Result<LogsResponse, Status>>;
-
 /// Streams the log of a task on this node.
 pub(super) async fn logs(
     agent: AgentService,
     request: LogsRequest,
 ) -> Result<ResponseStream<LogsResponse>, Status> {
-    let task: TaskId = request.task.parse().map_err(|e| Status::invalid_argument(format!("{e}")))?;
+    let task: TaskId = request.task.parse().map_err(rpc::invalid_argument)?;
     let id = instance(&agent, &task)?;
     let member = super::find_container(&agent, &id, &request.container)?;
     let (present, previous) = (log_dir(&agent.machine, &member), previous_log_dir(&agent.machine, &member));
@@ -49,20 +47,17 @@ pub(super) async fn logs(
     tokio::spawn(async move {
         if let Err(error) = send(dir, &request, &answer, move || may_write(&agent, &member)).await {
             // Ignore a send failure: the client has disconnected.
-            let _ = answer.send(Err(super::internal_error(&error))).await;
+            let _ = answer.send(Err(rpc::internal(error))).await;
         }
     });
-    Ok(ReceiverStream::new(stream))
+    Ok(stream.into())
 }
 
 /// Finds a task's instance on this node that has the highest fencing epoch, including one that has no
 /// container because it is between restarts.
 fn instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, Status> {
-    let names = agent
-        .machine
-        .runtime
-        .list()
-        .map_err(|error| Status::internal(format!("failed to list containers: {error}")))?;
+    let names = agent.machine.runtime.list();
+    let names = names.map_err(|error| Status::internal(format!("failed to list containers: {error}")))?;
     let ids = names.iter().filter_map(|name| name.as_str().parse::<InstanceId>().ok());
     let assigned = agent.node.assignment().tasks.get(task).map(TaskAssignment::instance);
     let restarting =
@@ -92,7 +87,7 @@ fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
 async fn send(
     dir: PathBuf,
     request: &LogsRequest,
-    responses: &ResponseSender,
+    responses: &ResponseSender<LogsResponse>,
     may_grow: impl Fn() -> bool + Clone + Send + 'static,
 ) -> Result<()> {
     let since_ms = request.since_ms.map_or(0, |ms| unix_ms().saturating_sub(ms));
@@ -118,7 +113,7 @@ async fn send(
 
 /// Sends selected log entries to one client.
 struct LogSender<'a> {
-    responses: &'a ResponseSender,
+    responses: &'a ResponseSender<LogsResponse>,
     selection: LogFilter,
     /// Position of the last entry read from the log, whether or not it was sent.
     read: Option<LogCursor>,

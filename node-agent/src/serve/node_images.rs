@@ -1,8 +1,9 @@
 //! The `NodeImages` gRPC service: serves container image blobs to other nodes, and runs image and registry
 //! operations for the schedulers.
 
-use super::image::{CHUNK_BYTES, chunks_of};
-use super::{AgentService, ResponseStream, require_node, require_scheduler};
+use crate::rpc::{self, CHUNK_BYTES, ResponseStream, chunk_writer, stream_from_thread};
+
+use super::{AgentService, RpcResult, require_node, require_scheduler};
 use crate::images::{self, ProgressTracker, registry};
 use crate::machine::Machine;
 use anyhow::{Result, ensure};
@@ -15,14 +16,11 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::ReaderStream;
 use tonic::{Code, Request, Response, Status};
 
 /// Interval between progress updates during a container image pull or push.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-
-type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl NodeImages for AgentService {
@@ -42,17 +40,15 @@ impl NodeImages for AgentService {
     async fn pull(&self, request: Request<wire::NodePullRequest>) -> RpcResult<Self::PullStream> {
         require_scheduler(&request)?;
         let images = self.images.clone();
-        Ok(stream_progress(
-            |progress| async move { images::pull(&images, request.get_ref(), &progress).await },
-        ))
+        let pull = |progress| async move { images::pull(&images, request.get_ref(), &progress).await };
+        Ok(stream_progress(pull))
     }
 
     async fn push(&self, request: Request<wire::NodePushRequest>) -> RpcResult<Self::PushStream> {
         require_scheduler(&request)?;
         let machine = self.machine.clone();
-        Ok(stream_progress(
-            |progress| async move { registry::push(&machine, request.get_ref(), &progress).await },
-        ))
+        let push = |progress| async move { registry::push(&machine, request.get_ref(), &progress).await };
+        Ok(stream_progress(push))
     }
 
     async fn search(&self, request: Request<wire::NodeSearchRequest>) -> RpcResult<wire::SearchResponse> {
@@ -76,18 +72,16 @@ impl NodeImages for AgentService {
 
     async fn inspect(&self, request: Request<wire::Image>) -> RpcResult<wire::ImageDocuments> {
         require_scheduler(&request)?;
-        self.machine
-            .blocking(|machine| inspect(machine, request.into_inner()))
-            .await
-            .map(Response::new)
-            .map_err(refused)
+        let documents = self.machine.blocking(|machine| inspect(machine, request.into_inner())).await;
+        documents.map(Response::new).map_err(refused)
     }
 
     async fn export(&self, request: Request<wire::Image>) -> RpcResult<Self::ExportStream> {
         require_scheduler(&request)?;
         let (store, wanted) = (self.machine.images.clone(), request.into_inner());
-        Ok(Response::new(chunks_of(move |writer| {
-            Ok(store.save(&store.image(&wanted.digest.parse()?)?, &wanted.reference.parse()?, writer)?)
+        Ok(Response::new(stream_from_thread(rpc::internal, move |to| {
+            let (image, reference) = (store.image(&wanted.digest.parse()?)?, wanted.reference.parse()?);
+            Ok(store.save(&image, &reference, &mut chunk_writer(to, |data| Ok(wire::ImageChunk { data })))?)
         })))
     }
 
@@ -143,7 +137,7 @@ where
             }
         }
     });
-    Response::new(ReceiverStream::new(stream))
+    Response::new(stream.into())
 }
 
 fn refused(error: impl Into<anyhow::Error>) -> Status {

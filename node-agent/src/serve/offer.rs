@@ -1,20 +1,19 @@
 //! Both sides of the compatibility check before a migration, in which the source asks the target whether it
 //! meets a task's requirements.
 
-use super::internal_error;
 use super::preflight::Inspection;
 use crate::machine::Machine;
 use crate::receive::{UnmetRequirement, check_requirements};
+use crate::rpc;
 use crate::send::choose_version;
 use agent_core::versions::VersionRange;
 use anyhow::{Context as _, Result};
 use container_checkpoint::preflight::Blocker;
 use dray_model::NodeName;
-use dray_proto::connect::ExpectedPeer;
-use dray_proto::tls::Peer;
-use dray_proto::v1::peer_client::PeerClient;
+use dray_proto::status::agent_error_message;
 use dray_proto::v1::preflight_finding::Severity;
 use dray_proto::v1::{OfferRequest, OfferResponse, PreflightFinding, TransferVersions};
+use std::fmt::Display;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
@@ -27,7 +26,7 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// doesn't meet, and the supported transfer protocol versions.
 pub(super) async fn handle_offer(machine: &Machine, request: OfferRequest) -> Result<OfferResponse, Status> {
     let unmet = machine.blocking(move |machine| check_requirements(machine, &request.needs)).await;
-    let (_, unmet) = unmet.map_err(|error| internal_error(&error))?;
+    let (_, unmet) = unmet.map_err(rpc::internal)?;
     let VersionRange { oldest, newest } = crate::transfer::versions();
     let versions = Some(TransferVersions { oldest, newest });
     Ok(OfferResponse { findings: unmet.iter().map(lack).collect(), versions })
@@ -42,14 +41,11 @@ pub(super) async fn query_target(
     inspection: &Inspection,
 ) -> Vec<PreflightFinding> {
     let asked = async {
-        let peer = ExpectedPeer::Exactly(Peer::Node(target.clone()));
-        let channel = machine.credentials.channel_to(address, peer)?;
+        let mut client = rpc::peer_client(machine, target, address)?;
         let request = OfferRequest { needs: serde_json::to_vec(&inspection.demand)?.into() };
-        let mut client = PeerClient::new(channel);
+
         let answer = timeout(OFFER_TIMEOUT, client.offer(request)).await.context("request timed out")?;
-        Ok(answer
-            .map_err(|status| anyhow::anyhow!("{}", dray_proto::status::agent_error_message(&status)))?
-            .into_inner())
+        Ok(answer.map_err(|status| anyhow::anyhow!("{}", agent_error_message(&status)))?.into_inner())
     };
     findings(asked.await, |offer| choose_version(&machine.config.name, target, offer))
 }
@@ -62,43 +58,36 @@ fn findings(
 ) -> Vec<PreflightFinding> {
     match answer {
         Ok(answer) => {
-            let refused = choose(&answer).err().map(|error| PreflightFinding {
-                severity: Severity::Blocker.into(),
-                check: "OlderAgent".into(),
-                message: format!("{error:#}"),
-            });
+            let refused = choose(&answer).err().map(|error| finding(Severity::Blocker, "OlderAgent", error));
             answer.findings.into_iter().chain(refused).collect()
         }
-        Err(error) => vec![PreflightFinding {
-            severity: Severity::Warning.into(),
-            check: "Target".into(),
-            message: format!(
+        Err(error) => {
+            let message = format!(
                 "failed to check the task's requirements on the target: {error:#}; a migration checks them again \
                 before it freezes the task"
-            ),
-        }],
+            );
+            vec![finding(Severity::Warning, "Target", message)]
+        }
     }
 }
 
 fn lack(lack: &UnmetRequirement) -> PreflightFinding {
-    let message = lack.to_string();
     match lack {
-        UnmetRequirement::Blocker(need) => PreflightFinding { message, ..blocker(need) },
-        UnmetRequirement::WritableLayerTooLarge { .. } => PreflightFinding {
-            severity: Severity::Blocker.into(),
-            check: "InsufficientCapacity".into(),
-            message,
-        },
+        UnmetRequirement::Blocker(need) => PreflightFinding { message: lack.to_string(), ..blocker(need) },
+        UnmetRequirement::WritableLayerTooLarge { .. } => {
+            finding(Severity::Blocker, "InsufficientCapacity", lack)
+        }
     }
 }
 
 /// Converts a migration blocker to a finding for the user.
 pub(super) fn blocker(blocker: &Blocker) -> PreflightFinding {
-    PreflightFinding {
-        severity: Severity::Blocker.into(),
-        check: format!("{blocker:?}").chars().take_while(|c| c.is_alphanumeric()).collect(),
-        message: blocker.to_string(),
-    }
+    let variant: String = format!("{blocker:?}").chars().take_while(|c| c.is_alphanumeric()).collect();
+    finding(Severity::Blocker, &variant, blocker)
+}
+
+pub(super) fn finding(severity: Severity, check: &str, message: impl Display) -> PreflightFinding {
+    PreflightFinding { severity: severity.into(), check: check.into(), message: format!("{message:#}") }
 }
 
 #[cfg(test)]

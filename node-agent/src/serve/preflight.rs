@@ -5,6 +5,7 @@ use super::{cost, offer};
 use crate::instance::TaskDemand;
 use crate::machine::Machine;
 use crate::probe::ProbeLocks;
+use crate::rpc;
 use crate::send::{DumpCandidate, MigrationSource};
 use anyhow::Result;
 use container_checkpoint::preflight::{Blocker, PreflightReport};
@@ -14,7 +15,6 @@ use dray_model::migration::MigrationParams;
 use dray_model::spec::MigrationMode;
 use dray_proto::v1::preflight_finding::Severity;
 use dray_proto::v1::{PreflightFinding, PreflightRequest, PreflightResponse};
-use std::fmt::Display;
 use tonic::Status;
 
 /// The result of inspecting a task for migration.
@@ -30,10 +30,11 @@ pub(super) async fn preflight(
     probe_locks: &ProbeLocks,
     request: PreflightRequest,
 ) -> Result<PreflightResponse, Status> {
-    let task: TaskId = request.task.parse().map_err(malformed)?;
-    let target: NodeName = request.target.parse().map_err(malformed)?;
-    let params = request.params.ok_or_else(|| malformed("migration parameters are missing"))?;
-    let params = MigrationParams::try_from(params).map_err(malformed)?;
+    let task: TaskId = request.task.parse().map_err(rpc::invalid_argument)?;
+    let target: NodeName = request.target.parse().map_err(rpc::invalid_argument)?;
+    let params =
+        request.params.ok_or_else(|| Status::invalid_argument("migration parameters are missing"))?;
+    let params = MigrationParams::try_from(params).map_err(rpc::invalid_argument)?;
     let id = InstanceId { task: task.clone(), epoch: Epoch(request.epoch) };
     let machine = &source.machine;
     // Hold the probe lock, or the inspection would find an exec probe's process in the container.
@@ -46,16 +47,9 @@ pub(super) async fn preflight(
     findings.extend(params.is_postcopy().then(|| postcopy_warning(params)));
     let known = source.past_costs(&task, &target);
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
-    let estimate = cost::estimate(
-        &inspection.report,
-        inspection.demand.needs.disk_bytes,
-        &cost::EstimateInputs { params, known, node_limit },
-    );
+    let inputs = cost::EstimateInputs { params, known, node_limit };
+    let estimate = cost::estimate(&inspection.report, inspection.demand.needs.disk_bytes, &inputs);
     Ok(PreflightResponse { findings, estimate: Some(estimate) })
-}
-
-fn malformed(what: impl Display) -> Status {
-    Status::invalid_argument(what.to_string())
 }
 
 fn inspect(machine: &Machine, id: &InstanceId, params: MigrationParams) -> Result<Inspection> {
@@ -73,12 +67,9 @@ fn postcopy_warning(params: MigrationParams) -> PreflightFinding {
             "if pre-copy doesn't converge in time, "
         }
     };
-    PreflightFinding {
-        severity: Severity::Warning.into(),
-        check: "PostCopy".into(),
-        message: format!(
-            "{when}the task resumes on the target before all of its memory has arrived; if the source node fails before then, \
+    let message = format!(
+        "{when}the task resumes on the target before all of its memory has arrived; if the source node fails before then, \
             the task loses its memory and is restarted according to its restart policy"
-        ),
-    }
+    );
+    offer::finding(Severity::Warning, "PostCopy", message)
 }

@@ -1,7 +1,8 @@
 //! Resolves the container that a user's request refers to.
 
-use super::{AgentService, internal_error};
+use super::AgentService;
 use crate::instance::{InstanceContainer, runtime_id};
+use crate::rpc;
 use container_runtime::{Adopted, Container, ContainerPhase, ShimState};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::TaskId;
@@ -21,7 +22,7 @@ pub(super) struct SelectedContainer {
 
 impl SelectedContainer {
     pub(super) fn find(agent: &AgentService, wanted: &ContainerRef) -> Result<SelectedContainer, Status> {
-        let id: TaskId = wanted.task.parse().map_err(|e| Status::invalid_argument(format!("{e}")))?;
+        let id: TaskId = wanted.task.parse().map_err(rpc::invalid_argument)?;
         let task = agent.node.assignment().tasks.get(&id).cloned();
         let task = task.ok_or_else(|| Status::not_found(format!("task {id} not found on this node")))?;
         let named = InstanceContainer::named(&task.instance(), &task, &wanted.container);
@@ -64,6 +65,6 @@ impl SelectedContainer {
     async fn adopt(&self, agent: &AgentService) -> Result<Adopted, Status> {
         let name = self.name.clone();
         let adopted = agent.machine.blocking(move |machine| Ok(machine.runtime.adopt(&name)?)).await;
-        adopted.map_err(|error| internal_error(&error))
+        adopted.map_err(rpc::internal)
     }
 }

@@ -3,12 +3,12 @@
 //! An archive consists of [`MAGIC`], the length of the name list (2 bytes, little-endian), the
 //! newline-separated volume names, and one snapshot of all these volumes (see `snapshot.rs`).
 
-use super::chunks::{chunk_reader, chunk_writer};
 use super::snapshot::{Snapshotter, read_array, read_snapshot};
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};
 use crate::instance::{LocalVolume, volume_home};
 use crate::machine::Machine;
-use anyhow::{Context as _, Result, bail, ensure};
+use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
+use anyhow::{Context as _, Result, ensure};
 use container_volume::{BlockReceiver, is_volume, sync_parent};
 use dray_model::assignment::VolumeAction;
 use dray_model::{Epoch, VolumeDir, VolumeId};
@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{BufRead, Error, Read, Write};
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::StreamExt as _;
+use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::{Status, Streaming};
 
 /// Identifies a volume archive and its format version.
@@ -30,30 +30,23 @@ const MAGIC: [u8; 16] = *b"dray volumes v1\n";
 const TRANSFER_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-type ChunkSender = mpsc::Sender<Result<VolumeChunk, Status>>;
-
 /// Streams a point-in-time archive of volumes. `dirs` maps each name in the archive to its volume directory.
 pub(crate) fn export(
     volumes: VolumeService,
     dirs: BTreeMap<String, VolumeDir>,
-) -> ReceiverStream<Result<VolumeChunk, Status>> {
-    let (to, stream) = mpsc::channel(4);
-    tokio::task::spawn_blocking(move || {
-        if let Err(error) = send(&volumes, &dirs, &to) {
-            // The send fails only if the client has disconnected.
-            let _ = to.blocking_send(Err(Status::aborted(format!("{error:#}"))));
-        }
-    });
-    ReceiverStream::new(stream)
+) -> ResponseStream<VolumeChunk> {
+    stream_from_thread(rpc::aborted, move |to| send(&volumes, &dirs, to))
 }
 
-fn send(volumes: &VolumeService, dirs: &BTreeMap<String, VolumeDir>, to: &ChunkSender) -> Result<()> {
+fn send(
+    volumes: &VolumeService,
+    dirs: &BTreeMap<String, VolumeDir>,
+    to: &ResponseSender<VolumeChunk>,
+) -> Result<()> {
     let machine = &volumes.machine;
     let started = Instant::now();
-    while dirs
-        .values()
-        .any(|dir| volume_home(machine, dir).is_mounted() && is_volume_in_transfer(volumes, dir))
-    {
+    let is_busy = |dir| volume_home(machine, dir).is_mounted() && is_volume_in_transfer(volumes, dir);
+    while dirs.values().any(is_busy) {
         ensure!(
             started.elapsed() < TRANSFER_WAIT_TIMEOUT && !to.is_closed(),
             "the volume's task is being migrated or checkpointed; try again later"
@@ -68,7 +61,7 @@ fn send(volumes: &VolumeService, dirs: &BTreeMap<String, VolumeDir>, to: &ChunkS
     let inputs = dirs.values().map(|dir| snapshot_input(volumes, dir, Vec::new())).collect::<Result<_>>()?;
     let mut snapshotter =
         Snapshotter::open(inputs, &machine.limits.reserve)?.lifting_io_limits(machine, dirs.values().next());
-    let mut out = chunk_writer(to.clone(), |data| Ok(VolumeChunk { data }));
+    let mut out = chunk_writer(to, |data| Ok(VolumeChunk { data }));
     let names = dirs.keys().cloned().collect::<Vec<_>>().join("\n");
     let length = u16::try_from(names.len()).context("too many volumes for one archive")?;
     out.write_all(&[&MAGIC[..], &length.to_le_bytes(), names.as_bytes()].concat())?;
@@ -84,25 +77,14 @@ pub(crate) async fn import(
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must identify the volume"));
     };
-    let (to, chunks) = mpsc::channel(4);
-    let store = volumes.machine.blocking(move |machine| store(machine, &start, &mut chunk_reader(chunks)));
-    // When forwarding ends, the worker thread sees end of stream. If the worker has failed, the send fails.
-    let forward = async move {
-        loop {
-            let message = match requests.message().await {
-                Ok(Some(StoreVolumeRequest { message: Some(Message::Chunk(chunk)) })) => Ok(chunk),
-                Ok(None) => return,
-                Ok(Some(_)) => Err(Error::other("unexpected message after the start of the import stream")),
-                Err(status) => Err(Error::other(status.message().to_owned())),
-            };
-            let is_last = message.is_err();
-            if to.send(message).await.is_err() || is_last {
-                return;
-            }
-        }
-    };
-    let (stored, ()) = tokio::join!(store, forward);
-    let volumes = stored.map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
+    let chunks = requests.map(|request| match request.map(|request| request.message) {
+        Ok(Some(Message::Chunk(chunk))) => Ok(chunk),
+        Ok(_) => Err(Error::other("unexpected message after the start of the import stream")),
+        Err(status) => Err(Error::other(status.message().to_owned())),
+    });
+    let mut archive = SyncIoBridge::new(StreamReader::new(chunks));
+    let stored = volumes.machine.blocking(move |machine| store(machine, &start, &mut archive)).await;
+    let volumes = stored.map_err(rpc::invalid_argument)?;
     Ok(StoreVolumeResponse { volumes })
 }
 
@@ -177,12 +159,4 @@ fn unpack(
         Ok(fs::metadata(home.image())?.len())
     };
     homes.iter().zip(targets).map(finish).collect()
-}
-
-/// Parses a volume directory name from a scheduler's request.
-pub(crate) fn parse_volume_dir(dir: &str) -> Result<VolumeDir> {
-    match dir.parse() {
-        Ok(dir) => Ok(dir),
-        Err(_) => bail!("invalid volume name"),
-    }
 }

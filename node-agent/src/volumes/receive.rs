@@ -2,9 +2,9 @@
 //! together.
 
 use super::VolumeService;
-use super::chunks::chunk_reader;
 use super::snapshot::read_snapshot;
 use crate::instance::ensure_replica_dir;
+use crate::rpc::{self, ResponseSender, ResponseStream};
 use anyhow::{Context as _, Result, ensure};
 use container_volume::LocalReplica;
 use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
@@ -14,10 +14,9 @@ use dray_proto::v1::replicate_volume_response::Message as ResponseMessage;
 use dray_proto::v1::{ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse, VolumeChecksums};
 use std::io::BufRead;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::StreamExt as _;
+use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::{Status, Streaming};
-
-type ResponseSender = mpsc::Sender<Result<ReplicateVolumeResponse, Status>>;
 
 /// A volume replica that is assigned to this node.
 #[derive(Debug, Clone)]
@@ -33,7 +32,7 @@ pub(crate) async fn receive(
     volumes: VolumeService,
     source: NodeName,
     mut requests: Streaming<ReplicateVolumeRequest>,
-) -> Result<ReceiverStream<Result<ReplicateVolumeResponse, Status>>, Status> {
+) -> Result<ResponseStream<ReplicateVolumeResponse>, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Group(group)) = first else {
         return Err(Status::invalid_argument("the first message must identify the replicas"));
@@ -41,39 +40,30 @@ pub(crate) async fn receive(
     let assigned = volumes.node.assignment();
     let members = group.members.iter().map(|member| assigned_replica(&assigned, member, &source));
     let members = members.collect::<Result<Vec<_>, _>>()?;
-    let (answers, stream) = mpsc::channel(4);
-    let (to, chunks) = mpsc::channel(4);
     let (mut assignment, watched) = (volumes.node.watch_assignment(), members.clone());
-    tokio::spawn(async move {
-        let forward = async {
-            while let Ok(Some(ReplicateVolumeRequest { message: Some(Message::Chunk(chunk)) })) =
-                requests.message().await
-            {
-                if to.send(Ok(chunk)).await.is_err() {
-                    return;
-                }
-            }
-        };
+    // Stop on reassignment: a partitioned source keeps sending even after a task on this node starts using
+    // the replica.
+    let reassigned = async move {
         let has_changed = |now: &Assignment| {
             watched.iter().any(|one| assigned_size(now, &one.dir, &source) != Some(one.size_bytes))
         };
-        tokio::select! {
-            () = forward => {}
-            // Stop on reassignment: a partitioned source keeps sending even after a task on this node starts
-            // using the replica.
-            _ = assignment.wait_for(|now| has_changed(now)) => {}
-        }
+        let _ = assignment.wait_for(|now| has_changed(now)).await;
+    };
+    let chunks = requests.map_while(|request| match request.ok()?.message? {
+        Message::Chunk(chunk) => Some(std::io::Result::Ok(chunk)),
+        Message::Group(_) => None,
     });
+    let chunks = Box::pin(futures::StreamExt::take_until(chunks, reassigned));
+    let (responses, stream) = mpsc::channel(4);
     tokio::task::spawn_blocking(move || {
         // Keep the stream open until the error has been queued.
-        let mut stream = chunk_reader(chunks);
-        if let Err(error) = receive_snapshots(&volumes, &members, &mut stream, &answers) {
+        let mut snapshots = SyncIoBridge::new(StreamReader::new(chunks));
+        if let Err(error) = receive_snapshots(&volumes, &members, &mut snapshots, &responses) {
             tracing::debug!(?members, "failed to store a snapshot: {error:#}");
-            // The send fails only if the source has disconnected.
-            let _ = answers.blocking_send(Err(Status::aborted(format!("{error:#}"))));
+            let _ = responses.blocking_send(Err(rpc::aborted(error)));
         }
     });
-    Ok(ReceiverStream::new(stream))
+    Ok(stream.into())
 }
 
 fn assigned_replica(
@@ -101,14 +91,12 @@ fn receive_snapshots(
     volumes: &VolumeService,
     members: &[AssignedReplica],
     stream: &mut impl BufRead,
-    responses: &ResponseSender,
+    responses: &ResponseSender<ReplicateVolumeResponse>,
 ) -> Result<()> {
     let machine = &volumes.machine;
     let open = |one: &AssignedReplica| {
-        Ok(LocalReplica::open(
-            &ensure_replica_dir(machine, &one.dir)?,
-            one.size_bytes.next_multiple_of(4096),
-        )?)
+        let dir = ensure_replica_dir(machine, &one.dir)?;
+        Ok(LocalReplica::open(&dir, one.size_bytes.next_multiple_of(4096))?)
     };
     let mut group = members.iter().map(open).collect::<Result<Vec<_>>>()?;
     for replica in &mut group {
@@ -135,7 +123,7 @@ fn receive_snapshots(
     Ok(())
 }
 
-fn respond(responses: &ResponseSender, message: ResponseMessage) -> Result<()> {
+fn respond(responses: &ResponseSender<ReplicateVolumeResponse>, message: ResponseMessage) -> Result<()> {
     let answer = ReplicateVolumeResponse { message: Some(message) };
     responses.blocking_send(Ok(answer)).context("the source has disconnected")
 }

@@ -7,17 +7,14 @@
 //!
 //! When the task stops, its replication assignment changes, and a new connection sends one final snapshot.
 
-use super::chunks::chunk_writer;
 use super::snapshot::Snapshotter;
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};
 use crate::instance::volume_home;
 use crate::machine::Machine;
-use anyhow::{Context as _, Result, anyhow, bail};
+use crate::rpc::{self, chunk_writer};
+use anyhow::{Context as _, Result, bail};
 use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
 use dray_model::{NodeName, VolumeDir};
-use dray_proto::connect::ExpectedPeer;
-use dray_proto::tls::Peer;
-use dray_proto::v1::peer_client::PeerClient;
 use dray_proto::v1::replicate_volume_request::Message;
 use dray_proto::v1::replicate_volume_response::Message as ResponseMessage;
 use dray_proto::v1::{ReplicaGroup, ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse};
@@ -192,8 +189,7 @@ impl Replicator {
         if machine.blocking(move |machine| Ok(this.must_wait(machine))).await? {
             return Ok(VOLUME_POLL_INTERVAL);
         }
-        let expected_peer = ExpectedPeer::Exactly(Peer::Node(order.node.clone()));
-        let mut peer = PeerClient::new(machine.credentials.channel_to(&order.to.to_string(), expected_peer)?);
+        let mut peer = rpc::peer_client(machine, &order.node, order.to)?;
         let member = |one: &ReplicatedVolume| ReplicaMember {
             dir: one.replica.to_string(),
             idle_generation: order.idle.then_some(one.generation),
@@ -202,7 +198,7 @@ impl Replicator {
         let group = ReplicaGroup { members: order.members.iter().map(member).collect() };
         to.send(request(Message::Group(group))).await.context("failed to start the replication stream")?;
         let answers = peer.replicate_volume(ReceiverStream::new(messages)).await;
-        let mut answers = answers.map_err(|status| anyhow!("{}", status.message()))?.into_inner();
+        let mut answers = answers.map_err(rpc::remote_error)?.into_inner();
         let this = self.clone();
         machine.blocking(move |machine| this.send_all(machine, &to, &mut answers)).await?;
         Ok(if order.idle { order.interval } else { RETRY_STEP })
@@ -225,7 +221,7 @@ impl Replicator {
         let inputs = self.spec.members.iter().map(input).collect::<Result<_>>()?;
         let mut snapshotter = Snapshotter::open(inputs, &machine.limits.reserve)?
             .lifting_io_limits(machine, self.spec.members.first().map(|member| &member.dir));
-        let mut out = chunk_writer(to.clone(), |chunk| request(Message::Chunk(chunk)));
+        let mut out = chunk_writer(to, |chunk| request(Message::Chunk(chunk)));
         loop {
             let started = Instant::now();
             let sent = snapshotter.send(&mut out, &|| !self.cancel.is_cancelled());
@@ -260,8 +256,7 @@ impl Replicator {
     fn next_response(&self, responses: &mut Streaming<ReplicateVolumeResponse>) -> Result<ResponseMessage> {
         // Cancel-safe: no further response is read after a cancellation.
         let answer = Handle::current().block_on(self.cancel.run_until_cancelled(responses.message()));
-        let answer =
-            answer.context("replication canceled")?.map_err(|status| anyhow!("{}", status.message()))?;
+        let answer = answer.context("replication canceled")?.map_err(rpc::remote_error)?;
         answer.and_then(|answer| answer.message).context("connection closed by the volume replica's node")
     }
 }

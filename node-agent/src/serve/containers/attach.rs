@@ -2,10 +2,11 @@
 //! disconnects.
 
 use crate::machine::blocking;
+use crate::rpc::{self, ResponseSender, ResponseStream};
+use crate::serve::AgentService;
 use crate::serve::exec::resize;
 use crate::serve::pipes::{async_fd, write_all};
 use crate::serve::selected::SelectedContainer;
-use crate::serve::{AgentService, ResponseStream, internal_error};
 use anyhow::Context as _;
 use container_runtime::AttachPacket;
 use dray_proto::v1::attach_request::Message;
@@ -16,10 +17,7 @@ use std::os::fd::OwnedFd;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
-
-type ResponseSender = mpsc::Sender<Result<AttachResponse, Status>>;
 
 /// Attaches to the container specified in the stream's first message.
 pub(super) async fn attach(
@@ -31,9 +29,8 @@ pub(super) async fn attach(
     };
     let chosen = SelectedContainer::find(agent, &wanted)?;
     let container = chosen.running(agent).await?;
-    let ends = blocking(move || container.attach().context("failed to attach to the container"))
-        .await
-        .map_err(|error| internal_error(&error))?;
+    let ends = blocking(move || container.attach().context("failed to attach to the container"));
+    let ends = ends.await.map_err(rpc::internal)?;
     let (output, input) = (async_fd(ends.output)?, ends.input.map(async_fd).transpose()?);
     let attached = Attached { stdin: chosen.spec.stdin, tty: chosen.spec.tty };
     let (answer, answers) = mpsc::channel(16);
@@ -56,17 +53,17 @@ pub(super) async fn attach(
             None => drop(answer.send(Err(chosen.precondition_error("is no longer running"))).await),
         }
     });
-    Ok(ReceiverStream::new(answers))
+    Ok(answers.into())
 }
 
-async fn respond(answer: &ResponseSender, message: ResponseMessage) {
+async fn respond(answer: &ResponseSender<AttachResponse>, message: ResponseMessage) {
     // Ignore a send failure: the client has disconnected.
     let _ = answer.send(Ok(AttachResponse { message: Some(message) })).await;
 }
 
 /// Forwards the container's output to the attached client until the container exits. Returns the exit code,
 /// or `None` if the container's shim (its parent process) has died.
-async fn pump(output: &AsyncFd<OwnedFd>, answer: &ResponseSender) -> Option<i32> {
+async fn pump(output: &AsyncFd<OwnedFd>, answer: &ResponseSender<AttachResponse>) -> Option<i32> {
     let mut packet = vec![0; AttachPacket::BYTES_MAX];
     loop {
         let read = output.async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut packet[..])?));

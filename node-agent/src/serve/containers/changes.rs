@@ -6,12 +6,13 @@
 
 use crate::images;
 use crate::machine::Machine;
+use crate::rpc;
+use crate::serve::AgentService;
+use crate::serve::image::{describe, parse_reference};
 use crate::serve::selected::SelectedContainer;
-use crate::serve::{AgentService, internal_error};
 use anyhow::{Context as _, Result};
 use container_archive::{ChangeKind, WritableLayer};
-use container_image::{CommitOptions, ImageReference, ImportedImage};
-use dray_linux::clock::unix_ms;
+use container_image::{CommitOptions, ImageReference};
 use dray_proto::v1::file_change::Kind;
 use dray_proto::v1::{CommitRequest, ContainerRef, FileChange, Image};
 use std::fs::File;
@@ -44,28 +45,19 @@ pub(super) async fn commit(agent: &AgentService, request: CommitRequest) -> Resu
     let layer = read(agent, &chosen, pack).await?;
     let expected = agent.images.clone();
     let made = agent.machine.blocking(move |machine| {
-        let base = machine
-            .images
-            .image(&chosen.task.image.context("image not found in the cluster")?.digest.parse()?)?;
+        let base = chosen.task.image.context("image not found in the cluster")?;
+        let base = machine.images.image(&base.digest.parse()?)?;
         let made = machine.images.commit(&base, layer, &commit)?;
         expected.pending_imports.insert(made.reference.pinned(&made.image.manifest).to_string());
         Ok(made)
     });
-    let ImportedImage { reference, image } = made.await.map_err(|error| internal_error(&error))?;
+    let made = made.await.map_err(rpc::internal)?;
     images::refresh(&agent.images).await;
-    Ok(Image {
-        reference: reference.to_string(),
-        digest: image.manifest.to_string(),
-        size_bytes: image.size_bytes(),
-        nodes: vec![agent.machine.config.name.to_string()],
-        imported_ms: unix_ms(),
-    })
+    Ok(describe(&agent.machine, &made))
 }
 
 fn new_name(text: &str) -> Result<ImageReference, Status> {
-    let name: ImageReference = text
-        .parse()
-        .map_err(|error| Status::invalid_argument(format!("invalid image name {text:?}: {error}")))?;
+    let name = parse_reference(text)?;
     match name.digest() {
         None => Ok(name),
         Some(_) => Err(Status::invalid_argument(format!(
@@ -91,7 +83,7 @@ async fn read<T: Send + 'static>(
             chosen.precondition_error("exited or migrated while its files were being read; try again")
         );
     }
-    result.map_err(|error| internal_error(&error))
+    result.map_err(rpc::internal)
 }
 
 /// Packs the writable layer into an unnamed temporary file, so that a crash leaves nothing behind.

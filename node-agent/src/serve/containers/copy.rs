@@ -4,8 +4,9 @@
 //! A migration doesn't freeze the helper and could miss its writes, so a copy fails as soon as the task
 //! starts migrating.
 
+use crate::rpc::{ResponseSender, ResponseStream};
+use crate::serve::AgentService;
 use crate::serve::selected::SelectedContainer;
-use crate::serve::{AgentService, ResponseStream};
 use container_runtime::CopyRequest;
 use dray_model::MigrationPhase;
 use dray_model::assignment::Assignment;
@@ -16,7 +17,6 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::ReaderStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
@@ -29,7 +29,6 @@ const CHUNK_BYTES: usize = 64 << 10;
 const MIGRATING_MESSAGE: &str =
     "is being migrated or removed; retry the copy once it is running on its new node";
 
-type ResponseSender = mpsc::Sender<Result<CopyResponse, Status>>;
 type Upload = Streaming<CopyInRequest>;
 
 pub(super) async fn copy_out(
@@ -79,7 +78,7 @@ async fn start_copy(
         let _ =
             answer.send(done.map(|done| CopyResponse { message: Some(ResponseMessage::Done(done)) })).await;
     });
-    Ok(ReceiverStream::new(answers))
+    Ok(answers.into())
 }
 
 fn is_migrating_or_gone(chosen: &SelectedContainer, assignment: &Assignment) -> bool {
@@ -93,7 +92,7 @@ fn is_migrating_or_gone(chosen: &SelectedContainer, assignment: &Assignment) -> 
 async fn drive_helper(
     mut helper: Child,
     upload: Option<Upload>,
-    answer: &ResponseSender,
+    answer: &ResponseSender<CopyResponse>,
 ) -> Result<CopyDone, Status> {
     let feeding = upload.zip(helper.stdin.take()).map(|(upload, stdin)| tokio::spawn(feed(upload, stdin)));
     let _feeding = feeding.map(AbortOnDropHandle::new);
@@ -116,7 +115,7 @@ async fn feed(mut upload: Upload, mut stdin: ChildStdin) -> std::io::Result<()> 
     Ok(())
 }
 
-async fn pump(stdout: ChildStdout, answer: &ResponseSender) -> std::io::Result<()> {
+async fn pump(stdout: ChildStdout, answer: &ResponseSender<CopyResponse>) -> std::io::Result<()> {
     let mut chunks = ReaderStream::with_capacity(stdout, CHUNK_BYTES);
     while let Some(chunk) = chunks.try_next().await? {
         let sent = answer.send(Ok(CopyResponse { message: Some(ResponseMessage::Chunk(chunk)) })).await;

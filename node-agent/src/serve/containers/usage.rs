@@ -1,8 +1,9 @@
 //! Lists a container's processes (`top`) and reports containers' resource usage (`stats`).
 
 use crate::machine::Machine;
+use crate::rpc;
+use crate::serve::AgentService;
 use crate::serve::selected::SelectedContainer;
-use crate::serve::{AgentService, internal_error};
 use anyhow::Result;
 use container_runtime::ProcessInfo;
 use dray_linux::clock::boot_ms;
@@ -16,7 +17,7 @@ pub(super) async fn top(agent: &AgentService, wanted: &ContainerRef) -> Result<T
         let all = machine.cgroups.instance(&chosen.name).processes()?;
         Ok(all.into_iter().map(process).collect())
     });
-    Ok(TopResponse { processes: listed.await.map_err(|error| internal_error(&error))? })
+    Ok(TopResponse { processes: listed.await.map_err(rpc::internal)? })
 }
 
 fn process(facts: ProcessInfo) -> ContainerProcess {
@@ -37,10 +38,7 @@ pub(super) async fn stats(agent: &AgentService, tasks: &[String]) -> Result<Stat
     let read = agent.machine.blocking(move |machine| {
         all.iter().filter_map(|chosen| counters(machine, chosen).transpose()).collect()
     });
-    Ok(StatsResponse {
-        containers: read.await.map_err(|error| internal_error(&error))?,
-        warnings: Vec::new(),
-    })
+    Ok(StatsResponse { containers: read.await.map_err(rpc::internal)?, warnings: Vec::new() })
 }
 
 /// Reads one container's usage counters. Returns `None` if the container has no processes.

@@ -1,0 +1,92 @@
+//! Building blocks of the agent's gRPC calls and handlers: clients, response streams and error statuses.
+
+use crate::machine::Machine;
+use anyhow::{Result, anyhow};
+use bytes::Bytes;
+use dray_model::NodeName;
+use dray_proto::connect::ExpectedPeer;
+use dray_proto::tls::Peer;
+use dray_proto::v1::peer_client::PeerClient;
+use std::fmt::Display;
+use std::io::{self, BufWriter, Write};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::transport::Channel;
+
+/// Maximum payload size of one gRPC message that carries part of an image, a volume or a checkpoint file.
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+
+/// The response stream of a server-streaming RPC.
+pub(crate) type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
+/// The sending end of a [`ResponseStream`]. A send fails only if the client has disconnected.
+pub(crate) type ResponseSender<T> = mpsc::Sender<Result<T, Status>>;
+
+/// Creates a client with its own connection to the agent of `node`, which must be the one that answers at
+/// `address`.
+pub(crate) fn peer_client(
+    machine: &Machine,
+    node: &NodeName,
+    address: impl Display,
+) -> Result<PeerClient<Channel>> {
+    let expected = ExpectedPeer::Exactly(Peer::Node(node.clone()));
+    Ok(PeerClient::new(machine.credentials.channel_to(&address.to_string(), expected)?))
+}
+
+/// Converts the status that a server returned to an error with only its message.
+pub(crate) fn remote_error(status: Status) -> anyhow::Error {
+    anyhow!("{}", status.message())
+}
+
+pub(crate) fn internal(error: impl Display) -> Status {
+    Status::internal(format!("{error:#}"))
+}
+
+pub(crate) fn invalid_argument(error: impl Display) -> Status {
+    Status::invalid_argument(format!("{error:#}"))
+}
+
+pub(crate) fn aborted(error: impl Display) -> Status {
+    Status::aborted(format!("{error:#}"))
+}
+
+/// Streams the responses that `work` sends from a blocking thread. If `work` fails, the stream ends with the
+/// status that `to_status` makes of the error.
+pub(crate) fn stream_from_thread<T: Send + 'static>(
+    to_status: fn(anyhow::Error) -> Status,
+    work: impl FnOnce(&ResponseSender<T>) -> Result<()> + Send + 'static,
+) -> ResponseStream<T> {
+    let (responses, stream) = mpsc::channel(4);
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = work(&responses) {
+            let _ = responses.blocking_send(Err(to_status(error)));
+        }
+    });
+    stream.into()
+}
+
+/// Returns a writer that splits its input into chunks, wraps each with `message` and sends it to the channel
+/// `to`. Blocks while the channel is full.
+pub(crate) fn chunk_writer<M>(to: &mpsc::Sender<M>, message: fn(Bytes) -> M) -> impl Write {
+    BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { to, message })
+}
+
+struct ChunkWriter<'a, M> {
+    to: &'a mpsc::Sender<M>,
+    message: fn(Bytes) -> M,
+}
+
+impl<M> Write for ChunkWriter<'_, M> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let part = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        let message = (self.message)(Bytes::copy_from_slice(part));
+        self.to
+            .blocking_send(message)
+            .map_err(|_| io::Error::other("connection closed while sending data"))?;
+        Ok(part.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
