@@ -8,24 +8,28 @@ use super::{ReportSources, SessionContext};
 use crate::handle::NodeMessage;
 use crate::instance::stored_volumes;
 use crate::machine::NodeAddressing;
+use crate::transfer::LiveProgress;
 use crate::usage;
 use agent_core::StatusReports;
 use agent_core::report::checkpoint_file_reports;
 use anyhow::{Context as _, Result, bail};
 use dray_linux::clock::{boot_ms, unix_ms};
 use dray_model::assignment::{Assignment, AssignmentDiff, ImageReport, ReplicaReport, ReplicationOutcome};
-use dray_model::ids::CheckpointName;
+use dray_model::ids::{CheckpointName, MigrationId};
 use dray_model::{LogPosition, VolumeDir};
 use dray_proto::convert::{histories_from_wire, report_with_histories};
 use dray_proto::discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
 use dray_proto::v1::agent_message::Message as ToScheduler;
 use dray_proto::v1::scheduler_message::Message as FromScheduler;
-use dray_proto::v1::{AgentMessage, Heartbeat, Hello, Report, SchedulerMessage, TransferProgress, Welcome};
+use dray_proto::v1::{
+    AgentMessage, Heartbeat, Hello, Report, SchedulerMessage, TransferProgress, VolumeOnDisk, Welcome,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::Streaming;
 
@@ -75,12 +79,9 @@ async fn attach(
         agent.node.warn("VolumesUnreadable", format!("failed to list this node's volumes: {error:#}"));
         BTreeMap::new()
     });
-    let stored = |image: &Metadata| dray_proto::v1::VolumeOnDisk {
-        size_bytes: image.len(),
-        modified_ms: u64::try_from(
-            image.mtime().saturating_mul(1000).saturating_add(image.mtime_nsec() / 1_000_000),
-        )
-        .unwrap_or(0),
+    let stored = |image: &Metadata| {
+        let modified_ms = image.mtime().saturating_mul(1000).saturating_add(image.mtime_nsec() / 1_000_000);
+        VolumeOnDisk { size_bytes: image.len(), modified_ms: u64::try_from(modified_ms).unwrap_or(0) }
     };
     let volumes = volumes.into_iter().map(|(dir, image)| (dir.into(), stored(&image))).collect();
     let hello = Hello { seen: agent.node.assignment().position.map(Into::into), volumes, ..hello.into() };
@@ -98,17 +99,21 @@ struct Session {
     heartbeat: Duration,
     lease: Duration,
     assignment: Assignment,
-    sent: StatusReports,
-    sent_images: BTreeMap<String, ImageReport>,
-    /// The checkpoint files reported to the leader. `None` until the initial full list has been sent.
-    sent_checkpoints: Option<BTreeMap<CheckpointName, String>>,
-    /// The deleted volumes reported to the leader.
-    sent_volumes: BTreeSet<VolumeDir>,
-    /// The volume replication outcomes reported to the leader.
-    sent_replicas: BTreeMap<VolumeDir, ReplicationOutcome>,
+    sent: Sent,
     /// Send times of unacknowledged heartbeats, by sequence number.
     pending_heartbeats: BTreeMap<u64, u64>,
     sequence: u64,
+}
+
+/// What a session has reported to the leader so far.
+#[derive(Default)]
+struct Sent {
+    reports: Arc<StatusReports>,
+    images: BTreeMap<String, ImageReport>,
+    /// `None` until the initial full list has been sent.
+    checkpoints: Option<BTreeMap<CheckpointName, String>>,
+    discarded_volumes: BTreeSet<VolumeDir>,
+    replicas: BTreeMap<VolumeDir, ReplicationOutcome>,
 }
 
 impl Session {
@@ -126,9 +131,8 @@ impl Session {
         };
         // The scheduler has already checked the log position. Check again, because this node's containers are
         // at stake.
-        let position = LogPosition::from(
-            welcome.position.context("scheduler's welcome message has no Raft log position")?,
-        );
+        let position: LogPosition =
+            welcome.position.context("scheduler's welcome message has no Raft log position")?.into();
         agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
         let (place, lease_ms) = (parse_addressing(&welcome)?, welcome.lease_ms);
         agent.node.send(NodeMessage::Joined { place, lease_ms }).await;
@@ -140,11 +144,7 @@ impl Session {
             incoming,
             sources,
             assignment: Assignment::default(),
-            sent: StatusReports::default(),
-            sent_images: BTreeMap::new(),
-            sent_checkpoints: None,
-            sent_volumes: BTreeSet::new(),
-            sent_replicas: BTreeMap::new(),
+            sent: Sent::default(),
             pending_heartbeats: BTreeMap::new(),
             sequence: 0,
         })
@@ -175,33 +175,16 @@ impl Session {
                 _ = beat.tick() => self.send_heartbeat().await?,
                 _ = progress_tick.tick() => {
                     self.report_progress().await?;
-                    self.report_warnings().await?;
+                    self.report(Report { warnings: self.agent.node.take_warnings(), ..Report::default() }).await?;
                 }
-                changed = self.sources.reports.changed() => {
-                    changed?;
-                    self.report().await?;
-                }
-                changed = self.sources.images.changed() => {
-                    changed?;
-                    self.report_images().await?;
-                }
-                changed = self.sources.checkpoints.changed() => {
-                    changed?;
-                    self.report_checkpoints().await?;
-                }
-                changed = self.sources.discarded_volumes.changed() => {
-                    changed?;
-                    self.report_volumes().await?;
-                }
-                changed = self.sources.replicated_volumes.changed() => {
-                    changed?;
-                    self.report_replicas().await?;
-                }
+                now = changed(&mut self.sources.reports) => self.report_status(now?).await?,
+                now = changed(&mut self.sources.images) => self.report_images(now?).await?,
+                now = changed(&mut self.sources.checkpoints) => self.report_checkpoints(now?).await?,
+                now = changed(&mut self.sources.discarded_volumes) => self.report_volumes(now?).await?,
+                now = changed(&mut self.sources.replicated_volumes) => self.report_replicas(now?).await?,
                 _ = usage.changed() => has_sent_histories |= self.report_usage(has_sent_histories).await?,
-                changed = self.sources.disk_pressure.changed() => {
-                    changed?;
-                    let disk_pressure = *self.sources.disk_pressure.borrow_and_update();
-                    self.send(ToScheduler::Report(Report { disk_pressure, ..Report::default() })).await?;
+                now = changed(&mut self.sources.disk_pressure) => {
+                    self.send(ToScheduler::Report(Report { disk_pressure: now?, ..Report::default() })).await?;
                 }
             }
         }
@@ -269,72 +252,47 @@ impl Session {
         self.send(ToScheduler::Heartbeat(Heartbeat { sequence: self.sequence, generation })).await
     }
 
-    async fn report(&mut self) -> Result<()> {
-        let now = StatusReports::clone(&self.sources.reports.borrow_and_update());
-        let update = now.since(&self.sent);
-        if !update.is_empty() {
-            let report = Report {
-                tasks: update.tasks.into_values().map(Into::into).collect(),
-                migrations: update.migrations.into_values().map(Into::into).collect(),
-                checkpoints: update.checkpoints.into_values().map(Into::into).collect(),
-                ..Report::default()
-            };
-            self.send(ToScheduler::Report(report)).await?;
-        }
-        self.sent = now;
-        Ok(())
+    async fn report_status(&mut self, now: Arc<StatusReports>) -> Result<()> {
+        let update = now.since(&self.sent.reports);
+        self.sent.reports = now;
+        let tasks = update.tasks.into_values().map(Into::into).collect();
+        let migrations = update.migrations.into_values().map(Into::into).collect();
+        let checkpoints = update.checkpoints.into_values().map(Into::into).collect();
+        self.report(Report { tasks, migrations, checkpoints, ..Report::default() }).await
     }
 
-    async fn report_images(&mut self) -> Result<()> {
-        let now = self.sources.images.borrow_and_update().clone();
-        let new = now.iter().filter(|(name, image)| self.sent_images.get(*name) != Some(image));
-        let gone = self.sent_images.iter().filter(|(name, _)| !now.contains_key(*name));
+    async fn report_images(&mut self, now: BTreeMap<String, ImageReport>) -> Result<()> {
+        let new = now.iter().filter(|(name, image)| self.sent.images.get(*name) != Some(image));
+        let gone = self.sent.images.iter().filter(|(name, _)| !now.contains_key(*name));
         let gone = gone.map(|(_, image)| ImageReport { removed: true, ..image.clone() });
-        let images: Vec<_> = new.map(|(_, image)| image.clone()).chain(gone).map(Into::into).collect();
-        if !images.is_empty() {
-            self.send(ToScheduler::Report(Report { images, ..Report::default() })).await?;
-        }
-        self.sent_images = now;
-        Ok(())
+        let images = new.map(|(_, image)| image.clone()).chain(gone).map(Into::into).collect();
+        self.sent.images = now;
+        self.report(Report { images, ..Report::default() }).await
     }
 
-    async fn report_checkpoints(&mut self) -> Result<()> {
-        let now = self.sources.checkpoints.borrow_and_update().clone();
-        let all_checkpoints = self.sent_checkpoints.is_none();
-        let sent = self.sent_checkpoints.take().unwrap_or_default();
-        let checkpoints =
+    async fn report_checkpoints(&mut self, now: BTreeMap<CheckpointName, String>) -> Result<()> {
+        let all_checkpoints = self.sent.checkpoints.is_none();
+        let sent = self.sent.checkpoints.take().unwrap_or_default();
+        let changes =
             checkpoint_file_reports(&now, &sent, &self.assignment, self.agent.machine.config.listen);
-        let checkpoints: Vec<_> = checkpoints.into_iter().map(Into::into).collect();
-        if all_checkpoints || !checkpoints.is_empty() {
-            self.send(ToScheduler::Report(Report { checkpoints, all_checkpoints, ..Report::default() }))
-                .await?;
-        }
-        self.sent_checkpoints = Some(now);
-        Ok(())
+        let checkpoints = changes.into_iter().map(Into::into).collect();
+        self.sent.checkpoints = Some(now);
+        self.report(Report { checkpoints, all_checkpoints, ..Report::default() }).await
     }
 
-    async fn report_volumes(&mut self) -> Result<()> {
-        let now = self.sources.discarded_volumes.borrow_and_update().clone();
-        let new = now.difference(&self.sent_volumes).map(ToString::to_string);
-        let discarded_volumes: Vec<_> = new.collect();
-        if !discarded_volumes.is_empty() {
-            self.send(ToScheduler::Report(Report { discarded_volumes, ..Report::default() })).await?;
-        }
-        self.sent_volumes = now;
-        Ok(())
+    async fn report_volumes(&mut self, now: BTreeSet<VolumeDir>) -> Result<()> {
+        let discarded_volumes =
+            now.difference(&self.sent.discarded_volumes).map(ToString::to_string).collect();
+        self.sent.discarded_volumes = now;
+        self.report(Report { discarded_volumes, ..Report::default() }).await
     }
 
-    async fn report_replicas(&mut self) -> Result<()> {
-        let now = self.sources.replicated_volumes.borrow_and_update().clone();
-        let new = now.iter().filter(|(dir, outcome)| self.sent_replicas.get(*dir) != Some(outcome));
-        let replicas: Vec<_> = new
-            .map(|(dir, outcome)| ReplicaReport { dir: dir.clone(), outcome: outcome.clone() }.into())
-            .collect();
-        if !replicas.is_empty() {
-            self.send(ToScheduler::Report(Report { replicas, ..Report::default() })).await?;
-        }
-        self.sent_replicas = now;
-        Ok(())
+    async fn report_replicas(&mut self, now: BTreeMap<VolumeDir, ReplicationOutcome>) -> Result<()> {
+        let new = now.iter().filter(|(dir, outcome)| self.sent.replicas.get(*dir) != Some(outcome));
+        let new = new.map(|(dir, outcome)| ReplicaReport { dir: dir.clone(), outcome: outcome.clone() });
+        let replicas = new.map(Into::into).collect();
+        self.sent.replicas = now;
+        self.report(Report { replicas, ..Report::default() }).await
     }
 
     /// Reports resource usage and returns whether anything was sent. A session's first report includes the
@@ -348,36 +306,31 @@ impl Session {
         self.send(ToScheduler::Usage(report)).await.map(|()| true)
     }
 
-    async fn report_warnings(&self) -> Result<()> {
-        let warnings = self.agent.node.take_warnings();
-        if warnings.is_empty() {
-            return Ok(());
-        }
-        self.send(ToScheduler::Report(Report { warnings, ..Report::default() })).await
-    }
-
     /// Reports the transfer progress of ongoing migrations, if any.
     async fn report_progress(&self) -> Result<()> {
-        let migrations: Vec<_> = self
-            .sources
-            .transfers
-            .borrow()
-            .iter()
-            .map(|(id, watched)| (*id, watched.current()).into())
-            .collect();
+        let progress = |(id, live): (&MigrationId, &LiveProgress)| (*id, live.current()).into();
+        let migrations: Vec<_> = self.sources.transfers.borrow().iter().map(progress).collect();
         if migrations.is_empty() {
             return Ok(());
         }
         self.send(ToScheduler::Progress(TransferProgress { migrations })).await
     }
 
-    async fn send(&self, what: ToScheduler) -> Result<()> {
-        self.outgoing.send(message(what)).await.context("the connection to the leader is closed")
+    /// Sends a report unless it is empty.
+    async fn report(&self, report: Report) -> Result<()> {
+        if report == Report::default() { Ok(()) } else { self.send(ToScheduler::Report(report)).await }
+    }
+
+    async fn send(&self, message: ToScheduler) -> Result<()> {
+        let sent = self.outgoing.send(AgentMessage { message: Some(message) }).await;
+        sent.context("the connection to the leader is closed")
     }
 }
 
-fn message(message: ToScheduler) -> AgentMessage {
-    AgentMessage { message: Some(message) }
+/// Waits until a value changes, and returns the new one. Cancel-safe.
+async fn changed<T: Clone>(source: &mut watch::Receiver<T>) -> Result<T> {
+    source.changed().await?;
+    Ok(source.borrow_and_update().clone())
 }
 
 fn parse_addressing(welcome: &Welcome) -> Result<NodeAddressing> {
