@@ -15,7 +15,7 @@ use tokio::sync::watch;
 #[derive(Debug, Clone)]
 pub(crate) struct Catalog {
     path: Arc<Path>,
-    current: Arc<watch::Sender<Arc<catalog::Catalog>>>,
+    current: watch::Sender<Arc<catalog::Catalog>>,
 }
 
 impl Catalog {
@@ -23,7 +23,7 @@ impl Catalog {
     pub(crate) fn open(machine: &Machine) -> Catalog {
         let path: PathBuf = machine.config.run_dir.join("catalog.json");
         let known: catalog::Catalog = read_json(&path).ok().flatten().unwrap_or_default();
-        Catalog { path: path.into(), current: Arc::new(watch::Sender::new(Arc::new(known))) }
+        Catalog { path: path.into(), current: watch::Sender::new(Arc::new(known)) }
     }
 
     pub(crate) fn current(&self) -> Arc<catalog::Catalog> {

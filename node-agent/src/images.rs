@@ -63,10 +63,9 @@ impl Drop for GcGuard {
 
 impl Images {
     pub(crate) fn new(machine: &Machine, node: &NodeHandle) -> Images {
-        let (machine, node) = (machine.clone(), node.clone());
         Images {
-            machine,
-            node,
+            machine: machine.clone(),
+            node: node.clone(),
             stored: watch::Sender::default(),
             pending_imports: PendingImports::new(),
             fetches: Arc::default(),
@@ -93,10 +92,6 @@ impl Images {
         let fetching = fetches.get(digest).and_then(Weak::upgrade).unwrap_or_else(new);
         fetches.insert(digest.clone(), Arc::downgrade(&fetching));
         fetching
-    }
-
-    fn gc_guard(&self) -> GcGuard {
-        GcGuard(self.pull_ended.clone())
     }
 }
 

@@ -15,6 +15,7 @@ pub(crate) use config::{Config, Encryption};
 use crate::failpoint;
 use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, anyhow};
+use config::Tls;
 use container_checkpoint::criu::Criu;
 use container_image::ImageStore;
 use container_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
@@ -98,11 +99,7 @@ impl Machine {
         }
         ids::ensure_unchanged(&config)?;
         let limits = NodeLimits::from_config(&config)?;
-        let files = CertificateFiles {
-            ca: config.tls.ca.clone(),
-            cert: config.tls.cert.clone(),
-            key: config.tls.key.clone(),
-        };
+        let Tls { ca, cert, key } = config.tls.clone();
         let mut about = about(&config, &limits, &version.unwrap_or_default(), layout(&cgroups))?;
         let is_encrypted = config.encryption == Encryption::Wireguard;
         about.capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
@@ -113,7 +110,7 @@ impl Machine {
         }
         Ok(Machine(Arc::new(Facilities {
             about,
-            credentials: Credentials::load(&files)?,
+            credentials: Credentials::load(&CertificateFiles { ca, cert, key })?,
             runtime: Runtime::new(dir("containers"), run_dir)?,
             cgroups,
             images: ImageStore::open(dir("images"))

@@ -21,7 +21,6 @@ use dray_model::ids::{InstanceId, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -56,15 +55,12 @@ struct AppliedState {
 #[derive(Debug, Clone)]
 pub(crate) struct PolicyEnforcer {
     catalog: Catalog,
-    firewall: Arc<watch::Sender<FirewallStatus>>,
+    firewall: watch::Sender<FirewallStatus>,
 }
 
 impl PolicyEnforcer {
     pub(crate) fn new(catalog: &Catalog) -> PolicyEnforcer {
-        PolicyEnforcer {
-            catalog: catalog.clone(),
-            firewall: Arc::new(watch::Sender::new(FirewallStatus::default())),
-        }
+        PolicyEnforcer { catalog: catalog.clone(), firewall: watch::Sender::default() }
     }
 
     /// Waits until the firewall rules cover a task instance. If the firewall is unavailable, fails for tasks
@@ -93,32 +89,29 @@ impl PolicyEnforcer {
     /// the firewalls of their nodes must admit the task.
     async fn wait_for_catalog(&self, task: &TaskId) {
         let has_task = |service: &catalog::Service| service.tasks.contains_key(&task.slot);
-        let mut known = self.catalog.watch();
+        self.wait_for_propagation(|catalog| catalog.services.get(&task.workload).is_some_and(has_task)).await;
+    }
+
+    /// Waits until this node's catalog reflects a change, and then for the other nodes to learn of it.
+    async fn wait_for_propagation(&self, is_reflected: impl Fn(&catalog::Catalog) -> bool) {
         // Ignore a timeout: the catalog isn't updated while no scheduler is reachable.
-        let _ = timeout(
-            CATALOG_TIMEOUT,
-            known.wait_for(|catalog| catalog.services.get(&task.workload).is_some_and(has_task)),
-        )
-        .await;
+        let _ =
+            timeout(CATALOG_TIMEOUT, self.catalog.watch().wait_for(|catalog| is_reflected(catalog))).await;
         sleep(CATALOG_PROPAGATION_DELAY).await;
     }
 
     /// Waits until no node routes new connections to a task that is about to stop. Returns at once if no
     /// other task is ready to serve.
     pub(crate) async fn wait_for_deregistration(&self, task: &TaskId) {
-        let mut known = self.catalog.watch();
         let member = |catalog: &catalog::Catalog| {
             Some(catalog.services.get(&task.workload)?.tasks.get(&task.slot)?.ready)
         };
         let has_others = |service: &catalog::Service| {
             service.tasks.iter().any(|(slot, other)| *slot != task.slot && other.ready)
         };
-        if !self.catalog.current().services.get(&task.workload).is_some_and(has_others) {
-            return;
+        if self.catalog.current().services.get(&task.workload).is_some_and(has_others) {
+            self.wait_for_propagation(|catalog| member(catalog) != Some(true)).await;
         }
-        // Ignore a timeout: the catalog isn't updated while no scheduler is reachable.
-        let _ = timeout(CATALOG_TIMEOUT, known.wait_for(|catalog| member(catalog) != Some(true))).await;
-        sleep(CATALOG_PROPAGATION_DELAY).await;
     }
 
     /// Keeps the kernel's firewall, service IPs and published ports in sync with the node's assignment and
@@ -169,15 +162,9 @@ impl PolicyEnforcer {
 
     /// Replaces the firewall rules. Returns the rules if the kernel accepted them.
     async fn apply_firewall(&self, machine: &Machine, rules: FirewallRules) -> Option<FirewallRules> {
-        let guarded = machine
-            .blocking(move |machine| {
-                Ok((machine.network()?.apply_firewall(&rules).map_err(|e| anyhow!(e)), rules))
-            })
-            .await;
-        let (failure, rules) = match guarded {
-            Ok((Ok(()), rules)) => (None, Some(rules)),
-            Ok((Err(error), _)) | Err(error) => (Some(format!("{error:#}")), None),
-        };
+        let apply = move |machine: &Machine| Ok(machine.network()?.apply_firewall(&rules).map(|()| rules)?);
+        let applied = machine.blocking(apply).await;
+        let (failure, rules) = (applied.as_ref().err().map(|error| format!("{error:#}")), applied.ok());
         if let Some(failure) = &failure {
             tracing::error!(
                 "failed to install firewall rules, so this node's containers are not isolated from each other: {failure}"
@@ -221,18 +208,13 @@ fn open_services(machine: &Machine, catalog: &Catalog) -> Option<ServiceTable> {
         services.attach(&cgroup, spec.services, spec.resolver)?;
         anyhow::Ok(services)
     };
-    open()
-        .inspect_err(|error| {
-            tracing::error!("service IPs are unavailable to containers on this node: {error:#}")
-        })
-        .ok()
+    let log =
+        |error: &_| tracing::error!("service IPs are unavailable to containers on this node: {error:#}");
+    open().inspect_err(log).ok()
 }
 
 /// The parent cgroup of all containers in the cgroup v2 hierarchy.
 fn unified(machine: &Machine) -> Option<PathBuf> {
-    let hierarchies = &machine.cgroups.cgroup().hierarchies;
-    hierarchies
-        .iter()
-        .find(|hierarchy| hierarchy.version == CgroupVersion::V2)
-        .map(|hierarchy| hierarchy.dir.clone())
+    let mut hierarchies = machine.cgroups.cgroup().hierarchies.iter();
+    Some(hierarchies.find(|hierarchy| hierarchy.version == CgroupVersion::V2)?.dir.clone())
 }

@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum number of health probes that are being launched at the same time on this node.
 const MAX_CONCURRENT_PROBES: usize = 8;
@@ -64,18 +64,14 @@ pub(crate) struct Prober {
 
 impl Prober {
     pub(crate) fn new(machine: &Machine, node: &NodeHandle, turns: &ProbeLocks) -> Prober {
-        Prober {
-            machine: machine.clone(),
-            node: node.clone(),
-            locks: turns.clone(),
-            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
-        }
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
+        Prober { machine: machine.clone(), node: node.clone(), locks: turns.clone(), permits }
     }
 }
 
 /// Starts and stops probing as containers start and exit. Runs for the lifetime of the agent.
 pub(crate) async fn run_probes(prober: Prober, mut runs: watch::Receiver<BTreeSet<ContainerRun>>) {
-    let mut examined: BTreeMap<ContainerRun, DropGuard> = BTreeMap::new();
+    let mut examined: BTreeMap<ContainerRun, AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
         let now = runs.borrow_and_update().clone();
         examined.retain(|run, _| now.contains(run));
@@ -88,22 +84,14 @@ pub(crate) async fn run_probes(prober: Prober, mut runs: watch::Receiver<BTreeSe
     }
 }
 
-/// Starts the health probes of a task's containers. Probing stops when the returned guard is dropped.
-fn spawn_probes(prober: Prober, id: InstanceId) -> DropGuard {
-    let cancel = CancellationToken::new();
-    let cancelled = cancel.clone();
-    tokio::spawn(async move {
-        tokio::select! {
-            // Dropping the other arm aborts any probe in flight.
-            () = cancelled.cancelled() => {}
-            examined = probe_task(&prober, &id) => {
-                if let Err(error) = examined {
-                    tracing::warn!(instance = %id, "failed to run health probes: {error:#}");
-                }
-            }
+/// Starts the health probes of a task's containers. Dropping the returned handle stops them, and aborts any
+/// probe in flight.
+fn spawn_probes(prober: Prober, id: InstanceId) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        if let Err(error) = probe_task(&prober, &id).await {
+            tracing::warn!(instance = %id, "failed to run health probes: {error:#}");
         }
-    });
-    cancel.drop_guard()
+    }))
 }
 
 /// Initializes the health probe results of a task that has just started, and returns its health. A failure to
@@ -213,15 +201,13 @@ async fn probe_container(prober: &Prober, id: &InstanceContainer, task: TaskAssi
     let separately = !id.is_main() && restarts_separately(&task.template.restart);
     let known = load_health(&prober.machine, id);
     let mut checkup = known.map_or_else(|| ProbeResults::resume(unix_ms()), |known| known.results);
-    let mut all: Vec<ScheduledProbe> = [ProbeKind::Readiness, ProbeKind::Liveness]
-        .into_iter()
-        .filter_map(|role| Some((role, probes.get(role)?.clone())))
-        .map(|(role, probe)| ScheduledProbe {
-            at: Instant::now() + initial_delay(&id.instance, &checkup, role, &probe),
-            role,
-            probe,
-        })
-        .collect();
+    let schedule = |role| {
+        let probe = probes.get(role)?.clone();
+        let at = Instant::now() + initial_delay(&id.instance, &checkup, role, &probe);
+        Some(ScheduledProbe { at, role, probe })
+    };
+    let mut all: Vec<_> =
+        [ProbeKind::Readiness, ProbeKind::Liveness].into_iter().filter_map(schedule).collect();
     loop {
         let Some(due) = all.iter_mut().min_by_key(|due| due.at) else { return Ok(()) };
         sleep_until(due.at).await;
@@ -247,12 +233,8 @@ async fn probe_container(prober: &Prober, id: &InstanceContainer, task: TaskAssi
 /// Delay before a container's first probe. Containers that have already passed a probe get a jittered delay,
 /// so that an agent restart doesn't probe them all at once.
 fn initial_delay(id: &InstanceId, checkup: &ProbeResults, role: ProbeKind, probe: &Probe) -> Duration {
-    match checkup.get(role).succeeded {
-        true => probe
-            .interval
-            .mul_f64(f64::from(crc32fast::hash(id.to_string().as_bytes())) / f64::from(u32::MAX)),
-        false => Duration::ZERO,
-    }
+    let jitter = f64::from(crc32fast::hash(id.to_string().as_bytes())) / f64::from(u32::MAX);
+    if checkup.get(role).succeeded { probe.interval.mul_f64(jitter) } else { Duration::ZERO }
 }
 
 /// Runs a probe once. Returns `None` if the container is frozen and therefore can't respond.

@@ -73,12 +73,8 @@ impl Secrets {
             };
             contents.insert(source.clone(), content);
         }
-        Ok(FetchedSecrets {
-            instance: id.clone(),
-            container: container.clone(),
-            root_id: self.machine.root_id(task.ip)?,
-            contents,
-        })
+        let root_id = self.machine.root_id(task.ip)?;
+        Ok(FetchedSecrets { instance: id.clone(), container: container.clone(), root_id, contents })
     }
 
     /// Writes the secret files and environment variables for a container that is being created.
@@ -133,12 +129,8 @@ impl Secrets {
     /// Requests a secret or config from all schedulers concurrently and takes the first success, so that an
     /// unreachable scheduler doesn't delay a container's start.
     async fn fetch_from_any(&self, source: &SecretRef) -> Result<SecretContent> {
-        let requests = self
-            .machine
-            .config
-            .schedulers
-            .iter()
-            .map(|scheduler| Box::pin(self.fetch_from(*scheduler, source)));
+        let schedulers = self.machine.config.schedulers.iter();
+        let requests = schedulers.map(|scheduler| Box::pin(self.fetch_from(*scheduler, source)));
         let answer = futures::future::select_ok(requests).await;
         Ok(answer.with_context(|| format!("failed to fetch {} {}", source.id.kind, source.reference()))?.0)
     }

@@ -57,8 +57,7 @@ pub(crate) use usage::measure;
 
 /// Returns whether a task is being migrated or checkpointed.
 pub(crate) fn is_in_transfer(assignment: &Assignment, task: &TaskId) -> bool {
-    let takes =
-        |volume_assignment: &CheckpointAction| matches!(volume_assignment, CheckpointAction::Take { .. });
+    let takes = |action: &CheckpointAction| matches!(action, CheckpointAction::Take { .. });
     assignment.migrations.values().any(|migration| migration.task.task == *task)
         || assignment.checkpoints.values().any(|c| c.subject.task == *task && takes(&c.action))
 }

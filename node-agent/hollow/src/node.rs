@@ -49,6 +49,7 @@ async fn run_session(
     let LeaderSession { sender, mut receiver, .. } =
         search.attach(hello(name, number), ATTACH_TIMEOUT).await?;
     drop(permit);
+    let send = |message| sender.send(wire::AgentMessage { message: Some(message) });
     let first = receiver.message().await?.and_then(|first| first.message);
     let Some(FromScheduler::Welcome(welcome)) = first else {
         bail!("the scheduler did not start the session with a welcome message")
@@ -63,11 +64,11 @@ async fn run_session(
     loop {
         // Cancel-safe: every arm only waits, so canceling one loses nothing.
         tokio::select! {
-            _ = samples.tick() => sender.send(message(ToScheduler::Usage(usage(&assignment)))).await?,
+            _ = samples.tick() => send(ToScheduler::Usage(usage(&assignment))).await?,
             _ = beats.tick() => {
                 sequence += 1;
                 let generation = assignment.generation;
-                sender.send(message(ToScheduler::Heartbeat(wire::Heartbeat { sequence, generation }))).await?;
+                send(ToScheduler::Heartbeat(wire::Heartbeat { sequence, generation })).await?;
             }
             received = receiver.message() => {
                 match received?.and_then(|received| received.message) {
@@ -77,7 +78,7 @@ async fn run_session(
                     None => return Ok(()),
                 }
                 if let Some(report) = reported.next(&assignment) {
-                    sender.send(message(ToScheduler::Report(report))).await?;
+                    send(ToScheduler::Report(report)).await?;
                 }
             }
         }
@@ -101,10 +102,6 @@ fn usage(assignment: &Assignment) -> wire::UsageReport {
         )
     };
     wire::UsageReport { tasks: assignment.tasks.keys().map(used).collect(), ..Default::default() }
-}
-
-fn message(message: ToScheduler) -> wire::AgentMessage {
-    wire::AgentMessage { message: Some(message) }
 }
 
 /// Builds a simulated node's registration message, for a machine with 64 CPUs and 256 GiB of memory. Its

@@ -34,27 +34,23 @@ pub(super) enum Answer {
 /// trailing dot.
 pub(super) fn answer(catalog: &Catalog, ranges: &ClusterRanges, name: &str, kind: RecordType) -> Answer {
     let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
-    match labels.as_slice() {
+    let known = match labels.as_slice() {
         // RFC 6761: `localhost` names always resolve to the loopback address.
-        [.., "localhost"] => records(vec![Ipv4Addr::LOCALHOST], kind),
-        [host] => match find(catalog, host) {
-            Some(addresses) => records(addresses, kind),
-            None => Answer::Forward,
-        },
-        ["tasks", workload] => match service(catalog, workload) {
-            Some(service) => records(service.ready().collect(), kind),
-            None => Answer::Forward,
-        },
-        [port, protocol @ ("_tcp" | "_udp"), workload] => match service(catalog, workload) {
-            Some(service) => srv_records(workload, service, port, protocol, kind),
-            None => Answer::Forward,
-        },
-        [d, c, b, a, "in-addr", "arpa"] => match format!("{a}.{b}.{c}.{d}").parse() {
-            Ok(address) => reverse_lookup(catalog, ranges, address, kind),
-            Err(_) => Answer::Forward,
-        },
-        _ => Answer::Forward,
-    }
+        [.., "localhost"] => Some(records(vec![Ipv4Addr::LOCALHOST], kind)),
+        [host] => find(catalog, host).map(|addresses| records(addresses, kind)),
+        ["tasks", workload] => {
+            service(catalog, workload).map(|service| records(service.ready().collect(), kind))
+        }
+        [port, protocol @ ("_tcp" | "_udp"), workload] => {
+            service(catalog, workload).map(|service| srv_records(workload, service, port, protocol, kind))
+        }
+        [d, c, b, a, "in-addr", "arpa"] => {
+            let address = format!("{a}.{b}.{c}.{d}").parse().ok();
+            address.map(|address| reverse_lookup(catalog, ranges, address, kind))
+        }
+        _ => None,
+    };
+    known.unwrap_or(Answer::Forward)
 }
 
 /// Resolves a name in the querying task's `hostAliases`. `target` is what the alias points to: an IP address,
@@ -88,30 +84,24 @@ fn find(catalog: &Catalog, host: &str) -> Option<Vec<Ipv4Addr>> {
 }
 
 fn records(addresses: Vec<Ipv4Addr>, kind: RecordType) -> Answer {
-    let records = addresses.into_iter().map(|address| (TTL_S, RData::A(A(address))));
-    Answer::Records(if matches!(kind, RecordType::A | RecordType::ANY) {
-        records.collect()
-    } else {
-        Vec::new()
-    })
+    of_type(addresses.into_iter().map(|address| RData::A(A(address))), kind)
+}
+
+/// Answers a query for an existing name with those of its records that have the queried type.
+fn of_type(records: impl IntoIterator<Item = RData>, kind: RecordType) -> Answer {
+    let wanted = records.into_iter().filter(|data| kind == RecordType::ANY || kind == data.record_type());
+    Answer::Records(wanted.map(|data| (TTL_S, data)).collect())
 }
 
 /// SRV records for a workload's named port, one per ready task.
 fn srv_records(workload: &str, service: &Service, name: &str, protocol: &str, kind: RecordType) -> Answer {
     let protocol = if protocol == "_tcp" { Protocol::Tcp } else { Protocol::Udp };
-    let port = service
-        .ports
-        .iter()
-        .find(|port| name.strip_prefix('_') == Some(&port.name) && port.protocol == protocol);
+    let mut ports = service.ports.iter();
+    let port = ports.find(|port| name.strip_prefix('_') == Some(&port.name) && port.protocol == protocol);
     let Some(port) = port else { return Answer::NxDomain };
     let ready = service.tasks.iter().filter(|(_, task)| task.ready);
     let targets = ready.filter_map(|(slot, _)| Name::from_ascii(format!("{workload}-{slot}.")).ok());
-    let records = targets.map(|target| (TTL_S, RData::SRV(SRV::new(0, 1, port.port, target))));
-    Answer::Records(if matches!(kind, RecordType::SRV | RecordType::ANY) {
-        records.collect()
-    } else {
-        Vec::new()
-    })
+    of_type(targets.map(|target| RData::SRV(SRV::new(0, 1, port.port, target))), kind)
 }
 
 /// Reverse (PTR) lookup. Cluster addresses are never forwarded, because upstream resolvers don't know them
@@ -126,8 +116,7 @@ fn reverse_lookup(catalog: &Catalog, ranges: &ClusterRanges, address: Ipv4Addr, 
         task.map(|(slot, _)| format!("{name}-{slot}.")).or(own)
     });
     let Some(name) = name.and_then(|name| Name::from_ascii(name).ok()) else { return Answer::NxDomain };
-    let record = (TTL_S, RData::PTR(PTR(name)));
-    Answer::Records(if matches!(kind, RecordType::PTR | RecordType::ANY) { vec![record] } else { Vec::new() })
+    of_type([RData::PTR(PTR(name))], kind)
 }
 
 #[cfg(test)]

@@ -95,11 +95,17 @@ impl Forwarder {
         if is_bare && !asker.has_search_domains {
             return unknown;
         }
-        let asked = if is_bare { relative(&name) } else { name.clone() };
+        let mut asked = name.clone();
+        if is_bare {
+            // Only a relative name is tried with the node's search domains.
+            asked.set_fqdn(false);
+        }
         match asker.look_up(&asked, kind).await {
             Ok(found) => {
-                let records = found.answers().iter().cloned();
-                (ResponseCode::NoError, records.map(|record| renamed(record, &name, is_bare)).collect())
+                let mut records = found.answers().to_vec();
+                // A record that was found through a search domain gets the queried name back.
+                records.iter_mut().filter(|_| is_bare).for_each(|record| record.name = name.clone());
+                (ResponseCode::NoError, records)
             }
             Err(NetError::Dns(DnsError::NoRecordsFound(none))) => (none.response_code, Vec::new()),
             Err(error) => {
@@ -154,10 +160,8 @@ impl Upstreams {
     async fn look_up(&self, name: &Name, kind: RecordType) -> Result<Lookup, NetError> {
         let mut failure = NetError::from("no upstream resolver is configured");
         let is_silent = |one: &&Upstream| one.timed_out.load(Ordering::Relaxed);
-        let first = self
-            .resolvers
-            .iter()
-            .map(|one| (one, if is_silent(&one) { UNRESPONSIVE_UPSTREAM_TIMEOUT } else { UPSTREAM_TIMEOUT }));
+        let limit = |one| if is_silent(&one) { UNRESPONSIVE_UPSTREAM_TIMEOUT } else { UPSTREAM_TIMEOUT };
+        let first = self.resolvers.iter().map(|one| (one, limit(one)));
         // If no other resolver responds, retry the unresponsive ones with the full timeout.
         let again = self.resolvers.iter().filter(is_silent).map(|one| (one, UPSTREAM_TIMEOUT));
         for (one, time_limit) in first.chain(again).collect::<Vec<_>>() {
@@ -174,21 +178,6 @@ impl Upstreams {
         }
         Err(failure)
     }
-}
-
-/// Converts a fully qualified DNS name to a relative one, so that the node's search domains are tried.
-fn relative(name: &Name) -> Name {
-    let mut name = name.clone();
-    name.set_fqdn(false);
-    name
-}
-
-/// Restores the queried name in a record that was found through a search domain.
-fn renamed(mut record: Record, name: &Name, is_bare: bool) -> Record {
-    if is_bare {
-        record.name = name.clone();
-    }
-    record
 }
 
 #[cfg(test)]

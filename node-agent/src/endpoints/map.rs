@@ -55,13 +55,7 @@ impl EndpointMap {
     pub(super) fn new(here: Ipv4Addr, directed: BTreeMap<Ipv4Addr, Ipv4Addr>) -> EndpointMap {
         let reported = |(address, node)| (address, Some(ReportedLocation { node, index: 0 }));
         let followed = directed.into_iter().map(reported).collect();
-        EndpointMap {
-            here,
-            assigned: BTreeMap::new(),
-            generation: 0,
-            followed,
-            unsent: EndpointSubscription::default(),
-        }
+        EndpointMap { here, assigned: BTreeMap::new(), generation: 0, followed, unsent: Default::default() }
     }
 
     /// Looks up which node hosts an overlay IP address. If both the node's assignment and a scheduler's
@@ -81,10 +75,7 @@ impl EndpointMap {
     /// subscription changes.
     pub(super) fn full_subscription(&mut self) -> EndpointSubscription {
         self.unsent = EndpointSubscription::default();
-        EndpointSubscription {
-            subscribe: self.followed.keys().copied().collect(),
-            ..EndpointSubscription::default()
-        }
+        EndpointSubscription { subscribe: self.followed.keys().copied().collect(), ..Default::default() }
     }
 
     /// Takes the subscription changes that have not been sent yet.

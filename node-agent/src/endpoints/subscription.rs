@@ -103,17 +103,8 @@ async fn subscribe(
 ) -> Result<()> {
     let channel = machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
     let (requests, wished) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-    requests
-        .send(
-            EndpointSubscription {
-                seen: *seen,
-                allow_stale,
-                catalog: true,
-                ..EndpointSubscription::default()
-            }
-            .into(),
-        )
-        .await?;
+    let first = EndpointSubscription { seen: *seen, allow_stale, catalog: true, ..Default::default() };
+    requests.send(first.into()).await?;
     let mut client = EndpointsClient::new(channel);
     let reported = timeout(SUBSCRIBE_TIMEOUT, client.watch(ReceiverStream::new(wished))).await;
     let reported = reported.context("timed out waiting for the scheduler")??.into_inner();

@@ -5,6 +5,7 @@ use super::progress::ProgressTracker;
 use super::registry::with_hint;
 use crate::files::PathContext as _;
 use crate::machine::{Machine, blocking};
+use crate::rpc::remote_error;
 use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
 use container_image::{Blob, Digest, Image, ImageDocuments, ImageIngest, ImageReference, IngestError, Layer};
@@ -19,8 +20,8 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
+use tonic::Code;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 const MAX_PARALLEL_LAYERS: usize = 4;
 /// Maximum number of a layer's chunks buffered between the download and the disk.
@@ -81,11 +82,8 @@ impl ImageFetch<'_> {
         self.check_free_space(bytes)?;
         self.progress.reset(bytes);
         let fetches: Vec<_> = missing.into_iter().map(|layer| self.layer(&arrival, layer)).collect();
-        stream::iter(fetches)
-            .buffer_unordered(MAX_PARALLEL_LAYERS)
-            .try_collect::<()>()
-            .await
-            .map_err(explain_full_disk)?;
+        let fetched = stream::iter(fetches).buffer_unordered(MAX_PARALLEL_LAYERS);
+        fetched.try_collect::<()>().await.map_err(explain_full_disk)?;
         let (reference, image, unpack) = (reference.clone(), image.clone(), self.unpack);
         let finish = move |machine: &Machine| {
             arrival.add_documents(&documents)?;
@@ -213,11 +211,6 @@ impl LayerOrigin {
     }
 }
 
-/// The error status that another agent returned for a blob request.
-#[derive(Debug, thiserror::Error)]
-#[error("{}", .0.message())]
-pub(super) struct PeerError(pub(super) Status);
-
 impl Peer {
     pub(super) fn new(machine: &Machine, address: &str) -> Result<Peer> {
         let client = NodeImagesClient::new(machine.credentials.channel_to(address, ExpectedPeer::AnyNode)?);
@@ -227,11 +220,13 @@ impl Peer {
     pub(super) async fn open(&self, digest: &Digest) -> Result<BoxStream<'static, Result<Bytes>>> {
         ensure!(!self.is_unreachable.load(Ordering::Relaxed), "node is unreachable");
         let answer = self.client.clone().fetch_blob(DigestRequest { digest: digest.to_string() }).await;
-        self.is_unreachable.store(
-            answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable),
-            Ordering::Relaxed,
-        );
-        Ok(answer.map_err(PeerError)?.into_inner().map(|chunk| Ok(chunk.map_err(PeerError)?.data)).boxed())
+        let is_unreachable = answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable);
+        self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
+        Ok(answer
+            .map_err(remote_error)?
+            .into_inner()
+            .map(|chunk| Ok(chunk.map_err(remote_error)?.data))
+            .boxed())
     }
 }
 

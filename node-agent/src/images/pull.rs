@@ -4,7 +4,7 @@
 use super::layers::{ImageFetch, LayerOrigin, Peer};
 use super::progress::ProgressTracker;
 use super::registry::{open, with_hint};
-use super::{Images, refresh};
+use super::{GcGuard, Images, refresh};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_image::{Image, ImageDocuments, ImageReference, Platform, PlatformError};
 use container_registry::{FetchedManifest, RegistryError, Repository, TrustedKeys, similar_tags};
@@ -38,8 +38,8 @@ pub(crate) async fn pull(
     let peers = order.peers.iter().map(|address| Peer::new(&images.machine, address).map(LayerOrigin::Node));
     let mut origins = peers.collect::<Result<Vec<_>>>()?;
     origins.extend(repositories.into_iter().skip(first).map(LayerOrigin::Registry));
-    let PullSpec { reference, .. } = wanted;
-    let _sweep = images.gc_guard();
+    let reference = wanted.reference;
+    let _sweep = GcGuard(images.pull_ended.clone());
     ImageFetch { machine: &images.machine, origins: &origins, progress, unpack: true }
         .run(&reference, &image, documents)
         .await?;
@@ -70,10 +70,8 @@ impl PullSpec {
             "--platform can't be combined with a digest: use the digest of the platform-specific image instead"
         );
         let own = order.repositories.last().and_then(|own| own.registry.as_ref());
-        let keys = own
-            .filter(|own| !own.keys_pem.is_empty())
-            .map(|own| TrustedKeys::from_pem(&own.keys_pem))
-            .transpose()?;
+        let pem = own.map(|own| &own.keys_pem).filter(|pem| !pem.is_empty());
+        let keys = pem.map(|pem| TrustedKeys::from_pem(pem)).transpose()?;
         Ok(PullSpec { reference, platform, keys })
     }
 }

@@ -79,12 +79,8 @@ pub(crate) async fn push(
         repository.push_blob(&blob, &file, move |bytes| progress.set_transferred(&digest, bytes)).await
     };
     let advised = |error| with_hint(repository.host(), error);
-    stream::iter(blobs)
-        .map(upload)
-        .buffer_unordered(MAX_PARALLEL_UPLOADS)
-        .try_collect::<()>()
-        .await
-        .map_err(advised)?;
+    let uploads = stream::iter(blobs).map(upload).buffer_unordered(MAX_PARALLEL_UPLOADS);
+    uploads.try_collect::<()>().await.map_err(advised)?;
     repository.push_manifest(tag, &manifest).await.map_err(advised)?;
     let (reference, digest) = (order.reference.clone(), image.platform_manifest_digest().to_string());
     Ok(wire::Image { reference, digest, size_bytes, ..Default::default() })

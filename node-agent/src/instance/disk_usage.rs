@@ -52,15 +52,8 @@ pub(crate) fn written_bytes(machine: &Machine, member: &InstanceContainer) -> u6
 /// Picks a live thread of a process. Once the main thread has exited, `/proc` lists open files only under the
 /// other threads.
 fn living_thread(pid: i32) -> Option<i32> {
-    fs::read_dir(format!("/proc/{pid}/task"))
-        .ok()?
-        .flatten()
-        .take(2)
-        .last()?
-        .file_name()
-        .to_str()?
-        .parse()
-        .ok()
+    let thread = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().take(2).last()?;
+    thread.file_name().to_str()?.parse().ok()
 }
 
 /// The links in `/proc` to the deleted files that a process has open or mapped.

@@ -30,13 +30,11 @@ pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, 
 /// Bytes of on-disk data that migrating the task instance would transfer, including volumes and logs.
 pub(crate) fn disk_bytes(machine: &Machine, id: &InstanceId) -> Result<u64> {
     let images = volumes(machine, id)?.into_values().filter_map(|home| home.image().metadata().ok());
-    let images = images.map(|image| image.blocks() * 512).sum();
-    trees(machine, id)?.into_iter().chain(log_trees(machine, id)?).try_fold(
-        images,
-        |sum: u64, (archive, dir)| {
-            let pending = TreeSender::open(&dir).and_then(|mut tree| tree.pending());
-            let pending = pending.with_context(|| format!("failed to scan the {archive}"))?;
-            Ok(sum.saturating_add(pending.send_bytes))
-        },
-    )
+    let mut bytes: u64 = images.map(|image| image.blocks() * 512).sum();
+    for (archive, dir) in trees(machine, id)?.into_iter().chain(log_trees(machine, id)?) {
+        let pending = TreeSender::open(&dir).and_then(|mut tree| tree.pending());
+        let pending = pending.with_context(|| format!("failed to scan the {archive}"))?;
+        bytes = bytes.saturating_add(pending.send_bytes);
+    }
+    Ok(bytes)
 }

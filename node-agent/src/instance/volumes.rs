@@ -36,10 +36,8 @@ pub(crate) struct LocalVolume {
 impl LocalVolume {
     fn at(machine: &Machine, dir: PathBuf) -> Self {
         let thick = Provisioning::Thick { reserve_bytes: machine.limits.reserve.bytes };
-        Self {
-            dir,
-            provisioning: if machine.config.limits.thick_volumes { thick } else { Provisioning::Thin },
-        }
+        let provisioning = if machine.config.limits.thick_volumes { thick } else { Provisioning::Thin };
+        Self { dir, provisioning }
     }
 
     /// Path of the volume's filesystem image. The file exists only once the volume is complete.
@@ -231,11 +229,8 @@ pub(crate) fn open_volumes(
         let volume = task.volumes.iter().find(|volume| volume.name == wanted.name);
         let volume =
             volume.with_context(|| format!("volume {} not found in the task's assignment", wanted.name))?;
-        Ok(bind_exclusive(
-            &local_volume(machine, &volume.dir).mount_point(),
-            Path::new(&wanted.mount_path),
-            wanted.read_only,
-        ))
+        let source = local_volume(machine, &volume.dir).mount_point();
+        Ok(bind_exclusive(&source, Path::new(&wanted.mount_path), wanted.read_only))
     };
     wanted.iter().map(mount).collect()
 }

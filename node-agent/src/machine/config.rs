@@ -114,7 +114,7 @@ pub(crate) struct Tls {
 /// Resources available to all tasks on the node combined, enforced by the kernel. Unset fields default to
 /// what the machine has.
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct Capacity {
     pub(crate) cpu: Option<CpuMillis>,
     pub(crate) memory: Option<MemoryBytes>,
@@ -122,13 +122,12 @@ pub(crate) struct Capacity {
     /// Disk space available to volumes.
     pub(crate) disk: Option<MemoryBytes>,
     /// Extended resources that the scheduler counts but the node doesn't enforce, such as `gpu = 2`.
-    #[serde(default)]
     pub(crate) counted: dray_model::placement::CountedResources,
 }
 
 /// Limits that keep tasks and images from exhausting the machine. The defaults are in [`super::limits`].
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct Limits {
     /// Free space in `data_dir` that container images and incoming migrations must leave unused.
     pub(crate) disk_reserve: Option<MemoryBytes>,
@@ -139,13 +138,12 @@ pub(crate) struct Limits {
     /// Maximum bytes that one container may write outside its volumes.
     pub(crate) container_files: Option<MemoryBytes>,
     /// Whether a volume's full size is allocated on disk when it is mounted (thick provisioning).
-    #[serde(default)]
     pub(crate) thick_volumes: bool,
 }
 
 /// Settings for migrations from and to this node.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct MigrationConfig {
     /// Combined bandwidth limit of all outgoing migrations, in bytes per second.
     pub(crate) bandwidth: Option<MemoryBytes>,
@@ -153,25 +151,22 @@ pub(crate) struct MigrationConfig {
     pub(crate) connections: Option<u32>,
     /// How thoroughly a task's restored processes are compared with the dumped ones after a restore on this
     /// node.
-    #[serde(default)]
     pub(crate) verify: VerifyMode,
 }
 
 /// The VXLAN overlay between the nodes. Must be the same on all nodes of a cluster.
 #[derive(Debug, Clone, Copy, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct Vxlan {
     /// The VXLAN network identifier.
-    #[serde(default = "default_vni")]
     pub(crate) vni: u32,
     /// The UDP port of the VXLAN tunnel.
-    #[serde(default = "default_port")]
     pub(crate) port: u16,
 }
 
 impl Default for Vxlan {
     fn default() -> Self {
-        Vxlan { vni: default_vni(), port: default_port() }
+        Vxlan { vni: 42, port: 4789 }
     }
 }
 
@@ -191,20 +186,11 @@ fn default_first_id() -> u32 {
     ID_RANGE
 }
 
-fn default_vni() -> u32 {
-    42
-}
-
-fn default_port() -> u16 {
-    4789
-}
-
 impl Config {
     /// Reads and validates a configuration file.
     pub(crate) fn load(path: &Path) -> Result<Config> {
         let text = std::fs::read_to_string(path).failed_to("read", path)?;
-        let config = Config::parse(&text).with_context(|| path.display().to_string())?;
-        Ok(config)
+        Config::parse(&text).with_context(|| path.display().to_string())
     }
 
     fn parse(text: &str) -> Result<Config> {

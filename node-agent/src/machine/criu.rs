@@ -9,12 +9,8 @@ const TESTED: &str = include_str!("../../../deploy/host/criu-versions.txt");
 /// Finds a working CRIU whose version is tested or `allowed`, and returns it with its version. Without CRIU,
 /// containers still run.
 pub(super) fn find(allowed: &[String]) -> Option<(Criu, String)> {
-    let found = try_find(allowed);
-    found
-        .inspect_err(|error| {
-            tracing::error!("migrations and checkpoints are disabled on this node: {error:#}")
-        })
-        .ok()
+    let log = |error: &_| tracing::error!("migrations and checkpoints are disabled on this node: {error:#}");
+    try_find(allowed).inspect_err(log).ok()
 }
 
 fn try_find(allowed: &[String]) -> Result<(Criu, String)> {

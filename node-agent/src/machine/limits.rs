@@ -1,11 +1,12 @@
 //! Node-wide limits on tasks and container images, which leave enough resources for the system and the agent.
 
 use super::config::Config;
-use super::node_info::{memory_bytes, read};
+use super::node_info::read;
 use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, ensure};
 use container_image::{DiskReserve, UnpackLimits};
 use dray_model::MemoryBytes;
+use procfs::{Current as _, Meminfo};
 
 /// The node's effective `[limits]`, with defaults derived from the machine's size.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ impl NodeLimits {
         let disk = rustix::fs::statvfs(&dir).failed_to("get the disk size of", &dir)?;
         // A tmpfs without a limit reports zero blocks.
         let disk = if disk.f_blocks == 0 { u64::MAX } else { disk.f_blocks.saturating_mul(disk.f_frsize) };
-        let memory = memory_bytes(&read("/proc/meminfo")?).context("/proc/meminfo has no MemTotal")?;
+        let memory = Meminfo::current().context("failed to read /proc/meminfo")?.mem_total;
         let memory_reserve = or(limits.memory_reserve, (memory / 20).clamp(128 << 20, 2 << 30));
         ensure!(
             memory_reserve < memory,

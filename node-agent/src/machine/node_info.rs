@@ -18,12 +18,7 @@ use std::path::Path;
 /// CRIU version, or empty if no usable CRIU is installed.
 pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &str) -> Result<NodeInfo> {
     let cpus = std::thread::available_parallelism().context("failed to count CPUs")?.get();
-    let machine = ResourceAmounts {
-        cpu_millis: u64::try_from(cpus).unwrap_or(1) * 1000,
-        memory_bytes: bounds.memory_bytes,
-        pids: bounds.pids,
-        disk_bytes: disk_bytes(&config.data_dir)?,
-    };
+    let disk_bytes = disk_bytes(&config.data_dir)?;
     if config.capacity.memory.is_some_and(|memory| memory.0 > bounds.memory_bytes) {
         let mib = bounds.memory_bytes >> 20;
         tracing::warn!(
@@ -34,10 +29,10 @@ pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &s
         boot_id: read("/proc/sys/kernel/random/boot_id")?.trim().into(),
         labels: config.labels.clone(),
         capacity: ResourceAmounts {
-            cpu_millis: config.capacity.cpu.map_or(machine.cpu_millis, |cpu| cpu.0),
-            memory_bytes: config.capacity.memory.map_or(machine.memory_bytes, |memory| memory.0),
-            pids: config.capacity.pids.unwrap_or(machine.pids),
-            disk_bytes: config.capacity.disk.map_or(machine.disk_bytes, |disk| disk.0),
+            cpu_millis: config.capacity.cpu.map_or(u64::try_from(cpus).unwrap_or(1) * 1000, |cpu| cpu.0),
+            memory_bytes: config.capacity.memory.map_or(bounds.memory_bytes, |memory| memory.0),
+            pids: config.capacity.pids.unwrap_or(bounds.pids),
+            disk_bytes: config.capacity.disk.map_or(disk_bytes, |disk| disk.0),
         },
         peer_address: config.listen,
         underlay_ip: config.underlay_ip,
@@ -118,21 +113,4 @@ fn taken_by_volumes(dir: &Path) -> std::io::Result<u64> {
         Ok(std::fs::metadata(volume?.path().join("image")).map_or(0, |image| image.blocks() * 512))
     };
     std::fs::read_dir(dir)?.map(taken).sum()
-}
-
-pub(super) fn memory_bytes(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kibibytes * 1024)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_meminfo_total() {
-        assert_eq!(memory_bytes("MemTotal:       24684092 kB\nMemFree: 1 kB\n"), Some(24_684_092 * 1024));
-        assert_eq!(memory_bytes("nothing"), None);
-    }
 }

@@ -18,7 +18,7 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
         let (mut gone, mut missed) = (BTreeSet::new(), false);
         // Delete volumes only on an assignment from a leader: the persisted assignment may be stale.
         let orders = assigned.volumes.iter().filter(|_| assigned.generation > 0);
-        for (dir, _) in orders.filter(|(_, volume_assignment)| **volume_assignment == VolumeAction::Discard) {
+        for (dir, _) in orders.filter(|(_, action)| **action == VolumeAction::Discard) {
             let name = dir.clone();
             match machine.blocking(move |machine| discard(machine, &name)).await {
                 Ok(()) => drop(gone.insert(dir.clone())),

@@ -27,7 +27,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Streaming;
 
 /// Linear backoff step: the retry delay is this times the number of consecutive failures, up to
@@ -62,18 +62,13 @@ struct ReplicatedVolume {
 /// Keeps the remote replicas of this node's volumes up to date, as assigned.
 pub(super) async fn run(volumes: &VolumeService) {
     let mut assignment = volumes.node.watch_assignment();
-    let mut sending: BTreeMap<VolumeDir, (ReplicationSpec, CancellationToken)> = BTreeMap::new();
+    let mut sending: BTreeMap<VolumeDir, (ReplicationSpec, DropGuard)> = BTreeMap::new();
     let mut tasks = JoinSet::new();
     loop {
         let assigned = assignment.borrow_and_update().clone();
         let wanted = replication_specs(&assigned);
-        sending.retain(|group, (order, cancel)| {
-            let stays = wanted.get(group) == Some(order);
-            if !stays {
-                cancel.cancel();
-            }
-            stays
-        });
+        // Dropping its guard cancels a replicator.
+        sending.retain(|group, (order, _)| wanted.get(group) == Some(order));
         let is_sent = |dir: &VolumeDir| {
             sending.values().flat_map(|(order, _)| &order.members).any(|one| one.replica == *dir)
         };
@@ -84,18 +79,10 @@ pub(super) async fn run(volumes: &VolumeService) {
         });
         for (group, order) in wanted {
             sending.entry(group).or_insert_with(|| {
-                let cancel = CancellationToken::new();
-                let failures = Arc::default();
-                tasks.spawn(
-                    Replicator {
-                        volumes: volumes.clone(),
-                        spec: order.clone(),
-                        cancel: cancel.clone(),
-                        failures,
-                    }
-                    .run(),
-                );
-                (order, cancel)
+                let (volumes, spec, cancel) = (volumes.clone(), order.clone(), CancellationToken::new());
+                let guard = cancel.clone().drop_guard();
+                tasks.spawn(Replicator { volumes, spec, cancel, failures: Arc::default() }.run());
+                (order, guard)
             });
         }
         tokio::select! {
@@ -110,9 +97,8 @@ pub(super) async fn run(volumes: &VolumeService) {
 /// volumes of a task).
 fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, ReplicationSpec> {
     let mut orders = BTreeMap::new();
-    for (dir, volume_assignment) in &assignment.volumes {
-        let VolumeAction::Send { node, to, replica_dir, interval_ms, group, generation, idle } =
-            volume_assignment
+    for (dir, action) in &assignment.volumes {
+        let VolumeAction::Send { node, to, replica_dir, interval_ms, group, generation, idle } = action
         else {
             continue;
         };

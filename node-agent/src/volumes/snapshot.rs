@@ -142,11 +142,8 @@ impl Snapshotter {
         let dirs: Vec<PathBuf> = self.mounted().map(|(_, _, files)| files.clone()).collect();
         let disk = self.disk.clone();
         let mut spool = Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
-        let _unlimited = self
-            .limited
-            .as_ref()
-            .map(|(machine, home)| UnlimitedIo::for_volume(machine, home))
-            .transpose()?;
+        let unlimited = self.limited.as_ref().map(|(machine, home)| UnlimitedIo::for_volume(machine, home));
+        let _unlimited = unlimited.transpose()?;
         // Declared first, so that it is dropped after the thaw.
         let _guard = ThawGuard::start(&dirs)
             .context("failed to start the watchdog that thaws volumes if the agent dies")?;

@@ -46,10 +46,8 @@ pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure,
         let is_task_leaving =
             assignment.borrow_and_update().migrations.values().any(|m| m.side == Side::Source);
         let before = *disk_pressure.borrow();
-        match machine
-            .blocking(move |machine| check_disk(machine, before == Some(true), is_task_leaving))
-            .await
-        {
+        let check = move |machine: &Machine| check_disk(machine, before == Some(true), is_task_leaving);
+        match machine.blocking(check).await {
             Ok(now) if before != Some(now) => {
                 if now {
                     tracing::warn!("disk pressure: less than `limits.disk_reserve` is free");
