@@ -2,7 +2,7 @@
 
 use dray_linux::clock::unix_us;
 use dray_model::migration::{MigrationStep, Side};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Times the consecutive steps of one side (source or target) of a migration.
 #[derive(Debug)]
@@ -20,13 +20,7 @@ impl Stopwatch {
 
     /// Records the duration of the current migration step under `name` and starts timing the next one.
     pub(crate) fn lap(&mut self, name: &str) {
-        let took_us = u64::try_from(self.lap_start.elapsed().as_micros()).unwrap_or(u64::MAX);
-        self.steps.push(MigrationStep {
-            side: self.side,
-            name: name.into(),
-            started_us: self.lap_start_us,
-            took_us,
-        });
+        self.steps.push(step(self.side, name, self.lap_start_us, self.lap_start.elapsed()));
         self.lap_start_us = unix_us();
         self.lap_start = Instant::now();
     }
@@ -38,4 +32,13 @@ impl Stopwatch {
         let started_us = last.started_us + last.took_us;
         self.steps.push(MigrationStep { side: self.side, name: name.into(), started_us, took_us });
     }
+}
+
+pub(crate) fn step(side: Side, name: &str, started_us: u64, took: Duration) -> MigrationStep {
+    MigrationStep { side, name: name.into(), started_us, took_us: micros(took) }
+}
+
+/// A duration in whole microseconds. Saturates.
+pub(crate) fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }

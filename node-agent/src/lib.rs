@@ -85,6 +85,7 @@ use node::{ActionContext, NodeActor};
 use probe::{ProbeLocks, Prober};
 use receive::MigrationTarget;
 use send::MigrationSource;
+use serve::AgentService;
 use std::path::PathBuf;
 use std::sync::Arc;
 use transfer::Transfers;
@@ -141,8 +142,8 @@ async fn serve(config: Config) -> Result<()> {
     let prober = Prober::new(&machine, &node, &probe_locks);
     let secret_updates = lifecycle.secrets.clone().run_updater(node.clone());
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
-    let parts = ActionContext::new(lifecycle, &source, &target, &probe_locks);
-    let task = NodeActor::restore(parts, ends, &contact).await?;
+    let parts = ActionContext { lifecycle, source, target, probe_locks };
+    let task = NodeActor::restore(parts.clone(), ends, &contact).await?;
     checkpoint::scan_store(&checkpoints).await?;
     let volumes = VolumeService::new(&machine, &node);
     let usage = tokio::sync::watch::Sender::default();
@@ -163,17 +164,9 @@ async fn serve(config: Config) -> Result<()> {
     let dns_server = dns::run_server(machine.clone(), node.clone(), catalog.clone());
     let policy_sync = reach.run(machine.clone(), node.clone());
     let probes = probe::run_probes(prober, task.runs());
-    let served = serve::AgentService {
-        machine,
-        node,
-        contact,
-        images: images.clone(),
-        checkpoints: checkpoints.clone(),
-        volumes: volumes.clone(),
-        source,
-        target,
-        probe_locks,
-    };
+    let ActionContext { source, target, probe_locks, .. } = parts;
+    let agent =
+        AgentService { machine, node, contact, images, checkpoints, volumes, source, target, probe_locks };
     tokio::select! {
         // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the
         // agent exits.
@@ -182,16 +175,16 @@ async fn serve(config: Config) -> Result<()> {
         ended = dns_server => ended,
         ended = policy_sync => ended,
         () = catalog.run_persist_loop() => Ok(()),
-        ended = serve::serve(served) => ended,
+        ended = serve::serve(agent.clone()) => ended,
         () = leader::run_sessions(follower.clone(), report_sources) => Ok(()),
         () = leader::extend_leases(follower) => Ok(()),
-        () = images::run_reconciler(images) => Ok(()),
+        () = images::run_reconciler(agent.images) => Ok(()),
         () = probes => Ok(()),
         () = limit_enforcer => Ok(()),
         () = measuring => Ok(()),
         () = secret_updates => Ok(()),
-        () = checkpoint::sync_store(checkpoints) => Ok(()),
-        () = volumes.run() => Ok(()),
+        () = checkpoint::sync_store(agent.checkpoints) => Ok(()),
+        () = agent.volumes.run() => Ok(()),
         ended = terminated() => ended,
     }
 }

@@ -19,7 +19,7 @@ mod workers;
 pub(crate) use check::check;
 pub(crate) use lease::{lease, renew};
 pub(crate) use multi_container::{kill_sidecars, observe_containers, watch_sidecar, watch_sidecars};
-pub(crate) use network::{PacketBuffers, allow_ping, connect, init_of, return_packets};
+pub(crate) use network::{PacketBuffers, allow_ping, connect, init_of, netns_of, return_packets};
 pub(crate) use node_limits::enforce_node_limits;
 pub(crate) use pause::{pause, recover_pause, unpause};
 pub(crate) use remove::remove;
@@ -27,7 +27,7 @@ pub(crate) use resize::resize;
 pub(crate) use restart::{restart_sidecar, stop_sidecar};
 pub(crate) use start::{prepare, start};
 pub(crate) use stop::stop;
-pub(crate) use watch::{lost_exit, model_exit, watch, watch_after};
+pub(crate) use watch::{exit_info, model_exit, watch, watch_after};
 
 use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;

@@ -83,7 +83,6 @@ impl NodeActor {
         }
         crate::instance::reset_priorities(&machine, &parts.lifecycle.node);
         let observed = adopt::adopt(&parts, &state.assignment).await?;
-        let reports = watch::Sender::default();
         Ok(NodeActor {
             machine,
             parts,
@@ -93,7 +92,7 @@ impl NodeActor {
             observed,
             cancels: BTreeMap::new(),
             persist_retry_at_ms: None,
-            reports,
+            reports: watch::Sender::default(),
             runs: watch::Sender::default(),
         })
     }
@@ -116,11 +115,12 @@ impl NodeActor {
                 self.persist().await;
             }
             let wake = self.act().into_iter().chain(self.persist_retry_at_ms).min();
+            let wait = Duration::from_millis(wake.unwrap_or(0).saturating_sub(unix_ms()).max(1));
             let message = tokio::select! {
                 // Both arms are cancel-safe: a message stays in the queue, and the wake-up time is
                 // recomputed.
                 message = self.channels.messages.recv() => message,
-                () = sleep_until(wake) => continue,
+                () = tokio::time::sleep(wait), if wake.is_some() => continue,
             };
             let Some(message) = message else { return Ok(()) };
             self.handle_message(message).await?;
@@ -258,14 +258,5 @@ async fn sync_positions(persisted: Arc<StateStore>, mut accepted: watch::Receive
             accepted.mark_changed();
         }
         tokio::time::sleep(POSITION_SYNC_INTERVAL).await;
-    }
-}
-
-async fn sleep_until(at_ms: Option<u64>) {
-    match at_ms {
-        Some(at_ms) => {
-            tokio::time::sleep(Duration::from_millis(at_ms.saturating_sub(unix_ms()).max(1))).await
-        }
-        None => std::future::pending().await,
     }
 }

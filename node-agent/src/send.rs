@@ -42,8 +42,6 @@ use crate::handle::NodeHandle;
 use crate::instance::InstanceMap;
 use crate::machine::Machine;
 use crate::transfer::{Pacer, Transfers};
-use dray_model::NodeName;
-use dray_model::ids::TaskId;
 use freeze::FrozenContainer;
 use history::MigrationHistory;
 
@@ -56,7 +54,7 @@ pub(crate) struct MigrationSource {
     transfers: Transfers,
     /// Containers that are frozen for a migration or a checkpoint.
     frozen: InstanceMap<FrozenContainer>,
-    history: MigrationHistory,
+    pub(crate) history: MigrationHistory,
     /// Limits the combined bandwidth of all migrations from this node.
     pacer: Pacer,
 }
@@ -77,11 +75,5 @@ impl MigrationSource {
             frozen: InstanceMap::default(),
             history: MigrationHistory::default(),
         }
-    }
-
-    /// Returns what earlier migrations measured about a task and about the network path to `node`, for
-    /// estimating the next freeze time.
-    pub(crate) fn past_costs(&self, task: &TaskId, node: &NodeName) -> PastCosts {
-        self.history.costs(task, node)
     }
 }

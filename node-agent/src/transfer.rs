@@ -26,6 +26,8 @@ pub(crate) use outbox::{Outbox, OutboxItem, Pacer, payload};
 pub(crate) use progress::{LiveProgress, Transfers};
 
 use agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};
+use anyhow::anyhow;
+use tonic::{Code, Status};
 
 /// Maximum payload size of one message of a migration stream, in bytes.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
@@ -54,6 +56,39 @@ pub(crate) fn process_number(container: u32, pid: u32) -> u32 {
 /// Splits a [`process_number`] into the container index and the PID.
 pub(crate) fn container_and_pid(process: u32) -> (u32, u32) {
     (process >> PID_BITS, process & ((1 << PID_BITS) - 1))
+}
+
+/// Why memory pages could not be transferred by post-copy.
+#[derive(Debug)]
+pub(crate) enum PostcopyError {
+    /// The memory pages no longer exist anywhere. The migration's target responds by killing the task.
+    Lost(String),
+    /// A transient failure; the migration's target may request the pages again.
+    Transient(anyhow::Error),
+}
+
+impl<E: Into<anyhow::Error>> From<E> for PostcopyError {
+    fn from(error: E) -> PostcopyError {
+        PostcopyError::Transient(error.into())
+    }
+}
+
+impl PostcopyError {
+    /// The status with which the source answers.
+    pub(crate) fn status(self) -> Status {
+        match self {
+            PostcopyError::Lost(reason) => Status::data_loss(reason),
+            PostcopyError::Transient(error) => Status::unavailable(format!("{error:#}")),
+        }
+    }
+
+    /// Classifies a status that the target has received.
+    pub(crate) fn from_status(status: Status) -> PostcopyError {
+        match status.code() {
+            Code::NotFound | Code::DataLoss => PostcopyError::Lost(status.message().to_owned()),
+            code => anyhow!("{code}: {}", status.message()).into(),
+        }
+    }
 }
 
 /// Returns the range of versions of the node-to-node migration protocol (the transfer protocol) that this

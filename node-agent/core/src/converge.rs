@@ -19,10 +19,11 @@ mod estimate;
 mod reason;
 mod rules;
 
-pub use estimate::{FileMeasurement, FreezeEstimate, PayloadKind, RoundMeasurement};
+pub use estimate::{FileMeasurement, FreezeEstimate, RoundMeasurement};
 pub use rules::PrecopyPolicy;
 
 use crate::rate::{bytes, time};
+use dray_model::migration::FreezeTrigger;
 use estimate::Rates;
 use std::borrow::Cow;
 use std::time::Duration;
@@ -61,18 +62,6 @@ const ROUND_PAUSE: Duration = Duration::from_millis(2);
 /// How long past its own pre-copy timeout a task waits for the other tasks of its migration group, which are
 /// frozen together.
 pub const GROUP_GRACE: Duration = Duration::from_secs(30);
-
-/// Whether a migration's source node may freeze the task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FreezePermission {
-    /// Freeze as soon as pre-copy has converged.
-    WhenReady,
-    /// Don't freeze yet: other tasks in the migration group aren't ready.
-    Wait,
-    /// Freeze immediately: the whole group is ready, or the migration timed out and its policy forces the
-    /// freeze.
-    Now,
-}
 
 /// The next step of the pre-copy loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -190,7 +179,7 @@ impl PrecopyController {
     }
 
     /// Decides the next pre-copy step after a scan for changed memory and files.
-    pub fn next(&mut self, measured: &RoundMeasurement, permission: FreezePermission) -> PrecopyDecision {
+    pub fn next(&mut self, measured: &RoundMeasurement, permission: FreezeTrigger) -> PrecopyDecision {
         self.speeds.update(measured);
         let estimate = self.estimate(measured);
         let converged = !self.rules.precopy || self.fits(&estimate) || self.is_single_round_done();
@@ -238,24 +227,24 @@ impl PrecopyController {
     fn decide(
         &mut self,
         measured: &RoundMeasurement,
-        permission: FreezePermission,
+        permission: FreezeTrigger,
         estimate: &FreezeEstimate,
         fits: bool,
     ) -> ActionWithReason {
-        if !self.rules.precopy && permission != FreezePermission::Wait {
+        if !self.rules.precopy && permission != FreezeTrigger::Wait {
             return (PrecopyAction::Freeze, "the policy requires stop-and-copy".into());
         }
         match permission {
-            FreezePermission::Now => (PrecopyAction::Freeze, "the scheduler requested the freeze".into()),
-            FreezePermission::Wait => self.wait(measured, estimate, fits),
-            FreezePermission::WhenReady if measured.elapsed >= self.rules.timeout => {
+            FreezeTrigger::Now => (PrecopyAction::Freeze, "the scheduler requested the freeze".into()),
+            FreezeTrigger::Wait => self.wait(measured, estimate, fits),
+            FreezeTrigger::WhenReady if measured.elapsed >= self.rules.timeout => {
                 self.on_timeout(measured, fits)
             }
-            FreezePermission::WhenReady if self.is_single_round_done() => {
+            FreezeTrigger::WhenReady if self.is_single_round_done() => {
                 (PrecopyAction::Freeze, "the remaining memory follows by post-copy".into())
             }
-            FreezePermission::WhenReady if fits => self.shorten_freeze(measured, estimate),
-            FreezePermission::WhenReady => self.shrink(measured, estimate),
+            FreezeTrigger::WhenReady if fits => self.shorten_freeze(measured, estimate),
+            FreezeTrigger::WhenReady => self.shrink(measured, estimate),
         }
     }
 
@@ -296,7 +285,7 @@ impl PrecopyController {
             return (send, "the remaining data is shrinking".into());
         }
         let since = *self.stepped_at.get_or_insert(measured.elapsed);
-        let files = estimate.dominant_payload() == PayloadKind::Files;
+        let files = estimate.is_mostly_files();
         if files && measured.elapsed < since + FILES_THROTTLE_INTERVAL {
             let send = PrecopyAction::Send { pause: FILES_PAUSE };
             return (send, "recently written files must be read again".into());
@@ -309,10 +298,8 @@ impl PrecopyController {
             Some(permille) => {
                 self.throttle_steps += 1;
                 self.stepped_at = Some(measured.elapsed);
-                (
-                    PrecopyAction::Throttle { permille: *permille },
-                    "the remaining data is not shrinking; throttling the task".into(),
-                )
+                let reason = "the remaining data is not shrinking; throttling the task";
+                (PrecopyAction::Throttle { permille: *permille }, reason.into())
             }
             None => {
                 let pause = if files { FILES_PAUSE } else { ROUND_PAUSE };
@@ -344,18 +331,13 @@ impl PrecopyController {
         if measured.elapsed >= self.rules.timeout.saturating_add(GROUP_GRACE) {
             return (PrecopyAction::Cancel, "timed out waiting for the migration group".into());
         }
+        let waiting = "waiting for the migration group".into();
         if !self.rules.precopy {
-            return (
-                PrecopyAction::Idle { pause: GROUP_WAIT_PAUSE },
-                "waiting for the migration group".into(),
-            );
+            return (PrecopyAction::Idle { pause: GROUP_WAIT_PAUSE }, waiting);
         }
         let timed_out = measured.elapsed >= self.rules.timeout;
         if fits || self.is_single_round_done() || self.rules.force && timed_out {
-            return (
-                PrecopyAction::Send { pause: GROUP_WAIT_PAUSE },
-                "waiting for the migration group".into(),
-            );
+            return (PrecopyAction::Send { pause: GROUP_WAIT_PAUSE }, waiting);
         }
         if timed_out {
             return self.on_timeout(measured, fits);

@@ -60,6 +60,14 @@ impl ContainerProbes {
             ready @ Some(_) => ContainerProbes { ready, live: live.or(own.flatten()), readiness_only: true },
         }
     }
+
+    /// Returns the probe of the given kind, if the container has one.
+    pub fn get(&self, kind: ProbeKind) -> Option<&Probe> {
+        match kind {
+            ProbeKind::Readiness => self.ready.as_ref(),
+            ProbeKind::Liveness => self.live.as_ref(),
+        }
+    }
 }
 
 /// Distinguishes the readiness probe from the liveness probe.
@@ -142,16 +150,6 @@ impl HealthStatus {
         match self {
             HealthStatus::Ready => None,
             HealthStatus::Unready { reason } | HealthStatus::Unhealthy { reason } => Some(reason),
-        }
-    }
-}
-
-impl ContainerProbes {
-    /// Returns the probe of the given kind, if the container has one.
-    pub fn get(&self, kind: ProbeKind) -> Option<&Probe> {
-        match kind {
-            ProbeKind::Readiness => self.ready.as_ref(),
-            ProbeKind::Liveness => self.live.as_ref(),
         }
     }
 }

@@ -19,14 +19,15 @@ pub struct ExitCause {
     pub reason: Option<String>,
 }
 
+impl ExitCause {
+    fn describe(&self) -> String {
+        self.reason.clone().unwrap_or_else(|| describe_exit(&self.exit))
+    }
+}
+
 impl fmt::Display for ExitCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "container {}: {}",
-            self.container,
-            self.reason.clone().unwrap_or_else(|| describe_exit(&self.exit))
-        )
+        write!(f, "container {}: {}", self.container, self.describe())
     }
 }
 
@@ -101,8 +102,7 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
         .secondary_containers()
         .any(|one| one.name == exited.cause.container && !one.ports.is_empty());
     let health = if serves || exited.failed_probe || consecutive_exits > 1 {
-        let reason = exited.cause.reason.clone().unwrap_or_else(|| describe_exit(&exit));
-        HealthStatus::Unready { reason: format!("{reason}; waiting to restart") }
+        HealthStatus::Unready { reason: format!("{}; waiting to restart", exited.cause.describe()) }
     } else {
         HealthStatus::Ready
     };
@@ -122,11 +122,7 @@ pub fn combined_health(containers: impl IntoIterator<Item = (String, HealthStatu
             Some(HealthStatus::Unhealthy { reason: format!("container {name}: {reason}") })
         }
     };
-    containers
-        .into_iter()
-        .filter_map(named)
-        .min_by_key(|health_status| !health_status.is_unhealthy())
-        .unwrap_or_default()
+    containers.into_iter().filter_map(named).min_by_key(|health| !health.is_unhealthy()).unwrap_or_default()
 }
 
 pub(crate) fn describe_exit(exit: &Exit) -> String {

@@ -97,6 +97,13 @@ pub struct LocalMigration {
     pub stats: MigrationStats,
 }
 
+impl LocalMigration {
+    /// The state of a migration that has just started on this node.
+    pub fn new(migration: MigrationId) -> LocalMigration {
+        LocalMigration { migration, failure: None, converged: false, stats: MigrationStats::default() }
+    }
+}
+
 /// The state of a checkpoint that this node is taking, or has taken, of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointCapture {
@@ -147,32 +154,6 @@ pub enum InstanceStage {
     Broken,
     /// The task's containers and all of their resources are being removed from this node.
     Removing,
-}
-
-impl InstanceStage {
-    /// Whether a background worker is operating on the task's containers in this stage.
-    pub fn is_busy(self) -> bool {
-        match self {
-            InstanceStage::Starting
-            | InstanceStage::Stopping
-            | InstanceStage::Copying
-            | InstanceStage::Freezing
-            | InstanceStage::Thawing
-            | InstanceStage::Preparing
-            | InstanceStage::Restoring
-            | InstanceStage::Releasing
-            | InstanceStage::Removing => true,
-            InstanceStage::Running
-            | InstanceStage::Exited
-            | InstanceStage::Failed
-            | InstanceStage::Frozen
-            | InstanceStage::Unresponsive
-            | InstanceStage::Lending
-            | InstanceStage::Waiting
-            | InstanceStage::Held
-            | InstanceStage::Broken => false,
-        }
-    }
 }
 
 /// A change to a task instance, reported by a background worker, a container's shim or the other node of a
@@ -302,6 +283,19 @@ impl Instance {
         self.stage = stage;
         self.since_ms = now_ms;
         self.cancelled = false;
+    }
+
+    /// Updates the per-container statuses. A restarted container keeps its last exit status.
+    pub fn update_containers(&mut self, mut now: Vec<ContainerStatus>) {
+        for (now, before) in now.iter_mut().zip(&self.containers) {
+            now.last_exit = now.last_exit.or(before.last_exit);
+        }
+        self.containers = now;
+    }
+
+    /// Returns this node's state of `migration`, if the instance takes part in it.
+    pub(crate) fn local_migration(&self, migration: MigrationId) -> Option<&LocalMigration> {
+        self.migration.as_ref().filter(|part| part.migration == migration)
     }
 
     /// Whether the container may have been frozen for `migration` before the agent restarted: it is frozen,
@@ -542,16 +536,6 @@ pub fn probe_targets(assignment: &Assignment, observed: &ObservedState) -> BTree
     };
     let running = observed.instances.iter().filter(|(id, have)| runs(have) && is_owned(id));
     running.map(|(id, have)| (id.clone(), have.restarts)).collect()
-}
-
-impl Instance {
-    /// Updates the per-container statuses. A restarted container keeps its last exit status.
-    pub fn update_containers(&mut self, mut now: Vec<ContainerStatus>) {
-        for (now, before) in now.iter_mut().zip(&self.containers) {
-            now.last_exit = now.last_exit.or(before.last_exit);
-        }
-        self.containers = now;
-    }
 }
 
 fn failed(instance: &mut Instance, message: String, now_ms: u64) {

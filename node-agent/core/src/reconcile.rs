@@ -10,7 +10,7 @@ use dray_model::assignment::{
     Assignment, CheckpointAction, CheckpointAssignment, MigrationAssignment, TaskAssignment,
 };
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
-use dray_model::migration::{MigrationPhase, MigrationStats, Side};
+use dray_model::migration::{MigrationPhase, Side};
 use dray_model::task::DesiredState;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -166,34 +166,17 @@ pub fn mark_started(observed: &mut ObservedState, id: &InstanceId, action: &Inst
         }
     };
     let instance = observed.instances.entry(id.clone()).or_insert_with(|| Instance::new(stage, now_ms));
-    if matches!(action, InstanceAction::Start(_)) {
+    if let InstanceAction::Start(task) = action {
         instance.health = HealthStatus::Ready;
         instance.pause = PauseState::Off;
-    }
-    match action {
-        InstanceAction::Start(task) if instance.last_exit.is_none() => instance.restarts = task.restarts,
-        InstanceAction::Start(task) => instance.restarts = instance.restart_count(task) + 1,
-        InstanceAction::Prepare(migration) => {
-            instance.restarts = migration.task.restarts;
-            instance.migration = Some(new_local_migration(migration.migration));
-        }
-        InstanceAction::Send(migration) => {
-            instance.migration = Some(new_local_migration(migration.migration))
-        }
-        InstanceAction::Checkpoint(order) => {
-            instance.capture =
-                Some(CheckpointCapture { checkpoint: order.checkpoint.clone(), outcome: None });
-        }
-        InstanceAction::Stop { .. }
-        | InstanceAction::StopSidecar(_)
-        | InstanceAction::StartSidecar(..)
-        | InstanceAction::Remove
-        | InstanceAction::Pause
-        | InstanceAction::Unpause
-        | InstanceAction::Release
-        | InstanceAction::Lend
-        | InstanceAction::Thaw
-        | InstanceAction::Cancel => {}
+        instance.restarts = instance.last_exit.map_or(task.restarts, |_| instance.restart_count(task) + 1);
+    } else if let InstanceAction::Prepare(migration) = action {
+        instance.restarts = migration.task.restarts;
+        instance.migration = Some(LocalMigration::new(migration.migration));
+    } else if let InstanceAction::Send(migration) = action {
+        instance.migration = Some(LocalMigration::new(migration.migration));
+    } else if let InstanceAction::Checkpoint(order) = action {
+        instance.capture = Some(CheckpointCapture { checkpoint: order.checkpoint.clone(), outcome: None });
     }
     instance.enter(stage, now_ms);
 }
@@ -210,12 +193,8 @@ pub fn waiting_instance<'a>(
     let assigned = assigned.filter(|assigned| assigned.side == Side::Target && assigned.peer == *from)?;
     let id = assigned.task.instance();
     let have = observed.instances.get(&id).filter(|have| have.stage == InstanceStage::Waiting)?;
-    have.migration.as_ref().filter(|part| part.migration == migration)?;
+    have.local_migration(migration)?;
     Some((id, assigned))
-}
-
-fn new_local_migration(migration: MigrationId) -> LocalMigration {
-    LocalMigration { migration, failure: None, converged: false, stats: MigrationStats::default() }
 }
 
 /// Returns the IDs of all task instances that are assigned to this node or exist on it.
@@ -234,10 +213,8 @@ fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
             DesiredState::Run => {
                 let mut outgoing = assignment.migrations.values().filter(undecided);
                 let moves = outgoing.find(|m| m.side == Side::Source).map(DumpRequest::Migrate);
-                Goal::Run(
-                    task,
-                    moves.or_else(|| requested_checkpoint(assignment, id).map(DumpRequest::Checkpoint)),
-                )
+                let checkpoint = || requested_checkpoint(assignment, id).map(DumpRequest::Checkpoint);
+                Goal::Run(task, moves.or_else(checkpoint))
             }
             DesiredState::Stop => Goal::Stop(task),
         };
@@ -365,7 +342,7 @@ fn reconcile_sidecars(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Ne
 }
 
 fn is_part_of(have: &Instance, migration: &MigrationAssignment) -> bool {
-    have.migration.as_ref().is_some_and(|part| part.migration == migration.migration)
+    have.local_migration(migration.migration).is_some()
 }
 
 /// Returns the task assignment with which to restart the container `have`. A container that has run is never
@@ -377,34 +354,13 @@ fn restart_assignment(task: &TaskAssignment, have: &Instance) -> TaskAssignment 
 }
 
 /// Starts a migration or checkpoint, but not while memory pages are still being copied into the container
-/// from an earlier restore.
+/// from an earlier restore. One that has failed on this node is aborted and never retried.
 fn start_dump(request: DumpRequest<'_>, have: &Instance) -> Next {
     match request {
-        _ if have.filling => Next::Settled,
-        DumpRequest::Migrate(migration) => send(migration, have),
-        DumpRequest::Checkpoint(_) if request.is_started_on(have) => Next::Settled,
+        _ if have.filling || request.is_started_on(have) => Next::Settled,
+        DumpRequest::Migrate(migration) if !migration.phase.is_transfer() => Next::Settled,
+        DumpRequest::Migrate(migration) => act(InstanceAction::Send(migration.clone())),
         DumpRequest::Checkpoint(order) => act(InstanceAction::Checkpoint(Box::new(order.clone()))),
-    }
-}
-
-/// Starts the source side of a migration. A migration that failed on this node is aborted and never retried.
-fn send(migration: &MigrationAssignment, have: &Instance) -> Next {
-    match migration.phase {
-        phase if phase.is_transfer() && !is_part_of(have, migration) => {
-            act(InstanceAction::Send(migration.clone()))
-        }
-        MigrationPhase::Requested
-        | MigrationPhase::Reserved
-        | MigrationPhase::Prepared
-        | MigrationPhase::PreCopy
-        | MigrationPhase::Converged
-        | MigrationPhase::Frozen
-        | MigrationPhase::Restored
-        | MigrationPhase::Committed
-        | MigrationPhase::Resumed
-        | MigrationPhase::Filled
-        | MigrationPhase::Cleaned
-        | MigrationPhase::Aborted => Next::Settled,
     }
 }
 
@@ -507,7 +463,6 @@ fn lend(have: &Instance) -> Next {
 fn discard(have: &Instance) -> Next {
     match have.stage {
         InstanceStage::Removing => Next::Settled,
-        stage if stage.is_busy() => cancel(have),
         InstanceStage::Running
         | InstanceStage::Exited
         | InstanceStage::Failed
@@ -516,15 +471,16 @@ fn discard(have: &Instance) -> Next {
         | InstanceStage::Lending
         | InstanceStage::Waiting
         | InstanceStage::Held
-        | InstanceStage::Broken
-        | InstanceStage::Starting
+        | InstanceStage::Broken => act(InstanceAction::Remove),
+        // A worker is operating on the instance.
+        InstanceStage::Starting
         | InstanceStage::Stopping
         | InstanceStage::Copying
         | InstanceStage::Freezing
         | InstanceStage::Thawing
         | InstanceStage::Preparing
         | InstanceStage::Restoring
-        | InstanceStage::Releasing => act(InstanceAction::Remove),
+        | InstanceStage::Releasing => cancel(have),
     }
 }
 

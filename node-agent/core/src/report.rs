@@ -51,10 +51,6 @@ impl StatusReports {
             checkpoints: changed(&self.checkpoints, &earlier.checkpoints),
         }
     }
-
-    pub fn is_empty(&self) -> bool {
-        self.tasks.is_empty() && self.migrations.is_empty() && self.checkpoints.is_empty()
-    }
 }
 
 /// Reports changes to the checkpoint files stored on the node at `here`. `now` and `sent` map each checkpoint
@@ -147,12 +143,10 @@ fn message(have: &Instance) -> String {
         return "running, but memory is still being filled in; the task can't migrate until that completes"
             .into();
     }
-    match (have.stage, &have.health) {
-        (InstanceStage::Stopping, HealthStatus::Unhealthy { reason }) => reason.clone(),
-        (_, HealthStatus::Ready | HealthStatus::Unready { .. } | HealthStatus::Unhealthy { .. }) => {
-            have.message.clone()
-        }
+    if let (InstanceStage::Stopping, HealthStatus::Unhealthy { reason }) = (have.stage, &have.health) {
+        return reason.clone();
     }
+    have.message.clone()
 }
 
 fn absent(task: &TaskAssignment) -> TaskPhase {
@@ -185,13 +179,8 @@ fn phase(task: &TaskAssignment, have: &Instance) -> TaskPhase {
         InstanceStage::Stopping | InstanceStage::Removing => TaskPhase::Stopping,
         InstanceStage::Failed => TaskPhase::Failed,
         InstanceStage::Exited if task.desired == DesiredState::Stop => TaskPhase::Stopping,
-        InstanceStage::Exited => {
-            if have.needs_restart(task) {
-                TaskPhase::BackOff
-            } else {
-                TaskPhase::Exited
-            }
-        }
+        InstanceStage::Exited if have.needs_restart(task) => TaskPhase::BackOff,
+        InstanceStage::Exited => TaskPhase::Exited,
     }
 }
 
@@ -223,11 +212,6 @@ fn checkpoint_report(order: &CheckpointAssignment, observed: &ObservedState) -> 
     Some(CheckpointReport { checkpoint: order.checkpoint.clone(), event })
 }
 
-/// Returns this node's state of `migration`, if the given task instance takes part in it.
-fn local_migration(instance: &Instance, migration: MigrationId) -> Option<&LocalMigration> {
-    instance.migration.as_ref().filter(|part| part.migration == migration)
-}
-
 fn failed(failure: impl Into<String>) -> Option<(Milestone, MigrationStats)> {
     Some((Milestone::Failed { failure: failure.into() }, MigrationStats::default()))
 }
@@ -241,7 +225,7 @@ fn source(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(
         return have.is_none().then(|| (Milestone::Cleaned, MigrationStats::default()));
     }
     let Some(have) = have else { return failed("the container no longer exists") };
-    match (have.stage, local_migration(have, migration.migration)) {
+    match (have.stage, have.local_migration(migration.migration)) {
         (_, Some(LocalMigration { failure: Some(failure), stats, .. })) => {
             Some((Milestone::Failed { failure: failure.clone() }, stats.clone()))
         }
@@ -319,7 +303,7 @@ fn has_run(stage: InstanceStage) -> bool {
 fn target(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(Milestone, MigrationStats)> {
     let id = migration.task.instance();
     let have = observed.instances.get(&id);
-    let part = have.and_then(|have| local_migration(have, migration.migration));
+    let part = have.and_then(|have| have.local_migration(migration.migration));
     if migration.phase >= MigrationPhase::Committed {
         // A restarted agent has no local migration state, but must still report the milestone.
         let stats = part.map(|part| part.stats.clone()).unwrap_or_default();

@@ -7,7 +7,6 @@
 //! Until Dray 1.0 there is only one version.
 
 use dray_model::NodeName;
-use std::fmt;
 
 /// This release's version of the transfer protocol, which node agents use to migrate containers.
 pub const TRANSFER_PROTOCOL: u32 = 1;
@@ -34,7 +33,11 @@ pub struct TransferPeer<'a> {
 }
 
 /// The error returned when two agents have no transfer protocol version in common.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the agent of {behind} is too old for this migration: it supports transfer protocol version {newest}, but \
+    the other agent requires {needed} or later; upgrade Dray on {behind}"
+)]
 pub struct NoCommonVersion {
     /// The node with the older agent.
     behind: NodeName,
@@ -43,19 +46,6 @@ pub struct NoCommonVersion {
     /// The oldest transfer protocol version that the newer agent supports.
     needed: u32,
 }
-
-impl fmt::Display for NoCommonVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let NoCommonVersion { behind, newest, needed } = self;
-        write!(
-            f,
-            "the agent of {behind} is too old for this migration: it supports transfer protocol version {newest}, but \
-            the other agent requires {needed} or later; upgrade Dray on {behind}"
-        )
-    }
-}
-
-impl std::error::Error for NoCommonVersion {}
 
 /// Returns the highest transfer protocol version that both agents support.
 ///

@@ -8,7 +8,7 @@
 //! Integers are little-endian. Section contents are untrusted. The checksum detects accidental corruption. To
 //! resist malicious files, every length is checked against a limit before memory is allocated for it.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use dray_model::checkpoint::{CheckpointStats, CheckpointSubject};
 use dray_model::ids::CheckpointName;
 use dray_model::node::Capabilities;
@@ -29,39 +29,23 @@ pub(super) const ZSTD_LEVEL: i32 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SectionKind {
     /// The [`CheckpointHeader`], as JSON. Always the first section of a checkpoint file.
-    Header,
+    Header = 1,
     /// Data blocks: `count u32 | length u32 of each block | concatenated blocks, zstd-compressed`.
-    Blocks,
+    Blocks = 2,
     /// The migration stream that a restore replays, in order, with block references in place of the data:
     /// length-delimited `CheckpointEntry` messages, zstd-compressed.
-    Recipe,
+    Recipe = 3,
     /// Part of the index of all data blocks that the checkpoint references: a `CheckpointIndex` message,
     /// zstd-compressed.
-    Index,
+    Index = 4,
     /// The [`CheckpointTrailer`], as JSON. Always the last section of a checkpoint file.
-    Trailer,
+    Trailer = 5,
 }
 
 impl SectionKind {
-    fn number(self) -> u8 {
-        match self {
-            SectionKind::Header => 1,
-            SectionKind::Blocks => 2,
-            SectionKind::Recipe => 3,
-            SectionKind::Index => 4,
-            SectionKind::Trailer => 5,
-        }
-    }
-
     fn from_number(number: u8) -> Result<SectionKind> {
-        let all = [
-            SectionKind::Header,
-            SectionKind::Blocks,
-            SectionKind::Recipe,
-            SectionKind::Index,
-            SectionKind::Trailer,
-        ];
-        let found = all.into_iter().find(|kind| kind.number() == number);
+        let all = [Self::Header, Self::Blocks, Self::Recipe, Self::Index, Self::Trailer];
+        let found = all.into_iter().find(|kind| *kind as u8 == number);
         found.with_context(|| format!("unsupported checkpoint section kind {number}"))
     }
 }
@@ -118,17 +102,12 @@ pub(super) fn read_preamble(from: &mut impl Read) -> Result<()> {
 }
 
 pub(super) fn write_section(out: &mut impl Write, kind: SectionKind, content: &[u8]) -> Result<()> {
-    ensure!(
-        content.len() <= SECTION_MAX,
-        "checkpoint section of {} bytes exceeds the size limit",
-        content.len()
-    );
-    let length = u32::try_from(content.len())?;
-    let written = out
-        .write_all(&[kind.number()])
-        .and_then(|()| out.write_all(&length.to_le_bytes()))
-        .and_then(|()| out.write_all(&checksum(kind, length, content).to_le_bytes()))
-        .and_then(|()| out.write_all(content));
+    let length = content.len();
+    ensure!(length <= SECTION_MAX, "checkpoint section of {length} bytes exceeds the size limit");
+    let length = u32::try_from(length)?;
+    let checksum = checksum(kind, length, content);
+    let head = [&[kind as u8][..], &length.to_le_bytes(), &checksum.to_le_bytes()].concat();
+    let written = out.write_all(&head).and_then(|()| out.write_all(content));
     written.context("failed to write the checkpoint file")
 }
 
@@ -145,15 +124,14 @@ pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, 
     ensure!(length as usize <= SECTION_MAX, "checkpoint section of {length} bytes exceeds the size limit");
     let mut content = vec![0; length as usize];
     from.read_exact(&mut content).context("checkpoint file is truncated")?;
-    if checksum(kind, length, &content) != expected {
-        bail!("checkpoint file is corrupt: section checksum mismatch");
-    }
+    let is_intact = checksum(kind, length, &content) == expected;
+    ensure!(is_intact, "checkpoint file is corrupt: section checksum mismatch");
     Ok(Some((kind, content)))
 }
 
 fn checksum(kind: SectionKind, length: u32, content: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&[kind.number()]);
+    hasher.update(&[kind as u8]);
     hasher.update(&length.to_le_bytes());
     hasher.update(content);
     hasher.finalize()

@@ -13,6 +13,7 @@ use dray_model::checkpoint::CHAIN_MAX;
 use dray_proto::v1::migrate_request::Message;
 use dray_proto::v1::{CheckpointEntry, CheckpointIndex, MigrateRequest};
 use prost::Message as _;
+use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{BufReader, Read as _, Seek as _, SeekFrom};
@@ -53,10 +54,6 @@ struct DecodedSection {
 }
 
 impl ChainFile {
-    fn open(path: &Path) -> Result<ChainFile> {
-        Self::scan(path).failed_to("read checkpoint file", path)
-    }
-
     /// Reads and validates the whole file, so that nothing is restored from a corrupt checkpoint.
     fn scan(path: &Path) -> Result<ChainFile> {
         let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
@@ -73,11 +70,7 @@ impl ChainFile {
                 "checkpoint header must be the first section and appear only once"
             );
             match kind {
-                SectionKind::Header => {
-                    header = Some(
-                        serde_json::from_slice(&content).context("failed to parse the checkpoint header")?,
-                    )
-                }
+                SectionKind::Header => header = Some(parse(&content, "header")?),
                 SectionKind::Blocks => {
                     sections.push((at, blocks));
                     let count = u32::try_from(block_lengths(&content)?.0.len())?;
@@ -85,11 +78,7 @@ impl ChainFile {
                 }
                 SectionKind::Recipe => recipes.push(at),
                 SectionKind::Index => indexes.push(at),
-                SectionKind::Trailer => {
-                    trailer = Some(
-                        serde_json::from_slice(&content).context("failed to parse the checkpoint trailer")?,
-                    );
-                }
+                SectionKind::Trailer => trailer = Some(parse(&content, "trailer")?),
             }
         }
         let trailer = trailer.context("checkpoint file is incomplete: missing trailer")?;
@@ -120,8 +109,9 @@ impl CheckpointChain {
     /// Opens the files of a checkpoint chain, newest first. Fails if a file is corrupt or missing.
     pub(crate) fn open(paths: &[PathBuf]) -> Result<CheckpointChain> {
         ensure!((1..=CHAIN_MAX).contains(&paths.len()), "invalid checkpoint chain length {}", paths.len());
-        let files = paths.iter().map(|path| ChainFile::open(path)).collect::<Result<Vec<_>>>()?;
-        let last = files.last().map(|volume| &volume.header);
+        let files = paths.iter().map(|path| ChainFile::scan(path).failed_to("read checkpoint file", path));
+        let files = files.collect::<Result<Vec<_>>>()?;
+        let last = files.last().map(|file| &file.header);
         ensure!(last.is_some_and(|header| header.base_digest.is_none()), "base checkpoint file is missing");
         Ok(CheckpointChain { files, cache: VecDeque::new() })
     }
@@ -183,11 +173,9 @@ impl CheckpointChain {
 
     fn block(&mut self, place: BlockLocation) -> Result<Bytes> {
         let depth = place.depth as usize;
-        let volume = self
-            .files
-            .get(depth)
-            .context("checkpoint block refers to a base checkpoint that is not in the chain")?;
-        let (at, nth) = volume.find(place.number)?;
+        let file = self.files.get(depth);
+        let file = file.context("checkpoint block refers to a base checkpoint that is not in the chain")?;
+        let (at, nth) = file.find(place.number)?;
         let unpacked = self.decoded_section(depth, at)?;
         match unpacked.starts.get(nth..nth + 2) {
             Some([start, end]) => Ok(unpacked.bytes.slice(*start..*end)),
@@ -218,13 +206,15 @@ impl CheckpointChain {
     }
 }
 
+fn parse<T: DeserializeOwned>(json: &[u8], section: &str) -> Result<T> {
+    serde_json::from_slice(json).with_context(|| format!("failed to parse the checkpoint {section}"))
+}
+
 fn decompress(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>> {
     let mut unpacked = Vec::new();
     let decoder = zstd::stream::read::Decoder::new(bytes).context("failed to create a zstd decoder")?;
-    decoder
-        .take(max_bytes as u64 + 1)
-        .read_to_end(&mut unpacked)
-        .context("failed to decompress a checkpoint section")?;
+    let read = decoder.take(max_bytes as u64 + 1).read_to_end(&mut unpacked);
+    read.context("failed to decompress a checkpoint section")?;
     ensure!(unpacked.len() <= max_bytes, "decompressed checkpoint section exceeds the size limit");
     Ok(unpacked)
 }

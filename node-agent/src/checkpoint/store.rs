@@ -16,6 +16,7 @@ use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use tempfile::TempPath;
 
 /// Extension of complete checkpoint files.
 const CHECKPOINT_EXTENSION: &str = "dray";
@@ -31,23 +32,6 @@ pub(crate) struct CheckpointStore {
     next: AtomicU64,
     /// Held while a checkpoint file is renamed to its final name.
     rename_lock: Mutex<()>,
-}
-
-/// Path of a temporary checkpoint file. Dropping the guard removes the file unless it has been renamed.
-#[derive(Debug)]
-pub(crate) struct TempCheckpoint(PathBuf);
-
-impl TempCheckpoint {
-    pub(crate) fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for TempCheckpoint {
-    fn drop(&mut self) {
-        // On failure, the file is removed at the next agent start.
-        let _ = remove_file(&self.0);
-    }
 }
 
 impl CheckpointStore {
@@ -73,11 +57,11 @@ impl CheckpointStore {
         self.dir.join(format!("{name}.{DIGEST_EXTENSION}"))
     }
 
-    /// Allocates a temporary path for a new checkpoint file.
-    pub(crate) fn temp_file(&self) -> TempCheckpoint {
-        TempCheckpoint(
-            self.dir.join(format!("{}.{TEMP_EXTENSION}", self.next.fetch_add(1, Ordering::Relaxed))),
-        )
+    /// Allocates a temporary path for a new checkpoint file. Dropping it removes the file unless it has been
+    /// renamed.
+    pub(crate) fn temp_file(&self) -> std::io::Result<TempPath> {
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        TempPath::try_from_path(self.dir.join(format!("{number}.{TEMP_EXTENSION}")))
     }
 
     /// Renames a complete checkpoint file to its final name, replacing any existing checkpoint. `file`

@@ -2,7 +2,7 @@
 //! unassigned ones.
 
 use super::Checkpoints;
-use super::store::{CheckpointStore, TempCheckpoint, create, describe};
+use super::store::{CheckpointStore, create, describe};
 use crate::handle::publish;
 use crate::rpc;
 use anyhow::{Context as _, Result, bail, ensure};
@@ -67,8 +67,7 @@ async fn remove_unassigned(
 ) -> bool {
     checkpoints.expected.prune(|name| assigned.contains_key(name));
     let expected = checkpoints.expected.all();
-    let kept: Vec<CheckpointName> = checkpoints.digests.borrow().keys().cloned().collect();
-    let mut others = kept;
+    let mut others: Vec<CheckpointName> = checkpoints.digests.borrow().keys().cloned().collect();
     others.retain(|name| !assigned.contains_key(name) && !expected.contains(name));
     if others.is_empty() {
         return expected.is_empty();
@@ -138,18 +137,9 @@ async fn fetch(
     let mut peer =
         PeerClient::new(checkpoints.machine.credentials.channel_to(holder, ExpectedPeer::AnyNode)?);
     let request = FetchCheckpointRequest { name: name.to_string(), digest: file.digest.clone() };
-    let chunks = peer.fetch_checkpoint(request).await.map_err(rpc::remote_error)?;
-    receive(checkpoints, chunks.into_inner(), checkpoints.store.temp_file(), name, file).await
-}
-
-async fn receive(
-    checkpoints: &Checkpoints,
-    mut chunks: tonic::Streaming<dray_proto::v1::CheckpointChunk>,
-    draft: TempCheckpoint,
-    name: &CheckpointName,
-    file: &CheckpointFile,
-) -> Result<()> {
-    let mut to = create(draft.path())?;
+    let mut chunks = peer.fetch_checkpoint(request).await.map_err(rpc::remote_error)?.into_inner();
+    let draft = checkpoints.store.temp_file()?;
+    let mut to = create(&draft)?;
     let mut left = file.size_bytes;
     while let Some(chunk) = chunks.message().await.map_err(rpc::remote_error)? {
         left = left
@@ -159,16 +149,14 @@ async fn receive(
             .context("failed to write the checkpoint file")?;
     }
     let (name, file) = (name.clone(), file.clone());
-    checkpoints
-        .blocking(move |store| {
-            to.sync_all().context("failed to sync the checkpoint file")?;
-            let came = describe(draft.path(), file.at_ms)?.digest;
-            ensure!(
-                came == file.digest,
-                "digest mismatch in the received checkpoint file: got {came}, expected {}",
-                file.digest
-            );
-            store.commit(draft.path(), &name, &file)
-        })
-        .await
+    let commit = move |store: &CheckpointStore| {
+        to.sync_all().context("failed to sync the checkpoint file")?;
+        let (got, expected) = (describe(&draft, file.at_ms)?.digest, &file.digest);
+        ensure!(
+            got == *expected,
+            "digest mismatch in the received checkpoint file: got {got}, expected {expected}"
+        );
+        store.commit(&draft, &name, &file)
+    };
+    checkpoints.blocking(commit).await
 }

@@ -6,7 +6,7 @@ use super::format::{
 };
 use super::reader::CheckpointChain;
 use super::store::create;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use dray_proto::v1::migrate_request::Message;
 use dray_proto::v1::{CheckpointEntry, CheckpointIndex, Coding, MigrateRequest};
@@ -89,9 +89,7 @@ impl CheckpointWriter {
     }
 
     fn content(&mut self, content: ContentType, coding: i32, data: &mut Bytes) -> Result<Vec<BlockLocation>> {
-        if coding != i32::from(Coding::Raw) {
-            bail!("checkpoint payload must be uncompressed");
-        }
+        ensure!(coding == i32::from(Coding::Raw), "checkpoint payload must be uncompressed");
         let data = std::mem::take(data);
         self.content_bytes += data.len() as u64;
         split_blocks(content, &data).into_iter().map(|block| self.block(block)).collect()
@@ -123,26 +121,21 @@ impl CheckpointWriter {
         }
         let mut content = u32::try_from(self.lengths.len())?.to_le_bytes().to_vec();
         content.extend(self.lengths.drain(..).flat_map(u32::to_le_bytes));
-        content.extend(
-            zstd::bulk::compress(&self.blocks, ZSTD_LEVEL).context("failed to compress checkpoint blocks")?,
-        );
+        content.extend(compress(&self.blocks)?);
         self.blocks.clear();
         write_section(&mut self.file, SectionKind::Blocks, &content)
     }
 
     fn flush_recipe(&mut self) -> Result<()> {
-        let content = zstd::bulk::compress(&self.recipe, ZSTD_LEVEL)
-            .context("failed to compress the checkpoint's list of migration messages")?;
+        let content = compress(&self.recipe)?;
         self.recipe.clear();
         write_section(&mut self.file, SectionKind::Recipe, &content)
     }
 
     /// Syncs the data written so far to disk, to shorten the final sync.
     pub(crate) fn sync(&mut self) -> Result<()> {
-        self.file
-            .flush()
-            .and_then(|()| self.file.get_ref().sync_data())
-            .context("failed to sync the checkpoint file")
+        let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_data());
+        synced.context("failed to sync the checkpoint file")
     }
 
     /// Returns the number of payload bytes appended so far.
@@ -156,10 +149,8 @@ impl CheckpointWriter {
         self.flush_recipe()?;
         self.write_index()?;
         write_section(&mut self.file, SectionKind::Trailer, &serde_json::to_vec(trailer)?)?;
-        self.file
-            .flush()
-            .and_then(|()| self.file.get_ref().sync_all())
-            .context("failed to sync the checkpoint file")
+        let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_all());
+        synced.context("failed to sync the checkpoint file")
     }
 
     fn write_index(&mut self) -> Result<()> {
@@ -169,10 +160,12 @@ impl CheckpointWriter {
                 hashes: some.iter().flat_map(|(hash, _)| **hash).collect(),
                 blocks: encode_runs(some.iter().map(|(_, place)| **place)),
             };
-            let content = zstd::bulk::compress(&index.encode_to_vec(), ZSTD_LEVEL)
-                .context("failed to compress the checkpoint index")?;
-            write_section(&mut self.file, SectionKind::Index, &content)?;
+            write_section(&mut self.file, SectionKind::Index, &compress(&index.encode_to_vec())?)?;
         }
         Ok(())
     }
+}
+
+fn compress(bytes: &[u8]) -> Result<Vec<u8>> {
+    zstd::bulk::compress(bytes, ZSTD_LEVEL).context("failed to compress a section of the checkpoint file")
 }

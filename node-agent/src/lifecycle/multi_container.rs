@@ -12,7 +12,7 @@
 use super::sandbox::used_ids;
 use super::start::ContainerPlan;
 use super::stop::choose_signal;
-use super::watch::{ExitInfo, listen, lost_exit};
+use super::watch::{ExitInfo, exit_info, listen};
 use super::{Lifecycle, lease, model_exit};
 use crate::handle::NodeMessage;
 use crate::instance::{
@@ -125,11 +125,8 @@ async fn wait_for(
             return member.record_finished(machine, &ExitedContainer { exit, restart: None });
         }
         anyhow::ensure!(!exit.success(), "the sidecar exited before becoming ready");
-        let cause = exit_cause(machine, &member.instance).unwrap_or(ExitCause {
-            container: member.name,
-            exit,
-            reason,
-        });
+        let own = ExitCause { container: member.name, exit, reason };
+        let cause = exit_cause(machine, &member.instance).unwrap_or(own);
         record_exit_cause(machine, &member.instance, &cause)?;
         live(machine, &member.instance)?.0.kill_all()?;
         Err(anyhow!(cause))
@@ -150,9 +147,7 @@ pub(crate) fn watch_sidecars(lifecycle: &Lifecycle, id: &InstanceId) -> Result<(
                 }
             }
             Adopted::Dead(state) => {
-                let ended = state
-                    .and_then(|state| state.exit)
-                    .map_or((lost_exit(), None), |exit| (model_exit(&exit), exit.error));
+                let ended = exit_info(state.and_then(|state| state.exit));
                 let run = ContainerRun::current(lifecycle, &member)?;
                 tokio::task::spawn_blocking(move || run.handle_sidecar_exit(ended));
             }
@@ -242,7 +237,7 @@ pub(super) struct ContainerRun {
     lifecycle: Lifecycle,
     member: InstanceContainer,
     id: InstanceId,
-    is_multi_container: bool,
+    pub(super) is_multi_container: bool,
     /// The container's shim (parent process), which distinguishes this run of the container from later
     /// restarts. `None` in a single-container task, or if the container has no state file.
     shim: Option<ProcessId>,
@@ -253,17 +248,8 @@ impl ContainerRun {
         let is_multi_container = list_containers(&lifecycle.machine, &member.instance)?.len() > 1;
         let own = if is_multi_container { lifecycle.machine.last_state(member)? } else { None };
         let (id, shim) = (member.instance.clone(), own.map(|state| state.shim));
-        Ok(ContainerRun {
-            lifecycle: lifecycle.clone(),
-            member: member.clone(),
-            id,
-            is_multi_container,
-            shim,
-        })
-    }
-
-    pub(super) fn is_multi_container(&self) -> bool {
-        self.is_multi_container
+        let (lifecycle, member) = (lifecycle.clone(), member.clone());
+        Ok(ContainerRun { lifecycle, member, id, is_multi_container, shim })
     }
 
     /// Stops the sidecars of a main container that has exited, unless they are to keep running while it
@@ -292,7 +278,7 @@ impl ContainerRun {
             recorded_state(machine, member)
                 .is_some_and(|state| state.phase == ContainerPhase::Running && !state.loading_pages)
         };
-        if !self.is_multi_container()
+        if !self.is_multi_container
             || active_containers(machine, &self.id).is_ok_and(|all| all.iter().all(is_filled))
         {
             self.send_event(InstanceEvent::Filled);
@@ -329,12 +315,8 @@ impl ContainerRun {
 
     /// Handles a sidecar's exit: records that the task continues without it, or stops the task.
     pub(super) fn sidecar_exited(&self, exited: SidecarExit) {
-        let task = self
-            .lifecycle
-            .node
-            .task(&self.id)
-            .ok()
-            .filter(|_| exit_cause(&self.lifecycle.machine, &self.id).is_none());
+        let Lifecycle { machine, node, .. } = &self.lifecycle;
+        let task = node.task(&self.id).ok().filter(|_| exit_cause(machine, &self.id).is_none());
         let handled = match task.and_then(|task| after_exit(&task.template, &exited)) {
             // Without the exit record the sidecar would never restart, so restart the whole task instead.
             Some(finished) => self
@@ -366,10 +348,8 @@ impl ContainerRun {
         };
         // With a shared PID namespace, an exiting init kills the sidecars before its own exit is visible. Its
         // namespaces are gone by then.
-        let main_lives = main
-            .init
-            .and_then(|init| ProcessHandle::open(init).ok()?)
-            .is_some_and(|init| init.open_netns().is_ok());
+        let init = main.init.and_then(|init| ProcessHandle::open(init).ok()?);
+        let main_lives = init.is_some_and(|init| init.open_netns().is_ok());
         let noted = if main_lives { record_exit_cause(machine, &self.id, &cause) } else { Ok(()) };
         self.stop(&[InstanceContainer::main(&self.id)]).and(noted)
     }
@@ -386,15 +366,11 @@ impl ContainerRun {
                 continue;
             };
             let Some(init) = state.init.map_or(Ok(None), ProcessHandle::open)? else { continue };
-            if let Some((_, own)) =
-                task.as_ref().and_then(|task| InstanceContainer::named(&self.id, task, &member.name).ok())
-            {
+            let named = task.as_ref().map(|task| InstanceContainer::named(&self.id, task, &member.name));
+            if let Some(Ok((_, own))) = named {
+                let signal = choose_signal(machine, own.template.stop_signal.clone(), own.image.as_ref());
                 // Signaling fails if the container has just exited. Otherwise it is killed below.
-                let _ended = container.signal(choose_signal(
-                    machine,
-                    own.template.stop_signal.clone(),
-                    own.image.as_ref(),
-                ));
+                let _ended = container.signal(signal);
             }
             signaled.push((container, init));
         }

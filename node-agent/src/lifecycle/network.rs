@@ -6,6 +6,7 @@ use container_network::{IncomingBuffer, NetNs, OutgoingBuffer, VethSpec};
 use container_runtime::{Container, ProcessHandle};
 use dray_model::ids::InstanceId;
 use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
 
 /// The buffered network packets of a container that is restored but not yet resumed.
 #[derive(Debug)]
@@ -30,6 +31,11 @@ pub(crate) async fn init_of(container: &Container) -> Result<ProcessHandle> {
     blocking(move || container.init()?.context("the container's init process has exited")).await
 }
 
+/// Opens the network namespace of a container's init process.
+pub(crate) fn netns_of(init: &ProcessHandle) -> Result<OwnedFd> {
+    init.open_netns().context("failed to open the container's network namespace")
+}
+
 /// Attaches the network namespace of a container's `init` process to the node's bridge and assigns the task's
 /// IP. Traffic stays blocked until `unblock_ingress` is called.
 pub(crate) async fn connect(
@@ -38,14 +44,10 @@ pub(crate) async fn connect(
     ip: Ipv4Addr,
     init: &ProcessHandle,
 ) -> Result<()> {
-    let namespace =
-        NetNs::from(init.open_netns().context("failed to open the container's network namespace")?);
+    let namespace = NetNs::from(netns_of(init)?);
     let spec = VethSpec { instance: &id.to_string(), address: ip };
-    machine
-        .network()?
-        .ensure_veth(&spec, &namespace)
-        .await
-        .context("failed to create the container's veth pair")
+    let created = machine.network()?.ensure_veth(&spec, &namespace).await;
+    created.context("failed to create the container's veth pair")
 }
 
 /// Allows unprivileged ping for all users in a container. Best effort: failures are only logged.

@@ -41,14 +41,10 @@ pub(crate) async fn start(
     connect(&lifecycle.machine, id, task.ip, &init).await?;
     allow_ping(init).await;
     lifecycle.policy.wait_for_firewall(id, task).await?;
-    let network = lifecycle.machine.network()?;
-    network
-        .unblock_ingress(&id.to_string(), task.ip)
-        .await
-        .context("failed to unblock the container's network")?;
-    let has_sidecars = !others.is_empty();
+    let unblocked = lifecycle.machine.network()?.unblock_ingress(&id.to_string(), task.ip).await;
+    unblocked.context("failed to unblock the container's network")?;
     let run = async {
-        if has_sidecars {
+        if !others.is_empty() {
             announce(lifecycle, id, task)?;
             multi_container::start(lifecycle, task, others).await?;
         }
@@ -95,14 +91,12 @@ pub(super) async fn plans(
 ) -> Result<Vec<ContainerPlan>> {
     let mut plans = Vec::new();
     for (member, own) in InstanceContainer::all_of(id, task) {
+        let container = own.template.container();
         let made = async {
-            let layers =
-                images::layers(&lifecycle.images, own.image.as_ref(), &own.template.container().image)
-                    .await?;
+            let layers = images::layers(&lifecycle.images, own.image.as_ref(), &container.image).await?;
             bundle(lifecycle, &member, &own, layers, contents).await
         };
         let bundle = made.await.map_err(|error| member.error_context(error))?;
-        let container = own.template.container();
         plans.push(ContainerPlan { member, is_init: container.is_init, bundle, io: container.io_limits });
     }
     if plans.len() == 1 {
@@ -132,45 +126,31 @@ pub(crate) async fn prepare(
     task: &TaskAssignment,
     connections: TcpRestoreMode,
 ) -> Result<()> {
-    let criu = lifecycle
-        .machine
-        .criu
-        .as_ref()
-        .context("CRIU is not available on this node; run deploy/setup-host.sh")?;
+    let machine = &lifecycle.machine;
+    let criu =
+        machine.criu.as_ref().context("CRIU is not available on this node; run deploy/setup-host.sh")?;
 
     clear(lifecycle, id, Retention::Discard).await?;
     lifecycle.policy.wait_for_firewall(id, task).await?;
     let verify = verification(lifecycle).await;
+    let plans = plans(lifecycle, id, task, VolumeContents::Incoming).await?;
     // Init containers have already finished, so only their logs are transferred.
-    for ContainerPlan { member, bundle: made, io, .. } in
-        plans(lifecycle, id, task, VolumeContents::Incoming).await?.into_iter().filter(|plan| !plan.is_init)
-    {
-        let (log_dir, log_level) = criu_logs(&lifecycle.machine, &member)?;
-        let images_dir = dump_dir(&lifecycle.machine, &member);
-        let order = RestoreParams {
-            criu: criu.program().into(),
-            images_dir,
-            log_dir,
-            log_level,
-            connections,
-            verify,
+    for ContainerPlan { member, bundle, io, .. } in plans.into_iter().filter(|plan| !plan.is_init) {
+        let (log_dir, log_level) = criu_logs(machine, &member)?;
+        let (criu, images_dir) = (criu.program().into(), dump_dir(machine, &member));
+        let params = RestoreParams { criu, images_dir, log_dir, log_level, connections, verify };
+        let prepare = move |machine: &Machine| {
+            searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
+            recreate_dir(&params.images_dir)?;
+            let container = machine.runtime.prepare_restore(&bundle, &params)?;
+            member.record_io_limits(machine, io)?;
+            let is_expected = container.instance() == &runtime_id(&member);
+            ensure!(is_expected, "the container's shim reported the ID of another container");
+            Ok(())
         };
-        let own = member.clone();
-        let container = lifecycle
-            .run_tracked(id, move |machine| {
-                searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
-                recreate_dir(&order.images_dir)?;
-                let container = machine.runtime.prepare_restore(&made, &order)?;
-                own.record_io_limits(machine, io)?;
-                Ok(container)
-            })
-            .await?;
-        ensure!(
-            container.instance() == &runtime_id(&member),
-            "the container's shim reported the ID of another container"
-        );
+        lifecycle.run_tracked(id, prepare).await?;
     }
-    lifecycle.machine.failpoint("target-prepared").await
+    machine.failpoint("target-prepared").await
 }
 
 /// How thoroughly restored processes are compared with the dumped ones. It is the same for migrations and

@@ -60,7 +60,7 @@ pub(crate) fn watch_after(
 }
 
 /// A container's exit status, and the reason if the shim knows one.
-pub(super) type ExitInfo = (Exit, Option<String>);
+pub(crate) type ExitInfo = (Exit, Option<String>);
 
 /// Spawns the thread that reads the events of one container's shim and calls `on_exit` when the container
 /// exits.
@@ -98,7 +98,7 @@ fn follow(
 ) -> ExitInfo {
     while let Some(event) = shim.next() {
         match event {
-            ShimEvent::Exited { exit } => return (model_exit(&exit), exit.error),
+            ShimEvent::Exited { exit } => return exit_info(Some(exit)),
             ShimEvent::PagesLoaded { pages, faults, ms } => {
                 tracing::info!(instance = %id, pages, faults, ms, "all of the container's memory pages are restored");
                 run.report_filled();
@@ -106,14 +106,14 @@ fn follow(
             // The shim sends its current state first on every connection, because earlier events may have
             // been missed.
             ShimEvent::State { state } => {
-                if let Some(exit) = state.exit {
-                    return (model_exit(&exit), exit.error);
+                if state.exit.is_some() {
+                    return exit_info(state.exit);
                 }
                 if state.phase == ContainerPhase::Running && !state.loading_pages {
                     run.report_filled();
                 }
             }
-            ShimEvent::Restored { .. } if run.is_multi_container() => run.report_filled(),
+            ShimEvent::Restored { .. } if run.is_multi_container => run.report_filled(),
             // Having no receiver is fine: it means that no restore is in progress.
             event => drop(to.send(Arc::new(event))),
         }
@@ -162,6 +162,11 @@ impl ShimEventStream {
 /// The exit status assumed for a container whose shim has died: killed by SIGKILL along with the shim.
 pub(crate) fn lost_exit() -> Exit {
     Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() }
+}
+
+/// The exit that a container's shim has recorded, or [`lost_exit`] if it has recorded none.
+pub(crate) fn exit_info(exit: Option<ShimExit>) -> ExitInfo {
+    exit.map_or((lost_exit(), None), |exit| (model_exit(&exit), exit.error))
 }
 
 /// Whether the container ran long enough to reset its restart backoff.

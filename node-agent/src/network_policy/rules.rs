@@ -41,7 +41,6 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_acces
     let tasks: Vec<&TaskAssignment> = assignment.owned_and_incoming().collect();
     let closed = tasks.iter().filter_map(|task| Some((task.ip, allowed_sources(task, catalog)?)));
     let sealed = tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
-
     // Treat migrating tasks as remote, so that a new connection works on whichever node the task ends up.
     let moving: BTreeSet<Ipv4Addr> =
         assignment.migrations.values().map(|migration| migration.task.ip).collect();

@@ -7,21 +7,19 @@
 use super::ActionContext;
 use crate::handle::NodeMessage;
 use crate::instance::{active_containers, exit_cause, find, instance_of, runtime_id};
-use crate::lifecycle::{
-    kill_sidecars, lost_exit, model_exit, observe_containers, recover_pause, watch, watch_sidecars,
-};
+use crate::lifecycle::{exit_info, kill_sidecars, observe_containers, recover_pause, watch, watch_sidecars};
 use crate::machine::Machine;
 use crate::probe::task_health;
 use crate::receive::fetch;
 use crate::send::lift_throttle;
 use agent_core::observed::LocalMigration;
 use agent_core::{Instance, InstanceStage, ObservedState, PauseState};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use container_runtime::{Adopted, Container, ContainerPhase, RestoreHook, ShimState};
 use dray_linux::clock::unix_ms;
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{MigrationStats, Side};
+use dray_model::migration::Side;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -137,15 +135,12 @@ fn live(
         // be running.
         return unknown(parts, id);
     }
-    if (state.phase == ContainerPhase::Running || state.held == Some(RestoreHook::PostRestore))
-        && let Err(error) = watch_sidecars(&parts.lifecycle, id)
-    {
-        tracing::warn!(instance = %id, "{error:#}");
-        return unknown(parts, id);
+    let is_started = state.phase == ContainerPhase::Running || state.held == Some(RestoreHook::PostRestore);
+    let mut watched = if is_started { watch_sidecars(&parts.lifecycle, id) } else { Ok(()) };
+    if state.phase != ContainerPhase::Exited {
+        watched = watched.and_then(|()| watch(parts.lifecycle.clone(), id.clone(), container).map(drop));
     }
-    if state.phase != ContainerPhase::Exited
-        && let Err(error) = watch(parts.lifecycle.clone(), id.clone(), container)
-    {
+    if let Err(error) = watched {
         tracing::warn!(instance = %id, "{error:#}");
         return unknown(parts, id);
     }
@@ -184,31 +179,25 @@ fn live(
 fn target(stage: InstanceStage, id: &InstanceId, assignment: &Assignment, failure: Option<&str>) -> Instance {
     let mut instance = Instance::new(stage, unix_ms());
     let migration = assignment.migrations.values().find(|m| m.side == Side::Target && m.task.task == id.task);
-    instance.migration = migration.map(|m| LocalMigration {
-        migration: m.migration,
-        failure: failure.map(Into::into),
-        converged: false,
-        stats: MigrationStats::default(),
-    });
+    let failure = failure.map(Into::into);
+    instance.migration = migration.map(|m| LocalMigration { failure, ..LocalMigration::new(m.migration) });
     instance
 }
 
 /// The observed state of a task instance whose container, or its shim (parent process), has exited.
 fn dead(state: Option<&ShimState>) -> Instance {
     let Some(state) = state else { return failed(AGENT_RESTARTED.into()) };
-    let exit = state.exit.as_ref().map_or_else(lost_exit, model_exit);
+    let (exit, reason) = exit_info(state.exit.clone());
     let mut instance = Instance::new(InstanceStage::Exited, exit.at_ms);
     instance.last_exit = Some(exit);
-    instance.message = state.exit.as_ref().and_then(|exit| exit.error.clone()).unwrap_or_default();
+    instance.message = reason.unwrap_or_default();
     instance.consecutive_exits = 1;
     instance.has_run = state.started_at_ms.is_some();
     instance
 }
 
 fn failed(message: String) -> Instance {
-    let mut instance = Instance::new(InstanceStage::Failed, unix_ms());
-    instance.message = message;
-    instance
+    Instance { message, ..Instance::new(InstanceStage::Failed, unix_ms()) }
 }
 
 /// Deletes the veth interfaces of task instances that no longer exist.
@@ -218,11 +207,7 @@ async fn sweep_links(machine: &Machine, observed: &ObservedState) {
     let ends = network.host_ends().await.unwrap_or_default();
     for end in ends.iter().filter(|end| end.instance.as_ref().is_none_or(|name| !known.contains(name))) {
         if let Err(error) = network.delete_host_end(end).await {
-            tracing::warn!(
-                link = end.link,
-                "failed to delete stale veth link: {:#}",
-                anyhow::Error::from(error)
-            );
+            tracing::warn!(link = end.link, "failed to delete stale veth link: {:#}", anyhow!(error));
         }
     }
 }

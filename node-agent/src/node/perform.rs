@@ -28,17 +28,6 @@ pub(crate) struct ActionContext {
     pub(crate) probe_locks: ProbeLocks,
 }
 
-impl ActionContext {
-    pub(crate) fn new(
-        lifecycle: Lifecycle,
-        source: &MigrationSource,
-        target: &MigrationTarget,
-        probe_locks: &ProbeLocks,
-    ) -> Self {
-        Self { lifecycle, source: source.clone(), target: target.clone(), probe_locks: probe_locks.clone() }
-    }
-}
-
 /// A reconciler action's name for log messages.
 pub(crate) fn name(action: &InstanceAction) -> &'static str {
     match action {
@@ -84,15 +73,11 @@ pub(crate) async fn perform(
             cancel.run_until_cancelled(lifecycle::restart_sidecar(&parts.lifecycle, &id, &task, &name)).await;
             Some(InstanceEvent::SidecarHandled)
         }
-        InstanceAction::Prepare(migration) => cancellable(
-            &cancel,
-            lifecycle::prepare(&parts.lifecycle, &id, &migration.task, TcpRestoreMode::Keep),
-        )
-        .await
-        .map_or_else(
-            |error| Some(InstanceEvent::Broken { message: format!("{error:#}") }),
-            |()| Some(InstanceEvent::Prepared),
-        ),
+        InstanceAction::Prepare(migration) => {
+            let prepare = lifecycle::prepare(&parts.lifecycle, &id, &migration.task, TcpRestoreMode::Keep);
+            let broken = |error| InstanceEvent::Broken { message: format!("{error:#}") };
+            Some(cancellable(&cancel, prepare).await.map_or_else(broken, |()| InstanceEvent::Prepared))
+        }
         InstanceAction::Send(migration) => {
             let _turn = parts.probe_locks.lock(&id).await;
             Some(send::send(&parts.source, &id, &migration, &cancel).await)
@@ -146,10 +131,7 @@ async fn start(
 
 /// Runs `work` until it completes or is cancelled. Whatever cancelled work leaves behind is cleaned up by the
 /// next reconciler action on the task.
-async fn cancellable<F>(cancel: &CancellationToken, work: F) -> Result<()>
-where
-    F: Future<Output = Result<()>>,
-{
+async fn cancellable(cancel: &CancellationToken, work: impl Future<Output = Result<()>>) -> Result<()> {
     tokio::select! {
         done = work => done,
         () = cancel.cancelled() => Err(anyhow!("cancelled because the assignment changed")),

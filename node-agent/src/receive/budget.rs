@@ -7,6 +7,7 @@
 use anyhow::{Context as _, Result};
 use container_checkpoint::PAGE_BYTES;
 use parking_lot::Mutex;
+use procfs::{Current as _, Meminfo};
 use std::sync::Arc;
 
 /// A task's memory may grow during its migration, so the source may send this multiple of the size that it
@@ -60,10 +61,8 @@ pub(super) fn max_transfer_bytes(needs_bytes: u64) -> u64 {
 }
 
 fn available() -> Result<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").context("failed to read /proc/meminfo")?;
-    let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
-    let kibibytes = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
-    Ok(kibibytes.context("/proc/meminfo has no MemAvailable")? * 1024)
+    let meminfo = Meminfo::current().context("failed to read /proc/meminfo")?;
+    meminfo.mem_available.context("/proc/meminfo has no MemAvailable")
 }
 
 #[cfg(test)]

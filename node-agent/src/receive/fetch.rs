@@ -14,7 +14,7 @@ use super::MigrationTarget;
 use crate::instance::{InstanceContainer, active_containers, find};
 use crate::machine::blocking;
 use crate::rpc;
-use crate::transfer::{LiveProgress, decode, process_number, runs};
+use crate::transfer::{LiveProgress, PostcopyError, decode, process_number, runs};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::pager::supply::{PageRequest, PageResponse, PagerConnection, SUPPLY_BYTES_MAX};
 use container_checkpoint::{Ranges, Span};
@@ -34,7 +34,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 /// Delay before reconnecting to the migration's source node to fetch post-copy pages.
 const SOURCE_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -46,29 +46,6 @@ const SOURCE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of outstanding memory page requests per stream to the migration's source. Further requests
 /// queue in the pager (userfaultfd handler).
 const MAX_PENDING_REQUESTS: usize = 1024;
-
-/// Why fetching post-copy memory pages from the migration's source failed.
-enum FetchError {
-    /// The memory that has not been fetched from the migration's source yet is permanently lost.
-    Lost(String),
-    /// A transient failure that can be retried.
-    Transient(anyhow::Error),
-}
-
-impl<E: Into<anyhow::Error>> From<E> for FetchError {
-    fn from(error: E) -> FetchError {
-        FetchError::Transient(error.into())
-    }
-}
-
-/// Classifies a gRPC error from the migration's source as permanent loss of the task's memory or as a
-/// transient failure.
-fn classify(status: &Status) -> FetchError {
-    match status.code() {
-        Code::NotFound | Code::DataLoss => FetchError::Lost(status.message().to_owned()),
-        _ => FetchError::Transient(anyhow!("{}: {}", status.code(), status.message())),
-    }
-}
 
 /// Starts fetching a restored task's missing memory from the migration's source in the background. Does
 /// nothing unless the migration allows post-copy.
@@ -95,8 +72,7 @@ pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
 /// (desired state) for as long as the source node must keep the task's memory.
 fn incoming(assignment: &Assignment, id: &InstanceId) -> Option<MigrationAssignment> {
     let ours = |m: &&MigrationAssignment| {
-        let task = &m.task;
-        m.side == Side::Target && m.params.is_postcopy() && (&task.task, task.epoch) == (&id.task, id.epoch)
+        m.side == Side::Target && m.params.is_postcopy() && m.task.instance() == *id
     };
     assignment.migrations.values().find(ours).cloned()
 }
@@ -117,8 +93,8 @@ async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) 
             None => Some("the migration source has released the memory".to_owned()),
             Some(migration) => match session(target, (&container, member.number), &migration).await {
                 Ok(()) => None,
-                Err(FetchError::Lost(reason)) => Some(reason),
-                Err(FetchError::Transient(error)) => {
+                Err(PostcopyError::Lost(reason)) => Some(reason),
+                Err(PostcopyError::Transient(error)) => {
                     tracing::debug!(instance = %id, "failed to fetch post-copy memory: {error:#}");
                     let lost = is_source_lost(&target.node.assignment(), id);
                     lost.then(|| format!("{} was lost before the post-copy completed", migration.peer))
@@ -170,7 +146,7 @@ async fn session(
     target: &MigrationTarget,
     (container, number): (&Container, u32),
     migration: &MigrationAssignment,
-) -> Result<(), FetchError> {
+) -> Result<(), PostcopyError> {
     let source = rpc::peer_client(&target.machine, &migration.peer, migration.peer_address)?;
     let mut urgent = PageStream::open(source.clone(), migration.migration, number, false).await?;
     let mut background = PageStream::open(source, migration.migration, number, true).await?;
@@ -192,7 +168,7 @@ async fn session(
             }
             answer = background.responses.message() => background.handle_response(&line, answer).await?,
             () = tokio::time::sleep(SOURCE_RESPONSE_TIMEOUT), if waits => {
-                return Err(FetchError::Transient(anyhow!("timed out waiting for pages from {}", migration.peer)));
+                return Err(PostcopyError::Transient(anyhow!("timed out waiting for pages from {}", migration.peer)));
             }
         }
     }
@@ -213,17 +189,16 @@ impl PageStream {
         migration: MigrationId,
         container: u32,
         background: bool,
-    ) -> Result<PageStream, FetchError> {
+    ) -> Result<PageStream, PostcopyError> {
         // One extra slot for the start message.
         let (requests, stream) = mpsc::channel(MAX_PENDING_REQUESTS + 1);
         let start = PagesStart { migration: migration.to_string(), background };
         requests.try_send(PagesRequest { message: Some(Message::Start(start)) })?;
-
         let opened = source.pages(ReceiverStream::new(stream));
         let opened = tokio::time::timeout(SOURCE_RESPONSE_TIMEOUT, opened)
             .await
             .context("timed out opening a memory page stream to the migration source")?;
-        let responses = opened.map_err(|status| classify(&status))?.into_inner();
+        let responses = opened.map_err(PostcopyError::from_status)?.into_inner();
         Ok(PageStream { container, requests, responses, pending: VecDeque::new() })
     }
 
@@ -246,9 +221,9 @@ impl PageStream {
         &mut self,
         line: &AsyncFd<PagerConnection>,
         answer: Result<Option<PagesResponse>, Status>,
-    ) -> Result<(), FetchError> {
+    ) -> Result<(), PostcopyError> {
         let answer = answer
-            .map_err(|status| classify(&status))?
+            .map_err(PostcopyError::from_status)?
             .context("the migration source closed the memory page stream")?;
         let want =
             self.pending.pop_front().context("the migration source sent an unsolicited page response")?;

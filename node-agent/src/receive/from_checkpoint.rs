@@ -7,11 +7,11 @@ use super::release::{RELEASE_RETRY_DELAY, exit_status, try_release};
 use super::requirements::check_requirements;
 use super::restore::PreparedRestore;
 use super::stream::receive_all;
-use super::unpack::{FileOwnership, IncomingTask};
+use super::unpack::IncomingTask;
 use crate::checkpoint::{CheckpointChain, ensure_chain};
 use crate::clock::Stopwatch;
 use crate::instance::next_generation;
-use crate::lifecycle::{lease, prepare};
+use crate::lifecycle::prepare;
 use crate::machine::{Machine, blocking};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::preflight::TargetRequirements;
@@ -37,14 +37,12 @@ pub(crate) async fn restore_checkpoint(
     let file = blocking(move || CheckpointChain::open(&files)).await?;
     let needs = check(&target.machine, &file)?;
     prepare(&target.lifecycle, id, task, TcpRestoreMode::Close).await?;
-    let ownership = FileOwnership { ip: task.ip, previous_first_id: Some(file.header().first_id) };
     let mut ready = PreparedRestore::new(target, id, task, registered).await?;
     // Sockets may be bound to the address of the checkpointed task.
     ready.secondary_ip = Some(file.header().subject.ip).filter(|ip| *ip != task.ip);
-    let inbox = Inbox::new(
-        target,
-        IncomingTask { id: id.clone(), ownership, needs, volumes: task.volumes.clone(), verify: None },
-    );
+    let (ip, volumes, previous_first_id) = (task.ip, task.volumes.clone(), Some(file.header().first_id));
+    let incoming = IncomingTask { id: id.clone(), ip, previous_first_id, needs, volumes, verify: None };
+    let inbox = Inbox::new(target, incoming);
     if let Err(error) = replay_and_restore((&target.machine, id), &mut ready, inbox, file).await {
         ready.abort().await;
         return Err(error);
@@ -52,8 +50,7 @@ pub(crate) async fn restore_checkpoint(
     target.machine.failpoint("checkpoint-restored").await?;
     ready.ensure_held().await?;
     loop {
-        let released = async { try_release(target, id, task, lease(&target.lifecycle, task).await?).await };
-        let Err(error) = released.await else { return Ok(()) };
+        let Err(error) = try_release(target, id, task).await else { return Ok(()) };
         if exit_status(&target.machine, id).await.is_some() {
             return Err(error);
         }

@@ -17,12 +17,14 @@ use crate::machine::Machine;
 use crate::transfer::{
     ARCHIVE_QUEUE_CAPACITY, Archive, ArchivePart, ArchiveReader, TaskMetadata, TreeChecksums, payload,
 };
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::files::sync;
 use container_checkpoint::pages::SealedStore;
+use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
 use dray_proto::v1::{MigrateChunk, MigrateRequest};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -97,12 +99,12 @@ impl Inbox {
         let Some(unpacking) = self.open.get(&chunk.archive) else { return Ok(()) };
         let part = ArchivePart::Data { coding: chunk.coding, data: chunk.data };
         let fed = unpacking.feed(part, chunk.last).await;
-        if (chunk.last || fed.is_err())
+        if (chunk.last || !fed)
             && let Some(unpacking) = self.open.remove(&chunk.archive)
         {
             self.finishing.push(unpacking);
         }
-        if fed.is_err() { self.drain().await.map(drop) } else { Ok(()) }
+        if fed { Ok(()) } else { self.drain().await.map(drop) }
     }
 
     /// Passes received memory pages, or an update about them, to the thread that stores the migrating task's
@@ -126,10 +128,8 @@ impl Inbox {
             self.page_writer = Some(storing);
             return Ok(());
         }
-        let ended = storing.finish().await;
-        Err(ended
-            .err()
-            .unwrap_or_else(|| anyhow!("the thread that stores received memory pages exited unexpectedly")))
+        storing.finish().await?;
+        bail!("the thread that stores received memory pages exited unexpectedly")
     }
 
     /// Waits until all received data has been written. Returns the number of bytes received.
@@ -157,12 +157,9 @@ impl Inbox {
         }
         let (machine, id) = (self.target.machine.clone(), self.incoming.id.clone());
         self.flushing = Some(tokio::task::spawn_blocking(move || {
-            let flush = || {
-                // The directories don't exist yet in the first round.
-                let mut here = trees(&machine, &id)?.into_iter().filter(|(_, dir)| dir.exists());
-                here.try_for_each(|(_, dir)| anyhow::Ok(sync(&dir)?))
-            };
-            if let Err(error) = flush() {
+            // The directories don't exist yet in the first round.
+            let flush = |(_, dir): (_, PathBuf)| if dir.exists() { Ok(sync(&dir)?) } else { Ok(()) };
+            if let Err(error) = trees(&machine, &id).and_then(|trees| trees.into_iter().try_for_each(flush)) {
                 tracing::warn!(instance = %id, "failed to sync received files: {error:#}");
             }
         }));
@@ -181,10 +178,9 @@ impl Inbox {
         let mut memory = BTreeMap::new();
         if let Some(storing) = self.page_writer {
             for (container, store) in storing.finish().await? {
-                memory.insert(
-                    container,
-                    store.seal().context("failed to finalize the received memory pages for the restore")?,
-                );
+                let sealed =
+                    store.seal().context("failed to finalize the received memory pages for the restore")?;
+                memory.insert(container, sealed);
             }
         }
         clock.lap("receive");
@@ -198,38 +194,34 @@ impl Inbox {
             clock.lap("checksums");
         }
         if !self.incoming.volumes.is_empty() {
-            complete_volumes(&self.target.machine, self.incoming.clone(), files).await?;
+            let complete = move |machine: &Machine, id: &_| complete_volumes(machine, id, files);
+            self.target.machine.blocking_for(&self.incoming.id, complete).await?;
             clock.lap("volumes");
         }
         self.target.machine.failpoint("target-sealed").await?;
-        Ok(ReceivedTask {
-            metadata: self.metadata.context("the migration source sent no task metadata")?,
-            memory,
-        })
+        let metadata = self.metadata.context("the migration source sent no task metadata")?;
+        Ok(ReceivedTask { metadata, memory })
     }
 }
 
 /// Syncs a migrating task's received volumes to disk and mounts them. Data that the task fsynced on the
 /// source node must not exist only in this node's page cache.
-async fn complete_volumes(
+fn complete_volumes(
     machine: &Machine,
-    coming: IncomingTask,
+    id: &InstanceId,
     files: BTreeMap<Archive, ArchiveDestination>,
 ) -> Result<()> {
-    let complete = move |machine: &Machine| {
-        for files in files.into_values() {
-            if let ArchiveDestination::Blocks(mut volume) = files {
-                volume.finish()?;
-            }
+    for files in files.into_values() {
+        if let ArchiveDestination::Blocks(mut volume) = files {
+            volume.finish()?;
         }
-        mount_volumes(machine, &coming)
-    };
-    machine.blocking(complete).await
+    }
+    mount_volumes(machine, id)
 }
 
 /// Mounts the received volumes. Fails if a volume is missing.
-fn mount_volumes(machine: &Machine, coming: &IncomingTask) -> Result<()> {
-    for (name, home) in volumes(machine, &coming.id)? {
+fn mount_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for (name, home) in volumes(machine, id)? {
         if home.incoming_image().exists() {
             std::fs::rename(home.incoming_image(), home.image())?;
         }
@@ -247,10 +239,6 @@ struct ArchiveWorker {
     work: JoinHandle<Result<UnpackedArchive>>,
 }
 
-/// The thread that writes a received archive exited before the archive's end. The thread's result has the
-/// cause.
-struct WorkerExited;
-
 impl ArchiveWorker {
     fn spawn(
         target: &MigrationTarget,
@@ -265,19 +253,14 @@ impl ArchiveWorker {
         ArchiveWorker { archive, chunks, work }
     }
 
-    async fn feed(&self, part: ArchivePart, last: bool) -> Result<(), WorkerExited> {
-        self.chunks.send(part).await.map_err(|_| WorkerExited)?;
-        if last {
-            self.chunks.send(ArchivePart::Done).await.map_err(|_| WorkerExited)?;
-        }
-        Ok(())
+    /// Queues a chunk. Returns `false` if the thread has failed; [`ArchiveWorker::join`] then returns the error.
+    async fn feed(&self, part: ArchivePart, last: bool) -> bool {
+        self.chunks.send(part).await.is_ok() && (!last || self.chunks.send(ArchivePart::Done).await.is_ok())
     }
 
     async fn join(self) -> Result<UnpackedArchive> {
         drop(self.chunks);
-        self.work
-            .await
-            .context("worker thread panicked")?
-            .with_context(|| format!("failed to write the {}", self.archive))
+        let written = self.work.await.context("worker thread panicked")?;
+        written.with_context(|| format!("failed to write the {}", self.archive))
     }
 }

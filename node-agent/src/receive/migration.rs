@@ -13,10 +13,11 @@ use super::inbox::Inbox;
 use super::requirements::check_requirements;
 use super::restore::PreparedRestore;
 use super::stream::{SourceFailed, read_start, receive_all, respond};
-use super::unpack::{FileOwnership, IncomingTask};
+use super::unpack::IncomingTask;
 use crate::clock::Stopwatch;
 use crate::handle::{IncomingMigration, NodeMessage};
 use crate::rpc::{ResponseSender, ResponseStream};
+use crate::transfer::versions;
 use agent_core::InstanceEvent;
 use agent_core::versions::{TransferPeer, VersionRange, negotiate};
 use anyhow::{Result, anyhow, ensure};
@@ -47,12 +48,11 @@ pub(crate) async fn receive(
     };
     let (answer, answers) = mpsc::channel(4);
     tokio::spawn(async move {
-        let ownership = FileOwnership { ip: incoming.migration.task.ip, previous_first_id: None };
-        let (id, volumes) = (incoming.id.clone(), incoming.migration.task.volumes.clone());
-        let verify = Some(incoming.migration.params.verify);
-        let inbox = Inbox::new(&target, IncomingTask { id, ownership, needs, volumes, verify });
-        let done = run_migration(&target, &incoming, inbox, requests, &answer).await;
-        match done {
+        let (id, task) = (incoming.id.clone(), &incoming.migration.task);
+        let (volumes, verify) = (task.volumes.clone(), Some(incoming.migration.params.verify));
+        let task = IncomingTask { id, ip: task.ip, previous_first_id: None, needs, volumes, verify };
+        let inbox = Inbox::new(&target, task);
+        match run_migration(&target, &incoming, inbox, requests, &answer).await {
             Ok(steps) => target.node.send_event(&incoming.id, InstanceEvent::Restored { steps }).await,
             Err(error) => {
                 tracing::warn!(instance = %incoming.id, "failed to receive migration: {error:#}");
@@ -81,10 +81,7 @@ fn check_compatibility(
     );
     let source =
         TransferPeer { node: &incoming.migration.peer, supported: VersionRange::only(start.version) };
-    negotiate(
-        source,
-        TransferPeer { node: &target.machine.config.name, supported: crate::transfer::versions() },
-    )?;
+    negotiate(source, TransferPeer { node: &target.machine.config.name, supported: versions() })?;
     let (needs, unmet) = check_requirements(&target.machine, &start.needs)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
     ensure!(unmet.is_empty(), "task cannot be migrated to this node: {}", unmet.join("; "));

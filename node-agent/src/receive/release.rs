@@ -1,18 +1,19 @@
 //! Resumes a restored container once this node owns the task.
 
 use super::MigrationTarget;
+use crate::clock::step;
 use crate::instance::{active_containers, find, live, remove_dump, restore_io_limits, trees};
-use crate::lifecycle::{self, PacketBuffers, model_exit};
+use crate::lifecycle::{self, PacketBuffers};
 use crate::machine::Machine;
 use agent_core::InstanceEvent;
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, bail};
 use container_checkpoint::files::sync;
 use container_checkpoint::loopback;
 use container_runtime::{Adopted, Container, ContainerPhase, ProcessHandle, RestoreHook, ShimEvent};
 use dray_linux::clock::unix_us;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{MigrationStep, Side};
+use dray_model::migration::Side;
 use dray_model::task::Exit;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -33,14 +34,14 @@ pub(crate) async fn release(target: &MigrationTarget, id: &InstanceId) -> Instan
     let started_us = unix_us();
     let started = Instant::now();
     let released = async {
-        let (task, lease) = task_with_lease(target, id).await?;
-        try_release(target, id, &task, lease).await
+        target.machine.failpoint("target-committed").await?;
+        try_release(target, id, &target.node.task(id)?).await
     };
     match released.await {
         Ok(frozen_us) => {
-            let took_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
-            let step = MigrationStep { side: Side::Target, name: "resume".into(), started_us, took_us };
-            let freeze_us = frozen_us.map_or(0, |frozen_us| (started_us + took_us).saturating_sub(frozen_us));
+            let step = step(Side::Target, "resume", started_us, started.elapsed());
+            let freeze_us =
+                frozen_us.map_or(0, |frozen_us| (started_us + step.took_us).saturating_sub(frozen_us));
             tokio::join!(sync_files(&target.machine, id), remove_dump(&target.machine, id));
             InstanceEvent::Released { steps: vec![step], freeze_us }
         }
@@ -66,25 +67,17 @@ pub(super) async fn exit_status(machine: &Machine, id: &InstanceId) -> Option<(E
         Ok(Ok(Adopted::Live(_, state) | Adopted::Dead(Some(state)))) => state.exit,
         Ok(Ok(Adopted::Dead(None)) | Err(_)) => None,
     };
-    Some(state.map_or((lifecycle::lost_exit(), None), |exit| (model_exit(&exit), exit.error)))
+    Some(lifecycle::exit_info(state))
 }
 
-/// Returns the assigned task and its lease expiry. If the task requires a lease, waits for one.
-async fn task_with_lease(target: &MigrationTarget, id: &InstanceId) -> Result<(TaskAssignment, Option<u64>)> {
-    target.machine.failpoint("target-committed").await?;
-    let task = target.node.task(id)?;
-    let lease = lifecycle::lease(&target.lifecycle, &task).await?;
-    Ok((task, lease))
-}
-
-/// Resumes a restored container. Returns the time at which the migration's source node froze it, in Unix µs.
-/// Safe to retry until the container exits.
+/// Resumes a restored container, once it has a lease if it needs one. Returns the time at which the migration's
+/// source node froze it, in Unix µs. Safe to retry until the container exits.
 pub(super) async fn try_release(
     target: &MigrationTarget,
     id: &InstanceId,
     task: &TaskAssignment,
-    lease: Option<u64>,
 ) -> Result<Option<u64>> {
+    let lease = lifecycle::lease(&target.lifecycle, task).await?;
     let packets = target.lifecycle.packets.take(id);
     let frozen_us = packets.as_ref().map(|packets| packets.frozen_us);
     let resume = async {
@@ -200,17 +193,15 @@ fn run(container: &Container) -> Result<()> {
         match events.next_within(left)?.context("the container's shim exited")? {
             ShimEvent::State { state } => match state.phase {
                 ContainerPhase::Running => return Ok(()),
-                ContainerPhase::Exited => return Err(anyhow!("the container has exited")),
+                ContainerPhase::Exited => bail!("the container has exited"),
                 _ if state.held == Some(RestoreHook::PostRestore) => {
                     container.reply_to_hook(RestoreHook::PostRestore, true)?;
                 }
                 _ => {}
             },
             ShimEvent::Restored { .. } => return Ok(()),
-            ShimEvent::RestoreFailed { message } => return Err(anyhow!(message)),
-            ShimEvent::Exited { exit } => {
-                return Err(anyhow!("the container exited with code {}", exit.code));
-            }
+            ShimEvent::RestoreFailed { message } => bail!(message),
+            ShimEvent::Exited { exit } => bail!("the container exited with code {}", exit.code),
             ShimEvent::Fenced
             | ShimEvent::Unfenced
             | ShimEvent::Held { .. }

@@ -18,13 +18,11 @@ pub(crate) enum UnmetRequirement {
 impl fmt::Display for UnmetRequirement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            UnmetRequirement::Blocker(
-                need @ Blocker::InsufficientCapacity { of: TargetResource::Disk, .. },
-            ) => {
+            Self::Blocker(need @ Blocker::InsufficientCapacity { of: TargetResource::Disk, .. }) => {
                 write!(f, "{need} (excluding the space reserved by `limits.disk_reserve`)")
             }
-            UnmetRequirement::Blocker(need) => write!(f, "{need}"),
-            UnmetRequirement::WritableLayerTooLarge { written_bytes, allowed_bytes } => write!(
+            Self::Blocker(need) => write!(f, "{need}"),
+            Self::WritableLayerTooLarge { written_bytes, allowed_bytes } => write!(
                 f,
                 "the task has written {} MiB outside its volumes, but the target allows {} MiB \
                  (`limits.container_files`): choose another target, or raise that limit",

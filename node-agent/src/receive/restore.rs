@@ -6,7 +6,7 @@ use super::inbox::ReceivedTask;
 use crate::clock::Stopwatch;
 use crate::instance::{FreezePriority, InstanceContainer, active_containers, list_containers, live};
 use crate::lifecycle::{
-    PacketBuffers, allow_ping, connect, init_of, return_packets, watch_after, watch_sidecar,
+    PacketBuffers, allow_ping, connect, init_of, netns_of, return_packets, watch_after, watch_sidecar,
 };
 use crate::machine::{Machine, blocking};
 use crate::probe::{save_health, task_health};
@@ -108,10 +108,8 @@ impl PreparedRestore {
         let Some(dir) = cgroup.dirs().next().map(Path::to_owned) else { return };
         let (target, id) = (self.target.clone(), self.id.clone());
         let poised = tokio::task::spawn_blocking(move || {
-            (
-                FreezePriority::new(&target.machine, &target.node, &id),
-                FastCgroupAttach::enable(&[dir]).wait_until_ready(),
-            )
+            let priority = FreezePriority::new(&target.machine, &target.node, &id);
+            (priority, FastCgroupAttach::enable(&[dir]).wait_until_ready())
         });
         // A failure only slows down the restore.
         (self.priority, self.fast_cgroup_attach) = poised.await.ok().unzip();
@@ -149,13 +147,11 @@ impl PreparedRestore {
         clock.lap("restore namespaces");
         let joined = connect_namespace(&target.machine, id, (self.ip, self.secondary_ip), &init).await;
         clock.lap("connect");
-        let answered = match joined {
-            Ok(outgoing) => {
-                continue_hook(&self.container, RestoreHook::SetupNamespaces).await.map(|()| outgoing)
-            }
-            Err(error) => Err(error),
+        let continued = async {
+            let outgoing = joined?;
+            continue_hook(&self.container, RestoreHook::SetupNamespaces).await.map(|()| outgoing)
         };
-        let outgoing = match answered {
+        let outgoing = match continued.await {
             Ok(outgoing) => outgoing,
             Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
         };
@@ -165,21 +161,16 @@ impl PreparedRestore {
             }
         }
         // Runs while CRIU creates the processes, none of which has executed yet.
-        let network = target.machine.network()?;
-        network
-            .route_via_gateways(&received.metadata.flows)
-            .await
-            .context("failed to route the task's external connections through their original node")?;
+        let routed = target.machine.network()?.route_via_gateways(&received.metadata.flows).await;
+        routed.context("failed to route the task's external connections through their original node")?;
         let moves = self.fast_cgroup_attach.take();
         // The drop joins a thread, so it blocks.
         tokio::task::spawn_blocking(move || drop(moves));
         self.await_processes(received.memory).await?;
         target.machine.failpoint("target-restoring").await?;
-        let namespace = init.open_netns().context("failed to open the container's network namespace")?;
-        blocking(move || {
-            loopback::unblock(namespace).context("failed to unblock the container's loopback interface")
-        })
-        .await?;
+        let namespace = netns_of(&init)?;
+        let unblocked = blocking(move || Ok(loopback::unblock(namespace)?)).await;
+        unblocked.context("failed to unblock the container's loopback interface")?;
         clock.lap("restore processes");
         resolve_peers(&target.machine, pid);
         wake_senders(&target.machine, id);
@@ -190,10 +181,8 @@ impl PreparedRestore {
             target.node.send_event(id, InstanceEvent::HealthChanged(all)).await;
         }
         let incoming = self.incoming.take().context("the task was already restored")?;
-        target
-            .lifecycle
-            .packets
-            .put(id, PacketBuffers { incoming, outgoing, frozen_us: received.metadata.frozen_us });
+        let packets = PacketBuffers { incoming, outgoing, frozen_us: received.metadata.frozen_us };
+        target.lifecycle.packets.put(id, packets);
         Ok(())
     }
 
@@ -295,18 +284,13 @@ async fn connect_namespace(
     (ip, also): (Ipv4Addr, Option<Ipv4Addr>),
     init: &ProcessHandle,
 ) -> Result<OutgoingBuffer> {
-    let namespace = init.open_netns().context("failed to open the container's network namespace")?;
-    blocking(move || {
-        loopback::block(namespace).context("failed to block the container's loopback interface")
-    })
-    .await?;
+    let namespace = netns_of(init)?;
+    let blocked = blocking(move || Ok(loopback::block(namespace)?)).await;
+    blocked.context("failed to block the container's loopback interface")?;
     connect(machine, id, ip, init).await?;
     if let Some(also) = also {
-        let namespace =
-            NetNs::from(init.open_netns().context("failed to open the container's network namespace")?);
-        add_loopback_address(&namespace, also)
-            .await
-            .with_context(|| format!("failed to add secondary address {also} to the container"))?;
+        let added = add_loopback_address(&NetNs::from(netns_of(init)?), also).await;
+        added.with_context(|| format!("failed to add secondary address {also} to the container"))?;
     }
     Ok(machine.network()?.buffer_outgoing(&id.to_string()).await?)
 }
@@ -350,32 +334,22 @@ async fn failure_reason(events: &mut broadcast::Receiver<Arc<ShimEvent>>) -> Opt
     timeout(FAILURE_REASON_TIMEOUT, wait_for_hook(events, RestoreHook::PostRestore)).await.ok()?.err()
 }
 
-/// Waits until CRIU stops in the given hook. Returns the PID that CRIU reports.
+/// Waits until CRIU stops in the given hook. Returns the PID that CRIU reports. Fails if the restore has ended.
 async fn wait_for_hook(events: &mut broadcast::Receiver<Arc<ShimEvent>>, wanted: RestoreHook) -> Result<i32> {
     let wait = async {
         loop {
-            let event = events.recv().await?;
-            match &*event {
-                ShimEvent::Held { hook, pid } if *hook == wanted => return anyhow::Ok(*pid),
-                other => check(other)?,
+            match &*events.recv().await? {
+                ShimEvent::Held { hook, pid } if *hook == wanted => return Ok(*pid),
+                ShimEvent::RestoreFailed { message } => bail!("restore failed: {message}"),
+                ShimEvent::Exited { exit } => bail!("the restored container exited with code {}", exit.code),
+                ShimEvent::State { .. }
+                | ShimEvent::Fenced
+                | ShimEvent::Unfenced
+                | ShimEvent::Held { .. }
+                | ShimEvent::Restored { .. }
+                | ShimEvent::PagesLoaded { .. } => {}
             }
         }
     };
-    timeout(HOOK_TIMEOUT, wait)
-        .await
-        .map_err(|_| anyhow!("timed out waiting for CRIU to restore the container"))?
-}
-
-/// Fails if an event from the container's shim means that the CRIU restore cannot continue.
-fn check(event: &ShimEvent) -> Result<()> {
-    match event {
-        ShimEvent::RestoreFailed { message } => bail!("restore failed: {message}"),
-        ShimEvent::Exited { exit } => bail!("the restored container exited with code {}", exit.code),
-        ShimEvent::State { .. }
-        | ShimEvent::Fenced
-        | ShimEvent::Unfenced
-        | ShimEvent::Held { .. }
-        | ShimEvent::Restored { .. }
-        | ShimEvent::PagesLoaded { .. } => Ok(()),
-    }
+    timeout(HOOK_TIMEOUT, wait).await.ok().context("timed out waiting for CRIU to restore the container")?
 }

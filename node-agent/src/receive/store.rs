@@ -71,17 +71,10 @@ impl PageWriter {
         let containers = list_containers(&target.machine, id)?.len() as u64;
         // The memory usage per container is unknown, so split the reservation only if it is too small for the
         // whole task.
-        let store_bytes = if share.bytes >= needs_bytes {
-            share.bytes
-        } else {
-            share.bytes / containers / PAGE_BYTES * PAGE_BYTES
-        };
-        let mut memory = TaskStores {
-            stores: BTreeMap::new(),
-            dir: target.machine.config.data_dir.clone(),
-            containers,
-            store_bytes,
-        };
+        let divided_bytes = share.bytes / containers / PAGE_BYTES * PAGE_BYTES;
+        let store_bytes = if share.bytes >= needs_bytes { share.bytes } else { divided_bytes };
+        let dir = target.machine.config.data_dir.clone();
+        let mut memory = TaskStores { stores: BTreeMap::new(), dir, containers, store_bytes };
         // The main container always gets a pager, which reports when the task has all of its memory.
         memory.store(0)?;
         let (commands, mut inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);

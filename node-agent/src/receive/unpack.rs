@@ -61,13 +61,13 @@ pub(crate) fn unpack_round(
     let (sidecar, archive) = archive.split();
     let id =
         list_containers(machine, &coming.id)?.into_iter().find(|member| member.secondary_name() == sidecar);
-    let (id, who) = (&id.context("the archive refers to an unknown container")?, coming.ownership);
+    let id = &id.context("the archive refers to an unknown container")?;
     if *archive == Archive::Metadata {
         let mut note = Vec::new();
         reader.take(METADATA_BYTES_MAX).read_to_end(&mut note)?;
-        return Ok(UnpackedArchive::Metadata(
-            serde_json::from_slice(&note).context("failed to parse the task metadata from the source")?,
-        ));
+        let metadata =
+            serde_json::from_slice(&note).context("failed to parse the task metadata from the source")?;
+        return Ok(UnpackedArchive::Metadata(metadata));
     }
     if *archive == Archive::Checksums {
         let is_wanted = coming.verify.is_none_or(|verify| verify == Verification::Contents);
@@ -87,14 +87,14 @@ pub(crate) fn unpack_round(
     }
     match archive {
         Archive::Checkpoint => {
-            let ids = machine.root_id(who.ip)?;
+            let ids = machine.root_id(coming.ip)?;
             // This must come first, because it checks that the directory contains only regular files.
             restrict_access(&dump_dir(machine, id), ids)?;
             remap_host_ids(&dump_dir(machine, id), ids)?;
         }
         Archive::Tmpfs(_) => {
-            let ids = machine.root_id(who.ip)?;
-            if let Some(had) = who.previous_first_id.filter(|had| *had != ids) {
+            let ids = machine.root_id(coming.ip)?;
+            if let Some(had) = coming.previous_first_id.filter(|had| *had != ids) {
                 shift_owners(&root(machine, id, archive)?, had, ids)?;
             }
         }
@@ -119,12 +119,9 @@ fn open(
 ) -> Result<ArchiveDestination> {
     let Archive::Blocks(name) = archive else {
         let root = root(machine, id, archive)?;
-        let tree = Tree::open(&root)?.with_policy(allowed(machine, coming.ownership, id, archive)?);
-        return Ok(ArchiveDestination::Tree(tree.with_max_bytes(size_limit(
-            machine,
-            &coming.needs,
-            archive,
-        )?)));
+        let tree = Tree::open(&root)?.with_policy(allowed(machine, coming, id, archive)?);
+        let max_bytes = size_limit(machine, &coming.needs, archive)?;
+        return Ok(ArchiveDestination::Tree(tree.with_max_bytes(max_bytes)));
     };
     let (home, size_bytes) = volume(machine, coming, name)?;
     remove_file(&home.incoming_image())?;
@@ -134,11 +131,12 @@ fn open(
 /// Returns the file types and owners that an archive received from a migration's source may contain.
 fn allowed(
     machine: &Machine,
-    who: FileOwnership,
+    coming: &IncomingTask,
     id: &InstanceContainer,
     archive: &Archive,
 ) -> Result<TreePolicy> {
-    let on_source = (who.previous_first_id.map_or_else(|| machine.root_id(who.ip), Ok)?, IDS_PER_CONTAINER);
+    let on_source =
+        (coming.previous_first_id.map_or_else(|| machine.root_id(coming.ip), Ok)?, IDS_PER_CONTAINER);
     let (purpose, owners) = match archive {
         Archive::Files => {
             let map = machine.runtime.id_map(&runtime_id(id)).context("the container is not prepared")?;
@@ -187,8 +185,11 @@ fn size_limit(machine: &Machine, needs: &TargetRequirements, archive: &Archive) 
 pub(crate) struct IncomingTask {
     /// Identifies the task's instance (task ID and fencing epoch) on this node.
     pub(crate) id: InstanceId,
-    /// Determines the previous and new owners of the task's files.
-    pub(crate) ownership: FileOwnership,
+    /// The task's IP address, from which its range of host UIDs and GIDs is derived.
+    pub(crate) ip: Ipv4Addr,
+    /// When restoring from a checkpoint: the first host UID and GID of the range that owned the files when it
+    /// was taken. The range may be that of another task or cluster.
+    pub(crate) previous_first_id: Option<u32>,
     /// What the task needs from this node, as declared by the migration's source.
     pub(crate) needs: TargetRequirements,
     /// The task's volumes, as assigned on this node.
@@ -196,16 +197,6 @@ pub(crate) struct IncomingTask {
     /// How the migration verifies the restored task. `None` when restoring from a checkpoint, where checksums
     /// are optional.
     pub(crate) verify: Option<Verification>,
-}
-
-/// The UID and GID ranges that own an incoming task's files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FileOwnership {
-    /// The task's IP address, from which its range of host UIDs and GIDs is derived.
-    pub(crate) ip: Ipv4Addr,
-    /// When restoring from a checkpoint: the first host UID and GID of the range that owned the files when it
-    /// was taken. The range may be that of another task or cluster.
-    pub(crate) previous_first_id: Option<u32>,
 }
 
 /// Changes the owners of all files under `dir` from one UID/GID range to another. Iterative, because a

@@ -88,6 +88,7 @@ pub(super) struct RemainingState {
 }
 
 /// How the thread that freezes a container and dumps it with CRIU ended.
+#[derive(Debug)]
 pub(crate) struct DumpThreadResult {
     pub(crate) result: Result<DumpOutcome>,
     /// Whether the container was left frozen.
@@ -99,6 +100,7 @@ pub(crate) struct DumpThreadResult {
 }
 
 /// The resources held for a frozen container.
+#[derive(Debug, Default)]
 pub(super) struct FrozenContainer {
     /// Packets buffered for the container since the freeze.
     pub(super) packets: Option<IncomingBuffer>,
@@ -126,12 +128,6 @@ impl InstanceMap<FrozenContainer> {
         if let Some(cost) = self.lock().get_mut(id).and_then(|frozen| frozen.cost.as_mut()) {
             cost.waited += waited;
         }
-    }
-}
-
-impl std::fmt::Debug for FrozenContainer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Frozen").field("packets", &self.packets).finish_non_exhaustive()
     }
 }
 
@@ -245,7 +241,7 @@ fn failed(source: &MigrationSource, id: &InstanceId, ended: Option<DumpThreadRes
         return DumpFailure { cause, frozen, retry: Some((packets, remaining)) };
     }
     if frozen {
-        source.frozen.put(id, FrozenContainer { packets, dump: None, cost: None, volumes: Vec::new() });
+        source.frozen.put(id, FrozenContainer { packets, ..FrozenContainer::default() });
     }
     DumpFailure { cause, frozen, retry: None }
 }
@@ -329,14 +325,8 @@ impl DumpThread {
             let instance = self.subject.container.instance();
             tracing::warn!(%instance, "failed to resume container: {error:#}");
         }
-        let retryable = state.retryable.get();
-        DumpThreadResult {
-            result,
-            frozen,
-            retryable,
-            packets: state.packets.take(),
-            remaining: state.remaining.take(),
-        }
+        let (packets, remaining) = (state.packets.take(), state.remaining.take());
+        DumpThreadResult { result, frozen, retryable: state.retryable.get(), packets, remaining }
     }
 
     /// First callback of a dump, called when CRIU is ready to freeze the container. Waits until the
@@ -432,11 +422,8 @@ impl DumpThread {
         }
         self.source.machine.failpoint_blocking("source-dumping")?;
         self.ensure_not_canceled()?;
-        let carried: ExcludedMemory = last
-            .iter()
-            .flat_map(|scan| &scan.processes)
-            .map(|found| (found.pid, found.mappings.clone()))
-            .collect();
+        let processes = last.iter().flat_map(|scan| &scan.processes);
+        let carried: ExcludedMemory = processes.map(|found| (found.pid, found.mappings.clone())).collect();
         state.skips_pages.set(!carried.is_empty());
         if let Some(mut left) = left.take() {
             self.inject_losses(&mut left)?;

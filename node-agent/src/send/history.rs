@@ -61,11 +61,8 @@ impl MigrationHistory {
     pub(crate) fn costs(&self, task: &TaskId, node: &NodeName) -> PastCosts {
         let state = self.0.lock();
         let measured_for_task = state.fixed.iter().any(|(known, _)| known == task);
-        PastCosts {
-            bandwidth: state.bandwidth.get(node).copied(),
-            fixed: state.fixed(task),
-            measured_for_task,
-        }
+        let bandwidth = state.bandwidth.get(node).copied();
+        PastCosts { bandwidth, fixed: state.fixed(task), measured_for_task }
     }
 
     /// Records the bandwidth to a node, in bytes per second.

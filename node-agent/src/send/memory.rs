@@ -3,10 +3,12 @@
 //! sending.
 
 use super::accounting::{Invalidation, PageAccounting, ScannedProcess};
-use crate::transfer::{CHUNK_BYTES, Outbox, OutboxItem, Pages, container_and_pid, process_number};
+use crate::transfer::{CHUNK_BYTES, Outbox, OutboxItem, Pages, container_and_pid, process_number, runs};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::dirty::{DirtyPageTracker, MemoryScan, PageBatch, PageReadError, read_pages};
 use container_checkpoint::{PAGE_BYTES, Ranges, Span};
+use dray_proto::v1::migrate_request::Message;
+use dray_proto::v1::{MigrateCarried, MigrateDrop, MigrateForget, MigrateMissing};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -53,20 +55,17 @@ impl MemorySender {
     /// Records the pages that dirty page scans found. Returns how many bytes of memory remain to be sent.
     fn record_scans(&mut self, scans: &[MemoryScan]) -> Result<u64> {
         self.compared_in = scans.iter().map(|scan| scan.compare_time).sum();
-        let seen: Vec<_> = self
-            .trackers
-            .keys()
-            .zip(scans)
-            .flat_map(|(container, scan)| scan.processes.iter().map(move |process| (*container, process)))
-            .map(|(container, process)| ScannedProcess {
-                process: process_number(container, process.process),
+        let mut seen = Vec::new();
+        for (container, scan) in self.trackers.keys().zip(scans) {
+            seen.extend(scan.processes.iter().map(|process| ScannedProcess {
+                process: process_number(*container, process.process),
                 pid: process.pid,
                 fresh: process.fresh,
                 present: &process.present,
                 written: &process.written,
                 carried: &process.mappings,
-            })
-            .collect();
+            }));
+        }
         for invalidation in self.accounting.record_scan(&seen) {
             self.send_invalidation(invalidation)?;
         }
@@ -148,11 +147,9 @@ impl MemorySender {
     /// Runs the final dirty page scan on the frozen task. If the freeze is retried, the next scan reports the
     /// same pages plus any new ones.
     pub(super) fn final_scan(&mut self) -> Result<Scans> {
-        self.trackers
-            .values_mut()
-            .map(DirtyPageTracker::scan_dirty_bits)
-            .collect::<Result<_, _>>()
-            .context("failed to scan for dirty pages")
+        let scans: Result<Scans, _> =
+            self.trackers.values_mut().map(DirtyPageTracker::scan_dirty_bits).collect();
+        scans.context("failed to scan for dirty pages")
     }
 
     /// Sends the remaining memory while CRIU dumps the task. If `postcopy_threshold_bytes` is set and more
@@ -167,7 +164,7 @@ impl MemorySender {
             Some(_) | None => self.send_frozen()?,
         }
         for (process, ranges) in self.accounting.carried() {
-            self.outbox.put(OutboxItem::Carried { process, ranges: ranges.clone() })?;
+            self.send_control(Message::Carried(MigrateCarried { process, runs: runs(ranges) }))?;
         }
         Ok(())
     }
@@ -181,7 +178,7 @@ impl MemorySender {
         }
         for (process, pages) in self.accounting.defer_pending() {
             for ranges in split_by_size(&pages, PART_BYTES_MAX) {
-                self.outbox.put(OutboxItem::Missing { process, ranges })?;
+                self.send_control(Message::Missing(MigrateMissing { process, runs: runs(&ranges) }))?;
             }
         }
         Ok(())
@@ -189,11 +186,17 @@ impl MemorySender {
 
     fn send_invalidation(&self, invalidation: Invalidation) -> Result<()> {
         match invalidation {
-            Invalidation::Forget(process) => self.outbox.put(OutboxItem::Forget { process }),
-            Invalidation::Drop(process, ranges) => split_by_runs(&ranges, RUNS_MAX)
-                .into_iter()
-                .try_for_each(|ranges| self.outbox.put(OutboxItem::Drop { process, ranges })),
+            Invalidation::Forget(process) => self.send_control(Message::Forget(MigrateForget { process })),
+            Invalidation::Drop(process, ranges) => {
+                split_by_runs(&ranges, RUNS_MAX).iter().try_for_each(|part| {
+                    self.send_control(Message::Drop(MigrateDrop { process, runs: runs(part) }))
+                })
+            }
         }
+    }
+
+    fn send_control(&self, message: Message) -> Result<()> {
+        self.outbox.put(OutboxItem::Control(message))
     }
 }
 

@@ -14,7 +14,7 @@ use super::memory::MemorySender;
 use super::precopy::Precopy;
 use super::progress::ProgressReporter;
 use super::stream::MigrationStream;
-use super::task::DumpCandidate;
+use super::task::{DumpCandidate, ensure_no_blockers};
 use super::throttle::{Throttle, lift_throttle};
 use super::trees::FileSender;
 use super::{MigrationSource, stop_and_copy, thaw};
@@ -32,7 +32,7 @@ use dray_linux::clock::unix_ms;
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{MigrationParams, MigrationStats, PreCopyRound};
+use dray_model::migration::{MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationMode, OnTimeout, Verification};
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -61,18 +61,6 @@ pub(super) struct TransferRequest {
     pub(super) to: NodeName,
     /// The migration, or `None` when taking a checkpoint.
     pub(super) migration: Option<MigrationAssignment>,
-}
-
-impl TransferRequest {
-    fn for_migration(migration: &MigrationAssignment) -> TransferRequest {
-        TransferRequest {
-            params: migration.params,
-            ip: migration.task.ip,
-            deadline_ms: migration.deadline_ms,
-            to: migration.peer.clone(),
-            migration: Some(migration.clone()),
-        }
-    }
 }
 
 /// Why sending a task's state for a migration or checkpoint failed, and whether the container was left
@@ -128,17 +116,16 @@ async fn try_send(
     cancel: &CancellationToken,
 ) -> Result<MigrationStats, TransferFailure> {
     let subject = preflight(source, id, migration.params).await.map_err(failed_while_running)?;
-    let stream = MigrationStream::open(source, migration, (id, &subject), cancel)
-        .await
-        .map_err(failed_while_running)?;
-    let sending = OutgoingTransfer {
-        source,
-        id,
-        request: TransferRequest::for_migration(migration),
-        cancel,
-        subject,
-        stream,
+    let stream = MigrationStream::open(source, migration, (id, &subject), cancel).await;
+    let stream = stream.map_err(failed_while_running)?;
+    let request = TransferRequest {
+        params: migration.params,
+        ip: migration.task.ip,
+        deadline_ms: migration.deadline_ms,
+        to: migration.peer.clone(),
+        migration: Some(migration.clone()),
     };
+    let sending = OutgoingTransfer { source, id, request, cancel, subject, stream };
     let mut sent = sending.run().await;
     if let Err(TransferFailure { cause, .. }) = &mut sent
         && !cancel.is_cancelled()
@@ -162,7 +149,7 @@ pub(super) async fn preflight(
         }
         // Clear leftovers of an earlier dump before the free space is measured.
         subject.clear_dumps()?;
-        subject.check(machine, params)?;
+        ensure_no_blockers(&subject.blockers(machine, params)?)?;
         lift_throttle(machine, id)?;
         // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
         // canceled.
@@ -170,20 +157,6 @@ pub(super) async fn preflight(
         Ok(subject)
     };
     source.machine.blocking_for(id, check).await
-}
-
-/// Statistics of the pre-copy phase.
-#[derive(Default)]
-struct PrecopyStats {
-    rounds: Vec<PreCopyRound>,
-    throttle_percent: u32,
-}
-
-impl PrecopyStats {
-    /// Returns `stats` with the pre-copy statistics filled in.
-    fn merge_into(&self, stats: MigrationStats) -> MigrationStats {
-        MigrationStats { rounds: self.rounds.clone(), throttle_percent: self.throttle_percent, ..stats }
-    }
 }
 
 /// A migration or checkpoint in progress on the source node: the task, and the stream that its state is sent
@@ -201,19 +174,21 @@ impl OutgoingTransfer<'_> {
     /// Pre-copies the task, freezes it and sends its remaining state. The result has the pre-copy statistics,
     /// whichever phase fails.
     pub(super) async fn run(&self) -> Result<MigrationStats, TransferFailure> {
-        let mut precopy_stats = PrecopyStats::default();
-        match self.run_phases(&mut precopy_stats).await {
-            Ok(stats) => Ok(precopy_stats.merge_into(stats)),
-            Err(failure) => {
-                Err(TransferFailure { stats: precopy_stats.merge_into(MigrationStats::default()), ..failure })
-            }
+        let mut precopy = MigrationStats::default();
+        match self.run_phases(&mut precopy).await {
+            Ok(stats) => Ok(MigrationStats {
+                rounds: precopy.rounds,
+                throttle_percent: precopy.throttle_percent,
+                ..stats
+            }),
+            Err(failure) => Err(TransferFailure { stats: precopy, ..failure }),
         }
     }
 
-    async fn run_phases(&self, precopy_stats: &mut PrecopyStats) -> Result<MigrationStats, TransferFailure> {
+    async fn run_phases(&self, stats: &mut MigrationStats) -> Result<MigrationStats, TransferFailure> {
         let throttle = Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
         let precopy = self.prepare_precopy(&throttle).map_err(failed_while_running)?;
-        let remaining = self.precopy(precopy, precopy_stats).await.map_err(failed_while_running)?;
+        let remaining = self.precopy(precopy, stats).await.map_err(failed_while_running)?;
         let dumped = self.freeze(remaining, &throttle).await?;
         self.send_final_state(dumped).await.map_err(|cause| TransferFailure::new(cause, true))
     }
@@ -222,7 +197,11 @@ impl OutgoingTransfer<'_> {
         let Self { source, id, request, subject, stream, .. } = self;
         let costs = source.history.costs(&id.task, &request.to);
         let rules = rules(request.params).end_before(request.deadline_ms, unix_ms(), CHUNK_BYTES as u64);
-        let migration_id = request.migration.as_ref().map(|assignment| assignment.migration);
+        let reporter = request.migration.as_ref().map(|assigned| ProgressReporter {
+            transfers: source.transfers.clone(),
+            migration: assigned.migration,
+            outbox: stream.outbox.clone(),
+        });
         Ok(Precopy {
             source: MigrationSource::clone(source),
             id: InstanceId::clone(id),
@@ -233,7 +212,7 @@ impl OutgoingTransfer<'_> {
             trees: FileSender::open(source, id, subject, &stream.outbox)?,
             throttle: throttle.clone(),
             converge: PrecopyController::new(rules, costs.bandwidth),
-            reporter: ProgressReporter::new(&source.transfers, migration_id, &stream.outbox),
+            reporter,
             cancel: self.cancel.clone(),
             deferring: DeferAcceptPorts {
                 init: subject.spec.init,
@@ -251,19 +230,17 @@ impl OutgoingTransfer<'_> {
     fn memory_sender(&self, engine: TrackingEngine) -> MemorySender {
         let trackers = self.subject.all().map(|container| {
             let tracker = DirtyPageTracker::new(engine, container.spec.freezer.clone());
-            (
-                container.member.number,
-                if self.request.migration.is_some() { tracker.with_files() } else { tracker },
-            )
+            let tracker = if self.request.migration.is_some() { tracker.with_files() } else { tracker };
+            (container.member.number, tracker)
         });
         MemorySender::new(trackers.collect(), self.stream.outbox.clone())
     }
 
     /// Copies memory and files while the task runs. Can be canceled at any time, and fills in `stats` even then.
-    async fn precopy(&self, mut precopy: Precopy, stats: &mut PrecopyStats) -> Result<RemainingState> {
+    async fn precopy(&self, mut precopy: Precopy, stats: &mut MigrationStats) -> Result<RemainingState> {
         let (result, precopy) = blocking(move || Ok((precopy.run(), precopy))).await?;
         let Precopy { memory, trees, rounds, throttle_percent, converge, fixed_freeze_cost, .. } = precopy;
-        *stats = PrecopyStats { rounds, throttle_percent };
+        (stats.rounds, stats.throttle_percent) = (rounds, throttle_percent);
         if let Err(error) = result {
             // Dropping the senders releases the task's page tracking, which can take long.
             tokio::task::spawn_blocking(move || drop((memory, trees))).await?;

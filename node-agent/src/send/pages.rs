@@ -7,7 +7,7 @@ use super::MigrationSource;
 use crate::instance::{InstanceContainer, active_containers};
 use crate::machine::{Machine, blocking};
 use crate::rpc::{self, ResponseSender, ResponseStream};
-use crate::transfer::{Pacer, Pages, encode, process_number, ranges};
+use crate::transfer::{Pacer, Pages, PostcopyError, encode, process_number, ranges};
 use agent_core::compression::AdaptiveCompression;
 use anyhow::{Context as _, anyhow};
 use container_checkpoint::dirty::{PageBatch, processes, read_pages};
@@ -42,31 +42,6 @@ struct PageServer {
     compression: AdaptiveCompression,
 }
 
-/// Why a post-copy target's request for memory pages could not be served.
-#[derive(Debug)]
-enum ServeError {
-    /// The requested memory pages no longer exist anywhere. The migration's target responds by killing the
-    /// task.
-    Lost(String),
-    /// A transient failure; the migration's target may request the pages again.
-    Transient(anyhow::Error),
-}
-
-impl<E: Into<anyhow::Error>> From<E> for ServeError {
-    fn from(error: E) -> ServeError {
-        ServeError::Transient(error.into())
-    }
-}
-
-impl ServeError {
-    fn status(self) -> Status {
-        match self {
-            ServeError::Lost(reason) => Status::data_loss(reason),
-            ServeError::Transient(error) => Status::unavailable(format!("{error:#}")),
-        }
-    }
-}
-
 /// Handles a post-copy page request stream from a migration's target.
 pub(crate) async fn serve_pages(
     source: MigrationSource,
@@ -79,19 +54,18 @@ pub(crate) async fn serve_pages(
     };
     let malformed = |_| Status::invalid_argument("invalid migration ID");
     let migration = start.migration.parse().map_err(malformed)?;
-    let assigned = assigned(&source, migration).map_err(ServeError::status)?;
+    let assigned = assigned(&source, migration).map_err(PostcopyError::status)?;
     if assigned.peer != target {
         return Err(Status::permission_denied(format!("{target} is not the target of {migration}")));
     }
     let reached = source.machine.failpoint("source-lending").await;
-    reached.map_err(|error| ServeError::Transient(error).status())?;
+    reached.map_err(|error| PostcopyError::Transient(error).status())?;
     let limit = assigned.params.bandwidth_bytes_per_s;
     let pacer = start.background.then(|| source.pacer.limited(limit));
-    let compression = AdaptiveCompression::with_link_rate(
-        source.history.costs(&assigned.task.task, &assigned.peer).bandwidth,
-    );
+    let bandwidth = source.history.costs(&assigned.task.task, &assigned.peer).bandwidth;
+    let compression = AdaptiveCompression::with_link_rate(bandwidth);
     let processes = source.machine.blocking(move |machine| Ok(frozen_processes(machine, &assigned))).await;
-    let processes = processes.unwrap_or_else(|error| Err(error.into())).map_err(ServeError::status)?;
+    let processes = processes.unwrap_or_else(|error| Err(error.into())).map_err(PostcopyError::status)?;
     let lender = PageServer { source, migration, processes: Arc::new(processes), pacer, compression };
     let (answer, answers) = mpsc::channel(2);
     tokio::spawn(lender.serve(requests, answer));
@@ -101,14 +75,14 @@ pub(crate) async fn serve_pages(
 /// Finds a post-copy migration in this node's assignment (its desired state). If it is not listed, the task's
 /// remaining memory counts as lost, but only once a leader has sent the assignment, because the copy loaded
 /// from disk may be stale.
-fn assigned(source: &MigrationSource, migration: MigrationId) -> Result<MigrationAssignment, ServeError> {
+fn assigned(source: &MigrationSource, migration: MigrationId) -> Result<MigrationAssignment, PostcopyError> {
     let assignment = source.node.assignment();
     let assigned = assignment.migrations.get(&migration);
     let lent = assigned.filter(|assigned| assigned.side == Side::Source && assigned.params.is_postcopy());
     match lent {
         Some(lent) => Ok(lent.clone()),
         None if assignment.generation == 0 => Err(anyhow!("no assignment received from a leader yet").into()),
-        None => Err(ServeError::Lost(format!(
+        None => Err(PostcopyError::Lost(format!(
             "{} no longer holds the memory of migration {migration}",
             source.machine.config.name
         ))),
@@ -119,22 +93,19 @@ fn assigned(source: &MigrationSource, migration: MigrationId) -> Result<Migratio
 fn frozen_processes(
     machine: &Machine,
     assigned: &MigrationAssignment,
-) -> Result<BTreeMap<u32, i32>, ServeError> {
+) -> Result<BTreeMap<u32, i32>, PostcopyError> {
     let task = &assigned.task;
     let id = InstanceId { task: task.task.clone(), epoch: Epoch(task.epoch.0.saturating_sub(1)) };
     let mut all = BTreeMap::new();
     for member in active_containers(machine, &id)? {
-        all.extend(
-            frozen_in(machine, &member)?
-                .into_iter()
-                .map(|(inside, pid)| (process_number(member.number, inside), pid)),
-        );
+        let processes = frozen_in(machine, &member)?.into_iter();
+        all.extend(processes.map(|(inside, pid)| (process_number(member.number, inside), pid)));
     }
     Ok(all)
 }
 
-fn frozen_in(machine: &Machine, id: &InstanceContainer) -> Result<BTreeMap<u32, i32>, ServeError> {
-    let gone = || ServeError::Lost(format!("{id} no longer exists on {}", machine.config.name));
+fn frozen_in(machine: &Machine, id: &InstanceContainer) -> Result<BTreeMap<u32, i32>, PostcopyError> {
+    let gone = || PostcopyError::Lost(format!("{id} no longer exists on {}", machine.config.name));
     let cgroup = machine.cgroup(id);
     let freezer = match Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?) {
         Err(FreezerError::NoFreezer { .. }) => return Err(gone()),
@@ -169,10 +140,10 @@ impl PageServer {
             return Err(Status::invalid_argument("page request exceeds the size limit"));
         }
         // Once the migration leaves the assignment, the processes may be killed at any time.
-        assigned(&self.source, self.migration).map_err(ServeError::status)?;
+        assigned(&self.source, self.migration).map_err(PostcopyError::status)?;
         let (processes, process) = (self.processes.clone(), wanted.process);
         let read = blocking(move || Ok(read(&processes, process, &pages))).await;
-        let read = read.unwrap_or_else(|error| Err(error.into())).map_err(ServeError::status)?;
+        let read = read.unwrap_or_else(|error| Err(error.into())).map_err(PostcopyError::status)?;
         let messages: Vec<_> = read.into_iter().map(|pages| encode(pages, &mut self.compression)).collect();
         if let Some(pacer) = &self.pacer {
             let bytes = messages.iter().map(|message| message.data.len() as u64).sum();
@@ -183,9 +154,9 @@ impl PageServer {
 }
 
 /// Reads the requested pages of a process, omitting zero pages.
-fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result<Vec<Pages>, ServeError> {
+fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result<Vec<Pages>, PostcopyError> {
     let pid = processes.get(&process);
-    let pid = pid.ok_or_else(|| ServeError::Lost(format!("process {process} not found")))?;
+    let pid = pid.ok_or_else(|| PostcopyError::Lost(format!("process {process} not found")))?;
     let mut found = Vec::new();
     // File-backed pages are never requested: they were sent before the task resumed.
     let files = Ranges::new();
@@ -197,13 +168,15 @@ fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result
     });
     let read = match read {
         Err(error) if error.process_exited() => {
-            return Err(ServeError::Lost(format!("{:#}", anyhow!(error))));
+            return Err(PostcopyError::Lost(format!("{:#}", anyhow!(error))));
         }
         read => read?,
     };
     match read.unread.bytes() {
         0 => Ok(found),
-        lost => Err(ServeError::Lost(format!("failed to read {lost} bytes of memory of process {process}"))),
+        lost => {
+            Err(PostcopyError::Lost(format!("failed to read {lost} bytes of memory of process {process}")))
+        }
     }
 }
 
@@ -215,7 +188,7 @@ mod tests {
     use tonic::Code;
 
     #[track_caller]
-    fn check(read: Result<Vec<Pages>, ServeError>, code: Code) {
+    fn check(read: Result<Vec<Pages>, PostcopyError>, code: Code) {
         assert_eq!(read.unwrap_err().status().code(), code);
     }
 

@@ -12,25 +12,15 @@ use tokio::runtime::Handle;
 /// Measures how fast memory is sent during one pre-copy round, and opens more parallel gRPC streams to the
 /// target node when that helps.
 pub(super) struct StreamScaler<'a> {
-    machine: &'a Machine,
-    migration: &'a MigrationAssignment,
-    stream: &'a MigrationStream,
-    connections: RefCell<&'a mut ConnectionScaler>,
+    pub(super) machine: &'a Machine,
+    pub(super) migration: &'a MigrationAssignment,
+    pub(super) stream: &'a MigrationStream,
+    pub(super) connections: RefCell<&'a mut ConnectionScaler>,
     /// Time of the last throughput sample, and the bytes of memory sent up to then.
-    since: Cell<(Instant, u64)>,
+    pub(super) since: Cell<(Instant, u64)>,
 }
 
-impl<'a> StreamScaler<'a> {
-    pub(super) fn new(
-        machine: &'a Machine,
-        migration: &'a MigrationAssignment,
-        stream: &'a MigrationStream,
-        connections: &'a mut ConnectionScaler,
-    ) -> StreamScaler<'a> {
-        let since = Cell::new((Instant::now(), stream.outbox.sent().memory));
-        StreamScaler { machine, migration, stream, connections: RefCell::new(connections), since }
-    }
-
+impl StreamScaler<'_> {
     /// Samples the throughput and opens another parallel stream for memory pages if it is likely to help.
     /// Always returns `true`, which tells the caller to continue the pre-copy round.
     pub(super) fn sample(&self) -> bool {

@@ -15,18 +15,20 @@ use super::progress::ProgressReporter;
 use super::stream::MigrationStream;
 use super::throttle::Throttle;
 use super::trees::FileSender;
+use crate::clock::micros;
 use crate::transfer::OutboxItem;
 use agent_core::InstanceEvent;
 use agent_core::connections::ConnectionScaler;
 use agent_core::converge::{
-    FileMeasurement, FreezePermission, PrecopyAction, PrecopyController, PrecopyDecision, RoundMeasurement,
+    FileMeasurement, PrecopyAction, PrecopyController, PrecopyDecision, RoundMeasurement,
 };
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::preflight::deferred::{DEFERRED_HANDSHAKE_TIMEOUT, DeferAcceptPorts};
 use container_checkpoint::preflight::diag::pending_sockets;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{FreezeTrigger, PreCopyRound};
+use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -50,7 +52,8 @@ pub(super) struct Precopy {
     pub(super) trees: FileSender,
     pub(super) throttle: Throttle,
     pub(super) converge: PrecopyController,
-    pub(super) reporter: ProgressReporter,
+    /// `None` when taking a checkpoint, which reports no progress.
+    pub(super) reporter: Option<ProgressReporter>,
     pub(super) cancel: CancellationToken,
     pub(super) deferring: DeferAcceptPorts,
     /// See [`super::freeze::FreezeAttempt::wait_for_closed_sockets`].
@@ -66,10 +69,8 @@ pub(super) struct Precopy {
 struct RoundState {
     began: Instant,
     scanned: Option<Instant>,
-    sent_bytes: u64,
-    link_bytes: u64,
-    sent_in: Duration,
-    /// The measurements behind the last decision on whether pre-copy has converged.
+    /// The measurements behind the last decision on whether pre-copy has converged. A completed round updates
+    /// the amounts sent.
     measured: RoundMeasurement,
     converged: bool,
     /// When pre-copy first decided that the task can be frozen.
@@ -92,9 +93,6 @@ impl Precopy {
         let mut state = RoundState {
             began: Instant::now(),
             scanned: None,
-            sent_bytes: 0,
-            link_bytes: 0,
-            sent_in: Duration::ZERO,
             measured: RoundMeasurement::default(),
             converged: false,
             ready: None,
@@ -131,7 +129,7 @@ impl Precopy {
     fn should_postpone_freeze(&self, state: &mut RoundState) -> Result<bool> {
         let has_time = state.ready.get_or_insert_with(Instant::now).elapsed() < DEFERRED_HANDSHAKE_TIMEOUT
             && state.began.elapsed() < self.converge.timeout()
-            && self.freeze_permission() == FreezePermission::WhenReady;
+            && freeze_instruction(&self.source, self.migration_id()) == FreezeTrigger::WhenReady;
         let is_delivering = || pending_sockets(self.deferring.init).map(|found| found.unsent > 0);
         Ok(has_time
             && (self.deferring.has_deferred_handshake()? || self.wait_for_closed_sockets && is_delivering()?))
@@ -143,7 +141,7 @@ impl Precopy {
         let (number, migration) = (self.round_number(), self.migration_id());
         let (source, cancel) = (&self.source, &self.cancel);
         self.trees.send_logs(&|| !cancel.is_cancelled() && !is_urgent(source, migration))?;
-        self.stream.outbox.put(OutboxItem::Round { number })?;
+        self.stream.outbox.put(OutboxItem::round(number))?;
         self.wait_stored(number, None).map(drop)
     }
 
@@ -153,30 +151,30 @@ impl Precopy {
         let now = Instant::now();
         let (memory_bytes, files) = self.pending()?;
         let pending_bytes = memory_bytes.saturating_add(files.send_bytes);
+        let shared_memory_cost =
+            self.memory.as_ref().map_or(Duration::ZERO, MemorySender::shared_memory_cost);
         let measured = RoundMeasurement {
             elapsed: state.began.elapsed(),
             memory_bytes,
             files,
             dirtied_in: state.scanned.replace(now).map_or(Duration::ZERO, |before| now - before),
-            sent_bytes: state.sent_bytes,
-            link_bytes: state.link_bytes,
-            sent_in: state.sent_in,
             // A fixed cost measured for this task already includes the time for shared memory.
-            fixed: self
-                .fixed_freeze_cost
-                .max(self.memory.as_ref().map_or(Duration::ZERO, MemorySender::shared_memory_cost)),
+            fixed: self.fixed_freeze_cost.max(shared_memory_cost),
+            ..state.measured
         };
         if let Some(round) = self.rounds.last_mut() {
             round.dirty_bytes = pending_bytes;
         }
-        let decision = self.converge.next(&measured, self.freeze_permission());
+        let decision = self.converge.next(&measured, freeze_instruction(&self.source, self.migration_id()));
         (state.measured, state.converged) = (measured, decision.converged);
         tracing::debug!(instance = %self.id, ?measured, ?decision, "pre-copy decision");
-        self.reporter.report_decision(&decision, self.round_number(), pending_bytes);
+        if let Some(reporter) = &self.reporter {
+            reporter.report_decision(&decision, self.round_number(), pending_bytes);
+        }
         // Convergence needs no separate report if the task is frozen immediately.
         let waits = matches!(decision.action, PrecopyAction::Send { .. } | PrecopyAction::Idle { .. });
         if decision.converged && waits && !std::mem::replace(&mut self.reported_converged, true) {
-            self.report(InstanceEvent::Converged);
+            Handle::current().block_on(self.source.node.send_event(&self.id, InstanceEvent::Converged));
         }
         Ok(decision)
     }
@@ -201,15 +199,20 @@ impl Precopy {
         let should_continue =
             || Instant::now() < until && !cancel.is_cancelled() && !is_urgent(&source, migration);
         let part_bytes = self.converge.effective_bandwidth() / DEADLINE_CHECKS_PER_SECOND;
-        let scaler = self.migration.as_ref().map(|migration| {
-            StreamScaler::new(&self.source.machine, migration, &self.stream, &mut self.connections)
+        let scaler = self.migration.as_ref().map(|migration| StreamScaler {
+            machine: &self.source.machine,
+            migration,
+            stream: &self.stream,
+            connections: RefCell::new(&mut self.connections),
+            since: Cell::new((Instant::now(), self.stream.outbox.sent().memory)),
         });
         let scale_and_continue = || should_continue() && scaler.as_ref().is_none_or(StreamScaler::sample);
         if let Some(memory) = &mut self.memory {
             memory.send_while(part_bytes, &scale_and_continue)?;
         }
         self.trees.send_while(&should_continue)?;
-        self.flush(number)?;
+        // Wait until the target has stored the pages that were sent on the parallel streams.
+        self.block_on(self.stream.flush(number))??;
         let late_at = Some(until).filter(|_| self.converge.cancels_on_timeout());
         if late_at.is_some_and(|late_at| Instant::now() >= late_at) {
             return self.on_timeout(state);
@@ -217,29 +220,23 @@ impl Precopy {
         if !should_continue() {
             self.stream.outbox.lift_limit();
         }
-        self.stream.outbox.put(OutboxItem::Round { number })?;
+        self.stream.outbox.put(OutboxItem::round(number))?;
         if !self.wait_stored(number, late_at)? {
             return self.on_timeout(state);
         }
         let took = started.elapsed();
-        state.sent_bytes = self.stream.outbox.content() - content;
-        state.link_bytes = self.stream.outbox.sent().total() - link;
-        state.sent_in = took;
-        let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        self.rounds.push(PreCopyRound { number, sent_bytes: state.link_bytes, dirty_bytes: 0, took_us });
+        state.measured.sent_bytes = self.stream.outbox.content() - content;
+        state.measured.link_bytes = self.stream.outbox.sent().total() - link;
+        state.measured.sent_in = took;
+        let sent_bytes = state.measured.link_bytes;
+        self.rounds.push(PreCopyRound { number, sent_bytes, dirty_bytes: 0, took_us: micros(took) });
         self.sleep(pause.saturating_sub(took))
     }
 
-    /// Ends a pre-copy round on the parallel streams that carry memory pages, and waits until the target node
-    /// has stored their data.
-    fn flush(&self, number: u32) -> Result<()> {
-        Handle::current().block_on(async {
-            tokio::select! {
-                flushed = self.stream.flush(number) => flushed,
-                // Cancel-safe: the stream is not used after a cancellation.
-                () = self.cancel.cancelled() => bail!("transfer canceled"),
-            }
-        })
+    /// Waits for `work`, and fails if the transfer is canceled first. The stream is not used after that, so
+    /// `work` need not be cancel-safe.
+    fn block_on<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        Handle::current().block_on(self.cancel.run_until_cancelled(work)).context("transfer canceled")
     }
 
     /// Handles a timeout in the middle of a pre-copy round. Fails unless pre-copy had converged, in which
@@ -258,15 +255,13 @@ impl Precopy {
     /// if `deadline` passes first.
     fn wait_stored(&self, number: u32, deadline: Option<Instant>) -> Result<bool> {
         let mut assignment = self.source.node.watch_assignment();
-        let stored = Handle::current().block_on(async {
-            let stored = self.stream.stored();
-            tokio::pin!(stored);
+        let mut stored = std::pin::pin!(self.stream.stored());
+        let stored = self.block_on(async {
             loop {
                 tokio::select! {
-                    // Cancel-safe: if another arm ends the wait, the acknowledgment is no longer needed.
+                    // Cancel-safe: if the deadline ends the wait, the acknowledgment is no longer needed.
                     stored = &mut stored => break stored.map(Some),
                     () = sleep_until(deadline) => break Ok(None),
-                    () = self.cancel.cancelled() => bail!("transfer canceled"),
                     // The loop keeps waiting for the target after this arm.
                     changed = assignment.changed() => {
                         changed?;
@@ -276,7 +271,7 @@ impl Precopy {
                     }
                 }
             }
-        })?;
+        })??;
         let Some(stored) = stored else { return Ok(false) };
         ensure!(stored.round == number, "the target acknowledged round {}, expected {number}", stored.round);
         Ok(true)
@@ -288,31 +283,11 @@ impl Precopy {
             return Ok(());
         }
         let mut assignment = self.source.node.watch_assignment();
-        Handle::current().block_on(async {
-            tokio::select! {
-                // All arms are cancel-safe.
-                () = tokio::time::sleep(pause) => Ok(()),
-                _ = assignment.changed() => Ok(()),
-                () = self.cancel.cancelled() => bail!("transfer canceled"),
-            }
-        })
-    }
-
-    /// Returns the scheduler's instruction on when to freeze the task: when ready, not yet, or now.
-    fn freeze_permission(&self) -> FreezePermission {
-        match freeze_instruction(&self.source, self.migration_id()) {
-            FreezeTrigger::WhenReady => FreezePermission::WhenReady,
-            FreezeTrigger::Wait => FreezePermission::Wait,
-            FreezeTrigger::Now => FreezePermission::Now,
-        }
+        self.block_on(tokio::time::timeout(pause, assignment.changed())).map(drop)
     }
 
     fn migration_id(&self) -> Option<MigrationId> {
         self.migration.as_ref().map(|migration| migration.migration)
-    }
-
-    fn report(&self, event: InstanceEvent) {
-        Handle::current().block_on(self.source.node.send_event(&self.id, event));
     }
 }
 

@@ -6,6 +6,7 @@ use super::freeze::CompletedDump;
 use super::stream::MigrationStream;
 use super::task::DumpCandidate;
 use super::trees::{self, SentFiles};
+use crate::clock::{micros, step};
 use crate::instance::{InstanceContainer, list_containers};
 use crate::machine::Machine;
 use crate::probe::load_health;
@@ -35,19 +36,13 @@ pub(super) async fn send_final_state(
     let flows = external_flows(source, id);
     let SentFiles { mut trees, mut volumes, began_us: files_us, took: files } =
         (&mut dumped.trees).await.context("worker thread panicked")??;
-    let memory_bytes = (&mut dumped.memory)
-        .await
-        .context("worker thread panicked")?
-        .context("failed to send the remaining memory")?;
+    let memory_bytes = (&mut dumped.memory).await.context("worker thread panicked")?;
+    let memory_bytes = memory_bytes.context("failed to send the remaining memory")?;
     source.frozen.record_wait(id, started.elapsed());
     let flows = flows.await.context("worker thread panicked")??;
-    let sidecars = sidecar_metadata(source, subject)?;
-    let note = TaskMetadata {
-        frozen_us: dumped.frozen_us,
-        health: load_health(&source.machine, id),
-        flows,
-        secondary_containers: sidecars,
-    };
+    let secondary_containers = sidecar_metadata(&source.machine, id)?;
+    let health = load_health(&source.machine, id);
+    let note = TaskMetadata { frozen_us: dumped.frozen_us, health, flows, secondary_containers };
     let dumps: Vec<_> = subject
         .all()
         .map(|one| (Archive::Checkpoint.for_container(one.member.secondary_name()), one.spec.images.clone()))
@@ -83,8 +78,8 @@ pub(super) async fn send_final_state(
     source.frozen.edit(id, |container| container.volumes = frozen);
     stream.received().await?;
     let mut steps = dump_steps(&dumped);
-    steps.push(step("files", files_us, files));
-    steps.push(step("transfer", began_us, started.elapsed()));
+    steps.push(step(Side::Source, "files", files_us, files));
+    steps.push(step(Side::Source, "transfer", began_us, started.elapsed()));
     let bytes = stream.outbox.sent();
     Ok(MigrationStats {
         steps,
@@ -97,18 +92,12 @@ pub(super) async fn send_final_state(
 
 /// Collects the health and exit state of a task's sidecars and init containers, to send to the migration's
 /// target.
-fn sidecar_metadata(
-    source: &MigrationSource,
-    subject: &DumpCandidate,
-) -> Result<BTreeMap<String, SidecarMetadata>> {
-    let machine = &source.machine;
-    let note = |member: &InstanceContainer| {
-        (
-            member.name.clone(),
-            SidecarMetadata { health: load_health(machine, member), finished: member.finished(machine) },
-        )
+fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, SidecarMetadata>> {
+    let entry = |member: InstanceContainer| {
+        let (health, finished) = (load_health(machine, &member), member.finished(machine));
+        (member.name, SidecarMetadata { health, finished })
     };
-    Ok(list_containers(machine, &subject.member.instance)?.iter().skip(1).map(note).collect())
+    Ok(list_containers(machine, id)?.into_iter().skip(1).map(entry).collect())
 }
 
 /// Lists the frozen task's connections to hosts outside the cluster, in the background while its remaining
@@ -120,16 +109,10 @@ fn external_flows(source: &MigrationSource, id: &InstanceId) -> JoinHandle<Resul
 
 fn dump_steps(dumped: &CompletedDump) -> Vec<MigrationStep> {
     let DumpPhases { freeze, dump, snapshot, .. } = dumped.phases;
-    let after =
-        |took: Duration| dumped.frozen_us.saturating_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+    let after = |took: Duration| dumped.frozen_us.saturating_add(micros(took));
     vec![
-        step("freeze", dumped.frozen_us, freeze),
-        step("snapshot", after(freeze), snapshot),
-        step("dump", after(freeze + snapshot), dump.saturating_sub(snapshot)),
+        step(Side::Source, "freeze", dumped.frozen_us, freeze),
+        step(Side::Source, "snapshot", after(freeze), snapshot),
+        step(Side::Source, "dump", after(freeze + snapshot), dump.saturating_sub(snapshot)),
     ]
-}
-
-fn step(name: &str, started_us: u64, took: Duration) -> MigrationStep {
-    let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-    MigrationStep { side: Side::Source, name: name.into(), started_us, took_us }
 }

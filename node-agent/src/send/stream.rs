@@ -5,7 +5,8 @@ use super::task::DumpCandidate;
 use super::{MigrationSource, version};
 use crate::machine::Machine;
 use crate::rpc::{self, ResponseSender};
-use crate::transfer::{Outbox, OutboxItem};
+use crate::transfer::{Outbox, OutboxItem, Pacer};
+use agent_core::compression::AdaptiveCompression;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
@@ -82,13 +83,12 @@ impl MigrationStream {
         let mut target = rpc::peer_client(&source.machine, &migration.peer, migration.peer_address)?;
         let needs = serde_json::to_vec(&subject.requirements(&source.machine, id, migration.params)?)?;
         let refused = |status| target_error(migration, &status);
-
         let offer = target.offer(OfferRequest { needs: needs.clone().into() }).await.map_err(refused)?;
         let here = &source.machine.config.name;
         let version = version::choose(here, &migration.peer, offer.get_ref())?;
-        let limit = migration.params.bandwidth_bytes_per_s;
+        let pacer = source.pacer.limited(migration.params.bandwidth_bytes_per_s);
         let first = start_message(migration, needs, version);
-        let (outbox, messages) = Outbox::new(first, source.pacer.limited(limit), cancel);
+        let (outbox, messages) = Outbox::new(first, pacer, AdaptiveCompression::default(), cancel);
         let answers = target.migrate(messages).await.map_err(refused)?;
         Ok(MigrationStream::new(outbox, version, Box::pin(answers.into_inner())))
     }
@@ -99,7 +99,8 @@ impl MigrationStream {
         cancel: &CancellationToken,
     ) -> (MigrationStream, CheckpointMessages, ResponseSender<MigrateResponse>) {
         let first = MigrateRequest { message: Some(Message::Freezing(MigrateFreezing {})) };
-        let (outbox, messages) = Outbox::local(first, cancel);
+        let (outbox, messages) =
+            Outbox::new(first, Pacer::for_node(None), AdaptiveCompression::disabled(), cancel);
         let (answer, answers) = mpsc::channel(4);
         // The first message is only a placeholder for a migration's start message.
         let messages = Box::pin(messages.skip(1));
@@ -139,11 +140,8 @@ impl MigrationStream {
     pub(super) async fn flush(&self, number: u32) -> Result<()> {
         let mut streams = self.memory_streams.lock().await;
         for lane in streams.iter() {
-            lane.items
-                .send(OutboxItem::Round { number })
-                .await
-                .ok()
-                .context("the target closed a memory stream")?;
+            let sent = lane.items.send(OutboxItem::round(number)).await;
+            sent.ok().context("the target closed a memory stream")?;
         }
         for lane in streams.iter_mut() {
             let answer = lane.responses.message().await.map_err(|status| {
@@ -176,7 +174,7 @@ impl MigrationStream {
 
     /// Notifies the target that the task is about to be frozen, and waits until the target is ready.
     pub(super) async fn announce_freeze(self) -> Result<()> {
-        self.outbox.put_async(OutboxItem::Freezing).await?;
+        self.outbox.put_async(OutboxItem::Control(Message::Freezing(MigrateFreezing {}))).await?;
         while !matches!(self.next_response().await?, ResponseMessage::Ready(_)) {}
         Ok(())
     }
@@ -194,10 +192,8 @@ impl MigrationStream {
             self.outbox.fail(reason.clone()).await;
             let mut answers = self.responses.lock().await;
             loop {
-                match answers.next().await {
-                    Some(Ok(_)) => {}
-                    None => return None,
-                    Some(Err(status)) => return Some(agent_error_message(&status)),
+                if let Err(status) = answers.next().await? {
+                    return Some(agent_error_message(&status));
                 }
             }
         };

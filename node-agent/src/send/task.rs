@@ -103,7 +103,6 @@ impl DumpCandidate {
             return Err(anyhow!("the container is not running"));
         };
         let init = state.init.context("the container has no init process")?.pid;
-
         let (logs, log_level) = criu_logs(machine, id)?;
         let spec = DumpSpec {
             init,
@@ -127,13 +126,8 @@ impl DumpCandidate {
         id: &InstanceId,
         params: MigrationParams,
     ) -> Result<TaskDemand> {
-        let disk_bytes = disk_bytes(machine, id)?;
-        let needs = TargetRequirements::of(
-            &self.report,
-            &self.spec.mounts,
-            disk_bytes,
-            &machine.about.capabilities.criu,
-        );
+        let (disk_bytes, criu) = (disk_bytes(machine, id)?, &machine.about.capabilities.criu);
+        let needs = TargetRequirements::of(&self.report, &self.spec.mounts, disk_bytes, criu);
         let memory_bytes =
             self.all().map(DumpCandidate::tmpfs_bytes).fold(needs.memory_bytes, u64::saturating_add);
         let needs = TargetRequirements {
@@ -154,11 +148,6 @@ impl DumpCandidate {
         let pending =
             mounts.filter_map(|tmpfs| TreeSender::open_tmpfs(&root, &tmpfs.path).ok()?.pending().ok());
         pending.fold(0, |sum, pending| sum.saturating_add(pending.send_bytes))
-    }
-
-    /// Fails if the task can't be migrated, listing every reason.
-    pub(super) fn check(&self, machine: &Machine, params: MigrationParams) -> Result<()> {
-        ensure_no_blockers(&self.blockers(machine, params)?)
     }
 
     /// Returns whether a quick inspection of the running containers finds nothing that prevents migration.
@@ -197,7 +186,7 @@ impl DumpCandidate {
 }
 
 /// Returns an error that lists all blockers (reasons why a task can't be migrated), if there are any.
-fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
+pub(super) fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
     let blockers: Vec<_> = blockers.iter().map(ToString::to_string).collect();
     ensure!(blockers.is_empty(), "task cannot be migrated: {}", blockers.join("; "));
     Ok(())

@@ -1,5 +1,6 @@
 //! Resumes a frozen container on the source node.
 
+use super::freeze::FrozenContainer;
 use super::frozen;
 use super::{MigrationSource, lift_throttle};
 use crate::instance::{InstanceContainer, active_containers, live, remove_dump};
@@ -38,8 +39,7 @@ pub(crate) async fn thaw(source: &MigrationSource, id: &InstanceId) -> InstanceE
 /// frozen.
 pub(crate) async fn try_thaw(source: &MigrationSource, id: &InstanceId) -> Result<()> {
     let task = source.node.task(id)?;
-    let frozen = source.frozen.take(id);
-    let (packets, dump, volumes) = frozen.map(|f| (f.packets, f.dump, f.volumes)).unwrap_or_default();
+    let FrozenContainer { packets, dump, volumes, .. } = source.frozen.take(id).unwrap_or_default();
     frozen::thaw_volumes(volumes).await;
     if let Some(dump) = dump {
         frozen::finish_dump(dump, PostDumpAction::Keep).await?;
@@ -57,11 +57,9 @@ pub(crate) async fn thaw_detached(
 ) -> Result<()> {
     let name = id.to_string();
     let network = source.machine.network()?;
-
     source.machine.failpoint("source-thawing").await?;
     source.machine.blocking_for(id, repair).await?;
     network.unblock_ingress(&name, ip).await?;
-
     source.machine.blocking_for(id, resume).await?;
     // The container is running now, so later failures are only logged.
     if let Some(packets) = packets

@@ -4,6 +4,7 @@
 //! directory. The quota is restored from that file at the end of pre-copy, after a failed migration, or by a
 //! restarted agent.
 
+use crate::clock::micros;
 use crate::files::{PathContext as _, read_json, write_json};
 use crate::instance::{ContainerName, InstanceContainer, active_containers, restore_io_limits};
 use crate::machine::Machine;
@@ -71,7 +72,7 @@ impl Quota {
         let (since, before_us) = self.since;
         std::thread::sleep(MIN_CPU_SAMPLE_TIME.saturating_sub(since.elapsed()));
         let used_us = self.cgroup.usage()?.cpu_us.saturating_sub(before_us);
-        let elapsed_us = u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let elapsed_us = micros(since.elapsed());
         Ok(used_us * 1000 / elapsed_us.max(1))
     }
 }

@@ -10,6 +10,7 @@ use crate::checkpoint::{
     CheckpointChain, CheckpointHeader, CheckpointStore, CheckpointTrailer, CheckpointWriter, describe,
     ensure_chain, refresh,
 };
+use crate::clock::micros;
 use crate::machine::blocking;
 use crate::rpc::{self, ResponseSender};
 use agent_core::InstanceEvent;
@@ -35,9 +36,8 @@ pub(crate) async fn take_checkpoint(
     assigned: &CheckpointAssignment,
     cancel: &CancellationToken,
 ) -> InstanceEvent {
-    let draft = source.checkpoints.store.temp_file();
-    let taking = CheckpointJob { source, id, assigned, cancel, path: draft.path(), began: Instant::now() };
-    match taking.run().await {
+    let job = CheckpointJob { source, id, assigned, cancel, began: Instant::now() };
+    match job.run().await {
         Ok(event) => event,
         Err(TransferFailure { cause, frozen, .. }) => {
             tracing::warn!(instance = %id, checkpoint = %assigned.checkpoint, frozen, "failed to take checkpoint: {cause:#}");
@@ -54,7 +54,6 @@ struct CheckpointJob<'a> {
     id: &'a InstanceId,
     assigned: &'a CheckpointAssignment,
     cancel: &'a CancellationToken,
-    path: &'a Path,
     began: Instant,
 }
 
@@ -63,8 +62,11 @@ impl CheckpointJob<'_> {
         let CheckpointAction::Take { leave_running, params, deadline_ms, .. } = self.assigned.action else {
             return Err(failed_while_running(anyhow!("this node is not assigned to take the checkpoint")));
         };
-        let subject = preflight(self.source, self.id, params).await.map_err(failed_while_running)?;
-        let writer = self.open(&subject, params).await.map_err(failed_while_running)?;
+        let CheckpointJob { source, id, cancel, .. } = *self;
+        let draft =
+            source.checkpoints.store.temp_file().map_err(|error| failed_while_running(error.into()))?;
+        let subject = preflight(source, id, params).await.map_err(failed_while_running)?;
+        let writer = self.open(&draft, &subject, params).await.map_err(failed_while_running)?;
         let (stream, messages, answer) = MigrationStream::local(self.cancel);
         let writing = tokio::task::spawn_blocking(move || write(writer, messages, &answer));
         let request = TransferRequest {
@@ -74,14 +76,7 @@ impl CheckpointJob<'_> {
             to: self.source.machine.config.name.clone(),
             migration: None,
         };
-        let sending = OutgoingTransfer {
-            source: self.source,
-            id: self.id,
-            request,
-            cancel: self.cancel,
-            subject,
-            stream,
-        };
+        let sending = OutgoingTransfer { source, id, request, cancel, subject, stream };
         let mut sent = sending.run().await;
         if let Err(TransferFailure { cause, .. }) = &mut sent
             && let Some(reason) = sending.stream.fail(format!("{cause:#}")).await
@@ -89,20 +84,25 @@ impl CheckpointJob<'_> {
             *cause = anyhow!("{reason}");
         }
         let stats = sent?;
-        let left = |cause: anyhow::Error, frozen| TransferFailure::new(cause, frozen);
         if leave_running {
-            thaw::try_thaw(self.source, self.id).await.map_err(|cause| left(cause, true))?;
+            thaw::try_thaw(self.source, self.id).await.map_err(|cause| TransferFailure::new(cause, true))?;
         }
         let freeze_us = frozen_us(&stats).map_or(0, |frozen_us| unix_us().saturating_sub(frozen_us));
-        let written = async { writing.await.context("worker thread panicked")? };
-        let writer = written.await.map_err(|cause| left(cause, !leave_running))?;
-        let finished = self.finish(writer, &stats, freeze_us).await;
-        let (file, stats) = finished.map_err(|cause| left(cause, !leave_running))?;
+        let finished = async {
+            let writer = writing.await.context("worker thread panicked")??;
+            self.finish(&draft, writer, &stats, freeze_us).await
+        };
+        let (file, stats) = finished.await.map_err(|cause| TransferFailure::new(cause, !leave_running))?;
         Ok(InstanceEvent::Captured { file, stats, frozen: !leave_running })
     }
 
     /// Creates the checkpoint file and writes its header.
-    async fn open(&self, subject: &DumpCandidate, params: MigrationParams) -> Result<CheckpointWriter> {
+    async fn open(
+        &self,
+        path: &Path,
+        subject: &DumpCandidate,
+        params: MigrationParams,
+    ) -> Result<CheckpointWriter> {
         let base = match &self.assigned.subject.base {
             Some(base) => ensure_chain(&self.source.checkpoints, base)
                 .await
@@ -120,18 +120,19 @@ impl CheckpointJob<'_> {
             capabilities: self.source.machine.about.capabilities.clone(),
             written_by: format!("dray {}", env!("CARGO_PKG_VERSION")),
         };
-        let path = self.path.to_owned();
+        let path = path.to_owned();
         blocking(move || create_writer(&path, &header, &base)).await
     }
 
     /// Completes the checkpoint file, syncs it to disk and renames it to its final name.
     async fn finish(
         &self,
+        path: &Path,
         writer: CheckpointWriter,
         stats: &MigrationStats,
         freeze_us: u64,
     ) -> Result<(CheckpointFile, CheckpointStats)> {
-        let took_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let took_us = micros(self.began.elapsed());
         let at_ms = frozen_us(stats).unwrap_or_default() / 1000;
         let stats = CheckpointStats {
             memory_bytes: stats.memory_bytes,
@@ -139,7 +140,7 @@ impl CheckpointJob<'_> {
             freeze_us,
             took_us,
         };
-        let (path, name) = (self.path.to_owned(), self.assigned.checkpoint.clone());
+        let (path, name) = (path.to_owned(), self.assigned.checkpoint.clone());
         self.source.machine.failpoint("checkpoint-written").await?;
         let finish = move |store: &CheckpointStore| {
             writer.finish(&CheckpointTrailer { at_ms, stats })?;

@@ -48,11 +48,9 @@ impl FileSender {
         for subject in subject.all() {
             for external in subject.state.externals.iter().filter(|e| e.backing == MountBacking::Tmpfs) {
                 let root = format!("/proc/{}/root", subject.spec.init);
-                let tmpfs = TreeSender::open_tmpfs(Path::new(&root), &external.path)?;
-                trees.push((
-                    Archive::Tmpfs(external.path.clone()).for_container(subject.member.secondary_name()),
-                    tmpfs,
-                ));
+                let archive =
+                    Archive::Tmpfs(external.path.clone()).for_container(subject.member.secondary_name());
+                trees.push((archive, TreeSender::open_tmpfs(Path::new(&root), &external.path)?));
             }
         }
         Ok(FileSender {
@@ -159,9 +157,7 @@ impl FileSender {
         let tasks = self.pids()?;
         self.trees.iter_mut().try_for_each(|(archive, tree)| send(&self.outbox, archive, tree, &tasks))
     }
-}
 
-impl FileSender {
     /// Freezes the volumes and sends their remaining blocks. They stay frozen until the returned guards are
     /// dropped.
     pub(super) fn finish_volumes(&mut self) -> Result<Vec<VolumeFreezeGuard>> {
@@ -173,10 +169,8 @@ impl FileSender {
         let mut list = self.volumes.checksums(&self.outbox, frozen)?;
         for (archive, tree) in self.trees.iter().filter(|(archive, _)| !archive.is_log()) {
             let sums = tree.checksums(&archive.label());
-            list.insert(
-                archive.to_string(),
-                sums.with_context(|| format!("failed to compute checksums of the {archive}"))?,
-            );
+            let sums = sums.with_context(|| format!("failed to compute checksums of the {archive}"))?;
+            list.insert(archive.to_string(), sums);
         }
         let mut writer = self.outbox.archive(Archive::Checksums.to_string());
         serde_json::to_writer(&mut writer, &list)?;

@@ -42,12 +42,8 @@ impl VolumeSender {
             let source = home
                 .track(&sender.node)
                 .with_context(|| format!("failed to track writes to volume {name}"))?;
-            Ok(Volume {
-                archive: Archive::Blocks(name),
-                source,
-                image: home.image(),
-                mount_point: home.mount_point(),
-            })
+            let (image, mount_point) = (home.image(), home.mount_point());
+            Ok(Volume { archive: Archive::Blocks(name), source, image, mount_point })
         };
         Ok(VolumeSender(images.map(open).collect::<Result<_>>()?))
     }
@@ -79,9 +75,8 @@ impl VolumeSender {
             return false;
         }
         let watched = watched_devices(pids);
-        self.0
-            .iter()
-            .any(|volume| volume.mount_point.metadata().is_ok_and(|root| watched.contains(&root.dev())))
+        let mut roots = self.0.iter().filter_map(|volume| volume.mount_point.metadata().ok());
+        roots.any(|root| watched.contains(&root.dev()))
     }
 
     /// Freezes the volumes, which must have no more writers, and sends their remaining blocks. They stay

@@ -10,6 +10,7 @@
 //! The size of the final pre-copy round is unknown in advance, so a pre-copy migration's freeze can take
 //! longer than estimated.
 
+use crate::clock::micros;
 use crate::send::PastCosts;
 use agent_core::converge::ASSUMED_BANDWIDTH;
 use agent_core::rate::time;
@@ -30,14 +31,6 @@ pub(super) struct EstimateInputs {
     pub(super) node_limit: Option<u64>,
 }
 
-/// The bytes that a migration sends before the task is frozen, the bytes it sends during the freeze, and the
-/// bytes of shared memory that it checks for changes during the freeze.
-struct TransferSizes {
-    running: u64,
-    frozen: u64,
-    compared: u64,
-}
-
 /// Estimates the cost of a migration, using the bandwidth measured in earlier migrations to the target or
 /// else a default. Bandwidth limits don't apply during the freeze.
 pub(super) fn estimate(
@@ -49,39 +42,29 @@ pub(super) fn estimate(
     let free = known.bandwidth.unwrap_or(ASSUMED_BANDWIDTH).max(1);
     let limits = params.bandwidth_bytes_per_s.into_iter().chain(*node_limit);
     let bandwidth = limits.fold(free, u64::min).max(1);
-    let TransferSizes { running, frozen, compared } = bytes(report, files_bytes, inputs);
-    let fixed_us = u64::try_from(known.fixed.as_micros()).unwrap_or(u64::MAX);
+    let memory = report.resident_bytes;
+    // If the fixed overhead was measured on this same task, it already includes the time for shared memory.
+    let shared = if known.measured_for_task { 0 } else { report.shared_bytes.min(memory) };
+    // The bytes sent before the freeze, sent during the freeze, and checked for changes during the freeze.
+    let (running, frozen, compared) = match (params.mode.has_precopy(), params.engine) {
+        (true, TrackingEngine::SoftDirty | TrackingEngine::WriteProtect) => {
+            (memory.saturating_add(files_bytes), 0, shared)
+        }
+        (true, TrackingEngine::None) => (files_bytes, memory, 0),
+        (false, _) => (0, memory.saturating_add(files_bytes), 0),
+    };
+    let time_us = |bytes, rate| micros(time(bytes, rate));
     MigrationEstimate {
         memory_bytes: report.resident_bytes,
         files_bytes,
         dirty_bytes_per_s: 0,
         bandwidth_bytes_per_s: bandwidth,
         precopy_us: time_us(running, bandwidth),
-        freeze_us: fixed_us
+        freeze_us: micros(known.fixed)
             .saturating_add(time_us(frozen, free))
             .saturating_add(time_us(compared, SHARED_MEMORY_BYTES_PER_S)),
         processes: u32::try_from(report.processes).unwrap_or(u32::MAX),
     }
-}
-
-fn bytes(report: &PreflightReport, files_bytes: u64, inputs: &EstimateInputs) -> TransferSizes {
-    let memory = report.resident_bytes;
-    match (inputs.params.mode.has_precopy(), inputs.params.engine) {
-        (true, TrackingEngine::SoftDirty | TrackingEngine::WriteProtect) => {
-            // If the fixed overhead was measured on this same task, it already includes the time for shared
-            // memory.
-            let compared = if inputs.known.measured_for_task { 0 } else { report.shared_bytes.min(memory) };
-            TransferSizes { running: memory.saturating_add(files_bytes), frozen: 0, compared }
-        }
-        (true, TrackingEngine::None) => TransferSizes { running: files_bytes, frozen: memory, compared: 0 },
-        (false, TrackingEngine::None | TrackingEngine::SoftDirty | TrackingEngine::WriteProtect) => {
-            TransferSizes { running: 0, frozen: memory.saturating_add(files_bytes), compared: 0 }
-        }
-    }
-}
-
-fn time_us(bytes: u64, rate: u64) -> u64 {
-    u64::try_from(time(bytes, rate).as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

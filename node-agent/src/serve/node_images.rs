@@ -1,11 +1,10 @@
 //! The `NodeImages` gRPC service: serves container image blobs to other nodes, and runs image and registry
 //! operations for the schedulers.
 
-use crate::rpc::{self, CHUNK_BYTES, ResponseStream, chunk_writer, stream_from_thread};
-
 use super::{AgentService, RpcResult, require_node, require_scheduler};
 use crate::images::{self, ProgressTracker, registry};
 use crate::machine::Machine;
+use crate::rpc::{self, CHUNK_BYTES, ResponseStream, chunk_writer, stream_from_thread};
 use anyhow::{Result, ensure};
 use container_image::{Digest, ImageReference};
 use dray_proto::status::with_reason;

@@ -43,7 +43,6 @@ pub(super) async fn query_target(
     let asked = async {
         let mut client = rpc::peer_client(machine, target, address)?;
         let request = OfferRequest { needs: serde_json::to_vec(&inspection.demand)?.into() };
-
         let answer = timeout(OFFER_TIMEOUT, client.offer(request)).await.context("request timed out")?;
         Ok(answer.map_err(|status| anyhow::anyhow!("{}", agent_error_message(&status)))?.into_inner())
     };

@@ -45,7 +45,7 @@ pub(super) async fn preflight(
     let mut findings: Vec<PreflightFinding> = inspection.blockers.iter().map(offer::blocker).collect();
     findings.extend(offer::query_target(machine, &target, &request.target_address, &inspection).await);
     findings.extend(params.is_postcopy().then(|| postcopy_warning(params)));
-    let known = source.past_costs(&task, &target);
+    let known = source.history.costs(&task, &target);
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
     let inputs = cost::EstimateInputs { params, known, node_limit };
     let estimate = cost::estimate(&inspection.report, inspection.demand.needs.disk_bytes, &inputs);

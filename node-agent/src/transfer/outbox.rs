@@ -3,17 +3,14 @@
 use super::archive::Archive;
 use super::coding::{self, Pages};
 use super::{ArchiveWriter, ENCODER_QUEUE_CAPACITY, STREAM_QUEUE_CAPACITY};
+use crate::clock::micros;
 use agent_core::compression::AdaptiveCompression;
 use agent_core::rate_limit::RateLimiter;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
-use container_checkpoint::Ranges;
 use dray_model::migration::TransferBytes as SentBytes;
 use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::{
-    MigrateCarried, MigrateChunk, MigrateDrop, MigrateEnd, MigrateForget, MigrateFreezing, MigrateMissing,
-    MigrateRequest, MigrateRound,
-};
+use dray_proto::v1::{MigrateChunk, MigrateEnd, MigrateRequest, MigrateRound};
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -31,57 +28,29 @@ const SAMPLE_BYTES: u64 = 4 << 20;
 #[derive(Debug)]
 pub(crate) enum OutboxItem {
     Pages(Pages),
-    /// Memory pages that a process no longer has, so the migration's target must discard its copies.
-    Drop {
-        process: u32,
-        ranges: Ranges,
-    },
-    /// Memory mappings whose pages the node agent sends itself, and which are excluded from the CRIU images.
-    Carried {
-        process: u32,
-        ranges: Ranges,
-    },
-    /// Pages that the target fetches by post-copy after the task resumes.
-    Missing {
-        process: u32,
-        ranges: Ranges,
-    },
-    /// A process has exited or called `exec`, so the migration's target must discard all of its memory pages.
-    Forget {
-        process: u32,
-    },
     /// A chunk of an archive (a named byte stream, such as a file tree). `last` marks the final chunk.
     Chunk {
         archive: String,
         data: Bytes,
         last: bool,
     },
-    /// The end of a pre-copy round. The target acknowledges it after storing all earlier items.
-    Round {
-        number: u32,
-    },
-    /// The task is about to be frozen.
-    Freezing,
+    /// A message without payload, which is sent as it is.
+    Control(Message),
     /// All of the task's state has been sent. No further message may follow.
     End,
-    /// The migration or checkpoint failed for the given reason. No further message may follow.
-    Failure(String),
 }
 
 impl OutboxItem {
+    /// The end of a pre-copy round. The target acknowledges it after storing all earlier items.
+    pub(crate) fn round(number: u32) -> OutboxItem {
+        OutboxItem::Control(Message::Round(MigrateRound { number }))
+    }
+
     /// Returns the item's uncompressed payload size in bytes.
     fn content_bytes(&self) -> u64 {
         match self {
-            OutboxItem::Pages(pages) => pages.data.len() as u64,
-            OutboxItem::Chunk { data, .. } => data.len() as u64,
-            OutboxItem::Drop { .. }
-            | OutboxItem::Carried { .. }
-            | OutboxItem::Missing { .. }
-            | OutboxItem::Forget { .. }
-            | OutboxItem::Round { .. }
-            | OutboxItem::Freezing
-            | OutboxItem::End
-            | OutboxItem::Failure(_) => 0,
+            OutboxItem::Pages(Pages { data, .. }) | OutboxItem::Chunk { data, .. } => data.len() as u64,
+            OutboxItem::Control(_) | OutboxItem::End => 0,
         }
     }
 }
@@ -120,25 +89,8 @@ impl Outbox {
     pub(crate) fn new(
         first: MigrateRequest,
         pacer: Pacer,
-        cancel: &CancellationToken,
-    ) -> (Outbox, impl Stream<Item = MigrateRequest> + use<>) {
-        Self::with_compression(first, pacer, cancel, AdaptiveCompression::default())
-    }
-
-    /// Creates a send queue for messages that stay on this node, as when taking a checkpoint. It neither
-    /// compresses nor rate-limits.
-    pub(crate) fn local(
-        first: MigrateRequest,
-        cancel: &CancellationToken,
-    ) -> (Outbox, impl Stream<Item = MigrateRequest> + use<>) {
-        Self::with_compression(first, Pacer::for_node(None), cancel, AdaptiveCompression::disabled())
-    }
-
-    fn with_compression(
-        first: MigrateRequest,
-        pacer: Pacer,
-        cancel: &CancellationToken,
         choice: AdaptiveCompression,
+        cancel: &CancellationToken,
     ) -> (Outbox, impl Stream<Item = MigrateRequest> + use<>) {
         let sent = Arc::new(Counters::default());
         let (items, stream) = spawn_encoder(first, sent.clone(), pacer.clone(), choice);
@@ -191,19 +143,13 @@ impl Outbox {
                 let all = std::iter::once(&self.items).chain(streams.iter());
                 all.max_by_key(|way| way.capacity()).unwrap_or(&self.items).clone()
             }
-            OutboxItem::Forget { .. } => {
+            OutboxItem::Control(Message::Forget(_)) => {
                 self.in_order.store(true, Ordering::Relaxed);
                 self.items.clone()
             }
-            OutboxItem::Pages(_)
-            | OutboxItem::Drop { .. }
-            | OutboxItem::Carried { .. }
-            | OutboxItem::Missing { .. }
-            | OutboxItem::Chunk { .. }
-            | OutboxItem::Round { .. }
-            | OutboxItem::Freezing
-            | OutboxItem::End
-            | OutboxItem::Failure(_) => self.items.clone(),
+            OutboxItem::Pages(_) | OutboxItem::Chunk { .. } | OutboxItem::Control(_) | OutboxItem::End => {
+                self.items.clone()
+            }
         }
     }
 
@@ -248,7 +194,7 @@ impl Outbox {
     /// Tells the migration's target why the migration failed.
     pub(crate) async fn fail(&self, reason: String) {
         // The send fails only if the target has disconnected.
-        let _ = self.items.send(OutboxItem::Failure(reason)).await;
+        let _ = self.items.send(OutboxItem::Control(Message::Failure(reason))).await;
     }
 
     /// Starts sending an archive (a named byte stream, such as a file tree) to the migration's target, and
@@ -289,13 +235,13 @@ fn spawn_encoder(
 
 impl Counters {
     fn count(&self, message: &MigrateRequest) {
-        let Some((kind, bytes)) = content(message) else { return };
-        let counter = match kind {
-            PayloadKind::Memory => &self.memory,
-            PayloadKind::Files => &self.files,
-            PayloadKind::Checkpoint => &self.checkpoint,
+        let is_checkpoint = |archive: Archive| *archive.split().1 == Archive::Checkpoint;
+        let counter = match &message.message {
+            Some(Message::Pages(_)) => &self.memory,
+            Some(Message::Chunk(chunk)) if chunk.archive.parse().is_ok_and(is_checkpoint) => &self.checkpoint,
+            _ => &self.files,
         };
-        counter.fetch_add(bytes, Ordering::Relaxed);
+        counter.fetch_add(payload(message), Ordering::Relaxed);
     }
 }
 
@@ -324,24 +270,12 @@ impl Encoder {
         self.counters.content.fetch_add(item.content_bytes(), Ordering::Relaxed);
         let message = match item {
             OutboxItem::Pages(pages) => Message::Pages(coding::encode(pages, &mut self.memory)),
-            OutboxItem::Drop { process, ranges } => {
-                Message::Drop(MigrateDrop { process, runs: coding::runs(&ranges) })
-            }
-            OutboxItem::Carried { process, ranges } => {
-                Message::Carried(MigrateCarried { process, runs: coding::runs(&ranges) })
-            }
-            OutboxItem::Missing { process, ranges } => {
-                Message::Missing(MigrateMissing { process, runs: coding::runs(&ranges) })
-            }
-            OutboxItem::Forget { process } => Message::Forget(MigrateForget { process }),
             OutboxItem::Chunk { archive, data, last } => {
                 let (coding, data) = coding::maybe_compress(data, &mut self.archives);
                 Message::Chunk(MigrateChunk { archive, data, last, coding: coding.into() })
             }
-            OutboxItem::Round { number } => Message::Round(MigrateRound { number }),
-            OutboxItem::Freezing => Message::Freezing(MigrateFreezing {}),
+            OutboxItem::Control(message) => message,
             OutboxItem::End => Message::End(MigrateEnd { bytes: self.bytes }),
-            OutboxItem::Failure(reason) => Message::Failure(reason),
         };
         let message = MigrateRequest { message: Some(message) };
         self.bytes += payload(&message);
@@ -391,38 +325,13 @@ impl BandwidthWindow {
     }
 }
 
-/// What a migration message carries: memory pages, files or CRIU images.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PayloadKind {
-    Memory,
-    Files,
-    Checkpoint,
-}
-
 /// Returns a migration message's payload size in bytes. The migration's source and target both sum these and
 /// compare the totals at the end.
 pub(crate) fn payload(message: &MigrateRequest) -> u64 {
-    content(message).map_or(0, |(_, bytes)| bytes)
-}
-
-fn content(message: &MigrateRequest) -> Option<(PayloadKind, u64)> {
-    match message.message.as_ref()? {
-        Message::Pages(pages) => Some((PayloadKind::Memory, pages.data.len() as u64)),
-        Message::Chunk(chunk) => {
-            let is_checkpoint =
-                chunk.archive.parse().is_ok_and(|archive: Archive| *archive.split().1 == Archive::Checkpoint);
-            let kind = if is_checkpoint { PayloadKind::Checkpoint } else { PayloadKind::Files };
-            Some((kind, chunk.data.len() as u64))
-        }
-        Message::Start(_)
-        | Message::End(_)
-        | Message::Failure(_)
-        | Message::Drop(_)
-        | Message::Carried(_)
-        | Message::Missing(_)
-        | Message::Forget(_)
-        | Message::Round(_)
-        | Message::Freezing(_) => None,
+    match &message.message {
+        Some(Message::Pages(pages)) => pages.data.len() as u64,
+        Some(Message::Chunk(chunk)) => chunk.data.len() as u64,
+        _ => 0,
     }
 }
 
@@ -456,7 +365,7 @@ impl Pacer {
         if self.lifted.load(Ordering::Relaxed) {
             return Duration::ZERO;
         }
-        let now_us = u64::try_from(self.epoch.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let now_us = micros(self.epoch.elapsed());
         let take = |pace: &Mutex<RateLimiter>| pace.lock().take(bytes, now_us);
         Duration::from_micros(take(&self.own).max(take(&self.node)))
     }
@@ -466,12 +375,19 @@ impl Pacer {
 mod tests {
     use super::*;
     use crate::transfer::{ArchivePart, ArchiveReader, CHUNK_BYTES};
+    use container_checkpoint::Ranges;
+    use dray_proto::v1::{MigrateDrop, MigrateForget};
     use std::io::{Read, Write};
 
     #[tokio::test]
     async fn archives_are_chunked_and_counted() {
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
-        let (outbox, stream) = Outbox::new(first.clone(), Pacer::for_node(None), &CancellationToken::new());
+        let (outbox, stream) = Outbox::new(
+            first.clone(),
+            Pacer::for_node(None),
+            AdaptiveCompression::default(),
+            &CancellationToken::new(),
+        );
         let counted = outbox.clone();
         let producer = tokio::task::spawn_blocking(move || {
             for (name, count) in [("a", CHUNK_BYTES + 5), ("b", 3), ("c", 0)] {
@@ -532,13 +448,21 @@ mod tests {
     #[tokio::test]
     async fn pages_use_any_stream_except_after_forget() {
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
-        let (outbox, _main) = Outbox::new(first.clone(), Pacer::for_node(None), &CancellationToken::new());
+        let (outbox, _main) = Outbox::new(
+            first.clone(),
+            Pacer::for_node(None),
+            AdaptiveCompression::default(),
+            &CancellationToken::new(),
+        );
         let (parallel, _messages) = mpsc::channel(ENCODER_QUEUE_CAPACITY + 1);
         outbox.add_memory_stream(parallel.clone());
         let uses_parallel = |item: &OutboxItem| outbox.queue_for(item).same_channel(&parallel);
         assert!(uses_parallel(&pages(1)), "pages should use the queue with the most capacity");
-        assert!(!uses_parallel(&OutboxItem::Drop { process: 1, ranges: Ranges::new() }));
-        assert!(!uses_parallel(&OutboxItem::Forget { process: 1 }));
+        assert!(!uses_parallel(&OutboxItem::Control(Message::Drop(MigrateDrop {
+            process: 1,
+            runs: Vec::new()
+        }))));
+        assert!(!uses_parallel(&OutboxItem::Control(Message::Forget(MigrateForget { process: 1 }))));
         assert!(!uses_parallel(&pages(1)), "pages must stay ordered after the process's Forget message");
         outbox.begin_round();
         assert!(uses_parallel(&pages(1)));
@@ -563,7 +487,8 @@ mod tests {
         let node = Pacer::for_node(Some(1_000_000));
         let (pacer, other) = (node.limited(Some(1000)), node.limited(None));
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
-        let (outbox, _messages) = Outbox::new(first, pacer.clone(), &CancellationToken::new());
+        let (outbox, _messages) =
+            Outbox::new(first, pacer.clone(), AdaptiveCompression::default(), &CancellationToken::new());
         assert!(pacer.take(10_000_000) + pacer.take(1) > Duration::from_secs(1));
         outbox.lift_limit();
         assert_eq!(pacer.take(10_000_000), Duration::ZERO);

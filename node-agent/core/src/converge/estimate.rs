@@ -57,13 +57,6 @@ impl RoundMeasurement {
     }
 }
 
-/// The kind of data that a migration transfers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PayloadKind {
-    Memory,
-    Files,
-}
-
 /// Predicted freeze time and the rates that the prediction is based on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FreezeEstimate {
@@ -91,9 +84,9 @@ impl FreezeEstimate {
         self.memory.saturating_add(self.files)
     }
 
-    /// Whether memory or files account for more of the freeze time.
-    pub fn dominant_payload(&self) -> PayloadKind {
-        if self.files > self.memory { PayloadKind::Files } else { PayloadKind::Memory }
+    /// Whether files account for more of the freeze time than memory.
+    pub(super) fn is_mostly_files(&self) -> bool {
+        self.files > self.memory
     }
 }
 

@@ -1,6 +1,6 @@
 //! User-facing messages that explain why pre-copy did not converge.
 
-use super::{FreezeEstimate, PayloadKind, RoundMeasurement};
+use super::{FreezeEstimate, RoundMeasurement};
 use std::time::Duration;
 
 /// Explains a pre-copy timeout: what exceeded the downtime budget, by how much, and what would help.
@@ -24,8 +24,8 @@ fn explain(
     estimate: &FreezeEstimate,
     or_timeout: &str,
 ) -> String {
-    let (most, help) = match estimate.dominant_payload() {
-        PayloadKind::Memory => (
+    let (most, help) = match estimate.is_mostly_files() {
+        false => (
             format!(
                 "memory: {} to send at {}/s, dirtied at {}/s",
                 size(measured.memory_bytes),
@@ -34,7 +34,7 @@ fn explain(
             ),
             "raise bandwidth or downtimeBudget",
         ),
-        PayloadKind::Files => (
+        true => (
             format!(
                 "files: {} possibly changed, to read at {}/s, with {} to send at {}/s",
                 size(measured.files.read_bytes),

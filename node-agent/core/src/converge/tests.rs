@@ -32,7 +32,7 @@ fn kind(verdict: PrecopyAction) -> &'static str {
 }
 
 /// Checks a sequence of scans. Each row is (elapsed ms, pending MB, dirtied in ms, expected action).
-fn check(rules: PrecopyPolicy, permission: FreezePermission, rows: &[(u64, u64, u64, &str)]) {
+fn check(rules: PrecopyPolicy, permission: FreezeTrigger, rows: &[(u64, u64, u64, &str)]) {
     let mut converge = PrecopyController::new(rules, Some(100 * MB));
     for (elapsed, pending, dirtied_in, expected) in rows {
         let measured = RoundMeasurement {
@@ -49,14 +49,14 @@ fn check(rules: PrecopyPolicy, permission: FreezePermission, rows: &[(u64, u64, 
 
 #[test]
 fn idle_task_needs_one_round() {
-    check(rules(), FreezePermission::WhenReady, &[(0, 1000, 0, "send"), (10_000, 0, 10_000, "freeze")]);
+    check(rules(), FreezeTrigger::WhenReady, &[(0, 1000, 0, "send"), (10_000, 0, 10_000, "freeze")]);
 }
 
 #[test]
 fn postcopy_freezes_after_one_round() {
     let once = PrecopyPolicy { single_round: true, ..rules() };
-    check(once, FreezePermission::WhenReady, &[(0, 1000, 0, "send"), (10_000, 900, 10_000, "freeze")]);
-    check(once, FreezePermission::Wait, &[(0, 1000, 0, "send"), (10_000, 900, 10_000, "send")]);
+    check(once, FreezeTrigger::WhenReady, &[(0, 1000, 0, "send"), (10_000, 900, 10_000, "freeze")]);
+    check(once, FreezeTrigger::Wait, &[(0, 1000, 0, "send"), (10_000, 900, 10_000, "send")]);
     let budget_bytes = PrecopyController::new(once, Some(100 * MB)).budget_bytes(ms(40));
     assert_eq!(budget_bytes, 6 * MB);
 }
@@ -65,7 +65,7 @@ fn postcopy_freezes_after_one_round() {
 fn rounds_continue_while_freeze_shrinks() {
     check(
         rules(),
-        FreezePermission::WhenReady,
+        FreezeTrigger::WhenReady,
         &[
             (0, 1000, 0, "send"),
             (10_000, 300, 10_000, "send"),
@@ -88,7 +88,7 @@ fn skips_throttling_that_costs_more_than_it_saves() {
                 fixed: ms(1400),
                 ..RoundMeasurement::default()
             };
-            kind(converge.next(&measured, FreezePermission::WhenReady).action)
+            kind(converge.next(&measured, FreezeTrigger::WhenReady).action)
         })
     };
     // Saving 200 ms of 1.6 s isn't worth 30% of the task's CPU. Saving 1 s of 2.4 s is worth 30%, but not
@@ -99,7 +99,7 @@ fn skips_throttling_that_costs_more_than_it_saves() {
 
 #[test]
 fn freezes_within_budget_despite_high_dirty_rate() {
-    check(rules(), FreezePermission::WhenReady, &[(0, 1000, 0, "send"), (10_000, 5, 50, "freeze")]);
+    check(rules(), FreezeTrigger::WhenReady, &[(0, 1000, 0, "send"), (10_000, 5, 50, "freeze")]);
 }
 
 #[test]
@@ -108,51 +108,51 @@ fn throttles_fast_writer_until_timeout() {
     rows.extend((1..=7).map(|round| (round * 5_000, 500, 5_000, "throttle")));
     rows.push((40_000, 500, 5_000, "send"));
     rows.push((60_000, 500, 5_000, "cancel"));
-    check(rules(), FreezePermission::WhenReady, &rows);
+    check(rules(), FreezeTrigger::WhenReady, &rows);
     rows.pop();
     rows.push((60_000, 500, 5_000, "force"));
-    check(PrecopyPolicy { force: true, ..rules() }, FreezePermission::WhenReady, &rows);
+    check(PrecopyPolicy { force: true, ..rules() }, FreezeTrigger::WhenReady, &rows);
 }
 
 #[test]
 fn cancels_early_if_max_throttle_does_not_help() {
     let long_timeout = PrecopyPolicy { timeout: ms(600_000), ..rules() };
     let busy = database(450 * MB, 100 * MB);
-    let run = simulate(&busy, long_timeout, FreezePermission::WhenReady);
+    let run = simulate(&busy, long_timeout, FreezeTrigger::WhenReady);
     assert_eq!((run.verdict, &run.throttles[..]), (PrecopyAction::Cancel, &THROTTLE_STEPS[..]));
     assert!(run.elapsed < ms(60_000) && run.reason.contains("did not help"), "{}", run.reason);
     assert_eq!(
-        simulate(&busy, PrecopyPolicy { force: true, ..long_timeout }, FreezePermission::WhenReady).verdict,
+        simulate(&busy, PrecopyPolicy { force: true, ..long_timeout }, FreezeTrigger::WhenReady).verdict,
         PrecopyAction::Force
     );
     // At the last throttle step, each round shrinks the remaining data by 10%.
     let slowly = Task::memory_only(1000 * MB, 1000 * MB, 1800 * MB, 100 * MB, false);
-    assert_eq!(simulate(&slowly, long_timeout, FreezePermission::WhenReady).verdict, PrecopyAction::Freeze);
+    assert_eq!(simulate(&slowly, long_timeout, FreezeTrigger::WhenReady).verdict, PrecopyAction::Freeze);
 }
 
 #[test]
 fn stop_and_copy_has_no_rounds() {
     let rules = PrecopyPolicy { precopy: false, ..rules() };
-    check(rules, FreezePermission::WhenReady, &[(0, 1000, 0, "freeze")]);
+    check(rules, FreezeTrigger::WhenReady, &[(0, 1000, 0, "freeze")]);
     check(
         rules,
-        FreezePermission::Wait,
+        FreezeTrigger::Wait,
         &[(0, 1000, 0, "rest"), (61_000, 1000, 0, "rest"), (90_000, 1000, 0, "cancel")],
     );
-    check(rules, FreezePermission::Now, &[(0, 1000, 0, "freeze")]);
+    check(rules, FreezeTrigger::Now, &[(0, 1000, 0, "freeze")]);
 }
 
 #[test]
 fn group_member_waits_for_group() {
     let rows =
         [(0, 1000, 0, "send"), (10_000, 0, 10_000, "send"), (59_000, 1, 50, "send"), (61_000, 1, 50, "send")];
-    check(rules(), FreezePermission::Wait, &rows);
-    check(rules(), FreezePermission::Now, &[(0, 1000, 0, "freeze")]);
-    check(rules(), FreezePermission::Wait, &[(60_000, 500, 5_000, "cancel")]);
-    check(rules(), FreezePermission::Wait, &[(90_000, 0, 50, "cancel")]);
+    check(rules(), FreezeTrigger::Wait, &rows);
+    check(rules(), FreezeTrigger::Now, &[(0, 1000, 0, "freeze")]);
+    check(rules(), FreezeTrigger::Wait, &[(60_000, 500, 5_000, "cancel")]);
+    check(rules(), FreezeTrigger::Wait, &[(90_000, 0, 50, "cancel")]);
     check(
         PrecopyPolicy { force: true, ..rules() },
-        FreezePermission::Wait,
+        FreezeTrigger::Wait,
         &[(60_000, 500, 5_000, "send"), (90_000, 500, 50, "cancel")],
     );
 }
@@ -163,7 +163,7 @@ fn estimate_respects_bandwidth_limit() {
         PrecopyController::new(PrecopyPolicy { limit: Some(10 * MB), ..rules() }, Some(100 * MB));
     let decision = converge.next(
         &RoundMeasurement { memory_bytes: MB, fixed: ms(40), ..RoundMeasurement::default() },
-        FreezePermission::WhenReady,
+        FreezeTrigger::WhenReady,
     );
     assert_eq!(decision.estimate.freeze, ms(140));
 }
@@ -174,9 +174,9 @@ fn compression_raises_effective_bandwidth() {
         PrecopyController::new(PrecopyPolicy { limit: Some(10 * MB), ..rules() }, Some(30 * MB));
     let (sent_bytes, link_bytes, sent_in) = (30 * MB, 10 * MB, ms(1000));
     let measured = RoundMeasurement { sent_bytes, link_bytes, sent_in, ..RoundMeasurement::default() };
-    assert_eq!(converge.next(&measured, FreezePermission::WhenReady).estimate.bandwidth, 30 * MB);
+    assert_eq!(converge.next(&measured, FreezeTrigger::WhenReady).estimate.bandwidth, 30 * MB);
     let measured = RoundMeasurement { link_bytes: 30 * MB, ..measured };
-    assert_eq!(converge.next(&measured, FreezePermission::WhenReady).estimate.bandwidth, 10 * MB);
+    assert_eq!(converge.next(&measured, FreezeTrigger::WhenReady).estimate.bandwidth, 10 * MB);
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn converges_when_overhead_exceeds_budget() {
         fixed: ms(300),
         ..RoundMeasurement::default()
     };
-    let decision = converge.next(&measured, FreezePermission::WhenReady);
+    let decision = converge.next(&measured, FreezeTrigger::WhenReady);
     assert!(decision.converged, "{decision:?}");
     assert_eq!(decision.action, PrecopyAction::Freeze);
 }
@@ -230,7 +230,7 @@ struct Run {
 }
 
 /// Simulates a migration. Like the real source, cuts a round short at the timeout.
-fn simulate(task: &Task, rules: PrecopyPolicy, permission: FreezePermission) -> Run {
+fn simulate(task: &Task, rules: PrecopyPolicy, permission: FreezeTrigger) -> Run {
     let mut converge = PrecopyController::new(rules, None);
     let files =
         FileMeasurement { read_bytes: task.file, send_bytes: task.file, ..FileMeasurement::default() };
@@ -303,7 +303,7 @@ fn round(
 #[test]
 fn moderate_writer_converges_over_gigabit() {
     let task = Task::memory_only(1000 * MB, 200 * MB, 50 * MB, 118 * MB, true);
-    let run = simulate(&task, rules(), FreezePermission::WhenReady);
+    let run = simulate(&task, rules(), FreezeTrigger::WhenReady);
     assert_eq!(run.verdict, PrecopyAction::Freeze);
     assert!(time(run.left, task.bandwidth) < ms(60), "{} bytes remained", run.left);
     assert!(run.throttles.is_empty());
@@ -312,7 +312,7 @@ fn moderate_writer_converges_over_gigabit() {
 #[test]
 fn fast_writer_converges_after_throttling() {
     let task = Task::memory_only(1000 * MB, 500 * MB, 300 * MB, 118 * MB, false);
-    let run = simulate(&task, rules(), FreezePermission::WhenReady);
+    let run = simulate(&task, rules(), FreezeTrigger::WhenReady);
     assert_eq!(run.verdict, PrecopyAction::Freeze, "{:?}", run.throttles);
     assert!(!run.throttles.is_empty());
 }
@@ -325,14 +325,14 @@ fn database(file: u64, file_dirty: u64) -> Task {
 #[test]
 fn file_within_budget_causes_no_throttling() {
     let rules = PrecopyPolicy { budget: ms(500), ..rules() };
-    let run = simulate(&database(450 * MB, 5 * MB), rules, FreezePermission::WhenReady);
+    let run = simulate(&database(450 * MB, 5 * MB), rules, FreezeTrigger::WhenReady);
     assert_eq!((run.verdict, run.throttles.len()), (PrecopyAction::Freeze, 0));
 }
 
 #[test]
 fn read_bound_rounds_do_not_lower_bandwidth() {
     let rules = PrecopyPolicy { timeout: ms(20_000), ..rules() };
-    let run = simulate(&database(450 * MB, 100 * MB), rules, FreezePermission::WhenReady);
+    let run = simulate(&database(450 * MB, 100 * MB), rules, FreezeTrigger::WhenReady);
     assert_eq!(run.verdict, PrecopyAction::Cancel);
     assert!(run.bandwidth > 90 * MB, "{}", run.reason);
     assert!(run.reason.contains("to read at 1.3 GiB/s"), "{}", run.reason);
@@ -340,7 +340,7 @@ fn read_bound_rounds_do_not_lower_bandwidth() {
 
 #[test]
 fn throttling_waits_for_files_to_settle() {
-    let run = simulate(&database(450 * MB, 9 * MB), rules(), FreezePermission::WhenReady);
+    let run = simulate(&database(450 * MB, 9 * MB), rules(), FreezeTrigger::WhenReady);
     assert_eq!(run.verdict, PrecopyAction::Freeze, "{}", run.reason);
     assert_eq!(
         run.throttles,
@@ -353,14 +353,14 @@ fn throttling_waits_for_files_to_settle() {
 #[test]
 fn timeout_message_includes_measurements() {
     let never = PrecopyPolicy { timeout: ms(20_000), ..rules() };
-    let files = simulate(&database(450 * MB, 100 * MB), never, FreezePermission::WhenReady).reason;
+    let files = simulate(&database(450 * MB, 100 * MB), never, FreezeTrigger::WhenReady).reason;
     for word in
         ["most of it is for files: 429.1 MiB", "the budget is 100 ms", "40 ms of it fixed", "downtimeBudget"]
     {
         assert!(files.contains(word), "{word}: {files}");
     }
     let task = Task::memory_only(1000 * MB, 500 * MB, 300 * MB, 118 * MB, true);
-    let memory = simulate(&task, never, FreezePermission::WhenReady).reason;
+    let memory = simulate(&task, never, FreezeTrigger::WhenReady).reason;
     for word in ["most of it is for memory: ", "bandwidth", "--on-timeout force"] {
         assert!(memory.contains(word), "{word}: {memory}");
     }
@@ -372,9 +372,9 @@ fn estimate_includes_file_scan_time() {
     let files = FileMeasurement { scan_time: ms(250), ..FileMeasurement::default() };
     let measured =
         RoundMeasurement { files, fixed: ms(40), dirtied_in: ms(300), ..RoundMeasurement::default() };
-    let decision = converge.next(&measured, FreezePermission::WhenReady);
+    let decision = converge.next(&measured, FreezeTrigger::WhenReady);
     assert_eq!((decision.converged, decision.estimate.freeze), (false, ms(290)));
-    assert_eq!(decision.estimate.dominant_payload(), PayloadKind::Files);
+    assert!(decision.estimate.is_mostly_files());
 }
 
 #[test]
@@ -403,7 +403,7 @@ proptest! {
     ) {
         let task = Task { memory, hot: hot.min(memory), dirty, bandwidth: limit.map_or(bandwidth, |l| l.min(bandwidth)), ignores_throttle, file, file_dirty };
         let rules = PrecopyPolicy { precopy, single_round, budget: ms(budget), timeout: ms(within), force, limit };
-        let run = simulate(&task, rules, if wait { FreezePermission::Wait } else { FreezePermission::WhenReady });
+        let run = simulate(&task, rules, if wait { FreezeTrigger::Wait } else { FreezeTrigger::WhenReady });
         let last_round = FILES_PAUSE.max(GROUP_WAIT_PAUSE) + ms(1) + GROUP_GRACE;
         prop_assert!(run.elapsed <= ms(within) + last_round, "{:?} after {} rounds", run.elapsed, run.rounds);
         // The outcome must be one that the policy allows.

@@ -4,7 +4,7 @@ use super::*;
 use crate::observed::InstanceEvent;
 use crate::report::StatusReports;
 use dray_model::Epoch;
-use dray_model::migration::{FreezeTrigger, MigrationParams, Milestone, TrackingEngine};
+use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats, Milestone, TrackingEngine};
 use dray_model::spec::{MigrationMode, NodeLossPolicy, OnTimeout, Template};
 use dray_model::task::Exit;
 

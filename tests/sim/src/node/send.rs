@@ -9,8 +9,7 @@ use crate::failpoints::Failpoint;
 use crate::kernel::{ContainerState, Memory};
 use agent_core::InstanceEvent;
 use agent_core::converge::{
-    ASSUMED_FREEZE_OVERHEAD, FreezePermission, PrecopyAction, PrecopyController, PrecopyPolicy,
-    RoundMeasurement,
+    ASSUMED_FREEZE_OVERHEAD, PrecopyAction, PrecopyController, PrecopyPolicy, RoundMeasurement,
 };
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats, TrackingEngine};
@@ -204,12 +203,8 @@ impl Node {
         newly_converged.then_some(InstanceEvent::Converged)
     }
 
-    fn freeze_permission(&self, migration: MigrationId) -> FreezePermission {
-        match self.assignment.migrations.get(&migration).map(|assigned| assigned.freeze) {
-            Some(FreezeTrigger::WhenReady) => FreezePermission::WhenReady,
-            Some(FreezeTrigger::Now) => FreezePermission::Now,
-            Some(FreezeTrigger::Wait) | None => FreezePermission::Wait,
-        }
+    fn freeze_permission(&self, migration: MigrationId) -> FreezeTrigger {
+        self.assignment.migrations.get(&migration).map_or(FreezeTrigger::Wait, |assigned| assigned.freeze)
     }
 
     /// Sends the dirty pages found by the last scan as a pre-copy round.
