@@ -1,12 +1,12 @@
 //! Finds the host ports in use on this node, which a published port would shadow.
 
 use super::Machine;
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use container_network::encryption::WIREGUARD_PORT;
 use dray_proto::v1::ListeningPortsResponse;
+use procfs::{ProcError, ProcResult, net};
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// Start of Linux's default ephemeral port range.
 const FIRST_EPHEMERAL_PORT: u16 = 32768;
@@ -15,50 +15,35 @@ impl Machine {
     /// The host's TCP and UDP ports that currently have a listener.
     pub(crate) fn listening_ports(&self) -> Result<ListeningPortsResponse> {
         let resolver = self.network().ok().map(|network| network.spec().resolver);
-        let tcp = listening(&socket_table("tcp")?, resolver);
+        let tcp = both_families(net::tcp(), net::tcp6())?.map(|one| (one.local_address, one.remote_address));
+        let udp = both_families(net::udp(), net::udp6())?.map(|one| (one.local_address, one.remote_address));
         // Skip ephemeral ports: a UDP client briefly holds one, and is indistinguishable from a listener.
-        let udp = listening(&socket_table("udp")?, resolver)
-            .into_iter()
-            .filter(|port| *port < FIRST_EPHEMERAL_PORT);
+        let udp = listening(udp, resolver).into_iter().filter(|port| *port < FIRST_EPHEMERAL_PORT);
         let wireguard = (self.config.encryption == super::Encryption::Wireguard).then_some(WIREGUARD_PORT);
         Ok(ListeningPortsResponse {
-            tcp: tcp.into_iter().map(u32::from).collect(),
+            tcp: listening(tcp, resolver).into_iter().map(u32::from).collect(),
             udp: udp.chain([self.config.vxlan.port]).chain(wireguard).map(u32::from).collect(),
         })
     }
 }
 
-/// The kernel's table of a protocol's sockets, for IPv4 and IPv6 (proc_pid_net(5)).
-fn socket_table(protocol: &str) -> Result<String> {
-    let read = |path: String| match std::fs::read_to_string(&path) {
-        // The kernel may have no IPv6.
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
-        table => table.with_context(|| format!("failed to read {path}")),
-    };
-    Ok(read(format!("/proc/self/net/{protocol}"))? + &read(format!("/proc/self/net/{protocol}6"))?)
+/// Joins the kernel's IPv4 and IPv6 tables of a protocol's sockets (proc_pid_net(5)).
+fn both_families<T>(v4: ProcResult<Vec<T>>, v6: ProcResult<Vec<T>>) -> Result<impl Iterator<Item = T>> {
+    // The kernel may have no IPv6.
+    let v6 = if let Err(ProcError::NotFound(_)) = v6 { Vec::new() } else { v6? };
+    Ok(v4?.into_iter().chain(v6))
 }
 
-/// Parses the listening ports from a socket table. Skips loopback addresses and Dray's DNS server, to which
-/// published ports don't apply.
-fn listening(table: &str, resolver: Option<Ipv4Addr>) -> BTreeSet<u16> {
-    let socket = |line: &str| {
-        let mut fields = line.split_whitespace();
-        let (address, port) = fields.nth(1)?.split_once(':')?;
-        let (address, port) = (parse_address(address)?, u16::from_str_radix(port, 16).ok()?);
-        let is_exempt = address.is_loopback() || Some(address) == resolver.map(IpAddr::V4);
-        (fields.next()?.ends_with(":0000") && !is_exempt).then_some(port)
-    };
-    table.lines().filter_map(socket).collect()
-}
-
-/// Parses an address from `/proc/net`, where it is printed as 32-bit hex words in native byte order.
-fn parse_address(hex: &str) -> Option<IpAddr> {
-    let word = |at: usize| u32::from_str_radix(hex.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
-    if hex.len() == 8 {
-        return word(0).map(IpAddr::from);
-    }
-    let bytes: [u8; 16] = [word(0)?, word(8)?, word(16)?, word(24)?].concat().try_into().ok()?;
-    Some(Ipv6Addr::from(bytes).to_canonical())
+/// The listening ports among sockets with the given local and remote addresses. Skips loopback addresses and
+/// Dray's DNS server, to which published ports don't apply.
+fn listening(
+    sockets: impl Iterator<Item = (SocketAddr, SocketAddr)>,
+    resolver: Option<Ipv4Addr>,
+) -> BTreeSet<u16> {
+    let is_exempt = |ip: IpAddr| ip.is_loopback() || Some(ip) == resolver.map(IpAddr::V4);
+    let listeners =
+        sockets.filter(|(local, remote)| remote.port() == 0 && !is_exempt(local.ip().to_canonical()));
+    listeners.map(|(local, _)| local.port()).collect()
 }
 
 #[cfg(test)]
@@ -66,15 +51,33 @@ mod tests {
     use super::*;
 
     #[test]
+    fn reads_the_kernels_socket_tables() {
+        let (tcp, udp) = (
+            std::net::TcpListener::bind("0.0.0.0:0").unwrap(),
+            std::net::UdpSocket::bind("0.0.0.0:0").unwrap(),
+        );
+        let sockets = both_families(net::tcp(), net::tcp6())
+            .unwrap()
+            .map(|one| (one.local_address, one.remote_address));
+        assert!(listening(sockets, None).contains(&tcp.local_addr().unwrap().port()));
+        let sockets = both_families(net::udp(), net::udp6())
+            .unwrap()
+            .map(|one| (one.local_address, one.remote_address));
+        assert!(listening(sockets, None).contains(&udp.local_addr().unwrap().port()));
+    }
+
+    #[test]
     fn finds_only_conflicting_listeners() {
-        let table = "sl local_address rem_address st
-            0: 00000000:0016 00000000:0000 0A
-            1: 0100580A:0035 00000000:0000 0A
-            2: 3500007F:0035 00000000:0000 0A
-            3: 0B004D0A:1BBC 01004D0A:1B58 01
-            4: 00000000000000000000000001000000:0019 00000000000000000000000000000000:0000 0A
-            5: 00000000000000000000000000000000:0050 00000000000000000000000000000000:0000 0A";
-        assert_eq!(listening(table, Some(Ipv4Addr::new(10, 88, 0, 1))), [22, 80].into());
-        assert_eq!(listening(table, None), [22, 53, 80].into());
+        let sockets = [
+            ("0.0.0.0:22", "0.0.0.0:0"),
+            ("10.88.0.1:53", "0.0.0.0:0"),
+            ("127.0.0.53:53", "0.0.0.0:0"),
+            ("10.77.0.11:7100", "10.77.0.1:7000"),
+            ("[::1]:25", "[::]:0"),
+            ("[::]:80", "[::]:0"),
+        ];
+        let sockets = sockets.map(|(local, remote)| (local.parse().unwrap(), remote.parse().unwrap()));
+        assert_eq!(listening(sockets.into_iter(), Some(Ipv4Addr::new(10, 88, 0, 1))), [22, 80].into());
+        assert_eq!(listening(sockets.into_iter(), None), [22, 53, 80].into());
     }
 }
