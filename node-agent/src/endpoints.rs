@@ -49,8 +49,8 @@ pub(crate) async fn run_resolver(machine: Machine, node: NodeHandle, catalog: Ca
     // The node's network is set up before its first assignment arrives.
     assignment.wait_for(|_| machine.network().is_ok()).await?;
     let network = machine.network()?;
-    let asked = network.listen_for_misses()?;
-    let mut finder = EndpointResolver {
+    let kernel_misses = network.listen_for_misses()?;
+    let mut resolver = EndpointResolver {
         network,
         map: EndpointMap::new(network.spec().underlay, network.endpoints().await),
         pending: PendingLookups::default(),
@@ -59,36 +59,36 @@ pub(crate) async fn run_resolver(machine: Machine, node: NodeHandle, catalog: Ca
         cluster_generation: None,
     };
     let (event_sender, mut events) = mpsc::channel(16);
-    let calling = subscription::run_stream(machine.clone(), node.clone(), event_sender);
-    tokio::pin!(calling);
-    let (mut lookup_check, mut leave) = (interval(LOOKUP_CHECK_INTERVAL), interval(IDLE_SCAN_INTERVAL));
+    let stream = subscription::run_stream(machine.clone(), node.clone(), event_sender);
+    tokio::pin!(stream);
+    let (mut lookup_check, mut idle_scan) = (interval(LOOKUP_CHECK_INTERVAL), interval(IDLE_SCAN_INTERVAL));
     lookup_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    leave.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    idle_scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut lookup_counts: BTreeMap<Option<Ipv4Addr>, u32> = BTreeMap::new();
     assignment.mark_changed();
     loop {
         // All arms are cancel-safe: each either only waits, or consumes its whole result at once.
         tokio::select! {
-            question = asked.next() => {
-                let question = question?;
-                let count = lookup_counts.entry(question.sender()).or_default();
+            miss = kernel_misses.next() => {
+                let miss = miss?;
+                let count = lookup_counts.entry(miss.sender()).or_default();
                 *count += 1;
                 if *count <= MAX_LOOKUPS_PER_INTERVAL {
-                    finder.handle_lookup(question).await;
+                    resolver.handle_lookup(miss).await;
                 }
             }
-            Some(event_sender) = events.recv() => finder.handle_event(event_sender).await,
+            Some(event) = events.recv() => resolver.handle_event(event).await,
             changed = assignment.changed() => {
                 changed.context("the agent's main loop (node actor) has exited")?;
                 let assignment = assignment.borrow_and_update().clone();
-                finder.assign(&assignment).await;
+                resolver.assign(&assignment).await;
             }
             _ = lookup_check.tick() => {
                 lookup_counts.clear();
-                finder.check_pending_lookups().await;
+                resolver.check_pending_lookups().await;
             }
-            _ = leave.tick() => finder.unsubscribe_idle().await,
-            () = &mut calling => {}
+            _ = idle_scan.tick() => resolver.unsubscribe_idle().await,
+            () = &mut stream => {}
         }
     }
 }
@@ -124,16 +124,16 @@ impl EndpointResolver<'_> {
     }
 
     /// Handles a lookup from a local sender for an address that the kernel can't resolve.
-    async fn handle_lookup(&mut self, question: EndpointMiss) {
-        let address = question.address();
+    async fn handle_lookup(&mut self, miss: EndpointMiss) {
+        let address = miss.address();
         match self.map.find(address) {
             // The kernel entry is incomplete, or the address was resolved after the packet was sent.
-            Location::Remote(node) => self.direct(address, node, vec![question]).await,
+            Location::Remote(node) => self.set_endpoint(address, node, vec![miss]).await,
             // The local owner of the address replies itself.
             Location::Local => {}
             Location::Unknown => {
                 self.map.subscribe(address);
-                self.pending.add(question, Instant::now());
+                self.pending.add(miss, Instant::now());
                 self.flush_subscription().await;
             }
         }
@@ -141,16 +141,16 @@ impl EndpointResolver<'_> {
 
     async fn handle_event(&mut self, event: SubscriptionEvent) {
         match event {
-            SubscriptionEvent::Connected(line) => {
-                line.send(self.map.full_subscription()).await;
-                self.subscription = Some((line, Instant::now()));
+            SubscriptionEvent::Connected(handle) => {
+                handle.send(self.map.full_subscription()).await;
+                self.subscription = Some((handle, Instant::now()));
             }
-            SubscriptionEvent::Update(mut places) => {
-                if let Some(change) = places.catalog.take() {
-                    self.catalog.apply(change, places.index);
+            SubscriptionEvent::Update(mut update) => {
+                if let Some(change) = update.catalog.take() {
+                    self.catalog.apply(change, update.index);
                 }
-                self.map.apply_update(&places);
-                self.sync_addresses(places.nodes.into_keys().collect()).await;
+                self.map.apply_update(&update);
+                self.sync_addresses(update.nodes.into_keys().collect()).await;
             }
         }
     }
@@ -159,11 +159,11 @@ impl EndpointResolver<'_> {
     /// waiting for them.
     async fn sync_addresses(&mut self, addresses: BTreeSet<Ipv4Addr>) {
         for address in addresses {
-            let questions = self.pending.take(address);
+            let misses = self.pending.take(address);
             let directed = self.network.node_of(address).await;
             match self.map.find(address) {
-                Location::Remote(node) if directed == Some(node) && questions.is_empty() => {}
-                Location::Remote(node) => self.direct(address, node, questions).await,
+                Location::Remote(node) if directed == Some(node) && misses.is_empty() => {}
+                Location::Remote(node) => self.set_endpoint(address, node, misses).await,
                 Location::Local | Location::Unknown if directed.is_some() => {
                     warn(address, self.network.remove_endpoint(address).await)
                 }
@@ -173,17 +173,17 @@ impl EndpointResolver<'_> {
         self.flush_subscription().await;
     }
 
-    async fn direct(&self, address: Ipv4Addr, node: Ipv4Addr, questions: Vec<EndpointMiss>) {
+    async fn set_endpoint(&self, address: Ipv4Addr, node: Ipv4Addr, misses: Vec<EndpointMiss>) {
         warn(address, self.network.set_endpoint(address, node).await);
-        questions.iter().for_each(|question| warn(address, self.network.resolve_miss(question)));
+        misses.iter().for_each(|miss| warn(address, self.network.resolve_miss(miss)));
     }
 
     /// Tells the scheduler which addresses were added to or removed from the location subscription. While
     /// disconnected these changes are dropped, because a new connection sends the full set.
     async fn flush_subscription(&mut self) {
         let request = self.map.take_changes();
-        if let Some((line, _)) = &self.subscription {
-            line.send(request).await;
+        if let Some((handle, _)) = &self.subscription {
+            handle.send(request).await;
         }
     }
 

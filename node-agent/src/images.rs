@@ -189,7 +189,7 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
         return Ok(digest);
     }
     let fetching = images.fetching(&digest);
-    let _turn = fetching.permit.acquire().await?;
+    let _guard = fetching.permit.acquire().await?;
     if is_present(images, &reference, &digest).await? {
         // The caller that fetched the image may have been cancelled before reporting it to the leader.
         refresh(images).await;

@@ -30,6 +30,6 @@ pub(crate) use shim::{find, live, runtime_id};
 pub(crate) use trees::{disk_bytes, trees, upper_dir};
 pub(crate) use volumes::fill::fill_volumes;
 pub(crate) use volumes::{
-    LocalVolume, VolumeContents, close_volumes, discard, ensure_replica_dir, grow_in_use,
-    local_volume as volume_home, open_volumes, stored_volumes, sweep_imports, thaw_all, volumes,
+    LocalVolume, VolumeContents, close_volumes, discard, ensure_replica_dir, grow_in_use, local_volume,
+    open_volumes, stored_volumes, sweep_imports, thaw_all, volumes,
 };

@@ -127,15 +127,15 @@ pub fn run(options: &Options) -> Result<()> {
 
 async fn serve(config: Config) -> Result<()> {
     let machine = Machine::open(config).await?;
-    let (node, ends) = NodeHandle::new();
+    let (node, channels) = NodeHandle::new();
     let contact = Arc::new(LeaderContact::default());
     let transfers = Transfers::default();
     let images = Images::new(&machine, &node);
     let checkpoints = Checkpoints::open(&machine, &node)?;
     let source = MigrationSource::new(&machine, &node, &checkpoints, &transfers);
     let catalog = Catalog::open(&machine);
-    let reach = PolicyEnforcer::new(&catalog);
-    let lifecycle = Lifecycle::new(&contact, &images, &source, &reach);
+    let policy = PolicyEnforcer::new(&catalog);
+    let lifecycle = Lifecycle::new(&contact, &images, &source, &policy);
     let target = MigrationTarget::new(&lifecycle, &checkpoints, &transfers);
     tracing::info!(node = %machine.config.name, version = env!("CARGO_PKG_VERSION"), "starting node agent");
     let probe_locks = ProbeLocks::default();
@@ -143,13 +143,13 @@ async fn serve(config: Config) -> Result<()> {
     let secret_updates = lifecycle.secrets.clone().run_updater(node.clone());
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
     let parts = ActionContext { lifecycle, source, target, probe_locks };
-    let task = NodeActor::restore(parts.clone(), ends, &contact).await?;
+    let actor = NodeActor::restore(parts.clone(), channels, &contact).await?;
     checkpoint::scan_store(&checkpoints).await?;
     let volumes = VolumeService::new(&machine, &node);
     let usage = tokio::sync::watch::Sender::default();
     let measuring = usage::run_sampler(machine.clone(), node.clone(), usage.clone());
     let report_sources = ReportSources {
-        reports: task.reports(),
+        reports: actor.reports(),
         images: images.watch(),
         checkpoints: checkpoints.watch(),
         transfers: transfers.watch(),
@@ -158,26 +158,26 @@ async fn serve(config: Config) -> Result<()> {
         disk_pressure: volumes.disk_pressure.subscribe(),
         usage,
     };
-    let follower =
+    let session =
         leader::SessionContext { machine: machine.clone(), node: node.clone(), contact: contact.clone() };
     let endpoint_resolver = endpoints::run_resolver(machine.clone(), node.clone(), catalog.clone());
     let dns_server = dns::run_server(machine.clone(), node.clone(), catalog.clone());
-    let policy_sync = reach.run(machine.clone(), node.clone());
-    let probes = probe::run_probes(prober, task.runs());
+    let policy_sync = policy.run(machine.clone(), node.clone());
+    let probes = probe::run_probes(prober, actor.runs());
     let ActionContext { source, target, probe_locks, .. } = parts;
     let agent =
         AgentService { machine, node, contact, images, checkpoints, volumes, source, target, probe_locks };
     tokio::select! {
         // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the
         // agent exits.
-        ended = task.run() => ended,
+        ended = actor.run() => ended,
         ended = endpoint_resolver => ended,
         ended = dns_server => ended,
         ended = policy_sync => ended,
         () = catalog.run_persist_loop() => Ok(()),
         ended = serve::serve(agent.clone()) => ended,
-        () = leader::run_sessions(follower.clone(), report_sources) => Ok(()),
-        () = leader::extend_leases(follower) => Ok(()),
+        () = leader::run_sessions(session.clone(), report_sources) => Ok(()),
+        () = leader::extend_leases(session) => Ok(()),
         () = images::run_reconciler(agent.images) => Ok(()),
         () = probes => Ok(()),
         () = limit_enforcer => Ok(()),

@@ -71,7 +71,7 @@ impl Lifecycle {
         contact: &Arc<LeaderContact>,
         images: &Images,
         source: &MigrationSource,
-        reach: &PolicyEnforcer,
+        policy: &PolicyEnforcer,
     ) -> Lifecycle {
         Lifecycle {
             machine: images.machine.clone(),
@@ -80,7 +80,7 @@ impl Lifecycle {
             images: images.clone(),
             secrets: Secrets::new(&images.machine),
             source: source.clone(),
-            policy: reach.clone(),
+            policy: policy.clone(),
             workers: InstanceMap::default(),
             survivors: InstanceMap::default(),
             packets: InstanceMap::default(),

@@ -125,24 +125,24 @@ impl Machine {
 
     /// Sets up the node's network with the addressing assigned by the leader. Idempotent; fails if the
     /// addressing has changed.
-    pub(crate) async fn join(&self, place: NodeAddressing) -> Result<()> {
+    pub(crate) async fn join(&self, addressing: NodeAddressing) -> Result<()> {
         let spec = NodeSpec {
-            overlay: ipnet::Ipv4Net::new(place.overlay_ip, place.cidr.prefix_len())?,
-            resolver: place.cidr.resolver(),
-            services: place.cidr.services().into(),
+            overlay: ipnet::Ipv4Net::new(addressing.overlay_ip, addressing.cidr.prefix_len())?,
+            resolver: addressing.cidr.resolver(),
+            services: addressing.cidr.services().into(),
             underlay: self.config.underlay_ip,
             vni: self.config.vxlan.vni,
             port: self.config.vxlan.port,
             is_encrypted: self.config.encryption == Encryption::Wireguard,
         };
         let make = || async {
-            ids::check(self.config.first_id, place.cidr)?;
-            anyhow::Ok((place, NodeNetwork::ensure(spec).await?))
+            ids::check(self.config.first_id, addressing.cidr)?;
+            anyhow::Ok((addressing, NodeNetwork::ensure(spec).await?))
         };
         let (joined, _) =
             self.network.get_or_try_init(make).await.context("failed to set up the node's network")?;
         anyhow::ensure!(
-            *joined == place,
+            *joined == addressing,
             "the cluster assigned this node a different address: restart the agent"
         );
         Ok(())
@@ -162,8 +162,8 @@ impl Machine {
     /// The host UID and GID of root in a task's containers. It is derived from the task's IP address, so it
     /// is the same on every node.
     pub(crate) fn root_id(&self, ip: Ipv4Addr) -> Result<u32> {
-        let (place, _) = self.joined()?;
-        let base = place.cidr.id_base(ip).map(|base| base - ID_RANGE + self.config.first_id);
+        let (addressing, _) = self.joined()?;
+        let base = addressing.cidr.id_base(ip).map(|base| base - ID_RANGE + self.config.first_id);
         base.context("the task's IP address is outside the cluster CIDR")
     }
 

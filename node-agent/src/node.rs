@@ -176,8 +176,8 @@ impl NodeActor {
     /// Writes the node's assignment (desired state) to disk. On failure, the agent continues and retries
     /// later, because its next actions may free disk space.
     async fn persist(&mut self) {
-        let (persisted, page) = (self.store.clone(), self.state.clone());
-        let written = blocking(move || persisted.write(&page)).await;
+        let (persisted, state) = (self.store.clone(), self.state.clone());
+        let written = blocking(move || persisted.write(&state)).await;
         self.persist_retry_at_ms = written.is_err().then(|| unix_ms() + PERSIST_RETRY_MS);
         if let Err(error) = written {
             tracing::warn!("failed to persist the assignment; retrying: {error:#}");
@@ -199,12 +199,12 @@ impl NodeActor {
         // An assignment loaded from disk has generation zero. Start nothing until a leader has sent one.
         if self.state.assignment.generation > 0 {
             let now_ms = unix_ms();
-            let todo = reconcile(&self.state.assignment, &self.observed, now_ms);
-            for (id, action) in todo.actions {
+            let plan = reconcile(&self.state.assignment, &self.observed, now_ms);
+            for (id, action) in plan.actions {
                 mark_started(&mut self.observed, &id, &action, now_ms);
                 self.spawn(id, action);
             }
-            wake = todo.wake_at_ms;
+            wake = plan.wake_at_ms;
         }
         let reports = Arc::new(StatusReports::new(&self.state.assignment, &self.observed));
         publish(&self.reports, reports);

@@ -63,9 +63,9 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    pub(crate) fn new(machine: &Machine, node: &NodeHandle, turns: &ProbeLocks) -> Prober {
+    pub(crate) fn new(machine: &Machine, node: &NodeHandle, locks: &ProbeLocks) -> Prober {
         let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
-        Prober { machine: machine.clone(), node: node.clone(), locks: turns.clone(), permits }
+        Prober { machine: machine.clone(), node: node.clone(), locks: locks.clone(), permits }
     }
 }
 
@@ -128,16 +128,16 @@ pub(crate) async fn until_ready(
 ) -> Result<()> {
     let probes = ContainerProbes { live: None, readiness_only: false, ..probes(&prober.machine, own).await? };
     let Some(probe) = &probes.ready else { return Ok(()) };
-    let mut checkup = ProbeResults::new(unix_ms());
+    let mut results = ProbeResults::new(unix_ms());
     loop {
-        if let Some(answer) = probe_once(prober, member, own, probe).await {
-            checkup.record(ProbeKind::Readiness, probe, answer, unix_ms());
+        if let Some(result) = probe_once(prober, member, own, probe).await {
+            results.record(ProbeKind::Readiness, probe, result, unix_ms());
         }
-        match checkup.status(&probes) {
+        match results.status(&probes) {
             HealthStatus::Ready => return Ok(()),
             HealthStatus::Unhealthy { reason } => anyhow::bail!(reason),
             HealthStatus::Unready { .. } => {
-                tokio::time::sleep(checkup.next_interval(ProbeKind::Readiness, probe, unix_ms())).await
+                tokio::time::sleep(results.next_interval(ProbeKind::Readiness, probe, unix_ms())).await
             }
         }
     }
@@ -184,7 +184,7 @@ fn from_healthcheck(check: Healthcheck) -> Probe {
 /// A probe and the time of its next run.
 struct ScheduledProbe {
     at: Instant,
-    role: ProbeKind,
+    kind: ProbeKind,
     probe: Probe,
 }
 
@@ -200,11 +200,11 @@ async fn probe_container(prober: &Prober, id: &InstanceContainer, task: TaskAssi
     let probes = probes(&prober.machine, &task).await?;
     let separately = !id.is_main() && restarts_separately(&task.template.restart);
     let known = load_health(&prober.machine, id);
-    let mut checkup = known.map_or_else(|| ProbeResults::resume(unix_ms()), |known| known.results);
-    let schedule = |role| {
-        let probe = probes.get(role)?.clone();
-        let at = Instant::now() + initial_delay(&id.instance, &checkup, role, &probe);
-        Some(ScheduledProbe { at, role, probe })
+    let mut results = known.map_or_else(|| ProbeResults::resume(unix_ms()), |known| known.results);
+    let schedule = |kind| {
+        let probe = probes.get(kind)?.clone();
+        let at = Instant::now() + initial_delay(&id.instance, &results, kind, &probe);
+        Some(ScheduledProbe { at, kind, probe })
     };
     let mut all: Vec<_> =
         [ProbeKind::Readiness, ProbeKind::Liveness].into_iter().filter_map(schedule).collect();
@@ -212,19 +212,19 @@ async fn probe_container(prober: &Prober, id: &InstanceContainer, task: TaskAssi
         let Some(due) = all.iter_mut().min_by_key(|due| due.at) else { return Ok(()) };
         sleep_until(due.at).await;
         let asked_at = Instant::now();
-        let Some(answer) = probe_once(prober, id, &task, &due.probe).await else {
+        let Some(result) = probe_once(prober, id, &task, &due.probe).await else {
             due.at = asked_at + FROZEN_RETRY_DELAY;
             continue;
         };
         if id.finished(&prober.machine).is_some() {
             return Ok(());
         }
-        let before = checkup.clone();
-        checkup.record(due.role, &due.probe, answer, unix_ms());
-        due.at = asked_at + checkup.next_interval(due.role, &due.probe, unix_ms());
-        if checkup != before {
+        let before = results.clone();
+        results.record(due.kind, &due.probe, result, unix_ms());
+        due.at = asked_at + results.next_interval(due.kind, &due.probe, unix_ms());
+        if results != before {
             let health_status =
-                record_result(&prober.machine, id, &HealthRecord::new(&checkup, &probes, separately));
+                record_result(&prober.machine, id, &HealthRecord::new(&results, &probes, separately));
             prober.node.send_event(&id.instance, InstanceEvent::HealthChanged(health_status)).await;
         }
     }
@@ -232,9 +232,9 @@ async fn probe_container(prober: &Prober, id: &InstanceContainer, task: TaskAssi
 
 /// Delay before a container's first probe. Containers that have already passed a probe get a jittered delay,
 /// so that an agent restart doesn't probe them all at once.
-fn initial_delay(id: &InstanceId, checkup: &ProbeResults, role: ProbeKind, probe: &Probe) -> Duration {
+fn initial_delay(id: &InstanceId, results: &ProbeResults, kind: ProbeKind, probe: &Probe) -> Duration {
     let jitter = f64::from(crc32fast::hash(id.to_string().as_bytes())) / f64::from(u32::MAX);
-    if checkup.get(role).succeeded { probe.interval.mul_f64(jitter) } else { Duration::ZERO }
+    if results.get(kind).succeeded { probe.interval.mul_f64(jitter) } else { Duration::ZERO }
 }
 
 /// Runs a probe once. Returns `None` if the container is frozen and therefore can't respond.
@@ -244,21 +244,22 @@ async fn probe_once(
     task: &TaskAssignment,
     probe: &Probe,
 ) -> Option<Result<(), ProbeFailure>> {
-    let turn = prober.locks.lock(&id.instance).await;
+    let guard = prober.locks.lock(&id.instance).await;
     let permit = prober.permits.acquire().await.ok()?;
     if check::is_frozen(&prober.machine, id) {
         return None;
     }
-    let asking = timeout(probe.timeout, check::run_check(&prober.machine, (id, task.ip), &probe.check, turn));
+    let asking =
+        timeout(probe.timeout, check::run_check(&prober.machine, (id, task.ip), &probe.check, guard));
     tokio::pin!(asking);
-    let answer = match timeout(PROBE_PERMIT_DURATION, &mut asking).await {
-        Ok(answer) => answer,
+    let result = match timeout(PROBE_PERMIT_DURATION, &mut asking).await {
+        Ok(result) => result,
         Err(_) => {
             drop(permit);
             asking.await
         }
     };
-    let answer = answer.unwrap_or_else(|_| Err(check::timed_out(&probe.check, probe.timeout)));
-    let is_void = answer.is_err() && check::is_frozen(&prober.machine, id);
-    (!is_void).then_some(answer)
+    let result = result.unwrap_or_else(|_| Err(check::timed_out(&probe.check, probe.timeout)));
+    let is_void = result.is_err() && check::is_frozen(&prober.machine, id);
+    (!is_void).then_some(result)
 }

@@ -30,7 +30,7 @@ mod volumes;
 pub(crate) use frozen::{kill, retain_frozen};
 pub(crate) use history::PastCosts;
 pub(crate) use migration::send;
-pub(crate) use pages::serve_pages as lend_pages;
+pub(crate) use pages::serve_pages;
 pub(crate) use task::DumpCandidate;
 pub(crate) use thaw::{resume, thaw};
 pub(crate) use throttle::{is_throttled, lift_throttle};

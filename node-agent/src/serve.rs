@@ -153,7 +153,7 @@ impl Peer for AgentService {
 
     async fn pages(&self, request: Request<Streaming<PagesRequest>>) -> RpcResult<Self::PagesStream> {
         let target = require_node(&request)?;
-        send::lend_pages(self.source.clone(), target, request.into_inner()).await.map(Response::new)
+        send::serve_pages(self.source.clone(), target, request.into_inner()).await.map(Response::new)
     }
 
     async fn import_image(
@@ -203,7 +203,7 @@ impl Peer for AgentService {
         require_scheduler(&request)?;
         let parse = |(name, dir): (String, String)| Some((name, dir.parse().ok()?));
         let dirs: Option<_> = request.into_inner().dirs.into_iter().map(parse).collect();
-        let dirs = dirs.ok_or_else(|| Status::internal("invalid volume name"))?;
+        let dirs = dirs.ok_or_else(|| Status::internal("invalid volume name in the export request"))?;
         Ok(Response::new(volumes::export(self.volumes.clone(), dirs)))
     }
 

@@ -13,7 +13,7 @@ mod snapshot;
 mod usage;
 
 use crate::handle::NodeHandle;
-use crate::instance::{sweep_imports, volume_home};
+use crate::instance::{local_volume, sweep_imports};
 use crate::machine::Machine;
 use dray_model::assignment::{Assignment, CheckpointAction, ReplicationOutcome};
 use dray_model::{TaskId, VolumeDir};
@@ -72,8 +72,8 @@ fn is_volume_in_transfer(volumes: &VolumeService, dir: &VolumeDir) -> bool {
 
 /// Prepares a local volume for a snapshot, tracking its writes if it is mounted.
 fn snapshot_input(volumes: &VolumeService, dir: &VolumeDir, sums: Vec<u64>) -> anyhow::Result<SnapshotInput> {
-    let home = volume_home(&volumes.machine, dir);
-    home.finish_replication()?;
-    let source = home.is_mounted().then(|| home.track(&volumes.node)).transpose()?.map(Box::new);
-    Ok(SnapshotInput { image: home.image(), files: home.mount_point(), sums, source })
+    let local = local_volume(&volumes.machine, dir);
+    local.finish_replication()?;
+    let source = local.is_mounted().then(|| local.track(&volumes.node)).transpose()?.map(Box::new);
+    Ok(SnapshotInput { image: local.image(), files: local.mount_point(), sums, source })
 }

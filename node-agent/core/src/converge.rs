@@ -1,7 +1,7 @@
 //! Pre-copy convergence: decides when to freeze a task that is being copied while it runs.
 //!
 //! ```text
-//! scan -> next -+- Send, Rest: copy the changes (or nothing), then scan again
+//! scan -> next -+- Send, Idle: copy the changes (or nothing), then scan again
 //!               +- Throttle: reduce the task's CPU quota, then act as for Send
 //!               +- Freeze: the remaining data fits the downtime budget
 //!               +- Force, Cancel: timed out; the policy picks one of the two
@@ -16,11 +16,11 @@
 //! includes the time to read files to find their changes; see [`estimate`].
 
 mod estimate;
+mod policy;
 mod reason;
-mod rules;
 
 pub use estimate::{FileMeasurement, FreezeEstimate, RoundMeasurement};
-pub use rules::PrecopyPolicy;
+pub use policy::PrecopyPolicy;
 
 use crate::rate::{bytes, time};
 use dray_model::migration::FreezeTrigger;
@@ -102,8 +102,8 @@ type ActionWithReason = (PrecopyAction, Cow<'static, str>);
 /// Drives the pre-copy rounds of one migration until the task can be frozen.
 #[derive(Debug, Clone)]
 pub struct PrecopyController {
-    rules: PrecopyPolicy,
-    speeds: Rates,
+    policy: PrecopyPolicy,
+    rates: Rates,
     /// Time to send the remaining memory and files, as estimated after the previous pre-copy round.
     previous_remaining: Option<Duration>,
     extra_rounds: u32,
@@ -128,11 +128,11 @@ struct Progress {
 impl PrecopyController {
     /// Creates the pre-copy controller for one migration. `bandwidth` is the rate measured by an earlier
     /// migration to the same node, if any.
-    pub fn new(rules: PrecopyPolicy, bandwidth: Option<u64>) -> PrecopyController {
-        let speeds = Rates::new(bandwidth.unwrap_or(ASSUMED_BANDWIDTH));
+    pub fn new(policy: PrecopyPolicy, bandwidth: Option<u64>) -> PrecopyController {
+        let rates = Rates::new(bandwidth.unwrap_or(ASSUMED_BANDWIDTH));
         PrecopyController {
-            rules,
-            speeds,
+            policy,
+            rates,
             previous_remaining: None,
             extra_rounds: 0,
             throttle_steps: 0,
@@ -144,33 +144,33 @@ impl PrecopyController {
 
     /// Current estimate of the bandwidth to the migration's target node, in bytes per second.
     pub fn bandwidth(&self) -> u64 {
-        self.speeds.bandwidth
+        self.rates.bandwidth
     }
 
     /// Estimated bandwidth capped by the rate limit, in bytes per second.
     pub fn effective_bandwidth(&self) -> u64 {
-        self.speeds.limited(self.rules.limit)
+        self.rates.limited(self.policy.limit)
     }
 
     /// Whether data is copied while the task runs (pre-copy), as opposed to stop-and-copy.
     pub fn is_precopy(&self) -> bool {
-        self.rules.precopy
+        self.policy.precopy
     }
 
     /// Returns the error message for a migration that timed out before the data in `measured` was sent.
     pub fn not_converged_message(&self, measured: &RoundMeasurement) -> String {
-        reason::not_converged(self.rules.budget, measured, &self.estimate(measured))
+        reason::not_converged(self.policy.budget, measured, &self.estimate(measured))
     }
 
     /// Maximum duration of the pre-copy phase.
     pub fn timeout(&self) -> Duration {
-        self.rules.timeout
+        self.policy.timeout
     }
 
     /// Whether the migration is canceled at its timeout. If so, there is no point in finishing a pre-copy
     /// round that runs past the timeout.
     pub fn cancels_on_timeout(&self) -> bool {
-        !self.rules.force
+        !self.policy.force
     }
 
     /// Number of bytes that can be sent within the downtime budget, given a `fixed` freeze overhead.
@@ -179,11 +179,11 @@ impl PrecopyController {
     }
 
     /// Decides the next pre-copy step after a scan for changed memory and files.
-    pub fn next(&mut self, measured: &RoundMeasurement, permission: FreezeTrigger) -> PrecopyDecision {
-        self.speeds.update(measured);
+    pub fn next(&mut self, measured: &RoundMeasurement, trigger: FreezeTrigger) -> PrecopyDecision {
+        self.rates.update(measured);
         let estimate = self.estimate(measured);
-        let converged = !self.rules.precopy || self.fits(&estimate) || self.is_single_round_done();
-        let (action, reason) = self.decide(measured, permission, &estimate, converged);
+        let converged = !self.policy.precopy || self.fits(&estimate) || self.is_single_round_done();
+        let (action, reason) = self.decide(measured, trigger, &estimate, converged);
         self.progress = self.progress.filter(|_| !converged);
         self.previous_remaining = Some(estimate.remaining());
         let estimate = FreezeEstimate { throttle_permille: self.permille(), ..estimate };
@@ -191,7 +191,7 @@ impl PrecopyController {
     }
 
     fn estimate(&self, measured: &RoundMeasurement) -> FreezeEstimate {
-        let estimate = self.speeds.estimate(measured, self.rules.limit);
+        let estimate = self.rates.estimate(measured, self.policy.limit);
         FreezeEstimate { throttle_permille: self.permille(), ..estimate }
     }
 
@@ -212,32 +212,32 @@ impl PrecopyController {
     /// uses up the downtime budget by itself. Otherwise, meeting the user's budget is worth the throttling.
     fn is_futile(&self, permille: u32, estimate: &FreezeEstimate) -> bool {
         let (left, fixed) = (estimate.remaining(), estimate.fixed);
-        fixed >= self.rules.budget && left <= fixed && (fixed + left) * (1000 - permille) > left * 1000
+        fixed >= self.policy.budget && left <= fixed && (fixed + left) * (1000 - permille) > left * 1000
     }
 
     fn send_budget(&self, fixed: Duration) -> Duration {
-        let budget = self.rules.budget;
+        let budget = self.policy.budget;
         budget.saturating_sub(fixed).max(budget / 4).max(fixed / 8)
     }
 
     fn is_single_round_done(&self) -> bool {
-        self.rules.single_round && self.previous_remaining.is_some()
+        self.policy.single_round && self.previous_remaining.is_some()
     }
 
     fn decide(
         &mut self,
         measured: &RoundMeasurement,
-        permission: FreezeTrigger,
+        trigger: FreezeTrigger,
         estimate: &FreezeEstimate,
         fits: bool,
     ) -> ActionWithReason {
-        if !self.rules.precopy && permission != FreezeTrigger::Wait {
+        if !self.policy.precopy && trigger != FreezeTrigger::Wait {
             return (PrecopyAction::Freeze, "the policy requires stop-and-copy".into());
         }
-        match permission {
+        match trigger {
             FreezeTrigger::Now => (PrecopyAction::Freeze, "the scheduler requested the freeze".into()),
             FreezeTrigger::Wait => self.wait(measured, estimate, fits),
-            FreezeTrigger::WhenReady if measured.elapsed >= self.rules.timeout => {
+            FreezeTrigger::WhenReady if measured.elapsed >= self.policy.timeout => {
                 self.on_timeout(measured, fits)
             }
             FreezeTrigger::WhenReady if self.is_single_round_done() => {
@@ -249,7 +249,7 @@ impl PrecopyController {
     }
 
     fn on_timeout(&self, measured: &RoundMeasurement, fits: bool) -> ActionWithReason {
-        match (fits, self.rules.force) {
+        match (fits, self.policy.force) {
             (true, _) => {
                 (PrecopyAction::Freeze, "timed out, but the remaining data fits the downtime budget".into())
             }
@@ -278,7 +278,7 @@ impl PrecopyController {
             && self.throttle_steps == THROTTLE_STEPS.len()
             && self.is_stuck(left, measured.elapsed)
         {
-            return (PrecopyAction::Cancel, reason::stuck(self.rules.budget, measured, estimate).into());
+            return (PrecopyAction::Cancel, reason::stuck(self.policy.budget, measured, estimate).into());
         }
         let keeps_up = measured.dirtied_in.is_zero() || left < measured.dirtied_in * SHRINK_PERCENT / 100;
         if left <= before * SHRINK_PERCENT / 100 && keeps_up {
@@ -328,15 +328,15 @@ impl PrecopyController {
         estimate: &FreezeEstimate,
         fits: bool,
     ) -> ActionWithReason {
-        if measured.elapsed >= self.rules.timeout.saturating_add(GROUP_GRACE) {
+        if measured.elapsed >= self.policy.timeout.saturating_add(GROUP_GRACE) {
             return (PrecopyAction::Cancel, "timed out waiting for the migration group".into());
         }
         let waiting = "waiting for the migration group".into();
-        if !self.rules.precopy {
+        if !self.policy.precopy {
             return (PrecopyAction::Idle { pause: GROUP_WAIT_PAUSE }, waiting);
         }
-        let timed_out = measured.elapsed >= self.rules.timeout;
-        if fits || self.is_single_round_done() || self.rules.force && timed_out {
+        let timed_out = measured.elapsed >= self.policy.timeout;
+        if fits || self.is_single_round_done() || self.policy.force && timed_out {
             return (PrecopyAction::Send { pause: GROUP_WAIT_PAUSE }, waiting);
         }
         if timed_out {

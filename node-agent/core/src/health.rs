@@ -124,15 +124,15 @@ pub struct HealthRecord {
 impl HealthRecord {
     /// Creates a container's health record from its probe results. `separately` means that the container is a
     /// sidecar that can restart without its task.
-    pub fn new(checkup: &ProbeResults, probes: &ContainerProbes, separately: bool) -> HealthRecord {
-        let (status, restarts_alone) = match checkup.status(probes) {
+    pub fn new(results: &ProbeResults, probes: &ContainerProbes, separately: bool) -> HealthRecord {
+        let (status, restarts_alone) = match results.status(probes) {
             HealthStatus::Unhealthy { reason } if separately => (HealthStatus::Unready { reason }, true),
             status
             @ (HealthStatus::Ready | HealthStatus::Unready { .. } | HealthStatus::Unhealthy { .. }) => {
                 (status, false)
             }
         };
-        HealthRecord { results: checkup.clone(), status, restarts_alone }
+        HealthRecord { results: results.clone(), status, restarts_alone }
     }
 }
 

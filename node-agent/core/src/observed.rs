@@ -7,13 +7,13 @@
 //! checkpt: Running -> Copying -> Freezing -> Running | Frozen
 //! source:  Running -> Copying -> Freezing -> Frozen -> Thawing -> Running
 //!             ^----------'            |-> Running    '-> Removing -> (gone)
-//!                                     '-> Lending -> Removing -> (gone)
+//!                                     '-> Retained -> Removing -> (gone)
 //! target:  Preparing -> Waiting -> Restoring -> Held -> Releasing -> Running
 //!              '-----------'----------'-> Broken   '-> Removing -> (gone)
-//! adopted: Silent -> any of these
+//! adopted: Unresponsive -> any of these
 //! ```
 //!
-//! In a stage whose name ends in `-ing` (except `Running`, `Waiting` and `Lending`), a worker is operating on
+//! In a stage whose name ends in `-ing` (except `Running` and `Waiting`), a worker is operating on
 //! the instance, and only that worker's event ends the stage.
 
 use crate::backoff::{restart_at_ms, should_restart};
@@ -136,7 +136,7 @@ pub enum InstanceStage {
     Unresponsive,
     /// Migration source: the target node now owns the task. The container stays frozen here and serves the
     /// memory pages that the target still lacks.
-    Lending,
+    Retained,
     /// Migration source: the container is being thawed.
     Thawing,
     /// Migration target: everything that the container needs except its process is being set up.
@@ -295,7 +295,7 @@ impl Instance {
 
     /// Returns this node's state of `migration`, if the instance takes part in it.
     pub(crate) fn local_migration(&self, migration: MigrationId) -> Option<&LocalMigration> {
-        self.migration.as_ref().filter(|part| part.migration == migration)
+        self.migration.as_ref().filter(|local| local.migration == migration)
     }
 
     /// Whether the container may have been frozen for `migration` before the agent restarted: it is frozen,
@@ -335,8 +335,8 @@ impl Instance {
 
     fn record_failure(&mut self, message: String) {
         self.finish_capture(Err(message.clone()));
-        if let Some(part) = &mut self.migration {
-            part.failure = Some(message);
+        if let Some(local) = &mut self.migration {
+            local.failure = Some(message);
         }
     }
 
@@ -355,8 +355,8 @@ impl Instance {
     }
 
     fn merge_stats(&mut self, stats: &MigrationStats) {
-        if let Some(part) = &mut self.migration {
-            part.stats.merge(stats);
+        if let Some(local) = &mut self.migration {
+            local.stats.merge(stats);
         }
     }
 }
@@ -384,8 +384,8 @@ impl ObservedState {
             InstanceEvent::Filling => instance.filling = true,
             InstanceEvent::Filled => instance.filling = false,
             InstanceEvent::Converged => {
-                if let Some(part) = &mut instance.migration {
-                    part.converged = true;
+                if let Some(local) = &mut instance.migration {
+                    local.converged = true;
                 }
             }
             InstanceEvent::StartFailed { message } => {
@@ -484,7 +484,7 @@ fn exited(instance: &mut Instance, (exit, stable): (Exit, bool), reason: Option<
         InstanceStage::Running
         | InstanceStage::Stopping
         | InstanceStage::Frozen
-        | InstanceStage::Lending
+        | InstanceStage::Retained
         | InstanceStage::Held
         | InstanceStage::Thawing
         | InstanceStage::Releasing => {

@@ -47,7 +47,7 @@ pub enum InstanceAction {
     Release,
     /// Migration source: keep the container frozen, serve its remaining memory to the target node, and
     /// forward the packets that arrived in the meantime.
-    Lend,
+    Retain,
     /// Migration source: resume the frozen container.
     Thaw,
     /// Ask the worker that is operating on the task to cancel its operation.
@@ -65,7 +65,7 @@ enum Goal<'a> {
     Hold(&'a MigrationAssignment),
     /// The task has migrated away, but stays frozen here because the target node may still lack some of its
     /// memory.
-    Lend,
+    Retain,
     /// The task instance should not exist on this node.
     Absent,
 }
@@ -84,8 +84,8 @@ impl DumpRequest<'_> {
     fn is_started_on(self, have: &Instance) -> bool {
         match self {
             DumpRequest::Migrate(migration) => is_part_of(have, migration),
-            DumpRequest::Checkpoint(order) => {
-                have.capture.as_ref().is_some_and(|capture| capture.checkpoint == order.checkpoint)
+            DumpRequest::Checkpoint(assigned) => {
+                have.capture.as_ref().is_some_and(|capture| capture.checkpoint == assigned.checkpoint)
             }
         }
     }
@@ -95,9 +95,9 @@ impl DumpRequest<'_> {
         match self {
             // The migration may be about to commit.
             DumpRequest::Migrate(migration) => self.is_started_on(have) || have.may_be_frozen_for(migration),
-            DumpRequest::Checkpoint(order) => {
+            DumpRequest::Checkpoint(assigned) => {
                 let taken = have.capture.as_ref().is_some_and(|c| matches!(c.outcome, Some(Ok(_))));
-                let stops = matches!(order.action, CheckpointAction::Take { leave_running: false, .. });
+                let stops = matches!(assigned.action, CheckpointAction::Take { leave_running: false, .. });
                 self.is_started_on(have) && taken && stops
             }
         }
@@ -115,7 +115,7 @@ pub struct ReconcilePlan {
 
 /// Decides the next action for every task instance that is assigned to this node or exists on it.
 pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64) -> ReconcilePlan {
-    let mut todo = ReconcilePlan::default();
+    let mut plan = ReconcilePlan::default();
     for id in instances(assignment, observed) {
         let have = observed.instances.get(&id);
         // Only one instance of a task may exist at a time, because instances share the IP address and files.
@@ -123,12 +123,12 @@ pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64)
             continue;
         }
         match decide(goal(assignment, &id), have, now_ms) {
-            Next::Act(action) => todo.actions.push((id, *action)),
-            Next::At(ms) => todo.wake_at_ms = Some(todo.wake_at_ms.map_or(ms, |other| other.min(ms))),
+            Next::Act(action) => plan.actions.push((id, *action)),
+            Next::At(ms) => plan.wake_at_ms = Some(plan.wake_at_ms.map_or(ms, |other| other.min(ms))),
             Next::Settled => {}
         }
     }
-    todo
+    plan
 }
 
 fn has_other_epoch(observed: &ObservedState, id: &InstanceId) -> bool {
@@ -144,7 +144,7 @@ pub fn mark_started(observed: &mut ObservedState, id: &InstanceId, action: &Inst
         InstanceAction::Prepare(_) => InstanceStage::Preparing,
         InstanceAction::Send(_) | InstanceAction::Checkpoint(_) => InstanceStage::Copying,
         InstanceAction::Release => InstanceStage::Releasing,
-        InstanceAction::Lend => InstanceStage::Lending,
+        InstanceAction::Retain => InstanceStage::Retained,
         InstanceAction::Thaw => InstanceStage::Thawing,
         InstanceAction::Pause | InstanceAction::Unpause => {
             let pause =
@@ -175,8 +175,8 @@ pub fn mark_started(observed: &mut ObservedState, id: &InstanceId, action: &Inst
         instance.migration = Some(LocalMigration::new(migration.migration));
     } else if let InstanceAction::Send(migration) = action {
         instance.migration = Some(LocalMigration::new(migration.migration));
-    } else if let InstanceAction::Checkpoint(order) = action {
-        instance.capture = Some(CheckpointCapture { checkpoint: order.checkpoint.clone(), outcome: None });
+    } else if let InstanceAction::Checkpoint(assigned) = action {
+        instance.capture = Some(CheckpointCapture { checkpoint: assigned.checkpoint.clone(), outcome: None });
     }
     instance.enter(stage, now_ms);
 }
@@ -212,15 +212,15 @@ fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
         return match task.desired {
             DesiredState::Run => {
                 let mut outgoing = assignment.migrations.values().filter(undecided);
-                let moves = outgoing.find(|m| m.side == Side::Source).map(DumpRequest::Migrate);
+                let migrate = outgoing.find(|m| m.side == Side::Source).map(DumpRequest::Migrate);
                 let checkpoint = || requested_checkpoint(assignment, id).map(DumpRequest::Checkpoint);
-                Goal::Run(task, moves.or_else(checkpoint))
+                Goal::Run(task, migrate.or_else(checkpoint))
             }
             DesiredState::Stop => Goal::Stop(task),
         };
     }
-    if assignment.migrations.values().any(|migration| lends(migration, id)) {
-        return Goal::Lend;
+    if assignment.migrations.values().any(|migration| must_retain(migration, id)) {
+        return Goal::Retain;
     }
     let mut incoming = assignment.migrations.values().filter(undecided);
     match incoming.find(|m| m.side == Side::Target && m.task.epoch == id.epoch) {
@@ -231,16 +231,17 @@ fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
 
 /// Returns the checkpoint requested for a task instance, if any.
 fn requested_checkpoint<'a>(assignment: &'a Assignment, id: &InstanceId) -> Option<&'a CheckpointAssignment> {
-    assignment.checkpoints.values().find(|order| {
-        let is_of_epoch = matches!(order.action, CheckpointAction::Take { epoch, .. } if epoch == id.epoch);
-        is_of_epoch && order.subject.task == id.task
+    assignment.checkpoints.values().find(|assigned| {
+        let is_of_epoch =
+            matches!(assigned.action, CheckpointAction::Take { epoch, .. } if epoch == id.epoch);
+        is_of_epoch && assigned.subject.task == id.task
     })
 }
 
 /// Whether a migration's source node must keep its frozen container after the commit. The container is kept
 /// until the task runs on the target, so that its removal doesn't add to the downtime. After a post-copy it
 /// is kept until the target has all memory.
-fn lends(migration: &MigrationAssignment, id: &InstanceId) -> bool {
+fn must_retain(migration: &MigrationAssignment, id: &InstanceId) -> bool {
     let resumes = migration.phase == MigrationPhase::Committed;
     let fills = migration.params.is_postcopy() && migration.phase == MigrationPhase::Resumed;
     migration.side == Side::Source
@@ -273,13 +274,13 @@ fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
         (_, Some(have)) if have.sidecar_busy => cancel(have),
         (Goal::Run(task, _), None) if task.finished => Next::Settled,
         (Goal::Run(task, _), None) => act(InstanceAction::Start(task.clone())),
-        (Goal::Run(task, errand), Some(have)) => keep_running(task, errand, have, now_ms),
+        (Goal::Run(task, request), Some(have)) => keep_running(task, request, have, now_ms),
         (Goal::Stop(task), Some(have)) => terminate(task, have, now_ms),
         (Goal::Hold(migration), None) => prepare(migration),
         (Goal::Hold(migration), Some(have)) => hold(migration, have),
-        (Goal::Lend, Some(have)) => lend(have),
+        (Goal::Retain, Some(have)) => retain(have),
         (Goal::Absent, Some(have)) => discard(have),
-        (Goal::Stop(_) | Goal::Lend | Goal::Absent, None) => Next::Settled,
+        (Goal::Stop(_) | Goal::Retain | Goal::Absent, None) => Next::Settled,
     }
 }
 
@@ -307,7 +308,7 @@ fn keep_running(
         InstanceStage::Frozen => act(InstanceAction::Thaw),
         InstanceStage::Held => act(InstanceAction::Release),
         // An epoch is never reused, so this instance can't run again.
-        InstanceStage::Lending => act(InstanceAction::Remove),
+        InstanceStage::Retained => act(InstanceAction::Remove),
         // The migration was committed to this node, but the restored (or pending) container is lost.
         InstanceStage::Waiting | InstanceStage::Broken => {
             act(InstanceAction::Start(restart_assignment(task, have)))
@@ -360,7 +361,7 @@ fn start_dump(request: DumpRequest<'_>, have: &Instance) -> Next {
         _ if have.filling || request.is_started_on(have) => Next::Settled,
         DumpRequest::Migrate(migration) if !migration.phase.is_transfer() => Next::Settled,
         DumpRequest::Migrate(migration) => act(InstanceAction::Send(migration.clone())),
-        DumpRequest::Checkpoint(order) => act(InstanceAction::Checkpoint(Box::new(order.clone()))),
+        DumpRequest::Checkpoint(assigned) => act(InstanceAction::Checkpoint(Box::new(assigned.clone()))),
     }
 }
 
@@ -392,7 +393,7 @@ fn terminate(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
         InstanceStage::Exited
         | InstanceStage::Failed
         | InstanceStage::Frozen
-        | InstanceStage::Lending
+        | InstanceStage::Retained
         | InstanceStage::Waiting
         | InstanceStage::Held
         | InstanceStage::Broken => act(InstanceAction::Remove),
@@ -437,11 +438,11 @@ fn hold(migration: &MigrationAssignment, have: &Instance) -> Next {
 /// On a migration's source, keeps the container frozen after the commit until the target no longer needs it.
 /// A worker that is still sending is not canceled: the target has received everything, so the worker finishes
 /// on its own.
-fn lend(have: &Instance) -> Next {
+fn retain(have: &Instance) -> Next {
     match have.stage {
-        InstanceStage::Frozen => act(InstanceAction::Lend),
+        InstanceStage::Frozen => act(InstanceAction::Retain),
         InstanceStage::Unresponsive
-        | InstanceStage::Lending
+        | InstanceStage::Retained
         | InstanceStage::Copying
         | InstanceStage::Freezing => Next::Settled,
         InstanceStage::Running
@@ -468,7 +469,7 @@ fn discard(have: &Instance) -> Next {
         | InstanceStage::Failed
         | InstanceStage::Frozen
         | InstanceStage::Unresponsive
-        | InstanceStage::Lending
+        | InstanceStage::Retained
         | InstanceStage::Waiting
         | InstanceStage::Held
         | InstanceStage::Broken => act(InstanceAction::Remove),

@@ -65,9 +65,9 @@ pub fn checkpoint_file_reports(
     here: SocketAddr,
 ) -> Vec<CheckpointReport> {
     let is_unknown = |name: &CheckpointName, digest: &String| {
-        let order = assignment.checkpoints.get(name).filter(|order| !order.holders.contains(&here));
-        order.is_some_and(
-            |order| matches!(&order.action, CheckpointAction::Keep { file } if file.digest == *digest),
+        let assigned = assignment.checkpoints.get(name).filter(|assigned| !assigned.holders.contains(&here));
+        assigned.is_some_and(
+            |assigned| matches!(&assigned.action, CheckpointAction::Keep { file } if file.digest == *digest),
         )
     };
     let new = now.iter().filter(|(name, digest)| sent.get(*name) != Some(digest) || is_unknown(name, digest));
@@ -120,7 +120,7 @@ fn migration_activity(stage: InstanceStage) -> TransferPhase {
         InstanceStage::Copying => TransferPhase::Copying,
         InstanceStage::Freezing
         | InstanceStage::Frozen
-        | InstanceStage::Lending
+        | InstanceStage::Retained
         | InstanceStage::Thawing
         | InstanceStage::Held
         | InstanceStage::Releasing => TransferPhase::Frozen,
@@ -172,7 +172,7 @@ fn phase(task: &TaskAssignment, have: &Instance) -> TaskPhase {
         | InstanceStage::Copying
         | InstanceStage::Freezing
         | InstanceStage::Frozen
-        | InstanceStage::Lending
+        | InstanceStage::Retained
         | InstanceStage::Thawing
         | InstanceStage::Held
         | InstanceStage::Releasing => TaskPhase::Running,
@@ -193,13 +193,13 @@ fn migration_report(migration: &MigrationAssignment, observed: &ObservedState) -
 }
 
 /// Reports the outcome of a checkpoint assigned to this node. The checkpoint fails if its task isn't running.
-fn checkpoint_report(order: &CheckpointAssignment, observed: &ObservedState) -> Option<CheckpointReport> {
-    let CheckpointAction::Take { epoch, .. } = order.action else { return None };
-    let id = InstanceId { task: order.subject.task.clone(), epoch };
+fn checkpoint_report(assigned: &CheckpointAssignment, observed: &ObservedState) -> Option<CheckpointReport> {
+    let CheckpointAction::Take { epoch, .. } = assigned.action else { return None };
+    let id = InstanceId { task: assigned.subject.task.clone(), epoch };
     let have = observed.instances.get(&id);
     let outcome = have
         .and_then(|have| have.capture.as_ref())
-        .filter(|capture| capture.checkpoint == order.checkpoint)
+        .filter(|capture| capture.checkpoint == assigned.checkpoint)
         .and_then(|capture| capture.outcome.clone());
     let event = match (outcome, have.map(|have| have.stage)) {
         (Some(Ok((file, stats))), _) => CheckpointEvent::Taken { file, stats },
@@ -209,7 +209,7 @@ fn checkpoint_report(order: &CheckpointAssignment, observed: &ObservedState) -> 
         }
         (None, Some(_)) => return None,
     };
-    Some(CheckpointReport { checkpoint: order.checkpoint.clone(), event })
+    Some(CheckpointReport { checkpoint: assigned.checkpoint.clone(), event })
 }
 
 fn failed(failure: impl Into<String>) -> Option<(Milestone, MigrationStats)> {
@@ -229,12 +229,12 @@ fn source(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(
         (_, Some(LocalMigration { failure: Some(failure), stats, .. })) => {
             Some((Milestone::Failed { failure: failure.clone() }, stats.clone()))
         }
-        (InstanceStage::Freezing | InstanceStage::Frozen, Some(part)) => {
-            Some((Milestone::Frozen, part.stats.clone()))
+        (InstanceStage::Freezing | InstanceStage::Frozen, Some(local)) => {
+            Some((Milestone::Frozen, local.stats.clone()))
         }
-        (InstanceStage::Copying, Some(part)) => {
-            let milestone = if part.converged { Milestone::Converged } else { Milestone::PreCopy };
-            Some((milestone, part.stats.clone()))
+        (InstanceStage::Copying, Some(local)) => {
+            let milestone = if local.converged { Milestone::Converged } else { Milestone::PreCopy };
+            Some((milestone, local.stats.clone()))
         }
         (InstanceStage::Exited | InstanceStage::Failed, _) => failed("the container isn't running"),
         (InstanceStage::Frozen, None) if have.may_be_frozen_for(migration) => {
@@ -248,7 +248,7 @@ fn source(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(
             | InstanceStage::Freezing
             | InstanceStage::Frozen
             | InstanceStage::Unresponsive
-            | InstanceStage::Lending
+            | InstanceStage::Retained
             | InstanceStage::Thawing
             | InstanceStage::Preparing
             | InstanceStage::Waiting
@@ -285,7 +285,7 @@ fn has_run(stage: InstanceStage) -> bool {
         | InstanceStage::Copying
         | InstanceStage::Freezing
         | InstanceStage::Frozen
-        | InstanceStage::Lending
+        | InstanceStage::Retained
         | InstanceStage::Thawing => true,
         InstanceStage::Starting
         | InstanceStage::Failed
@@ -303,23 +303,23 @@ fn has_run(stage: InstanceStage) -> bool {
 fn target(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(Milestone, MigrationStats)> {
     let id = migration.task.instance();
     let have = observed.instances.get(&id);
-    let part = have.and_then(|have| have.local_migration(migration.migration));
+    let local = have.and_then(|have| have.local_migration(migration.migration));
     if migration.phase >= MigrationPhase::Committed {
         // A restarted agent has no local migration state, but must still report the milestone.
-        let stats = part.map(|part| part.stats.clone()).unwrap_or_default();
+        let stats = local.map(|local| local.stats.clone()).unwrap_or_default();
         return committed_milestone(migration, have).map(|milestone| (milestone, stats));
     }
     let is_unresponsive = have.is_some_and(|have| have.stage == InstanceStage::Unresponsive);
     let lost = migration.phase > MigrationPhase::Reserved && !is_unresponsive;
-    let Some((have, part)) = have.zip(part) else {
+    let Some((have, local)) = have.zip(local) else {
         return if lost { failed("the target node lost the container it had prepared") } else { None };
     };
-    if let Some(failure) = &part.failure {
+    if let Some(failure) = &local.failure {
         return failed(failure.clone());
     }
     match have.stage {
         InstanceStage::Waiting => Some((Milestone::Prepared, MigrationStats::default())),
-        InstanceStage::Held => Some((Milestone::Restored, part.stats.clone())),
+        InstanceStage::Held => Some((Milestone::Restored, local.stats.clone())),
         InstanceStage::Starting
         | InstanceStage::Running
         | InstanceStage::Stopping
@@ -329,7 +329,7 @@ fn target(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(
         | InstanceStage::Freezing
         | InstanceStage::Frozen
         | InstanceStage::Unresponsive
-        | InstanceStage::Lending
+        | InstanceStage::Retained
         | InstanceStage::Thawing
         | InstanceStage::Preparing
         | InstanceStage::Restoring

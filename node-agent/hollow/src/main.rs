@@ -63,7 +63,7 @@ fn main() -> Result<()> {
 
 fn load(file: &Path) -> Result<Config> {
     let text = std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
-    toml::from_str(&text).with_context(|| file.display().to_string())
+    toml::from_str(&text).with_context(|| format!("invalid configuration in {}", file.display()))
 }
 
 async fn run(config: Config) -> Result<()> {

@@ -66,8 +66,8 @@ impl BlockIndex {
     /// Seeds the index from a base checkpoint, whose blocks are one file deeper in the new checkpoint's
     /// chain.
     pub(super) fn from_base(index: impl IntoIterator<Item = (BlockHash, BlockLocation)>) -> BlockIndex {
-        let down = |(hash, place): (BlockHash, BlockLocation)| {
-            (hash, BlockLocation { depth: place.depth + 1, ..place })
+        let down = |(hash, location): (BlockHash, BlockLocation)| {
+            (hash, BlockLocation { depth: location.depth + 1, ..location })
         };
         BlockIndex { base: index.into_iter().map(down).collect(), used: BTreeMap::new() }
     }
@@ -75,17 +75,17 @@ impl BlockIndex {
     /// Looks up a data block that is already stored in this checkpoint or its bases, and marks it as used by
     /// the new checkpoint.
     pub(super) fn find(&mut self, hash: &BlockHash) -> Option<BlockLocation> {
-        if let Some(place) = self.used.get(hash) {
-            return Some(*place);
+        if let Some(location) = self.used.get(hash) {
+            return Some(*location);
         }
-        let place = *self.base.get(hash)?;
-        self.used.insert(*hash, place);
-        Some(place)
+        let location = *self.base.get(hash)?;
+        self.used.insert(*hash, location);
+        Some(location)
     }
 
     /// Records the location of a data block that has just been written to the new checkpoint.
-    pub(super) fn add(&mut self, hash: BlockHash, place: BlockLocation) {
-        self.used.insert(hash, place);
+    pub(super) fn add(&mut self, hash: BlockHash, location: BlockLocation) {
+        self.used.insert(hash, location);
     }
 
     /// Returns all blocks that the new checkpoint references.
@@ -95,9 +95,9 @@ impl BlockIndex {
 }
 
 /// Run-length encodes block locations: consecutive blocks become one entry.
-pub(super) fn encode_runs(places: impl IntoIterator<Item = BlockLocation>) -> Vec<BlockRun> {
+pub(super) fn encode_runs(locations: impl IntoIterator<Item = BlockLocation>) -> Vec<BlockRun> {
     let mut runs: Vec<BlockRun> = Vec::new();
-    for BlockLocation { depth, number } in places {
+    for BlockLocation { depth, number } in locations {
         match runs.last_mut() {
             Some(run) if run.depth == depth && run.first.checked_add(run.count) == Some(number) => {
                 run.count += 1

@@ -159,8 +159,8 @@ impl CheckpointChain {
     fn rebuild_request(&mut self, entry: CheckpointEntry) -> Result<MigrateRequest> {
         let mut request = entry.request.context("checkpoint entry has no request")?;
         let mut data = Vec::new();
-        for place in decode_runs(&entry.blocks) {
-            data.extend_from_slice(&self.block(place)?);
+        for location in decode_runs(&entry.blocks) {
+            data.extend_from_slice(&self.block(location)?);
             ensure!(data.len() <= CHUNK_BYTES, "checkpoint entry exceeds {CHUNK_BYTES} bytes");
         }
         match request.message.as_mut() {
@@ -171,11 +171,11 @@ impl CheckpointChain {
         Ok(request)
     }
 
-    fn block(&mut self, place: BlockLocation) -> Result<Bytes> {
-        let depth = place.depth as usize;
+    fn block(&mut self, location: BlockLocation) -> Result<Bytes> {
+        let depth = location.depth as usize;
         let file = self.files.get(depth);
         let file = file.context("checkpoint block refers to a base checkpoint that is not in the chain")?;
-        let (at, nth) = file.find(place.number)?;
+        let (at, nth) = file.find(location.number)?;
         let unpacked = self.decoded_section(depth, at)?;
         match unpacked.starts.get(nth..nth + 2) {
             Some([start, end]) => Ok(unpacked.bytes.slice(*start..*end)),

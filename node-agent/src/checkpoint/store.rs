@@ -67,13 +67,13 @@ impl CheckpointStore {
     /// Renames a complete checkpoint file to its final name, replacing any existing checkpoint. `file`
     /// describes the new file.
     pub(crate) fn commit(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
-        let _turn = self.rename_lock.lock();
+        let _guard = self.rename_lock.lock();
         self.put(path, name, file).failed_to("store", &self.path(name))
     }
 
     /// Renames a complete checkpoint file to its final name. Fails if the checkpoint already exists.
     pub(crate) fn commit_new(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
-        let _turn = self.rename_lock.lock();
+        let _guard = self.rename_lock.lock();
         ensure!(!self.path(name).exists(), "checkpoint {name} already exists on this node");
         self.put(path, name, file).failed_to("store", &self.path(name))
     }

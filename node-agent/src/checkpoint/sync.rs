@@ -93,11 +93,11 @@ pub(crate) async fn ensure_chain(checkpoints: &Checkpoints, name: &CheckpointNam
     while let Some(name) = next {
         ensure!(paths.len() < CHAIN_MAX, "checkpoint chain exceeds {CHAIN_MAX} files");
         let assignment = checkpoints.node.assignment();
-        let order = assignment.checkpoints.get(&name);
-        let order = order.with_context(|| format!("checkpoint {name} is not assigned to this node"))?;
-        ensure_local(checkpoints, order).await?;
+        let assigned = assignment.checkpoints.get(&name);
+        let assigned = assigned.with_context(|| format!("checkpoint {name} is not assigned to this node"))?;
+        ensure_local(checkpoints, assigned).await?;
         paths.push(checkpoints.store.path(&name));
-        next = order.subject.base.clone();
+        next = assigned.subject.base.clone();
     }
     Ok(paths)
 }
@@ -106,7 +106,7 @@ pub(crate) async fn ensure_chain(checkpoints: &Checkpoints, name: &CheckpointNam
 async fn ensure_local(checkpoints: &Checkpoints, assigned: &CheckpointAssignment) -> Result<()> {
     let CheckpointAction::Keep { file } = &assigned.action else { return Ok(()) };
     // Serialize fetches, so that a second caller finds the file already stored.
-    let _turn = checkpoints.fetching.lock().await;
+    let _guard = checkpoints.fetching.lock().await;
     let name = &assigned.checkpoint;
     if checkpoints.digests.borrow().get(name) == Some(&file.digest) {
         return Ok(());
@@ -138,8 +138,8 @@ async fn fetch(
         PeerClient::new(checkpoints.machine.credentials.channel_to(holder, ExpectedPeer::AnyNode)?);
     let request = FetchCheckpointRequest { name: name.to_string(), digest: file.digest.clone() };
     let mut chunks = peer.fetch_checkpoint(request).await.map_err(rpc::remote_error)?.into_inner();
-    let draft = checkpoints.store.temp_file()?;
-    let mut to = create(&draft)?;
+    let temp_file = checkpoints.store.temp_file()?;
+    let mut to = create(&temp_file)?;
     let mut left = file.size_bytes;
     while let Some(chunk) = chunks.message().await.map_err(rpc::remote_error)? {
         left = left
@@ -151,12 +151,12 @@ async fn fetch(
     let (name, file) = (name.clone(), file.clone());
     let commit = move |store: &CheckpointStore| {
         to.sync_all().context("failed to sync the checkpoint file")?;
-        let (got, expected) = (describe(&draft, file.at_ms)?.digest, &file.digest);
+        let (got, expected) = (describe(&temp_file, file.at_ms)?.digest, &file.digest);
         ensure!(
             got == *expected,
             "digest mismatch in the received checkpoint file: got {got}, expected {expected}"
         );
-        store.commit(&draft, &name, &file)
+        store.commit(&temp_file, &name, &file)
     };
     checkpoints.blocking(commit).await
 }

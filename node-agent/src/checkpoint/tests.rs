@@ -174,10 +174,10 @@ fn store_keeps_only_complete_files() {
     let dir = tempfile::tempdir().unwrap();
     let store = CheckpointStore::open(dir.path().join("checkpoints")).unwrap();
     let name = "first".parse().unwrap();
-    let draft = store.temp_file().unwrap();
-    write(&draft, &header(None), None, &task(0));
-    let file = describe(&draft, 5).unwrap();
-    store.commit(&draft, &name, &file).unwrap();
+    let temp_file = store.temp_file().unwrap();
+    write(&temp_file, &header(None), None, &task(0));
+    let file = describe(&temp_file, 5).unwrap();
+    store.commit(&temp_file, &name, &file).unwrap();
     assert_eq!(file.size_bytes, std::fs::metadata(store.path(&name)).unwrap().len());
     // Leftovers of a killed agent.
     for left in ["7.new", "half.sha256"] {
@@ -197,9 +197,9 @@ fn commit_new_never_overwrites_and_removes_temp_file() {
     let name = "first".parse().unwrap();
     let file = |digest: &str| CheckpointFile { digest: digest.into(), size_bytes: 1, at_ms: 5 };
     for (digest, is_named) in [("sha256:a", true), ("sha256:b", false)] {
-        let draft = store.temp_file().unwrap();
-        std::fs::write(&draft, digest).unwrap();
-        assert_eq!(store.commit_new(&draft, &name, &file(digest)).is_ok(), is_named, "{digest}");
+        let temp_file = store.temp_file().unwrap();
+        std::fs::write(&temp_file, digest).unwrap();
+        assert_eq!(store.commit_new(&temp_file, &name, &file(digest)).is_ok(), is_named, "{digest}");
     }
     assert_eq!(store.list().unwrap(), [(name.clone(), "sha256:a".to_owned())].into());
     assert_eq!(std::fs::read_to_string(store.path(&name)).unwrap(), "sha256:a");

@@ -97,12 +97,12 @@ impl CheckpointWriter {
 
     fn block(&mut self, block: &[u8]) -> Result<BlockLocation> {
         let hash = hash(block);
-        if let Some(place) = self.index.find(&hash) {
-            return Ok(place);
+        if let Some(location) = self.index.find(&hash) {
+            return Ok(location);
         }
-        let place = BlockLocation { depth: 0, number: self.next };
+        let location = BlockLocation { depth: 0, number: self.next };
         self.next = self.next.checked_add(1).context("checkpoint has too many blocks")?;
-        self.index.add(hash, place);
+        self.index.add(hash, location);
         self.lengths.push(u32::try_from(block.len())?);
         self.blocks.extend_from_slice(block);
         debug_assert!(
@@ -112,7 +112,7 @@ impl CheckpointWriter {
         if self.blocks.len() >= BLOCKS_BYTES {
             self.flush_blocks()?;
         }
-        Ok(place)
+        Ok(location)
     }
 
     fn flush_blocks(&mut self) -> Result<()> {
@@ -158,7 +158,7 @@ impl CheckpointWriter {
         for some in used.chunks(INDEX_BLOCKS) {
             let index = CheckpointIndex {
                 hashes: some.iter().flat_map(|(hash, _)| **hash).collect(),
-                blocks: encode_runs(some.iter().map(|(_, place)| **place)),
+                blocks: encode_runs(some.iter().map(|(_, location)| **location)),
             };
             write_section(&mut self.file, SectionKind::Index, &compress(&index.encode_to_vec())?)?;
         }

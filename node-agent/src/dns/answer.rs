@@ -159,9 +159,10 @@ mod tests {
         let mut starting = service(&catalog, "shop").unwrap().clone();
         starting.tasks.retain(|_, task| !task.ready);
         catalog.services.insert("starting".parse().unwrap(), starting);
-        let ask =
-            |asker, meaning| answer_alias(&catalog, Ipv4Addr::new(10, 88, 0, asker), meaning, RecordType::A);
-        for (asker, meaning, wanted) in [
+        let ask = |client, meaning| {
+            answer_alias(&catalog, Ipv4Addr::new(10, 88, 0, client), meaning, RecordType::A)
+        };
+        for (client, meaning, wanted) in [
             (9, "shop", "10.89.0.2"),
             (6, "shop", "10.88.0.6"),
             (9, "starting", "10.89.0.2"),
@@ -169,7 +170,7 @@ mod tests {
             (9, "192.0.2.1", "192.0.2.1"),
         ] {
             assert_eq!(
-                ask(asker, meaning),
+                ask(client, meaning),
                 records(vec![wanted.parse().unwrap()], RecordType::A),
                 "{meaning}"
             );

@@ -68,7 +68,7 @@ impl Forwarder {
         name: Name,
         kind: RecordType,
     ) -> (ResponseCode, Vec<Record>) {
-        let Some(_turn) = self.try_acquire(client) else { return (ResponseCode::Refused, Vec::new()) };
+        let Some(_guard) = self.try_acquire(client) else { return (ResponseCode::Refused, Vec::new()) };
         self.look_up(name, kind).await
     }
 
@@ -84,15 +84,15 @@ impl Forwarder {
     async fn look_up(&self, name: Name, kind: RecordType) -> (ResponseCode, Vec<Record>) {
         // Without upstream resolvers, no external name exists.
         let unknown = (ResponseCode::NXDomain, Vec::new());
-        let asker = match self.upstreams() {
-            Ok(asker) => asker,
+        let upstreams = match self.upstreams() {
+            Ok(upstreams) => upstreams,
             Err(error) => {
                 tracing::debug!("failed to read {RESOLV_CONF}: {error}");
                 return unknown;
             }
         };
         let is_bare = name.num_labels() == 1;
-        if is_bare && !asker.has_search_domains {
+        if is_bare && !upstreams.has_search_domains {
             return unknown;
         }
         let mut asked = name.clone();
@@ -100,7 +100,7 @@ impl Forwarder {
             // Only a relative name is tried with the node's search domains.
             asked.set_fqdn(false);
         }
-        match asker.look_up(&asked, kind).await {
+        match upstreams.look_up(&asked, kind).await {
             Ok(found) => {
                 let mut records = found.answers().to_vec();
                 // A record that was found through a search domain gets the queried name back.
@@ -119,12 +119,12 @@ impl Forwarder {
     fn upstreams(&self) -> io::Result<Upstreams> {
         let written = fs::metadata(RESOLV_CONF)?.modified().ok();
         let mut known = self.upstreams.lock();
-        if let Some(asker) = known.as_ref().filter(|asker| asker.modified == written) {
-            return Ok(asker.clone());
+        if let Some(upstreams) = known.as_ref().filter(|upstreams| upstreams.modified == written) {
+            return Ok(upstreams.clone());
         }
-        let asker = Upstreams::new(written)?;
-        *known = Some(asker.clone());
-        Ok(asker)
+        let upstreams = Upstreams::new(written)?;
+        *known = Some(upstreams.clone());
+        Ok(upstreams)
     }
 }
 
@@ -241,12 +241,12 @@ mod tests {
             let config = ResolverConfig::from_parts(None, Vec::new(), servers);
             let mut options = ResolverOpts::default();
             options.timeout = Duration::from_millis(200);
-            let asker = Upstreams::from_config(&config, options, None).unwrap();
-            let found = asker.look_up(&"example.org.".parse().unwrap(), RecordType::A).await;
+            let upstreams = Upstreams::from_config(&config, options, None).unwrap();
+            let found = upstreams.look_up(&"example.org.".parse().unwrap(), RecordType::A).await;
             let found = found.ok().map(|found| found.answers()[0].data.to_string());
             assert_eq!(found, expected.map(|address| address.to_string()));
             let is_silent = matches!(replies[0], FakeReply::Nothing);
-            assert_eq!(asker.resolvers[0].timed_out.load(Ordering::Relaxed), is_silent);
+            assert_eq!(upstreams.resolvers[0].timed_out.load(Ordering::Relaxed), is_silent);
         }
     }
 }

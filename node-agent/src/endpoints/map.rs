@@ -137,15 +137,15 @@ impl EndpointMap {
 
     /// Applies a scheduler's update of endpoint locations. Addresses that are unused or on this node are
     /// unsubscribed, and the next lookup subscribes again.
-    pub(super) fn apply_update(&mut self, places: &EndpointUpdate) {
-        for (address, node) in &places.nodes {
+    pub(super) fn apply_update(&mut self, update: &EndpointUpdate) {
+        for (address, node) in &update.nodes {
             let Some(reported) = self.followed.get_mut(address) else { continue };
             // Ignore an update from a scheduler that lags behind the previous one. It will catch up.
-            if reported.is_some_and(|reported| reported.index > places.index) {
+            if reported.is_some_and(|reported| reported.index > update.index) {
                 continue;
             }
             match node.filter(|node| *node != self.here) {
-                Some(node) => *reported = Some(ReportedLocation { node, index: places.index }),
+                Some(node) => *reported = Some(ReportedLocation { node, index: update.index }),
                 None => self.unsubscribe(*address),
             }
         }

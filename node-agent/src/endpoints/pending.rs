@@ -28,20 +28,20 @@ struct PendingAddress {
 
 impl PendingLookups {
     /// Queues an address lookup until its location is known, or drops it if the queue is full.
-    pub(super) fn add(&mut self, question: EndpointMiss, now: Instant) {
+    pub(super) fn add(&mut self, miss: EndpointMiss, now: Instant) {
         let new = || PendingAddress { since: now, lookups: Vec::new() };
-        let asked = self.addresses.entry(question.address()).or_insert_with(new);
-        if self.bytes + question.size() <= MAX_PENDING_BYTES {
-            self.bytes += question.size();
-            asked.lookups.push(question);
+        let asked = self.addresses.entry(miss.address()).or_insert_with(new);
+        if self.bytes + miss.size() <= MAX_PENDING_BYTES {
+            self.bytes += miss.size();
+            asked.lookups.push(miss);
         }
     }
 
     /// Removes and returns the pending lookups for an address.
     pub(super) fn take(&mut self, address: Ipv4Addr) -> Vec<EndpointMiss> {
-        let questions = self.addresses.remove(&address).map(|asked| asked.lookups).unwrap_or_default();
-        self.bytes -= questions.iter().map(EndpointMiss::size).sum::<usize>();
-        questions
+        let misses = self.addresses.remove(&address).map(|asked| asked.lookups).unwrap_or_default();
+        self.bytes -= misses.iter().map(EndpointMiss::size).sum::<usize>();
+        misses
     }
 
     /// When the oldest pending lookup was queued.

@@ -109,8 +109,8 @@ async fn subscribe(
     let reported = timeout(SUBSCRIBE_TIMEOUT, client.watch(ReceiverStream::new(wished))).await;
     let reported = reported.context("timed out waiting for the scheduler")??.into_inner();
     let closed = CancellationToken::new();
-    let line = SubscriptionHandle { requests, _open: closed.clone().drop_guard() };
-    events.send(SubscriptionEvent::Connected(line)).await?;
+    let handle = SubscriptionHandle { requests, _open: closed.clone().drop_guard() };
+    events.send(SubscriptionEvent::Connected(handle)).await?;
     listen(reported, &closed, seen, events).await
 }
 
@@ -128,14 +128,14 @@ async fn listen(
             () = closed.cancelled() => return Err(anyhow!("scheduler did not resolve an address in time")),
         };
         match heard {
-            Ok(Some(places)) => {
-                let places = EndpointUpdate::try_from(places)?;
-                *seen = LogPosition::latest([*seen, places.position]);
-                events.send(SubscriptionEvent::Update(places)).await?;
+            Ok(Some(update)) => {
+                let update = EndpointUpdate::try_from(update)?;
+                *seen = LogPosition::latest([*seen, update.position]);
+                events.send(SubscriptionEvent::Update(update)).await?;
             }
             Ok(None) | Err(_) if has_received => return Ok(()),
             Ok(None) => return Err(anyhow!("scheduler closed the stream")),
-            Err(status) => return Err(anyhow!("{}: {}", status.code(), status.message())),
+            Err(status) => return Err(anyhow!("scheduler ended the stream: {status}")),
         }
         has_received = true;
     }

@@ -72,25 +72,24 @@ impl ImageFetch<'_> {
         image: &Image,
         documents: ImageDocuments,
     ) -> Result<()> {
-        let arrival = Arc::new(self.machine.blocking(|machine| Ok(machine.images.start_ingest()?)).await?);
-        let mut missing: Vec<&Layer> =
-            image.layers.iter().filter(|layer| !arrival.has(&layer.blob)).collect();
+        let ingest = Arc::new(self.machine.blocking(|machine| Ok(machine.images.start_ingest()?)).await?);
+        let mut missing: Vec<&Layer> = image.layers.iter().filter(|layer| !ingest.has(&layer.blob)).collect();
         // Start the largest layer first, because it determines the total download time.
         missing.sort_by_key(|layer| (Reverse(layer.blob.size), &layer.blob.digest));
         missing.dedup();
         let bytes = missing.iter().fold(0, |sum: u64, layer| sum.saturating_add(layer.blob.size));
         self.check_free_space(bytes)?;
         self.progress.reset(bytes);
-        let fetches: Vec<_> = missing.into_iter().map(|layer| self.layer(&arrival, layer)).collect();
+        let fetches: Vec<_> = missing.into_iter().map(|layer| self.layer(&ingest, layer)).collect();
         let fetched = stream::iter(fetches).buffer_unordered(MAX_PARALLEL_LAYERS);
         fetched.try_collect::<()>().await.map_err(explain_full_disk)?;
         let (reference, image, unpack) = (reference.clone(), image.clone(), self.unpack);
         let finish = move |machine: &Machine| {
-            arrival.add_documents(&documents)?;
+            ingest.add_documents(&documents)?;
             if unpack {
                 machine.images.unpack(&image, &machine.limits.image)?;
             }
-            Ok(arrival.finish(&reference, &image)?)
+            Ok(ingest.finish(&reference, &image)?)
         };
         self.machine.blocking(finish).await.map_err(explain_full_disk)
     }
@@ -114,8 +113,8 @@ impl ImageFetch<'_> {
         Ok(())
     }
 
-    async fn layer(&self, arrival: &Arc<ImageIngest>, layer: &Layer) -> Result<()> {
-        let (store, blob) = (arrival.clone(), layer.blob.clone());
+    async fn layer(&self, ingest: &Arc<ImageIngest>, layer: &Layer) -> Result<()> {
+        let (store, blob) = (ingest.clone(), layer.blob.clone());
         let Some(_claim) = blocking(move || Ok(store.claim(&blob)?)).await? else {
             self.progress.set_transferred(&layer.blob.digest, layer.blob.size);
             return Ok(());
@@ -123,10 +122,10 @@ impl ImageFetch<'_> {
         let mut failure = anyhow!("no node or registry has layer {}", layer.blob.digest);
         for origin in self.origins {
             let what = format!("layer {} from {}", layer.blob.digest.short(), origin.name());
-            let mut attempt = self.attempt(arrival, layer, origin).await;
+            let mut attempt = self.attempt(ingest, layer, origin).await;
             if let Err(LayerError::Corrupt(error)) = &attempt {
                 self.progress.note(format!("{what}: {error}; discarding it and retrying once"));
-                attempt = self.attempt(arrival, layer, origin).await;
+                attempt = self.attempt(ingest, layer, origin).await;
             }
             failure = match attempt {
                 Ok(()) => return Ok(()),
@@ -148,21 +147,21 @@ impl ImageFetch<'_> {
     /// truncated layer and deletes what it has written.
     async fn attempt(
         &self,
-        arrival: &Arc<ImageIngest>,
+        ingest: &Arc<ImageIngest>,
         layer: &Layer,
         origin: &LayerOrigin,
     ) -> Result<(), LayerError> {
         let chunks = origin.open(&layer.blob).await.map_err(LayerError::Unavailable)?;
         self.progress.set_transferred(&layer.blob.digest, 0);
         let (to_disk, mut arrived) = mpsc::channel(MAX_BUFFERED_CHUNKS);
-        let (arrival, wanted, unpack) = (arrival.clone(), layer.clone(), self.unpack);
+        let (ingest, wanted, unpack) = (ingest.clone(), layer.clone(), self.unpack);
         let limits = self.machine.limits.image;
         let storing = tokio::task::spawn_blocking(move || {
             let chunks = std::iter::from_fn(move || arrived.blocking_recv());
             if unpack {
-                arrival.add_layer(&wanted, &limits, chunks)
+                ingest.add_layer(&wanted, &limits, chunks)
             } else {
-                arrival.add_blob(&wanted.blob, chunks)
+                ingest.add_blob(&wanted.blob, chunks)
             }
         });
         let passed = self.forward_chunks(&layer.blob.digest, chunks, to_disk).await;
@@ -218,7 +217,7 @@ impl Peer {
     }
 
     pub(super) async fn open(&self, digest: &Digest) -> Result<BoxStream<'static, Result<Bytes>>> {
-        ensure!(!self.is_unreachable.load(Ordering::Relaxed), "node is unreachable");
+        ensure!(!self.is_unreachable.load(Ordering::Relaxed), "node {} is unreachable", self.address);
         let answer = self.client.clone().fetch_blob(DigestRequest { digest: digest.to_string() }).await;
         let is_unreachable = answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable);
         self.is_unreachable.store(is_unreachable, Ordering::Relaxed);

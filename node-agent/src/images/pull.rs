@@ -28,14 +28,15 @@ struct PullSpec {
 /// Pulls and unpacks a container image.
 pub(crate) async fn pull(
     images: &Images,
-    order: &wire::NodePullRequest,
+    request: &wire::NodePullRequest,
     progress: &ProgressTracker,
 ) -> Result<wire::Image> {
-    let wanted = PullSpec::parse(order)?;
+    let wanted = PullSpec::parse(request)?;
     let reading = |source: &wire::Repository| Ok(Arc::new(open(source, progress)?.for_pull(&source.name)));
-    let repositories = order.repositories.iter().map(reading).collect::<Result<Vec<_>>>()?;
+    let repositories = request.repositories.iter().map(reading).collect::<Result<Vec<_>>>()?;
     let (first, (image, documents)) = resolve_first(&repositories, &wanted, progress).await?;
-    let peers = order.peers.iter().map(|address| Peer::new(&images.machine, address).map(LayerOrigin::Node));
+    let peers =
+        request.peers.iter().map(|address| Peer::new(&images.machine, address).map(LayerOrigin::Node));
     let mut origins = peers.collect::<Result<Vec<_>>>()?;
     origins.extend(repositories.into_iter().skip(first).map(LayerOrigin::Registry));
     let reference = wanted.reference;
@@ -55,9 +56,9 @@ pub(crate) async fn pull(
 }
 
 impl PullSpec {
-    fn parse(order: &wire::NodePullRequest) -> Result<PullSpec> {
-        let (reference, host): (ImageReference, _) = (order.reference.parse()?, Platform::host());
-        let platform = match order.platform.as_str() {
+    fn parse(request: &wire::NodePullRequest) -> Result<PullSpec> {
+        let (reference, host): (ImageReference, _) = (request.reference.parse()?, Platform::host());
+        let platform = match request.platform.as_str() {
             "" => host.clone(),
             text => text.parse().map_err(anyhow::Error::msg)?,
         };
@@ -69,7 +70,7 @@ impl PullSpec {
             platform == host || reference.digest().is_none(),
             "--platform can't be combined with a digest: use the digest of the platform-specific image instead"
         );
-        let own = order.repositories.last().and_then(|own| own.registry.as_ref());
+        let own = request.repositories.last().and_then(|own| own.registry.as_ref());
         let pem = own.map(|own| &own.keys_pem).filter(|pem| !pem.is_empty());
         let keys = pem.map(|pem| TrustedKeys::from_pem(pem)).transpose()?;
         Ok(PullSpec { reference, platform, keys })
@@ -83,7 +84,7 @@ async fn resolve_first(
     wanted: &PullSpec,
     progress: &ProgressTracker,
 ) -> Result<(usize, (Image, ImageDocuments))> {
-    let (own, mirrors) = repositories.split_last().context("no registry specified")?;
+    let (own, mirrors) = repositories.split_last().context("the request names no registry")?;
     for (index, mirror) in mirrors.iter().enumerate() {
         match resolve(mirror, wanted).await {
             Ok(resolved) => return Ok((index, resolved)),
@@ -121,18 +122,18 @@ async fn fetch_manifest(repository: &Repository, reference: &ImageReference) -> 
         return Ok(repository.manifest(&digest.to_string()).await?);
     }
     let tag = reference.tag().unwrap_or_default();
-    let words = match repository.manifest(tag).await {
-        Err(RegistryError::NotFound(words)) => words,
+    let reply = match repository.manifest(tag).await {
+        Err(RegistryError::NotFound(reply)) => reply,
         fetched => return Ok(fetched?),
     };
     Err(match tokio::time::timeout(TAG_SUGGESTION_TIMEOUT, repository.tags()).await {
         Ok(Ok(tags)) if !tags.is_empty() => {
             anyhow!(
-                "tag {tag} not found: registry returned {words}; similar tags: {}",
+                "tag {tag} not found: registry returned {reply}; similar tags: {}",
                 similar_tags(tag, tags).join(", ")
             )
         }
-        Ok(_) | Err(_) => RegistryError::NotFound(words).into(),
+        Ok(_) | Err(_) => RegistryError::NotFound(reply).into(),
     })
 }
 

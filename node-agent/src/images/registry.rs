@@ -34,15 +34,15 @@ pub(crate) async fn check(settings: &wire::Registry) -> Result<wire::LoginRespon
 }
 
 /// Searches a registry for repositories, or lists the tags of one repository.
-pub(crate) async fn search(order: &wire::NodeSearchRequest) -> Result<wire::SearchResponse> {
-    let source = order.repository.as_ref().context("no registry specified")?;
+pub(crate) async fn search(request: &wire::NodeSearchRequest) -> Result<wire::SearchResponse> {
+    let source = request.repository.as_ref().context("the request names no registry")?;
     let registry = open(source, &ProgressTracker::default())?;
     let host = registry.host().to_owned();
     let result = |name, description: Option<String>| wire::SearchResult {
         name: format!("{host}/{name}"),
         description: description.unwrap_or_default(),
     };
-    let results = if order.tags {
+    let results = if request.tags {
         let tags = registry.for_pull(&source.name).tags().await.map_err(|error| with_hint(&host, error))?;
         tags.iter().map(|tag| result(format!("{}:{tag}", source.name), None)).collect()
     } else {
@@ -56,12 +56,12 @@ pub(crate) async fn search(order: &wire::NodeSearchRequest) -> Result<wire::Sear
 /// image.
 pub(crate) async fn push(
     machine: &Machine,
-    order: &wire::NodePushRequest,
+    request: &wire::NodePushRequest,
     progress: &ProgressTracker,
 ) -> Result<wire::Image> {
-    let (reference, digest): (ImageReference, Digest) = (order.reference.parse()?, order.digest.parse()?);
+    let (reference, digest): (ImageReference, Digest) = (request.reference.parse()?, request.digest.parse()?);
     let tag = reference.tag().context("a tag is required to push an image")?;
-    let target = order.repository.as_ref().context("no registry specified")?;
+    let target = request.repository.as_ref().context("the request names no registry")?;
     let repository = &open(target, progress)?.for_push(&target.name);
     let image = machine.images.image(&digest)?;
     let manifest = tokio::fs::read(machine.images.blob_path(image.platform_manifest_digest()))
@@ -82,13 +82,13 @@ pub(crate) async fn push(
     let uploads = stream::iter(blobs).map(upload).buffer_unordered(MAX_PARALLEL_UPLOADS);
     uploads.try_collect::<()>().await.map_err(advised)?;
     repository.push_manifest(tag, &manifest).await.map_err(advised)?;
-    let (reference, digest) = (order.reference.clone(), image.platform_manifest_digest().to_string());
+    let (reference, digest) = (request.reference.clone(), image.platform_manifest_digest().to_string());
     Ok(wire::Image { reference, digest, size_bytes, ..Default::default() })
 }
 
 /// Creates a client for the registry that hosts `repository`.
 pub(super) fn open(repository: &wire::Repository, progress: &ProgressTracker) -> Result<RegistryClient> {
-    client(repository.registry.as_ref().context("no registry specified")?, progress)
+    client(repository.registry.as_ref().context("the request names no registry")?, progress)
 }
 
 fn client(settings: &wire::Registry, progress: &ProgressTracker) -> Result<RegistryClient> {

@@ -81,8 +81,8 @@ impl InstanceContainer {
     fn set_io_limits(&self, machine: &Machine, choose: fn(IoRates) -> IoRates) -> Result<()> {
         let Some(recorded) = read_json(&file(machine, self, IO_LIMITS_FILE))? else { return Ok(()) };
         let cgroup = machine.cgroups.instance_with_io(&runtime_id(self));
-        for home in volumes(machine, &self.instance)?.values().filter(|home| home.is_mounted()) {
-            cgroup.limit_io(home.mount_point().metadata()?.dev(), choose(recorded))?;
+        for local in volumes(machine, &self.instance)?.values().filter(|local| local.is_mounted()) {
+            cgroup.limit_io(local.mount_point().metadata()?.dev(), choose(recorded))?;
         }
         Ok(())
     }

@@ -29,11 +29,11 @@ pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, 
 
 /// Bytes of on-disk data that migrating the task instance would transfer, including volumes and logs.
 pub(crate) fn disk_bytes(machine: &Machine, id: &InstanceId) -> Result<u64> {
-    let images = volumes(machine, id)?.into_values().filter_map(|home| home.image().metadata().ok());
+    let images = volumes(machine, id)?.into_values().filter_map(|local| local.image().metadata().ok());
     let mut bytes: u64 = images.map(|image| image.blocks() * 512).sum();
     for (archive, dir) in trees(machine, id)?.into_iter().chain(log_trees(machine, id)?) {
         let pending = TreeSender::open(&dir).and_then(|mut tree| tree.pending());
-        let pending = pending.with_context(|| format!("failed to scan the {archive}"))?;
+        let pending = pending.with_context(|| format!("failed to scan archive `{archive}`"))?;
         bytes = bytes.saturating_add(pending.send_bytes);
     }
     Ok(bytes)

@@ -122,9 +122,9 @@ impl LocalVolume {
 
 /// Returns the directory of a volume replica, creating it if necessary.
 pub(crate) fn ensure_replica_dir(machine: &Machine, dir: &VolumeDir) -> Result<PathBuf> {
-    let home = local_volume(machine, dir);
-    private_dir(&home.dir)?;
-    Ok(home.dir)
+    let local = local_volume(machine, dir);
+    private_dir(&local.dir)?;
+    Ok(local.dir)
 }
 
 /// Locates a volume on this node's disk.
@@ -210,12 +210,12 @@ pub(crate) fn open_volumes(
         link(machine, id, &task.volumes)?;
     }
     for volume in &task.volumes {
-        let home = local_volume(machine, &volume.dir);
+        let local = local_volume(machine, &volume.dir);
         let opened = match contents {
-            VolumeContents::Local => open(&home, volume),
-            VolumeContents::InUse if home.is_mounted() => Ok(()),
+            VolumeContents::Local => open(&local, volume),
+            VolumeContents::InUse if local.is_mounted() => Ok(()),
             VolumeContents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
-            VolumeContents::Incoming => home.clear(),
+            VolumeContents::Incoming => local.clear(),
         };
         match opened.with_context(|| format!("failed to open volume {}/{}", task.task, volume.name)) {
             // The container doesn't mount this volume and can run without it, but the task can't migrate.
@@ -237,20 +237,20 @@ pub(crate) fn open_volumes(
 
 /// Mounts a volume, creating it if it is new. A previously used volume that is missing is an error and is
 /// never recreated empty.
-fn open(home: &LocalVolume, volume: &VolumeAssignment) -> Result<()> {
-    home.finish_replication()?;
+fn open(local: &LocalVolume, volume: &VolumeAssignment) -> Result<()> {
+    local.finish_replication()?;
     ensure!(
-        home.image().exists() || !volume.used,
+        local.image().exists() || !volume.used,
         "the volume's data is no longer on this node's disk ({} is missing). Restore the file; or, if `clusterctl get volumes` \
         lists another copy, scale the workload to 0 and run `clusterctl volume attach`. To discard the data, run \
         `clusterctl delete volume` instead",
-        home.image().display()
+        local.image().display()
     );
-    home.create_and_mount(volume.size_bytes)?;
-    match grow(home, volume.size_bytes) {
+    local.create_and_mount(volume.size_bytes)?;
+    match grow(local, volume.size_bytes) {
         // Some kernels don't support online resizing.
-        Err(GrowError::Refused { .. }) => match grow_unmounted(home, volume.size_bytes) {
-            Ok(()) => Ok(std::fs::remove_file(home.resize_marker())?),
+        Err(GrowError::Refused { .. }) => match grow_unmounted(local, volume.size_bytes) {
+            Ok(()) => Ok(std::fs::remove_file(local.resize_marker())?),
             // The task can run with the old size, and the next start retries the resize.
             Err(GrowError::Tool { message, .. }) => {
                 tracing::warn!(
@@ -286,8 +286,8 @@ pub(crate) fn grow_in_use(machine: &Machine, volumes: &[VolumeAssignment]) -> Re
 }
 
 /// Grows a mounted volume to `size_bytes` if it is smaller.
-fn grow(home: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
-    let (image, growing) = (home.image(), home.resize_marker());
+fn grow(local: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
+    let (image, growing) = (local.image(), local.resize_marker());
     let failed =
         |cause| GrowError::Failed(VolumeIoError { operation: "enlarge", path: image.clone(), cause });
     // The image file grows before its filesystem does, so its length is meaningless after an interrupted
@@ -295,17 +295,17 @@ fn grow(home: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
     if !growing.exists() && std::fs::metadata(&image).map_err(failed)?.len() >= size_bytes {
         return Ok(());
     }
-    home.provisioning.allocate(&image, size_bytes)?;
+    local.provisioning.allocate(&image, size_bytes)?;
     std::fs::write(&growing, "").map_err(failed)?;
     volume::grow(&image, size_bytes)?;
     std::fs::remove_file(&growing).map_err(failed)
 }
 
 /// Resizes a volume offline and remounts it. The volume's task must not be running.
-fn grow_unmounted(home: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
-    volume::unmount(&home.mount_point())?;
-    let grown = volume::grow_unmounted(&home.image(), size_bytes);
-    volume::mount_as(home.provisioning, &home.image(), &home.mount_point())?;
+fn grow_unmounted(local: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
+    volume::unmount(&local.mount_point())?;
+    let grown = volume::grow_unmounted(&local.image(), size_bytes);
+    volume::mount_as(local.provisioning, &local.image(), &local.mount_point())?;
     grown
 }
 
@@ -324,10 +324,10 @@ pub(crate) fn sweep_imports(machine: &Machine) -> Result<()> {
 /// Unmounts and releases a task instance's volumes when the instance is removed. Partially received volumes
 /// are deleted.
 pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
-    for home in volumes(machine, id)?.into_values() {
-        volume::unmount(&home.mount_point())?;
-        if !home.exists() {
-            home.remove()?;
+    for local in volumes(machine, id)?.into_values() {
+        volume::unmount(&local.mount_point())?;
+        if !local.exists() {
+            local.remove()?;
         }
     }
     let dir = links_dir(machine, id);
@@ -337,18 +337,18 @@ pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
 /// Deletes a volume whose deletion the cluster has committed to the Raft log. Fails if a task instance still
 /// uses the volume.
 pub(crate) fn discard(machine: &Machine, dir: &VolumeDir) -> Result<()> {
-    let home = local_volume(machine, dir);
-    if let Some(user) = user(machine, &home)? {
+    let local = local_volume(machine, dir);
+    if let Some(user) = user(machine, &local)? {
         bail!("volume is still in use by {user}");
     }
-    volume::unmount(&home.mount_point())?;
-    home.remove()
+    volume::unmount(&local.mount_point())?;
+    local.remove()
 }
 
 /// The task instance that uses a volume, if any.
-pub(super) fn user(machine: &Machine, home: &LocalVolume) -> Result<Option<InstanceId>> {
+pub(super) fn user(machine: &Machine, local: &LocalVolume) -> Result<Option<InstanceId>> {
     for id in instances(&machine.config.run_dir.join("volumes"))? {
-        if volumes(machine, &id)?.values().any(|other| other == home) {
+        if volumes(machine, &id)?.values().any(|other| other == local) {
             return Ok(Some(id));
         }
     }
@@ -363,8 +363,8 @@ fn instances(dir: &Path) -> Result<Vec<InstanceId>> {
 /// Thaws any volume filesystems that a previous agent process left frozen.
 pub(crate) fn thaw_all(machine: &Machine) -> Result<()> {
     for id in instances(&machine.config.run_dir.join("volumes"))? {
-        for home in volumes(machine, &id)?.values().filter(|home| home.image().exists()) {
-            volume::thaw(&home.mount_point())?;
+        for local in volumes(machine, &id)?.values().filter(|local| local.image().exists()) {
+            volume::thaw(&local.mount_point())?;
         }
     }
     Ok(())

@@ -93,7 +93,8 @@ pub(crate) async fn restart_sidecar(
     };
     let restart = async {
         let plans = plans(lifecycle, id, task, VolumeContents::InUse).await?;
-        let plan = plans.into_iter().find(|plan| plan.member == member).context("container not found")?;
+        let plan =
+            plans.into_iter().find(|plan| plan.member == member).context("the task has no such sidecar")?;
         let container = replace(lifecycle, task, plan).await?;
         probe::init_container_health(&lifecycle.machine, &member, &own).await;
         let (member, watcher) = (member.clone(), lifecycle.clone());

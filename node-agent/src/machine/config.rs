@@ -190,7 +190,7 @@ impl Config {
     /// Reads and validates a configuration file.
     pub(crate) fn load(path: &Path) -> Result<Config> {
         let text = std::fs::read_to_string(path).failed_to("read", path)?;
-        Config::parse(&text).with_context(|| path.display().to_string())
+        Config::parse(&text).with_context(|| format!("invalid configuration in {}", path.display()))
     }
 
     fn parse(text: &str) -> Result<Config> {

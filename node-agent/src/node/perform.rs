@@ -42,7 +42,7 @@ pub(crate) fn name(action: &InstanceAction) -> &'static str {
         InstanceAction::Send(_) => "send",
         InstanceAction::Checkpoint(_) => "take checkpoint",
         InstanceAction::Release => "release",
-        InstanceAction::Lend => "serve post-copy pages",
+        InstanceAction::Retain => "serve post-copy pages",
         InstanceAction::Thaw => "thaw",
         InstanceAction::Cancel => "cancel",
     }
@@ -79,15 +79,15 @@ pub(crate) async fn perform(
             Some(cancellable(&cancel, prepare).await.map_or_else(broken, |()| InstanceEvent::Prepared))
         }
         InstanceAction::Send(migration) => {
-            let _turn = parts.probe_locks.lock(&id).await;
+            let _guard = parts.probe_locks.lock(&id).await;
             Some(send::send(&parts.source, &id, &migration, &cancel).await)
         }
         InstanceAction::Checkpoint(order) => {
-            let _turn = parts.probe_locks.lock(&id).await;
+            let _guard = parts.probe_locks.lock(&id).await;
             Some(send::take_checkpoint(&parts.source, &id, &order, &cancel).await)
         }
         InstanceAction::Pause => {
-            let _turn = parts.probe_locks.lock(&id).await;
+            let _guard = parts.probe_locks.lock(&id).await;
             Some(lifecycle::pause(&parts.lifecycle.machine, &id).await)
         }
         InstanceAction::Unpause => Some(lifecycle::unpause(&parts.lifecycle.machine, &id).await),
@@ -96,7 +96,7 @@ pub(crate) async fn perform(
         InstanceAction::Remove => Some(lifecycle::remove(&parts.lifecycle, &id).await),
         // The shim reports the container's exit.
         InstanceAction::Stop { signal, grace } => lifecycle::stop(&parts.lifecycle, &id, signal, grace).await,
-        InstanceAction::Lend => {
+        InstanceAction::Retain => {
             send::retain_frozen(&parts.source, &id).await;
             None
         }

@@ -101,17 +101,17 @@ impl StateStore {
 
     /// Persists the node's assignment and cluster membership, each in its own file. Each file is replaced
     /// atomically, and a failure to write one doesn't prevent writing the other.
-    pub(crate) fn write(&self, page: &PersistedState) -> Result<()> {
-        let accepted = AssignmentFile { boot_id: self.boot_id.clone(), assignment: page.assignment.clone() };
+    pub(crate) fn write(&self, state: &PersistedState) -> Result<()> {
+        let accepted = AssignmentFile { boot_id: self.boot_id.clone(), assignment: state.assignment.clone() };
         let written = write_json(&self.assignment_path(), &accepted);
-        self.write_membership(&page.membership).and(written)
+        self.write_membership(&state.membership).and(written)
     }
 
-    fn write_membership(&self, health_status: &Membership) -> Result<()> {
+    fn write_membership(&self, membership: &Membership) -> Result<()> {
         let mut synced = self.synced.lock();
-        if synced.as_ref() != Some(health_status) {
-            write_json_durably(&self.membership_path(), health_status)?;
-            *synced = Some(health_status.clone());
+        if synced.as_ref() != Some(membership) {
+            write_json_durably(&self.membership_path(), membership)?;
+            *synced = Some(membership.clone());
         }
         Ok(())
     }

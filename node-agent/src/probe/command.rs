@@ -119,10 +119,10 @@ mod tests {
 
     #[test]
     fn display_name_omits_arguments() {
-        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        assert_eq!(display_name(&words(&["redis-cli", "-a", "password", "ping"])), "`redis-cli`");
-        assert_eq!(display_name(&words(&["/bin/sh", "-c", "PASSWORD=x psql"])), "`/bin/sh`");
-        assert_eq!(display_name(&words(&[&"é".repeat(61)])), format!("`{}...`", "é".repeat(60)));
+        let reply = |reply: &[&str]| reply.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+        assert_eq!(display_name(&reply(&["redis-cli", "-a", "password", "ping"])), "`redis-cli`");
+        assert_eq!(display_name(&reply(&["/bin/sh", "-c", "PASSWORD=x psql"])), "`/bin/sh`");
+        assert_eq!(display_name(&reply(&[&"é".repeat(61)])), format!("`{}...`", "é".repeat(60)));
     }
 
     #[test]

@@ -28,20 +28,21 @@ pub(super) fn verify(
         );
     }
     if let Some(archive) = find_without_checksums(files.keys(), expected) {
-        bail!("content verification failed: the source sent no checksums of the {archive}");
+        bail!("content verification failed: the source sent no checksums of archive `{archive}`");
     }
-    let homes = volumes(machine, id)?;
+    let locals = volumes(machine, id)?;
     for (name, source) in expected {
         let archive: Archive = name.parse()?;
         let target = match (files.get(&archive), &archive) {
             (Some(ArchiveDestination::Tree(tree)), _) => tree.checksums(&archive.label()),
-            (Some(ArchiveDestination::Blocks(_)), Archive::Blocks(volume)) if homes.contains_key(volume) => {
-                Checksums::of_image(&archive.label(), &homes[volume].incoming_image())
+            (Some(ArchiveDestination::Blocks(_)), Archive::Blocks(volume)) if locals.contains_key(volume) => {
+                Checksums::of_image(&archive.label(), &locals[volume].incoming_image())
             }
             // With no checksums, every entry is reported as missing.
             (Some(ArchiveDestination::Blocks(_)) | None, _) => Ok(Checksums::default()),
         };
-        source.compare(&target.with_context(|| format!("failed to compute checksums of the {archive}"))?)?;
+        let target = target.with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
+        source.compare(&target)?;
     }
     Ok(())
 }

@@ -124,20 +124,20 @@ async fn paging_container(target: &MigrationTarget, id: &InstanceContainer) -> O
 /// Notifies the container's pager (userfaultfd handler) that the memory not yet fetched from the migration's
 /// source is lost.
 async fn report_memory_lost(container: &Container, reason: &str) -> Result<()> {
-    let line = register_async(container.supply_pages()?)?;
-    send_to_pager(&line, PageResponse::Lost { reason }).await?;
+    let pager = register_async(container.supply_pages()?)?;
+    send_to_pager(&pager, PageResponse::Lost { reason }).await?;
     // The pager closes the connection once it has received the message.
-    while line.async_io(Interest::READABLE, PagerConnection::recv_request).await?.is_some() {}
+    while pager.async_io(Interest::READABLE, PagerConnection::recv_request).await?.is_some() {}
     Ok(())
 }
 
 #[expect(deprecated, reason = "the pager connection owns its descriptor, and the replacement API is unsafe")]
-fn register_async(line: PagerConnection) -> io::Result<AsyncFd<PagerConnection>> {
-    AsyncFd::new(line)
+fn register_async(pager: PagerConnection) -> io::Result<AsyncFd<PagerConnection>> {
+    AsyncFd::new(pager)
 }
 
-async fn send_to_pager(line: &AsyncFd<PagerConnection>, supply: PageResponse<'_>) -> io::Result<()> {
-    line.async_io(Interest::WRITABLE, |line| line.send_response(supply)).await
+async fn send_to_pager(pager: &AsyncFd<PagerConnection>, supply: PageResponse<'_>) -> io::Result<()> {
+    pager.async_io(Interest::WRITABLE, |pager| pager.send_response(supply)).await
 }
 
 /// Answers the page requests of a container's pager (userfaultfd handler) with pages from the migration's
@@ -151,22 +151,22 @@ async fn session(
     let mut urgent = PageStream::open(source.clone(), migration.migration, number, false).await?;
     let mut background = PageStream::open(source, migration.migration, number, true).await?;
     let container = container.clone();
-    let line = blocking(move || Ok(container.supply_pages()?)).await?;
-    let line = register_async(line)?;
+    let pager = blocking(move || Ok(container.supply_pages()?)).await?;
+    let pager = register_async(pager)?;
     loop {
         let waits = !urgent.pending.is_empty() || !background.pending.is_empty();
         let has_room = urgent.has_capacity() && background.has_capacity();
         tokio::select! {
             biased;
             // All arms are cancel-safe: none has consumed a message while it is pending.
-            answer = urgent.responses.message() => urgent.handle_response(&line, answer).await?,
-            wanted = line.async_io(Interest::READABLE, PagerConnection::recv_request), if has_room => {
+            answer = urgent.responses.message() => urgent.handle_response(&pager, answer).await?,
+            wanted = pager.async_io(Interest::READABLE, PagerConnection::recv_request), if has_room => {
                 let Some(want) = wanted? else { return Ok(()) };
                 let watched = LiveProgress::fetching(want.left_bytes);
                 target.transfers.publish(migration.migration, watched);
                 if want.urgent { urgent.request(want)? } else { background.request(want)? }
             }
-            answer = background.responses.message() => background.handle_response(&line, answer).await?,
+            answer = background.responses.message() => background.handle_response(&pager, answer).await?,
             () = tokio::time::sleep(SOURCE_RESPONSE_TIMEOUT), if waits => {
                 return Err(PostcopyError::Transient(anyhow!("timed out waiting for pages from {}", migration.peer)));
             }
@@ -219,7 +219,7 @@ impl PageStream {
     /// Passes memory pages from the migration's source to the container's pager (userfaultfd handler).
     async fn handle_response(
         &mut self,
-        line: &AsyncFd<PagerConnection>,
+        pager: &AsyncFd<PagerConnection>,
         answer: Result<Option<PagesResponse>, Status>,
     ) -> Result<(), PostcopyError> {
         let answer = answer
@@ -227,14 +227,14 @@ impl PageStream {
             .context("the migration source closed the memory page stream")?;
         let want =
             self.pending.pop_front().context("the migration source sent an unsolicited page response")?;
-        Ok(deliver(line, self.container, &want, answer).await?)
+        Ok(deliver(pager, self.container, &want, answer).await?)
     }
 }
 
 /// Sends the memory pages in the migration source's response to the pager (userfaultfd handler). Requested
 /// pages that the response omits are zero pages.
 async fn deliver(
-    line: &AsyncFd<PagerConnection>,
+    pager: &AsyncFd<PagerConnection>,
     container: u32,
     want: &PageRequest,
     answer: PagesResponse,
@@ -254,12 +254,12 @@ async fn deliver(
             for start in (span.start..span.end).step_by(SUPPLY_BYTES_MAX) {
                 let piece = Span { start, end: span.end.min(start + SUPPLY_BYTES_MAX as u64) };
                 let bytes = data.split_to(usize::try_from(piece.bytes())?);
-                send_to_pager(line, PageResponse::Pages { process, address: start, bytes: &bytes }).await?;
+                send_to_pager(pager, PageResponse::Pages { process, address: start, bytes: &bytes }).await?;
             }
         }
     }
     for pages in zeros.iter() {
-        send_to_pager(line, PageResponse::Zero { process, pages }).await?;
+        send_to_pager(pager, PageResponse::Zero { process, pages }).await?;
     }
     Ok(())
 }

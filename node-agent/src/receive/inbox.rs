@@ -141,7 +141,7 @@ impl Inbox {
         for unpacking in std::mem::take(&mut self.finishing) {
             let archive = unpacking.archive.clone();
             match unpacking.join().await? {
-                UnpackedArchive::Metadata(note) => self.metadata = Some(note),
+                UnpackedArchive::Metadata(metadata) => self.metadata = Some(metadata),
                 UnpackedArchive::Checksums(list) => self.checksums = Some(list),
                 UnpackedArchive::Files(files) => drop(self.files.insert(archive, files)),
             }
@@ -221,12 +221,12 @@ fn complete_volumes(
 
 /// Mounts the received volumes. Fails if a volume is missing.
 fn mount_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
-    for (name, home) in volumes(machine, id)? {
-        if home.incoming_image().exists() {
-            std::fs::rename(home.incoming_image(), home.image())?;
+    for (name, local) in volumes(machine, id)? {
+        if local.incoming_image().exists() {
+            std::fs::rename(local.incoming_image(), local.image())?;
         }
-        ensure!(home.image().exists(), "the source did not send volume {name}");
-        home.mount().with_context(|| format!("failed to mount volume {name}"))?;
+        ensure!(local.image().exists(), "the source did not send volume {name}");
+        local.mount().with_context(|| format!("failed to mount volume {name}"))?;
     }
     Ok(())
 }
@@ -242,18 +242,19 @@ struct ArchiveWorker {
 impl ArchiveWorker {
     fn spawn(
         target: &MigrationTarget,
-        coming: &IncomingTask,
+        incoming: &IncomingTask,
         archive: Archive,
         files: Option<ArchiveDestination>,
     ) -> ArchiveWorker {
         let (chunks, parts) = mpsc::channel(ARCHIVE_QUEUE_CAPACITY);
-        let (here, who, what) = (target.machine.clone(), coming.clone(), archive.clone());
+        let (here, who, what) = (target.machine.clone(), incoming.clone(), archive.clone());
         let take = move || unpack_round(&here, &who, &what, files, ArchiveReader::new(parts));
-        let work = target.lifecycle.workers.spawn(&coming.id, take);
+        let work = target.lifecycle.workers.spawn(&incoming.id, take);
         ArchiveWorker { archive, chunks, work }
     }
 
-    /// Queues a chunk. Returns `false` if the thread has failed; [`ArchiveWorker::join`] then returns the error.
+    /// Queues a chunk. Returns `false` if the thread has failed; [`ArchiveWorker::join`] then returns the
+    /// error.
     async fn feed(&self, part: ArchivePart, last: bool) -> bool {
         self.chunks.send(part).await.is_ok() && (!last || self.chunks.send(ArchivePart::Done).await.is_ok())
     }
@@ -261,6 +262,6 @@ impl ArchiveWorker {
     async fn join(self) -> Result<UnpackedArchive> {
         drop(self.chunks);
         let written = self.work.await.context("worker thread panicked")?;
-        written.with_context(|| format!("failed to write the {}", self.archive))
+        written.with_context(|| format!("failed to write archive `{}`", self.archive))
     }
 }

@@ -35,15 +35,15 @@ pub(crate) async fn receive(
     let (migration, start) = read_start(&mut requests).await?;
     let id = incoming(&target, &source, migration, Epoch(start.epoch))?;
     let commands = wait_for_store(&target, &id).await?;
-    let (answer, answers) = mpsc::channel(4);
+    let (responses, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
-        if let Err(error) = receive_pages(requests, &commands, &answer).await {
+        if let Err(error) = receive_pages(requests, &commands, &responses).await {
             tracing::warn!(instance = %id, "failed to receive parallel memory stream: {error:#}");
             // The send fails only if the source has disconnected.
-            let _ = answer.send(Err(rpc::aborted(error))).await;
+            let _ = responses.send(Err(rpc::aborted(error))).await;
         }
     });
-    Ok(answers.into())
+    Ok(receiver.into())
 }
 
 /// Looks up, in this node's assignment (desired state), the task instance that the node `source` is migrating
@@ -72,7 +72,7 @@ async fn wait_for_store(target: &MigrationTarget, id: &InstanceId) -> Result<Sto
 async fn receive_pages(
     mut requests: Streaming<MigrateRequest>,
     commands: &StoreSender,
-    answer: &ResponseSender<MigrateResponse>,
+    responses: &ResponseSender<MigrateResponse>,
 ) -> Result<()> {
     let over = || anyhow!("this node no longer accepts memory pages for the migration");
     // The source closes the connection after the last round.
@@ -87,7 +87,7 @@ async fn receive_pages(
                 commands.send(StoreCommand::Barrier(done)).await.map_err(|_| over())?;
                 settled.await.map_err(|_| over())?;
                 let stored = MigrateStored { round: round.number, position: 0 };
-                respond(answer, migrate_response::Message::Stored(stored)).await;
+                respond(responses, migrate_response::Message::Stored(stored)).await;
             }
             other => bail!("unexpected message on a memory stream: {other:?}"),
         }

@@ -46,26 +46,27 @@ pub(crate) async fn receive(
             return Err(Status::failed_precondition(format!("{error:#}")));
         }
     };
-    let (answer, answers) = mpsc::channel(4);
+    let (responses, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
         let (id, task) = (incoming.id.clone(), &incoming.migration.task);
         let (volumes, verify) = (task.volumes.clone(), Some(incoming.migration.params.verify));
         let task = IncomingTask { id, ip: task.ip, previous_first_id: None, needs, volumes, verify };
         let inbox = Inbox::new(&target, task);
-        match run_migration(&target, &incoming, inbox, requests, &answer).await {
+        match run_migration(&target, &incoming, inbox, requests, &responses).await {
             Ok(steps) => target.node.send_event(&incoming.id, InstanceEvent::Restored { steps }).await,
             Err(error) => {
                 tracing::warn!(instance = %incoming.id, "failed to receive migration: {error:#}");
                 let reason = format!("{error:#}");
                 // The migration record names the node that failed.
-                let place = error.is::<SourceFailed>().then(|| format!("{}: ", incoming.migration.peer));
-                fail(&target, &incoming, &(place.unwrap_or_default() + &reason)).await;
+                let source_prefix =
+                    error.is::<SourceFailed>().then(|| format!("{}: ", incoming.migration.peer));
+                fail(&target, &incoming, &(source_prefix.unwrap_or_default() + &reason)).await;
                 // The send fails only if the source has disconnected.
-                let _ = answer.send(Err(Status::aborted(reason))).await;
+                let _ = responses.send(Err(Status::aborted(reason))).await;
             }
         }
     });
-    Ok(answers.into())
+    Ok(receiver.into())
 }
 
 /// Parses a migrating task's requirements. Fails if this node doesn't meet them or doesn't support the source
@@ -116,7 +117,7 @@ async fn run_migration(
     incoming: &IncomingMigration,
     inbox: Inbox,
     requests: Requests,
-    answer: &ResponseSender<MigrateResponse>,
+    responses: &ResponseSender<MigrateResponse>,
 ) -> Result<Vec<MigrationStep>> {
     let (registered_tx, registered_rx) = oneshot::channel();
     let mut ready =
@@ -125,7 +126,7 @@ async fn run_migration(
     let _ = registered_tx.send(());
     let done = tokio::select! {
         // On cancellation, any partial work is removed along with the instance.
-        done = receive_and_restore(target, &mut ready, inbox, requests, answer) => done,
+        done = receive_and_restore(target, &mut ready, inbox, requests, responses) => done,
         () = incoming.cancel.cancelled() => Err(anyhow!("migration canceled")),
     };
     if done.is_err() {
@@ -139,11 +140,11 @@ async fn receive_and_restore(
     ready: &mut PreparedRestore,
     inbox: Inbox,
     requests: Requests,
-    answer: &ResponseSender<MigrateResponse>,
+    responses: &ResponseSender<MigrateResponse>,
 ) -> Result<Vec<MigrationStep>> {
     let mut clock = Stopwatch::start(Side::Target);
-    let received = receive_all(inbox, ready, requests, answer, &mut clock).await?;
-    respond(answer, migrate_response::Message::Received(true)).await;
+    let received = receive_all(inbox, ready, requests, responses, &mut clock).await?;
+    respond(responses, migrate_response::Message::Received(true)).await;
     target.machine.failpoint("target-received").await?;
     ready.restore(received, &mut clock).await?;
     target.machine.failpoint("target-restored").await?;

@@ -70,8 +70,8 @@ pub(super) async fn exit_status(machine: &Machine, id: &InstanceId) -> Option<(E
     Some(lifecycle::exit_info(state))
 }
 
-/// Resumes a restored container, once it has a lease if it needs one. Returns the time at which the migration's
-/// source node froze it, in Unix µs. Safe to retry until the container exits.
+/// Resumes a restored container, once it has a lease if it needs one. Returns the time at which the
+/// migration's source node froze it, in Unix µs. Safe to retry until the container exits.
 pub(super) async fn try_release(
     target: &MigrationTarget,
     id: &InstanceId,

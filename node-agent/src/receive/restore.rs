@@ -107,12 +107,12 @@ impl PreparedRestore {
         let cgroup = self.target.machine.cgroup(&self.id);
         let Some(dir) = cgroup.dirs().next().map(Path::to_owned) else { return };
         let (target, id) = (self.target.clone(), self.id.clone());
-        let poised = tokio::task::spawn_blocking(move || {
+        let prepared = tokio::task::spawn_blocking(move || {
             let priority = FreezePriority::new(&target.machine, &target.node, &id);
             (priority, FastCgroupAttach::enable(&[dir]).wait_until_ready())
         });
         // A failure only slows down the restore.
-        (self.priority, self.fast_cgroup_attach) = poised.await.ok().unzip();
+        (self.priority, self.fast_cgroup_attach) = prepared.await.ok().unzip();
     }
 
     /// Starts buffering the packets that this node sends to the task, once the migration's source has frozen
@@ -163,9 +163,9 @@ impl PreparedRestore {
         // Runs while CRIU creates the processes, none of which has executed yet.
         let routed = target.machine.network()?.route_via_gateways(&received.metadata.flows).await;
         routed.context("failed to route the task's external connections through their original node")?;
-        let moves = self.fast_cgroup_attach.take();
+        let fast_attach = self.fast_cgroup_attach.take();
         // The drop joins a thread, so it blocks.
-        tokio::task::spawn_blocking(move || drop(moves));
+        tokio::task::spawn_blocking(move || drop(fast_attach));
         self.await_processes(received.memory).await?;
         target.machine.failpoint("target-restoring").await?;
         let namespace = netns_of(&init)?;
@@ -188,10 +188,10 @@ impl PreparedRestore {
 
     /// Applies the migration source's metadata about the task's sidecars and init containers, and starts
     /// watching those that will be restored.
-    fn register_sidecars(&mut self, note: &TaskMetadata) -> Result<()> {
+    fn register_sidecars(&mut self, metadata: &TaskMetadata) -> Result<()> {
         let machine = &self.target.machine;
         for member in list_containers(machine, &self.id)?.into_iter().skip(1) {
-            let reported = note
+            let reported = metadata
                 .secondary_containers
                 .get(&member.name)
                 .with_context(|| format!("the migration source has no container {}", member.name))?;
@@ -281,16 +281,16 @@ async fn start_restore(container: &Container, memory: Option<SealedStore>) -> Re
 async fn connect_namespace(
     machine: &Machine,
     id: &InstanceId,
-    (ip, also): (Ipv4Addr, Option<Ipv4Addr>),
+    (ip, secondary_ip): (Ipv4Addr, Option<Ipv4Addr>),
     init: &ProcessHandle,
 ) -> Result<OutgoingBuffer> {
     let namespace = netns_of(init)?;
     let blocked = blocking(move || Ok(loopback::block(namespace)?)).await;
     blocked.context("failed to block the container's loopback interface")?;
     connect(machine, id, ip, init).await?;
-    if let Some(also) = also {
-        let added = add_loopback_address(&NetNs::from(netns_of(init)?), also).await;
-        added.with_context(|| format!("failed to add secondary address {also} to the container"))?;
+    if let Some(secondary_ip) = secondary_ip {
+        let added = add_loopback_address(&NetNs::from(netns_of(init)?), secondary_ip).await;
+        added.with_context(|| format!("failed to add secondary address {secondary_ip} to the container"))?;
     }
     Ok(machine.network()?.buffer_outgoing(&id.to_string()).await?)
 }
@@ -334,7 +334,8 @@ async fn failure_reason(events: &mut broadcast::Receiver<Arc<ShimEvent>>) -> Opt
     timeout(FAILURE_REASON_TIMEOUT, wait_for_hook(events, RestoreHook::PostRestore)).await.ok()?.err()
 }
 
-/// Waits until CRIU stops in the given hook. Returns the PID that CRIU reports. Fails if the restore has ended.
+/// Waits until CRIU stops in the given hook. Returns the PID that CRIU reports. Fails if the restore has
+/// ended.
 async fn wait_for_hook(events: &mut broadcast::Receiver<Arc<ShimEvent>>, wanted: RestoreHook) -> Result<i32> {
     let wait = async {
         loop {

@@ -13,6 +13,7 @@ use container_checkpoint::criu::image::remap_host_ids;
 use container_checkpoint::files::{TreePolicy, TreePurpose, TreeReceiver as Tree};
 use container_checkpoint::preflight::TargetRequirements;
 use container_runtime::MountBacking;
+use container_volume::BlockReceiver;
 use dray_model::assignment::VolumeAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
@@ -46,31 +47,31 @@ pub(crate) enum ArchiveDestination {
     /// A directory tree.
     Tree(Tree),
     /// A volume's disk image, written block by block.
-    Blocks(container_volume::BlockReceiver),
+    Blocks(BlockReceiver),
 }
 
 /// Unpacks one pre-copy round of an archive (a file tree, volume or metadata of an incoming task). `files` is
 /// the previous round's destination, or `None` in the first round.
 pub(crate) fn unpack_round(
     machine: &Machine,
-    coming: &IncomingTask,
+    incoming: &IncomingTask,
     archive: &Archive,
     files: Option<ArchiveDestination>,
     reader: ArchiveReader,
 ) -> Result<UnpackedArchive> {
     let (sidecar, archive) = archive.split();
     let id =
-        list_containers(machine, &coming.id)?.into_iter().find(|member| member.secondary_name() == sidecar);
-    let id = &id.context("the archive refers to an unknown container")?;
+        list_containers(machine, &incoming.id)?.into_iter().find(|member| member.secondary_name() == sidecar);
+    let id = &id.context("received files for a container that the task doesn't have")?;
     if *archive == Archive::Metadata {
-        let mut note = Vec::new();
-        reader.take(METADATA_BYTES_MAX).read_to_end(&mut note)?;
+        let mut json = Vec::new();
+        reader.take(METADATA_BYTES_MAX).read_to_end(&mut json)?;
         let metadata =
-            serde_json::from_slice(&note).context("failed to parse the task metadata from the source")?;
+            serde_json::from_slice(&json).context("failed to parse the task metadata from the source")?;
         return Ok(UnpackedArchive::Metadata(metadata));
     }
     if *archive == Archive::Checksums {
-        let is_wanted = coming.verify.is_none_or(|verify| verify == Verification::Contents);
+        let is_wanted = incoming.verify.is_none_or(|verify| verify == Verification::Contents);
         anyhow::ensure!(is_wanted, "the source sent checksums that were not requested");
         let list = serde_json::from_reader(std::io::BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)));
         return Ok(UnpackedArchive::Checksums(list.context("failed to parse the source's checksums")?));
@@ -78,7 +79,7 @@ pub(crate) fn unpack_round(
     machine.failpoint_blocking("target-unpacking")?;
     let mut files = match files {
         Some(files) => files,
-        None => open(machine, coming, id, archive)?,
+        None => open(machine, incoming, id, archive)?,
     };
     let mut reader = machine.limits.reserve.guard(reader);
     match &mut files {
@@ -87,14 +88,14 @@ pub(crate) fn unpack_round(
     }
     match archive {
         Archive::Checkpoint => {
-            let ids = machine.root_id(coming.ip)?;
+            let ids = machine.root_id(incoming.ip)?;
             // This must come first, because it checks that the directory contains only regular files.
             restrict_access(&dump_dir(machine, id), ids)?;
             remap_host_ids(&dump_dir(machine, id), ids)?;
         }
         Archive::Tmpfs(_) => {
-            let ids = machine.root_id(coming.ip)?;
-            if let Some(had) = coming.previous_first_id.filter(|had| *had != ids) {
+            let ids = machine.root_id(incoming.ip)?;
+            if let Some(had) = incoming.previous_first_id.filter(|had| *had != ids) {
                 shift_owners(&root(machine, id, archive)?, had, ids)?;
             }
         }
@@ -113,30 +114,30 @@ pub(crate) fn unpack_round(
 /// round.
 fn open(
     machine: &Machine,
-    coming: &IncomingTask,
+    incoming: &IncomingTask,
     id: &InstanceContainer,
     archive: &Archive,
 ) -> Result<ArchiveDestination> {
     let Archive::Blocks(name) = archive else {
         let root = root(machine, id, archive)?;
-        let tree = Tree::open(&root)?.with_policy(allowed(machine, coming, id, archive)?);
-        let max_bytes = size_limit(machine, &coming.needs, archive)?;
+        let tree = Tree::open(&root)?.with_policy(allowed(machine, incoming, id, archive)?);
+        let max_bytes = size_limit(machine, &incoming.needs, archive)?;
         return Ok(ArchiveDestination::Tree(tree.with_max_bytes(max_bytes)));
     };
-    let (home, size_bytes) = volume(machine, coming, name)?;
-    remove_file(&home.incoming_image())?;
-    Ok(ArchiveDestination::Blocks(container_volume::BlockReceiver::open(&home.incoming_image(), size_bytes)?))
+    let (local, size_bytes) = volume(machine, incoming, name)?;
+    remove_file(&local.incoming_image())?;
+    Ok(ArchiveDestination::Blocks(BlockReceiver::open(&local.incoming_image(), size_bytes)?))
 }
 
 /// Returns the file types and owners that an archive received from a migration's source may contain.
 fn allowed(
     machine: &Machine,
-    coming: &IncomingTask,
+    incoming: &IncomingTask,
     id: &InstanceContainer,
     archive: &Archive,
 ) -> Result<TreePolicy> {
     let on_source =
-        (coming.previous_first_id.map_or_else(|| machine.root_id(coming.ip), Ok)?, IDS_PER_CONTAINER);
+        (incoming.previous_first_id.map_or_else(|| machine.root_id(incoming.ip), Ok)?, IDS_PER_CONTAINER);
     let (purpose, owners) = match archive {
         Archive::Files => {
             let map = machine.runtime.id_map(&runtime_id(id)).context("the container is not prepared")?;
@@ -158,11 +159,11 @@ fn allowed(
 }
 
 /// Returns the location and size of an incoming volume. Fails if the task has no volume with this name.
-fn volume(machine: &Machine, coming: &IncomingTask, name: &str) -> Result<(LocalVolume, u64)> {
+fn volume(machine: &Machine, incoming: &IncomingTask, name: &str) -> Result<(LocalVolume, u64)> {
     let unknown = || format!("the task has no volume {name}");
-    let assigned = coming.volumes.iter().find(|volume| volume.name == name).with_context(unknown)?;
-    let home = volumes(machine, &coming.id)?.remove(name).with_context(unknown)?;
-    Ok((home, assigned.size_bytes))
+    let assigned = incoming.volumes.iter().find(|volume| volume.name == name).with_context(unknown)?;
+    let local = volumes(machine, &incoming.id)?.remove(name).with_context(unknown)?;
+    Ok((local, assigned.size_bytes))
 }
 
 /// Returns the size limit for one incoming file tree. The limit is generous, because the size that the source
@@ -215,7 +216,7 @@ fn shift_owners(dir: &Path, from: u32, to: u32) -> Result<()> {
 
 fn shift_owner(path: &Path, from: u32, to: u32) -> Result<Metadata> {
     let moved = |id: u32| id.checked_sub(from).filter(|id| *id < IDS_PER_CONTAINER).map(|id| to + id);
-    let meta = path.symlink_metadata().with_context(|| path.display().to_string())?;
+    let meta = path.symlink_metadata().failed_to("stat", path)?;
     let (user, group) = (moved(meta.uid()), moved(meta.gid()));
     if user.is_some() || group.is_some() {
         lchown(path, user, group).failed_to("change the owner of", path)?;
@@ -272,8 +273,7 @@ fn restrict_access(dir: &Path, group: u32) -> Result<()> {
 fn ensure_regular_files(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        let name = entry.file_name();
-        ensure!(entry.file_type()?.is_file(), "{name:?} is not a regular file");
+        ensure!(entry.file_type()?.is_file(), "received file {:?} is not a regular file", entry.path());
     }
     Ok(())
 }

@@ -80,28 +80,28 @@ impl PageAccounting {
     /// Returns the dirty pages that have not been sent yet, as (process number, host PID, pages) for each
     /// process.
     pub(super) fn pending(&self) -> Vec<(u32, i32, Ranges)> {
-        let pending = self.processes.iter().filter(|(_, book)| !book.pending.is_empty());
-        pending.map(|(process, book)| (*process, book.pid, book.pending.clone())).collect()
+        let pending = self.processes.iter().filter(|(_, entry)| !entry.pending.is_empty());
+        pending.map(|(process, entry)| (*process, entry.pid, entry.pending.clone())).collect()
     }
 
     /// Leaves all unsent dirty pages for post-copy and returns them. From now on, they count as present on
     /// the migration's target.
     pub(super) fn defer_pending(&mut self) -> Vec<(u32, Ranges)> {
-        for book in self.processes.values_mut() {
-            book.on_target = book.on_target.union(&book.pending);
+        for entry in self.processes.values_mut() {
+            entry.on_target = entry.on_target.union(&entry.pending);
         }
         self.pending().into_iter().map(|(process, _, pages)| (process, pages)).collect()
     }
 
     /// Returns the total size of the dirty pages that have not been sent yet.
     pub(super) fn pending_bytes(&self) -> u64 {
-        self.processes.values().map(|book| book.pending.bytes()).sum()
+        self.processes.values().map(|entry| entry.pending.bytes()).sum()
     }
 
     /// Returns the task's resident bytes in the memory mappings that the node agent transfers itself, instead
     /// of CRIU.
     pub(super) fn present_bytes(&self) -> u64 {
-        self.processes.values().map(|book| book.present_bytes).sum()
+        self.processes.values().map(|entry| entry.present_bytes).sum()
     }
 
     /// Records that the memory pages in `tried` were read, and that the non-zero ones (`sent`) were sent.
@@ -113,17 +113,17 @@ impl PageAccounting {
         tried: &Ranges,
         sent: &Ranges,
     ) -> Option<Invalidation> {
-        let book = self.processes.get_mut(&process)?;
-        book.pending = book.pending.subtract(tried);
-        book.on_target = book.on_target.union(sent);
-        book.drop(process, |there| there.intersect(&tried.subtract(sent)))
+        let entry = self.processes.get_mut(&process)?;
+        entry.pending = entry.pending.subtract(tried);
+        entry.on_target = entry.on_target.union(sent);
+        entry.drop(process, |there| there.intersect(&tried.subtract(sent)))
     }
 
     /// Returns the memory mappings that CRIU must skip because the node agent transfers them, for each
     /// process that has any.
     pub(super) fn carried(&self) -> impl Iterator<Item = (u32, &Ranges)> {
-        let carried = self.processes.iter().filter(|(_, book)| !book.carried.is_empty());
-        carried.map(|(process, book)| (*process, &book.carried))
+        let carried = self.processes.iter().filter(|(_, entry)| !entry.carried.is_empty());
+        carried.map(|(process, entry)| (*process, &entry.carried))
     }
 }
 

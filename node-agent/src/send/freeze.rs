@@ -151,7 +151,7 @@ pub(super) struct RunningDump {
 impl RunningDump {
     pub(super) fn start(
         source: &MigrationSource,
-        subject: &DumpCandidate,
+        candidate: &DumpCandidate,
         attempt: FreezeAttempt,
         left: RemainingState,
         throttle: &Throttle,
@@ -159,18 +159,18 @@ impl RunningDump {
     ) -> Result<RunningDump> {
         let packets = source.machine.network()?.prepare_incoming(attempt.ip)?;
         let (dumped_tx, dumped) = oneshot::channel();
-        let (decide, fate) = oneshot::channel();
+        let (decide, action) = oneshot::channel();
         let (freezes, froze) = oneshot::channel();
         let cancel = attempt.cancel.clone();
         let thread = DumpThread {
             source: source.clone(),
-            subject: subject.clone(),
+            candidate: candidate.clone(),
             throttle: throttle.clone(),
             attempt,
             runtime: Handle::current(),
         };
         let target_ready = tokio::spawn(stream.clone().announce_freeze());
-        let channels = DumpChannels { freezes, dumped_tx, fate };
+        let channels = DumpChannels { freezes, dumped_tx, action };
         let thread = tokio::task::spawn_blocking(move || thread.run(packets, left, target_ready, channels));
         Ok(RunningDump { froze, cancel, dumped, decide, thread })
     }
@@ -236,7 +236,7 @@ fn failed(source: &MigrationSource, id: &InstanceId, ended: Option<DumpThreadRes
     let Some(DumpThreadResult { result, frozen, retryable, packets, remaining }) = ended else {
         return DumpFailure { cause: anyhow!("dump thread panicked"), frozen: true, retry: None };
     };
-    let cause = result.err().unwrap_or_else(|| anyhow!("the dump ended unexpectedly"));
+    let cause = result.err().unwrap_or_else(|| anyhow!("CRIU ended without completing the dump"));
     if let Some(remaining) = remaining.filter(|_| retryable) {
         return DumpFailure { cause, frozen, retry: Some((packets, remaining)) };
     }
@@ -250,13 +250,13 @@ fn failed(source: &MigrationSource, id: &InstanceId, ended: Option<DumpThreadRes
 struct DumpChannels {
     freezes: oneshot::Sender<()>,
     dumped_tx: oneshot::Sender<CompletedDump>,
-    fate: oneshot::Receiver<PostDumpAction>,
+    action: oneshot::Receiver<PostDumpAction>,
 }
 
 /// The inputs of the thread that freezes a container and dumps it with CRIU.
 struct DumpThread {
     source: MigrationSource,
-    subject: DumpCandidate,
+    candidate: DumpCandidate,
     throttle: Throttle,
     attempt: FreezeAttempt,
     runtime: Handle,
@@ -291,14 +291,14 @@ impl DumpThread {
         channels: DumpChannels,
     ) -> DumpThreadResult {
         let _priority =
-            FreezePriority::new(&self.source.machine, &self.source.node, &self.subject.member.instance);
+            FreezePriority::new(&self.source.machine, &self.source.node, &self.candidate.member.instance);
         let state = HookState {
             packets: RefCell::new(Some(packets)),
             remaining: RefCell::new(Some(left)),
             ..HookState::default()
         };
-        let DumpChannels { freezes, dumped_tx, fate } = channels;
-        let (mut freezes, mut channels) = (Some(freezes), Some((dumped_tx, fate)));
+        let DumpChannels { freezes, dumped_tx, action } = channels;
+        let (mut freezes, mut channels) = (Some(freezes), Some((dumped_tx, action)));
         let mut frozen = || {
             state.frozen_us.set(unix_us());
             state.frozen_at.set(Some(Instant::now()));
@@ -308,21 +308,22 @@ impl DumpThread {
         };
         let mut held = |phases: &DumpPhases| {
             // If no one is left to decide, the container stays frozen until a restarted agent decides.
-            let Some(((dumped_tx, fate), dumped)) = channels.take().zip(self.dumped(&state, *phases)) else {
+            let Some(((dumped_tx, action), dumped)) = channels.take().zip(self.dumped(&state, *phases))
+            else {
                 return PostDumpAction::Keep;
             };
             let _ = dumped_tx.send(dumped);
-            fate.blocking_recv().unwrap_or(PostDumpAction::Keep)
+            action.blocking_recv().unwrap_or(PostDumpAction::Keep)
         };
         let mut target_ready = Some(target_ready);
         // Check for new blockers on another thread while CRIU starts.
-        let subject = self.subject.clone();
-        let mut movable = self.runtime.spawn_blocking(move || subject.seems_migratable());
+        let candidate = self.candidate.clone();
+        let mut movable = self.runtime.spawn_blocking(move || candidate.seems_migratable());
         let mut ready = || refusable(self.on_ready(&state, target_ready.take(), &mut movable));
         let result = self.dump(DumpHooks { ready: &mut ready, frozen: &mut frozen, held: &mut held });
         let frozen = state.frozen_us.get() > 0;
         if !frozen && let Err(error) = self.undo(&state) {
-            let instance = self.subject.container.instance();
+            let instance = self.candidate.container.instance();
             tracing::warn!(%instance, "failed to resume container: {error:#}");
         }
         let (packets, remaining) = (state.packets.take(), state.remaining.take());
@@ -345,9 +346,9 @@ impl DumpThread {
         // A task that is throttled by a CPU quota would take longer to freeze.
         self.throttle.lift()?;
         // A previous attempt may have restored the I/O limits.
-        lift_io_limits(&self.source.machine, &self.subject.member.instance);
+        lift_io_limits(&self.source.machine, &self.candidate.member.instance);
         if !seems_movable {
-            self.subject.check_again()?;
+            self.candidate.check_again()?;
         }
         if let Some(packets) = state.packets.borrow().as_ref()
             && !self.attempt.settle.is_zero()
@@ -369,12 +370,13 @@ impl DumpThread {
     fn undo(&self, state: &HookState) -> Result<()> {
         // Resume all containers before checking for errors: an exited sidecar must not keep the others
         // frozen.
-        let resumed: Vec<_> = self.subject.all().rev().map(|one| one.container.resume().map(drop)).collect();
+        let resumed: Vec<_> =
+            self.candidate.all().rev().map(|one| one.container.resume().map(drop)).collect();
         resumed.into_iter().collect::<Result<(), _>>()?;
         let Some(packets) = state.packets.take().filter(|_| !self.attempt.settle.is_zero()) else {
             return Ok(());
         };
-        let (network, name) = (self.source.machine.network()?, self.subject.container.instance().as_str());
+        let (network, name) = (self.source.machine.network()?, self.candidate.container.instance().as_str());
         self.runtime.block_on(async {
             network.unblock_ingress(name, self.attempt.ip).await?;
             network.release_to_instance(packets, name).await?;
@@ -386,9 +388,9 @@ impl DumpThread {
         let criu = self.source.machine.criu.as_ref();
         let criu = criu.context("no working CRIU on this node; run deploy/setup-host.sh")?;
         // From here on, a lease renewal doesn't thaw the container.
-        self.subject.all().try_for_each(|one| one.container.hold().map(drop))?;
-        let others: Vec<_> = self.subject.sidecars.iter().map(|one| &one.spec).collect();
-        Ok(dump_containers(criu, &self.subject.spec, &others, hooks)?)
+        self.candidate.all().try_for_each(|one| one.container.hold().map(drop))?;
+        let others: Vec<_> = self.candidate.sidecars.iter().map(|one| &one.spec).collect();
+        Ok(dump_containers(criu, &self.candidate.spec, &others, hooks)?)
     }
 
     /// Second callback of a CRIU dump, called right after the container is frozen. Isolates the container
@@ -411,13 +413,13 @@ impl DumpThread {
             || (self.attempt.wait_for_closed_sockets && waiting.unsent > 0);
         state.retryable.set(busy);
         ensure!(!busy, "{waiting}");
-        state.retryable.set(self.subject.has_cross_container_socket()?);
+        state.retryable.set(self.candidate.has_cross_container_socket()?);
         ensure!(
             !state.retryable.get(),
             "a Unix socket connects two containers of the task: use TCP on localhost"
         );
-        self.subject.check_frozen().inspect_err(|_| state.retryable.set(true))?;
-        if let Some(blocker) = self.subject.shared_file_blocker()? {
+        self.candidate.check_frozen().inspect_err(|_| state.retryable.set(true))?;
+        if let Some(blocker) = self.candidate.shared_file_blocker()? {
             return Err(anyhow!("{blocker}"));
         }
         self.source.machine.failpoint_blocking("source-dumping")?;
@@ -475,22 +477,22 @@ impl DumpThread {
             if let Some(packets) = packets {
                 network.start_buffering_incoming(packets).await?;
             }
-            anyhow::Ok(network.block_ingress(self.subject.container.instance().as_str()).await?)
+            anyhow::Ok(network.block_ingress(self.candidate.container.instance().as_str()).await?)
         })?;
-        pending_sockets(self.subject.spec.init).context("failed to check for pending handshakes")
+        pending_sockets(self.candidate.spec.init).context("failed to check for pending handshakes")
     }
 
     fn dumped(&self, state: &HookState, phases: DumpPhases) -> Option<CompletedDump> {
         drop(state.dumping.take());
         if state.skips_pages.get() && !phases.memory_excluded {
-            let instance = self.subject.container.instance();
+            let instance = self.candidate.container.instance();
             tracing::warn!(%instance, "CRIU dumped all memory again, which lengthens the freeze; check that the kernel has CONFIG_FANOTIFY_ACCESS_PERMISSIONS");
         }
         Some(CompletedDump {
             phases,
             frozen_us: state.frozen_us.get(),
             frozen_at: state.frozen_at.get()?,
-            image_bytes: self.subject.all().map(|one| size(&one.spec.images)).sum(),
+            image_bytes: self.candidate.all().map(|one| size(&one.spec.images)).sum(),
             memory: state.memory.take()?,
             sent_before: state.sent_before.get(),
             trees: state.trees.take()?,

@@ -20,14 +20,14 @@ use tokio::task::JoinHandle;
 /// finish.
 pub(crate) async fn finish_dump(
     dump: (oneshot::Sender<PostDumpAction>, JoinHandle<DumpThreadResult>),
-    fate: PostDumpAction,
+    action: PostDumpAction,
 ) -> Result<()> {
     let (decide, thread) = dump;
     // The send fails only if the dump has already failed.
-    let _ = decide.send(fate);
+    let _ = decide.send(action);
     let ended = thread.await.context("dump thread panicked")?;
     let killed = matches!(ended.result, Ok(DumpOutcome::Killed { .. }));
-    ensure!(fate == PostDumpAction::Kill || !killed, "CRIU killed the container instead of releasing it");
+    ensure!(action == PostDumpAction::Kill || !killed, "CRIU killed the container instead of releasing it");
     Ok(())
 }
 

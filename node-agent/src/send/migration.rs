@@ -115,8 +115,8 @@ async fn try_send(
     migration: &MigrationAssignment,
     cancel: &CancellationToken,
 ) -> Result<MigrationStats, TransferFailure> {
-    let subject = preflight(source, id, migration.params).await.map_err(failed_while_running)?;
-    let stream = MigrationStream::open(source, migration, (id, &subject), cancel).await;
+    let candidate = preflight(source, id, migration.params).await.map_err(failed_while_running)?;
+    let stream = MigrationStream::open(source, migration, (id, &candidate), cancel).await;
     let stream = stream.map_err(failed_while_running)?;
     let request = TransferRequest {
         params: migration.params,
@@ -125,7 +125,7 @@ async fn try_send(
         to: migration.peer.clone(),
         migration: Some(migration.clone()),
     };
-    let sending = OutgoingTransfer { source, id, request, cancel, subject, stream };
+    let sending = OutgoingTransfer { source, id, request, cancel, candidate, stream };
     let mut sent = sending.run().await;
     if let Err(TransferFailure { cause, .. }) = &mut sent
         && !cancel.is_cancelled()
@@ -143,18 +143,18 @@ pub(super) async fn preflight(
     params: MigrationParams,
 ) -> Result<DumpCandidate> {
     let check = move |machine: &Machine, id: &InstanceId| {
-        let mut subject = DumpCandidate::inspect(machine, id)?;
+        let mut candidate = DumpCandidate::inspect(machine, id)?;
         if params.verify == Verification::Contents {
-            subject.require_checksums();
+            candidate.require_checksums();
         }
         // Clear leftovers of an earlier dump before the free space is measured.
-        subject.clear_dumps()?;
-        ensure_no_blockers(&subject.blockers(machine, params)?)?;
+        candidate.clear_dumps()?;
+        ensure_no_blockers(&candidate.blockers(machine, params)?)?;
         lift_throttle(machine, id)?;
         // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
         // canceled.
         lift_io_limits(machine, id);
-        Ok(subject)
+        Ok(candidate)
     };
     source.machine.blocking_for(id, check).await
 }
@@ -166,7 +166,7 @@ pub(super) struct OutgoingTransfer<'a> {
     pub(super) id: &'a InstanceId,
     pub(super) request: TransferRequest,
     pub(super) cancel: &'a CancellationToken,
-    pub(super) subject: DumpCandidate,
+    pub(super) candidate: DumpCandidate,
     pub(super) stream: MigrationStream,
 }
 
@@ -194,9 +194,10 @@ impl OutgoingTransfer<'_> {
     }
 
     fn prepare_precopy(&self, throttle: &Throttle) -> Result<Precopy> {
-        let Self { source, id, request, subject, stream, .. } = self;
+        let Self { source, id, request, candidate, stream, .. } = self;
         let costs = source.history.costs(&id.task, &request.to);
-        let rules = rules(request.params).end_before(request.deadline_ms, unix_ms(), CHUNK_BYTES as u64);
+        let policy =
+            precopy_policy(request.params).end_before(request.deadline_ms, unix_ms(), CHUNK_BYTES as u64);
         let reporter = request.migration.as_ref().map(|assigned| ProgressReporter {
             transfers: source.transfers.clone(),
             migration: assigned.migration,
@@ -209,14 +210,14 @@ impl OutgoingTransfer<'_> {
             connections: self.connections(),
             stream: stream.clone(),
             memory: engine(request.params).map(|engine| self.memory_sender(engine)),
-            trees: FileSender::open(source, id, subject, &stream.outbox)?,
+            trees: FileSender::open(source, id, candidate, &stream.outbox)?,
             throttle: throttle.clone(),
-            converge: PrecopyController::new(rules, costs.bandwidth),
+            converge: PrecopyController::new(policy, costs.bandwidth),
             reporter,
             cancel: self.cancel.clone(),
             deferring: DeferAcceptPorts {
-                init: subject.spec.init,
-                ports: subject.report.defer_accept_ports.clone(),
+                init: candidate.spec.init,
+                ports: candidate.report.defer_accept_ports.clone(),
             },
             wait_for_closed_sockets: self.waits_for_closed_sockets(),
             fixed_freeze_cost: costs.fixed,
@@ -228,7 +229,7 @@ impl OutgoingTransfer<'_> {
 
     /// Tracks the dirty pages of every container of the task.
     fn memory_sender(&self, engine: TrackingEngine) -> MemorySender {
-        let trackers = self.subject.all().map(|container| {
+        let trackers = self.candidate.all().map(|container| {
             let tracker = DirtyPageTracker::new(engine, container.spec.freezer.clone());
             let tracker = if self.request.migration.is_some() { tracker.with_files() } else { tracker };
             (container.member.number, tracker)
@@ -290,7 +291,7 @@ impl OutgoingTransfer<'_> {
                 cancel: self.cancel.clone(),
             };
             let dumping =
-                RunningDump::start(source, &self.subject, attempt, remaining, throttle, &self.stream);
+                RunningDump::start(source, &self.candidate, attempt, remaining, throttle, &self.stream);
             let dumping = dumping.map_err(failed_while_running)?;
             let DumpFailure { cause, frozen, retry } = match dumping.wait(source, self.id).await {
                 Ok(dumped) => return Ok(dumped),
@@ -304,23 +305,23 @@ impl OutgoingTransfer<'_> {
                 return Err(failed_while_running(cause));
             }
             tokio::time::sleep(FREEZE_RETRY_DELAY * 2_u32.pow(tries.min(3))).await;
-            self.subject.clear_dumps().map_err(failed_while_running)?;
+            self.candidate.clear_dumps().map_err(failed_while_running)?;
             (remaining, tries) = (kept, tries + 1);
         }
     }
 
     /// Sends the frozen task's state that has not been sent by the time CRIU finishes its dump.
     async fn send_final_state(&self, dumped: CompletedDump) -> Result<MigrationStats> {
-        let carry = async {
+        let sending = async {
             self.source.machine.failpoint("source-frozen").await?;
             let stats =
-                stop_and_copy::send_final_state(self.source, &self.subject, &self.stream, dumped).await?;
+                stop_and_copy::send_final_state(self.source, &self.candidate, &self.stream, dumped).await?;
             self.source.machine.failpoint("source-sent").await?;
             anyhow::Ok(stats)
         };
         tokio::select! {
             // The stream is dropped with this transfer, which also ends the target's side.
-            carried = carry => carried.context("failed to send the final state"),
+            sent = sending => sent.context("failed to send the final state"),
             () = self.cancel.cancelled() => Err(anyhow!("transfer canceled")),
         }
     }
@@ -336,7 +337,7 @@ fn engine(params: MigrationParams) -> Option<TrackingEngine> {
     }
 }
 
-fn rules(params: MigrationParams) -> PrecopyPolicy {
+fn precopy_policy(params: MigrationParams) -> PrecopyPolicy {
     PrecopyPolicy {
         precopy: params.mode.has_precopy(),
         single_round: params.mode == MigrationMode::PostCopy,

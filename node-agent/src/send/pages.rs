@@ -58,7 +58,7 @@ pub(crate) async fn serve_pages(
     if assigned.peer != target {
         return Err(Status::permission_denied(format!("{target} is not the target of {migration}")));
     }
-    let reached = source.machine.failpoint("source-lending").await;
+    let reached = source.machine.failpoint("source-serving-pages").await;
     reached.map_err(|error| PostcopyError::Transient(error).status())?;
     let limit = assigned.params.bandwidth_bytes_per_s;
     let pacer = start.background.then(|| source.pacer.limited(limit));
@@ -66,10 +66,10 @@ pub(crate) async fn serve_pages(
     let compression = AdaptiveCompression::with_link_rate(bandwidth);
     let processes = source.machine.blocking(move |machine| Ok(frozen_processes(machine, &assigned))).await;
     let processes = processes.unwrap_or_else(|error| Err(error.into())).map_err(PostcopyError::status)?;
-    let lender = PageServer { source, migration, processes: Arc::new(processes), pacer, compression };
-    let (answer, answers) = mpsc::channel(2);
-    tokio::spawn(lender.serve(requests, answer));
-    Ok(answers.into())
+    let server = PageServer { source, migration, processes: Arc::new(processes), pacer, compression };
+    let (responses, receiver) = mpsc::channel(2);
+    tokio::spawn(server.serve(requests, responses));
+    Ok(receiver.into())
 }
 
 /// Finds a post-copy migration in this node's assignment (its desired state). If it is not listed, the task's
@@ -78,9 +78,9 @@ pub(crate) async fn serve_pages(
 fn assigned(source: &MigrationSource, migration: MigrationId) -> Result<MigrationAssignment, PostcopyError> {
     let assignment = source.node.assignment();
     let assigned = assignment.migrations.get(&migration);
-    let lent = assigned.filter(|assigned| assigned.side == Side::Source && assigned.params.is_postcopy());
-    match lent {
-        Some(lent) => Ok(lent.clone()),
+    let postcopy = assigned.filter(|assigned| assigned.side == Side::Source && assigned.params.is_postcopy());
+    match postcopy {
+        Some(postcopy) => Ok(postcopy.clone()),
         None if assignment.generation == 0 => Err(anyhow!("no assignment received from a leader yet").into()),
         None => Err(PostcopyError::Lost(format!(
             "{} no longer holds the memory of migration {migration}",
@@ -122,13 +122,17 @@ fn frozen_in(machine: &Machine, id: &InstanceContainer) -> Result<BTreeMap<u32, 
 }
 
 impl PageServer {
-    async fn serve(mut self, mut requests: Streaming<PagesRequest>, answer: ResponseSender<PagesResponse>) {
+    async fn serve(
+        mut self,
+        mut requests: Streaming<PagesRequest>,
+        responses: ResponseSender<PagesResponse>,
+    ) {
         // A target that disconnects either has all pages or will reconnect.
         while let Ok(Some(PagesRequest { message: Some(Message::Wanted(wanted)) })) = requests.message().await
         {
             let answered = self.handle_request(wanted).await;
             let failed = answered.is_err();
-            if answer.send(answered).await.is_err() || failed {
+            if responses.send(answered).await.is_err() || failed {
                 return;
             }
         }
@@ -137,7 +141,7 @@ impl PageServer {
     async fn handle_request(&mut self, wanted: PagesWanted) -> Result<PagesResponse, Status> {
         let pages = ranges(&wanted.runs).map_err(rpc::invalid_argument)?;
         if pages.bytes() > REQUEST_BYTES_MAX {
-            return Err(Status::invalid_argument("page request exceeds the size limit"));
+            return Err(Status::invalid_argument(format!("page request exceeds {REQUEST_BYTES_MAX} bytes")));
         }
         // Once the migration leaves the assignment, the processes may be killed at any time.
         assigned(&self.source, self.migration).map_err(PostcopyError::status)?;
@@ -156,7 +160,7 @@ impl PageServer {
 /// Reads the requested pages of a process, omitting zero pages.
 fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result<Vec<Pages>, PostcopyError> {
     let pid = processes.get(&process);
-    let pid = pid.ok_or_else(|| PostcopyError::Lost(format!("process {process} not found")))?;
+    let pid = pid.ok_or_else(|| PostcopyError::Lost(format!("the frozen task has no process {process}")))?;
     let mut found = Vec::new();
     // File-backed pages are never requested: they were sent before the task resumed.
     let files = Ranges::new();

@@ -27,12 +27,12 @@ use tokio::task::JoinHandle;
 /// everything.
 pub(super) async fn send_final_state(
     source: &MigrationSource,
-    subject: &DumpCandidate,
+    candidate: &DumpCandidate,
     stream: &MigrationStream,
     mut dumped: CompletedDump,
 ) -> Result<MigrationStats> {
     let (began_us, started) = (unix_us(), Instant::now());
-    let id = &subject.member.instance;
+    let id = &candidate.member.instance;
     let flows = external_flows(source, id);
     let SentFiles { mut trees, mut volumes, began_us: files_us, took: files } =
         (&mut dumped.trees).await.context("worker thread panicked")??;
@@ -42,15 +42,15 @@ pub(super) async fn send_final_state(
     let flows = flows.await.context("worker thread panicked")??;
     let secondary_containers = sidecar_metadata(&source.machine, id)?;
     let health = load_health(&source.machine, id);
-    let note = TaskMetadata { frozen_us: dumped.frozen_us, health, flows, secondary_containers };
-    let dumps: Vec<_> = subject
+    let metadata = TaskMetadata { frozen_us: dumped.frozen_us, health, flows, secondary_containers };
+    let dumps: Vec<_> = candidate
         .all()
         .map(|one| (Archive::Checkpoint.for_container(one.member.secondary_name()), one.spec.images.clone()))
         .collect();
-    let (outbox, with_checksums) = (stream.outbox.clone(), subject.spec.checksums);
+    let (outbox, with_checksums) = (stream.outbox.clone(), candidate.spec.checksums);
     let send_rest = move |machine: &Machine| {
         let mut writer = outbox.archive(Archive::Metadata.to_string());
-        serde_json::to_writer(&mut writer, &note)?;
+        serde_json::to_writer(&mut writer, &metadata)?;
         writer.finish()?;
         machine.failpoint_blocking("source-sending")?;
         let mut is_renamed = false;

@@ -77,11 +77,11 @@ impl MigrationStream {
     pub(super) async fn open(
         source: &MigrationSource,
         migration: &MigrationAssignment,
-        (id, subject): (&InstanceId, &DumpCandidate),
+        (id, candidate): (&InstanceId, &DumpCandidate),
         cancel: &CancellationToken,
     ) -> Result<MigrationStream> {
         let mut target = rpc::peer_client(&source.machine, &migration.peer, migration.peer_address)?;
-        let needs = serde_json::to_vec(&subject.requirements(&source.machine, id, migration.params)?)?;
+        let needs = serde_json::to_vec(&candidate.requirements(&source.machine, id, migration.params)?)?;
         let refused = |status| target_error(migration, &status);
         let offer = target.offer(OfferRequest { needs: needs.clone().into() }).await.map_err(refused)?;
         let here = &source.machine.config.name;
@@ -139,12 +139,12 @@ impl MigrationStream {
     /// older ones.
     pub(super) async fn flush(&self, number: u32) -> Result<()> {
         let mut streams = self.memory_streams.lock().await;
-        for lane in streams.iter() {
-            let sent = lane.items.send(OutboxItem::round(number)).await;
+        for stream in streams.iter() {
+            let sent = stream.items.send(OutboxItem::round(number)).await;
             sent.ok().context("the target closed a memory stream")?;
         }
-        for lane in streams.iter_mut() {
-            let answer = lane.responses.message().await.map_err(|status| {
+        for stream in streams.iter_mut() {
+            let answer = stream.responses.message().await.map_err(|status| {
                 anyhow!("memory stream failed on the target: {}", agent_error_message(&status))
             })?;
             let answer = answer.and_then(|answer| answer.message);

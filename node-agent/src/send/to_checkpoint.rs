@@ -63,12 +63,12 @@ impl CheckpointJob<'_> {
             return Err(failed_while_running(anyhow!("this node is not assigned to take the checkpoint")));
         };
         let CheckpointJob { source, id, cancel, .. } = *self;
-        let draft =
+        let temp_file =
             source.checkpoints.store.temp_file().map_err(|error| failed_while_running(error.into()))?;
-        let subject = preflight(source, id, params).await.map_err(failed_while_running)?;
-        let writer = self.open(&draft, &subject, params).await.map_err(failed_while_running)?;
-        let (stream, messages, answer) = MigrationStream::local(self.cancel);
-        let writing = tokio::task::spawn_blocking(move || write(writer, messages, &answer));
+        let candidate = preflight(source, id, params).await.map_err(failed_while_running)?;
+        let writer = self.open(&temp_file, &candidate, params).await.map_err(failed_while_running)?;
+        let (stream, messages, responses) = MigrationStream::local(self.cancel);
+        let writing = tokio::task::spawn_blocking(move || write(writer, messages, &responses));
         let request = TransferRequest {
             params,
             ip: self.assigned.subject.ip,
@@ -76,7 +76,7 @@ impl CheckpointJob<'_> {
             to: self.source.machine.config.name.clone(),
             migration: None,
         };
-        let sending = OutgoingTransfer { source, id, request, cancel, subject, stream };
+        let sending = OutgoingTransfer { source, id, request, cancel, candidate, stream };
         let mut sent = sending.run().await;
         if let Err(TransferFailure { cause, .. }) = &mut sent
             && let Some(reason) = sending.stream.fail(format!("{cause:#}")).await
@@ -90,7 +90,7 @@ impl CheckpointJob<'_> {
         let freeze_us = frozen_us(&stats).map_or(0, |frozen_us| unix_us().saturating_sub(frozen_us));
         let finished = async {
             let writer = writing.await.context("worker thread panicked")??;
-            self.finish(&draft, writer, &stats, freeze_us).await
+            self.finish(&temp_file, writer, &stats, freeze_us).await
         };
         let (file, stats) = finished.await.map_err(|cause| TransferFailure::new(cause, !leave_running))?;
         Ok(InstanceEvent::Captured { file, stats, frozen: !leave_running })
@@ -100,7 +100,7 @@ impl CheckpointJob<'_> {
     async fn open(
         &self,
         path: &Path,
-        subject: &DumpCandidate,
+        candidate: &DumpCandidate,
         params: MigrationParams,
     ) -> Result<CheckpointWriter> {
         let base = match &self.assigned.subject.base {
@@ -116,7 +116,7 @@ impl CheckpointJob<'_> {
             subject: self.assigned.subject.clone(),
             first_id: self.source.machine.root_id(self.assigned.subject.ip)?,
             base_digest,
-            needs: serde_json::to_value(subject.requirements(&self.source.machine, self.id, params)?)?,
+            needs: serde_json::to_value(candidate.requirements(&self.source.machine, self.id, params)?)?,
             capabilities: self.source.machine.about.capabilities.clone(),
             written_by: format!("dray {}", env!("CARGO_PKG_VERSION")),
         };
@@ -169,15 +169,15 @@ fn frozen_us(stats: &MigrationStats) -> Option<u64> {
 fn write(
     mut writer: CheckpointWriter,
     mut messages: CheckpointMessages,
-    answer: &ResponseSender<MigrateResponse>,
+    responses: &ResponseSender<MigrateResponse>,
 ) -> Result<CheckpointWriter> {
     let runtime = Handle::current();
     let done = write_all(&mut writer, &mut messages, &|response| {
         // The send fails only if the sending side has already aborted.
-        let _ = runtime.block_on(answer.send(Ok(MigrateResponse { message: Some(response) })));
+        let _ = runtime.block_on(responses.send(Ok(MigrateResponse { message: Some(response) })));
     });
     if let Err(error) = &done {
-        let _ = runtime.block_on(answer.send(Err(rpc::aborted(error))));
+        let _ = runtime.block_on(responses.send(Err(rpc::aborted(error))));
     }
     done.map(|()| writer)
 }

@@ -38,26 +38,26 @@ impl FileSender {
     pub(super) fn open(
         sender: &super::MigrationSource,
         id: &InstanceId,
-        subject: &DumpCandidate,
+        candidate: &DumpCandidate,
         outbox: &Outbox,
     ) -> Result<FileSender> {
         let machine = &sender.machine;
         let on_disk = on_disk(machine, id)?.into_iter().chain(log_trees(machine, id)?);
         let mut trees: Vec<_> =
             on_disk.map(|(archive, dir)| Ok((archive, TreeSender::open(&dir)?))).collect::<Result<_>>()?;
-        for subject in subject.all() {
-            for external in subject.state.externals.iter().filter(|e| e.backing == MountBacking::Tmpfs) {
-                let root = format!("/proc/{}/root", subject.spec.init);
+        for candidate in candidate.all() {
+            for external in candidate.state.externals.iter().filter(|e| e.backing == MountBacking::Tmpfs) {
+                let root = format!("/proc/{}/root", candidate.spec.init);
                 let archive =
-                    Archive::Tmpfs(external.path.clone()).for_container(subject.member.secondary_name());
+                    Archive::Tmpfs(external.path.clone()).for_container(candidate.member.secondary_name());
                 trees.push((archive, TreeSender::open_tmpfs(Path::new(&root), &external.path)?));
             }
         }
         Ok(FileSender {
-            containers: subject.all().map(|one| one.container.clone()).collect(),
+            containers: candidate.all().map(|one| one.container.clone()).collect(),
             trees,
             volumes: VolumeSender::open(sender, id)?,
-            freezers: subject.all().map(|one| one.spec.freezer.clone()).collect(),
+            freezers: candidate.all().map(|one| one.spec.freezer.clone()).collect(),
             outbox: outbox.clone(),
             read: FileReadStats::default(),
         })
@@ -69,7 +69,7 @@ impl FileSender {
         let started = Instant::now();
         let (mut files, mut read) = (FileMeasurement::default(), FileReadStats::default());
         for (archive, tree) in &mut self.trees {
-            let pending = tree.pending().with_context(|| format!("failed to scan the {archive}"))?;
+            let pending = tree.pending().with_context(|| format!("failed to scan archive `{archive}`"))?;
             // Saturate, because a sparse file can have any apparent size.
             files.read_bytes = files.read_bytes.saturating_add(pending.read_bytes);
             files.send_bytes = files.send_bytes.saturating_add(pending.send_bytes);
@@ -107,7 +107,7 @@ impl FileSender {
             }
             let mut writer = self.outbox.archive(archive.to_string());
             let sent = tree.send_while(&mut writer, archive.writers(&tasks), should_continue);
-            sent.with_context(|| format!("failed to send the {archive}"))?;
+            sent.with_context(|| format!("failed to send archive `{archive}`"))?;
             writer.finish()?;
         }
         Ok(())
@@ -169,7 +169,7 @@ impl FileSender {
         let mut list = self.volumes.checksums(&self.outbox, frozen)?;
         for (archive, tree) in self.trees.iter().filter(|(archive, _)| !archive.is_log()) {
             let sums = tree.checksums(&archive.label());
-            let sums = sums.with_context(|| format!("failed to compute checksums of the {archive}"))?;
+            let sums = sums.with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
             list.insert(archive.to_string(), sums);
         }
         let mut writer = self.outbox.archive(Archive::Checksums.to_string());
@@ -199,6 +199,6 @@ pub(super) struct SentFiles {
 pub(super) fn send(outbox: &Outbox, archive: &Archive, tree: &mut TreeSender, tasks: &[i32]) -> Result<()> {
     let mut writer = outbox.archive(archive.to_string());
     tree.send(&mut writer, TreeState::Frozen, archive.writers(tasks))
-        .with_context(|| format!("failed to send the {archive}"))?;
+        .with_context(|| format!("failed to send archive `{archive}`"))?;
     writer.finish()
 }

@@ -12,8 +12,6 @@ pub(crate) fn choose(source: &NodeName, target: &NodeName, offer: &OfferResponse
     let offered =
         offer.versions.with_context(|| format!("{target} did not report its transfer protocol versions"))?;
     let supported = VersionRange { oldest: offered.oldest, newest: offered.newest };
-    Ok(negotiate(
-        TransferPeer { node: source, supported: versions() },
-        TransferPeer { node: target, supported },
-    )?)
+    let source = TransferPeer { node: source, supported: versions() };
+    Ok(negotiate(source, TransferPeer { node: target, supported })?)
 }

@@ -37,12 +37,12 @@ struct Volume {
 impl VolumeSender {
     /// Starts tracking writes to the volumes without sending anything.
     pub(super) fn open(sender: &super::MigrationSource, id: &InstanceId) -> Result<VolumeSender> {
-        let images = volumes(&sender.machine, id)?.into_iter().filter(|(_, home)| home.image().exists());
-        let open = |(name, home): (String, crate::instance::LocalVolume)| {
-            let source = home
+        let images = volumes(&sender.machine, id)?.into_iter().filter(|(_, local)| local.image().exists());
+        let open = |(name, local): (String, crate::instance::LocalVolume)| {
+            let source = local
                 .track(&sender.node)
                 .with_context(|| format!("failed to track writes to volume {name}"))?;
-            let (image, mount_point) = (home.image(), home.mount_point());
+            let (image, mount_point) = (local.image(), local.mount_point());
             Ok(Volume { archive: Archive::Blocks(name), source, image, mount_point })
         };
         Ok(VolumeSender(images.map(open).collect::<Result<_>>()?))
@@ -51,8 +51,8 @@ impl VolumeSender {
     /// Returns the bytes of volume blocks that the next pre-copy round would send.
     pub(super) fn pending(&mut self) -> Result<u64> {
         self.0.iter_mut().try_fold(0_u64, |sum, volume| {
-            let pending =
-                volume.source.pending().with_context(|| format!("failed to scan the {}", volume.archive))?;
+            let pending = volume.source.pending();
+            let pending = pending.with_context(|| format!("failed to scan archive `{}`", volume.archive))?;
             Ok(sum.saturating_add(pending))
         })
     }
@@ -63,7 +63,7 @@ impl VolumeSender {
             let mut writer = outbox.archive(archive.to_string());
             source
                 .send_while(&mut writer, should_continue)
-                .with_context(|| format!("failed to send the {archive}"))?;
+                .with_context(|| format!("failed to send archive `{archive}`"))?;
             writer.finish()?;
         }
         Ok(())
@@ -113,7 +113,7 @@ impl Volume {
     fn send_rest(&mut self, outbox: &Outbox, frozen: &VolumeFreezeGuard) -> Result<()> {
         let mut writer = outbox.archive(self.archive.to_string());
         let sent = self.source.send_final(&mut writer, frozen);
-        sent.with_context(|| format!("failed to send the remaining blocks of the {}", self.archive))?;
+        sent.with_context(|| format!("failed to send the remaining blocks of archive `{}`", self.archive))?;
         writer.finish()
     }
 

@@ -50,10 +50,10 @@ pub(super) async fn export(
 ) -> Result<ResponseStream<CheckpointChunk>, Status> {
     let name: CheckpointName = request.name.parse().map_err(rpc::invalid_argument)?;
     let files = ensure_chain(checkpoints, &name).await.map_err(rpc::internal)?;
-    let draft = checkpoints.store.temp_file()?;
+    let temp_file = checkpoints.store.temp_file()?;
     Ok(stream_from_thread(rpc::internal, move |to| {
-        flatten(&files, &draft)?;
-        copy(&draft, to)
+        flatten(&files, &temp_file)?;
+        copy(&temp_file, to)
     }))
 }
 
@@ -85,8 +85,8 @@ pub(super) async fn import(
     if checkpoints.digest(&name).is_some() {
         return Err(Status::already_exists(format!("checkpoint {name} already exists on this node")));
     }
-    let draft = checkpoints.store.temp_file()?;
-    let mut file = create(&draft).map_err(rpc::internal)?;
+    let temp_file = checkpoints.store.temp_file()?;
+    let mut file = create(&temp_file).map_err(rpc::internal)?;
     let mut bytes = 0;
     while let Some(request) = requests.message().await? {
         let Some(Message::Chunk(chunk)) = request.message else {
@@ -108,7 +108,7 @@ pub(super) async fn import(
     let here = checkpoints.clone();
     let adopted = checkpoints.blocking(move |_| {
         file.sync_all().context("failed to sync the checkpoint file")?;
-        adopt(&here, &draft, &name)
+        adopt(&here, &temp_file, &name)
     });
     let response = adopted.await.map_err(rpc::invalid_argument)?;
     refresh(checkpoints).await;

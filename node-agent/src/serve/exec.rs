@@ -50,14 +50,14 @@ pub(super) async fn exec(
     let begun = spawn_limited(move || container.exec(&agent.machine.runtime, &order)).await;
     let mut exec = begun.map_err(rpc::internal)?.map_err(refused)?;
     let stdio = exec.take_stdio().ok_or_else(|| Status::internal("exec session has no stdio"))?;
-    let (answer, answers) = mpsc::channel(16);
+    let (responses, receiver) = mpsc::channel(16);
     let (ends, control) = (CommandIo::of(stdio, start.stdin)?, async_fd(exec.as_fd().try_clone_to_owned()?)?);
     let input = tokio::spawn(feed(requests, ends.input, ends.terminal));
     tokio::spawn(async move {
-        forward_until_exit(exec, &control, &ends.outputs, &answer).await;
+        forward_until_exit(exec, &control, &ends.outputs, &responses).await;
         input.abort();
     });
-    Ok(answers.into())
+    Ok(receiver.into())
 }
 
 fn runtime_request(start: &ExecStart) -> RuntimeExecRequest {
@@ -118,27 +118,27 @@ async fn forward_until_exit(
     mut exec: Exec,
     control: &AsyncFd<OwnedFd>,
     outputs: &[Output],
-    answer: &ResponseSender<ExecResponse>,
+    responses: &ResponseSender<ExecResponse>,
 ) {
-    let pumps = join_all(outputs.iter().map(|output| pump(output, control, answer)));
+    let pumps = join_all(outputs.iter().map(|output| pump(output, control, responses)));
     let has_ended = tokio::select! {
         // Cancel-safe: output is dropped only if the client has disconnected.
         _ = async { tokio::join!(pumps, control.readable()) } => true,
-        () = answer.closed() => false,
+        () = responses.closed() => false,
     };
     // Dropping `exec` kills the command if it is still running, and waits for its helper process.
     let Ok(Some(ended)) = spawn_limited(move || has_ended.then(|| exec.wait())).await else { return };
     let last = ended.map(|exit| ExecResponse { message: Some(ResponseMessage::ExitCode(exit.code)) });
-    let _ = answer.send(last.map_err(refused)).await;
+    let _ = responses.send(last.map_err(refused)).await;
 }
 
 /// Forwards an exec command's stdout or stderr to the client, until it closes or the command exits.
 async fn pump(
     (fd, wrap): &Output,
     control: &AsyncFd<OwnedFd>,
-    answer: &ResponseSender<ExecResponse>,
+    responses: &ResponseSender<ExecResponse>,
 ) -> Option<()> {
-    let send = |bytes: Vec<u8>| answer.send(Ok(ExecResponse { message: Some(wrap(bytes.into())) }));
+    let send = |bytes: Vec<u8>| responses.send(Ok(ExecResponse { message: Some(wrap(bytes.into())) }));
     let mut over = std::pin::pin!(async {
         let _ended = control.readable().await;
         tokio::time::sleep(OUTPUT_GRACE).await;

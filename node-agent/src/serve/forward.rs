@@ -39,10 +39,10 @@ pub(super) async fn forward(
         Status::unavailable(format!("failed to connect to port {port} of {task}: {error}"))
     })?;
     let (from_task, to_task) = stream.into_split();
-    let (answer, answers) = mpsc::channel(16);
+    let (responses, receiver) = mpsc::channel(16);
     tokio::spawn(feed(requests, to_task));
-    tokio::spawn(pump(from_task, answer));
-    Ok(answers.into())
+    tokio::spawn(pump(from_task, responses));
+    Ok(receiver.into())
 }
 
 /// Connects to the task's IP like any other task would, so that the connection survives a migration. If that
@@ -84,22 +84,22 @@ async fn feed(mut requests: Streaming<ForwardRequest>, mut to: OwnedWriteHalf) {
 }
 
 /// Forwards the task's data to the client until either side closes.
-async fn pump(mut from: OwnedReadHalf, answer: ResponseSender<ForwardResponse>) {
+async fn pump(mut from: OwnedReadHalf, responses: ResponseSender<ForwardResponse>) {
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut count = 0;
     loop {
         // The first message is empty and signals that the connection is open.
         let data = buffer[..count].to_vec().into();
-        if answer.send(Ok(ForwardResponse { data })).await.is_err() {
+        if responses.send(Ok(ForwardResponse { data })).await.is_err() {
             return;
         }
         count = tokio::select! {
             read = from.read(&mut buffer) => match read {
                 Ok(0) => return,
                 Ok(count) => count,
-                Err(error) => return drop(answer.send(Err(Status::aborted(error.to_string()))).await),
+                Err(error) => return drop(responses.send(Err(Status::aborted(error.to_string()))).await),
             },
-            () = answer.closed() => return,
+            () = responses.closed() => return,
         };
     }
 }

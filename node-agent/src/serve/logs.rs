@@ -43,11 +43,11 @@ pub(super) async fn logs(
     }
     // Between two runs, the most recent log is the previous run's.
     let dir = if request.previous || !(request.follow || present.is_dir()) { previous } else { present };
-    let (answer, stream) = mpsc::channel(2);
+    let (responses, stream) = mpsc::channel(2);
     tokio::spawn(async move {
-        if let Err(error) = send(dir, &request, &answer, move || may_write(&agent, &member)).await {
+        if let Err(error) = send(dir, &request, &responses, move || may_write(&agent, &member)).await {
             // Ignore a send failure: the client has disconnected.
-            let _ = answer.send(Err(rpc::internal(error))).await;
+            let _ = responses.send(Err(rpc::internal(error))).await;
         }
     });
     Ok(stream.into())
@@ -127,7 +127,7 @@ impl LogSender<'_> {
             (pieces, log) =
                 spawn_limited(move || log.read(MAX_BATCH_ENTRIES).map(|pieces| (pieces, log))).await??;
             let is_end = pieces.len() < MAX_BATCH_ENTRIES;
-            self.read = pieces.last().map(|(place, _)| *place).or(self.read);
+            self.read = pieces.last().map(|(cursor, _)| *cursor).or(self.read);
             let selected: Vec<_> =
                 pieces.into_iter().filter_map(|piece| self.selection.pass(piece)).collect();
             self.send(&selected).await?;
@@ -140,7 +140,7 @@ impl LogSender<'_> {
     async fn send(&self, pieces: &[LogEntry]) -> Result<()> {
         for batch in pieces.chunks(MAX_BATCH_ENTRIES) {
             let lines = batch.iter().map(|(_, line)| line.clone()).collect();
-            self.respond(LogsResponse { lines, read: batch.last().map(|(place, _)| *place) }).await?;
+            self.respond(LogsResponse { lines, read: batch.last().map(|(cursor, _)| *cursor) }).await?;
         }
         Ok(())
     }

@@ -53,10 +53,10 @@ pub(super) async fn preflight(
 }
 
 fn inspect(machine: &Machine, id: &InstanceId, params: MigrationParams) -> Result<Inspection> {
-    let subject = DumpCandidate::inspect(machine, id)?;
-    let blockers = subject.blockers(machine, params)?;
-    let demand = subject.requirements(machine, id, params)?;
-    Ok(Inspection { report: subject.report, blockers, demand })
+    let candidate = DumpCandidate::inspect(machine, id)?;
+    let blockers = candidate.blockers(machine, params)?;
+    let demand = candidate.requirements(machine, id, params)?;
+    Ok(Inspection { report: candidate.report, blockers, demand })
 }
 
 /// Builds the warning that post-copy can lose the task's memory.

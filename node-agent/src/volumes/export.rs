@@ -5,7 +5,7 @@
 
 use super::snapshot::{Snapshotter, read_array, read_snapshot};
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};
-use crate::instance::{LocalVolume, volume_home};
+use crate::instance::{LocalVolume, local_volume};
 use crate::machine::Machine;
 use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
 use anyhow::{Context as _, Result, ensure};
@@ -45,7 +45,7 @@ fn send(
 ) -> Result<()> {
     let machine = &volumes.machine;
     let started = Instant::now();
-    let is_busy = |dir| volume_home(machine, dir).is_mounted() && is_volume_in_transfer(volumes, dir);
+    let is_busy = |dir| local_volume(machine, dir).is_mounted() && is_volume_in_transfer(volumes, dir);
     while dirs.values().any(is_busy) {
         ensure!(
             started.elapsed() < TRANSFER_WAIT_TIMEOUT && !to.is_closed(),
@@ -96,11 +96,11 @@ fn store(
     ensure!(!stream.fill_buf()?.is_empty(), "the volume archive is empty");
     let ids = read_ids(stream, start)?;
     let dir = |id| VolumeDir::new(id, start.created_ms, Epoch(0)).for_import(start.number);
-    let homes: Vec<LocalVolume> = ids.iter().map(|id| volume_home(machine, &dir(id))).collect();
-    ensure!(!homes.iter().any(LocalVolume::exists), "the volumes of this import already exist on this node");
-    let sizes = unpack(machine, &homes, start.max_bytes, stream);
+    let locals: Vec<LocalVolume> = ids.iter().map(|id| local_volume(machine, &dir(id))).collect();
+    ensure!(!locals.iter().any(LocalVolume::exists), "the volumes of this import already exist on this node");
+    let sizes = unpack(machine, &locals, start.max_bytes, stream);
     if sizes.is_err() {
-        homes.iter().try_for_each(LocalVolume::remove)?;
+        locals.iter().try_for_each(LocalVolume::remove)?;
     }
     let stored = |(id, size_bytes): (_, u64)| StoredVolume {
         dir: dir(id).to_string(),
@@ -140,23 +140,26 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
 /// sizes.
 fn unpack(
     machine: &Machine,
-    homes: &[LocalVolume],
+    locals: &[LocalVolume],
     max_bytes: u64,
     stream: &mut impl BufRead,
 ) -> Result<Vec<u64>> {
-    let open = |home: &LocalVolume| {
-        home.clear().and_then(|()| Ok(BlockReceiver::open(&home.incoming_image(), max_bytes)?))
+    let open = |local: &LocalVolume| {
+        local.clear().and_then(|()| Ok(BlockReceiver::open(&local.incoming_image(), max_bytes)?))
     };
-    let mut targets = homes.iter().map(open).collect::<Result<Vec<_>>>()?;
+    let mut targets = locals.iter().map(open).collect::<Result<Vec<_>>>()?;
     let apply = |index: usize, round: &mut _| Ok(targets[index].apply(round).map(drop)?);
-    read_snapshot(&mut machine.limits.reserve.guard(&mut *stream), homes.len(), apply)?;
+    read_snapshot(&mut machine.limits.reserve.guard(&mut *stream), locals.len(), apply)?;
     ensure!(stream.fill_buf()?.is_empty(), "unexpected data after the end of the archive");
-    let finish = |(home, mut target): (&LocalVolume, BlockReceiver)| {
+    let finish = |(local, mut target): (&LocalVolume, BlockReceiver)| {
         target.finish()?;
-        ensure!(is_volume(&home.incoming_image())?, "the archive does not contain a valid volume filesystem");
-        fs::rename(home.incoming_image(), home.image()).context("failed to rename the volume image")?;
-        sync_parent(&home.image())?;
-        Ok(fs::metadata(home.image())?.len())
+        ensure!(
+            is_volume(&local.incoming_image())?,
+            "the archive does not contain a valid volume filesystem"
+        );
+        fs::rename(local.incoming_image(), local.image()).context("failed to rename the volume image")?;
+        sync_parent(&local.image())?;
+        Ok(fs::metadata(local.image())?.len())
     };
-    homes.iter().zip(targets).map(finish).collect()
+    locals.iter().zip(targets).map(finish).collect()
 }

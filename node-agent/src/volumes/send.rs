@@ -9,7 +9,7 @@
 
 use super::snapshot::Snapshotter;
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};
-use crate::instance::volume_home;
+use crate::instance::local_volume;
 use crate::machine::Machine;
 use crate::rpc::{self, chunk_writer};
 use anyhow::{Context as _, Result, bail};
@@ -96,7 +96,7 @@ pub(super) async fn run(volumes: &VolumeService) {
 /// Collects the volume replications that the scheduler has assigned to this node, by consistency group (all
 /// volumes of a task).
 fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, ReplicationSpec> {
-    let mut orders = BTreeMap::new();
+    let mut specs = BTreeMap::new();
     for (dir, action) in &assignment.volumes {
         let VolumeAction::Send { node, to, replica_dir, interval_ms, group, generation, idle } = action
         else {
@@ -107,9 +107,9 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
             ReplicationSpec { node: node.clone(), to: *to, interval, idle: *idle, members: Vec::new() };
         let member =
             ReplicatedVolume { dir: dir.clone(), replica: replica_dir.clone(), generation: *generation };
-        orders.entry(group.clone()).or_insert(order).members.push(member);
+        specs.entry(group.clone()).or_insert(order).members.push(member);
     }
-    orders
+    specs
 }
 
 /// Replicates one consistency group (all volumes of a task) to another node until canceled.
@@ -164,7 +164,7 @@ impl Replicator {
     /// Returns whether a volume snapshot has to wait because the volume's task is starting, stopping,
     /// migrating or being checkpointed.
     fn must_wait(&self, machine: &Machine) -> bool {
-        let is_mounted = self.spec.members.iter().any(|one| volume_home(machine, &one.dir).is_mounted());
+        let is_mounted = self.spec.members.iter().any(|one| local_volume(machine, &one.dir).is_mounted());
         !self.spec.idle && (!is_mounted || is_volume_in_transfer(&self.volumes, &self.spec.members[0].dir))
     }
 

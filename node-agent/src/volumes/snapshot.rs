@@ -13,7 +13,7 @@
 //! Format (little-endian): any number of rounds (see `container_volume`), each preceded by its volume's index
 //! (4 bytes); then [`END_MARKER`] and the snapshot time in Unix milliseconds (8 bytes).
 
-use crate::instance::{LocalVolume, UnlimitedIo, volume_home};
+use crate::instance::{LocalVolume, UnlimitedIo, local_volume};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
 use container_image::DiskReserve;
@@ -82,7 +82,7 @@ impl Snapshotter {
     /// Lifts the I/O limits of the volume's task whenever a snapshot freezes its filesystems. Otherwise all
     /// writers would wait for a rate-limited flush.
     pub(super) fn lifting_io_limits(self, machine: &Machine, volume: Option<&VolumeDir>) -> Snapshotter {
-        Snapshotter { limited: volume.map(|dir| (machine.clone(), volume_home(machine, dir))), ..self }
+        Snapshotter { limited: volume.map(|dir| (machine.clone(), local_volume(machine, dir))), ..self }
     }
 
     /// Returns whether [`Snapshotter::send`] may be called again to send an incremental snapshot. False if a
@@ -142,7 +142,7 @@ impl Snapshotter {
         let dirs: Vec<PathBuf> = self.mounted().map(|(_, _, files)| files.clone()).collect();
         let disk = self.disk.clone();
         let mut spool = Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
-        let unlimited = self.limited.as_ref().map(|(machine, home)| UnlimitedIo::for_volume(machine, home));
+        let unlimited = self.limited.as_ref().map(|(machine, local)| UnlimitedIo::for_volume(machine, local));
         let _unlimited = unlimited.transpose()?;
         // Declared first, so that it is dropped after the thaw.
         let _guard = ThawGuard::start(&dirs)

@@ -4,7 +4,7 @@
 //! The agent therefore keeps a ballast file, which it truncates when a task has to migrate off a full disk.
 
 use super::VolumeService;
-use crate::instance::volume_home;
+use crate::instance::local_volume;
 use crate::machine::Machine;
 use agent_core::disk::{ballast_bytes, is_under_pressure};
 use container_volume::{usage, usage_at_rest};
@@ -23,11 +23,11 @@ const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Measures the usage of the volumes in the given directories, skipping any that can't be read.
 pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesResponse {
     let measure = |dir: String| {
-        let home = volume_home(machine, &dir.parse().ok()?);
+        let local = local_volume(machine, &dir.parse().ok()?);
         let found =
-            usage(&home.image(), &home.mount_point()).or_else(|_| usage_at_rest(&home.image())).ok()?;
+            usage(&local.image(), &local.mount_point()).or_else(|_| usage_at_rest(&local.image())).ok()?;
         let usage = VolumeUsage {
-            size_bytes: home.image().metadata().ok()?.len(),
+            size_bytes: local.image().metadata().ok()?.len(),
             used_bytes: found.used_bytes,
             free_bytes: found.free_bytes,
             used_inodes: found.used_inodes,

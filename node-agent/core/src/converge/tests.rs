@@ -9,7 +9,7 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-fn rules() -> PrecopyPolicy {
+fn policy() -> PrecopyPolicy {
     PrecopyPolicy {
         precopy: true,
         single_round: false,
@@ -32,8 +32,8 @@ fn kind(verdict: PrecopyAction) -> &'static str {
 }
 
 /// Checks a sequence of scans. Each row is (elapsed ms, pending MB, dirtied in ms, expected action).
-fn check(rules: PrecopyPolicy, permission: FreezeTrigger, rows: &[(u64, u64, u64, &str)]) {
-    let mut converge = PrecopyController::new(rules, Some(100 * MB));
+fn check(policy: PrecopyPolicy, trigger: FreezeTrigger, rows: &[(u64, u64, u64, &str)]) {
+    let mut converge = PrecopyController::new(policy, Some(100 * MB));
     for (elapsed, pending, dirtied_in, expected) in rows {
         let measured = RoundMeasurement {
             elapsed: ms(*elapsed),
@@ -42,19 +42,19 @@ fn check(rules: PrecopyPolicy, permission: FreezeTrigger, rows: &[(u64, u64, u64
             fixed: ms(40),
             ..RoundMeasurement::default()
         };
-        let decision = converge.next(&measured, permission);
+        let decision = converge.next(&measured, trigger);
         assert_eq!(kind(decision.action), *expected, "{elapsed} ms, {pending} MB: {decision:?}");
     }
 }
 
 #[test]
 fn idle_task_needs_one_round() {
-    check(rules(), FreezeTrigger::WhenReady, &[(0, 1000, 0, "send"), (10_000, 0, 10_000, "freeze")]);
+    check(policy(), FreezeTrigger::WhenReady, &[(0, 1000, 0, "send"), (10_000, 0, 10_000, "freeze")]);
 }
 
 #[test]
 fn postcopy_freezes_after_one_round() {
-    let once = PrecopyPolicy { single_round: true, ..rules() };
+    let once = PrecopyPolicy { single_round: true, ..policy() };
     check(once, FreezeTrigger::WhenReady, &[(0, 1000, 0, "send"), (10_000, 900, 10_000, "freeze")]);
     check(once, FreezeTrigger::Wait, &[(0, 1000, 0, "send"), (10_000, 900, 10_000, "send")]);
     let budget_bytes = PrecopyController::new(once, Some(100 * MB)).budget_bytes(ms(40));
@@ -64,7 +64,7 @@ fn postcopy_freezes_after_one_round() {
 #[test]
 fn rounds_continue_while_freeze_shrinks() {
     check(
-        rules(),
+        policy(),
         FreezeTrigger::WhenReady,
         &[
             (0, 1000, 0, "send"),
@@ -78,7 +78,7 @@ fn rounds_continue_while_freeze_shrinks() {
 #[test]
 fn skips_throttling_that_costs_more_than_it_saves() {
     let verdicts = |pending_mb: u64| {
-        let mut converge = PrecopyController::new(rules(), Some(100 * MB));
+        let mut converge = PrecopyController::new(policy(), Some(100 * MB));
         [0, 1, 2, 3].map(|round| {
             let (elapsed, dirtied_in) = (ms(round * 1000), ms(pending_mb * 10));
             let measured = RoundMeasurement {
@@ -99,7 +99,7 @@ fn skips_throttling_that_costs_more_than_it_saves() {
 
 #[test]
 fn freezes_within_budget_despite_high_dirty_rate() {
-    check(rules(), FreezeTrigger::WhenReady, &[(0, 1000, 0, "send"), (10_000, 5, 50, "freeze")]);
+    check(policy(), FreezeTrigger::WhenReady, &[(0, 1000, 0, "send"), (10_000, 5, 50, "freeze")]);
 }
 
 #[test]
@@ -108,15 +108,15 @@ fn throttles_fast_writer_until_timeout() {
     rows.extend((1..=7).map(|round| (round * 5_000, 500, 5_000, "throttle")));
     rows.push((40_000, 500, 5_000, "send"));
     rows.push((60_000, 500, 5_000, "cancel"));
-    check(rules(), FreezeTrigger::WhenReady, &rows);
+    check(policy(), FreezeTrigger::WhenReady, &rows);
     rows.pop();
     rows.push((60_000, 500, 5_000, "force"));
-    check(PrecopyPolicy { force: true, ..rules() }, FreezeTrigger::WhenReady, &rows);
+    check(PrecopyPolicy { force: true, ..policy() }, FreezeTrigger::WhenReady, &rows);
 }
 
 #[test]
 fn cancels_early_if_max_throttle_does_not_help() {
-    let long_timeout = PrecopyPolicy { timeout: ms(600_000), ..rules() };
+    let long_timeout = PrecopyPolicy { timeout: ms(600_000), ..policy() };
     let busy = database(450 * MB, 100 * MB);
     let run = simulate(&busy, long_timeout, FreezeTrigger::WhenReady);
     assert_eq!((run.verdict, &run.throttles[..]), (PrecopyAction::Cancel, &THROTTLE_STEPS[..]));
@@ -132,26 +132,26 @@ fn cancels_early_if_max_throttle_does_not_help() {
 
 #[test]
 fn stop_and_copy_has_no_rounds() {
-    let rules = PrecopyPolicy { precopy: false, ..rules() };
-    check(rules, FreezeTrigger::WhenReady, &[(0, 1000, 0, "freeze")]);
+    let policy = PrecopyPolicy { precopy: false, ..policy() };
+    check(policy, FreezeTrigger::WhenReady, &[(0, 1000, 0, "freeze")]);
     check(
-        rules,
+        policy,
         FreezeTrigger::Wait,
         &[(0, 1000, 0, "rest"), (61_000, 1000, 0, "rest"), (90_000, 1000, 0, "cancel")],
     );
-    check(rules, FreezeTrigger::Now, &[(0, 1000, 0, "freeze")]);
+    check(policy, FreezeTrigger::Now, &[(0, 1000, 0, "freeze")]);
 }
 
 #[test]
 fn group_member_waits_for_group() {
     let rows =
         [(0, 1000, 0, "send"), (10_000, 0, 10_000, "send"), (59_000, 1, 50, "send"), (61_000, 1, 50, "send")];
-    check(rules(), FreezeTrigger::Wait, &rows);
-    check(rules(), FreezeTrigger::Now, &[(0, 1000, 0, "freeze")]);
-    check(rules(), FreezeTrigger::Wait, &[(60_000, 500, 5_000, "cancel")]);
-    check(rules(), FreezeTrigger::Wait, &[(90_000, 0, 50, "cancel")]);
+    check(policy(), FreezeTrigger::Wait, &rows);
+    check(policy(), FreezeTrigger::Now, &[(0, 1000, 0, "freeze")]);
+    check(policy(), FreezeTrigger::Wait, &[(60_000, 500, 5_000, "cancel")]);
+    check(policy(), FreezeTrigger::Wait, &[(90_000, 0, 50, "cancel")]);
     check(
-        PrecopyPolicy { force: true, ..rules() },
+        PrecopyPolicy { force: true, ..policy() },
         FreezeTrigger::Wait,
         &[(60_000, 500, 5_000, "send"), (90_000, 500, 50, "cancel")],
     );
@@ -160,7 +160,7 @@ fn group_member_waits_for_group() {
 #[test]
 fn estimate_respects_bandwidth_limit() {
     let mut converge =
-        PrecopyController::new(PrecopyPolicy { limit: Some(10 * MB), ..rules() }, Some(100 * MB));
+        PrecopyController::new(PrecopyPolicy { limit: Some(10 * MB), ..policy() }, Some(100 * MB));
     let decision = converge.next(
         &RoundMeasurement { memory_bytes: MB, fixed: ms(40), ..RoundMeasurement::default() },
         FreezeTrigger::WhenReady,
@@ -171,7 +171,7 @@ fn estimate_respects_bandwidth_limit() {
 #[test]
 fn compression_raises_effective_bandwidth() {
     let mut converge =
-        PrecopyController::new(PrecopyPolicy { limit: Some(10 * MB), ..rules() }, Some(30 * MB));
+        PrecopyController::new(PrecopyPolicy { limit: Some(10 * MB), ..policy() }, Some(30 * MB));
     let (sent_bytes, link_bytes, sent_in) = (30 * MB, 10 * MB, ms(1000));
     let measured = RoundMeasurement { sent_bytes, link_bytes, sent_in, ..RoundMeasurement::default() };
     assert_eq!(converge.next(&measured, FreezeTrigger::WhenReady).estimate.bandwidth, 30 * MB);
@@ -181,7 +181,7 @@ fn compression_raises_effective_bandwidth() {
 
 #[test]
 fn converges_when_overhead_exceeds_budget() {
-    let mut converge = PrecopyController::new(rules(), Some(100 * MB));
+    let mut converge = PrecopyController::new(policy(), Some(100 * MB));
     let measured = RoundMeasurement {
         memory_bytes: 2 * MB,
         dirtied_in: ms(20),
@@ -230,15 +230,15 @@ struct Run {
 }
 
 /// Simulates a migration. Like the real source, cuts a round short at the timeout.
-fn simulate(task: &Task, rules: PrecopyPolicy, permission: FreezeTrigger) -> Run {
-    let mut converge = PrecopyController::new(rules, None);
+fn simulate(task: &Task, policy: PrecopyPolicy, trigger: FreezeTrigger) -> Run {
+    let mut converge = PrecopyController::new(policy, None);
     let files =
         FileMeasurement { read_bytes: task.file, send_bytes: task.file, ..FileMeasurement::default() };
     let mut measured =
         RoundMeasurement { memory_bytes: task.memory, files, fixed: ms(40), ..RoundMeasurement::default() };
     let (mut permille, mut throttles) = (1000_u64, Vec::new());
     for rounds in 0..100_000 {
-        let decision = converge.next(&measured, permission);
+        let decision = converge.next(&measured, trigger);
         let pause = match decision.action {
             PrecopyAction::Send { pause } => pause,
             PrecopyAction::Idle { pause } => {
@@ -262,7 +262,7 @@ fn simulate(task: &Task, rules: PrecopyPolicy, permission: FreezeTrigger) -> Run
                 };
             }
         };
-        let left = (rules.timeout + GROUP_GRACE).saturating_sub(measured.elapsed);
+        let left = (policy.timeout + GROUP_GRACE).saturating_sub(measured.elapsed);
         measured = round(task, &measured, permille, pause, left);
     }
     panic!("migration never finished: {task:?}");
@@ -303,7 +303,7 @@ fn round(
 #[test]
 fn moderate_writer_converges_over_gigabit() {
     let task = Task::memory_only(1000 * MB, 200 * MB, 50 * MB, 118 * MB, true);
-    let run = simulate(&task, rules(), FreezeTrigger::WhenReady);
+    let run = simulate(&task, policy(), FreezeTrigger::WhenReady);
     assert_eq!(run.verdict, PrecopyAction::Freeze);
     assert!(time(run.left, task.bandwidth) < ms(60), "{} bytes remained", run.left);
     assert!(run.throttles.is_empty());
@@ -312,7 +312,7 @@ fn moderate_writer_converges_over_gigabit() {
 #[test]
 fn fast_writer_converges_after_throttling() {
     let task = Task::memory_only(1000 * MB, 500 * MB, 300 * MB, 118 * MB, false);
-    let run = simulate(&task, rules(), FreezeTrigger::WhenReady);
+    let run = simulate(&task, policy(), FreezeTrigger::WhenReady);
     assert_eq!(run.verdict, PrecopyAction::Freeze, "{:?}", run.throttles);
     assert!(!run.throttles.is_empty());
 }
@@ -324,15 +324,15 @@ fn database(file: u64, file_dirty: u64) -> Task {
 
 #[test]
 fn file_within_budget_causes_no_throttling() {
-    let rules = PrecopyPolicy { budget: ms(500), ..rules() };
-    let run = simulate(&database(450 * MB, 5 * MB), rules, FreezeTrigger::WhenReady);
+    let policy = PrecopyPolicy { budget: ms(500), ..policy() };
+    let run = simulate(&database(450 * MB, 5 * MB), policy, FreezeTrigger::WhenReady);
     assert_eq!((run.verdict, run.throttles.len()), (PrecopyAction::Freeze, 0));
 }
 
 #[test]
 fn read_bound_rounds_do_not_lower_bandwidth() {
-    let rules = PrecopyPolicy { timeout: ms(20_000), ..rules() };
-    let run = simulate(&database(450 * MB, 100 * MB), rules, FreezeTrigger::WhenReady);
+    let policy = PrecopyPolicy { timeout: ms(20_000), ..policy() };
+    let run = simulate(&database(450 * MB, 100 * MB), policy, FreezeTrigger::WhenReady);
     assert_eq!(run.verdict, PrecopyAction::Cancel);
     assert!(run.bandwidth > 90 * MB, "{}", run.reason);
     assert!(run.reason.contains("to read at 1.3 GiB/s"), "{}", run.reason);
@@ -340,7 +340,7 @@ fn read_bound_rounds_do_not_lower_bandwidth() {
 
 #[test]
 fn throttling_waits_for_files_to_settle() {
-    let run = simulate(&database(450 * MB, 9 * MB), rules(), FreezeTrigger::WhenReady);
+    let run = simulate(&database(450 * MB, 9 * MB), policy(), FreezeTrigger::WhenReady);
     assert_eq!(run.verdict, PrecopyAction::Freeze, "{}", run.reason);
     assert_eq!(
         run.throttles,
@@ -352,7 +352,7 @@ fn throttling_waits_for_files_to_settle() {
 
 #[test]
 fn timeout_message_includes_measurements() {
-    let never = PrecopyPolicy { timeout: ms(20_000), ..rules() };
+    let never = PrecopyPolicy { timeout: ms(20_000), ..policy() };
     let files = simulate(&database(450 * MB, 100 * MB), never, FreezeTrigger::WhenReady).reason;
     for word in
         ["most of it is for files: 429.1 MiB", "the budget is 100 ms", "40 ms of it fixed", "downtimeBudget"]
@@ -368,7 +368,7 @@ fn timeout_message_includes_measurements() {
 
 #[test]
 fn estimate_includes_file_scan_time() {
-    let mut converge = PrecopyController::new(rules(), Some(100 * MB));
+    let mut converge = PrecopyController::new(policy(), Some(100 * MB));
     let files = FileMeasurement { scan_time: ms(250), ..FileMeasurement::default() };
     let measured =
         RoundMeasurement { files, fixed: ms(40), dirtied_in: ms(300), ..RoundMeasurement::default() };
@@ -380,7 +380,7 @@ fn estimate_includes_file_scan_time() {
 #[test]
 fn source_cancels_before_scheduler_deadline() {
     let within = |force, deadline_ms| {
-        PrecopyPolicy { force, ..rules() }.end_before(deadline_ms, 1_000_000, MB).timeout
+        PrecopyPolicy { force, ..policy() }.end_before(deadline_ms, 1_000_000, MB).timeout
     };
     assert_eq!(within(false, None), ms(60_000));
     assert_eq!(within(false, Some(1_060_000)), ms(58_000));
@@ -388,9 +388,9 @@ fn source_cancels_before_scheduler_deadline() {
     assert_eq!(within(true, Some(1_030_000)), ms(60_000), "the scheduler forces the freeze");
     assert_eq!(within(false, Some(2_000_000)), ms(60_000), "the leader's clock is ahead");
     assert_eq!(within(false, Some(900_000)), ms(15_000), "the leader's clock is behind");
-    let short = PrecopyPolicy { timeout: ms(4_000), ..rules() }.end_before(Some(1_004_000), 1_000_000, MB);
+    let short = PrecopyPolicy { timeout: ms(4_000), ..policy() }.end_before(Some(1_004_000), 1_000_000, MB);
     assert_eq!(short.timeout, ms(3_000));
-    let slow = PrecopyPolicy { limit: Some(4 * MB), ..rules() }.end_before(Some(1_060_000), 1_000_000, MB);
+    let slow = PrecopyPolicy { limit: Some(4 * MB), ..policy() }.end_before(Some(1_060_000), 1_000_000, MB);
     assert_eq!(slow.timeout, ms(57_000));
 }
 
@@ -402,8 +402,8 @@ proptest! {
         limit in proptest::option::of(MB..100 * MB), wait: bool, file in 0..1_000 * MB, file_dirty in 0..100 * MB,
     ) {
         let task = Task { memory, hot: hot.min(memory), dirty, bandwidth: limit.map_or(bandwidth, |l| l.min(bandwidth)), ignores_throttle, file, file_dirty };
-        let rules = PrecopyPolicy { precopy, single_round, budget: ms(budget), timeout: ms(within), force, limit };
-        let run = simulate(&task, rules, if wait { FreezeTrigger::Wait } else { FreezeTrigger::WhenReady });
+        let policy = PrecopyPolicy { precopy, single_round, budget: ms(budget), timeout: ms(within), force, limit };
+        let run = simulate(&task, policy, if wait { FreezeTrigger::Wait } else { FreezeTrigger::WhenReady });
         let last_round = FILES_PAUSE.max(GROUP_WAIT_PAUSE) + ms(1) + GROUP_GRACE;
         prop_assert!(run.elapsed <= ms(within) + last_round, "{:?} after {} rounds", run.elapsed, run.rounds);
         // The outcome must be one that the policy allows.

@@ -162,7 +162,7 @@ fn source_is_removed_after_target_resumes() {
     assert_eq!(node.milestone(&prepared), Some(Milestone::Frozen));
     let committed = assignment(&[], &[migration(Side::Source, MigrationPhase::Committed)]);
     assert_eq!(node.milestone(&committed), None);
-    assert_eq!(node.step(&committed), [InstanceAction::Lend]);
+    assert_eq!(node.step(&committed), [InstanceAction::Retain]);
     let resumed = assignment(&[], &[migration(Side::Source, MigrationPhase::Resumed)]);
     assert_eq!((node.milestone(&resumed), node.step(&resumed)), (None, vec![InstanceAction::Remove]));
     node.observe("redis-0@1", InstanceEvent::Removed);

@@ -18,22 +18,22 @@ pub(crate) fn fill_volumes(
     container: &Container,
     image: ImageFiles<'_>,
 ) -> Result<()> {
-    let homes = volumes(machine, id)?;
+    let locals = volumes(machine, id)?;
     for wanted in &container.volumes {
-        let Some(home) = homes.get(&wanted.name) else { continue };
-        fill(home, &container.name, wanted, image)
+        let Some(local) = locals.get(&wanted.name) else { continue };
+        fill(local, &container.name, wanted, image)
             .with_context(|| format!("failed to populate volume {} from the image", wanted.name))?;
     }
     Ok(())
 }
 
-fn fill(home: &LocalVolume, container: &str, wanted: &VolumeMount, image: ImageFiles<'_>) -> Result<()> {
+fn fill(local: &LocalVolume, container: &str, wanted: &VolumeMount, image: ImageFiles<'_>) -> Result<()> {
     // This marker reveals an interrupted copy. It must be removed before the container writes to the volume.
-    let unfinished = home.dir.join(format!("filling-{container}"));
-    if wanted.from_image && (unfinished.exists() || fs::read_dir(home.mount_point())?.next().is_none()) {
+    let unfinished = local.dir.join(format!("filling-{container}"));
+    if wanted.from_image && (unfinished.exists() || fs::read_dir(local.mount_point())?.next().is_none()) {
         replace_file_durably(&unfinished, &[])?;
-        image.copy_directory(wanted.mount_path.as_ref(), &home.mount_point())?;
-        rustix::fs::syncfs(File::open(home.mount_point())?)?;
+        image.copy_directory(wanted.mount_path.as_ref(), &local.mount_point())?;
+        rustix::fs::syncfs(File::open(local.mount_point())?)?;
     }
     if unfinished.exists() {
         fs::remove_file(&unfinished)?;

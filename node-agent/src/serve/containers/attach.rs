@@ -33,37 +33,38 @@ pub(super) async fn attach(
     let ends = ends.await.map_err(rpc::internal)?;
     let (output, input) = (async_fd(ends.output)?, ends.input.map(async_fd).transpose()?);
     let attached = Attached { stdin: chosen.spec.stdin, tty: chosen.spec.tty };
-    let (answer, answers) = mpsc::channel(16);
+    let (responses, receiver) = mpsc::channel(16);
     let mut assignment = agent.node.watch_assignment();
     tokio::spawn(async move {
-        respond(&answer, ResponseMessage::Attached(attached)).await;
+        respond(&responses, ResponseMessage::Attached(attached)).await;
         let feeding = input.map(|input| tokio::spawn(feed(requests, input, attached)));
         let code = tokio::select! {
             // Cancel-safe: every arm ends the session, so the others' progress doesn't matter.
-            code = pump(&output, &answer) => code,
+            code = pump(&output, &responses) => code,
             _ = assignment.wait_for(|now| chosen.has_left(now)) => None,
-            () = answer.closed() => None,
+            () = responses.closed() => None,
         };
         feeding.inspect(|feeding| feeding.abort());
         // A migration kills the container on the source. Don't report that as the application's exit.
         let has_left = chosen.has_left(&assignment.borrow());
-        match code {
-            _ if has_left => drop(answer.send(Err(Status::aborted("task is no longer on this node"))).await),
-            Some(code) => respond(&answer, ResponseMessage::ExitCode(code)).await,
-            None => drop(answer.send(Err(chosen.precondition_error("is no longer running"))).await),
-        }
+        let last = match code {
+            _ if has_left => Err(Status::aborted("task is no longer on this node")),
+            Some(code) => Ok(AttachResponse { message: Some(ResponseMessage::ExitCode(code)) }),
+            None => Err(chosen.precondition_error("is no longer running")),
+        };
+        let _ = responses.send(last).await;
     });
-    Ok(answers.into())
+    Ok(receiver.into())
 }
 
-async fn respond(answer: &ResponseSender<AttachResponse>, message: ResponseMessage) {
+async fn respond(responses: &ResponseSender<AttachResponse>, message: ResponseMessage) {
     // Ignore a send failure: the client has disconnected.
-    let _ = answer.send(Ok(AttachResponse { message: Some(message) })).await;
+    let _ = responses.send(Ok(AttachResponse { message: Some(message) })).await;
 }
 
 /// Forwards the container's output to the attached client until the container exits. Returns the exit code,
 /// or `None` if the container's shim (its parent process) has died.
-async fn pump(output: &AsyncFd<OwnedFd>, answer: &ResponseSender<AttachResponse>) -> Option<i32> {
+async fn pump(output: &AsyncFd<OwnedFd>, responses: &ResponseSender<AttachResponse>) -> Option<i32> {
     let mut packet = vec![0; AttachPacket::BYTES_MAX];
     loop {
         let read = output.async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut packet[..])?));
@@ -74,7 +75,7 @@ async fn pump(output: &AsyncFd<OwnedFd>, answer: &ResponseSender<AttachResponse>
             AttachPacket::Gap => ResponseMessage::Gap(true),
             AttachPacket::Exited(code) => return Some(code),
         };
-        respond(answer, message).await;
+        respond(responses, message).await;
     }
 }
 

@@ -63,7 +63,7 @@ async fn start_copy(
         return Err(chosen.precondition_error(MIGRATING_MESSAGE));
     }
     let helper = Command::from(agent.machine.runtime.copy_command(&state, request)?).spawn()?;
-    let (answer, answers) = mpsc::channel(8);
+    let (responses, receiver) = mpsc::channel(8);
     let mut assignment = agent.node.watch_assignment();
     tokio::spawn(async move {
         let done = tokio::select! {
@@ -71,14 +71,14 @@ async fn start_copy(
             // exits.
             biased;
             _ = assignment.wait_for(|now| is_migrating_or_gone(&chosen, now)) => Err(chosen.precondition_error(MIGRATING_MESSAGE)),
-            () = answer.closed() => return,
-            done = drive_helper(helper, upload, &answer) => done,
+            () = responses.closed() => return,
+            done = drive_helper(helper, upload, &responses) => done,
         };
+        let last = done.map(|done| CopyResponse { message: Some(ResponseMessage::Done(done)) });
         // Ignore a send failure: the client has disconnected.
-        let _ =
-            answer.send(done.map(|done| CopyResponse { message: Some(ResponseMessage::Done(done)) })).await;
+        let _ = responses.send(last).await;
     });
-    Ok(answers.into())
+    Ok(receiver.into())
 }
 
 fn is_migrating_or_gone(chosen: &SelectedContainer, assignment: &Assignment) -> bool {
@@ -92,12 +92,12 @@ fn is_migrating_or_gone(chosen: &SelectedContainer, assignment: &Assignment) -> 
 async fn drive_helper(
     mut helper: Child,
     upload: Option<Upload>,
-    answer: &ResponseSender<CopyResponse>,
+    responses: &ResponseSender<CopyResponse>,
 ) -> Result<CopyDone, Status> {
     let feeding = upload.zip(helper.stdin.take()).map(|(upload, stdin)| tokio::spawn(feed(upload, stdin)));
     let _feeding = feeding.map(AbortOnDropHandle::new);
     let stdout = helper.stdout.take().ok_or_else(|| Status::internal("copy helper has no stdout pipe"))?;
-    let ((), ended) = tokio::try_join!(pump(stdout, answer), helper.wait_with_output())?;
+    let ((), ended) = tokio::try_join!(pump(stdout, responses), helper.wait_with_output())?;
     let stderr = String::from_utf8_lossy(&ended.stderr);
     match stderr.trim() {
         warnings if ended.status.success() => {
@@ -115,10 +115,10 @@ async fn feed(mut upload: Upload, mut stdin: ChildStdin) -> std::io::Result<()> 
     Ok(())
 }
 
-async fn pump(stdout: ChildStdout, answer: &ResponseSender<CopyResponse>) -> std::io::Result<()> {
+async fn pump(stdout: ChildStdout, responses: &ResponseSender<CopyResponse>) -> std::io::Result<()> {
     let mut chunks = ReaderStream::with_capacity(stdout, CHUNK_BYTES);
     while let Some(chunk) = chunks.try_next().await? {
-        let sent = answer.send(Ok(CopyResponse { message: Some(ResponseMessage::Chunk(chunk)) })).await;
+        let sent = responses.send(Ok(CopyResponse { message: Some(ResponseMessage::Chunk(chunk)) })).await;
         sent.map_err(|_| std::io::ErrorKind::BrokenPipe)?;
     }
     Ok(())

@@ -59,7 +59,7 @@ impl LogReader {
             && let Some(mut file) = LogFile::open(path, *begins)?
         {
             file.seek(after.position)?;
-            if file.next()?.is_some_and(|(place, _)| place == after) {
+            if file.next()?.is_some_and(|(cursor, _)| cursor == after) {
                 found = Some(file);
             }
         }
@@ -165,7 +165,7 @@ pub(super) mod tests {
 
     fn read(log: &mut LogReader) -> Vec<(LogCursor, String)> {
         let text = |line: LogLine| String::from_utf8_lossy(&line.text).trim().to_owned();
-        log.read(usize::MAX).unwrap().into_iter().map(|(place, line)| (place, text(line))).collect()
+        log.read(usize::MAX).unwrap().into_iter().map(|(cursor, line)| (cursor, text(line))).collect()
     }
 
     fn texts(log: &mut LogReader) -> String {
@@ -179,8 +179,8 @@ pub(super) mod tests {
         write(dir.path(), second, 4..7);
         let lines = read(&mut LogReader::open(dir.path(), None).unwrap());
         assert_eq!(lines.len(), 6);
-        for (i, (place, _)) in lines.iter().enumerate() {
-            let rest = read(&mut LogReader::open(dir.path(), Some(*place)).unwrap());
+        for (i, (cursor, _)) in lines.iter().enumerate() {
+            let rest = read(&mut LogReader::open(dir.path(), Some(*cursor)).unwrap());
             assert_eq!(rest, lines[i + 1..]);
         }
     }
@@ -190,12 +190,12 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 0, 1..3);
         let (second, _) = read(&mut LogReader::open(dir.path(), None).unwrap())[1];
-        for place in [
+        for cursor in [
             LogCursor { at_ms: second.at_ms + 1, ..second },
             LogCursor { position: second.position + 1, ..second },
             LogCursor { position: 1000, ..second },
         ] {
-            assert_eq!(texts(&mut LogReader::open(dir.path(), Some(place)).unwrap()), "1 2", "{place:?}");
+            assert_eq!(texts(&mut LogReader::open(dir.path(), Some(cursor)).unwrap()), "1 2", "{cursor:?}");
         }
     }
 

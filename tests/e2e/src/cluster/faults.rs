@@ -37,7 +37,7 @@ pub enum FaultPoint {
     /// Source: the migration is aborted, but the task is still frozen.
     SourceThawing,
     /// Source, during post-copy: about to serve memory pages to the target.
-    SourceLending,
+    SourceServingPages,
     /// A checkpoint's content is complete, but its file isn't durable yet.
     CheckpointWritten,
     /// A checkpoint was restored, but its processes haven't been resumed.
@@ -94,7 +94,7 @@ impl FaultPoint {
             FaultPoint::SourceSent => "source-sent",
             FaultPoint::SourceCommitted => "source-committed",
             FaultPoint::SourceThawing => "source-thawing",
-            FaultPoint::SourceLending => "source-lending",
+            FaultPoint::SourceServingPages => "source-serving-pages",
             FaultPoint::CheckpointWritten => "checkpoint-written",
             FaultPoint::CheckpointRestored => "checkpoint-restored",
             FaultPoint::Removing => "removing",

@@ -79,7 +79,7 @@ fn transient_source_failure_loses_no_memory() -> Result<()> {
     with_cluster("postcopy-busy", THREE_MACHINES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, POSTCOPY_POLICY)?;
         let slow = BandwidthLimit::all(cluster, SLOW_LINK_RATE)?;
-        let failing = cluster.failpoint(&scene.source, FaultPoint::SourceLending, FaultAction::Fail)?;
+        let failing = cluster.failpoint(&scene.source, FaultPoint::SourceServingPages, FaultAction::Fail)?;
         let name = migrate_until_resumed(cluster, &scene)?;
         failing.wait_reached()?;
         let migration = scene.check_outcome(cluster, &name)?;

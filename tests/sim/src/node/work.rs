@@ -68,7 +68,7 @@ pub(super) fn name(action: &InstanceAction) -> &'static str {
         InstanceAction::Send(_) => "send",
         InstanceAction::Checkpoint(_) => "checkpoint",
         InstanceAction::Release => "release",
-        InstanceAction::Lend => "serve-pages",
+        InstanceAction::Retain => "serve-pages",
         InstanceAction::Thaw => "thaw",
         InstanceAction::Pause => "pause",
         InstanceAction::Unpause => "unpause",
@@ -102,7 +102,7 @@ impl Node {
                 unreachable!("simulated tasks have no sidecars")
             }
             // The simulated source always serves page requests, so there is nothing to start.
-            InstanceAction::Lend => return,
+            InstanceAction::Retain => return,
             InstanceAction::Cancel => {
                 let job = self.agent.jobs.get(id).map_or(0, |job| job.number);
                 self.after(1, NodeTimer::Work(id.clone(), job, JobStep::Cancelled), fabric);

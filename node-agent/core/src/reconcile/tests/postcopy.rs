@@ -21,12 +21,12 @@ fn source() -> TestNode {
 }
 
 #[test]
-fn source_lends_until_target_is_filled() {
+fn source_is_retained_until_target_is_filled() {
     let mut node = source();
     let committed = assignment(&[], &[postcopy_migration(Side::Source, MigrationPhase::Committed)]);
     assert_eq!(node.step(&committed), [], "the send worker finishes on its own");
     node.observe("redis-0@1", InstanceEvent::Sent { stats: MigrationStats::default() });
-    assert_eq!(node.step(&committed), [InstanceAction::Lend]);
+    assert_eq!(node.step(&committed), [InstanceAction::Retain]);
     let resumed = assignment(&[], &[postcopy_migration(Side::Source, MigrationPhase::Resumed)]);
     assert_eq!((node.step(&resumed), node.milestone(&resumed)), (vec![], None));
     let filled = assignment(&[], &[postcopy_migration(Side::Source, MigrationPhase::Filled)]);
@@ -46,11 +46,11 @@ fn source_without_memory_reports_cleaned() {
 }
 
 #[test]
-fn restarted_source_keeps_lending() {
+fn restarted_source_stays_retained() {
     let mut node = TestNode::default();
     node.observed.instances.insert("redis-0@1".parse().unwrap(), Instance::new(InstanceStage::Frozen, 0));
     let resumed = assignment(&[], &[postcopy_migration(Side::Source, MigrationPhase::Resumed)]);
-    assert_eq!((node.step(&resumed), node.step(&resumed)), (vec![InstanceAction::Lend], vec![]));
+    assert_eq!((node.step(&resumed), node.step(&resumed)), (vec![InstanceAction::Retain], vec![]));
 }
 
 #[test]
