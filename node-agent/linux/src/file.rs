@@ -1,12 +1,12 @@
 //! Atomic file replacement: readers see either the old or the new content, never a partial write.
 //!
-//! The content is first written to a sibling file with the extension `.new`, so only one thread may replace a
-//! given file at a time. A leftover from a killed writer is removed by the next one. Files have mode 0600
-//! because some hold secrets.
+//! The content is first written to a sibling file with the extension `.new`. Its name is fixed, so killed
+//! writers leave at most one such file behind, which the next writer removes. Concurrent writers take turns
+//! by locking that file. Files have mode 0600 because some hold secrets.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 /// Atomically replaces a file's content, without fsync, so a power loss may corrupt the file. On error the
@@ -24,7 +24,9 @@ pub fn replace_file_durably(path: &Path, content: &[u8]) -> io::Result<()> {
 
 fn replace(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> io::Result<()> {
     let new = path.with_extension("new");
-    let written = write_new(&new, content, finish).and_then(|()| fs::rename(&new, path));
+    // The lock is held until the file has been renamed or removed.
+    let mut file = create_locked(&new)?;
+    let written = file.write_all(content).and_then(|()| finish(&file)).and_then(|()| fs::rename(&new, path));
     if written.is_err() {
         // Don't leave a partial file behind.
         let _ = fs::remove_file(&new);
@@ -32,15 +34,35 @@ fn replace(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> 
     written
 }
 
-fn write_new(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> io::Result<()> {
-    // A killed writer may have left this file behind, and another process may have it open.
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => {}
+/// Creates and locks a new file at `path`, after waiting for any other writer to finish.
+fn create_locked(path: &Path) -> io::Result<File> {
+    loop {
+        match File::options().write(true).create_new(true).mode(0o600).open(path) {
+            Ok(file) if lock_if_at(&file, path)? => return Ok(file),
+            // Another writer took the file for a leftover before it was locked.
+            Ok(_removed) => {}
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => remove_if_abandoned(path)?,
+            Err(error) => return Err(error),
+        }
     }
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(content)?;
-    finish(&file)
+}
+
+/// Waits for the writer of the file at `path`, and removes the file if that writer was killed. The file is not
+/// reused, because another process may have it open.
+fn remove_if_abandoned(path: &Path) -> io::Result<()> {
+    match File::options().write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Ok(file) if !lock_if_at(&file, path)? => Ok(()),
+        // The lock is held during the removal. What cannot be opened, such as a symlink, has no writer.
+        Ok(_) | Err(_) => fs::remove_file(path),
+    }
+}
+
+/// Locks `file`, and returns whether `path` still names it. Only the holder of the lock may rename or remove it.
+fn lock_if_at(file: &File, path: &Path) -> io::Result<bool> {
+    file.lock()?;
+    let locked = file.metadata()?.ino();
+    Ok(fs::symlink_metadata(path).is_ok_and(|named| named.ino() == locked))
 }
 
 #[cfg(test)]
@@ -59,5 +81,30 @@ mod tests {
         }
         assert_eq!(file.metadata().expect("is there").permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(dir.path()).expect("list").count(), 1, "no temporary file may remain");
+    }
+
+    #[test]
+    fn concurrent_writers_never_fail_or_expose_partial_content() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("config.yaml");
+        let write = |byte: u8| {
+            for _ in 0..200 {
+                replace_file(&file, &[byte; 1 << 16]).expect("replace");
+                let content = fs::read(&file).expect("read");
+                assert!(content.first().is_some_and(|first| content == [*first; 1 << 16]));
+            }
+        };
+        std::thread::scope(|scope| (0..4).for_each(|byte| drop(scope.spawn(move || write(byte)))));
+        assert_eq!(fs::read_dir(dir.path()).expect("list").count(), 1, "no temporary file may remain");
+    }
+
+    #[test]
+    fn leftover_symlink_is_not_followed() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [file, new, other] = ["state.json", "state.new", "other"].map(|name| dir.path().join(name));
+        fs::write(&other, "untouched").expect("write");
+        std::os::unix::fs::symlink(&other, new).expect("link");
+        replace_file(&file, b"1").expect("replace");
+        assert_eq!([file, other].map(|path| fs::read_to_string(path).expect("read")), ["1", "untouched"]);
     }
 }
