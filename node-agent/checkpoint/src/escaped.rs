@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 
 use checkpoint_criu::{HookRefusal, refusal};
 use checkpoint_process::freezer::Freezer;
-use checkpoint_process::vmas::btf::{self, BtfTypes};
+use checkpoint_process::vmas::btf::BtfTypes;
 use dray_linux::bpf::{self, IteratorScope, insn};
 
 /// Code segment selector of 64-bit user code on x86.
@@ -27,11 +27,10 @@ const STOP_SIGNALS: u64 = 1 << (libc::SIGSTOP - 1) | 1 << (libc::SIGTSTP - 1);
 pub(crate) fn prepare() -> Option<&'static OwnedFd> {
     static PROGRAM: OnceLock<Option<OwnedFd>> = OnceLock::new();
     let load = || {
-        let bytes = std::fs::read(btf::FILE).ok()?;
-        let types = BtfTypes::parse(&bytes)?;
+        let types = BtfTypes::of_kernel()?;
         // Before Linux 6.1, the task iterator cannot be restricted to one process.
         types.offset("bpf_iter_seq_task_common", "pid")?;
-        bpf::load(&program(&types)?, types.function("bpf_iter_task")?).ok()
+        bpf::load(&program(types)?, types.function("bpf_iter_task")?).ok()
     };
     PROGRAM.get_or_init(load).as_ref()
 }
@@ -67,7 +66,7 @@ fn find(program: &OwnedFd, pid: i32) -> io::Result<Option<&'static str>> {
 
 /// Assembles the BPF iterator program:
 /// `if (task) seq_write(meta->seq, {cs, pending, blocked, shared_pending})`.
-fn program(types: &BtfTypes<'_>) -> Option<[u64; 22]> {
+fn program(types: &BtfTypes) -> Option<[u64; 22]> {
     use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, LOAD_SHORT, MOVE, SET, STORE};
     const STACK: u8 = 10;
     const TASK_REGISTERS: i32 = 175;

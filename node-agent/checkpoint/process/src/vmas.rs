@@ -44,7 +44,7 @@ pub fn list(pid: i32) -> io::Result<Vec<Vma>> {
 
 fn walker() -> Option<&'static VmaWalker> {
     static WALKER: OnceLock<Option<VmaWalker>> = OnceLock::new();
-    WALKER.get_or_init(|| VmaWalker::load().ok().filter(|walker| self_test(walker).unwrap_or(false))).as_ref()
+    WALKER.get_or_init(|| VmaWalker::load().filter(|walker| self_test(walker).unwrap_or(false))).as_ref()
 }
 
 fn compose(pid: i32, walker: &VmaWalker) -> io::Result<String> {

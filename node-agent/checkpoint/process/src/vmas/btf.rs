@@ -1,8 +1,23 @@
 //! Parses the kernel's BTF type information (Documentation/bpf/btf.rst) to find struct member offsets and
 //! function IDs.
 
-/// Path of the running kernel's BTF data.
-pub const FILE: &str = "/sys/kernel/btf/vmlinux";
+use std::collections::BTreeMap;
+use std::ffi::CStr;
+use std::sync::LazyLock;
+
+/// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
+/// the whole BTF data takes several megabytes.
+const STRUCTS: [&str; 8] = [
+    "bpf_iter_seq_task_common",
+    "file",
+    "path",
+    "pt_regs",
+    "signal_struct",
+    "sigpending",
+    "task_struct",
+    "vm_area_struct",
+];
+const FUNCTIONS: [&str; 2] = ["bpf_iter_task", "bpf_iter_task_vma"];
 
 /// The BTF type kinds used by this module.
 mod kind {
@@ -15,16 +30,64 @@ mod kind {
 const TYPE_BYTES: usize = 12;
 const MEMBER_BYTES: usize = 12;
 
-/// An index of the kernel's BTF types.
-pub struct BtfTypes<'a> {
+/// The bit offsets of a struct's members, by name.
+type Members = BTreeMap<Vec<u8>, usize>;
+
+/// The layouts of some of the kernel's structs, and the IDs of some of its functions.
+#[derive(Default)]
+pub struct BtfTypes {
+    structs: BTreeMap<&'static str, Members>,
+    functions: BTreeMap<&'static str, u32>,
+}
+
+/// The sections of BTF data.
+struct Sections<'a> {
     types: &'a [u8],
     strings: &'a [u8],
     /// Byte offset of each type, indexed by type ID.
     offsets: Vec<usize>,
 }
 
-impl<'a> BtfTypes<'a> {
-    pub fn parse(bytes: &'a [u8]) -> Option<Self> {
+impl BtfTypes {
+    /// Returns the running kernel's types, which are read on first use. `None` if the kernel has no valid BTF.
+    pub fn of_kernel() -> Option<&'static Self> {
+        static KERNEL: LazyLock<Option<BtfTypes>> = LazyLock::new(|| {
+            BtfTypes::parse(&std::fs::read("/sys/kernel/btf/vmlinux").ok()?, &STRUCTS, &FUNCTIONS)
+        });
+        KERNEL.as_ref()
+    }
+
+    /// Returns the BTF ID of a kernel function that is listed in [`FUNCTIONS`].
+    pub fn function(&self, name: &str) -> Option<u32> {
+        self.functions.get(name).copied()
+    }
+
+    /// Returns the byte offset of a member of a struct that is listed in [`STRUCTS`], in the form that a BPF
+    /// instruction takes.
+    pub fn offset(&self, structure: &str, member: &str) -> Option<i16> {
+        i16::try_from(self.structs.get(structure)?.get(member.as_bytes())? / 8).ok()
+    }
+
+    /// Finds the named structs and functions in one pass. Of several with the same name, the first counts.
+    fn parse(bytes: &[u8], structs: &[&'static str], functions: &[&'static str]) -> Option<Self> {
+        let (btf, mut found) = (Sections::parse(bytes)?, Self::default());
+        for (id, &at) in (0..).zip(&btf.offsets).skip(1) {
+            match kind_of(word(btf.types, at + 4)?) {
+                kind::STRUCT if let Some(name) = btf.name_among(at, structs) => {
+                    found.structs.entry(name).or_insert(btf.members(at)?);
+                }
+                kind::FUNCTION if let Some(name) = btf.name_among(at, functions) => {
+                    found.functions.entry(name).or_insert(id);
+                }
+                _ => {}
+            }
+        }
+        Some(found)
+    }
+}
+
+impl<'a> Sections<'a> {
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
         // The header holds magic, version, flags and its own length, then the offset and length of the type
         // and string sections.
         let header = word(bytes, 4)?;
@@ -43,54 +106,32 @@ impl<'a> BtfTypes<'a> {
         Some(Self { types, strings, offsets })
     }
 
-    /// Returns the BTF ID of a kernel function.
-    pub fn function(&self, name: &str) -> Option<u32> {
-        u32::try_from(self.find(name, kind::FUNCTION)?).ok()
-    }
-
-    /// Returns the byte offset of a struct member, in the form that a BPF instruction takes.
-    pub fn offset(&self, structure: &str, member: &str) -> Option<i16> {
-        let bits = self.member(self.find(structure, kind::STRUCT)?, member)?;
-        i16::try_from(bits / 8).ok()
-    }
-
-    fn find(&self, name: &str, wanted: u32) -> Option<usize> {
-        (1..self.offsets.len()).find(|number| {
-            let at = self.offsets[*number];
-            self.kind(at) == Some(wanted)
-                && word(self.types, at).is_some_and(|text| self.is_named(text, name))
-        })
-    }
-
-    /// Returns the bit offset of a struct member, searching nested anonymous structs and unions too.
-    fn member(&self, structure: usize, name: &str) -> Option<usize> {
-        let at = *self.offsets.get(structure)?;
-        if !matches!(self.kind(at)?, kind::STRUCT | kind::UNION) {
-            return None;
-        }
-        let members = word(self.types, at + 4)? & 0xffff;
-        (0..members).map(|member| at + TYPE_BYTES + member * MEMBER_BYTES).find_map(|member| {
-            let (text, of) = (word(self.types, member)?, word(self.types, member + 4)?);
+    /// Lists the members of the type at byte offset `at`, including those of nested anonymous structs and unions.
+    fn members(&self, at: usize) -> Option<Members> {
+        let (info, mut members) = (word(self.types, at + 4)?, Members::new());
+        let count = if matches!(kind_of(info), kind::STRUCT | kind::UNION) { info & 0xffff } else { 0 };
+        for member in (at + TYPE_BYTES..).step_by(MEMBER_BYTES).take(count) {
             // If the struct has bit fields, the top byte holds the field's width.
-            let begins = word(self.types, member + 8)? & 0x00ff_ffff;
-            let within = if self.is_named(text, name) {
-                Some(0)
-            } else if self.is_named(text, "") {
-                self.member(of, name)
-            } else {
-                None
-            };
-            within.map(|within| begins + within)
-        })
+            let start = word(self.types, member + 8)? & 0x00ff_ffff;
+            match self.name(member)? {
+                b"" => {
+                    let nested = self.members(*self.offsets.get(word(self.types, member + 4)?)?)?;
+                    members.extend(nested.into_iter().map(|(name, within)| (name, start + within)));
+                }
+                name => drop(members.insert(name.to_vec(), start)),
+            }
+        }
+        Some(members)
     }
 
-    fn kind(&self, at: usize) -> Option<u32> {
-        word(self.types, at + 4).map(kind_of)
+    fn name_among(&self, at: usize, wanted: &[&'static str]) -> Option<&'static str> {
+        let name = self.name(at)?;
+        wanted.iter().copied().find(|wanted| wanted.as_bytes() == name)
     }
 
-    fn is_named(&self, text: usize, name: &str) -> bool {
-        let rest = self.strings.get(text..).unwrap_or_default();
-        rest.strip_prefix(name.as_bytes()).is_some_and(|rest| rest.first() == Some(&0))
+    /// Returns the name of the type or member at byte offset `at`.
+    fn name(&self, at: usize) -> Option<&'a [u8]> {
+        Some(CStr::from_bytes_until_nul(self.strings.get(word(self.types, at)?..)?).ok()?.to_bytes())
     }
 }
 
@@ -146,7 +187,7 @@ mod tests {
     #[test]
     fn finds_nested_members_and_functions() {
         let bytes = sample();
-        let types = BtfTypes::parse(&bytes).unwrap();
+        let types = BtfTypes::parse(&bytes, &["a"], &["f", "a"]).unwrap();
         assert_eq!(
             ["x", "y", "z", "q"].map(|name| types.offset("a", name)),
             [Some(8), Some(8), Some(16), None]
@@ -155,8 +196,14 @@ mod tests {
     }
 
     #[test]
+    fn kernel_has_every_listed_name() {
+        let types = BtfTypes::of_kernel().unwrap();
+        assert_eq!((types.structs.len(), types.functions.len()), (STRUCTS.len(), FUNCTIONS.len()));
+    }
+
+    #[test]
     fn rejects_truncated_input() {
         let bytes = sample();
-        assert!((0..bytes.len()).all(|length| BtfTypes::parse(&bytes[..length]).is_none()));
+        assert!((0..bytes.len()).all(|length| BtfTypes::parse(&bytes[..length], &[], &[]).is_none()));
     }
 }

@@ -1,15 +1,10 @@
 //! The BPF program that walks a process's mappings.
 
-use std::fs;
 use std::io::{self, BufRead, Read};
 use std::os::fd::{AsFd, OwnedFd};
 
-use super::btf::{self, BtfTypes};
+use super::btf::BtfTypes;
 use dray_linux::bpf::{self, IteratorScope, SEQ_WRITE, insn};
-
-/// BTF names of the kernel's BPF iterator over memory mappings, and of the struct that it iterates over.
-const ITERATOR: &str = "bpf_iter_task_vma";
-const MAPPING: &str = "vm_area_struct";
 
 /// Size of the record that the BPF program writes per mapping: five 64-bit words.
 const RECORD_BYTES: usize = 40;
@@ -41,17 +36,14 @@ impl Vma {
 }
 
 impl VmaWalker {
-    pub(super) fn load() -> io::Result<Self> {
-        let bytes = fs::read(btf::FILE)?;
-        let unknown =
-            || io::Error::other("unsupported kernel BTF: the data is malformed or lacks a required type");
-        let types = BtfTypes::parse(&bytes).ok_or_else(unknown)?;
-        let offset = |member: &str| types.offset(MAPPING, member).ok_or_else(unknown);
+    /// Loads the BPF program. Returns `None` if the kernel lacks BTF or rejects the program.
+    pub(super) fn load() -> Option<Self> {
+        let types = BtfTypes::of_kernel()?;
+        let offset = |member| types.offset("vm_area_struct", member);
         let members = [offset("vm_start")?, offset("vm_end")?, offset("vm_flags")?, offset("vm_pgoff")?];
-        let (path, dentry) =
-            types.offset("file", "f_path").zip(types.offset("path", "dentry")).ok_or_else(unknown)?;
-        let program = program(members, offset("vm_file")?, path + dentry);
-        Ok(Self(bpf::load(&program, types.function(ITERATOR).ok_or_else(unknown)?)?))
+        let dentry = types.offset("file", "f_path")? + types.offset("path", "dentry")?;
+        let program = program(members, offset("vm_file")?, dentry);
+        bpf::load(&program, types.function("bpf_iter_task_vma")?).ok().map(Self)
     }
 
     /// Returns the mappings of process `pid` in ascending address order.
