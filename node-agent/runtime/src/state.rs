@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::id::InstanceId;
+use container_checkpoint::manifest::StdioPipes;
 use dray_linux::file::replace_file;
 
 /// The file name of a container's persisted state.
@@ -121,7 +122,7 @@ pub struct ShimState {
     /// The container's init process. Set from [`ContainerPhase::Created`] onward, or from the first hook of a restore.
     pub init: Option<ProcessId>,
     /// The inodes of the stdin, stdout and stderr pipes. `None` for a stream that is not a pipe.
-    pub stdio: [Option<u64>; 3],
+    pub stdio: StdioPipes,
     /// The mounts created outside the container, which must be declared to CRIU as external.
     pub externals: Vec<ExternalMount>,
     /// Whether the container is frozen because its lease has expired.
