@@ -21,13 +21,13 @@ use checkpoint_inspect::spec::GHOST_FILE_BYTES_MAX;
 use checkpoint_memory::exclude::{self, ExcludedMemory};
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use std::fs::{self, File};
+use std::mem;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use std::{io, mem};
 
 use nix::fcntl::Flock;
 use thiserror::Error;
@@ -41,6 +41,7 @@ use checkpoint_fixups::locks::LockScan;
 use checkpoint_fixups::loopback::LoopbackBlock;
 use checkpoint_inspect::manifest::{DumpManifest, SHARED_PIDS_KEY, mount_key};
 use checkpoint_inspect::verify::{EarlyInspection, PendingSnapshot};
+use dray_linux::error::{OsContext, OsError};
 
 /// The name of CRIU's log within the log directory.
 const DUMP_LOG_FILE: &str = "dump.log";
@@ -114,12 +115,8 @@ pub enum DumpOutcome {
 #[derive(Debug, Error)]
 pub enum DumpError {
     /// The directory for CRIU's images or log, or another path that the dump needs, is inaccessible.
-    #[error("failed to access {path}")]
-    Directory {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
     /// CRIU failed, or one of the caller's hooks aborted the dump.
     #[error("failed to dump the container with init PID {init}")]
     Criu {
@@ -142,8 +139,8 @@ pub enum DumpError {
 /// # Errors
 /// [`DumpError`] describes the state in which a failed dump leaves the container.
 pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result<DumpOutcome, DumpError> {
-    let images = open(&spec.images)?;
-    let logs = open(&spec.logs)?;
+    let images = File::open(&spec.images).path_context("open", &spec.images)?;
+    let logs = File::open(&spec.logs).path_context("open", &spec.logs)?;
     let failed = |cause: CriuSessionError| DumpError::Criu { init: spec.init, cause };
     // One-time, per-process initialization. Do it while the container is still running.
     exclude::prepare();
@@ -154,15 +151,13 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
         ..CriuEnvironment::default()
     };
     let links = spec.logs.join("namespaces");
-    place
-        .expose_namespaces(spec.init, &links)
-        .map_err(|cause| DumpError::Directory { path: links, cause })?;
+    place.expose_namespaces(spec.init, &links).path_context("link the container's namespaces in", &links)?;
     let mut session: CriuSession = criu.start(place).map_err(failed)?;
     let _breakpoints = FastBreakpoints::enable();
     let criu = session.pid().cast_signed();
     let watched = watches::paths(spec.init, &spec.freezer);
     let (settings, content) = (spec.logs.join(CRIU_CONFIG.0), CRIU_CONFIG.1);
-    fs::write(&settings, content).map_err(|cause| DumpError::Directory { path: settings.clone(), cause })?;
+    fs::write(&settings, content).path_context("write", &settings)?;
     let mut request = request(spec, watched, images.as_raw_fd(), logs.as_raw_fd());
     request.options.get_or_insert_default().external.extend(shared_pids(spec)?);
     request.options.get_or_insert_default().external.extend(terminals::external(spec.init));
@@ -194,8 +189,8 @@ fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, DumpError> {
     if spec.shares != Some(SharedNamespaces::Processes) {
         return Ok(None);
     }
-    let path = PathBuf::from(format!("/proc/{}/ns/pid", spec.init));
-    let inode = fs::metadata(&path).map_err(|cause| DumpError::Directory { path, cause })?.ino();
+    let path = format!("/proc/{}/ns/pid", spec.init);
+    let inode = fs::metadata(&path).path_context("inspect", &path)?.ino();
     Ok(Some(format!("pid[{inode}]:{SHARED_PIDS_KEY}")))
 }
 
@@ -229,10 +224,6 @@ fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> Cri
         ..CriuOptions::default()
     };
     CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Dump) }
-}
-
-pub(crate) fn open(dir: &Path) -> Result<File, DumpError> {
-    File::open(dir).map_err(|cause| DumpError::Directory { path: dir.to_owned(), cause })
 }
 
 /// Whether the container was killed or kept after its dump, as the `held` hook decided.

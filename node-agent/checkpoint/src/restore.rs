@@ -29,8 +29,8 @@ use checkpoint_fixups::terminals;
 use checkpoint_inspect::validation::{self, AddedRestriction, ImageValidationError};
 use checkpoint_inspect::verify::{self, VerifyError};
 use std::collections::BTreeSet;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -44,6 +44,7 @@ use checkpoint_criu::session::{CriuEnvironment, CriuNotification, CriuSessionErr
 use checkpoint_fixups::locks::LockError;
 use checkpoint_inspect::manifest::{DumpManifest, DumpManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key};
 use checkpoint_process::inject::{InjectError, inject_syscalls};
+use dray_linux::error::{OsContext, OsError};
 use run::{RestoreInputs, RestoreRun};
 
 /// The name of CRIU's log within the log directory.
@@ -96,15 +97,8 @@ pub struct RestorePhases {
 /// was killed before it could reap the container's init, the caller must reap it.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// A path could not be opened, or a descriptor could not be duplicated.
-    #[error("failed to open {path}")]
-    Open {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to become a child subreaper")]
-    Subreaper(#[source] io::Error),
+    #[error(transparent)]
+    Os(#[from] OsError),
     /// The dump manifest (Dray's metadata next to the CRIU images) could not be read, or it lists a mount
     /// that the restore does not provide.
     #[error("failed to load the dump manifest")]
@@ -134,15 +128,13 @@ pub enum RestoreError {
 /// Starts CRIU for a restore ahead of time, before the CRIU images are available. Makes the caller a child
 /// subreaper (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
 pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<PreparedRestore, RestoreError> {
-    set_child_subreaper(true).map_err(|errno| RestoreError::Subreaper(errno.into()))?;
+    set_child_subreaper(true).context("become a child subreaper")?;
     verify::prepare();
     let mut inherit = Vec::new();
     let mut numbers = [None; 3];
     for (stream, number) in stdio.into_iter().zip(&mut numbers) {
         let Some(stream) = stream else { continue };
-        let copy: OwnedFd = stream
-            .try_clone_to_owned()
-            .map_err(|cause| RestoreError::Open { path: PathBuf::from("a stdio pipe"), cause })?;
+        let copy = stream.try_clone_to_owned().context("duplicate a stdio pipe")?;
         *number = Some(copy.as_raw_fd());
         inherit.push(copy);
     }
@@ -150,7 +142,7 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<Pr
     if spec.shares == Some(SharedNamespaces::Processes) {
         // CRIU needs a PID namespace to join, but the shared one does not exist yet. Give it its own as a
         // placeholder; `NamespaceJoiner` joins the real one.
-        let own = open(Path::new("/proc/self/ns/pid"))?;
+        let own = fs::File::open("/proc/self/ns/pid").context("open /proc/self/ns/pid")?;
         pid_namespace = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
         inherit.push(own.into());
     }
@@ -218,11 +210,8 @@ impl PreparedRestore {
         let added_restrictions = admitted.transpose()?.unwrap_or_default();
         clear_parent_death_signals(&self.spec.images)?;
         separate_offsets(&self.spec.images)?;
-        let open = |dir: &Path| {
-            open_detached(dir).map_err(|cause| RestoreError::Open { path: dir.to_owned(), cause })
-        };
-        let images = open(&self.spec.images)?;
-        let logs = open(&self.spec.logs)?;
+        let images = open_detached(&self.spec.images).path_context("open", &self.spec.images)?;
+        let logs = open_detached(&self.spec.logs).path_context("open", &self.spec.logs)?;
         let mut inherited = inherited(&manifest.stdio, self.stdio);
         inherited.extend(self.pid_namespace.take());
         let request = request(&self.spec, inherited, images.as_fd(), logs.as_fd());
@@ -295,8 +284,4 @@ fn request(
         ..CriuOptions::default()
     };
     CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Restore) }
-}
-
-fn open(dir: &Path) -> Result<fs::File, RestoreError> {
-    fs::File::open(dir).map_err(|cause| RestoreError::Open { path: dir.to_owned(), cause })
 }

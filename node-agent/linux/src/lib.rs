@@ -1,8 +1,9 @@
-//! Wrappers for Linux facilities that several crates share: BPF, clocks, atomic file writes, forking,
+//! Wrappers for Linux facilities that several crates share: BPF, clocks, errors, atomic file writes, forking,
 //! `mountinfo` and perf events.
 
 pub mod bpf;
 pub mod clock;
+pub mod error;
 pub mod file;
 pub mod fork;
 pub mod mountinfo;

@@ -24,6 +24,7 @@ use cgroups_rs::cpu::CpuController;
 use cgroups_rs::error::ErrorKind;
 use cgroups_rs::memory::MemController;
 use cgroups_rs::pid::PidController;
+use dray_linux::error::OsError;
 use serde::{Deserialize, Serialize};
 
 pub use control::CgroupError;
@@ -101,11 +102,12 @@ impl Hierarchy {
     /// Converts a `cgroups-rs` error to a [`CgroupError`]. Write errors name the file. For read errors only
     /// the directory is known.
     fn error_mapper(&self) -> impl Fn(cgroups_rs::error::Error) -> CgroupError + '_ {
-        |error| match error.kind() {
-            ErrorKind::WriteFailed(file, _value) => {
-                CgroupError::Write { path: self.dir.join(file), cause: system_error(&error) }
-            }
-            _reading => CgroupError::Read { path: self.dir.clone(), cause: system_error(&error) },
+        |error| {
+            let operation = match error.kind() {
+                ErrorKind::WriteFailed(file, _value) => format!("write {}", self.dir.join(file).display()),
+                _reading => format!("read {}", self.dir.display()),
+            };
+            OsError::new(operation, system_error(&error)).into()
         }
     }
 }

@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, Backlog, ControlMessage, ControlMessageOwned, MsgFlags, Shutdown, SockFlag, SockType,
     UnixAddr, accept4, bind, connect, listen, recv, recvmsg, send, sendmsg, setsockopt, shutdown, socket,
-    sockopt,
+    socketpair, sockopt,
 };
 use nix::sys::time::TimeVal;
 use rustix::fs::{CWD, Mode, OFlags};
@@ -21,6 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::protocol::{MESSAGE_BYTES_MAX, SOCKET_FILE};
+use dray_linux::error::{OsContext, OsError};
 
 /// Maximum number of file descriptors per Unix socket message (the kernel's `SCM_MAX_FD`).
 const FDS_MAX: usize = 253;
@@ -47,6 +48,12 @@ impl Channel {
     /// Wraps a connected socket.
     pub(crate) fn new(fd: OwnedFd) -> Self {
         Self { fd }
+    }
+
+    /// Creates both ends of a connection, for talking to a child process.
+    pub(crate) fn pair() -> Result<(Self, Self), OsError> {
+        let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
+        pair.map(|(one, other)| (Self::new(one), Self::new(other))).context("create a socket pair")
     }
 
     /// Connects to the socket of a container's shim in `run_dir`, waiting at most `timeout` if the shim is

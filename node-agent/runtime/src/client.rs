@@ -24,8 +24,10 @@ use thiserror::Error;
 use crate::channel;
 use crate::id::InstanceId;
 use crate::protocol::{RestoreParams, ShimRequest};
-use crate::shim_binary::{ShimBinary, ShimBinaryError};
-use crate::state::{ShimState, StateError, read_state};
+use crate::rootfs::create_dir;
+use crate::shim_binary::ShimBinary;
+use crate::state::{ShimState, read_state};
+use dray_linux::error::{OsContext, OsError};
 use dray_linux::file::replace_file;
 
 pub use container::{Attachment, Container};
@@ -52,14 +54,8 @@ pub struct Runtime {
 pub enum CreateError {
     #[error("container {instance} already exists")]
     Exists { instance: InstanceId },
-    #[error("failed to create {path}")]
-    Path {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to start the container's shim")]
-    Spawn(#[source] io::Error),
+    #[error(transparent)]
+    Os(#[from] OsError),
     /// The request to the container's shim failed or was rejected.
     #[error(transparent)]
     Request(#[from] RequestError),
@@ -79,7 +75,7 @@ pub enum Adopted {
 pub enum AdoptError {
     /// The container's persisted state is unreadable.
     #[error(transparent)]
-    State(#[from] StateError),
+    State(#[from] OsError),
     /// The container's shim may be alive but does not respond.
     #[error(transparent)]
     Request(#[from] RequestError),
@@ -90,10 +86,7 @@ impl Runtime {
     /// creating both as needed. The parents of `run_dir` must be searchable by all users (preferably mode
     /// 0711). The containers' shims re-exec the current binary, whose `main` must call [`crate::dispatch`]
     /// first.
-    pub fn new(
-        containers_dir: impl Into<PathBuf>,
-        run_dir: impl Into<PathBuf>,
-    ) -> Result<Self, ShimBinaryError> {
+    pub fn new(containers_dir: impl Into<PathBuf>, run_dir: impl Into<PathBuf>) -> Result<Self, OsError> {
         Self::with_shim_binary(containers_dir, run_dir, Path::new("/proc/self/exe"))
     }
 
@@ -103,7 +96,7 @@ impl Runtime {
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
         shim_binary: &Path,
-    ) -> Result<Self, ShimBinaryError> {
+    ) -> Result<Self, OsError> {
         let shim_binary = ShimBinary::open(shim_binary)?;
         Ok(Self { containers_dir: containers_dir.into(), run_dir: run_dir.into(), shim_binary })
     }
@@ -168,7 +161,7 @@ impl Runtime {
     }
 
     /// Reads a container's last persisted state, whether or not its shim is alive. `None` if there is none.
-    pub fn last_state(&self, instance: &InstanceId) -> Result<Option<ShimState>, StateError> {
+    pub fn last_state(&self, instance: &InstanceId) -> Result<Option<ShimState>, OsError> {
         read_state(&self.instance_dir(instance), &self.instance_run_dir(instance))
     }
 
@@ -201,9 +194,9 @@ impl Runtime {
         // A restored init is unprivileged on the host, and must be able to reach the mounts staged under this
         // directory.
         create_dir(&run_dir, 0o711)?;
-        let listener = channel::listen_in(&run_dir).map_err(path_error(&run_dir))?;
-        let spec = serde_json::to_vec(bundle).map_err(|cause| path_error(&dir)(cause.into()))?;
-        replace_file(&dir.join(SPEC_FILE), &spec).map_err(path_error(&dir))?;
+        let listener = channel::listen_in(&run_dir).path_context("create the shim's socket in", &run_dir)?;
+        let spec = serde_json::to_vec(bundle).context("encode the container's spec")?;
+        replace_file(&dir.join(SPEC_FILE), &spec).path_context("write the container's spec in", &dir)?;
         self.spawn_shim(&dir, &run_dir, listener)?;
         let container = Container::new(bundle.instance.clone(), &dir, &run_dir);
         container.request(request)?;
@@ -212,9 +205,9 @@ impl Runtime {
 
     /// Starts a container's shim with the listening socket as its stdin, so clients can connect before the
     /// shim is ready.
-    fn spawn_shim(&self, dir: &Path, run_dir: &Path, listener: OwnedFd) -> Result<(), CreateError> {
+    fn spawn_shim(&self, dir: &Path, run_dir: &Path, listener: OwnedFd) -> Result<(), OsError> {
         let log = dir.join(SHIM_LOG);
-        let stderr = File::create(&log).map_err(path_error(&log))?;
+        let stderr = File::create(&log).path_context("create", &log)?;
         let child = Command::new(format!("/proc/self/fd/{}", self.shim_binary.as_raw_fd()))
             .arg("shim")
             .arg("--instance-dir")
@@ -228,15 +221,6 @@ impl Runtime {
             .spawn();
         // Dropping the handle neither kills nor reaps the shim. `delete` reaps it by pidfd, or the host's
         // init does if the agent exits.
-        child.map(drop).map_err(CreateError::Spawn)
+        child.map(drop).context("start the container's shim")
     }
-}
-
-fn path_error(path: &Path) -> impl FnOnce(io::Error) -> CreateError {
-    let path = path.to_owned();
-    move |cause| CreateError::Path { path, cause }
-}
-
-fn create_dir(dir: &Path, mode: u32) -> Result<(), CreateError> {
-    fs::DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(path_error(dir))
 }

@@ -3,10 +3,10 @@
 //! Nodes are created from outside the container, because `mknod` is not permitted in a user namespace. Only
 //! safe devices are created, and all other mounts of the container are `nodev`.
 
-use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 
+use dray_linux::error::{OsContext, OsError};
 use oci_spec::runtime::{LinuxDevice, LinuxDeviceType};
 use rustix::fs::{AtFlags, FileType, Mode, chmodat, chownat, makedev, mkdirat, mknodat, symlinkat};
 use rustix::process::{Gid, Uid};
@@ -31,12 +31,8 @@ const DIRS: [&str; 3] = ["pts", "shm", "mqueue"];
 /// An error from populating a container's `/dev`.
 #[derive(Debug, Error)]
 pub(crate) enum DeviceError {
-    #[error("failed to create {name}")]
-    Create {
-        name: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
     #[error("unsupported device {0:?}: must be a character or block device under /dev")]
     Unsupported(PathBuf),
 }
@@ -62,10 +58,10 @@ pub(crate) fn populate_dev(
     for name in DIRS {
         let made = mkdirat(dev, name, Mode::from_raw_mode(0o755))
             .and_then(|()| set_owner(dev, Path::new(name), owner, owner));
-        made.map_err(failed(Path::new(name)))?;
+        made.path_context("create", name)?;
     }
     for (name, target) in LINKS {
-        symlinkat(target, dev, name).map_err(failed(Path::new(name)))?;
+        symlinkat(target, dev, name).path_context("create", name)?;
     }
     extra.iter().try_for_each(|device| create_spec_device(dev, device, owner))
 }
@@ -91,8 +87,8 @@ fn create_spec_device(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> 
     };
     for parent in name.ancestors().skip(1).filter(|parent| !parent.as_os_str().is_empty()) {
         match mkdirat(dev, parent, Mode::from_raw_mode(0o755)) {
-            Ok(()) | Err(rustix::io::Errno::EXIST) => {}
-            Err(errno) => return Err(failed(parent)(errno)),
+            Err(rustix::io::Errno::EXIST) => {}
+            made => made.path_context("create", parent)?,
         }
     }
     let node = DeviceNode {
@@ -112,14 +108,9 @@ fn create_node(dev: BorrowedFd<'_>, name: &Path, node: &DeviceNode) -> Result<()
         // Restore the mode bits that the umask cleared.
         .and_then(|()| chmodat(dev, name, mode, AtFlags::empty()))
         .and_then(|()| set_owner(dev, name, node.uid, node.gid));
-    made.map_err(failed(name))
+    Ok(made.path_context("create", name)?)
 }
 
 fn set_owner(dev: BorrowedFd<'_>, name: &Path, uid: u32, gid: u32) -> rustix::io::Result<()> {
     chownat(dev, name, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::SYMLINK_NOFOLLOW)
-}
-
-fn failed(name: &Path) -> impl FnOnce(rustix::io::Errno) -> DeviceError {
-    let name = Path::new("/dev").join(name);
-    move |errno| DeviceError::Create { name, cause: errno.into() }
 }

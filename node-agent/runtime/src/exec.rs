@@ -15,7 +15,6 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pipe::{PipeFlags, pipe_with};
 use serde::{Deserialize, Serialize};
@@ -25,6 +24,7 @@ use crate::channel::Channel;
 use crate::protocol::{Refusal, RequestError};
 use crate::shim_binary::ShimBinary;
 use crate::state::ProcessId;
+use dray_linux::error::{OsContext, OsError};
 
 pub(crate) use helper::run;
 
@@ -83,13 +83,8 @@ pub struct ExecExit {
 #[derive(Debug, Error)]
 pub enum ExecError {
     /// The helper process that runs the command in the container failed to start or did not respond.
-    #[error("failed to {step}")]
-    Helper {
-        /// The operation that failed, as a verb phrase.
-        step: &'static str,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Helper(#[from] OsError),
     /// The request to the container's shim failed.
     #[error(transparent)]
     Request(#[from] RequestError),
@@ -128,23 +123,18 @@ enum HelperEvent {
     Failed { refusal: Refusal },
 }
 
-fn failed(step: &'static str) -> impl Fn(io::Error) -> ExecError {
-    move |cause| ExecError::Helper { step, cause }
-}
-
 impl Exec {
     pub(crate) fn start(program: &ShimBinary, job: ExecJob) -> Result<Self, ExecError> {
-        let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-        let (ours, theirs) = pair.map_err(|errno| failed("create a socket pair")(errno.into()))?;
+        let (control, theirs) = Channel::pair()?;
         let helper = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()))
             .arg("container-exec")
             .current_dir("/")
-            .stdin(Stdio::from(theirs))
+            .stdin(theirs.into_fd())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .map_err(failed("start the exec helper"))?;
-        let mut exec = Self { stdio: None, control: Channel::new(ours), helper };
+            .context("start the exec helper")?;
+        let mut exec = Self { stdio: None, control, helper };
         exec.stdio = Some(exec.send_job(job)?);
         Ok(exec)
     }
@@ -152,25 +142,25 @@ impl Exec {
     fn send_job(&self, job: ExecJob) -> Result<ExecStdio, ExecError> {
         let (ours, theirs) = match job.request.terminal {
             Some(_) => (None, Vec::new()),
-            None => pipes().map(|(ours, theirs)| (Some(ours), theirs)).map_err(failed("create pipes"))?,
+            None => pipes().map(|(ours, theirs)| (Some(ours), theirs)).context("create pipes")?,
         };
         let fds: Vec<BorrowedFd<'_>> = theirs.iter().map(AsFd::as_fd).collect();
         self.control
             .send_with(&HelperRequest::Run { job }, &fds)
-            .map_err(failed("send the command to the exec helper"))?;
+            .context("send the command to the exec helper")?;
         // The container can SIGSTOP the new process before it execs, in which case no reply ever arrives.
         let answered = poll(&mut [PollFd::new(&self.control, PollFlags::IN)], Some(&EXEC_START_TIMEOUT));
-        if answered.map_err(|errno| failed("read the exec helper's reply")(errno.into()))? == 0 {
-            return Err(failed("start the command")(io::ErrorKind::TimedOut.into()));
+        if answered.context("read the exec helper's reply")? == 0 {
+            return Err(OsError::new("start the command", io::ErrorKind::TimedOut).into());
         }
         let (notice, fds) =
-            self.control.receive_with::<HelperEvent>().map_err(failed("read the exec helper's reply"))?;
+            self.control.receive_with::<HelperEvent>().context("read the exec helper's reply")?;
         match (notice, ours, fds.into_iter().next()) {
             (Some(HelperEvent::Started), Some(pipes), _) => Ok(pipes),
             (Some(HelperEvent::Started), None, Some(master)) => Ok(ExecStdio::Terminal { master }),
             (Some(HelperEvent::Failed { refusal }), ..) => Err(refusal.into()),
             (Some(HelperEvent::Started | HelperEvent::Exited { .. }) | None, ..) => {
-                Err(failed("read the exec helper's reply")(io::ErrorKind::UnexpectedEof.into()))
+                Err(OsError::new("read the exec helper's reply", io::ErrorKind::UnexpectedEof).into())
             }
         }
     }
@@ -183,7 +173,7 @@ impl Exec {
 
     /// Sends a signal to the command.
     pub fn signal(&self, signal: i32) -> Result<(), ExecError> {
-        self.control.send(&HelperRequest::Signal { signal }).map_err(failed("send a signal"))
+        Ok(self.control.send(&HelperRequest::Signal { signal }).context("send a signal")?)
     }
 
     /// Waits for the command to exit. Output may still be buffered in the pipes.
@@ -191,8 +181,8 @@ impl Exec {
     /// # Errors
     /// Fails if the exec helper was killed.
     pub fn wait(&mut self) -> Result<ExecExit, ExecError> {
-        let lost = failed("wait for the command");
-        match self.control.receive::<HelperEvent>().map_err(&lost)? {
+        let lost = |cause: io::Error| ExecError::from(OsError::new("wait for the command", cause));
+        match self.control.receive::<HelperEvent>().map_err(lost)? {
             Some(HelperEvent::Exited { exit }) => Ok(exit),
             Some(HelperEvent::Failed { refusal }) => Err(refusal.into()),
             Some(HelperEvent::Started) | None => Err(lost(io::ErrorKind::UnexpectedEof.into())),

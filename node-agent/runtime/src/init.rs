@@ -17,6 +17,7 @@
 mod assemble;
 mod paths;
 
+use std::convert::Infallible;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -28,21 +29,18 @@ use nix::unistd::{
     Gid, Uid, dup2_stderr, dup2_stdin, dup2_stdout, setgroups, sethostname, setresgid, setresuid, setsid,
 };
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 
 use crate::bundle::{Bundle, ContainerRole};
-use crate::cgroup::{CgroupError, CgroupJoiner};
+use crate::cgroup::CgroupJoiner;
 use crate::channel::Channel;
-use crate::process::{LaunchError, ResolvedCommand};
+use crate::process::ResolvedCommand;
 use crate::protocol::Refusal;
 use crate::rootfs::{MountStep, MountSteps, Rootfs};
 use crate::state::ExternalMount;
 use crate::sys::{close_all_but, default_signal_actions};
 use crate::terminal::{TerminalSize, open_terminal};
-use container_checkpoint::chain;
+use dray_linux::error::OsContext;
 use dray_linux::fork::exit_now;
-
-use assemble::AssembleError;
 
 /// A message from a container's shim to the container's init process.
 #[derive(Debug, Serialize, Deserialize)]
@@ -77,108 +75,82 @@ pub(crate) struct Init<'a> {
     pub stderr: OwnedFd,
 }
 
-/// An error that prevents a container's init process from executing the container's command.
-#[derive(Debug, Error)]
-enum InitError {
-    #[error("failed to communicate with the container's shim")]
-    Channel(#[source] io::Error),
-    #[error("the container's shim exited before the container started")]
-    Orphaned,
-    #[error("failed to {step}")]
-    Step {
-        step: &'static str,
-        #[source]
-        cause: io::Error,
-    },
-    #[error(transparent)]
-    Cgroup(#[from] CgroupError),
-    #[error(transparent)]
-    Assemble(#[from] AssembleError),
-    #[error(transparent)]
-    Program(#[from] LaunchError),
-    #[error("the OCI spec has no process")]
-    NoProcess,
-}
-
 impl Init<'_> {
     /// Joins the cgroup through `entry` and execs the container's command. Exits on failure.
     pub(crate) fn run(self, entry: CgroupJoiner) -> ! {
-        let error = match self.prepare(entry) {
-            Ok(program) => {
-                match self.wait_for_start().and_then(|()| program.map_or_else(|| self.resolve_program(), Ok))
-                {
-                    Ok(program) => program.execute().into(),
-                    Err(error) => error,
-                }
-            }
-            Err(error) => error,
-        };
-        let refusal = error.refusal();
-        let code = match &refusal {
-            Refusal::Program { code, .. } => *code,
-            Refusal::Phase { .. } | Refusal::Failed { .. } => 125,
-        };
+        let Err(refusal) = self.execute(entry);
+        let code = refusal.exit_code();
         // Ignore send errors: the shim may have exited.
         let _sent = self.channel.send(&InitReport::Failed { refusal });
         exit_now(code)
     }
 
+    fn execute(&self, entry: CgroupJoiner) -> Result<Infallible, Refusal> {
+        let program = self.prepare(entry)?;
+        self.wait_for_start()?;
+        Ok(program.map_or_else(|| self.resolve_program(), Ok)?.execute()?)
+    }
+
     /// Sets up the container and resolves its command. Returns `None` for the main container of a
     /// multi-container task, whose command is resolved at start because an init container may provide it.
-    fn prepare(&self, entry: CgroupJoiner) -> Result<Option<ResolvedCommand>, InitError> {
-        become_session_leader()
-            .map_err(|errno| InitError::Step { step: "start a session", cause: errno.into() })?;
+    fn prepare(&self, entry: CgroupJoiner) -> Result<Option<ResolvedCommand>, Refusal> {
+        become_session_leader().context("start a session")?;
         // Join the cgroup first, so that setup is charged to the container and the cgroup namespace is rooted
         // there.
         entry.join()?;
         let mut needed = vec![self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()];
         needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
-        close_all_but(&needed).map_err(step("close inherited file descriptors"))?;
+        close_all_but(&needed).context("close inherited file descriptors")?;
         let rootfs = self.receive_rootfs()?;
-        become_root(self.bundle).map_err(step("switch to root in the user namespace"))?;
+        become_root(self.bundle).context("switch to root in the user namespace")?;
         let masked = assemble::assemble(self.bundle, rootfs)?;
         if let Some(name) = self.bundle.spec.hostname() {
-            sethostname(name).map_err(|errno| step("set the hostname")(errno.into()))?;
+            sethostname(name).context("set the hostname")?;
         }
-        unshare(CloneFlags::CLONE_NEWCGROUP)
-            .map_err(|errno| step("create a cgroup namespace")(errno.into()))?;
-        self.connect_stdio().map_err(step("set up stdio"))?;
+        unshare(CloneFlags::CLONE_NEWCGROUP).context("create a cgroup namespace")?;
+        self.connect_stdio().context("set up stdio")?;
         let master = self.bundle.has_terminal().then(connect_terminal);
-        let master = master.transpose().map_err(step("allocate a terminal"))?;
+        let master = master.transpose().context("allocate a terminal")?;
         let program =
             (self.bundle.role != ContainerRole::Main).then(|| self.resolve_program()).transpose()?;
         self.channel
             .send_with(&InitReport::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
-            .map_err(InitError::Channel)?;
+            .context("report to the container's shim")?;
         Ok(program)
     }
 
-    fn resolve_program(&self) -> Result<ResolvedCommand, InitError> {
-        let process = self.bundle.spec.process().as_ref().ok_or(InitError::NoProcess)?;
+    fn resolve_program(&self) -> Result<ResolvedCommand, Refusal> {
+        let process = self
+            .bundle
+            .spec
+            .process()
+            .as_ref()
+            .ok_or_else(|| Refusal::bad_workload("the OCI spec has no process"))?;
         let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
         let program = ResolvedCommand::resolve(process, self.bundle.user.as_deref(), seccomp)?;
         if self.bundle.has_terminal() {
             std::os::unix::fs::fchown(io::stdin(), Some(program.uid()), None)
-                .map_err(step("change the terminal's owner to the container's user"))?;
+                .context("change the terminal's owner to the container's user")?;
         }
         Ok(program)
     }
 
-    fn receive_rootfs(&self) -> Result<Rootfs, InitError> {
-        let (cue, fds) = self.channel.receive_with::<InitCommand>().map_err(InitError::Channel)?;
+    fn receive_rootfs(&self) -> Result<Rootfs, Refusal> {
+        let (cue, fds) =
+            self.channel.receive_with::<InitCommand>().context("read from the container's shim")?;
         let mut fds = fds.into_iter();
         match (cue, fds.next(), fds.next()) {
             (Some(InitCommand::Assemble { steps }), Some(root), Some(empty)) => {
                 Ok(Rootfs { root, empty, submounts: MountSteps { steps, mounts: fds.collect() } })
             }
-            _anything_else => Err(InitError::Orphaned),
+            _anything_else => Err(orphaned()),
         }
     }
 
-    fn wait_for_start(&self) -> Result<(), InitError> {
-        match self.channel.receive::<InitCommand>().map_err(InitError::Channel)? {
+    fn wait_for_start(&self) -> Result<(), Refusal> {
+        match self.channel.receive::<InitCommand>().context("read from the container's shim")? {
             Some(InitCommand::Go) => Ok(()),
-            Some(InitCommand::Assemble { .. }) | None => Err(InitError::Orphaned),
+            Some(InitCommand::Assemble { .. }) | None => Err(orphaned()),
         }
     }
 
@@ -225,22 +197,6 @@ fn become_root(bundle: &Bundle) -> io::Result<()> {
     Ok(())
 }
 
-fn step(step: &'static str) -> impl FnOnce(io::Error) -> InitError {
-    move |cause| InitError::Step { step, cause }
-}
-
-impl InitError {
-    fn refusal(&self) -> Refusal {
-        let message = chain(self);
-        let code = match self {
-            Self::Program(error) => error.exit_code(),
-            Self::Assemble(error) => error.is_caused_by_image().then_some(125),
-            Self::NoProcess => Some(125),
-            Self::Channel(_) | Self::Orphaned | Self::Cgroup(_) | Self::Step { .. } => None,
-        };
-        match code {
-            Some(code) => Refusal::Program { message, code },
-            None => Refusal::Failed { message },
-        }
-    }
+fn orphaned() -> Refusal {
+    Refusal::Failed { message: "the container's shim exited before the container started".to_owned() }
 }

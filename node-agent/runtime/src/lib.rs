@@ -65,14 +65,12 @@ pub use removal::remove_tree;
 pub use security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
 pub use shim::attached::AttachPacket;
 pub use shim::log::log_files;
-pub use shim_binary::ShimBinaryError;
 pub use spec::{
     SpecError, SpecOverrides, bind_exclusive, bind_shared, build_spec, open_files, scratch_tmpfs,
     shared_memory,
 };
 pub use state::{
-    ContainerExit, ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook, STATE_FILE,
-    ShimState, StateError,
+    ContainerExit, ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook, STATE_FILE, ShimState,
 };
 pub use sys::{limit_malloc_arenas, trim_heap};
 pub use terminal::TerminalSize;

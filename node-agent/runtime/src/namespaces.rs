@@ -3,37 +3,17 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 use rustix::process::{WaitId, WaitIdOptions, waitid};
-use thiserror::Error;
 
 use crate::bundle::IdMap;
 use crate::sys::send_signal;
+use dray_linux::error::{OsContext, OsError};
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
-
-/// An error from creating or mapping a user namespace.
-#[derive(Debug, Error)]
-pub(crate) enum NamespaceError {
-    #[error("failed to create a user namespace")]
-    Clone(#[source] io::Error),
-    #[error("failed to write {path}")]
-    Map {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to open {path}")]
-    Open {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-}
 
 /// The `CLONE_NEW*` flags of a container's init.
 ///
@@ -61,20 +41,20 @@ pub(crate) fn ensure_mount_namespace() -> io::Result<()> {
 
 /// Writes the UID and GID maps of `pid`'s new user namespace and opens that namespace. Requires root in the
 /// parent namespace.
-pub(crate) fn map_ids(pid: i32, idmap: IdMap) -> Result<OwnedFd, NamespaceError> {
+pub(crate) fn map_ids(pid: i32, idmap: IdMap) -> Result<OwnedFd, OsError> {
     let line = |[inside, outside, count]: [u32; 3]| format!("{inside} {outside} {count}\n");
     let lines: String = idmap.extents().into_iter().map(line).collect();
     for file in ["uid_map", "gid_map"] {
-        let path = PathBuf::from(format!("/proc/{pid}/{file}"));
-        fs::write(&path, &lines).map_err(|cause| NamespaceError::Map { path, cause })?;
+        let path = format!("/proc/{pid}/{file}");
+        fs::write(&path, &lines).path_context("write", &path)?;
     }
     open_user_namespace(pid)
 }
 
 /// Opens the user namespace of a process.
-pub(crate) fn open_user_namespace(pid: i32) -> Result<OwnedFd, NamespaceError> {
-    let path = PathBuf::from(format!("/proc/{pid}/ns/user"));
-    fs::File::open(&path).map(OwnedFd::from).map_err(|cause| NamespaceError::Open { path, cause })
+pub(crate) fn open_user_namespace(pid: i32) -> Result<OwnedFd, OsError> {
+    let path = format!("/proc/{pid}/ns/user");
+    fs::File::open(&path).map(OwnedFd::from).path_context("open", &path)
 }
 
 /// A user namespace with a given UID and GID map, used to create idmapped mounts (`MOUNT_ATTR_IDMAP`) for a
@@ -100,9 +80,9 @@ impl AsFd for IdmapNamespace {
 
 impl IdmapNamespace {
     /// Creates a user namespace with the mapping `idmap`.
-    pub(crate) fn new(idmap: IdMap) -> Result<Self, NamespaceError> {
+    pub(crate) fn new(idmap: IdMap) -> Result<Self, OsError> {
         let options = CloneOptions { flags: u64::from(libc::CLONE_NEWUSER.cast_unsigned()), cgroup: None };
-        let (pid, holder) = match clone3(&options).map_err(NamespaceError::Clone)? {
+        let (pid, holder) = match clone3(&options).context("create a user namespace")? {
             Forked::Parent(pid, pidfd) => (pid, NamespaceHolder(pidfd)),
             Forked::Child => wait_to_be_killed(),
         };

@@ -1,7 +1,6 @@
 //! Mounts a container's overlayfs root: read-only image layers with one writable directory on top.
 
 use std::env::set_current_dir;
-use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 
@@ -16,6 +15,7 @@ use rustix::mount::{
 use thiserror::Error;
 
 use crate::namespaces::ensure_mount_namespace;
+use dray_linux::error::{OsContext, OsError};
 
 /// Overlayfs options that keep an upper directory valid on another node with the same image layers. Nothing
 /// in it may depend on inode numbers, file handles or data left in a lower layer. A renamed directory of the
@@ -51,20 +51,8 @@ pub(crate) enum OverlayError {
     NoLayers,
     #[error("mounting an image with {0} layers requires Linux 6.7 or later")]
     TooManyLayers(usize),
-    #[error("failed to mount the overlayfs root (step: {step})")]
-    Mount {
-        step: &'static str,
-        #[source]
-        cause: io::Error,
-    },
-}
-
-fn step(step: &'static str) -> impl FnOnce(io::Error) -> OverlayError {
-    move |cause| OverlayError::Mount { step, cause }
-}
-
-fn failed(step: &'static str) -> impl FnOnce(Errno) -> OverlayError {
-    move |errno| OverlayError::Mount { step, cause: errno.into() }
+    #[error("failed to mount the overlayfs root")]
+    Mount(#[from] OsError),
 }
 
 impl Layer {
@@ -80,7 +68,7 @@ impl Overlay {
             return Err(OverlayError::NoLayers);
         }
         match self.mount_with(Self::add_layers_individually) {
-            Err(OverlayError::Mount { cause, .. }) if cause.raw_os_error() == Some(libc::EINVAL) => {
+            Err(OverlayError::Mount(error)) if error.cause.raw_os_error() == Some(libc::EINVAL) => {
                 self.mount_on_older_kernel()
             }
             mounted => mounted,
@@ -93,10 +81,10 @@ impl Overlay {
     /// The layers are temporarily attached over their own directories in a private mount namespace. The
     /// overlay keeps its own clones of those mounts.
     fn mount_on_older_kernel(&self) -> Result<OwnedFd, OverlayError> {
-        ensure_mount_namespace().map_err(step("create a mount namespace"))?;
+        ensure_mount_namespace().context("create a mount namespace")?;
         let all = || self.layers.iter().chain([&self.writable]);
-        let attached = all().try_for_each(Layer::attach).map_err(failed("attach the layers"));
-        let mounted = attached.and_then(|()| self.mount_with(Self::add_layers_joined));
+        let attached = all().try_for_each(Layer::attach).context("attach the layers");
+        let mounted = attached.map_err(Into::into).and_then(|()| self.mount_with(Self::add_layers_joined));
         // Detach even after an error, so no other code sees the directories with the container's IDs.
         // Unmounting a layer that was never attached fails harmlessly.
         for layer in all() {
@@ -109,23 +97,23 @@ impl Overlay {
         &self,
         name_layers: impl FnOnce(&Self, &OwnedFd) -> Result<(), OverlayError>,
     ) -> Result<OwnedFd, OverlayError> {
-        let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed("fsopen"))?;
+        let context =
+            fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).context("open the filesystem context (fsopen)")?;
         // Use paths relative to /proc/self/fd: they are short, and they can refer to detached mounts.
-        set_current_dir("/proc/self/fd").map_err(step("chdir to /proc/self/fd"))?;
+        set_current_dir("/proc/self/fd").context("chdir to /proc/self/fd")?;
         let made = name_layers(self, &context).and_then(|()| self.create(&context));
-        set_current_dir("/").map_err(step("chdir to /"))?;
+        set_current_dir("/").context("chdir to /")?;
         made?;
-        fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)
-            .map_err(failed("fsmount"))
+        let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV);
+        Ok(mount.context("create the mount (fsmount)")?)
     }
 
     /// Adds each overlayfs layer with its own `lowerdir+` option (Linux 6.7). The kernel expects the highest
     /// layer first.
     fn add_layers_individually(&self, context: &OwnedFd) -> Result<(), OverlayError> {
-        self.layers.iter().rev().try_for_each(|layer| {
-            fsconfig_set_string(context, "lowerdir+", layer.mount.as_raw_fd().to_string())
-                .map_err(failed("add a layer"))
-        })
+        let add =
+            |layer: &Layer| fsconfig_set_string(context, "lowerdir+", layer.mount.as_raw_fd().to_string());
+        Ok(self.layers.iter().rev().try_for_each(add).context("add a layer")?)
     }
 
     /// Adds all overlayfs layers in a single `lowerdir` option.
@@ -136,19 +124,19 @@ impl Overlay {
         if names.len() > OPTION_BYTES_MAX {
             return Err(OverlayError::TooManyLayers(self.layers.len()));
         }
-        fsconfig_set_string(context, "lowerdir", names).map_err(failed("set the layers"))
+        Ok(fsconfig_set_string(context, "lowerdir", names).context("set the layers")?)
     }
 
     fn create(&self, context: &OwnedFd) -> Result<(), OverlayError> {
         let writable = self.writable.mount.as_raw_fd();
         let set =
-            |key: &'static str, value: &str| fsconfig_set_string(context, key, value).map_err(failed(key));
+            |key, value: &str| fsconfig_set_string(context, key, value).context(format_args!("set {key}"));
         set("upperdir", &format!("{writable}/upper"))?;
         set("workdir", &format!("{writable}/work"))?;
         PORTABLE_OPTIONS.into_iter().try_for_each(|(key, value)| set(key, value))?;
         // With an idmap, host root is unmapped in the upper directory. Mount as the container's root, or the
         // kernel cannot create the work directory and silently makes the mount read-only.
-        as_owner(self.owner, || fsconfig_create(context)).map_err(failed("create the superblock"))
+        Ok(as_owner(self.owner, || fsconfig_create(context)).context("create the superblock")?)
     }
 }
 

@@ -9,16 +9,20 @@ mod command;
 mod privileges;
 mod user;
 
+use std::convert::Infallible;
 use std::ffi::CString;
 use std::io;
 
 use caps::{Capability, CapsHashSet};
 use nix::unistd::{Gid, Uid, chdir, execve, setgroups, setresgid, setresuid};
-use oci_spec::runtime::{LinuxSeccomp, Process};
+use oci_spec::runtime::{LinuxSeccomp, PosixRlimit, Process};
 use rustix::io::Errno;
 use thiserror::Error;
 
+use crate::protocol::{Refusal, SETUP_FAILED};
 use crate::security::{SeccompError, SeccompFilters};
+use container_checkpoint::chain;
+use dray_linux::error::{OsContext, OsError};
 
 pub use command::command_candidates;
 pub(crate) use command::{CommandError, c_strings};
@@ -35,41 +39,26 @@ pub(crate) enum LaunchError {
     Command(#[from] CommandError),
     #[error(transparent)]
     Seccomp(#[from] SeccompError),
-    #[error("failed to change to working directory {path}")]
-    Directory {
-        path: String,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to {step}")]
-    Privileges {
-        step: &'static str,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to set rlimit {limit}")]
-    Limit {
-        limit: String,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to execute {path}")]
-    Execute {
-        path: String,
-        #[source]
-        cause: io::Error,
-    },
+    /// The workload's working directory or rlimits can't be applied.
+    #[error(transparent)]
+    Setting(OsError),
+    #[error(transparent)]
+    Execute(OsError),
+    #[error(transparent)]
+    Privileges(#[from] OsError),
 }
 
-impl LaunchError {
-    /// Returns the shell-style exit code if the workload or its container image caused the error.
-    pub(crate) fn exit_code(&self) -> Option<i32> {
-        match self {
-            Self::Command(error) => Some(error.exit_code()),
-            Self::Execute { .. } => Some(126),
-            Self::User(_) | Self::Directory { .. } | Self::Limit { .. } => Some(125),
-            Self::Seccomp(_) | Self::Privileges { .. } => None,
-        }
+/// Attaches a shell-style exit code if the workload or its container image caused the error.
+impl From<LaunchError> for Refusal {
+    fn from(error: LaunchError) -> Self {
+        let message = chain(&error);
+        let code = match error {
+            LaunchError::Command(error) => error.exit_code(),
+            LaunchError::Execute(_) => 126,
+            LaunchError::User(_) | LaunchError::Setting(_) => SETUP_FAILED,
+            LaunchError::Seccomp(_) | LaunchError::Privileges(_) => return Self::Failed { message },
+        };
+        Self::Program { message, code }
     }
 }
 
@@ -82,7 +71,7 @@ pub(crate) struct ResolvedCommand {
     directory: String,
     identity: Identity,
     capabilities: privileges::CapabilitySets,
-    rlimits: Vec<privileges::Rlimit>,
+    rlimits: Vec<PosixRlimit>,
     no_new_privileges: bool,
     umask: Option<u32>,
     seccomp: SeccompFilters,
@@ -113,7 +102,7 @@ impl ResolvedCommand {
             env: c_strings("environment variable", &env)?,
             directory,
             capabilities: privileges::CapabilitySets::from_spec(process.capabilities().as_ref()),
-            rlimits: privileges::rlimits(process.rlimits().as_deref().unwrap_or_default())?,
+            rlimits: process.rlimits().clone().unwrap_or_default(),
             no_new_privileges: process.no_new_privileges().unwrap_or(false),
             umask: process.user().umask(),
             seccomp: seccomp.map(SeccompFilters::compile).transpose()?.unwrap_or_default(),
@@ -127,36 +116,31 @@ impl ResolvedCommand {
     }
 
     /// Drops privileges and execs the command. Returns only on failure.
-    pub(crate) fn execute(&self) -> LaunchError {
-        match self.drop_privileges() {
-            Ok(()) => match execve(&self.path, &self.args, &self.env) {
-                Err(errno) => self.cannot_execute(errno),
-            },
-            Err(error) => error,
-        }
+    pub(crate) fn execute(&self) -> Result<Infallible, LaunchError> {
+        self.drop_privileges()?;
+        execve(&self.path, &self.args, &self.env).map_err(|errno| self.cannot_execute(errno))
     }
 
     /// Drops privileges in a fixed order. Rlimits and the bounding set require root. The user changes before
     /// the other capability sets are applied, because a UID change clears them. Without no-new-privileges,
     /// installing seccomp requires `CAP_SYS_ADMIN`, so it happens before capabilities are dropped.
     fn drop_privileges(&self) -> Result<(), LaunchError> {
-        privileges::apply_rlimits(&self.rlimits)?;
-        let step = |step| move |cause: io::Error| LaunchError::Privileges { step, cause };
+        self.rlimits.iter().try_for_each(privileges::apply_rlimit).map_err(LaunchError::Setting)?;
         if !self.no_new_privileges {
             self.seccomp.install()?;
         }
-        self.capabilities.drop_bounding().map_err(step("drop capabilities from the bounding set"))?;
-        self.become_user().map_err(step("change user and groups"))?;
-        self.capabilities.apply_non_bounding().map_err(step("set capabilities"))?;
+        self.capabilities.drop_bounding().context("drop capabilities from the bounding set")?;
+        self.become_user().context("change user and groups")?;
+        self.capabilities.apply_non_bounding().context("set capabilities")?;
         // Change directory after switching users, so that access is checked for the container's user.
         enter_directory(&self.directory)
-            .map_err(|cause| LaunchError::Directory { path: self.directory.clone(), cause })?;
+            .path_context("change to working directory", &self.directory)
+            .map_err(LaunchError::Setting)?;
         if let Some(bits) = self.umask {
             nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(bits));
         }
         if self.no_new_privileges {
-            nix::sys::prctl::set_no_new_privs()
-                .map_err(|errno| step("set no-new-privileges")(errno.into()))?;
+            nix::sys::prctl::set_no_new_privs().context("set no-new-privileges")?;
             self.seccomp.install()?;
         }
         Ok(())
@@ -179,7 +163,7 @@ impl ResolvedCommand {
         match errno {
             // The file existed at lookup, so its interpreter must be missing.
             nix::Error::ENOENT => CommandError::Interpreter { path }.into(),
-            errno => LaunchError::Execute { path, cause: errno.into() },
+            errno => LaunchError::Execute(OsError::new(format!("execute {path}"), errno)),
         }
     }
 }

@@ -9,18 +9,23 @@ use std::io;
 use std::path::PathBuf;
 use thiserror::Error;
 
+use container_checkpoint::chain;
 use container_checkpoint::dump::CriuLogLevel;
 use container_checkpoint::restore::TcpRestoreMode;
 use container_checkpoint::verify::VerifyMode;
 use serde::{Deserialize, Serialize};
 
 use crate::state::{ContainerExit, RestoreHook, ShimState};
+use dray_linux::error::OsError;
 
 /// File name of the Unix socket of a container's shim, in the container's runtime directory.
 pub(crate) const SOCKET_FILE: &str = "shim.sock";
 
 /// Maximum size of a JSON message between the agent and a container's shim.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+/// The exit code of a container that failed before its command was executed, as in Docker.
+pub(crate) const SETUP_FAILED: i32 = 125;
 
 /// A request from the node agent to a container's shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +140,33 @@ pub enum Refusal {
         /// The error and its causes.
         message: String,
     },
+}
+
+impl Refusal {
+    pub(crate) fn phase(request: &str, reason: impl Into<String>) -> Self {
+        Self::Phase { request: request.to_owned(), reason: reason.into() }
+    }
+
+    /// Blames the workload or its container image for a container that can't be set up.
+    pub(crate) fn bad_workload(message: impl Into<String>) -> Self {
+        Self::Program { message: message.into(), code: SETUP_FAILED }
+    }
+
+    /// The exit code to record for a container that this error kept from starting.
+    pub(crate) fn exit_code(&self) -> i32 {
+        if let Self::Program { code, .. } = self { *code } else { SETUP_FAILED }
+    }
+}
+
+impl From<OsError> for Refusal {
+    fn from(error: OsError) -> Self {
+        refused(error)
+    }
+}
+
+/// Reports an error on the node, with its causes, to the agent.
+pub(crate) fn refused(error: impl std::error::Error) -> Refusal {
+    Refusal::Failed { message: chain(&error) }
 }
 
 /// An event that a container's shim sends to its subscribers.

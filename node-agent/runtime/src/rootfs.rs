@@ -24,10 +24,11 @@ use crate::bundle::Bundle;
 use crate::cgroup::{Cgroup, Controller, Hierarchy};
 use crate::devices::{DeviceError, populate_dev};
 use crate::mounts::{BindOptions, KernelFs, MountKind, MountPlan, MountPlanError, plan_mounts};
-use crate::namespaces::{IdmapNamespace, NamespaceError};
+use crate::namespaces::IdmapNamespace;
 use crate::overlay::{Layer, Overlay, OverlayError};
 use crate::state::MountBacking;
 use crate::sys::{MountAttr, MountDepth, mount_setattr};
+use dray_linux::error::{OsContext, OsError};
 
 /// An error from preparing a container's mounts.
 #[derive(Debug, Error)]
@@ -35,22 +36,9 @@ pub(crate) enum RootfsError {
     #[error(transparent)]
     Plan(#[from] MountPlanError),
     #[error(transparent)]
-    Namespace(#[from] NamespaceError),
+    Os(#[from] OsError),
     #[error("failed to populate /dev")]
     Devices(#[from] DeviceError),
-    #[error("failed to create {path}")]
-    Create {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to {what} {path}")]
-    Mount {
-        what: &'static str,
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
     #[error(transparent)]
     Overlay(#[from] OverlayError),
 }
@@ -204,18 +192,17 @@ pub(crate) fn open_upper(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
 
 /// Creates a detached bind mount of `path`.
 fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, RootfsError> {
-    let failed = |what| move |cause: io::Error| RootfsError::Mount { what, path: path.to_owned(), cause };
     let depth = if options.recursive { OpenTreeFlags::AT_RECURSIVE } else { OpenTreeFlags::empty() };
     let resolve = if options.no_symlinks { ResolveFlags::NO_SYMLINKS } else { ResolveFlags::empty() };
     let source = openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve);
-    let source = source.map_err(io::Error::from).map_err(failed("open"))?;
+    let source = source.path_context("open", path)?;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH
         | depth;
-    let mount = open_tree(source, "", flags).map_err(io::Error::from).map_err(failed("open"))?;
+    let mount = open_tree(source, "", flags).path_context("open", path)?;
     mount_setattr(mount.as_fd(), MountAttr { propagation: libc::MS_PRIVATE, ..attr }, MountDepth::Tree)
-        .map_err(failed("set mount attributes on"))?;
+        .path_context("set mount attributes on", path)?;
     Ok(mount)
 }
 
@@ -252,11 +239,7 @@ fn tmpfs(
         fsconfig_create(&context)?;
         fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attribute_flags(attributes))
     };
-    make().map_err(|errno: Errno| RootfsError::Mount {
-        what: "create a tmpfs for",
-        path: destination.to_owned(),
-        cause: errno.into(),
-    })
+    Ok(make().path_context("create a tmpfs for", destination)?)
 }
 
 /// Sets filesystem-specific mount options. `uid` and `gid` are container IDs, so they are shifted by `base`
@@ -316,13 +299,10 @@ fn cgroup_mounts(
     let directory = tmpfs(&plan.destination, &data, NOSUID_NODEV_NOEXEC, owner)?;
     for (_, name) in &named {
         let made = mkdirat(&directory, *name, Mode::from_raw_mode(0o555));
-        made.map_err(|errno| RootfsError::Create { path: plan.destination.join(name), cause: errno.into() })?;
+        made.path_context("create", plan.destination.join(name))?;
     }
-    set_read_only(directory.as_fd(), MountDepth::One).map_err(|cause| RootfsError::Mount {
-        what: "set the read-only flag on",
-        path: plan.destination.clone(),
-        cause,
-    })?;
+    set_read_only(directory.as_fd(), MountDepth::One)
+        .path_context("set the read-only flag on", &plan.destination)?;
     push(plan.destination.clone(), directory);
     for (hierarchy, name) in named {
         push(plan.destination.join(name), bind(&hierarchy.dir, BindOptions::default(), attr)?);
@@ -330,7 +310,7 @@ fn cgroup_mounts(
     Ok(())
 }
 
-fn create_dir(path: &Path, mode: u32) -> Result<(), RootfsError> {
-    let made = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    made.map_err(|cause| RootfsError::Create { path: path.to_owned(), cause })
+/// Creates a directory and its missing parents with the permissions `mode`.
+pub(crate) fn create_dir(path: &Path, mode: u32) -> Result<(), OsError> {
+    fs::DirBuilder::new().recursive(true).mode(mode).create(path).path_context("create", path)
 }

@@ -36,6 +36,7 @@ use crate::channel::{Channel, accept};
 use crate::protocol::{ShimEvent, ShimReply};
 use crate::state::{ContainerPhase, ProcessId, ShimState, write_state};
 use create::StartGate;
+use dray_linux::error::{OsContext, OsError};
 use output::ContainerIo;
 use paging::Paging;
 use restore::PendingRestore;
@@ -49,18 +50,8 @@ const PEERS_MAX: usize = 32;
 pub(crate) enum ShimError {
     #[error("usage: shim --instance-dir DIR --run-dir DIR, with a listening socket as standard input")]
     Usage,
-    #[error("failed to read {path}")]
-    Spec {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to {step}")]
-    Step {
-        step: &'static str,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
 }
 
 /// The in-memory state of the event loop of the shim (a container's parent process).
@@ -129,23 +120,18 @@ fn log_error(what: &str, error: &dyn std::error::Error) {
     let _written = writeln!(io::stderr(), "shim: {what}: {}", chain(error));
 }
 
-fn failed(step: &'static str) -> impl FnOnce(io::Error) -> ShimError {
-    move |cause| ShimError::Step { step, cause }
-}
-
 impl Shim {
     fn new(args: &[String]) -> Result<Self, ShimError> {
         let [a, dir, b, run_dir] = args else { return Err(ShimError::Usage) };
         if a != "--instance-dir" || b != "--run-dir" {
             return Err(ShimError::Usage);
         }
-        let listener = detach().map_err(failed("detach from the agent"))?;
+        let listener = detach().context("detach from the agent")?;
         raise_nofile_limit();
         let mut bundle = read_spec(Path::new(dir))?;
-        bundle.load_secret_env().map_err(failed("read the secret environment variables"))?;
+        bundle.load_secret_env().context("read the secret environment variables")?;
         let own = i32::try_from(std::process::id()).ok().and_then(ProcessId::of);
-        let own =
-            own.ok_or_else(|| failed("find the shim process in /proc")(io::ErrorKind::NotFound.into()))?;
+        let own = own.ok_or(io::ErrorKind::NotFound).context("find the shim process in /proc")?;
         let mut shim = Self {
             dir: dir.into(),
             run_dir: run_dir.into(),
@@ -154,8 +140,8 @@ impl Shim {
             listener,
             peers: Vec::new(),
             subscribers: Vec::new(),
-            lease: Timer::new().map_err(failed("create a timer"))?,
-            sync: Timer::new().map_err(failed("create a timer"))?,
+            lease: Timer::new().context("create a timer")?,
+            sync: Timer::new().context("create a timer")?,
             unsynced: false,
             init: None,
             gate: None,
@@ -193,7 +179,7 @@ impl Shim {
     /// Runs one iteration of the shim's event loop. Also called while CRIU waits in a restore hook, so that
     /// the shim keeps serving requests.
     fn poll_once(&mut self) -> Result<(), ShimError> {
-        let ready = self.wait().map_err(failed("wait for events"))?;
+        let ready = self.wait().context("wait for events")?;
         // Handle the highest index first, because handling a connection may remove it from its list.
         for ready in ready.into_iter().rev() {
             self.handle(ready);
@@ -312,8 +298,7 @@ fn raise_nofile_limit() {
     }
 }
 
-fn read_spec(dir: &Path) -> Result<Bundle, ShimError> {
+fn read_spec(dir: &Path) -> Result<Bundle, OsError> {
     let path = dir.join(SPEC_FILE);
-    let parse = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(io::Error::from);
-    fs::read(&path).and_then(parse).map_err(|cause| ShimError::Spec { path, cause })
+    serde_json::from_slice(&fs::read(&path).path_context("read", &path)?).path_context("parse", &path)
 }

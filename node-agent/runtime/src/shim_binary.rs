@@ -5,13 +5,13 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{OpenTreeFlags, open_tree};
-use thiserror::Error;
 
 use crate::sys::{MountAttr, MountDepth, mount_setattr};
+use dray_linux::error::{OsContext, OsError};
 
 /// An open descriptor of the shim binary, unaffected by later changes to its path.
 #[derive(Debug)]
@@ -19,25 +19,12 @@ pub(crate) struct ShimBinary {
     fd: OwnedFd,
 }
 
-/// An error from opening the shim binary.
-#[derive(Debug, Error)]
-#[error("failed to open shim binary {path}")]
-pub struct ShimBinaryError {
-    path: PathBuf,
-    #[source]
-    cause: io::Error,
-}
-
 impl ShimBinary {
     /// Opens `path` through a private read-only mount, or directly if mounting is not permitted.
-    pub(crate) fn open(path: &Path) -> Result<Self, ShimBinaryError> {
-        let plain = || rustix::fs::openat(CWD, path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
-        match read_only_mount(path) {
-            Ok(fd) => Ok(Self { fd }),
-            Err(_not_privileged) => plain()
-                .map(|fd| Self { fd })
-                .map_err(|cause| ShimBinaryError { path: path.to_owned(), cause: cause.into() }),
-        }
+    pub(crate) fn open(path: &Path) -> Result<Self, OsError> {
+        let plain =
+            |_not_privileged| rustix::fs::openat(CWD, path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
+        Ok(Self { fd: read_only_mount(path).or_else(plain).path_context("open shim binary", path)? })
     }
 }
 

@@ -17,10 +17,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 
 use crate::id::InstanceId;
 use container_checkpoint::manifest::StdioPipes;
+use dray_linux::error::{OsContext, OsError};
 use dray_linux::file::replace_file;
 
 /// The file name of a container's persisted state.
@@ -168,62 +168,31 @@ impl ShimState {
     }
 }
 
-/// An error from reading or writing a container's persisted state.
-#[derive(Debug, Error)]
-pub enum StateError {
-    #[error("failed to read {path}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to parse container state {path}")]
-    Parse {
-        path: PathBuf,
-        #[source]
-        cause: serde_json::Error,
-    },
-    /// Replacing or syncing the container's state file failed.
-    #[error("failed to write {path}")]
-    Write {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-}
-
 /// Reads a container's persisted state, preferring the final state in `instance_dir` over the one in
 /// `run_dir`. `None` if neither exists.
-pub(crate) fn read_state(instance_dir: &Path, run_dir: &Path) -> Result<Option<ShimState>, StateError> {
+pub(crate) fn read_state(instance_dir: &Path, run_dir: &Path) -> Result<Option<ShimState>, OsError> {
     for path in [instance_dir, run_dir].map(|dir| dir.join(STATE_FILE)) {
-        match fs::read(&path) {
-            Ok(bytes) => {
-                let state = serde_json::from_slice(&bytes);
-                return state.map(Some).map_err(|cause| StateError::Parse { path, cause });
-            }
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
-            Err(cause) => return Err(StateError::Read { path, cause }),
-        }
+        let bytes = match fs::read(&path) {
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => continue,
+            bytes => bytes.path_context("read", &path)?,
+        };
+        return serde_json::from_slice(&bytes).map(Some).path_context("parse container state", &path);
     }
     Ok(None)
 }
 
 /// Atomically replaces the container's state file in `dir`.
-pub(crate) fn write_state(dir: &Path, state: &ShimState) -> Result<(), StateError> {
-    let bytes = serde_json::to_vec(state)
-        .unwrap_or_else(|cause| unreachable!("state is always serializable: {cause}"));
+pub(crate) fn write_state(dir: &Path, state: &ShimState) -> Result<(), OsError> {
+    let bytes = serde_json::to_vec(state).context("encode the container's state")?;
     let path = dir.join(STATE_FILE);
-    replace_file(&path, &bytes).map_err(|cause| StateError::Write { path, cause })
+    replace_file(&path, &bytes).path_context("write", &path)
 }
 
 /// Syncs the container's state file in `dir` to disk, so that it survives a power loss.
-pub(crate) fn sync_state(dir: &Path) -> Result<(), StateError> {
-    let path = dir.join(STATE_FILE);
-    let sync = || {
-        File::open(&path)?.sync_all()?;
-        File::open(dir)?.sync_all()
-    };
-    sync().map_err(|cause| StateError::Write { path: path.clone(), cause })
+pub(crate) fn sync_state(dir: &Path) -> Result<(), OsError> {
+    let sync = |path: &Path| File::open(path).and_then(|file| file.sync_all()).path_context("sync", path);
+    sync(&dir.join(STATE_FILE))?;
+    sync(dir)
 }
 
 /// Converts a wait status to (exit code, signal), with the shell's 128 + signal convention.

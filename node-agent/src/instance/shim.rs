@@ -4,7 +4,8 @@ use super::ContainerName;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, bail};
 use container_checkpoint::Freezer;
-use container_runtime::{AdoptError, Adopted, Cgroup, Container, ShimState, StateError};
+use container_runtime::{AdoptError, Adopted, Cgroup, Container, ShimState};
+use dray_linux::error::OsError;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ impl Machine {
     }
 
     /// The state that the container's shim last wrote to its state file.
-    pub(crate) fn last_state(&self, id: &impl ContainerName) -> Result<Option<ShimState>, StateError> {
+    pub(crate) fn last_state(&self, id: &impl ContainerName) -> Result<Option<ShimState>, OsError> {
         self.runtime.last_state(&runtime_id(id))
     }
 
@@ -49,7 +50,7 @@ impl Machine {
 }
 
 /// Reconnects to a container's shim. May never return: retries until the shim responds or is confirmed dead.
-pub(crate) async fn find(machine: &Machine, id: &impl ContainerName) -> Result<Adopted, StateError> {
+pub(crate) async fn find(machine: &Machine, id: &impl ContainerName) -> Result<Adopted, OsError> {
     loop {
         let name = runtime_id(id);
         let found = machine.blocking(move |machine| Ok(machine.runtime.adopt(&name))).await;

@@ -19,6 +19,7 @@ use crate::jail::{BindMode, Jail};
 use crate::rpc::feature_check;
 use crate::session::{CriuEnvironment, CriuSession, CriuSessionError};
 use crate::sys::ChildMount;
+use dray_linux::error::{OsContext, OsError};
 
 /// The fixed path from which CRIU reads its kernel feature cache.
 const KDAT_PATH: &str = "/run/criu.kdat";
@@ -46,12 +47,8 @@ pub enum KernelCacheError {
     #[error("failed to probe kernel features with CRIU")]
     Probe(#[from] CriuSessionError),
     /// CRIU's kernel feature cache file is inaccessible, or an untrusted file occupies its path.
-    #[error("failed to store CRIU's kernel feature cache at {path}")]
-    Store {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
+    #[error("failed to store CRIU's kernel feature cache")]
+    Store(#[from] OsError),
 }
 
 impl KernelCache {
@@ -69,15 +66,14 @@ impl KernelCache {
             return Ok(Self::Native);
         }
         let kept = fallback_path(program);
-        let failed = |cause: io::Error| KernelCacheError::Store { path: kept.clone(), cause };
-        if !trusted_cache_exists(&kept).map_err(failed)? {
+        if !trusted_cache_exists(&kept).path_context("check", &kept)? {
             let found = probe(program, Some(private_run()))?;
-            write_atomically(&kept, &found).map_err(failed)?;
+            write_atomically(&kept, &found).path_context("write", &kept)?;
         }
         // The bind mount needs an existing target. The file stays empty: any other CRIU treats it as an
         // outdated cache and removes it.
         let covered = OpenOptions::new().append(true).create(true).mode(0o600).open(KDAT_PATH);
-        covered.map_err(|cause| KernelCacheError::Store { path: PathBuf::from(KDAT_PATH), cause })?;
+        covered.path_context("create", KDAT_PATH)?;
         Ok(Self::BindMounted(kept))
     }
 
@@ -114,8 +110,8 @@ fn probe(program: &Path, mount: Option<ChildMount>) -> Result<Vec<u8>, KernelCac
     let mut session = CriuSession::start(program, setup)?;
     session.call(&feature_check())?;
     // Read through the root of the still-running CRIU process, because it may have a private `/run`.
-    let path = PathBuf::from(format!("/proc/{}/root{KDAT_PATH}", session.pid()));
-    fs::read(&path).map_err(|cause| KernelCacheError::Store { path, cause })
+    let path = format!("/proc/{}/root{KDAT_PATH}", session.pid());
+    Ok(fs::read(&path).path_context("read", &path)?)
 }
 
 /// Returns the path of CRIU's kernel feature cache for when `/run` is not a tmpfs. Each CRIU binary has its

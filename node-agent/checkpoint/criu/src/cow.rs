@@ -10,10 +10,11 @@
 
 use crate::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
 
-use crate::image::{ImagePatchError, MAGIC_BYTES};
+use crate::image::{ImagePatchError, MAGIC_BYTES, images_named};
+use dray_linux::error::OsContext;
 
 // Field numbers and flags from CRIU's `mm.proto` and `vma.proto`.
 const MAPPINGS: u32 = 14;
@@ -37,15 +38,13 @@ type Ranks = BTreeMap<(MappingKey, u64), u64>;
 /// Patches the CRIU images so that the restore never shares a memory mapping between processes that map
 /// different file offsets. Idempotent.
 pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
-    let paths =
-        memory_images(images).map_err(|cause| ImagePatchError::Io { path: images.to_owned(), cause })?;
+    let paths = images_named(images, "mm-")?;
     if paths.len() < 2 {
         return Ok(());
     }
-    let io = |path: &Path, cause| ImagePatchError::Io { path: path.to_owned(), cause };
     let strange =
         |path: &Path| ImagePatchError::Malformed { path: path.to_owned(), reason: "malformed mapping" };
-    let read = |path: &Path| read_bounded(path).map_err(|cause| io(path, cause));
+    let read = |path: &Path| read_bounded(path).path_context("read CRIU image", path);
     let mut offsets = Offsets::new();
     for path in &paths {
         collect(&read(path)?, &mut offsets).map_err(|_| strange(path))?;
@@ -56,15 +55,9 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
         .collect();
     for path in paths.iter().filter(|_| !ranks.is_empty()) {
         let image = with_distinct_file_ids(&read(path)?, &ranks).map_err(|_| strange(path))?;
-        fs::write(path, image).map_err(|cause| io(path, cause))?;
+        fs::write(path, image).path_context("write CRIU image", path)?;
     }
     Ok(())
-}
-
-fn memory_images(images: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(images)?.collect::<io::Result<Vec<_>>>()?;
-    let of_memory = entries.iter().filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"mm-"));
-    Ok(of_memory.map(fs::DirEntry::path).collect())
 }
 
 /// Reads a CRIU image file with a size limit. Validation checks the sizes only of images that belong to the

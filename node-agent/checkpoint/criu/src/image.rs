@@ -21,6 +21,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use dray_linux::error::{OsContext, OsError};
 use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use thiserror::Error;
@@ -59,12 +60,8 @@ const CONTAINER_IDS: u32 = 65_536;
 #[derive(Debug, Error)]
 pub enum ImagePatchError {
     /// The CRIU image file could not be read or written.
-    #[error("failed to patch CRIU image {path}")]
-    Io {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
     /// The CRIU image file does not have the format that CRIU 4 writes.
     #[error("invalid CRIU 4 image {path}: {reason}")]
     Malformed { path: PathBuf, reason: &'static str },
@@ -90,7 +87,7 @@ pub fn mark_own_network_namespace(images: &Path) -> Result<(), ImagePatchError> 
 /// Fails if the `pstree` image or one of init's `core` images is missing or malformed.
 pub fn clear_parent_death_signals(images: &Path) -> Result<(), ImagePatchError> {
     let tree = images.join("pstree.img");
-    let image = fs::read(&tree).map_err(|cause| ImagePatchError::Io { path: tree.clone(), cause })?;
+    let image = fs::read(&tree).path_context("read CRIU image", &tree)?;
     let threads =
         threads_of_root(&image).map_err(|reason| ImagePatchError::Malformed { path: tree, reason })?;
     for thread in threads {
@@ -136,13 +133,11 @@ struct RemapEntry {
 /// changed the container's filesystem.
 pub fn has_link_remaps(images: &Path) -> Result<bool, ImagePatchError> {
     let path = images.join("remap-fpath.img");
-    match fs::read(&path) {
-        Ok(image) => {
-            contains_link_remap(&image).map_err(|reason| ImagePatchError::Malformed { path, reason })
-        }
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(cause) => Err(ImagePatchError::Io { path, cause }),
-    }
+    let image = match fs::read(&path) {
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(false),
+        image => image.path_context("read CRIU image", &path)?,
+    };
+    contains_link_remap(&image).map_err(|reason| ImagePatchError::Malformed { path, reason })
 }
 
 fn contains_link_remap(image: &[u8]) -> Result<bool, &'static str> {
@@ -164,21 +159,23 @@ fn contains_link_remap(image: &[u8]) -> Result<bool, &'static str> {
 /// # Errors
 /// Fails if the images cannot be read or written, or if they map IDs outside a single container's range.
 pub fn remap_host_ids(images: &Path, base: u32) -> Result<(), ImagePatchError> {
-    let io = |cause| ImagePatchError::Io { path: images.to_owned(), cause };
-    for entry in fs::read_dir(images).map_err(io)? {
-        let path = entry.map_err(io)?.path();
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if name.starts_with("userns-") {
-            let image = fs::read(&path).map_err(|cause| ImagePatchError::Io { path: path.clone(), cause })?;
-            let changed = with_ids(&image, base);
-            let changed =
-                changed.map_err(|reason| ImagePatchError::Malformed { path: path.clone(), reason })?;
-            if changed != image {
-                fs::write(&path, changed).map_err(|cause| ImagePatchError::Io { path, cause })?;
-            }
-        }
+    for path in images_named(images, "userns-")? {
+        patch(&path, |image| with_ids(image, base).map(|changed| *image = changed))?;
     }
     Ok(())
+}
+
+/// Lists the CRIU image files in `images` whose names start with `prefix`.
+pub(crate) fn images_named(images: &Path, prefix: &str) -> Result<Vec<PathBuf>, OsError> {
+    let entries = fs::read_dir(images).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let is_wanted =
+        |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes());
+    Ok(entries
+        .path_context("list", images)?
+        .into_iter()
+        .filter(is_wanted)
+        .map(|entry| entry.path())
+        .collect())
 }
 
 fn with_ids(image: &[u8], base: u32) -> Result<Vec<u8>, &'static str> {
@@ -214,13 +211,12 @@ fn shift(map: &mut [Extent], base: u32) -> Option<()> {
 /// Applies `edit` to a CRIU image file and writes it back if the contents changed.
 fn patch(
     path: &Path,
-    edit: impl FnOnce(&mut [u8]) -> Result<(), &'static str>,
+    edit: impl FnOnce(&mut Vec<u8>) -> Result<(), &'static str>,
 ) -> Result<(), ImagePatchError> {
-    let io = |cause: io::Error| ImagePatchError::Io { path: path.to_owned(), cause };
-    let before = fs::read(path).map_err(io)?;
+    let before = fs::read(path).path_context("read CRIU image", path)?;
     let mut image = before.clone();
     edit(&mut image).map_err(|reason| ImagePatchError::Malformed { path: path.to_owned(), reason })?;
-    if image == before { Ok(()) } else { fs::write(path, image).map_err(io) }
+    if image == before { Ok(()) } else { Ok(fs::write(path, image).path_context("write CRIU image", path)?) }
 }
 
 /// Returns the offset and bytes of the first protobuf entry in a CRIU image file.

@@ -9,6 +9,7 @@ use thiserror::Error;
 use crate::cache::{KernelCache, KernelCacheError};
 use crate::jail::{BindMode, Jail};
 use crate::session::{CriuEnvironment, CriuSession, CriuSessionError};
+use dray_linux::error::OsContext;
 
 /// Environment variable with the path of the CRIU binary. It overrides all other search locations.
 pub const CRIU_PATH_ENV: &str = "DRAY_CRIU";
@@ -121,12 +122,10 @@ impl Criu {
         place: CriuEnvironment,
         shown: &[(&Path, BindMode)],
     ) -> Result<CriuSession, CriuSessionError> {
-        let failed = |cause| CriuSessionError::Start { program: self.program.clone(), cause };
-        let mut jail = Jail::for_program(&self.program).map_err(failed)?;
-        self.cache.bind_into(&mut jail).map_err(failed)?;
+        let mut jail = Jail::for_program(&self.program).path_context("start", &self.program)?;
+        self.cache.bind_into(&mut jail).path_context("start", &self.program)?;
         for &(path, how) in shown {
-            jail.bind(path, path, how)
-                .map_err(|cause| CriuSessionError::Environment { path: path.to_owned(), cause })?;
+            jail.bind(path, path, how).path_context("give CRIU access to", path)?;
         }
         let mut setup = place.setup()?;
         setup.jail = Some(jail);

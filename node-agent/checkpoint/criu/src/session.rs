@@ -31,6 +31,7 @@ use thiserror::Error;
 use crate::log::LogTail;
 use crate::rpc::{CriuRequest, CriuResponse, Kind};
 use crate::sys::{self, CgroupNamespaceSetup, ChildSetup};
+use dray_linux::error::{OsContext, OsError};
 
 /// Size of the RPC receive buffer. CRIU's largest message is a few hundred bytes.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
@@ -114,21 +115,9 @@ pub type HookResult = Result<(), HookRefusal>;
 /// An error in an RPC session with CRIU.
 #[derive(Debug, Error)]
 pub enum CriuSessionError {
-    #[error("failed to start {program}")]
-    Start {
-        program: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    /// A namespace, cgroup or jail path needed to start CRIU could not be opened.
-    #[error("failed to open {path} while setting up CRIU's environment")]
-    Environment {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to communicate with CRIU")]
-    Socket(#[source] io::Error),
+    /// CRIU could not be started, or its socket failed.
+    #[error(transparent)]
+    Os(#[from] OsError),
     #[error("failed to decode RPC message from CRIU")]
     Decode(#[from] prost::DecodeError),
     /// CRIU crashed or was killed before responding. The state of the container is unknown.
@@ -177,7 +166,7 @@ pub struct CriuSession {
 }
 
 impl CriuEnvironment {
-    pub(super) fn setup(self) -> Result<ChildSetup, CriuSessionError> {
+    pub(super) fn setup(self) -> Result<ChildSetup, OsError> {
         let network = self.network.map(|path| open(&path, OFlags::RDONLY)).transpose()?;
         let cgroups = if self.cgroups.is_empty() { None } else { Some(open_cgroup_procs(&self.cgroups)?) };
         Ok(ChildSetup { inherit: self.inherit, network, cgroups, mounts: self.mounts, jail: None })
@@ -186,42 +175,39 @@ impl CriuEnvironment {
 
 /// Opens two `cgroup.procs` files per cgroup hierarchy: that of the cgroup which CRIU joins briefly to make
 /// it the root of its cgroup namespace, and that of this process's cgroup, to which CRIU then returns.
-fn open_cgroup_procs(dirs: &[PathBuf]) -> Result<CgroupNamespaceSetup, CriuSessionError> {
+fn open_cgroup_procs(dirs: &[PathBuf]) -> Result<CgroupNamespaceSetup, OsError> {
     let open_procs = |dir: &Path| open(&dir.join("cgroup.procs"), OFlags::WRONLY);
-    let back = crate::cgroups::own_cgroups(dirs)
-        .map_err(|cause| CriuSessionError::Environment { path: PathBuf::from("/proc/self/cgroup"), cause })?;
+    let back = crate::cgroups::own_cgroups(dirs).context("find the cgroups that CRIU will run in")?;
     Ok(CgroupNamespaceSetup {
         root_procs: dirs.iter().map(|dir| open_procs(dir)).collect::<Result<_, _>>()?,
         original_procs: back.iter().map(|dir| open_procs(dir)).collect::<Result<_, _>>()?,
     })
 }
 
-fn open(path: &Path, flags: OFlags) -> Result<OwnedFd, CriuSessionError> {
+fn open(path: &Path, flags: OFlags) -> Result<OwnedFd, OsError> {
     rustix::fs::open(path, flags | OFlags::CLOEXEC, rustix::fs::Mode::empty())
-        .map_err(|errno| CriuSessionError::Environment { path: path.to_owned(), cause: errno.into() })
+        .context(format_args!("open {} while setting up CRIU's environment", path.display()))
 }
 
 impl CriuSession {
     /// Starts `program` as `criu swrk`. CRIU does nothing until it gets a request.
-    pub(super) fn start(program: &Path, mut setup: ChildSetup) -> Result<Self, CriuSessionError> {
-        let failed = |cause: io::Error| CriuSessionError::Start { program: program.to_owned(), cause };
+    pub(super) fn start(program: &Path, setup: ChildSetup) -> Result<Self, CriuSessionError> {
+        Ok(Self::spawn(program, setup).path_context("start", program)?)
+    }
+
+    fn spawn(program: &Path, mut setup: ChildSetup) -> io::Result<Self> {
         let (ours, theirs) =
-            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
-                .map_err(|errno| failed(errno.into()))?;
-        let stderr = rustix::fs::memfd_create("criu-stderr", MemfdFlags::CLOEXEC)
-            .map_err(|errno| failed(errno.into()))
-            .map(File::from)?;
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        let stderr = File::from(rustix::fs::memfd_create("criu-stderr", MemfdFlags::CLOEXEC)?);
         let mut command = Command::new(program);
         command.arg("swrk").arg(theirs.as_raw_fd().to_string());
-        command.stdin(Stdio::null()).stdout(Stdio::null());
-        command.stderr(stderr.try_clone().map_err(failed)?);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr.try_clone()?);
         setup.inherit.push(theirs);
         sys::prepare(&mut command, setup);
-        let child = command.spawn().map_err(failed)?;
+        let child = command.spawn()?;
         let process = Pid::from_raw(child.id().cast_signed())
             .ok_or(Errno::SRCH)
-            .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))
-            .map_err(|errno| failed(errno.into()))?;
+            .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))?;
         Ok(Self { socket: Some(ours), child, process, stderr })
     }
 
@@ -287,7 +273,7 @@ impl CriuSession {
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let Some(socket) = &self.socket else { return Ok(None) };
         let mut either = [PollFd::new(socket, PollFlags::IN), PollFd::new(&self.process, PollFlags::IN)];
-        retry(|| poll(&mut either, None)).map_err(|errno| CriuSessionError::Socket(errno.into()))?;
+        retry(|| poll(&mut either, None)).context("wait for CRIU's response")?;
         // A message that CRIU sent before exiting is still received.
         if either[0].revents().is_empty() {
             return Ok(None);
@@ -296,15 +282,14 @@ impl CriuSession {
             recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
         });
         let received = match received {
-            Ok(received) => received,
             Err(Errno::CONNRESET | Errno::PIPE) => return Ok(None),
-            Err(errno) => return Err(CriuSessionError::Socket(errno.into())),
+            received => received.context("read CRIU's response")?,
         };
         if received.bytes == 0 {
             return Ok(None);
         }
         if received.flags.contains(ReturnFlags::TRUNC) {
-            return Err(CriuSessionError::Socket(io::Error::from(Errno::MSGSIZE)));
+            return Err(OsError::new("read CRIU's response", Errno::MSGSIZE).into());
         }
         let fd = control.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),

@@ -33,6 +33,7 @@ use thiserror::Error;
 use checkpoint_memory::dirty::processes;
 use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use dray_linux::error::{OsContext, OsError};
 pub use entry::LockEntry;
 pub use entry::{FileLock, LockAccess, LockKind};
 use take::acquire;
@@ -54,17 +55,10 @@ const LOCKS_MAX: usize = 1 << 18;
 /// An error recording or restoring a container's file locks.
 #[derive(Debug, Error)]
 pub enum LockError {
-    #[error("failed to spawn the thread that scans file locks")]
-    Thread(#[source] io::Error),
     #[error("failed to list the container's processes")]
     List(#[from] FreezerError),
-    /// A process's locks in `/proc`, or CRIU's list of locks, could not be read.
-    #[error("failed to read file locks from {path}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
     #[error("the container exceeds the limit of {LOCKS_MAX} file locks (counted once per descriptor)")]
     TooMany,
     #[error("process {process} held a file lock, but was not restored")]
@@ -96,7 +90,7 @@ impl LockScan {
     /// Waits for the background scan to finish and returns every file lock that the container's processes
     /// hold.
     pub fn finish(self) -> Result<Vec<HeldLock>, LockError> {
-        let scan = self.0.map_err(LockError::Thread)?;
+        let scan = self.0.context("spawn the thread that scans file locks")?;
         scan.join().unwrap_or_else(|panic| resume_unwind(panic))
     }
 }
@@ -140,7 +134,7 @@ fn files(pid: i32) -> Result<Vec<i32>, LockError> {
     let fds = match fs::read_dir(&path) {
         Ok(fds) => fds,
         Err(cause) if is_process_gone(&cause) => return Ok(Vec::new()),
-        Err(cause) => return Err(LockError::Read { path, cause }),
+        Err(cause) => return Err(OsError::new(format!("list {}", path.display()), cause).into()),
     };
     let is_file = |fd: &fs::DirEntry| fs::read_link(fd.path()).is_ok_and(|target| target.is_absolute());
     Ok(fds.flatten().filter(is_file).filter_map(|fd| fd.file_name().to_str()?.parse().ok()).collect())
@@ -148,12 +142,12 @@ fn files(pid: i32) -> Result<Vec<i32>, LockError> {
 
 /// Lists the locks that a process holds through a descriptor (proc_pid_fdinfo(5)).
 fn locks(pid: i32, fd: i32) -> Result<Vec<FileLock>, LockError> {
-    let path = PathBuf::from(format!("/proc/{pid}/fdinfo/{fd}"));
-    match fs::read_to_string(&path) {
-        Ok(info) => Ok(LockEntry::parse_fdinfo(&info).map(|entry| entry.lock).collect()),
-        Err(cause) if is_process_gone(&cause) => Ok(Vec::new()),
-        Err(cause) => Err(LockError::Read { path, cause }),
-    }
+    let path = format!("/proc/{pid}/fdinfo/{fd}");
+    let info = match fs::read_to_string(&path) {
+        Err(cause) if is_process_gone(&cause) => return Ok(Vec::new()),
+        info => info.path_context("read file locks from", &path)?,
+    };
+    Ok(LockEntry::parse_fdinfo(&info).map(|entry| entry.lock).collect())
 }
 
 fn is_process_gone(cause: &io::Error) -> bool {

@@ -19,26 +19,15 @@ use thiserror::Error;
 
 use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::sys;
+use dray_linux::error::{OsContext, OsError};
 
 /// An error accessing or recovering a container's sockets.
 #[derive(Debug, Error)]
 pub enum SocketError {
     #[error("failed to list the container's processes")]
     List(#[source] FreezerError),
-    /// A process's descriptors could not be listed or duplicated.
-    #[error("failed to access the sockets of process {pid}")]
-    Fetch {
-        pid: i32,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to take socket {fd} of process {pid} out of TCP repair mode")]
-    LeaveRepair {
-        pid: i32,
-        fd: i32,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
 }
 
 /// Takes every TCP socket of a **frozen** container out of repair mode and returns how many were in it.
@@ -55,11 +44,8 @@ pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
             let (fd, socket) = socket?;
             // Non-TCP sockets return an error, because they do not support the option.
             if sys::is_in_repair(socket.as_fd()).unwrap_or(false) {
-                sys::leave_repair(socket.as_fd()).map_err(|cause| SocketError::LeaveRepair {
-                    pid,
-                    fd,
-                    cause,
-                })?;
+                sys::leave_repair(socket.as_fd())
+                    .context(format_args!("take socket {fd} of process {pid} out of TCP repair mode"))?;
                 recovered += 1;
             }
         }
@@ -102,8 +88,8 @@ fn send_window_probe(socket: &impl AsFd) -> io::Result<()> {
 
 /// Yields a duplicate of each socket of a process with its descriptor number. Duplicates lazily, because the
 /// process may have more sockets than our descriptor limit allows.
-fn sockets(pid: i32) -> Result<impl Iterator<Item = Result<(i32, OwnedFd), SocketError>>, SocketError> {
-    let failed = move |cause| SocketError::Fetch { pid, cause };
+fn sockets(pid: i32) -> Result<impl Iterator<Item = Result<(i32, OwnedFd), OsError>>, OsError> {
+    let failed = move |cause| OsError::new(format!("access the sockets of process {pid}"), cause);
     let (owner, numbers) = (FdOwner::open(pid).map_err(failed)?, socket_numbers(pid).map_err(failed)?);
     let duplicate = move |fd| Ok(owner.duplicate(fd).map_err(failed)?.map(|socket| (fd, socket)));
     Ok(numbers.into_iter().map(duplicate).filter_map(Result::transpose))

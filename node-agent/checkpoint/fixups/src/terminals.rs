@@ -36,6 +36,7 @@ use checkpoint_criu::CriuEvent;
 use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::inject::{InjectError, inject_syscalls};
 use checkpoint_process::name::Name;
+use dray_linux::error::OsError;
 pub use images::external;
 pub use inspect::{ProcessTerminals, is_terminal};
 pub use plan::TerminalBlocker;
@@ -74,12 +75,8 @@ pub enum TerminalError {
     Inspect(#[source] io::Error),
     #[error("{0} {1}: {advice}", advice = .1.advice())]
     Blocked(Name, TerminalBlocker),
-    #[error("failed to add terminal information to CRIU image {path}")]
-    Image {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
     #[error("failed to trace the restored processes to restore their terminals")]
     Trace(#[source] io::Error),
     #[error("failed to set up the terminal of a restored process")]

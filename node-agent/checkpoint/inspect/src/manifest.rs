@@ -1,14 +1,15 @@
 //! The dump manifest (`dray.json`). It is stored with CRIU's images and lists what a restore must provide.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use checkpoint_fixups::locks::HeldLock;
 use checkpoint_fixups::terminals::Terminal;
+use dray_linux::error::{OsContext, OsError};
 
 /// Name of the file with Dray's content checksums (`verify: contents`) in the CRIU image directory. CRIU
 /// ignores the file. The target node reads at most [`checkpoint_process::bounded::TEXT_BYTES_MAX`] of it, which is enough for 1.5
@@ -51,24 +52,8 @@ pub struct DumpManifest {
 /// An error writing, reading or applying a dump manifest, Dray's metadata file among CRIU's images.
 #[derive(Debug, Error)]
 pub enum DumpManifestError {
-    #[error("failed to write {path}")]
-    Write {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to read {path}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to parse dump manifest {path}")]
-    Parse {
-        path: PathBuf,
-        #[source]
-        cause: serde_json::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
     /// The dump manifest was written by a Dray version that uses a different format.
     #[error("dump manifest {path} has unsupported format version {found} (expected {FORMAT_VERSION})")]
     Format { path: PathBuf, found: u32 },
@@ -94,18 +79,16 @@ impl DumpManifest {
     /// Writes the dump manifest (`dray.json`) to the CRIU image directory.
     pub fn write(&self, images: &Path) -> Result<(), DumpManifestError> {
         let path = images.join(MANIFEST_FILE);
-        let failed = |cause: io::Error| DumpManifestError::Write { path: path.clone(), cause };
-        let text = serde_json::to_vec(self).map_err(|cause| failed(cause.into()))?;
-        fs::write(&path, text).map_err(failed)
+        let text = serde_json::to_vec(self).context("encode the dump manifest")?;
+        Ok(fs::write(&path, text).path_context("write", &path)?)
     }
 
     /// Reads the dump manifest (`dray.json`) from a CRIU image directory. Fails if it is missing, malformed
     /// or has an unsupported format version.
     pub fn read(images: &Path) -> Result<Self, DumpManifestError> {
         let path = images.join(MANIFEST_FILE);
-        let text = fs::read(&path).map_err(|cause| DumpManifestError::Read { path: path.clone(), cause })?;
-        let manifest: Self = serde_json::from_slice(&text)
-            .map_err(|cause| DumpManifestError::Parse { path: path.clone(), cause })?;
+        let text = fs::read(&path).path_context("read", &path)?;
+        let manifest: Self = serde_json::from_slice(&text).path_context("parse dump manifest", &path)?;
         if manifest.format != FORMAT_VERSION {
             return Err(DumpManifestError::Format { path, found: manifest.format });
         }

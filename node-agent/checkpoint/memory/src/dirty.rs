@@ -29,6 +29,7 @@ use thiserror::Error;
 
 use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::ranges::Ranges;
+use dray_linux::error::OsError;
 
 mod direct;
 mod engine;
@@ -52,9 +53,7 @@ pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> 
         match process::container_pid(pid) {
             Ok(inside) => found.extend(inside.map(|inside| (inside, pid))),
             Err(cause) if read::is_process_gone(&cause) => {}
-            Err(cause) => {
-                return Err(FreezerError::Read { path: format!("/proc/{pid}/status").into(), cause });
-            }
+            Err(cause) => return Err(OsError::new(format!("read /proc/{pid}/status"), cause).into()),
         }
     }
     Ok(found)

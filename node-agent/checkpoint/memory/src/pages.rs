@@ -29,6 +29,7 @@ use thiserror::Error;
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 
 use backing::Backing;
+use dray_linux::error::{OsContext, OsError};
 pub use extents::{Extent, Extents};
 pub use sealed::{ProcessPages, SealedStore, UnsealError, UnsealedStore};
 use slots::{Slot, SlotAllocator};
@@ -68,13 +69,8 @@ struct StoredProcess {
 #[derive(Debug, Error)]
 pub enum PageStoreError {
     /// The memfd for the received pages, or the disk file that they spill to, couldn't be created.
-    #[error("failed to create the store for received memory pages (overflow directory {dir})")]
-    Create {
-        /// The directory for the file that holds the pages that don't fit in memory.
-        dir: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Create(#[from] OsError),
     /// The range isn't page-aligned, or lies outside the user address space.
     #[error(
         "invalid page range of {bytes} bytes at {address:#x}: must be page-aligned and within the user address space"
@@ -104,15 +100,9 @@ impl PageStore {
     /// in an unlinked file in `spill_dir`.
     pub fn create(spill_dir: &Path, memory_bytes: u64) -> Result<Self, PageStoreError> {
         let backing = Backing::new(memory_bytes / PAGE_BYTES * PAGE_BYTES)
-            .map_err(|cause| PageStoreError::Create { dir: spill_dir.to_owned(), cause })?;
-        let spill_dir = spill_dir.to_owned();
-        Ok(Self {
-            spill_dir,
-            backing,
-            slots: SlotAllocator::default(),
-            processes: BTreeMap::new(),
-            excluded_count: 0,
-        })
+            .context("create the store for received memory pages")?;
+        let (spill_dir, slots) = (spill_dir.to_owned(), SlotAllocator::default());
+        Ok(Self { spill_dir, backing, slots, processes: BTreeMap::new(), excluded_count: 0 })
     }
 
     /// Fails if adding `process` would exceed [`PROCESSES_MAX`].
@@ -138,9 +128,7 @@ impl PageStore {
         for gap in unknown.iter() {
             fresh.extend(assign_slots(gap, self.slots.allocate(gap.bytes())));
         }
-        self.backing
-            .ensure_capacity(self.slots.end(), &self.spill_dir)
-            .map_err(|cause| PageStoreError::Create { dir: self.spill_dir.clone(), cause })?;
+        self.backing.ensure_capacity(self.slots.end(), &self.spill_dir)?;
         fresh.iter().for_each(|extent| stored.insert(*extent));
         for extent in known.into_iter().chain(fresh) {
             let bytes = &pages[within(span, extent.span)];
@@ -160,9 +148,7 @@ impl PageStore {
             assign_slots(span, slots).into_iter().for_each(|extent| stored.pages.insert(extent));
         }
         stored.missing = stored.missing.union(pages);
-        self.backing
-            .ensure_capacity(self.slots.end(), &self.spill_dir)
-            .map_err(|cause| PageStoreError::Create { dir: self.spill_dir.clone(), cause })
+        Ok(self.backing.ensure_capacity(self.slots.end(), &self.spill_dir)?)
     }
 
     /// Discards `pages` of `process` from the page store. Pages that aren't stored are ignored.

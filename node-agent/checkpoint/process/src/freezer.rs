@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use dray_linux::error::{OsContext, OsError};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
@@ -52,29 +53,11 @@ pub enum FreezerError {
     /// The directory has neither a v1 nor a v2 freezer.
     #[error("{path} is not a freezable cgroup: it has neither freezer.state nor cgroup.freeze")]
     NoFreezer { path: PathBuf },
-    #[error("failed to read {path}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to write {value:?} to {path}")]
-    Write {
-        path: PathBuf,
-        value: &'static str,
-        #[source]
-        cause: io::Error,
-    },
     /// A thread did not stop because it is in uninterruptible sleep. The freeze request stays in effect.
     #[error("timed out after {waited_ms} ms waiting for cgroup {path} to freeze")]
     NotFrozen { path: PathBuf, waited_ms: u128 },
-    #[error("failed to kill process {pid} in cgroup {path}")]
-    Kill {
-        path: PathBuf,
-        pid: i32,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
 }
 
 impl Freezer {
@@ -123,7 +106,10 @@ impl Freezer {
                 return Ok(());
             }
             if started.elapsed() > timeout {
-                return Err(self.not_frozen(started.elapsed()));
+                return Err(FreezerError::NotFrozen {
+                    path: self.dir.clone(),
+                    waited_ms: started.elapsed().as_millis(),
+                });
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -170,10 +156,8 @@ impl Freezer {
     pub fn kill_all(&self) -> Result<(), FreezerError> {
         for pid in self.pids()? {
             match kill(Pid::from_raw(pid), Signal::SIGKILL) {
-                Ok(()) | Err(Errno::ESRCH) => {}
-                Err(errno) => {
-                    return Err(FreezerError::Kill { path: self.dir.clone(), pid, cause: errno.into() });
-                }
+                Err(Errno::ESRCH) => {}
+                sent => sent.context(format_args!("kill process {pid} in cgroup {}", self.dir.display()))?,
             }
         }
         self.thaw()
@@ -185,9 +169,9 @@ impl Freezer {
         let mut dirs = vec![self.dir.clone()];
         while let Some(dir) = dirs.pop() {
             let list = dir.join("cgroup.procs");
-            let text = fs::read_to_string(&list).map_err(|cause| FreezerError::Read { path: list, cause })?;
+            let text = fs::read_to_string(&list).path_context("read", &list)?;
             pids.extend(text.lines().filter_map(|line| line.trim().parse::<i32>().ok()));
-            dirs.extend(children(&dir).map_err(|cause| FreezerError::Read { path: dir, cause })?);
+            dirs.extend(children(&dir).path_context("read", &dir)?);
         }
         Ok(pids)
     }
@@ -202,16 +186,12 @@ impl Freezer {
         let path = self.dir.join(name);
         let written =
             OpenOptions::new().write(true).open(&path).and_then(|mut file| file.write_all(value.as_bytes()));
-        written.map_err(|cause| FreezerError::Write { path, value, cause })
+        Ok(written.context(format_args!("write {value:?} to {}", path.display()))?)
     }
 
     fn read(&self, name: &str) -> Result<String, FreezerError> {
         let path = self.dir.join(name);
-        fs::read_to_string(&path).map_err(|cause| FreezerError::Read { path, cause })
-    }
-
-    fn not_frozen(&self, waited: Duration) -> FreezerError {
-        FreezerError::NotFrozen { path: self.dir.clone(), waited_ms: waited.as_millis() }
+        Ok(fs::read_to_string(&path).path_context("read", &path)?)
     }
 }
 

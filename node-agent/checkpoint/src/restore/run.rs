@@ -18,6 +18,7 @@ use checkpoint_inspect::spec::RestoreSpec;
 use checkpoint_inspect::validation::AddedRestriction;
 use checkpoint_inspect::verify::{RestoreVerifier, SnapshotLoader, VerifyError};
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
+use dray_linux::error::OsContext;
 
 /// What a restore learns from the dump's manifest and from validating the CRIU images, before CRIU reads
 /// them.
@@ -228,12 +229,11 @@ impl<'a> RestoreRun<'a> {
     fn enter_cgroups(&mut self) -> HookResult {
         let init = self.init()?;
         let entered = self.spec.cgroups.iter().try_for_each(|dir| {
-            let procs_file = dir.join("cgroup.procs");
-            fs::write(&procs_file, init.to_string())
-                .map_err(|cause| refusal(&RestoreError::Open { path: procs_file, cause }))
+            fs::write(dir.join("cgroup.procs"), init.to_string())
+                .path_context("move the restored init to cgroup", dir)
         });
         self.fast_attach = None;
-        entered
+        entered.map_err(|error| refusal(&error))
     }
 
     fn lap(&mut self) -> Duration {

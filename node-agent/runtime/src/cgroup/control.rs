@@ -12,6 +12,7 @@ use nix::unistd::Pid;
 use thiserror::Error;
 
 use super::{Cgroup, CgroupVersion, Controller, Hierarchy};
+use dray_linux::error::{OsContext, OsError};
 
 /// Timeout for the kernel to freeze a cgroup, or to release one that is being removed.
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,24 +23,8 @@ const CGROUP_POLL_INTERVAL: Duration = Duration::from_micros(500);
 /// An error from a cgroup operation.
 #[derive(Debug, Error)]
 pub enum CgroupError {
-    #[error("failed to create cgroup {path}")]
-    Create {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to read {path}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to write {path}")]
-    Write {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
     #[error("cgroup controller {controller:?} is not available on this node")]
     Missing { controller: Controller },
     /// Current memory usage exceeds the requested limit.
@@ -48,13 +33,6 @@ pub enum CgroupError {
     /// Freezing the cgroup timed out, usually because a process is blocked on a disk or a network filesystem.
     #[error("cgroup {path} did not freeze within {seconds} s", seconds = CGROUP_TIMEOUT.as_secs())]
     NotFrozen { path: PathBuf },
-    #[error("failed to remove cgroup {path}")]
-    Remove {
-        path: PathBuf,
-        /// The error from the last attempt to remove the cgroup.
-        #[source]
-        cause: io::Error,
-    },
 }
 
 impl Cgroup {
@@ -66,9 +44,7 @@ impl Cgroup {
 
     /// Creates the cgroup's directories. Idempotent.
     pub fn ensure(&self) -> Result<(), CgroupError> {
-        self.dirs().try_for_each(|dir| {
-            fs::create_dir_all(dir).map_err(|cause| CgroupError::Create { path: dir.to_owned(), cause })
-        })
+        Ok(self.dirs().try_for_each(|dir| fs::create_dir_all(dir).path_context("create cgroup", dir))?)
     }
 
     /// Opens the descriptors that a new process needs to join the cgroup, since that process may not see the
@@ -79,8 +55,7 @@ impl Cgroup {
             match hierarchy.version {
                 CgroupVersion::V1 => entry.v1_tasks_files.push(TasksFile::open(&hierarchy.dir)?),
                 CgroupVersion::V2 => {
-                    let path = hierarchy.dir.clone();
-                    let dir = File::open(&path).map_err(|cause| CgroupError::Read { path, cause })?;
+                    let dir = File::open(&hierarchy.dir).path_context("open", &hierarchy.dir)?;
                     entry.v2_dir = Some(dir.into());
                 }
             }
@@ -151,20 +126,16 @@ impl Cgroup {
     /// Fails if a directory is still busy after 5 s.
     pub fn remove(&self) -> Result<(), CgroupError> {
         let deadline = Instant::now() + CGROUP_TIMEOUT;
-        self.dirs().try_for_each(|dir| {
-            loop {
-                match remove_tree(dir) {
-                    Ok(()) => return Ok(()),
-                    Err(cause) if Instant::now() > deadline => {
-                        return Err(CgroupError::Remove { path: dir.to_owned(), cause });
-                    }
-                    Err(_busy) => {
-                        self.kill_all()?;
-                        thread::sleep(CGROUP_POLL_INTERVAL);
-                    }
+        for dir in self.dirs() {
+            while let Err(cause) = remove_tree(dir) {
+                if Instant::now() > deadline {
+                    return Err(OsError::new(format!("remove cgroup {}", dir.display()), cause).into());
                 }
+                self.kill_all()?;
+                thread::sleep(CGROUP_POLL_INTERVAL);
             }
-        })
+        }
+        Ok(())
     }
 
     fn freezer(&self) -> Result<&Hierarchy, CgroupError> {
@@ -191,14 +162,11 @@ impl CgroupJoiner {
 
     /// Moves the calling process into the v1 hierarchies, which don't support `CLONE_INTO_CGROUP`. Also
     /// closes the cgroup descriptors, because host directories must not stay open in a container.
-    pub(crate) fn join(self) -> Result<(), CgroupError> {
-        self.v1_tasks_files.iter().try_for_each(|door| {
-            // "0" means the calling thread.
-            let moved = rustix::io::write(&door.file, b"0");
-            moved
-                .map(drop)
-                .map_err(|errno| CgroupError::Write { path: door.path.clone(), cause: errno.into() })
-        })
+    pub(crate) fn join(self) -> Result<(), OsError> {
+        // "0" means the calling thread.
+        let join =
+            |tasks: &TasksFile| rustix::io::write(&tasks.file, b"0").path_context("write", &tasks.path);
+        self.v1_tasks_files.iter().try_for_each(|tasks| join(tasks).map(drop))
     }
 }
 
@@ -210,12 +178,9 @@ struct TasksFile {
 }
 
 impl TasksFile {
-    fn open(dir: &Path) -> Result<Self, CgroupError> {
+    fn open(dir: &Path) -> Result<Self, OsError> {
         let path = dir.join("tasks");
-        match OpenOptions::new().write(true).open(&path) {
-            Ok(file) => Ok(Self { path, file }),
-            Err(cause) => Err(CgroupError::Write { path, cause }),
-        }
+        Ok(Self { file: OpenOptions::new().write(true).open(&path).path_context("open", &path)?, path })
     }
 }
 
@@ -227,7 +192,7 @@ fn write_freezer(freezer: &Hierarchy, frozen: bool) -> Result<(), CgroupError> {
         (CgroupVersion::V2, false) => ("cgroup.freeze", "0"),
     };
     let path = freezer.dir.join(file);
-    fs::write(&path, value).map_err(|cause| CgroupError::Write { path, cause })
+    Ok(fs::write(&path, value).path_context("write", &path)?)
 }
 
 fn is_frozen(freezer: &Hierarchy) -> Result<bool, CgroupError> {
@@ -236,25 +201,23 @@ fn is_frozen(freezer: &Hierarchy) -> Result<bool, CgroupError> {
         CgroupVersion::V2 => ("cgroup.events", "frozen 1"),
     };
     let path = freezer.dir.join(file);
-    let text = fs::read_to_string(&path).map_err(|cause| CgroupError::Read { path, cause })?;
+    let text = fs::read_to_string(&path).path_context("read", &path)?;
     Ok(text.lines().any(|l| l == line))
 }
 
 /// Writes a cgroup control file. Returns `false` if the file or its cgroup does not exist.
 pub(super) fn write_existing(path: &Path, value: &str) -> Result<bool, CgroupError> {
     match fs::write(path, value) {
-        Ok(()) => Ok(true),
         Err(cause) if is_gone(&cause) => Ok(false),
-        Err(cause) => Err(CgroupError::Write { path: path.to_owned(), cause }),
+        written => Ok(written.map(|()| true).path_context("write", path)?),
     }
 }
 
 /// Reads a cgroup control file. Returns an empty string if the file or its cgroup does not exist.
 pub(super) fn read_existing(path: &Path) -> Result<String, CgroupError> {
     match fs::read_to_string(path) {
-        Ok(text) => Ok(text),
         Err(cause) if is_gone(&cause) => Ok(String::new()),
-        Err(cause) => Err(CgroupError::Read { path: path.to_owned(), cause }),
+        text => Ok(text.path_context("read", path)?),
     }
 }
 

@@ -11,6 +11,7 @@ use std::path::Path;
 use super::{Cgroup, CgroupError, CgroupVersion, Controller};
 use crate::devices::DEFAULT_DEVICES;
 use dray_linux::bpf::attach_device_program;
+use dray_linux::error::OsContext;
 
 // BPF opcodes (RFC 9669).
 const LOAD_WORD: u64 = 0x61;
@@ -36,7 +37,7 @@ impl Cgroup {
                 File::open(&hierarchy.dir).and_then(|dir| attach_device_program(dir.as_fd(), &program()))
             }
         };
-        confined.map_err(|cause| CgroupError::Write { path: hierarchy.dir.clone(), cause })
+        Ok(confined.path_context("restrict the devices of cgroup", &hierarchy.dir)?)
     }
 }
 

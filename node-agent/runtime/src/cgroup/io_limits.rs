@@ -8,6 +8,7 @@ use rustix::fs::{major, minor};
 use serde::{Deserialize, Serialize};
 
 use super::{Cgroup, CgroupError, CgroupVersion, Controller};
+use dray_linux::error::OsContext;
 
 /// Per-second I/O limits of a cgroup on one block device. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,9 +27,9 @@ impl Cgroup {
     pub fn limit_io(&self, device: u64, rates: IoRates) -> Result<(), CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Io)?;
         writes(hierarchy.version, rates).into_iter().try_for_each(|(file, limit)| {
-            let (path, line) =
-                (hierarchy.dir.join(file), format!("{}:{} {limit}", major(device), minor(device)));
-            fs::write(&path, line).map_err(|cause| CgroupError::Write { path, cause })
+            let path = hierarchy.dir.join(file);
+            let line = format!("{}:{} {limit}", major(device), minor(device));
+            Ok(fs::write(&path, line).path_context("write", &path)?)
         })
     }
 }

@@ -2,10 +2,11 @@
 //!
 //! Parsing is separate from file access, so tests can cover layouts that the test machine doesn't have.
 
+use dray_linux::error::{OsContext, OsError};
 use dray_linux::mountinfo::{MountEntry, mounts};
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Component, Path, PathBuf};
-use std::{fs, io};
 
 use thiserror::Error;
 
@@ -27,23 +28,12 @@ pub struct CgroupRoot {
 /// An error from detecting or preparing the cgroup layout.
 #[derive(Debug, Error)]
 pub enum LayoutError {
-    #[error("failed to read {path}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
     #[error("no cgroup hierarchy with a freezer is mounted")]
     NoFreezer,
     #[error("invalid parent cgroup {path:?}: must name a directory and not contain `.` or `..`")]
     BadPath { path: PathBuf },
-    /// Creating a cgroup directory or writing a cgroup control file failed.
-    #[error("failed to write {path}")]
-    Write {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
 }
 
 impl CgroupRoot {
@@ -56,9 +46,7 @@ impl CgroupRoot {
     /// # Errors
     /// Fails if `/proc` is unreadable, no freezer is mounted, or `path` is empty or contains `.` or `..`.
     pub fn discover(path: &Path) -> Result<Self, LayoutError> {
-        let read = |path: &str| {
-            fs::read_to_string(path).map_err(|cause| LayoutError::Read { path: path.into(), cause })
-        };
+        let read = |path: &str| fs::read_to_string(path).path_context("read", path);
         let mounts = read("/proc/self/mountinfo")?;
         let mut own = own_cgroup(&mounts, &read("/proc/self/cgroup")?, &offered_by_v2);
         if own.hierarchy(Controller::Freezer).is_none() {
@@ -81,7 +69,7 @@ impl CgroupRoot {
     /// cannot delegate controllers.
     pub fn ensure(&self) -> Result<(), LayoutError> {
         for (own, root) in self.own.hierarchies.iter().zip(&self.root.hierarchies) {
-            create_dir(&root.dir)?;
+            fs::create_dir_all(&root.dir).path_context("create cgroup", &root.dir)?;
             let wanted = delegated(root);
             if !wanted.is_empty() {
                 move_to_leaf(own)?;
@@ -118,12 +106,8 @@ fn child_cgroup(cgroup: &Cgroup, relative: &Path) -> Cgroup {
     Cgroup { hierarchies: cgroup.hierarchies.iter().map(deeper).collect() }
 }
 
-fn create_dir(dir: &Path) -> Result<(), LayoutError> {
-    fs::create_dir_all(dir).map_err(|cause| LayoutError::Write { path: dir.to_owned(), cause })
-}
-
 fn write(path: PathBuf, text: &str) -> Result<(), LayoutError> {
-    fs::write(&path, text).map_err(|cause| LayoutError::Write { path, cause })
+    Ok(fs::write(&path, text).path_context("write", &path)?)
 }
 
 /// Returns the `cgroup.subtree_control` value that enables the required v2 controllers for children of
@@ -148,7 +132,7 @@ fn move_to_leaf(own: &Hierarchy) -> Result<(), LayoutError> {
         return Ok(());
     }
     let leaf = own.dir.join(AGENT_LEAF);
-    create_dir(&leaf)?;
+    fs::create_dir_all(&leaf).path_context("create cgroup", &leaf)?;
     write(leaf.join("cgroup.procs"), "0")
 }
 

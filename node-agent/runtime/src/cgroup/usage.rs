@@ -11,6 +11,7 @@ use cgroups_rs::{flat_keyed_to_hashmap, nested_keyed_to_hashmap};
 
 use super::control::{is_gone, read_existing};
 use super::{Cgroup, CgroupError, CgroupVersion, Controller, Hierarchy, system_error};
+use dray_linux::error::OsContext;
 
 /// A snapshot of a container's resource usage. Values that the node does not account for are zero or `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -118,10 +119,8 @@ impl Cgroup {
         else {
             return Ok(None);
         };
-        let waited_us = |file: &str| {
-            let lines = nested(&tree.dir, file)?;
-            Ok(lines.get("some").map(|some| value(some, "total")))
-        };
+        let waited_us =
+            |file| nested(&tree.dir, file).map(|lines| lines.get("some").map(|some| value(some, "total")));
         let all = (waited_us("cpu.pressure")?, waited_us("memory.pressure")?, waited_us("io.pressure")?);
         let (Some(cpu_us), Some(memory_us), Some(io_us)) = all else { return Ok(None) };
         Ok(Some(Pressure { cpu_us, memory_us, io_us }))
@@ -183,7 +182,7 @@ fn parsed<T: Default>(
     let path = dir.join(file);
     match File::open(&path).and_then(|file| parse(file).map_err(|error| system_error(&error))) {
         Err(cause) if is_gone(&cause) => Ok(T::default()),
-        read => read.map_err(|cause| CgroupError::Read { path, cause }),
+        read => Ok(read.path_context("read", &path)?),
     }
 }
 

@@ -202,8 +202,7 @@ impl Container {
     pub fn exec(&self, runtime: &super::Runtime, request: &ExecRequest) -> Result<Exec, ExecError> {
         let state = self.status()?;
         let Some(init) = state.init.filter(|_| state.phase == ContainerPhase::Running) else {
-            let reason = "the container is not running".to_owned();
-            return Err(Refusal::Phase { request: "exec".to_owned(), reason }.into());
+            return Err(Refusal::phase("exec", "the container is not running").into());
         };
         let job = ExecJob { instance_dir: self.dir.clone(), init, request: request.clone() };
         Exec::start(runtime.shim_binary(), job)

@@ -2,7 +2,6 @@
 
 use crate::bundle::read_bundle;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use thiserror::Error;
@@ -14,6 +13,7 @@ use crate::id::InstanceId;
 use crate::pidfd::ProcessHandle;
 use crate::protocol::ShimRequest;
 use crate::removal::remove_tree;
+use dray_linux::error::{OsContext, OsError};
 
 /// Timeout for a container's shim to exit when the container is deleted.
 const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,20 +21,10 @@ const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// An error from deleting a container. [`Runtime::delete`] can be retried.
 #[derive(Debug, Error)]
 pub enum DeleteError {
-    #[error("failed to stop the shim of {instance}")]
-    Shim {
-        instance: InstanceId,
-        #[source]
-        cause: io::Error,
-    },
     #[error(transparent)]
     Cgroup(#[from] CgroupError),
-    #[error("failed to remove {path}")]
-    Remove {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
 }
 
 impl Runtime {
@@ -45,15 +35,15 @@ impl Runtime {
     /// Fails if a resource could not be removed. The call can be retried.
     pub fn delete(&self, instance: &InstanceId) -> Result<(), DeleteError> {
         let (dir, run_dir) = (self.instance_dir(instance), self.instance_run_dir(instance));
-        let failed = |cause| DeleteError::Shim { instance: instance.clone(), cause };
+        let failed = |cause| OsError::new(format!("stop the shim of {instance}"), cause);
         let shim = self.stop_shim(instance).map_err(failed)?;
         // Remove the cgroup first: only the spec file records its path.
         if let Some(bundle) = read_bundle(&dir) {
             bundle.cgroup.remove()?;
         }
-        remove_dir(&run_dir)?;
-        remove_dir(&dir)?;
-        shim.map_or(Ok(()), |shim| reap(&shim)).map_err(failed)
+        remove_tree(&run_dir).path_context("remove", &run_dir)?;
+        remove_tree(&dir).path_context("remove", &dir)?;
+        Ok(shim.map_or(Ok(()), |shim| reap(&shim)).map_err(failed)?)
     }
 
     /// Asks a container's shim to kill the container and exit. An unresponsive shim is killed, which also
@@ -77,8 +67,4 @@ impl Runtime {
 
 fn reap(shim: &ProcessHandle) -> io::Result<()> {
     if shim.wait(SHIM_EXIT_TIMEOUT)? { Ok(()) } else { Err(ErrorKind::TimedOut.into()) }
-}
-
-fn remove_dir(path: &Path) -> Result<(), DeleteError> {
-    remove_tree(path).map_err(|cause| DeleteError::Remove { path: path.to_owned(), cause })
 }

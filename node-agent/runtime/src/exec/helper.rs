@@ -10,72 +10,29 @@ use std::process::ExitCode;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_dumpable, set_pdeathsig};
 use nix::sys::signal::{SigSet, Signal, killpg};
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use nix::unistd::{
     Gid, Pid, Uid, dup2_stderr, dup2_stdin, dup2_stdout, setgroups, setresgid, setresuid, setsid,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 
 use super::{ExecExit, ExecJob, ExecRequest, HelperEvent, HelperRequest};
 use crate::bundle::{Bundle, read_bundle};
-use crate::cgroup::{CgroupError, CgroupJoiner};
+use crate::cgroup::CgroupJoiner;
 use crate::channel::Channel;
 use crate::pidfd::ProcessHandle;
-use crate::process::{LaunchError, ResolvedCommand};
-use crate::protocol::Refusal;
+use crate::process::ResolvedCommand;
+use crate::protocol::{Refusal, refused};
 use crate::state::exit_of;
 use crate::sys::{close_all_but, default_signal_actions, send_signal, take_stdin};
 use crate::terminal::open_terminal;
-use container_checkpoint::{Freezer, chain};
+use container_checkpoint::Freezer;
+use dray_linux::error::{OsContext, OsError};
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 
 /// Timeout for an exec command to exit after it has been killed.
 const KILL_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
-
-/// An error in the exec helper process that prevents a command from running in a container.
-#[derive(Debug, Error)]
-enum HelperError {
-    #[error("failed to {step}")]
-    Step {
-        step: &'static str,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("the container is not running")]
-    NotRunning,
-    #[error("the container is frozen")]
-    Frozen,
-    #[error(transparent)]
-    Cgroup(#[from] CgroupError),
-    #[error(transparent)]
-    Program(#[from] LaunchError),
-    #[error(transparent)]
-    Refused(#[from] Refusal),
-}
-
-fn step(step: &'static str) -> impl FnOnce(io::Error) -> HelperError {
-    move |cause| HelperError::Step { step, cause }
-}
-
-impl From<HelperError> for Refusal {
-    fn from(error: HelperError) -> Self {
-        let message = chain(&error);
-        match error {
-            HelperError::Refused(refusal) => refusal,
-            HelperError::NotRunning | HelperError::Frozen => {
-                Self::Phase { request: "exec".into(), reason: message }
-            }
-            HelperError::Program(error) => match error.exit_code() {
-                Some(code) => Self::Program { message, code },
-                None => Self::Failed { message },
-            },
-            HelperError::Step { .. } | HelperError::Cgroup(_) => Self::Failed { message },
-        }
-    }
-}
 
 /// Entry point of the helper process that runs a command in a container. Its stdin is the control socket to
 /// the caller.
@@ -87,7 +44,7 @@ pub(crate) fn run() -> ExitCode {
     };
     let notice = match start(&job, fds, &control) {
         Ok(command) => supervise(&command, &control),
-        Err(error) => Some(HelperEvent::Failed { refusal: error.into() }),
+        Err(refusal) => Some(HelperEvent::Failed { refusal }),
     };
     // Ignore send errors: the caller may have disconnected.
     let _sent = notice.map(|notice| control.send(&notice));
@@ -118,33 +75,36 @@ struct Launcher<'a> {
     pipes: Vec<OwnedFd>,
 }
 
-fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<RunningCommand, HelperError> {
+fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<RunningCommand, Refusal> {
     // The child inherits this flag. Until it execs, it runs in the container with a copy of the helper's host
     // memory.
-    set_dumpable(false).map_err(|errno| step("make the exec helper non-dumpable")(errno.into()))?;
-    let mut bundle = read_bundle(&job.instance_dir).ok_or(HelperError::NotRunning)?;
+    set_dumpable(false).context("make the exec helper non-dumpable")?;
+    let mut bundle = read_bundle(&job.instance_dir).ok_or_else(not_running)?;
     // Also inherited: the command must not be better protected from the OOM killer than its container.
     // Lowering the score may not be permitted.
     let score = bundle.spec.process().as_ref().and_then(|process| process.oom_score_adj());
     let _set_or_not_allowed = std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
-    bundle.load_secret_env().map_err(step("read the secret environment variables"))?;
-    let init = ProcessHandle::open(job.init).map_err(step("open the container's init process"))?;
-    let init = init.ok_or(HelperError::NotRunning)?;
-    if bundle.cgroup.is_frozen()? {
+    bundle.load_secret_env().context("read the secret environment variables")?;
+    let init = ProcessHandle::open(job.init).context("open the container's init process")?;
+    let init = init.ok_or_else(not_running)?;
+    let frozen = || Refusal::phase("exec", "the container is frozen");
+    if bundle.cgroup.is_frozen().map_err(refused)? {
         // A process cloned into a frozen cgroup would never start.
-        return Err(HelperError::Frozen);
+        return Err(frozen());
     }
     let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
-    let _entrance =
-        freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| HelperError::Frozen)?;
-    let entry = bundle.cgroup.open_joiner()?;
+    let _entrance = freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| frozen())?;
+    let entry = bundle.cgroup.open_joiner().map_err(refused)?;
     // Affects only children forked from now on. The child joins the other namespaces itself.
-    setns(init.as_fd(), CloneFlags::CLONE_NEWPID)
-        .map_err(|errno| step("enter the container's PID namespace")(errno.into()))?;
+    setns(init.as_fd(), CloneFlags::CLONE_NEWPID).context("enter the container's PID namespace")?;
     let (command, master) = Launcher { bundle, init, request: &job.request, pipes }.spawn(entry, control)?;
     let master: Vec<BorrowedFd<'_>> = master.iter().map(AsFd::as_fd).collect();
-    control.send_with(&HelperEvent::Started, &master).map_err(step("notify the caller"))?;
+    control.send_with(&HelperEvent::Started, &master).context("notify the caller")?;
     Ok(command)
+}
+
+fn not_running() -> Refusal {
+    Refusal::phase("exec", "the container is not running")
 }
 
 impl Launcher<'_> {
@@ -154,44 +114,34 @@ impl Launcher<'_> {
         self,
         entry: CgroupJoiner,
         control: &Channel,
-    ) -> Result<(RunningCommand, Option<OwnedFd>), HelperError> {
-        let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-        let (ours, theirs) = pair.map_err(|errno| step("create a socket pair")(errno.into()))?;
+    ) -> Result<(RunningCommand, Option<OwnedFd>), Refusal> {
+        let (ours, theirs) = Channel::pair()?;
         let options = CloneOptions { flags: 0, cgroup: entry.v2_dir() };
-        match clone3(&options).map_err(step("fork"))? {
+        match clone3(&options).context("fork")? {
             Forked::Child => {
                 drop(ours);
-                let channel = Channel::new(theirs);
-                let refusal = Refusal::from(self.exec_command(entry, &channel));
-                let _sent = channel.send(&ChildMessage::Failed { refusal });
+                let Err(refusal) = self.prepare(entry, &theirs).and_then(|command| Ok(command.execute()?));
+                let _sent = theirs.send(&ChildMessage::Failed { refusal });
                 exit_now(125)
             }
             Forked::Parent(pid, fd) => {
                 drop(theirs);
                 let command = RunningCommand { pid: Pid::from_raw(pid), fd };
-                let master = wait_for_exec(&Channel::new(ours), control).inspect_err(|_| kill(&command))?;
+                let master = wait_for_exec(&ours, control).inspect_err(|_| kill(&command))?;
                 Ok((command, master))
             }
         }
     }
 
-    /// Executes the command in the current process. Returns only on failure.
-    fn exec_command(&self, entry: CgroupJoiner, channel: &Channel) -> HelperError {
-        match self.prepare(entry, channel) {
-            Ok(program) => program.execute().into(),
-            Err(error) => error,
-        }
-    }
-
-    fn prepare(&self, entry: CgroupJoiner, channel: &Channel) -> Result<ResolvedCommand, HelperError> {
+    fn prepare(&self, entry: CgroupJoiner, channel: &Channel) -> Result<ResolvedCommand, Refusal> {
         // Join the cgroup first, so that all work the container can influence counts against its limits.
         entry.join()?;
-        self.enter().map_err(step("enter the container's namespaces"))?;
+        self.enter().context("enter the container's namespaces")?;
         let needed: Vec<BorrowedFd<'_>> =
             [channel.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd)).collect();
-        close_all_but(&needed).map_err(step("close inherited file descriptors"))?;
-        self.connect_stdio(channel).map_err(step("set up stdio"))?;
-        let process = process_of(&self.bundle, self.request).ok_or(HelperError::NotRunning)?;
+        close_all_but(&needed).context("close inherited file descriptors")?;
+        self.connect_stdio(channel).context("set up stdio")?;
+        let process = process_of(&self.bundle, self.request).ok_or_else(not_running)?;
         let user = self.request.user.as_deref().or(self.bundle.user.as_deref());
         let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
         Ok(ResolvedCommand::resolve(&process, user, seccomp)?)
@@ -240,20 +190,20 @@ fn connect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()
 
 /// Reads the forked child's messages until it execs, which closes its socket. Also returns if the caller
 /// disconnects, because the container can SIGSTOP the child before the exec.
-fn wait_for_exec(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperError> {
+fn wait_for_exec(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, Refusal> {
     let mut master = None;
     loop {
         let mut fds = [PollFd::new(channel, PollFlags::IN), PollFd::new(control, PollFlags::IN)];
         match poll(&mut fds, None) {
             Err(rustix::io::Errno::INTR) => continue,
-            polled => polled.map_err(|errno| step("wait for the command")(errno.into()))?,
+            polled => polled.context("wait for the command")?,
         };
         if !fds[1].revents().is_empty() {
-            return Err(step("start the command")(io::ErrorKind::ConnectionAborted.into()));
+            return Err(OsError::new("start the command", io::ErrorKind::ConnectionAborted).into());
         }
-        match channel.receive_with::<ChildMessage>().map_err(step("read the command's startup status"))? {
+        match channel.receive_with::<ChildMessage>().context("read the command's startup status")? {
             (Some(ChildMessage::Terminal), fds) => master = fds.into_iter().next(),
-            (Some(ChildMessage::Failed { refusal }), _) => return Err(refusal.into()),
+            (Some(ChildMessage::Failed { refusal }), _) => return Err(refusal),
             (None, _) => return Ok(master),
         }
     }

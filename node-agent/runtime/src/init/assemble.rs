@@ -13,53 +13,30 @@ use rustix::mount::{
     FsMountFlags, FsOpenFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create, fsmount, fsopen, move_mount,
     open_tree,
 };
-use thiserror::Error;
 
 use super::paths::{MountPointKind, SymlinkPolicy, open, open_or_create};
 use crate::bundle::{Bundle, SeedContent, SeedFile};
 use crate::mounts::{KernelFs, is_reserved};
+use crate::protocol::Refusal;
 use crate::rootfs::{MountAction, MountStep, Rootfs, attribute_flags, set_data, set_read_only};
 use crate::state::{ExternalMount, MountBacking};
 use crate::sys::MountDepth;
-
-/// An error from assembling the container's root filesystem.
-#[derive(Debug, Error)]
-pub(super) enum AssembleError {
-    #[error("failed to make mounts private")]
-    Private(#[source] io::Error),
-    #[error("failed to set up the image as the root filesystem")]
-    Root(#[source] io::Error),
-    #[error("cannot safely mount on {path}: the path is or traverses a symbolic link in the image")]
-    Link { path: PathBuf },
-    #[error("failed to {what} {path}")]
-    Path {
-        what: &'static str,
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-}
-
-impl AssembleError {
-    pub(super) fn is_caused_by_image(&self) -> bool {
-        matches!(self, Self::Link { .. })
-    }
-}
+use dray_linux::error::{OsContext, OsError};
 
 /// Assembles the root filesystem and pivots into it, closing all of `rootfs`. Returns the masked paths, which
 /// a checkpoint needs.
-pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<ExternalMount>, AssembleError> {
+pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<ExternalMount>, Refusal> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
-        .map_err(|errno| AssembleError::Private(errno.into()))?;
+        .context("make mounts private")?;
     let root = rootfs.root.as_fd();
     // Mount over the current root, because the container's root user may not have access to any other host
     // directory.
-    attach(root, "/", CWD).map_err(AssembleError::Root)?;
+    attach(root, "/", CWD).context("attach the root filesystem")?;
     let mut mounts = rootfs.submounts.mounts.iter();
     rootfs.submounts.steps.iter().try_for_each(|step| apply_mount_step(root, step, &mut mounts))?;
     bundle.files.iter().try_for_each(|file| write_seed(root, file))?;
     ensure_working_directory(root, bundle);
-    pivot_into(root).map_err(AssembleError::Root)?;
+    pivot_into(root).context("pivot into the root filesystem")?;
     let linux = bundle.spec.linux().as_ref();
     for path in linux.and_then(|linux| linux.readonly_paths().as_deref()).unwrap_or_default() {
         make_read_only(root, Path::new(path))?;
@@ -67,7 +44,7 @@ pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<ExternalMo
     let masked = linux.and_then(|linux| linux.masked_paths().as_deref()).unwrap_or_default();
     let masked = mask_all(root, masked, rootfs.empty.as_fd())?;
     if bundle.spec.root().as_ref().and_then(oci_spec::runtime::Root::readonly) == Some(true) {
-        set_read_only(root, MountDepth::One).map_err(AssembleError::Root)?;
+        set_read_only(root, MountDepth::One).context("make the root filesystem read-only")?;
     }
     Ok(masked)
 }
@@ -78,9 +55,9 @@ fn apply_mount_step<'a>(
     root: BorrowedFd<'_>,
     step: &MountStep,
     mounts: &mut impl Iterator<Item = &'a OwnedFd>,
-) -> Result<(), AssembleError> {
+) -> Result<(), Refusal> {
     let path = step.destination.as_path();
-    let missing = || failed("find the mount for", path)(io::ErrorKind::NotFound.into());
+    let missing = || OsError::new(format!("find the mount for {}", path.display()), io::ErrorKind::NotFound);
     let made;
     let (mount, links) = match &step.action {
         MountAction::Attach(MountBacking::Tmpfs | MountBacking::Bind) => {
@@ -90,31 +67,34 @@ fn apply_mount_step<'a>(
             (mounts.next().ok_or_else(missing)?, SymlinkPolicy::Refused)
         }
         MountAction::Create { fs, attributes, data } => {
-            made = create_kernel_fs(*fs, *attributes, data).map_err(failed("mount", path))?;
+            made = create_kernel_fs(*fs, *attributes, data).path_context("mount", path)?;
             (&made, SymlinkPolicy::Refused)
         }
     };
-    let place = open_or_create(root, path, links, kind_of(mount).map_err(failed("inspect", path))?);
+    let place = open_or_create(root, path, links, kind_of(mount).path_context("inspect", path)?);
     let place = place.map_err(|cause| mount_point_error("create mount point", path, cause))?;
     // A symlink in a volume has not been validated earlier, so check the resolved path. The host's /proc is
     // still mounted.
-    let real = std::fs::read_link(format!("/proc/self/fd/{}", place.as_raw_fd()))
-        .map_err(failed("inspect", path))?;
+    let real =
+        std::fs::read_link(format!("/proc/self/fd/{}", place.as_raw_fd())).path_context("inspect", path)?;
     if real != path && is_reserved(&real) {
-        return Err(AssembleError::Link { path: path.to_owned() });
+        return Err(symlink_in_mount_point(path));
     }
-    attach(mount.as_fd(), "", place.as_fd()).map_err(failed("mount", path))
+    Ok(attach(mount.as_fd(), "", place.as_fd()).path_context("mount", path)?)
 }
 
-fn mount_point_error(what: &'static str, path: &Path, cause: io::Error) -> AssembleError {
+fn mount_point_error(what: &'static str, path: &Path, cause: io::Error) -> Refusal {
     match cause.raw_os_error() {
-        Some(libc::ELOOP) => AssembleError::Link { path: path.to_owned() },
-        _other => failed(what, path)(cause),
+        Some(libc::ELOOP) => symlink_in_mount_point(path),
+        _other => OsError::new(format!("{what} {}", path.display()), cause).into(),
     }
 }
 
-fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> AssembleError {
-    move |cause| AssembleError::Path { what, path: path.to_owned(), cause }
+fn symlink_in_mount_point(path: &Path) -> Refusal {
+    let path = path.display();
+    Refusal::bad_workload(format!(
+        "cannot safely mount on {path}: the path is or traverses a symbolic link in the image"
+    ))
 }
 
 fn kind_of(mount: &OwnedFd) -> io::Result<MountPointKind> {
@@ -138,7 +118,7 @@ fn create_kernel_fs(fs: KernelFs, attributes: u64, data: &[(String, Option<Strin
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attribute_flags(attributes))?)
 }
 
-fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError> {
+fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), Refusal> {
     let write = || {
         // An executable is run from this very path, so the image must not redirect it.
         let is_executable = matches!(file.content, SeedContent::Executable(_));
@@ -159,7 +139,7 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError
         };
         open.set_permissions(Permissions::from_mode(mode))
     };
-    write().map_err(failed("write", &file.path))
+    Ok(write().path_context("write", &file.path)?)
 }
 
 /// Creates the container's working directory if the container image lacks it. It is owned by root, as in
@@ -182,7 +162,7 @@ fn pivot_into(root: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Bind-mounts `path` read-only over itself. Does nothing if the path does not exist.
-fn make_read_only(root: BorrowedFd<'_>, path: &Path) -> Result<(), AssembleError> {
+fn make_read_only(root: BorrowedFd<'_>, path: &Path) -> Result<(), Refusal> {
     let Some(place) = open_existing(root, path)? else { return Ok(()) };
     let cover = || {
         let flags =
@@ -191,7 +171,7 @@ fn make_read_only(root: BorrowedFd<'_>, path: &Path) -> Result<(), AssembleError
         set_read_only(copy.as_fd(), MountDepth::Tree)?;
         attach(copy.as_fd(), "", place.as_fd())
     };
-    cover().map_err(failed("set up read-only path", path))
+    Ok(cover().path_context("set up read-only path", path)?)
 }
 
 /// Masks files with `/dev/null` and directories with the empty directory `empty`.
@@ -199,13 +179,13 @@ fn mask_all(
     root: BorrowedFd<'_>,
     paths: &[String],
     empty: BorrowedFd<'_>,
-) -> Result<Vec<ExternalMount>, AssembleError> {
+) -> Result<Vec<ExternalMount>, Refusal> {
     let mut masked = Vec::new();
     // A detached mount cannot be cloned before Linux 6.15, so clone the first attached one.
     let mut first_empty: Option<PathBuf> = None;
     for path in paths.iter().map(Path::new) {
         let Some(place) = open_existing(root, path)? else { continue };
-        let backing = match kind_of(&place).map_err(failed("inspect", path))? {
+        let backing = match kind_of(&place).path_context("inspect", path)? {
             MountPointKind::File => MountBacking::NullFile,
             MountPointKind::Directory => MountBacking::EmptyDir,
         };
@@ -214,7 +194,7 @@ fn mask_all(
             (MountBacking::EmptyDir, Some(first)) => attach_copy(first, place.as_fd()),
             _file => attach_copy(Path::new("/dev/null"), place.as_fd()),
         };
-        cover.map_err(failed("mask", path))?;
+        cover.path_context("mask", path)?;
         if backing == MountBacking::EmptyDir && first_empty.is_none() {
             first_empty = Some(path.to_owned());
         }
@@ -229,7 +209,7 @@ fn attach_copy(of: &Path, place: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Opens a path to mount over. Returns `None` if it does not exist.
-fn open_existing(root: BorrowedFd<'_>, path: &Path) -> Result<Option<OwnedFd>, AssembleError> {
+fn open_existing(root: BorrowedFd<'_>, path: &Path) -> Result<Option<OwnedFd>, Refusal> {
     match open(root, path, SymlinkPolicy::Refused) {
         Ok(place) => Ok(Some(place)),
         Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {

@@ -7,7 +7,8 @@ use caps::{CapSet, CapsHashSet};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use oci_spec::runtime::{LinuxCapabilities, PosixRlimit, PosixRlimitType, Process};
 
-use super::{LaunchError, capability_set};
+use super::capability_set;
+use dray_linux::error::{OsContext, OsError};
 
 /// Lists the file capabilities of `program` that are outside the bounding set of `process`. The kernel
 /// refuses to execute the binary if there are any (capabilities(7), "Safety checking for capability-dumb
@@ -55,7 +56,7 @@ impl CapabilitySets {
     pub(super) fn drop_bounding(&self) -> io::Result<()> {
         for capability in caps::runtime::procfs_all_supported(None).unwrap_or_else(|_| caps::all()) {
             if !self.bounding.contains(&capability) {
-                caps::drop(None, CapSet::Bounding, capability).map_err(other)?;
+                caps::drop(None, CapSet::Bounding, capability).map_err(io::Error::other)?;
             }
         }
         Ok(())
@@ -65,53 +66,24 @@ impl CapabilitySets {
     /// because it must stay a subset of permitted.
     pub(super) fn apply_non_bounding(&self) -> io::Result<()> {
         let effective: CapsHashSet = self.effective.intersection(&self.permitted).copied().collect();
-        caps::set(None, CapSet::Effective, &effective).map_err(other)?;
-        caps::set(None, CapSet::Permitted, &self.permitted).map_err(other)?;
-        caps::set(None, CapSet::Inheritable, &self.inheritable).map_err(other)?;
-        caps::set(None, CapSet::Ambient, &self.ambient).map_err(other)
+        caps::set(None, CapSet::Effective, &effective).map_err(io::Error::other)?;
+        caps::set(None, CapSet::Permitted, &self.permitted).map_err(io::Error::other)?;
+        caps::set(None, CapSet::Inheritable, &self.inheritable).map_err(io::Error::other)?;
+        caps::set(None, CapSet::Ambient, &self.ambient).map_err(io::Error::other)
     }
 }
 
-fn other(error: caps::errors::CapsError) -> io::Error {
-    io::Error::other(error)
-}
-
-/// A resource limit in the form that setrlimit(2) takes.
-#[derive(Debug)]
-pub(super) struct Rlimit {
-    resource: Resource,
-    soft: u64,
-    hard: u64,
-}
-
-/// Converts the rlimits of the OCI spec.
-pub(super) fn rlimits(spec: &[PosixRlimit]) -> Result<Vec<Rlimit>, LaunchError> {
-    let read = |limit: &PosixRlimit| {
-        let resource = resource(limit.typ()).ok_or_else(|| LaunchError::Limit {
-            limit: limit.typ().to_string(),
-            cause: io::ErrorKind::Unsupported.into(),
-        })?;
-        Ok(Rlimit { resource, soft: limit.soft(), hard: limit.hard() })
-    };
-    spec.iter().map(read).collect()
-}
-
-/// Applies the rlimits, capped at the current hard limits. Raising a hard limit requires `CAP_SYS_RESOURCE`
+/// Applies an rlimit, capped at the current hard limit. Raising a hard limit requires `CAP_SYS_RESOURCE`
 /// on the host, which host root may lack and a user namespace never has.
-pub(super) fn apply_rlimits(limits: &[Rlimit]) -> Result<(), LaunchError> {
-    limits.iter().try_for_each(|limit| {
-        let (_, ceiling) = getrlimit(limit.resource).map_err(|errno| failed(limit, errno))?;
-        let hard = limit.hard.min(ceiling);
-        setrlimit(limit.resource, limit.soft.min(hard), hard).map_err(|errno| failed(limit, errno))
-    })
+pub(super) fn apply_rlimit(limit: &PosixRlimit) -> Result<(), OsError> {
+    let resource = resource(limit.typ());
+    let hard = getrlimit(resource).map(|(_, ceiling)| limit.hard().min(ceiling));
+    let set = hard.and_then(|hard| setrlimit(resource, limit.soft().min(hard), hard));
+    set.context(format_args!("set rlimit {resource:?}"))
 }
 
-fn failed(limit: &Rlimit, errno: nix::Error) -> LaunchError {
-    LaunchError::Limit { limit: format!("{:?}", limit.resource), cause: errno.into() }
-}
-
-fn resource(name: PosixRlimitType) -> Option<Resource> {
-    Some(match name {
+fn resource(name: PosixRlimitType) -> Resource {
+    match name {
         PosixRlimitType::RlimitAs => Resource::RLIMIT_AS,
         PosixRlimitType::RlimitCore => Resource::RLIMIT_CORE,
         PosixRlimitType::RlimitCpu => Resource::RLIMIT_CPU,
@@ -128,5 +100,5 @@ fn resource(name: PosixRlimitType) -> Option<Resource> {
         PosixRlimitType::RlimitRttime => Resource::RLIMIT_RTTIME,
         PosixRlimitType::RlimitSigpending => Resource::RLIMIT_SIGPENDING,
         PosixRlimitType::RlimitStack => Resource::RLIMIT_STACK,
-    })
+    }
 }

@@ -5,10 +5,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 use std::{fs, io};
 
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use oci_spec::runtime::Process;
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
-use thiserror::Error;
 
 use super::output::ContainerEnds;
 use super::secondary::MainContainer;
@@ -16,11 +14,11 @@ use crate::bundle::Bundle;
 use crate::cgroup::{CgroupError, CgroupLimits};
 use crate::channel::Channel;
 use crate::init::{Init, InitCommand, InitReport};
-use crate::namespaces::{NamespaceError, container_flags, map_ids, open_user_namespace};
-use crate::protocol::Refusal;
-use crate::rootfs::{self, MountAction, MountStep, RootfsError};
+use crate::namespaces::{container_flags, map_ids, open_user_namespace};
+use crate::protocol::{Refusal, refused};
+use crate::rootfs::{self, MountAction, MountStep};
 use crate::state::ExternalMount;
-use container_checkpoint::chain;
+use dray_linux::error::{OsContext, OsError};
 use dray_linux::fork::{CloneOptions, Forked, clone3};
 
 /// Timeout for each setup step of a container's init process, which reads the container image's files from a
@@ -43,36 +41,6 @@ pub(super) struct CreatedInit {
 #[derive(Debug)]
 pub(super) struct StartGate(Channel);
 
-/// An error from creating a container in its shim (parent process).
-#[derive(Debug, Error)]
-pub(super) enum CreateError {
-    #[error(transparent)]
-    Cgroup(#[from] CgroupError),
-    #[error(transparent)]
-    Rootfs(#[from] RootfsError),
-    #[error(transparent)]
-    Namespace(#[from] NamespaceError),
-    #[error("failed to {step}")]
-    Step {
-        step: &'static str,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("the container's init exited without reporting an error")]
-    InitGone,
-    #[error(transparent)]
-    Refused(#[from] Refusal),
-}
-
-impl From<CreateError> for Refusal {
-    fn from(error: CreateError) -> Self {
-        match error {
-            CreateError::Refused(refusal) => refusal,
-            other => Self::Failed { message: chain(&other) },
-        }
-    }
-}
-
 /// Creates the container's cgroup and applies its limits.
 pub(super) fn prepare_cgroup(bundle: &Bundle) -> Result<(), CgroupError> {
     bundle.cgroup.ensure()?;
@@ -85,7 +53,7 @@ pub(super) fn create(
     bundle: &Bundle,
     main: Option<&MainContainer>,
     ends: ContainerEnds,
-) -> Result<CreatedInit, CreateError> {
+) -> Result<CreatedInit, Refusal> {
     let (pid, pidfd, channel) = fork_init(bundle, main, ends)?;
     match set_up_init(bundle, pid, &channel) {
         Ok((externals, terminal)) => {
@@ -94,33 +62,30 @@ pub(super) fn create(
         Err(error) => {
             // Init may have exited already. It must be reaped either way.
             let _gone = pidfd_send_signal(&pidfd, Signal::KILL);
-            let reaped = waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED);
-            reaped.map_err(|errno| failed("reap init")(errno.into()))?;
+            waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED).context("reap init")?;
             Err(error)
         }
     }
 }
 
-fn failed(step: &'static str) -> impl FnOnce(io::Error) -> CreateError {
-    move |cause| CreateError::Step { step, cause }
+fn init_gone() -> Refusal {
+    Refusal::Failed { message: "the container's init exited without reporting an error".to_owned() }
 }
 
 fn fork_init(
     bundle: &Bundle,
     main: Option<&MainContainer>,
     ends: ContainerEnds,
-) -> Result<(i32, OwnedFd, Channel), CreateError> {
-    let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-    let (ours, theirs) = pair.map_err(|errno| failed("create a socket pair")(errno.into()))?;
-    let entry = bundle.cgroup.open_joiner()?;
+) -> Result<(i32, OwnedFd, Channel), Refusal> {
+    let (ours, channel) = Channel::pair()?;
+    let entry = bundle.cgroup.open_joiner().map_err(refused)?;
     let options = CloneOptions { flags: container_flags(bundle.idmap), cgroup: entry.v2_dir() };
     let forked = main.map_or_else(|| clone3(&options), |main| main.fork(&options));
-    match forked.map_err(failed("create namespaces"))? {
-        Forked::Parent(pid, pidfd) => Ok((pid, pidfd, Channel::new(ours))),
+    match forked.context("create namespaces")? {
+        Forked::Parent(pid, pidfd) => Ok((pid, pidfd, ours)),
         Forked::Child => {
             // Close the shim's end, so that init sees EOF if the shim dies.
             drop(ours);
-            let channel = Channel::new(theirs);
             Init { bundle, channel, stdin: ends.stdin, stdout: ends.stdout, stderr: ends.stderr }.run(entry)
         }
     }
@@ -132,14 +97,14 @@ fn set_up_init(
     bundle: &Bundle,
     pid: i32,
     channel: &Channel,
-) -> Result<(Vec<ExternalMount>, Option<OwnedFd>), CreateError> {
-    channel.set_timeout(INIT_STEP_TIMEOUT).map_err(failed("set a timeout"))?;
+) -> Result<(Vec<ExternalMount>, Option<OwnedFd>), Refusal> {
+    channel.set_timeout(INIT_STEP_TIMEOUT).context("set a timeout")?;
     set_oom_score(bundle, pid)?;
     let userns = match bundle.role.shares() {
         Some(_) => Some(open_user_namespace(pid)?),
         None => bundle.idmap.map(|idmap| map_ids(pid, idmap)).transpose()?,
     };
-    let rootfs = rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd))?;
+    let rootfs = rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd)).map_err(refused)?;
     let mut externals = externals(&rootfs.submounts.steps);
     let mut fds = vec![rootfs.root.as_fd(), rootfs.empty.as_fd()];
     fds.extend(rootfs.submounts.mounts.iter().map(AsFd::as_fd));
@@ -150,22 +115,20 @@ fn set_up_init(
             externals.extend(masked);
             Ok((externals, master.pop()))
         }
-        (Ok((Some(InitReport::Failed { refusal }), _)), _) => Err(refusal.into()),
-        (_, Err(cause)) => Err(failed("send the mounts to init")(cause)),
-        (Ok(_), Ok(())) => Err(CreateError::InitGone),
-        (Err(cause), Ok(())) => Err(failed("read init's status")(cause)),
+        (Ok((Some(InitReport::Failed { refusal }), _)), _) => Err(refusal),
+        (_, Err(cause)) => Err(OsError::new("send the mounts to init", cause).into()),
+        (Ok(_), Ok(())) => Err(init_gone()),
+        (Err(cause), Ok(())) => Err(OsError::new("read init's status", cause).into()),
     }
 }
 
 /// Sets init's `oom_score_adj`, which it would otherwise inherit from the agent. Lowering the score requires
 /// a capability that host root may lack, in which case it is left unchanged.
-fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), CreateError> {
+fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), OsError> {
     let wanted = bundle.spec.process().as_ref().and_then(Process::oom_score_adj).unwrap_or(0);
     match fs::write(format!("/proc/{pid}/oom_score_adj"), wanted.to_string()) {
-        Err(cause) if cause.kind() != io::ErrorKind::PermissionDenied => {
-            Err(failed("set the OOM score")(cause))
-        }
-        _set_or_not_allowed => Ok(()),
+        Err(cause) if cause.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        written => written.context("set the OOM score"),
     }
 }
 
@@ -183,13 +146,13 @@ fn externals(steps: &[MountStep]) -> Vec<ExternalMount> {
 
 impl StartGate {
     /// Lets init exec the container's command, and waits until it has.
-    pub(super) fn open(self) -> Result<(), CreateError> {
-        self.0.send(&InitCommand::Go).map_err(failed("send the start request to init"))?;
-        match self.0.receive::<InitReport>().map_err(failed("read init's status"))? {
+    pub(super) fn open(self) -> Result<(), Refusal> {
+        self.0.send(&InitCommand::Go).context("send the start request to init")?;
+        match self.0.receive::<InitReport>().context("read init's status")? {
             // The exec closed the socket.
             None => Ok(()),
-            Some(InitReport::Failed { refusal }) => Err(refusal.into()),
-            Some(InitReport::Ready { .. }) => Err(CreateError::InitGone),
+            Some(InitReport::Failed { refusal }) => Err(refusal),
+            Some(InitReport::Ready { .. }) => Err(init_gone()),
         }
     }
 }

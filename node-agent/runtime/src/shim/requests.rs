@@ -3,15 +3,14 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use super::create::{CreateError, create, prepare_cgroup};
+use super::create::{create, prepare_cgroup};
 use super::log::LogWriter;
 use super::output::{ContainerEnds, ContainerIo, pipe_inode};
 use super::{Shim, log_error};
 use crate::channel::Channel;
-use crate::protocol::{Refusal, ShimEvent, ShimReply, ShimRequest};
+use crate::protocol::{Refusal, ShimEvent, ShimReply, ShimRequest, refused};
 use crate::state::{ContainerPhase, ProcessId};
 use crate::sys::{send_signal, trim_heap};
-use container_checkpoint::chain;
 use dray_linux::clock::{boot_ms, unix_ms};
 
 impl Shim {
@@ -92,21 +91,14 @@ impl Shim {
             return Ok(());
         }
         let reason = format!("the container is {:?}, not {wanted:?}", self.state.phase);
-        Err(Refusal::Phase { request: request.to_owned(), reason })
+        Err(Refusal::phase(request, reason))
     }
 
     fn create(&mut self) -> Result<(), Refusal> {
         self.require_phase("create", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
-        let made = self.try_create();
-        if let Err(refusal) = &made {
-            let code = match refusal {
-                Refusal::Program { code, .. } => *code,
-                Refusal::Phase { .. } | Refusal::Failed { .. } => 125,
-            };
-            self.finish((code, None), Some(refusal.to_string()));
-        }
-        made
+        self.try_create()
+            .inspect_err(|refusal| self.finish((refusal.exit_code(), None), Some(refusal.to_string())))
     }
 
     fn try_create(&mut self) -> Result<(), Refusal> {
@@ -146,8 +138,10 @@ impl Shim {
     /// Flushes the container's output to the log directory, so that logging can continue on any node.
     fn flush_output(&mut self) -> Result<(), Refusal> {
         if !self.state.paused {
-            let reason = "the container is not paused, so it may still write output".to_owned();
-            return Err(Refusal::Phase { request: "flush output".to_owned(), reason });
+            return Err(Refusal::phase(
+                "flush output",
+                "the container is not paused, so it may still write output",
+            ));
         }
         self.output.as_mut().map_or(Ok(()), ContainerIo::save_pending).map_err(refused)
     }
@@ -160,31 +154,23 @@ impl Shim {
     fn start(&mut self) -> Result<(), Refusal> {
         self.require_phase("start", ContainerPhase::Created)?;
         if self.state.fenced || self.state.paused {
-            let reason = "the container is frozen".to_owned();
-            return Err(Refusal::Phase { request: "start".to_owned(), reason });
+            return Err(Refusal::phase("start", "the container is frozen"));
         }
         let Some(gate) = self.gate.take() else { return Err(no_process("start")) };
-        match gate.open() {
-            Ok(()) => {
-                self.state.phase = ContainerPhase::Running;
-                self.state.started_at_ms = Some(unix_ms());
-                self.persist_state();
-                Ok(())
-            }
-            Err(error) => Err(self.start_failed(error)),
-        }
+        gate.open().inspect_err(|refusal| self.start_failed(refusal))?;
+        self.state.phase = ContainerPhase::Running;
+        self.state.started_at_ms = Some(unix_ms());
+        self.persist_state();
+        Ok(())
     }
 
     /// Reaps the container's init process after a failed start, and records the exit with the error.
-    fn start_failed(&mut self, error: CreateError) -> Refusal {
-        let refusal = Refusal::from(error);
-        let code = if let Refusal::Program { code, .. } = &refusal { *code } else { 125 };
+    fn start_failed(&mut self, refusal: &Refusal) {
         if let Err(error) = self.bundle.cgroup.kill_all() {
             log_error("failed to kill the container after a failed start", &error);
         }
         self.reap_init();
-        self.finish((code, None), Some(refusal.to_string()));
-        refusal
+        self.finish((refusal.exit_code(), None), Some(refusal.to_string()));
     }
 
     fn signal(&mut self, signal: i32) -> Result<(), Refusal> {
@@ -229,12 +215,7 @@ impl Shim {
     }
 }
 
-/// Converts an internal error to a [`Refusal`] for the agent.
-pub(super) fn refused(error: impl std::error::Error) -> Refusal {
-    Refusal::Failed { message: chain(&error) }
-}
-
 /// Builds the [`Refusal`] for a request that needs a container process when there is none.
 pub(super) fn no_process(request: &str) -> Refusal {
-    Refusal::Phase { request: request.to_owned(), reason: "the container has no process".to_owned() }
+    Refusal::phase(request, "the container has no process")
 }

@@ -22,19 +22,18 @@ use rustix::mount::{
     MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount_bind, mount_change, move_mount, open_tree,
 };
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use thiserror::Error;
 
 use super::create::prepare_cgroup;
 use super::output::{ContainerEnds, ContainerIo};
-use super::requests::refused;
 use super::{Shim, log_error};
 use crate::namespaces::ensure_mount_namespace;
 use crate::pidfd::ProcessHandle;
-use crate::protocol::{Refusal, RestoreParams, ShimEvent};
+use crate::protocol::{Refusal, RestoreParams, ShimEvent, refused};
 use crate::rootfs::{self, MountAction, MountSteps};
 use crate::state::{ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook};
 use crate::sys::trim_heap;
 use dray_linux::clock::unix_ms;
+use dray_linux::error::{OsContext, OsError};
 
 /// A prepared restore that is waiting for its checkpoint data.
 #[derive(Debug)]
@@ -44,32 +43,24 @@ pub(super) struct PendingRestore {
     images: PathBuf,
 }
 
-/// An error from attaching one of a container's mounts at the staging path from which CRIU bind-mounts it
-/// during a restore.
-#[derive(Debug, Error)]
-#[error("failed to stage a mount at {path} for CRIU")]
-struct StageError {
-    path: PathBuf,
-    #[source]
-    cause: io::Error,
-}
+/// The operation that fails if a mount can't be attached at the path from which CRIU bind-mounts it.
+const STAGE: &str = "stage a mount for CRIU at";
 
 impl Shim {
     /// Prepares a restore: creates the cgroup and stdio, stages the mounts, and starts CRIU.
     pub(super) fn prepare(&mut self, params: &RestoreParams) -> Result<(), Refusal> {
         self.require_phase("prepare a restore", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
-        check_searchable(&self.run_dir).map_err(refused)?;
+        check_searchable(&self.run_dir)?;
         ensure_mount_namespace().map_err(refused)?;
         prepare_cgroup(&self.bundle).map_err(refused)?;
         let (steps, empty) = rootfs::prepare_early(&self.bundle).map_err(refused)?;
         let masked = self.bundle.spec.linux().as_ref().and_then(|linux| linux.masked_paths().clone());
-        let mut externals =
-            stage(&self.run_dir, steps, empty, &masked.unwrap_or_default()).map_err(refused)?;
+        let mut externals = stage(&self.run_dir, steps, empty, &masked.unwrap_or_default())?;
         let ends = self.open_output().map_err(refused)?;
-        let root = create_shared_root(&self.run_dir).map_err(refused)?;
+        let root = create_shared_root(&self.run_dir)?;
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
-        externals.extend(stage_volumes(&root, volumes).map_err(refused)?);
+        externals.extend(stage_volumes(&root, volumes)?);
         let criu = start_criu(params, &root, &externals, &self.bundle, &ends)?;
         self.prepared = Some(PendingRestore { criu, root, images: params.images_dir.clone() });
         self.state.externals = externals;
@@ -97,11 +88,10 @@ impl Shim {
     pub(super) fn on_hook_reply(&mut self, hook: RestoreHook, proceed: bool) -> Result<(), Refusal> {
         if self.state.held != Some(hook) {
             let reason = format!("CRIU is not waiting at {hook:?} (current hook: {:?})", self.state.held);
-            return Err(Refusal::Phase { request: "reply to the restore hook".to_owned(), reason });
+            return Err(Refusal::phase("reply to the restore hook", reason));
         }
         if proceed && self.state.fenced {
-            let reason = "the lease has expired".to_owned();
-            return Err(Refusal::Phase { request: "continue the restore".to_owned(), reason });
+            return Err(Refusal::phase("continue the restore", "the lease has expired"));
         }
         // A pager failure overrides the agent's approval.
         self.restore_verdict = Some(proceed && !self.paging.has_failed());
@@ -291,12 +281,11 @@ fn start_criu(
 
 /// Checks that `run_dir` and its ancestors are world-searchable. CRIU's child enters the container's user
 /// namespace before it opens the mounts staged there.
-fn check_searchable(run_dir: &Path) -> Result<(), StageError> {
+fn check_searchable(run_dir: &Path) -> Result<(), OsError> {
     for dir in run_dir.ancestors() {
-        let failed = |cause| StageError { path: dir.to_owned(), cause };
-        if fs::metadata(dir).map_err(failed)?.permissions().mode() & 0o001 == 0 {
+        if fs::metadata(dir).path_context(STAGE, dir)?.permissions().mode() & 0o001 == 0 {
             let text = "directory must be searchable by container users (chmod 711)";
-            return Err(failed(io::Error::new(io::ErrorKind::PermissionDenied, text)));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, text)).path_context(STAGE, dir);
         }
     }
     Ok(())
@@ -308,7 +297,7 @@ fn stage(
     steps: MountSteps,
     empty: OwnedFd,
     masked: &[String],
-) -> Result<Vec<ExternalMount>, StageError> {
+) -> Result<Vec<ExternalMount>, OsError> {
     let dir = run_dir.join("mounts");
     let mut externals = Vec::new();
     let mut null = None;
@@ -339,17 +328,16 @@ fn stage(
 
 /// Attaches the container's `/dev/null` at `at` as a mount of its own, because CRIU accepts only mount points
 /// as sources of external mounts.
-fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, StageError> {
-    let failed = |cause: io::Error| StageError { path: at.to_owned(), cause };
+fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, OsError> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    let null = open_tree(CWD, dev.join("null"), flags).map_err(|errno| failed(errno.into()))?;
+    let null = open_tree(CWD, dev.join("null"), flags).path_context(STAGE, at)?;
     attach(&null, at)?;
     Ok(at.to_owned())
 }
 
 /// Attaches a detached mount at `target` with private propagation, creating the mount point if needed.
-fn attach(mount: &OwnedFd, target: &Path) -> Result<(), StageError> {
-    let attach = || {
+fn attach(mount: &OwnedFd, target: &Path) -> Result<(), OsError> {
+    let attach = || -> io::Result<()> {
         let stat = rustix::fs::fstat(mount)?;
         if rustix::fs::FileType::from_raw_mode(stat.st_mode) == rustix::fs::FileType::Directory {
             fs::create_dir_all(target)?;
@@ -360,15 +348,15 @@ fn attach(mount: &OwnedFd, target: &Path) -> Result<(), StageError> {
         mount_change(target, MountPropagationFlags::PRIVATE)?;
         Ok(())
     };
-    attach().map_err(|cause| StageError { path: target.to_owned(), cause })
+    attach().path_context(STAGE, target)
 }
 
 /// Creates the staging directories from which CRIU will bind-mount the container's volumes. Nothing is
 /// mounted on them yet.
-fn stage_volumes(root: &Path, destinations: Vec<PathBuf>) -> Result<Vec<ExternalMount>, StageError> {
+fn stage_volumes(root: &Path, destinations: Vec<PathBuf>) -> Result<Vec<ExternalMount>, OsError> {
     let stage = |(number, path)| {
         let place = volume_staging_path(root, number);
-        fs::create_dir_all(&place).map_err(|cause| StageError { path: place.clone(), cause })?;
+        fs::create_dir_all(&place).path_context(STAGE, &place)?;
         Ok(ExternalMount { path, backing: MountBacking::Bind, staged: Some(place) })
     };
     destinations.into_iter().enumerate().map(stage).collect()
@@ -381,7 +369,7 @@ fn volume_staging_path(root: &Path, number: usize) -> PathBuf {
 }
 
 /// Attaches the container's root filesystem and volumes at the staging paths from which CRIU takes them.
-fn attach_late((overlay, volumes): &(OwnedFd, MountSteps), root: &Path) -> Result<(), StageError> {
+fn attach_late((overlay, volumes): &(OwnedFd, MountSteps), root: &Path) -> Result<(), OsError> {
     attach(overlay, root)?;
     let mut volumes = volumes.mounts.iter().enumerate();
     volumes.try_for_each(|(number, volume)| attach(volume, &volume_staging_path(root, number)))
@@ -389,15 +377,11 @@ fn attach_late((overlay, volumes): &(OwnedFd, MountSteps), root: &Path) -> Resul
 
 /// Creates the mount point for the container's root filesystem under a shared mount. CRIU may run in a copy
 /// of the shim's mount namespace, and shared propagation makes later mounts visible there.
-fn create_shared_root(run_dir: &Path) -> Result<PathBuf, StageError> {
+fn create_shared_root(run_dir: &Path) -> Result<PathBuf, OsError> {
     let shared = run_dir.join("rootfs");
     let root = shared.join("root");
-    let make = || {
-        fs::create_dir_all(&root)?;
-        mount_bind(&shared, &shared)?;
-        mount_change(&shared, MountPropagationFlags::SHARED)?;
-        Ok(())
-    };
-    make().map_err(|cause| StageError { path: shared.clone(), cause })?;
+    fs::create_dir_all(&root).path_context(STAGE, &root)?;
+    mount_bind(&shared, &shared).path_context(STAGE, &shared)?;
+    mount_change(&shared, MountPropagationFlags::SHARED).path_context(STAGE, &shared)?;
     Ok(root)
 }

@@ -22,6 +22,7 @@ use rustix::fs::makedev;
 
 use super::{Terminal, TerminalError};
 use checkpoint_criu::image::MAGIC_BYTES;
+use dray_linux::error::OsContext;
 
 /// The CRIU image that lists all open files.
 const FILES_IMAGE: &str = "files.img";
@@ -151,7 +152,7 @@ fn patch(path: &Path, edit: impl FnOnce(&mut Vec<Vec<u8>>) -> io::Result<()>) ->
         }
         fs::write(path, image)
     };
-    rewrite().map_err(|cause| TerminalError::Image { path: path.to_owned(), cause })
+    Ok(rewrite().path_context("add terminal information to CRIU image", path)?)
 }
 
 fn entries(image: &[u8]) -> Option<Vec<Vec<u8>>> {

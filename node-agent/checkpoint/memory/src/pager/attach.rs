@@ -17,6 +17,7 @@ use checkpoint_process::sys::uffd::{self, Uffd};
 
 use super::present::Presence;
 use super::space::AddressSpace;
+use dray_linux::error::OsError;
 
 /// Bytes per write to `/proc/PID/mem` when overwriting pages that already exist in a restored process.
 const WRITE_CHUNK_BYTES: usize = 64 << 10;
@@ -49,15 +50,8 @@ pub enum AttachError {
         cause: InjectError,
     },
     /// A syscall on the process's memory failed.
-    #[error("failed to {step} of process {process}")]
-    Step {
-        /// The operation that failed, as a verb phrase.
-        step: &'static str,
-        /// PID in the container.
-        process: u32,
-        #[source]
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Os(#[from] OsError),
 }
 
 /// A restored process whose page faults the pager (userfaultfd handler) takes over.
@@ -187,7 +181,7 @@ impl RestoredProcess {
 
     fn step(&self, step: &'static str) -> impl FnOnce(io::Error) -> AttachError {
         let process = self.container_pid;
-        move |cause| AttachError::Step { step, process, cause }
+        move |cause| OsError::new(format!("{step} of process {process}"), cause).into()
     }
 }
 

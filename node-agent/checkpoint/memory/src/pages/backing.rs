@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dray_linux::error::{OsContext, OsError};
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, ftruncate, memfd_create};
 
 /// The page store's memfd and the disk file that it overflows (spills) into, addressed as one contiguous byte
@@ -40,9 +41,10 @@ impl Backing {
     }
 
     /// Creates the page store's overflow (spill) file if offsets up to `end` don't fit in memory.
-    pub(super) fn ensure_capacity(&mut self, end: u64, spill_dir: &Path) -> io::Result<()> {
+    pub(super) fn ensure_capacity(&mut self, end: u64, spill_dir: &Path) -> Result<(), OsError> {
         if end > self.memory_bytes && self.spill.is_none() {
-            self.spill = Some(unnamed_file(spill_dir)?);
+            self.spill =
+                Some(unnamed_file(spill_dir).path_context("create a file for memory pages in", spill_dir)?);
         }
         Ok(())
     }
