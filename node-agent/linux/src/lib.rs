@@ -1,5 +1,5 @@
 //! Wrappers for Linux facilities that several crates share: BPF, clocks, errors, atomic file writes, forking,
-//! `mountinfo` and perf events.
+//! `mountinfo`, perf events and pidfds.
 
 pub mod bpf;
 pub mod clock;
@@ -8,3 +8,4 @@ pub mod file;
 pub mod fork;
 pub mod mountinfo;
 pub mod perf;
+pub mod process;

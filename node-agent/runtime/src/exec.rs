@@ -14,8 +14,8 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pipe::{PipeFlags, pipe_with};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -25,6 +25,7 @@ use crate::protocol::{Refusal, RequestError};
 use crate::shim_binary::ShimBinary;
 use crate::state::ProcessId;
 use dray_linux::error::{OsContext, OsError};
+use dray_linux::process::wait_readable;
 
 pub(crate) use helper::run;
 
@@ -104,7 +105,7 @@ pub(crate) struct ExecJob {
 }
 
 /// Timeout for an exec command to start.
-const EXEC_START_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
+const EXEC_START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A message to the helper process that runs a command in a container. `Run` carries the command's three
 /// stdio pipes, unless it uses a terminal.
@@ -149,8 +150,7 @@ impl Exec {
             .send_with(&HelperRequest::Run { job }, &fds)
             .context("send the command to the exec helper")?;
         // The container can SIGSTOP the new process before it execs, in which case no reply ever arrives.
-        let answered = poll(&mut [PollFd::new(&self.control, PollFlags::IN)], Some(&EXEC_START_TIMEOUT));
-        if answered.context("read the exec helper's reply")? == 0 {
+        if !wait_readable(&self.control, EXEC_START_TIMEOUT).context("read the exec helper's reply")? {
             return Err(OsError::new("start the command", io::ErrorKind::TimedOut).into());
         }
         let (notice, fds) =

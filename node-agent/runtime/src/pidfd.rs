@@ -4,13 +4,10 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::retry_on_intr;
-use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
-};
+use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 
 use crate::state::ProcessId;
+use dray_linux::process::{is_gone, pidfd, wait_readable};
 
 /// A process referenced by a pidfd. The descriptor becomes readable when the process exits.
 #[derive(Debug)]
@@ -29,9 +26,8 @@ impl ProcessHandle {
     /// Opens the process identified by `id`. Returns `None` if it has exited, even if its PID has been
     /// reused.
     pub fn open(id: ProcessId) -> io::Result<Option<Self>> {
-        let Some(pid) = Pid::from_raw(id.pid) else { return Ok(None) };
-        let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
-            Err(rustix::io::Errno::SRCH) => return Ok(None),
+        let pidfd = match pidfd(id.pid) {
+            Err(cause) if is_gone(&cause) => return Ok(None),
             pidfd => pidfd?,
         };
         // Read the start time after opening the pidfd: if it matches, the pidfd refers to the right process.
@@ -51,8 +47,8 @@ impl ProcessHandle {
     pub fn open_netns(&self) -> io::Result<OwnedFd> {
         let namespace = std::fs::File::open(format!("/proc/{}/ns/net", self.id.pid))?;
         // If the process is still running, the PID cannot have been reused before the open.
-        let ended = || poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&Timespec::default()));
-        if retry_on_intr(ended)? == 0 { Ok(namespace.into()) } else { Err(rustix::io::Errno::SRCH.into()) }
+        let has_exited = wait_readable(&self.pidfd, Duration::ZERO)?;
+        if has_exited { Err(rustix::io::Errno::SRCH.into()) } else { Ok(namespace.into()) }
     }
 
     /// Sends SIGKILL. Does nothing if the process has exited.
@@ -65,9 +61,7 @@ impl ProcessHandle {
 
     /// Waits for the process to exit, and reaps it if it is the caller's child. Returns `false` on timeout.
     pub fn wait(&self, timeout: Duration) -> io::Result<bool> {
-        let limit = Timespec::try_from(timeout).map_err(|_too_long| io::ErrorKind::InvalidInput)?;
-        let poll = || poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&limit));
-        if retry_on_intr(poll)? == 0 {
+        if !wait_readable(&self.pidfd, timeout)? {
             return Ok(false);
         }
         match waitid(WaitId::PidFd(self.pidfd.as_fd()), WaitIdOptions::EXITED | WaitIdOptions::NOHANG) {

@@ -15,7 +15,6 @@
 //! has the same maps. We fake their success and detach. If anything fails, the kernel kills CRIU before any
 //! container code has run.
 
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::mpsc;
@@ -28,6 +27,7 @@ use nix::unistd::Pid;
 
 use crate::SharedNamespaces;
 use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode, SignalMask, StopReason};
+use dray_linux::process::open_memory;
 
 /// Timeout for the thread that ptraces CRIU to report a step that should already be complete.
 const TRACER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -148,12 +148,8 @@ fn next_syscall_stop(pid: i32) -> io::Result<Registers> {
 /// Reads the flags of a clone3 call from the tracee's memory.
 fn flags(pid: i32, clone: &Registers) -> io::Result<u64> {
     let mut bytes = [0; 8];
-    memory(pid)?.read_exact_at(&mut bytes, clone.rdi)?;
+    open_memory(pid)?.read_exact_at(&mut bytes, clone.rdi)?;
     Ok(u64::from_ne_bytes(bytes))
-}
-
-fn memory(pid: i32) -> io::Result<File> {
-    File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))
 }
 
 fn word(value: i32) -> u64 {
@@ -179,7 +175,7 @@ impl CloneTracee {
     fn clone_sibling(&self) -> io::Result<Self> {
         let kept = flags(self.pid, &self.clone)? & !word(libc::CLONE_NEWUSER);
         let flags = kept | word(libc::CLONE_PARENT | libc::CLONE_PTRACE);
-        let memory = memory(self.pid)?;
+        let memory = open_memory(self.pid)?;
         memory.write_all_at(&flags.to_ne_bytes(), self.clone.rdi)?;
         // With `CLONE_PARENT`, the exit signal is inherited and `exit_signal` must be zero.
         memory.write_all_at(&[0; 8], self.clone.rdi + EXIT_SIGNAL_OFFSET)?;

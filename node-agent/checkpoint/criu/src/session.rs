@@ -20,18 +20,18 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use prost::Message;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{MemfdFlags, OFlags};
-use rustix::io::Errno;
+use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
     SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use thiserror::Error;
 
 use crate::log::LogTail;
 use crate::rpc::{CriuRequest, CriuResponse, Kind};
 use crate::sys::{self, CgroupNamespaceSetup, ChildSetup};
 use dray_linux::error::{OsContext, OsError};
+use dray_linux::process::{pidfd, wait_either};
 
 /// Size of the RPC receive buffer. CRIU's largest message is a few hundred bytes.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
@@ -205,9 +205,7 @@ impl CriuSession {
         setup.inherit.push(theirs);
         sys::prepare(&mut command, setup);
         let child = command.spawn()?;
-        let process = Pid::from_raw(child.id().cast_signed())
-            .ok_or(Errno::SRCH)
-            .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))?;
+        let process = pidfd(child.id().cast_signed())?;
         Ok(Self { socket: Some(ours), child, process, stderr })
     }
 
@@ -262,7 +260,8 @@ impl CriuSession {
         let bytes = request.encode_to_vec();
         let socket = self.socket.as_ref().ok_or(Errno::PIPE)?;
         let parts = [IoSlice::new(&bytes)];
-        retry(|| sendmsg(socket, &parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL)).map(drop)
+        retry_on_intr(|| sendmsg(socket, &parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL))
+            .map(drop)
     }
 
     /// Receives the next message, or `None` if CRIU has closed the socket or exited. Exit is checked
@@ -272,13 +271,12 @@ impl CriuSession {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let Some(socket) = &self.socket else { return Ok(None) };
-        let mut either = [PollFd::new(socket, PollFlags::IN), PollFd::new(&self.process, PollFlags::IN)];
-        retry(|| poll(&mut either, None)).context("wait for CRIU's response")?;
+        let [has_message, _] = wait_either(socket, &self.process).context("wait for CRIU's response")?;
         // A message that CRIU sent before exiting is still received.
-        if either[0].revents().is_empty() {
+        if !has_message {
             return Ok(None);
         }
-        let received = retry(|| {
+        let received = retry_on_intr(|| {
             recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
         });
         let received = match received {
@@ -314,7 +312,7 @@ impl CriuSession {
         // If another of our threads is ptracing CRIU, waiting here would consume its ptrace stops. So poll
         // the pidfd and call wait only after CRIU has exited.
         let mut ended = [PollFd::new(&self.process, PollFlags::IN)];
-        let _ended = retry(|| poll(&mut ended, None));
+        let _ended = retry_on_intr(|| poll(&mut ended, None));
         match self.child.wait() {
             Ok(status) => ExitStatus::to_string(&status),
             // The shim reaps all its children centrally and may have reaped CRIU first.
@@ -326,15 +324,6 @@ impl CriuSession {
 impl Drop for CriuSession {
     fn drop(&mut self) {
         let _status = self.close_and_wait();
-    }
-}
-
-fn retry<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
-    loop {
-        match call() {
-            Err(Errno::INTR) => {}
-            done => return done,
-        }
     }
 }
 

@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
+use dray_linux::process::is_gone;
 use rustix::fs::{FsWord, Stat, makedev, stat, statfs};
-use rustix::io::Errno;
 
 /// Magic number of the kernel's internal file system for io_setup(2) rings. A mapped ring would otherwise be
 /// mistaken for a deleted file that still has another hard link.
@@ -146,10 +146,6 @@ fn unescaped(name: &[u8]) -> Vec<u8> {
         }
     }
     plain
-}
-
-fn is_gone(cause: &io::Error) -> bool {
-    matches!(Errno::from_io_error(cause), Some(Errno::NOENT | Errno::SRCH))
 }
 
 #[cfg(test)]

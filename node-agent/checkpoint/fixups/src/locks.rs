@@ -23,7 +23,7 @@ mod take;
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 use std::{fs, io};
 
@@ -34,6 +34,7 @@ use checkpoint_memory::dirty::processes;
 use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
 use dray_linux::error::{OsContext, OsError};
+use dray_linux::process::{descriptors, is_gone};
 pub use entry::LockEntry;
 pub use entry::{FileLock, LockAccess, LockKind};
 use take::acquire;
@@ -100,7 +101,9 @@ impl LockScan {
 fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     let mut found = Vec::new();
     for (process, pid) in processes(freezer)? {
-        for fd in files(pid)? {
+        for fd in descriptors(pid, Path::is_absolute)
+            .context(format_args!("list the open files of process {pid}"))?
+        {
             found.extend(locks(pid, fd)?.into_iter().map(|lock| HeldLock { process, fd, lock }));
             if found.len() > LOCKS_MAX {
                 return Err(LockError::TooMany);
@@ -128,30 +131,14 @@ pub fn reacquire_lost(held: &[HeldLock], freezer: &Freezer) -> Result<(), LockEr
     lost.iter().try_for_each(|(process, locks)| reacquire(processes[process], locks))
 }
 
-/// Lists a process's descriptors that refer to files. Empty if the process has exited.
-fn files(pid: i32) -> Result<Vec<i32>, LockError> {
-    let path = PathBuf::from(format!("/proc/{pid}/fd"));
-    let fds = match fs::read_dir(&path) {
-        Ok(fds) => fds,
-        Err(cause) if is_process_gone(&cause) => return Ok(Vec::new()),
-        Err(cause) => return Err(OsError::new(format!("list {}", path.display()), cause).into()),
-    };
-    let is_file = |fd: &fs::DirEntry| fs::read_link(fd.path()).is_ok_and(|target| target.is_absolute());
-    Ok(fds.flatten().filter(is_file).filter_map(|fd| fd.file_name().to_str()?.parse().ok()).collect())
-}
-
 /// Lists the locks that a process holds through a descriptor (proc_pid_fdinfo(5)).
 fn locks(pid: i32, fd: i32) -> Result<Vec<FileLock>, LockError> {
     let path = format!("/proc/{pid}/fdinfo/{fd}");
     let info = match fs::read_to_string(&path) {
-        Err(cause) if is_process_gone(&cause) => return Ok(Vec::new()),
+        Err(cause) if is_gone(&cause) => return Ok(Vec::new()),
         info => info.path_context("read file locks from", &path)?,
     };
     Ok(LockEntry::parse_fdinfo(&info).map(|entry| entry.lock).collect())
-}
-
-fn is_process_gone(cause: &io::Error) -> bool {
-    cause.kind() == io::ErrorKind::NotFound || cause.raw_os_error() == Some(libc::ESRCH)
 }
 
 /// Makes one process acquire `locks` through syscall injection.

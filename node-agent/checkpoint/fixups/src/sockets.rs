@@ -8,18 +8,18 @@
 //! mode. CRIU turns repair mode off when it aborts. If it is killed instead, the first segment after a thaw
 //! resets the connection. As long as the container is frozen, another process can still turn repair mode off.
 
+use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
-use std::{fs, io};
+use std::path::Path;
 
-use nix::errno::Errno;
 use rustix::net::sockopt::{set_socket_reuseaddr, socket_reuseaddr};
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use thiserror::Error;
 
 use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::sys;
 use dray_linux::error::{OsContext, OsError};
+use dray_linux::process::{descriptors, duplicate_fd, pidfd};
 
 /// An error accessing or recovering a container's sockets.
 #[derive(Debug, Error)]
@@ -90,7 +90,9 @@ fn send_window_probe(socket: &impl AsFd) -> io::Result<()> {
 /// process may have more sockets than our descriptor limit allows.
 fn sockets(pid: i32) -> Result<impl Iterator<Item = Result<(i32, OwnedFd), OsError>>, OsError> {
     let failed = move |cause| OsError::new(format!("access the sockets of process {pid}"), cause);
-    let (owner, numbers) = (FdOwner::open(pid).map_err(failed)?, socket_numbers(pid).map_err(failed)?);
+    let is_socket = |link: &Path| link.to_string_lossy().starts_with("socket:");
+    let (owner, numbers) =
+        (FdOwner::open(pid).map_err(failed)?, descriptors(pid, is_socket).map_err(failed)?);
     let duplicate = move |fd| Ok(owner.duplicate(fd).map_err(failed)?.map(|socket| (fd, socket)));
     Ok(numbers.into_iter().map(duplicate).filter_map(Result::transpose))
 }
@@ -100,38 +102,20 @@ pub struct FdOwner(Option<OwnedFd>);
 
 impl FdOwner {
     pub fn open(pid: i32) -> io::Result<Self> {
-        unless_gone(Pid::from_raw(pid).map(|pid| pidfd_open(pid, PidfdFlags::empty()))).map(Self)
+        unless_gone(pidfd(pid)).map(Self)
     }
 
     /// Duplicates a descriptor of the process. Returns `None` if the process has closed it or exited.
     pub fn duplicate(&self, fd: i32) -> io::Result<Option<OwnedFd>> {
-        unless_gone(self.0.as_ref().map(|process| pidfd_getfd(process, fd, PidfdGetfdFlags::empty())))
+        self.0.as_ref().map_or(Ok(None), |process| unless_gone(duplicate_fd(process, fd)))
     }
 }
 
-fn unless_gone(opened: Option<rustix::io::Result<OwnedFd>>) -> io::Result<Option<OwnedFd>> {
+fn unless_gone(opened: io::Result<OwnedFd>) -> io::Result<Option<OwnedFd>> {
     match opened {
-        Some(Err(rustix::io::Errno::BADF | rustix::io::Errno::SRCH)) => Ok(None),
-        other => Ok(other.transpose()?),
+        Err(cause) if matches!(cause.raw_os_error(), Some(libc::EBADF | libc::ESRCH)) => Ok(None),
+        other => other.map(Some),
     }
-}
-
-fn socket_numbers(pid: i32) -> io::Result<Vec<i32>> {
-    let dir = match fs::read_dir(format!("/proc/{pid}/fd")) {
-        Ok(dir) => dir,
-        Err(cause) if cause.raw_os_error() == Some(Errno::ENOENT as i32) => return Ok(Vec::new()),
-        Err(cause) => return Err(cause),
-    };
-    let mut numbers = Vec::new();
-    for entry in dir {
-        let entry = entry?;
-        let is_socket =
-            fs::read_link(entry.path()).is_ok_and(|to| to.to_string_lossy().starts_with("socket:"));
-        numbers.extend(
-            entry.file_name().to_str().filter(|_| is_socket).and_then(|name| name.parse::<i32>().ok()),
-        );
-    }
-    Ok(numbers)
 }
 
 #[cfg(test)]

@@ -37,6 +37,7 @@ use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::inject::{InjectError, inject_syscalls};
 use checkpoint_process::name::Name;
 use dray_linux::error::OsError;
+use dray_linux::process::{descriptors, is_gone};
 pub use images::external;
 pub use inspect::{ProcessTerminals, is_terminal};
 pub use plan::TerminalBlocker;
@@ -97,8 +98,8 @@ pub fn record(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, Termina
     if !images::have_terminals(images) {
         return Ok(Vec::new());
     }
-    let processes =
-        inspect_processes(freezer.pids()?, |pid| ProcessTerminals::read(pid, &inspect::descriptors(pid)?))?;
+    let read = |pid| ProcessTerminals::read(pid, &descriptors(pid, |to| is_terminal(&to.to_string_lossy()))?);
+    let processes = inspect_processes(freezer.pids()?, read)?;
     if let Some((process, blocker)) = blockers(&processes).into_iter().next() {
         return Err(TerminalError::Blocked(process, blocker));
     }
@@ -158,7 +159,6 @@ fn inspect_processes(
     pids: Vec<i32>,
     read: fn(i32) -> io::Result<ProcessTerminals>,
 ) -> Result<Vec<ProcessTerminals>, TerminalError> {
-    let has_ended = |cause: &io::Error| matches!(cause.raw_os_error(), Some(libc::ENOENT | libc::ESRCH));
-    let living = pids.into_iter().map(read).filter(|read| !read.as_ref().is_err_and(has_ended));
+    let living = pids.into_iter().map(read).filter(|read| !read.as_ref().is_err_and(is_gone));
     living.collect::<io::Result<_>>().map_err(TerminalError::Inspect)
 }

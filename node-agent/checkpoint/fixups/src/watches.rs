@@ -15,6 +15,7 @@ use rustix::fs::{
 };
 
 use checkpoint_process::freezer::Freezer;
+use dray_linux::process::descriptors;
 
 /// Maximum total size of the directory paths queued in the search for inotify-watched files. Bounds memory
 /// use, because a container can have any number of directories.
@@ -47,11 +48,8 @@ pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
 
 /// Returns the files that one process watches with inotify.
 fn watched_by(pid: i32) -> BTreeSet<Inode> {
-    let base = PathBuf::from(format!("/proc/{pid}"));
-    let fds = fs::read_dir(base.join("fd")).into_iter().flatten().flatten();
-    let watching =
-        fds.filter(|fd| fs::read_link(fd.path()).is_ok_and(|to| to == Path::new("anon_inode:inotify")));
-    let lists = watching.filter_map(|fd| fs::read_to_string(base.join("fdinfo").join(fd.file_name())).ok());
+    let fds = descriptors(pid, |link| link == "anon_inode:inotify").unwrap_or_default();
+    let lists = fds.iter().filter_map(|fd| fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).ok());
     distinct(lists.flat_map(|list| list.lines().filter_map(inode).collect::<Vec<_>>()))
 }
 

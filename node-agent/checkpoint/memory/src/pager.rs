@@ -45,11 +45,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
-use rustix::process::{
-    Pid, PidfdFlags, Resource, Rlimit, WaitId, WaitIdOptions, getrlimit, pidfd_open, setrlimit, waitid,
-};
+use rustix::process::{Resource, Rlimit, WaitId, WaitIdOptions, getrlimit, setrlimit, waitid};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -58,6 +55,7 @@ use crate::pages::{ProcessPages, SealedStore, UnsealError};
 use checkpoint_process::error::chain;
 use checkpoint_process::sys::fork::hand_over;
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
+use dray_linux::process::{has_exited, pidfd};
 
 use absent::AbsentPages;
 pub use attach::AttachError;
@@ -176,7 +174,7 @@ impl Pager {
             return None;
         }
         // Check for exit first, so that a report sent just before exiting isn't missed.
-        let ended = self.has_exited();
+        let ended = has_exited(&self.process);
         let report = match self.receive() {
             None if !ended => return None,
             None => PagerReport::Failed {
@@ -190,11 +188,6 @@ impl Pager {
             let _ended = waitid(WaitId::PidFd(self.process.as_fd()), WaitIdOptions::EXITED);
         }
         Some(report)
-    }
-
-    fn has_exited(&self) -> bool {
-        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-        poll(&mut [PollFd::new(&self.process, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
     }
 
     fn receive(&self) -> Option<PagerReport> {
@@ -257,8 +250,7 @@ fn attach<'a>(store: SealedStore, pids: &[i32], shim: &'a OwnedFd) -> Result<Fau
     let complete =
         |(process, attached, stored): (RestoredProcess, _, _)| process.complete(attached, &stored, &store);
     let spaces = attached.into_iter().map(complete).collect::<Result<_, _>>()?;
-    let open = |pid| pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok();
-    let processes = pids.iter().filter_map(|pid| open(*pid)).collect();
+    let processes = pids.iter().filter_map(|pid| pidfd(*pid).ok()).collect();
     Ok(FaultServer::new(store, fetcher, spaces, processes))
 }
 

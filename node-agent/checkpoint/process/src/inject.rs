@@ -119,15 +119,18 @@ where
     T: Send,
     E: From<InjectError> + Send,
 {
-    // Trace from a dedicated thread, because all ptrace requests must come from the thread that seized the
-    // tracee. That thread's exit is also the only way to detach from a tracee that was seized but never
-    // stopped.
+    on_tracer_thread("inject", || run_session(InjectionSession::open(pid)?, RESTORED_STOP_TIMEOUT, work))
+}
+
+/// Runs `trace` on a dedicated thread, because all ptrace requests must come from the thread that seized the
+/// tracee. That thread's exit is also the only way to detach from a tracee that was seized but never stopped.
+fn on_tracer_thread<T: Send, E: From<InjectError> + Send>(
+    name: &str,
+    trace: impl FnOnce() -> Result<T, E> + Send,
+) -> Result<T, E> {
     std::thread::scope(|scope| {
-        let tracer = std::thread::Builder::new().name("inject".to_owned()).spawn_scoped(scope, move || {
-            run_session(InjectionSession::open(pid)?, RESTORED_STOP_TIMEOUT, work)
-        });
-        let tracer = tracer.map_err(InjectError::Thread)?;
-        tracer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let tracer = std::thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, trace);
+        tracer.map_err(InjectError::Thread)?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 

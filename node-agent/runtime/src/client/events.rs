@@ -2,12 +2,11 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
-use std::time::{Duration, Instant};
-
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use std::time::Duration;
 
 use crate::channel::Channel;
 use crate::protocol::ShimEvent;
+use dray_linux::process::wait_readable;
 
 /// A stream of container events, starting with the current state. The descriptor is readable when
 /// [`ContainerEvents::next`] won't block, so async callers can poll it.
@@ -41,16 +40,6 @@ impl ContainerEvents {
 
     /// Like [`ContainerEvents::next`], but fails with `TimedOut` after `timeout`.
     pub fn next_within(&mut self, timeout: Duration) -> io::Result<Option<ShimEvent>> {
-        let deadline = Instant::now() + timeout;
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let left = Timespec::try_from(left).map_err(|_too_long| io::ErrorKind::InvalidInput)?;
-            match poll(&mut [PollFd::new(&self.channel, PollFlags::IN)], Some(&left)) {
-                Ok(0) => return Err(io::ErrorKind::TimedOut.into()),
-                Ok(_ready) => return self.next(),
-                Err(rustix::io::Errno::INTR) => {}
-                Err(errno) => return Err(errno.into()),
-            }
-        }
+        if wait_readable(&self.channel, timeout)? { self.next() } else { Err(io::ErrorKind::TimedOut.into()) }
     }
 }

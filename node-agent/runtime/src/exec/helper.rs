@@ -6,6 +6,7 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_dumpable, set_pdeathsig};
@@ -13,7 +14,6 @@ use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::unistd::{
     Gid, Pid, Uid, dup2_stderr, dup2_stdin, dup2_stdout, setgroups, setresgid, setresuid, setsid,
 };
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 use serde::{Deserialize, Serialize};
 
@@ -30,9 +30,10 @@ use crate::terminal::open_terminal;
 use container_checkpoint::Freezer;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
+use dray_linux::process::{wait_either, wait_readable};
 
 /// Timeout for an exec command to exit after it has been killed.
-const KILL_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Entry point of the helper process that runs a command in a container. Its stdin is the control socket to
 /// the caller.
@@ -193,12 +194,8 @@ fn connect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()
 fn wait_for_exec(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, Refusal> {
     let mut master = None;
     loop {
-        let mut fds = [PollFd::new(channel, PollFlags::IN), PollFd::new(control, PollFlags::IN)];
-        match poll(&mut fds, None) {
-            Err(rustix::io::Errno::INTR) => continue,
-            polled => polled.context("wait for the command")?,
-        };
-        if !fds[1].revents().is_empty() {
+        let [_, is_caller_gone] = wait_either(channel, control).context("wait for the command")?;
+        if is_caller_gone {
             return Err(OsError::new("start the command", io::ErrorKind::ConnectionAborted).into());
         }
         match channel.receive_with::<ChildMessage>().context("read the command's startup status")? {
@@ -224,13 +221,8 @@ fn process_of(bundle: &Bundle, request: &ExecRequest) -> Option<oci_spec::runtim
 /// Forwards signals until the command exits. If the caller disconnects, kills the command and returns `None`.
 fn supervise(command: &RunningCommand, control: &Channel) -> Option<HelperEvent> {
     loop {
-        let mut fds = [PollFd::new(&command.fd, PollFlags::IN), PollFd::new(control, PollFlags::IN)];
-        match poll(&mut fds, None) {
-            Err(rustix::io::Errno::INTR) => continue,
-            Err(_) => return None,
-            Ok(_ready) => {}
-        }
-        if !fds[0].revents().is_empty() {
+        let [has_exited, _] = wait_either(&command.fd, control).ok()?;
+        if has_exited {
             let status = waitid(WaitId::PidFd(command.fd.as_fd()), WaitIdOptions::EXITED).ok().flatten()?;
             let (code, signal) = exit_of(&status);
             return Some(HelperEvent::Exited { exit: ExecExit { code, signal } });
@@ -254,8 +246,7 @@ fn kill(command: &RunningCommand) {
     // `killpg` finds nothing if the command is not a process group leader yet.
     let _gone = killpg(command.pid, Signal::SIGKILL);
     let _gone = send_signal(command.fd.as_fd(), libc::SIGKILL);
-    let ended = poll(&mut [PollFd::new(&command.fd, PollFlags::IN)], Some(&KILL_TIMEOUT));
-    if ended.is_ok_and(|ended| ended > 0) {
+    if wait_readable(&command.fd, KILL_TIMEOUT).unwrap_or(false) {
         let _reaped = waitid(WaitId::PidFd(command.fd.as_fd()), WaitIdOptions::EXITED);
     }
 }

@@ -16,12 +16,10 @@ use std::{fs, io};
 use container_checkpoint::criu::{CriuEvent, CriuNotification, HookRefusal, HookResult};
 use container_checkpoint::restore::{PreparedRestore, prepare, set_parent_death_signal};
 use container_checkpoint::verify::has_contents;
-use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::CWD;
 use rustix::mount::{
     MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount_bind, mount_change, move_mount, open_tree,
 };
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::create::prepare_cgroup;
 use super::output::{ContainerEnds, ContainerIo};
@@ -34,6 +32,7 @@ use crate::state::{ContainerPhase, ExternalMount, MountBacking, ProcessId, Resto
 use crate::sys::trim_heap;
 use dray_linux::clock::unix_ms;
 use dray_linux::error::{OsContext, OsError};
+use dray_linux::process::{has_exited, pidfd};
 
 /// A prepared restore that is waiting for its checkpoint data.
 #[derive(Debug)]
@@ -101,8 +100,7 @@ impl Shim {
     /// Runs the restore to completion. Afterwards the container is either running or has no processes.
     pub(super) fn run_restore(&mut self, restore: PendingRestore) {
         let PendingRestore { criu, root, images } = restore;
-        self.restoring =
-            Pid::from_raw(criu.pid().cast_signed()).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+        self.restoring = pidfd(criu.pid().cast_signed()).ok();
         let mounted = rootfs::prepare_late(&self.bundle)
             .map_err(|error| chain(&error))
             .and_then(|late| attach_late(&late, &root).map_err(|error| chain(&error)));
@@ -193,9 +191,8 @@ impl Shim {
     }
 
     fn on_restored(&mut self, pid: i32) {
-        let pidfd = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         // Init is the shim's child, so its PID cannot be reused before it is reaped.
-        let Some(pidfd) = pidfd else {
+        let Ok(pidfd) = pidfd(pid) else {
             return self.restore_failed("CRIU did not report a valid PID for the restored init".to_owned());
         };
         if let Err(error) = set_parent_death_signal(pid) {
@@ -233,12 +230,6 @@ impl Shim {
         self.broadcast(&ShimEvent::RestoreFailed { message: message.clone() });
         self.finish((255, None), Some(message));
     }
-}
-
-/// Whether the process referenced by a pidfd has exited.
-fn has_exited(process: &OwnedFd) -> bool {
-    let now = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
-    poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&now)).is_ok_and(|ended| ended == 1)
 }
 
 fn aborted_by_agent() -> HookRefusal {

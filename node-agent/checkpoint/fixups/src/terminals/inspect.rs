@@ -6,12 +6,11 @@ use std::{fs, io};
 use procfs::FromRead;
 use procfs::process::Stat;
 use rustix::fs::{FileType, fstat, major, minor};
-use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use rustix::termios::tcgetwinsize;
 
 use checkpoint_process::name::Name;
 use checkpoint_process::sys::terminal::slave_device;
+use dray_linux::process::{duplicate_fd, pidfd};
 
 /// Device major number of pseudoterminal slaves. The minor number is the index under `/dev/pts`.
 const SLAVE_MAJOR: u32 = 136;
@@ -64,6 +63,7 @@ impl ProcessTerminals {
                 .and_then(|all| all.split_whitespace().last()?.parse().ok())
                 .ok_or(io::ErrorKind::InvalidData)
         };
+        let fetch = |fd: &i32| duplicate_fd(pidfd(pid).ok()?, *fd).ok();
         Ok(Self {
             pid,
             name: Name { pid: inside("NSpid:")?, command: stat.comm },
@@ -71,7 +71,7 @@ impl ProcessTerminals {
             group: inside("NSpgid:")?,
             terminal: number(stat.tty_nr.cast_unsigned().into()),
             is_in_foreground: stat.pgrp == stat.tpgid,
-            open: descriptors.iter().filter_map(|fd| TerminalFd::of(&fetch(pid, *fd).ok()?)).collect(),
+            open: descriptors.iter().filter_map(|fd| TerminalFd::of(&fetch(fd)?)).collect(),
         })
     }
 }
@@ -96,19 +96,6 @@ impl TerminalFd {
 /// Returns whether a descriptor with this `/proc/PID/fd` link target may be a terminal.
 pub fn is_terminal(link: &str) -> bool {
     link == "/dev/tty" || link.starts_with("/dev/pts/")
-}
-
-/// Lists the descriptors of a process that may be terminals.
-pub(super) fn descriptors(pid: i32) -> io::Result<Vec<i32>> {
-    let all = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
-    let terminals =
-        all.filter(|fd| fs::read_link(fd.path()).is_ok_and(|to| is_terminal(&to.to_string_lossy())));
-    Ok(terminals.filter_map(|fd| fd.file_name().to_str()?.parse().ok()).collect())
-}
-
-fn fetch(pid: i32, fd: i32) -> Result<OwnedFd, Errno> {
-    let process = pidfd_open(Pid::from_raw(pid).ok_or(Errno::SRCH)?, PidfdFlags::empty())?;
-    pidfd_getfd(process, fd, PidfdGetfdFlags::empty())
 }
 
 fn number(slave: u64) -> Option<u32> {

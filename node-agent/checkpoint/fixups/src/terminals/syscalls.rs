@@ -111,10 +111,9 @@ fn fork_stopped(session: &mut InjectionSession, number: Option<i32>) -> Result<i
 }
 
 fn create_terminal(session: &mut InjectionSession, path: u64, number: u32) -> Result<OwnedFd, InjectError> {
-    let fd =
-        call(session, libc::SYS_open, [path, word(libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK), 0])?;
-    let master = session.duplicate_fd(fd)?;
-    session.close(fd)?;
+    let flags = word(libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK);
+    let fd = session.syscall(libc::SYS_open, [path, flags, 0, 0, 0, 0])?;
+    let master = session.take_fd(fd)?;
     // Check the device, because the untrusted images determine what is mounted at that path.
     let is_wanted = TerminalFd::of(&master)
         .is_some_and(|open| open.device == TerminalDevice::Master && open.number == Some(number));

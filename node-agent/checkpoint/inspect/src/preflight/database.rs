@@ -9,8 +9,8 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
+use dray_linux::process::{duplicate_fd, pidfd};
 use rustix::fs::{OFlags, fcntl_getfl, fstatfs};
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 /// Magic bytes at the start of an SQLite database (<https://sqlite.org/fileformat.html>).
 const HEADER: [u8; 16] = *b"SQLite format 3\0";
@@ -28,8 +28,7 @@ pub(super) fn would_break(pid: i32, fd: i32, file: &Metadata) -> bool {
 /// Checks whether `fd` is an SQLite database open read-write on overlayfs or tmpfs. Uses a duplicate of `fd`,
 /// because reopening the file would break any file lease on it.
 fn probe_file(pid: i32, fd: i32) -> io::Result<bool> {
-    let process = pidfd_open(Pid::from_raw(pid).ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
-    let file = File::from(pidfd_getfd(process, fd, PidfdGetfdFlags::empty())?);
+    let file = File::from(duplicate_fd(pidfd(pid)?, fd)?);
     let is_recreated = [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&fstatfs(&file)?.f_type);
     if !is_recreated || !fcntl_getfl(&file)?.contains(OFlags::RDWR) {
         return Ok(false);

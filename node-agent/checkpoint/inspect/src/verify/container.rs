@@ -10,11 +10,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
-
 use super::snapshot::{FactSubject, Snapshot};
 use checkpoint_memory::dirty::processes;
 use checkpoint_process::freezer::Freezer;
+use dray_linux::process::{duplicate_fd, pidfd};
 
 /// Maximum number of threads that inspect a container in parallel.
 const INSPECTION_THREADS_MAX: usize = 8;
@@ -96,12 +95,8 @@ impl Container {
     /// Duplicates a descriptor of a container process into this process.
     pub(super) fn fetch(&self, subject: FactSubject) -> io::Result<OwnedFd> {
         let FactSubject::Descriptor(_, fd) = subject else { return Err(io::ErrorKind::InvalidInput.into()) };
-        Ok(pidfd_getfd(pidfd(self.pid_of(subject)?)?, fd, PidfdGetfdFlags::empty())?)
+        duplicate_fd(pidfd(self.pid_of(subject)?)?, fd)
     }
-}
-
-pub(super) fn pidfd(pid: i32) -> io::Result<OwnedFd> {
-    Ok(pidfd_open(Pid::from_raw(pid).ok_or(rustix::io::Errno::SRCH)?, PidfdFlags::empty())?)
 }
 
 /// The ID ranges of a user namespace, each as first ID inside, first ID outside and length

@@ -10,12 +10,12 @@ use std::{fs, io};
 
 use libc::{AF_INET, AF_INET6, IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP, IPPROTO_UDP, SOL_NETLINK, SOL_SOCKET};
 use rustix::net::sockopt::{set_tcp_congestion, tcp_congestion};
-use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 
 use super::Row;
-use super::container::{Process, Side, pidfd};
+use super::container::{Process, Side};
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 use checkpoint_process::sys::socket;
+use dray_linux::process::{duplicate_fd, pidfd};
 
 /// A socket option's name, number and default value as `int`s. An option with an empty default is always
 /// recorded.
@@ -145,7 +145,7 @@ impl<'a> Socket<'a> {
 pub(super) fn record_changed_by_dump(process: Process, fds: &[i32], into: &mut Snapshot) -> io::Result<()> {
     let pidfd = pidfd(process.pid)?;
     for &fd in fds {
-        let duplicate = pidfd_getfd(&pidfd, fd, PidfdGetfdFlags::empty())?;
+        let duplicate = duplicate_fd(&pidfd, fd)?;
         record_group(duplicate.as_fd(), &CHANGED_BY_DUMP, FactSubject::Descriptor(process.id, fd), into);
     }
     Ok(())

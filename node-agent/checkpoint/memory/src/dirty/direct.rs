@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use checkpoint_process::bounded;
 use checkpoint_process::ranges::Ranges;
+use dray_linux::process::descriptors;
 
 /// The longest that a direct I/O read is expected to take.
 pub(super) const DIRECT_READ_MAX: Duration = Duration::from_secs(2);
@@ -74,21 +75,11 @@ impl RecentlyDirty {
 /// Whether the process uses direct I/O, so that a device may write to its memory. Returns false if `/proc`
 /// can't be read, which means that the process is exiting.
 pub(super) fn uses_direct_io(pid: i32) -> bool {
-    let fds = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    // Sockets, pipes and the like involve no DMA into process memory.
+    let files = descriptors(pid, Path::is_absolute).unwrap_or_default();
+    let info = |fd| fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();
     let maps = || bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
-    fds.map(|fd| fd.path()).any(|fd| is_file(&fd) && is_direct(&read_fdinfo(&fd))) || has_aio_ring(&maps())
-}
-
-/// Whether a descriptor refers to a file path. Sockets, pipes and the like involve no DMA into process
-/// memory.
-fn is_file(fd: &Path) -> bool {
-    fs::read_link(fd).is_ok_and(|target| target.is_absolute())
-}
-
-fn read_fdinfo(fd: &Path) -> String {
-    let number = fd.file_name().unwrap_or_default();
-    let info = fd.parent().and_then(Path::parent).map(|process| process.join("fdinfo").join(number));
-    info.and_then(|info| fs::read_to_string(info).ok()).unwrap_or_default()
+    files.into_iter().any(|fd| is_direct(&info(fd))) || has_aio_ring(&maps())
 }
 
 /// Whether the fdinfo text shows a file opened for reading with `O_DIRECT` (proc_pid_fdinfo(5)). Write-only

@@ -240,11 +240,7 @@ fn inject_userfaultfd(pid: i32) -> Result<OwnedFd, InjectError> {
     let flags = protect::UFFD_CREATE_FLAGS.cast_unsigned().into();
     inject_from_child(pid, |visit| {
         let number = visit.syscall(libc::SYS_userfaultfd, [flags, 0, 0, 0, 0, 0])?;
-        let number =
-            visit.context("create a userfaultfd", i32::try_from(number).map_err(io::Error::other))?;
-        let uffd = visit.duplicate_fd(number);
-        visit.close(number)?;
-        let uffd = uffd?;
+        let uffd = visit.take_fd(number)?;
         visit.context("enable write protection", protect::enable_async(uffd.as_fd()))?;
         Ok(uffd)
     })

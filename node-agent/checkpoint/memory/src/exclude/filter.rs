@@ -100,17 +100,13 @@ pub(super) fn install_at(
     session.stop(RESTORED_STOP_TIMEOUT, || gate.allow(&waiting).map_err(failed))?;
     session.prepare()?;
     drop(gate);
-    let listener = install(&mut session);
+    let listener = session.with_scratch_page(install);
     session.finish()?;
     listener
 }
 
 /// Makes CRIU install the seccomp filter and returns the listener descriptor for its notifications.
-fn install(session: &mut InjectionSession) -> Result<OwnedFd, InjectError> {
-    session.with_scratch_page(install_from)
-}
-
-fn install_from(session: &mut InjectionSession, page: u64) -> Result<OwnedFd, InjectError> {
+fn install(session: &mut InjectionSession, page: u64) -> Result<OwnedFd, InjectError> {
     // Write a `struct sock_fprog` to the page, followed by the program.
     let program: Vec<u8> = PROGRAM.iter().flat_map(|step| step.encode()).collect();
     let header = [PROGRAM.len() as u64, page + 16];
@@ -119,9 +115,5 @@ fn install_from(session: &mut InjectionSession, page: u64) -> Result<OwnedFd, In
     let mode = libc::SECCOMP_SET_MODE_FILTER.into();
     let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
     let listener = session.syscall(libc::SYS_seccomp, [mode, flags, page, 0, 0, 0])?;
-    let listener = i32::try_from(listener).map_err(io::Error::other);
-    let listener = session.context("install the seccomp filter", listener)?;
-    let ours = session.duplicate_fd(listener)?;
-    session.close(listener)?;
-    Ok(ours)
+    session.take_fd(listener)
 }

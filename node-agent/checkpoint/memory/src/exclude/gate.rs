@@ -9,10 +9,10 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
+use dray_linux::process::wait_either;
 use nix::sys::fanotify::{
     EventFFlags, Fanotify, FanotifyEvent, FanotifyResponse, InitFlags, MarkFlags, MaskFlags, Response,
 };
-use rustix::event::{PollFd, PollFlags, poll};
 
 /// File name under which CRIU looks for the images of a parent dump.
 const PARENT_DUMP_NAME: &str = "parent";
@@ -39,16 +39,8 @@ impl Gate {
     /// Waits until CRIU tries to open the marker file, where fanotify pauses it. Returns `None` if CRIU exits
     /// first.
     pub(super) fn wait(&self, criu: BorrowedFd<'_>) -> io::Result<Option<FanotifyEvent>> {
-        loop {
-            let mut either =
-                [PollFd::new(&self.events, PollFlags::IN), PollFd::from_borrowed_fd(criu, PollFlags::IN)];
-            match poll(&mut either, None) {
-                Ok(_) if either[0].revents().is_empty() => return Ok(None),
-                Ok(_) => return Ok(self.events.read_events()?.pop()),
-                Err(rustix::io::Errno::INTR) => {}
-                Err(errno) => return Err(errno.into()),
-            }
-        }
+        let [is_waiting, _] = wait_either(&self.events, criu)?;
+        Ok(if is_waiting { self.events.read_events()?.pop() } else { None })
     }
 
     /// Resumes CRIU by allowing its open of the marker file, which fanotify has blocked.

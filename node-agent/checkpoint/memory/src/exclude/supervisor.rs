@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, thread};
 
 use rustix::event::{PollFd, PollFlags, poll};
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use rustix::io::retry_on_intr;
 
 use super::emulate::{is_dump_scan, read_excluding, scan_excluding};
 use super::gate::Gate;
@@ -21,6 +21,7 @@ use checkpoint_process::inject::{InjectError, InjectionSession};
 use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::notify::{self, InterceptedSyscall, SyscallReply};
 use checkpoint_process::sys::pagemap::{PageRegion, PagemapScan};
+use dray_linux::process::{duplicate_fd, open_memory, pidfd};
 
 /// Maximum number of pagemap bytes read for CRIU in one syscall, which covers 32 GiB of memory.
 const PAGEMAP_READ_BYTES_MAX: u64 = 64 << 20;
@@ -80,12 +81,7 @@ impl SupervisedCriu {
     fn new(pid: i32) -> Result<Self, InjectError> {
         let failed =
             |cause: io::Error| InjectError::Trace { pid, operation: "open CRIU's pidfd and memory", cause };
-        let process = Pid::from_raw(pid)
-            .ok_or(rustix::io::Errno::SRCH)
-            .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))
-            .map_err(|errno| failed(errno.into()))?;
-        let memory = File::options().read(true).write(true).open(format!("/proc/{pid}/mem"));
-        Ok(Self { pid, process, memory: memory.map_err(failed)? })
+        Ok(Self { pid, process: pidfd(pid).map_err(failed)?, memory: open_memory(pid).map_err(failed)? })
     }
 }
 
@@ -104,13 +100,7 @@ impl Supervisor {
 
     fn wait_for_notification(&self) -> bool {
         let mut watched = [PollFd::new(&self.listener, PollFlags::IN)];
-        loop {
-            match poll(&mut watched, None) {
-                Ok(_) => return watched[0].revents().contains(PollFlags::IN),
-                Err(rustix::io::Errno::INTR) => {}
-                Err(_) => return false,
-            }
-        }
+        retry_on_intr(|| poll(&mut watched, None)).is_ok() && watched[0].revents().contains(PollFlags::IN)
     }
 
     /// Computes the reply to an intercepted syscall. On error, the caller passes the syscall to the kernel.
@@ -157,7 +147,7 @@ impl Supervisor {
 
     /// Returns the `/proc/PID/pagemap` file that CRIU's intercepted syscall queries, and the ranges of that
     /// process that are excluded from the dump.
-    fn target_pagemap(&self, call: &InterceptedSyscall) -> io::Result<Option<(OwnedFd, &Ranges)>> {
+    fn target_pagemap(&self, call: &InterceptedSyscall) -> io::Result<Option<(File, &Ranges)>> {
         // CRIU's forked helpers inherit the filter but have their own descriptor tables.
         if call.pid != self.criu.pid {
             return Ok(None);
@@ -167,13 +157,13 @@ impl Supervisor {
         let pid =
             path.to_str().and_then(|path| path.strip_suffix("/pagemap")?.rsplit('/').next()?.parse().ok());
         let Some(excluded) = pid.and_then(|pid: i32| self.excluded.get(&pid)) else { return Ok(None) };
-        Ok(Some((pidfd_getfd(self.criu.process.as_fd(), number, PidfdGetfdFlags::empty())?, excluded)))
+        Ok(Some((duplicate_fd(&self.criu.process, number)?.into(), excluded)))
     }
 
     fn handle_scan(
         &self,
         call: &InterceptedSyscall,
-        pagemap: &OwnedFd,
+        pagemap: &File,
         excluded: &Ranges,
     ) -> io::Result<SyscallReply> {
         let at = call.arguments[2];
@@ -196,12 +186,11 @@ impl Supervisor {
     fn handle_read(
         &self,
         call: &InterceptedSyscall,
-        pagemap: &OwnedFd,
+        pagemap: &File,
         excluded: &Ranges,
     ) -> io::Result<SyscallReply> {
         let [_, buffer, bytes, offset, ..] = call.arguments;
         let bytes = usize::try_from(bytes.min(PAGEMAP_READ_BYTES_MAX)).map_err(io::Error::other)?;
-        let pagemap = File::from(pagemap.try_clone()?);
         let entries = read_excluding(offset, bytes, excluded, |at, into| pagemap.read_exact_at(into, at))?;
         self.write(call, buffer, &entries)?;
         Ok(SyscallReply::Returns(bytes as i64))

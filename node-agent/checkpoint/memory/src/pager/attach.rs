@@ -18,6 +18,7 @@ use checkpoint_process::sys::uffd::{self, Uffd};
 use super::present::Presence;
 use super::space::AddressSpace;
 use dray_linux::error::OsError;
+use dray_linux::process::open_memory;
 
 /// Bytes per write to `/proc/PID/mem` when overwriting pages that already exist in a restored process.
 const WRITE_CHUNK_BYTES: usize = 64 << 10;
@@ -109,7 +110,7 @@ impl RestoredProcess {
         store: &UnsealedStore,
     ) -> Result<(Uffd, AddressSpace), AttachError> {
         let mut missing = stored.pages.clone();
-        let memory = self.memory()?;
+        let memory = open_memory(self.pid).map_err(self.step("open the memory"))?;
         for span in attached.eager.iter() {
             self.overwrite(&memory, span, &missing, store)?;
             missing.remove(span);
@@ -150,11 +151,6 @@ impl RestoredProcess {
         find().map_err(self.step("find the present pages"))
     }
 
-    fn memory(&self) -> Result<File, AttachError> {
-        let opened = File::options().write(true).open(format!("/proc/{}/mem", self.pid));
-        opened.map_err(self.step("open the memory"))
-    }
-
     /// Overwrites pages that already exist in the restored process with their content from the page store.
     /// Writes through `/proc/PID/mem` work regardless of page protection: the kernel copies private pages on
     /// write, and the shared mappings are writable.
@@ -193,8 +189,5 @@ fn new_uffd(visit: &mut InjectionSession, device: BorrowedFd<'_>) -> Result<Owne
     let made =
         visit.syscall(libc::SYS_ioctl, [u64::from(device.unsigned_abs()), uffd::NEW, flags.into(), 0, 0, 0]);
     visit.close(device)?;
-    let number = i32::try_from(made?).unwrap_or(-1);
-    let fetched = visit.duplicate_fd(number);
-    visit.close(number)?;
-    fetched
+    visit.take_fd(made?)
 }

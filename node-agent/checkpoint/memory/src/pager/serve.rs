@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::Timespec;
 use rustix::io::Errno;
 use thiserror::Error;
 
@@ -20,6 +20,7 @@ use checkpoint_process::sys::uffd::Uffd;
 use super::fetch::Fetcher;
 use super::space::{AddressSpace, FAULT_WINDOW_BYTES, FaultAction};
 use copy::{FillOutcome, OUT_OF_MEMORY_TIMEOUT, classify, fill_error};
+use dray_linux::process::has_exited;
 use events::{PRUNE_THRESHOLD_MIN, memory_budget};
 
 /// Bytes of restored memory to fill in the background between checks for page faults. This bounds a fault's
@@ -193,11 +194,7 @@ impl<'a> FaultServer<'a> {
     /// Whether all restored processes have exited. Their descendants are covered too, because they die with
     /// the container's init.
     fn all_exited(&self) -> bool {
-        let ended = |process| {
-            let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-            poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
-        };
-        self.processes.iter().all(ended)
+        self.processes.iter().all(has_exited)
     }
 
     /// Handles all pending page faults. Returns whether all were resolved.

@@ -17,11 +17,10 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::thread;
+use std::time::Duration;
 
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::retry_on_intr;
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
@@ -30,10 +29,11 @@ use rustix::net::{
 use super::tracee::{InjectionSession, trace_error};
 use super::{InjectError, run_session};
 use crate::sys::fork::fork_with;
+use dray_linux::process::wait_readable;
 
 /// Timeout for the reply of the forked child that injects syscalls. It expires only if the tracee was frozen
 /// during the injection or its other threads interfere.
-const CHILD_REPLY_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
+const CHILD_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a [syscall injection session](super::inject_syscalls) in a forked child and returns the descriptor
 /// that it produces. The tracee's state is restored even if the caller is killed. `work` must not allocate.
@@ -54,9 +54,8 @@ pub fn inject_from_child(
         fork_with(keep, || send_reply(&theirs, &run_session(session, super::RUNNING_STOP_TIMEOUT, work)));
     let child = child.map_err(|cause| trace_error(pid, "fork the tracer", cause))?;
     drop(theirs);
-    let waited = retry_on_intr(|| poll(&mut [PollFd::new(&ours, PollFlags::IN)], Some(&CHILD_REPLY_TIMEOUT)));
     let child = Pid::from_raw(child);
-    if waited == Ok(0) {
+    if matches!(wait_readable(&ours, CHILD_REPLY_TIMEOUT), Ok(false)) {
         thread::spawn(move || waitpid(child, None));
         return Err(InjectError::Busy { pid });
     }

@@ -4,14 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
-
-use super::InjectError;
 use super::wait::{Tracee, is_alive};
+use super::{InjectError, on_tracer_thread};
 use crate::sys::ptrace;
+use dray_linux::process::pidfd;
 
 /// Total timeout for stopping all threads of a process. Threads that have already stopped stay paused while
 /// waiting.
@@ -22,20 +20,10 @@ const STOP_ALL_THREADS_TIMEOUT: Duration = Duration::from_millis(100);
 /// # Errors
 /// Fails without calling `work` if a thread in uninterruptible sleep does not stop in time.
 pub fn with_threads_stopped<T: Send>(pid: i32, work: impl FnOnce() -> T + Send) -> Result<T, InjectError> {
-    // Trace from a dedicated thread, as syscall injection does. When that thread exits, the kernel detaches
-    // from all tracees.
-    thread::scope(|scope| {
-        let tracer = thread::Builder::new().name("halt".to_owned()).spawn_scoped(scope, move || {
-            let seize = |cause: io::Error| InjectError::Seize { pid, cause };
-            let process = Pid::from_raw(pid)
-                .ok_or(rustix::io::Errno::SRCH)
-                .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))
-                .map_err(|errno| seize(errno.into()))?;
-            stop_all(pid, &process)?;
-            Ok(work())
-        });
-        let tracer = tracer.map_err(InjectError::Thread)?;
-        tracer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    // When the tracer thread exits, the kernel detaches from all tracees.
+    on_tracer_thread("halt", || {
+        stop_all(pid, &pidfd(pid).map_err(|cause| InjectError::Seize { pid, cause })?)?;
+        Ok(work())
     })
 }
 

@@ -6,13 +6,12 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
-
 use super::instruction::{SYSCALL, find_instruction};
 use super::saved_state::{SavedThreadState, read_array};
 use super::wait::{Tracee, signal_to_deliver};
 use super::{INJECTED_SYSCALL_TIMEOUT, InjectError};
 use crate::sys::ptrace::{self, Registers, ResumeMode, StopReason};
+use dray_linux::process::{duplicate_fd, open_memory, pidfd};
 
 /// Code segment selector of 64-bit user code.
 const USER_CS_64: u64 = 0x33;
@@ -45,12 +44,7 @@ impl InjectionSession {
     /// Opens the process's pidfd and memory and finds a `syscall` instruction, without attaching to it.
     pub fn open(pid: i32) -> Result<Self, InjectError> {
         let seize = |cause: io::Error| InjectError::Seize { pid, cause };
-        let process = Pid::from_raw(pid)
-            .ok_or(rustix::io::Errno::SRCH)
-            .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))
-            .map_err(|errno| seize(errno.into()))?;
-        let memory =
-            File::options().read(true).write(true).open(format!("/proc/{pid}/mem")).map_err(seize)?;
+        let (process, memory) = (pidfd(pid).map_err(seize)?, open_memory(pid).map_err(seize)?);
         // Search for the instruction while the process is still running, to shorten its pause. It is verified
         // again once the process has stopped.
         let instruction = find_instruction(pid, &memory)?;
@@ -162,8 +156,14 @@ impl InjectionSession {
 
     /// Duplicates one of the tracee's descriptors into this process (pidfd_getfd(2)).
     pub fn duplicate_fd(&self, number: i32) -> Result<OwnedFd, InjectError> {
-        let fetched = pidfd_getfd(self.process.as_fd(), number, PidfdGetfdFlags::empty());
-        self.context("duplicate a descriptor", fetched.map_err(io::Error::from))
+        self.context("duplicate a descriptor", duplicate_fd(&self.process, number))
+    }
+
+    /// Moves a descriptor that an injected syscall has returned from the tracee into this process.
+    pub fn take_fd(&mut self, returned: u64) -> Result<OwnedFd, InjectError> {
+        let number = i32::try_from(returned).unwrap_or(-1);
+        let duplicate = self.duplicate_fd(number);
+        self.close(number).and(duplicate)
     }
 
     /// Closes one of the tracee's descriptors.
@@ -210,7 +210,7 @@ impl InjectionSession {
         let deadline = Instant::now() + INJECTED_SYSCALL_TIMEOUT;
         let mut signal = 0;
         loop {
-            self.context("resume the thread", ptrace::resume(self.pid, ResumeMode::UntilSyscall, signal))?;
+            self.resume(ResumeMode::UntilSyscall, signal)?;
             match tracee.await_stop(Some(deadline)) {
                 Ok(StopReason::Syscall) => return Ok(()),
                 Ok(stop) => signal = signal_to_deliver(stop),
@@ -246,16 +246,11 @@ impl InjectionSession {
     /// unexpectedly.
     fn run_to_syscall_exit(&self) -> Result<(), InjectError> {
         let mut deadline = Some(Instant::now() + INJECTED_SYSCALL_TIMEOUT);
-        self.context("resume the thread", ptrace::resume(self.pid, ResumeMode::UntilSyscall, 0))?;
+        self.resume(ResumeMode::UntilSyscall, 0)?;
         loop {
             match self.tracee().await_stop(deadline) {
                 Ok(StopReason::Syscall) => return Ok(()),
-                Ok(stop) => {
-                    self.context(
-                        "resume the thread",
-                        ptrace::resume(self.pid, ResumeMode::UntilSyscall, signal_to_deliver(stop)),
-                    )?;
-                }
+                Ok(stop) => self.resume(ResumeMode::UntilSyscall, signal_to_deliver(stop))?,
                 Err(InjectError::Busy { .. }) => {
                     self.context("interrupt the thread", ptrace::interrupt(self.pid))?;
                     deadline = None;
@@ -269,10 +264,7 @@ impl InjectionSession {
     /// when they were saved.
     fn restore_registers(&self, saved: &SavedThreadState) -> Result<(), InjectError> {
         self.set_registers(&saved.registers)?;
-        match &saved.rseq_cs {
-            Some((address, pointer)) => self.write(*address, pointer),
-            None => Ok(()),
-        }
+        saved.rseq_cs.map_or(Ok(()), |(address, pointer)| self.write(address, &pointer))
     }
 
     fn restore_signal_mask(&self, saved: &SavedThreadState) -> Result<(), InjectError> {
@@ -289,7 +281,7 @@ impl InjectionSession {
         let tracee = self.tracee();
         let mut signal = 0;
         loop {
-            self.context("resume the thread", ptrace::resume(self.pid, how, signal))?;
+            self.resume(how, signal)?;
             let stop = tracee.await_stop(None)?;
             if stop == wanted {
                 return Ok(());
@@ -297,6 +289,10 @@ impl InjectionSession {
             // A stop signal takes effect after detaching.
             signal = signal_to_deliver(stop);
         }
+    }
+
+    fn resume(&self, how: ResumeMode, signal: i32) -> Result<(), InjectError> {
+        self.context("resume the thread", ptrace::resume(self.pid, how, signal))
     }
 
     fn tracee(&self) -> Tracee<'_> {

@@ -1,0 +1,70 @@
+//! Access to other processes through pidfds (pidfd_open(2)) and `/proc`.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::{Errno, retry_on_intr};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+/// Opens a pidfd of a process. Fails with `ESRCH` if there is no such process.
+pub fn pidfd(pid: i32) -> io::Result<OwnedFd> {
+    Ok(pidfd_open(Pid::from_raw(pid).ok_or(Errno::SRCH)?, PidfdFlags::empty())?)
+}
+
+/// Duplicates descriptor `fd` of the process behind `pidfd` into this process.
+pub fn duplicate_fd(pidfd: impl AsFd, fd: i32) -> io::Result<OwnedFd> {
+    Ok(pidfd_getfd(pidfd, fd, PidfdGetfdFlags::empty())?)
+}
+
+/// Whether the process behind `pidfd` has exited. Doesn't block.
+pub fn has_exited(pidfd: impl AsFd) -> bool {
+    wait_readable(pidfd, Duration::ZERO).unwrap_or(false)
+}
+
+/// Waits until `fd` is readable or hung up, and returns false on timeout. A pidfd becomes readable when its
+/// process exits.
+pub fn wait_readable(fd: impl AsFd, timeout: Duration) -> io::Result<bool> {
+    let started = Instant::now();
+    let ready = retry_on_intr(|| {
+        let left = timeout.saturating_sub(started.elapsed()).try_into().map_err(|_too_long| Errno::INVAL)?;
+        poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&left))
+    });
+    Ok(ready? > 0)
+}
+
+/// Waits until one of two descriptors is readable or hung up, and returns for each whether it is.
+pub fn wait_either(first: impl AsFd, second: impl AsFd) -> io::Result<[bool; 2]> {
+    let mut fds = [PollFd::new(&first, PollFlags::IN), PollFd::new(&second, PollFlags::IN)];
+    retry_on_intr(|| poll(&mut fds, None))?;
+    Ok(fds.map(|fd| !fd.revents().is_empty()))
+}
+
+/// Opens a process's memory for reading and writing, regardless of page protection (proc_pid_mem(5)).
+pub fn open_memory(pid: i32) -> io::Result<File> {
+    File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))
+}
+
+/// Lists a process's file descriptors whose link in `/proc/PID/fd` has a wanted target. Empty if the process
+/// has exited.
+pub fn descriptors(pid: i32, is_wanted: impl Fn(&Path) -> bool) -> io::Result<Vec<i32>> {
+    let list = || {
+        let mut numbers = Vec::new();
+        for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+            let entry = entry?;
+            if fs::read_link(entry.path()).is_ok_and(|target| is_wanted(&target)) {
+                numbers.extend(entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
+            }
+        }
+        Ok(numbers)
+    };
+    list().or_else(|cause| if is_gone(&cause) { Ok(Vec::new()) } else { Err(cause) })
+}
+
+/// Whether an error from reading `/proc/PID` means that the process has exited.
+pub fn is_gone(cause: &io::Error) -> bool {
+    matches!(Errno::from_io_error(cause), Some(Errno::NOENT | Errno::SRCH))
+}
