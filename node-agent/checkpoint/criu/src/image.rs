@@ -21,6 +21,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::wire::{join_body, split_body};
 use dray_linux::error::{OsContext, OsError};
 use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -141,14 +142,12 @@ pub fn has_link_remaps(images: &Path) -> Result<bool, ImagePatchError> {
 }
 
 fn contains_link_remap(image: &[u8]) -> Result<bool, &'static str> {
-    let mut at = MAGIC_BYTES;
-    while at < image.len() {
-        let (start, entry) = first_entry(image, at)?;
+    for entry in split_body(image.get(MAGIC_BYTES..).unwrap_or_default()) {
+        let entry = entry.map_err(|_| "entry length mismatch")?;
         let file = RemapEntry::decode(entry).map_err(|_| "malformed entry")?;
         if file.kind.unwrap_or_default() == 0 {
             return Ok(true);
         }
-        at = start + entry.len();
     }
     Ok(false)
 }
@@ -187,9 +186,7 @@ fn with_ids(image: &[u8], base: u32) -> Result<Vec<u8>, &'static str> {
     for map in [&mut namespace.uid_map, &mut namespace.gid_map] {
         shift(map, base).ok_or("ID map is not a single contiguous container range")?;
     }
-    let entry = namespace.encode_to_vec();
-    let length = u32::try_from(entry.len()).map_err(|_| "entry too large")?;
-    Ok([&image[..MAGIC_BYTES], &length.to_le_bytes(), &entry].concat())
+    Ok([&image[..MAGIC_BYTES], &join_body([namespace.encode_to_vec()])].concat())
 }
 
 /// Shifts a user namespace's UID or GID map to start at host ID `base`. Its extents must be contiguous on the
@@ -222,11 +219,11 @@ fn patch(
 /// Returns the offset and bytes of the first protobuf entry in a CRIU image file.
 fn first_entry(image: &[u8], magic_bytes: usize) -> Result<(usize, &[u8]), &'static str> {
     let start = magic_bytes + size_of::<u32>();
-    let stated = image.get(magic_bytes..start).ok_or("truncated header")?;
-    let stated = u32::from_le_bytes(stated.try_into().map_err(|_| "truncated header")?);
-    let length = usize::try_from(stated).map_err(|_| "entry length mismatch")?;
-    let entry = image.get(start..start + length).ok_or("entry length mismatch")?;
-    Ok((start, entry))
+    if image.len() < start {
+        return Err("truncated header");
+    }
+    let entry = split_body(&image[magic_bytes..]).next().and_then(Result::ok);
+    Ok((start, entry.ok_or("entry length mismatch")?))
 }
 
 /// Returns the byte offset of the network namespace ID in CRIU's `inventory.img`.

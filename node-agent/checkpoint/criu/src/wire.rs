@@ -41,7 +41,12 @@ enum Value<'a> {
 }
 
 /// Parses the length-prefixed protobuf entries of a CRIU image. `body` is the part after the magic numbers.
-pub fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
+pub fn entries(body: &[u8]) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
+    split_body(body).map(|entry| RawMessage::parse(entry?))
+}
+
+/// Splits the body of a CRIU image into its encoded entries, each of which follows its 32-bit length.
+pub fn split_body(mut body: &[u8]) -> impl Iterator<Item = Result<&[u8], MalformedMessage>> {
     std::iter::from_fn(move || {
         let rest = Some(std::mem::take(&mut body)).filter(|rest| !rest.is_empty())?;
         let parts = rest.split_first_chunk();
@@ -49,15 +54,20 @@ pub fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<RawMessage<'_>, M
             parts.and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
         let Some((entry, rest)) = parts else { return Some(Err(MalformedMessage::Corrupt)) };
         body = rest;
-        Some(RawMessage::parse(entry))
+        Some(Ok(entry))
     })
 }
 
 /// Encodes entries as the body of a CRIU image, the part after the magic numbers.
 #[must_use]
 pub fn encode_body(entries: &[RawMessage<'_>]) -> Vec<u8> {
+    join_body(entries.iter().map(RawMessage::encode))
+}
+
+/// Joins encoded entries into the body of a CRIU image. The inverse of [`split_body`].
+pub fn join_body(entries: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     let mut body = Vec::new();
-    for entry in entries.iter().map(RawMessage::encode) {
+    for entry in entries {
         body.extend(u32::try_from(entry.len()).unwrap_or(u32::MAX).to_le_bytes());
         body.extend(entry);
     }

@@ -22,6 +22,7 @@ use rustix::fs::makedev;
 
 use super::{Terminal, TerminalError};
 use checkpoint_criu::image::MAGIC_BYTES;
+use checkpoint_criu::wire::{join_body, split_body};
 use dray_linux::error::OsContext;
 
 /// The CRIU image that lists all open files.
@@ -142,25 +143,12 @@ fn add_session(entries: &mut [Vec<u8>], terminal: &mut Terminal) -> io::Result<(
 /// Applies `edit` to the length-prefixed entries of a CRIU image and rewrites the file.
 fn patch(path: &Path, edit: impl FnOnce(&mut Vec<Vec<u8>>) -> io::Result<()>) -> Result<(), TerminalError> {
     let rewrite = || {
-        let mut image = fs::read(path)?;
-        let mut entries = entries(&image).ok_or(io::ErrorKind::InvalidData)?;
+        let image = fs::read(path)?;
+        let (magic, body) = image.split_at_checked(MAGIC_BYTES).ok_or(io::ErrorKind::InvalidData)?;
+        let entries = split_body(body).map(|entry| entry.map(<[u8]>::to_vec).map_err(io::Error::other));
+        let mut entries = entries.collect::<io::Result<_>>()?;
         edit(&mut entries)?;
-        image.truncate(MAGIC_BYTES);
-        for entry in entries {
-            image.extend(u32::try_from(entry.len()).map_err(io::Error::other)?.to_le_bytes());
-            image.extend(entry);
-        }
-        fs::write(path, image)
+        fs::write(path, [magic, &join_body(entries)].concat())
     };
     Ok(rewrite().path_context("add terminal information to CRIU image", path)?)
-}
-
-fn entries(image: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut rest, mut entries) = (image.get(MAGIC_BYTES..)?, Vec::new());
-    while let Some((length, behind)) = rest.split_first_chunk() {
-        let (entry, behind) = behind.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
-        entries.push(entry.to_vec());
-        rest = behind;
-    }
-    rest.is_empty().then_some(entries)
 }
