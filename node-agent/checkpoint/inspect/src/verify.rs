@@ -45,7 +45,7 @@ use contents::ContentChecksums;
 pub use contents::has_contents;
 use inspect::Inspection;
 use snapshot::{Difference, Snapshot};
-pub use table::{Row, markdown};
+pub use table::Row;
 
 /// Maximum number of differences between the original and the restored container that an error message
 /// describes in detail.

@@ -1,7 +1,6 @@
-//! The compatibility table: all process state that an application or its peers can observe, and how a
-//! migration affects it.
+//! The categories of process state that are compared before and after a migration.
 //!
-//! The tables in `docs/compatibility.md` are generated from this file:
+//! Their table in `docs/compatibility.md` is generated from this file:
 //! `UPDATE_DOCS=1 cargo test -p checkpoint-inspect table`.
 
 use std::fmt;
@@ -18,7 +17,7 @@ enum RestoredBy {
 }
 
 macro_rules! compared {
-    ($($row:ident $name:literal $carrier:ident $what:literal)*) => {
+    ($($row:ident $name:literal $restored_by:ident $what:literal)*) => {
         /// A category of process state that is compared between the original and the restored container
         /// before a migration commits. Any difference rolls the migration back.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -27,7 +26,7 @@ macro_rules! compared {
             $(#[doc = $what] $row,)*
         }
 
-        const COMPARED: &[(Row, &str, RestoredBy, &str)] = &[$((Row::$row, $name, RestoredBy::$carrier, $what),)*];
+        const COMPARED: &[(Row, &str, RestoredBy, &str)] = &[$((Row::$row, $name, RestoredBy::$restored_by, $what),)*];
     };
 }
 
@@ -58,104 +57,6 @@ compared! {
     Namespaces "namespaces" Both "Hostname; mounts and their flags; System V objects; symlinks in `/dev`. Other new files in `/dev` and POSIX message queues are never migrated"
 }
 
-/// Process state that is migrated but not compared after the restore, each with the reason.
-const NOT_COMPARED: &[(&str, &str)] = &[
-    (
-        "The contents of memory, files and queues",
-        "Reading them twice would make the freeze time proportional to the task's size. [`verify: contents`](#verifying-contents) compares memory, files and volumes",
-    ),
-    (
-        "Registers, the addresses of signal handlers and stacks, robust futexes, the rules of seccomp and socket filters",
-        "CRIU restores them. Most can only be read by a tracer or by the thread itself",
-    ),
-    (
-        "Securebits, subreapers, the parent-death signal, `SIGIO` owners",
-        "CRIU restores them. `/proc` doesn't show them",
-    ),
-    (
-        "Clocks and the next expiration of timers",
-        "CRIU restores them. They advance between the inspections on the source and the target",
-    ),
-];
-
-/// Kernel features that are disabled because they can't be migrated safely. Their system calls fail with
-/// `ENOSYS`, as on an older kernel.
-const DISABLED_FEATURES: &[(&str, &str)] = &[
-    ("Landlock", "`landlock_create_ruleset`, `landlock_add_rule`, `landlock_restrict_self`"),
-    ("Sealed mappings and protection keys", "`mseal`, `pkey_alloc`, `pkey_free`, `pkey_mprotect`"),
-    (
-        "Other restrictions that a thread applies to itself",
-        "`PR_SET_MDWE`, `PR_SET_SYSCALL_USER_DISPATCH`, `PR_SET_TSC`",
-    ),
-    ("dnotify, which inotify has replaced", "`F_NOTIFY`"),
-    (
-        "Restartable sequences, which would allow a [sandbox escape](security.md#during-migrations-and-checkpoints). glibc doesn't need them; TCMalloc falls back to per-thread caches",
-        "`rseq`",
-    ),
-];
-
-/// State that a migration changes, with a description of the change.
-const CHANGES: &[(&str, &str)] = &[
-    (
-        "Blocking system calls, such as `nanosleep`, `poll`, `epoll_wait` or a long `write`",
-        "They may return early, as after a signal, with `EINTR` or a partial result. A rolled-back migration or a checkpoint has the same effect",
-    ),
-    (
-        "The next PID; a stopped child",
-        "Free PIDs are reused starting from the lowest. A parent is notified again that its child has stopped",
-    ),
-    (
-        "An executable or mapped file with several hard links",
-        "`/proc/PID/exe` and `maps` may show another of its names",
-    ),
-    ("`SO_RCVTIMEO`, `SO_SNDTIMEO`", "They are rounded up to the tick length of the target's kernel"),
-    (
-        "inotify events",
-        "A watch loses `IN_EXCL_UNLINK`. It may also report the temporary names of restored sockets and deleted files",
-    ),
-    ("A file created with `O_TMPFILE`", "It keeps its contents, but `linkat` can no longer give it a name"),
-    ("An empty Unix datagram queued behind others", "It is lost, along with all datagrams after it"),
-    (
-        "The sandbox of a task whose source has fewer restrictions",
-        "It also gets the target's seccomp filter and masked paths",
-    ),
-    (
-        "CPU time, start time, and counters such as those of `getrusage`",
-        "They are reset. No system call can set them",
-    ),
-    (
-        "Inode and device numbers outside of volumes; the `ctime` and directory order of such files",
-        "They take the target's values, but are preserved in volumes. A partially read directory may skip or repeat entries",
-    ),
-    ("Host properties: kernel, CPUs, NUMA policies, boot ID", "They take the target's values"),
-    ("Hard resource limits above those of the target's agent", "They are lowered to the agent's limits"),
-    (
-        "Unread and partially written UDP datagrams; pending errors on UDP sockets or behind unread data",
-        "They are lost. Dray first tries to freeze the task while no datagrams are queued",
-    ),
-    (
-        "A terminal's half-typed line, unread input of the container's own terminal, `TIOCEXCL`",
-        "They are lost",
-    ),
-    ("TCP path estimates", "The congestion window and round-trip time are measured again"),
-    (
-        "Unix connections established before the migration",
-        "They lose the listener's address. `SO_PEERGROUPS` and `SO_PEERPIDFD` may fail with `EPERM`. A peer that has exited is reported as PID 0",
-    ),
-    (
-        "Sockets in flight through another socket (`SCM_RIGHTS`)",
-        "They keep only the state that CRIU restores, and report root as their peer",
-    ),
-    (
-        "Options that can't be read: TCP's MD5, AO and Fast Open keys, programs for `SO_REUSEPORT`",
-        "They are lost",
-    ),
-    (
-        "`SEM_UNDO`, the credentials of unread messages, `MCL_FUTURE`, `PR_SET_SPECULATION_CTRL`, `PR_SET_PTRACER`, names of anonymous and of deleted mappings",
-        "They are lost",
-    ),
-];
-
 impl Row {
     /// Returns all categories of process state that are compared after a restore.
     pub fn all() -> impl Iterator<Item = Self> {
@@ -171,43 +72,35 @@ impl fmt::Display for Row {
     }
 }
 
-/// Renders the tables of what a migration preserves and changes, as Markdown for `docs/compatibility.md`.
-#[must_use]
-pub fn markdown() -> String {
-    let mut text =
-        "### Carried and compared\n\n| name in messages | state | restored by |\n| --- | --- | --- |\n"
-            .to_owned();
-    for (_, name, carrier, what) in COMPARED {
-        let carrier = match carrier {
-            RestoredBy::Criu => "CRIU",
-            RestoredBy::Dray => "Dray",
-            RestoredBy::Both => "CRIU and Dray",
-        };
-        text += &format!("| {name} | {what} | {carrier} |\n");
-    }
-    for (title, column, rows) in [
-        ("Carried, but not compared", "reason", NOT_COMPARED),
-        ("Disabled kernel features", "calls that fail with `ENOSYS`", DISABLED_FEATURES),
-        ("What a migration changes", "effect", CHANGES),
-    ] {
-        text += &format!("\n### {title}\n\n| what | {column} |\n| --- | --- |\n");
-        text.extend(rows.iter().map(|(what, how)| format!("| {what} | {how} |\n")));
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
+    use super::{COMPARED, RestoredBy};
     const BEGIN: &str =
         "<!-- Made from node-agent/checkpoint/inspect/src/verify/table.rs: change it there. -->\n";
     const END: &str = "<!-- End of what is made. -->";
+
+    /// Renders the table of compared state as Markdown.
+    fn markdown() -> String {
+        let mut text =
+            "### Carried and compared\n\n| name in messages | state | restored by |\n| --- | --- | --- |\n"
+                .to_owned();
+        for (_, name, restored_by, what) in COMPARED {
+            let restored_by = match restored_by {
+                RestoredBy::Criu => "CRIU",
+                RestoredBy::Dray => "Dray",
+                RestoredBy::Both => "CRIU and Dray",
+            };
+            text += &format!("| {name} | {what} | {restored_by} |\n");
+        }
+        text
+    }
 
     #[test]
     fn compatibility_doc_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/compatibility.md");
         let page = std::fs::read_to_string(path).unwrap();
         let (before, after) = (page.split_once(BEGIN).unwrap().0, page.split_once(END).unwrap().1);
-        let wanted = format!("{before}{BEGIN}\n{}\n{END}{after}", super::markdown());
+        let wanted = format!("{before}{BEGIN}\n{}\n{END}{after}", markdown());
         if std::env::var_os("UPDATE_DOCS").is_some() {
             return std::fs::write(path, wanted).unwrap();
         }
