@@ -74,7 +74,7 @@ pub enum TerminalError {
     List(#[from] FreezerError),
     #[error("failed to inspect the terminals of the container's processes")]
     Inspect(#[source] io::Error),
-    #[error("{0} {1}: {advice}", advice = .1.advice())]
+    #[error("{0} {1}")]
     Blocked(Name, TerminalBlocker),
     #[error(transparent)]
     Os(#[from] OsError),

@@ -2,7 +2,6 @@
 //! after a restore. Does no I/O.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -15,47 +14,29 @@ use checkpoint_process::name::Name;
 /// [`super::images`]).
 const DEV_TTY_FDS_MAX: usize = 64;
 
-/// A use of a terminal that cannot be restored and therefore blocks a migration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// A use of a terminal that cannot be restored and therefore blocks a migration. Displayed as
+/// `<problem>: <remedy>`, to follow the process's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(tag = "type", rename_all = "camelCase")]
 pub enum TerminalBlocker {
     /// No process has the controlling terminal open. CRIU finds terminals only through open descriptors.
+    #[error("has a controlling terminal that no process has open: run the container without `tty: true`")]
     NotOpen,
     /// The terminal controls no session and its master is outside the container, which CRIU cannot restore.
+    #[error(
+        "has the container's terminal open, but no session uses it as its controlling terminal: run the container without `tty: true`"
+    )]
     NoSession,
     /// `/dev/tty` is open, but reopening it would yield a different terminal or none.
+    #[error(
+        "has /dev/tty open on a terminal that is no longer its controlling terminal: stop that process or make it close /dev/tty"
+    )]
     Former,
     /// More `/dev/tty` descriptors are open than CRIU allows.
+    #[error(
+        "exceeds the container's limit of {DEV_TTY_FDS_MAX} open /dev/tty descriptors: close some shells in the container"
+    )]
     TooMany,
-}
-
-/// Formats the reason why a terminal blocks migration, as a phrase that follows the name of the process.
-impl fmt::Display for TerminalBlocker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotOpen => f.write_str("has a controlling terminal that no process has open"),
-            Self::NoSession => f.write_str(
-                "has the container's terminal open, but no session uses it as its controlling terminal",
-            ),
-            Self::Former => {
-                f.write_str("has /dev/tty open on a terminal that is no longer its controlling terminal")
-            }
-            Self::TooMany => {
-                write!(f, "exceeds the container's limit of {DEV_TTY_FDS_MAX} open /dev/tty descriptors")
-            }
-        }
-    }
-}
-
-impl TerminalBlocker {
-    /// Returns a hint for the user on how to stop this use of a terminal from blocking migration.
-    pub fn advice(self) -> &'static str {
-        match self {
-            Self::NotOpen | Self::NoSession => "run the container without `tty: true`",
-            Self::Former => "stop that process or make it close /dev/tty",
-            Self::TooMany => "close some shells in the container",
-        }
-    }
 }
 
 /// Returns the terminals that the processes have open.

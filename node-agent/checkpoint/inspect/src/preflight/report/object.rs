@@ -1,19 +1,19 @@
 //! Kernel objects that CRIU can't checkpoint and restore.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// A kernel object that a process uses and that CRIU can't checkpoint and restore.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(tag = "type", rename_all = "camelCase")]
 pub enum UnsupportedObject {
     /// An anonymous inode (`anon_inode:`) of a type that CRIU can't checkpoint.
+    #[error("a kernel object of type {kind}")]
     Kernel {
         /// The inode's type, such as `io_uring`.
         kind: String,
     },
     /// An unsupported socket, identified by its socket(2) arguments.
+    #[error("a socket of address family {family}, type {kind}, protocol {protocol}")]
     Socket {
         family: i32,
         /// The socket type, such as `SOCK_STREAM`.
@@ -21,49 +21,36 @@ pub enum UnsupportedObject {
         protocol: i32,
     },
     /// A device file that CRIU can't reopen or map.
+    #[error("the device {path}")]
     Device { path: String },
     /// An eventfd created with `EFD_SEMAPHORE`. CRIU would restore it without that flag.
+    #[error("an eventfd created with EFD_SEMAPHORE")]
     Semaphore,
     /// A TCP socket with an upper layer protocol (`TCP_ULP`). CRIU would restore the socket without that
     /// protocol.
+    #[error("a TCP socket with an upper layer protocol such as kTLS")]
     TcpUlp,
     /// A pipe created with `O_DIRECT` (packet mode), which preserves write boundaries.
+    #[error("a pipe created with O_DIRECT")]
     PacketPipe,
     /// A TCP socket, which blocks a migration only if it is memory-mapped.
+    #[error("a TCP socket")]
     TcpSocket,
     /// A netlink socket with unread messages.
+    #[error("a netlink socket with unread messages")]
     UnreadNetlink,
     /// A pseudoterminal whose index is higher than CRIU supports.
+    #[error("the terminal /dev/pts/{number}, whose number is too high for CRIU")]
     Terminal {
         /// The index under `/dev/pts`.
         number: u64,
     },
     /// A POSIX message queue (mq_overview(7)).
+    #[error("the POSIX message queue {name}")]
     MessageQueue { name: String },
     /// Memory from memfd_secret(2), which no other process can read.
+    #[error("secret memory (memfd_secret)")]
     SecretMemory,
-}
-
-impl fmt::Display for UnsupportedObject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Kernel { kind } => write!(f, "a kernel object of type {kind}"),
-            Self::Socket { family, kind, protocol } => {
-                write!(f, "a socket of address family {family}, type {kind}, protocol {protocol}")
-            }
-            Self::Device { path } => write!(f, "the device {path}"),
-            Self::PacketPipe => f.write_str("a pipe created with O_DIRECT"),
-            Self::TcpSocket => f.write_str("a TCP socket"),
-            Self::UnreadNetlink => f.write_str("a netlink socket with unread messages"),
-            Self::Terminal { number } => {
-                write!(f, "the terminal /dev/pts/{number}, whose number is too high for CRIU")
-            }
-            Self::MessageQueue { name } => write!(f, "the POSIX message queue {name}"),
-            Self::SecretMemory => f.write_str("secret memory (memfd_secret)"),
-            Self::Semaphore => f.write_str("an eventfd created with EFD_SEMAPHORE"),
-            Self::TcpUlp => f.write_str("a TCP socket with an upper layer protocol such as kTLS"),
-        }
-    }
 }
 
 impl UnsupportedObject {
