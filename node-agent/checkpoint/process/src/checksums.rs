@@ -10,12 +10,12 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use crate::ranges::PAGE;
 use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-const PAGE: usize = 4096;
 /// Granularity at which a checksum mismatch is located.
 const REGION_BYTES: u64 = 1 << 20;
 /// Maximum total number of checksummed items (such as files) and 1 MiB regions. The container controls their

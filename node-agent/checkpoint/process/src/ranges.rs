@@ -7,7 +7,10 @@
 use serde::{Deserialize, Serialize};
 
 /// The size of a page in bytes.
-pub const PAGE_BYTES: u64 = 4096;
+pub const PAGE_BYTES: u64 = PAGE as u64;
+
+/// The size of a page, for buffers and iteration.
+pub const PAGE: usize = 4096;
 
 /// A half-open address range `start..end`, aligned to [`PAGE_BYTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -27,6 +30,12 @@ impl Span {
     #[must_use]
     pub fn new(start: u64, end: u64) -> Self {
         Self { start: start / PAGE_BYTES * PAGE_BYTES, end: end.div_ceil(PAGE_BYTES) * PAGE_BYTES }
+    }
+
+    /// Creates the range of the one page that starts at `start`.
+    #[must_use]
+    pub fn page(start: u64) -> Self {
+        Self { start, end: start + PAGE_BYTES }
     }
 
     /// The length in bytes.

@@ -9,7 +9,7 @@ use crate::manifest::CONTENTS_FILE;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -21,12 +21,9 @@ use checkpoint_memory::dirty::maps::may_be_old_vdso;
 use checkpoint_memory::dirty::{PageBatch, PageReadError, read_pages};
 use checkpoint_process::bounded;
 use checkpoint_process::checksums::{Checksums, for_each_extent};
+use checkpoint_process::maps::MapsLine;
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
-
-/// The bits of a `pagemap` entry for a page that is in memory or in swap (the kernel's pagemap.rst).
-const PRESENT_OR_SWAPPED: u64 = 0b11 << 62;
-/// How much address space one read of `pagemap` covers.
-const PAGEMAP_STEP_BYTES: u64 = 32 << 20;
+use checkpoint_process::sys::pagemap::{PRESENT_OR_SWAPPED_ENTRY, for_each_entry};
 
 /// The checksums of one container's memory, deleted files and memfds.
 #[derive(Default, Serialize, Deserialize)]
@@ -40,11 +37,7 @@ pub(super) struct ContentChecksums {
 /// An entry of `/proc/PID/smaps` (proc_pid_smaps(5)).
 #[derive(Debug, PartialEq, Eq)]
 struct Mapping<'a> {
-    span: Span,
-    permissions: &'a str,
-    offset: u64,
-    has_file: bool,
-    name: &'a str,
+    line: MapsLine<'a>,
     flags: &'a str,
     /// Whether any page of the mapping is resident or swapped. Language runtimes reserve terabytes that have
     /// no pages.
@@ -108,14 +101,14 @@ impl ChecksumPass<'_> {
         let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
         let mut pages = Ranges::new();
         for mapping in parse(&bounded::read_to_string(format!("/proc/{pid}/smaps"))?) {
-            let Mapping { span, permissions, .. } = mapping;
-            let is_vdso = self.side == Side::Source && may_be_old_vdso(permissions, mapping.name, span);
+            let MapsLine { span, permissions, .. } = mapping.line;
+            let is_vdso = self.side == Side::Source && may_be_old_vdso(permissions, mapping.line.name, span);
             if mapping.belongs_to_kernel() || is_vdso {
                 self.contents.skipped.push((process.id, span.start, span.end));
             } else if permissions.ends_with('s') {
                 self.shared(&name, pid, &mapping)?;
             } else {
-                if mapping.has_file && !mapping.has_flag("ht") {
+                if mapping.line.has_file() && !mapping.has_flag("ht") {
                     add_file_data(pid, &mapping, &mut pages)?;
                 }
                 if mapping.is_populated {
@@ -136,7 +129,7 @@ impl ChecksumPass<'_> {
     /// Checksums a shared mapping by reading its backing file, because a process's page tables show only the
     /// pages that the process has touched.
     fn shared(&mut self, name: &str, pid: i32, mapping: &Mapping<'_>) -> io::Result<()> {
-        let Mapping { span, offset, .. } = *mapping;
+        let MapsLine { span, offset, .. } = mapping.line;
         let Some(file) = self.open_unlinked(&mapping.file_path(pid), offset, span.bytes())? else {
             return Ok(());
         };
@@ -169,7 +162,7 @@ impl ChecksumPass<'_> {
 
 impl Mapping<'_> {
     fn file_path(&self, pid: i32) -> String {
-        format!("/proc/{pid}/map_files/{:x}-{:x}", self.span.start, self.span.end)
+        format!("/proc/{pid}/map_files/{:x}-{:x}", self.line.span.start, self.line.span.end)
     }
 
     /// Returns whether the mapping is the vDSO or its data, an aio(7) ring, device memory, or memory that the
@@ -177,7 +170,7 @@ impl Mapping<'_> {
     fn belongs_to_kernel(&self) -> bool {
         ["[vdso]", "[vvar", "[vsyscall]", "[uprobes]", "/[aio]"]
             .iter()
-            .any(|name| self.name.starts_with(name))
+            .any(|name| self.line.name.starts_with(name))
             || ["io", "pf", "dp"].iter().any(|flag| self.has_flag(flag))
     }
 
@@ -190,7 +183,7 @@ impl Mapping<'_> {
 /// checksummed. Reading the holes of a memfd or tmpfs file would allocate them, which can exceed the task's
 /// memory limit. A mapping may also extend terabytes past the end of its file.
 fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Result<()> {
-    let (span, offset, path) = (mapping.span, mapping.offset, mapping.file_path(pid));
+    let (span, offset, path) = (mapping.line.span, mapping.line.offset, mapping.file_path(pid));
     if !fs::metadata(&path)?.is_file() {
         return Ok(());
     }
@@ -205,8 +198,8 @@ fn parse(smaps: &str) -> Vec<Mapping<'_>> {
     const SIZES: [&str; 4] = ["Rss", "Swap", "Private_Hugetlb", "Shared_Hugetlb"];
     let mut all: Vec<Mapping<'_>> = Vec::new();
     for line in smaps.lines() {
-        if let Some(mapping) = parse_header(line) {
-            all.push(mapping);
+        if let Some(line) = MapsLine::parse(line) {
+            all.push(Mapping { line, flags: "", is_populated: false });
         } else if let Some(((key, value), last)) = line.split_once(':').zip(all.last_mut()) {
             last.is_populated |= SIZES.contains(&key) && value.trim() != "0 kB";
             last.flags = if key == "VmFlags" { value } else { last.flags };
@@ -215,35 +208,11 @@ fn parse(smaps: &str) -> Vec<Mapping<'_>> {
     all
 }
 
-/// Parses the header line of a mapping in `/proc/PID/smaps`, such as
-/// `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh`.
-fn parse_header(line: &str) -> Option<Mapping<'_>> {
-    let (mut fields, hex) = (line.splitn(6, ' '), |digits| u64::from_str_radix(digits, 16).ok());
-    let (start, end) = fields.next()?.split_once('-')?;
-    Some(Mapping {
-        span: Span { start: hex(start)?, end: hex(end)? },
-        permissions: fields.next()?,
-        offset: hex(fields.next()?)?,
-        has_file: fields.next()? != "00:00",
-        name: fields.nth(1).unwrap_or_default().trim_start(),
-        flags: "",
-        is_populated: false,
-    })
-}
-
 /// Adds the pages of an anonymous mapping that are in memory or in swap. All others are zeros.
 fn add_populated(pagemap: &File, span: Span, pages: &mut Ranges) -> io::Result<()> {
-    let (mut start, mut entries) = (span.start, Vec::new());
-    while start < span.end {
-        let end = span.end.min(start + PAGEMAP_STEP_BYTES);
-        entries.resize(usize::try_from((end - start) / PAGE_BYTES * 8).unwrap_or(0), 0);
-        pagemap.read_exact_at(&mut entries, start / PAGE_BYTES * 8)?;
-        for (page, entry) in (start / PAGE_BYTES..).zip(entries.as_chunks::<8>().0) {
-            if u64::from_ne_bytes(*entry) & PRESENT_OR_SWAPPED != 0 {
-                pages.insert(Span { start: page * PAGE_BYTES, end: (page + 1) * PAGE_BYTES });
-            }
+    for_each_entry(pagemap, span, |start, entry| {
+        if entry & PRESENT_OR_SWAPPED_ENTRY != 0 {
+            pages.insert(Span::page(start));
         }
-        start = end;
-    }
-    Ok(())
+    })
 }

@@ -4,18 +4,11 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 
 use super::frames::UNKNOWN_PFN;
-use checkpoint_process::ranges::{PAGE_BYTES, Span};
+use checkpoint_process::ranges::Span;
 use checkpoint_process::sys::pagemap;
-
-/// Size of a pagemap entry.
-const ENTRY_BYTES: u64 = 8;
-
-/// Number of pagemap entries per read.
-const ENTRIES_PER_READ: u64 = 8192;
 
 const PRESENT: u64 = 1 << 63;
 const SWAPPED: u64 = 1 << 62;
@@ -54,19 +47,7 @@ impl PagemapEntry {
 
 /// Calls `each` with the address and the entry of each page of `span`, in ascending order.
 pub(super) fn read(pagemap: &File, span: Span, mut each: impl FnMut(u64, PagemapEntry)) -> io::Result<()> {
-    let mut bytes = Vec::new();
-    let mut rest = span;
-    while !rest.is_empty() {
-        let part = Span { end: rest.end.min(rest.start + ENTRIES_PER_READ * PAGE_BYTES), ..rest };
-        bytes.resize(usize::try_from(part.bytes() / PAGE_BYTES * ENTRY_BYTES).map_err(io::Error::other)?, 0);
-        pagemap.read_exact_at(&mut bytes, part.start / PAGE_BYTES * ENTRY_BYTES)?;
-        let (entries, _) = bytes.as_chunks();
-        for (entry, address) in entries.iter().zip((part.start..).step_by(4096)) {
-            each(address, PagemapEntry(u64::from_ne_bytes(*entry)));
-        }
-        rest.start = part.end;
-    }
-    Ok(())
+    pagemap::for_each_entry(pagemap, span, |address, entry| each(address, PagemapEntry(entry)))
 }
 
 /// Clears the soft-dirty bits of a whole process.

@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 
 use rustix::fs::{MemfdFlags, fstat, major, memfd_create, minor};
 
+use checkpoint_process::maps::MapsLine;
 use checkpoint_process::ranges::Span;
 
 /// Returns the private anonymous mappings in ascending order, except those that may be a previous kernel's
@@ -54,7 +55,7 @@ fn segment(line: &str, device: &str) -> Option<SharedMapping> {
     let is_ours = permissions.starts_with("rw")
         && permissions.ends_with('s')
         && theirs == device
-        && offset.bytes().all(|digit| digit == b'0')
+        && offset == 0
         && nameless.iter().any(|kind| name.starts_with(kind));
     is_ours.then_some(SharedMapping { inode: inode.parse().ok()?, span })
 }
@@ -77,33 +78,6 @@ fn parse_private_anonymous(line: &str) -> Option<Span> {
     let MapsLine { span, permissions, inode, name, .. } = MapsLine::parse(line)?;
     let is_ours = permissions.ends_with('p') && inode == "0" && is_anonymous(name);
     (is_ours && !may_be_old_vdso(permissions, name, span)).then_some(span)
-}
-
-/// A line of `/proc/PID/maps` (proc_pid_maps(5)).
-struct MapsLine<'a> {
-    span: Span,
-    permissions: &'a str,
-    offset: &'a str,
-    device: &'a str,
-    inode: &'a str,
-    /// The pathname column, which may contain spaces.
-    name: &'a str,
-}
-
-impl<'a> MapsLine<'a> {
-    fn parse(line: &'a str) -> Option<Self> {
-        let mut fields = line.splitn(6, ' ');
-        let (start, end) = fields.next()?.split_once('-')?;
-        let address = |text: &str| u64::from_str_radix(text, 16).ok();
-        Some(Self {
-            span: Span { start: address(start)?, end: address(end)? },
-            permissions: fields.next()?,
-            offset: fields.next()?,
-            device: fields.next()?,
-            inode: fields.next()?,
-            name: fields.next().unwrap_or_default().trim_start(),
-        })
-    }
 }
 
 /// The size of the smallest huge page.

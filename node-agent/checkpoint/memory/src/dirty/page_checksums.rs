@@ -5,9 +5,9 @@ use std::convert::Infallible;
 use std::num::NonZeroUsize;
 use std::thread;
 
-use super::read::{PAGE, PageBatch, read_pages};
+use super::read::{PageBatch, read_pages};
 use super::shared::{page_checksum, zero_page_checksum};
-use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+use checkpoint_process::ranges::{PAGE, Ranges, Span};
 
 /// Checksums of one process's pages as last sent to the migration's target node, keyed by address.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl PageChecksums {
         let mut same = Ranges::new();
         let mut compare = |address: u64, content: u64| {
             if self.0.get(&address) == Some(&content) {
-                same.insert(Span { start: address, end: address + PAGE_BYTES });
+                same.insert(Span::page(address));
             }
         };
         let mut take = |batch: PageBatch<'_>| {

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use super::entries;
 use super::frames::{FrameCursor, PageFrames};
-use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::pagemap::{
     PageRegion, PagemapScan, category, flag, supported_guard_category, supports_categories,
 };
@@ -46,12 +46,12 @@ impl Pagemap {
     fn present(&mut self, span: Span) -> io::Result<Ranges> {
         let mut present = Ranges::new();
         if can_scan() {
-            let keep = |region: &PageRegion| present.insert(Span { start: region.start, end: region.end });
-            self.scan(present_pages(), span, keep)?;
+            present_pages()
+                .for_each(&self.file, span, &mut self.regions, |region| present.insert(region.span()))?;
         } else {
             entries::read(&self.file, span, |start, entry| {
                 if entry.is_present() {
-                    present.insert(Span { start, end: start + PAGE_BYTES });
+                    present.insert(Span::page(start));
                 }
             })?;
         }
@@ -84,7 +84,7 @@ impl Pagemap {
             if !entry.is_present() {
                 return;
             }
-            let page = Span { start, end: start + PAGE_BYTES };
+            let page = Span::page(start);
             found.present.insert(page);
             if entry.is_soft_dirty() || !before.was_in(start, entry.frame()) {
                 found.written.insert(page);
@@ -103,11 +103,10 @@ impl Pagemap {
             ..present_pages()
         };
         let (mut present, mut written) = (Ranges::new(), Ranges::new());
-        let done = self.scan(scan, span, |region| {
-            let pages = Span { start: region.start, end: region.end };
-            present.insert(pages);
+        let done = scan.for_each(&self.file, span, &mut self.regions, |region| {
+            present.insert(region.span());
             if region.categories & category::WRITTEN != 0 {
-                written.insert(pages);
+                written.insert(region.span());
             }
         });
         match done {
@@ -116,19 +115,6 @@ impl Pagemap {
             Err(cause) => return Err(cause),
         }
         Ok(true)
-    }
-
-    fn scan(&mut self, scan: PagemapScan, span: Span, mut each: impl FnMut(&PageRegion)) -> io::Result<()> {
-        let mut rest = span;
-        while !rest.is_empty() {
-            let (found, end) = scan.run(self.file.as_fd(), rest, &mut self.regions)?;
-            self.regions[..found].iter().for_each(&mut each);
-            if end <= rest.start {
-                return Err(io::Error::other("PAGEMAP_SCAN made no progress"));
-            }
-            rest.start = end;
-        }
-        Ok(())
     }
 }
 

@@ -8,10 +8,7 @@ use nix::sys::uio::{RemoteIoVec, process_vm_readv};
 use nix::unistd::Pid;
 use thiserror::Error;
 
-use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
-
-/// The size of a page in bytes.
-pub(super) const PAGE: usize = size(PAGE_BYTES);
+use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
 /// Maximum number of bytes per read of another process's memory.
 const BATCH_BYTES: u64 = 1 << 20;
@@ -166,7 +163,7 @@ fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<
         };
         match runs.last_mut() {
             Some((last, run)) if *last == kind => run.end += PAGE_BYTES,
-            _ => runs.push((kind, Span { start, end: start + PAGE_BYTES })),
+            _ => runs.push((kind, Span::page(start))),
         }
     }
     runs
@@ -210,9 +207,7 @@ fn copy(memory: &File, span: Span, into: &mut [u8], unread: &mut Ranges) -> io::
     for (start, page) in (span.start..span.end).step_by(PAGE).zip(into.chunks_exact_mut(PAGE)) {
         match memory.read_exact_at(page, start) {
             Ok(()) => {}
-            Err(cause) if cause.raw_os_error() == Some(libc::EIO) => {
-                unread.insert(Span { start, end: start + PAGE_BYTES });
-            }
+            Err(cause) if cause.raw_os_error() == Some(libc::EIO) => unread.insert(Span::page(start)),
             Err(cause) => return Err(cause),
         }
     }

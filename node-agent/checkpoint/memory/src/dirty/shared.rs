@@ -22,10 +22,10 @@ use twox_hash::XxHash3_64;
 
 use super::maps::segments;
 use super::pagemap::has_guard_pages;
-use super::read::{PAGE, PageBatch};
+use super::read::PageBatch;
 use super::{ProcessScan, ScanError};
 use checkpoint_process::bounded;
-use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
 /// Number of shared memory pages to read and checksum at a time, chosen to fit in the CPU cache.
 const CHUNK_PAGES: usize = 64;

@@ -3,22 +3,15 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
 
-use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::pagemap::{
-    GUARD_ENTRY, PageRegion, PagemapScan, category, supported_guard_category,
+    GUARD_ENTRY, PRESENT_OR_SWAPPED_ENTRY, PageRegion, PagemapScan, category, for_each_entry,
+    supported_guard_category,
 };
 
 /// Number of regions fetched per `PAGEMAP_SCAN` call.
 const REGIONS_PER_SCAN: usize = 256;
-
-/// Number of pagemap entries per read, on kernels without `PAGEMAP_SCAN`.
-const ENTRIES_PER_READ: usize = 8192;
-
-/// The pagemap bits for a page that is in RAM or in swap (proc_pid_pagemap(5)).
-const PRESENT_OR_SWAPPED: u64 = 1 << 63 | 1 << 62;
 
 /// An open `/proc/PID/pagemap`, for finding present pages.
 pub(super) struct Presence {
@@ -49,30 +42,15 @@ impl Presence {
             ..PagemapScan::default()
         };
         let mut regions = [PageRegion::default(); REGIONS_PER_SCAN];
-        let mut rest = span;
-        while !rest.is_empty() {
-            let (count, end) = scan.run(self.pagemap.as_fd(), rest, &mut regions)?;
-            let spans = regions[..count].iter().map(|region| Span { start: region.start, end: region.end });
-            spans.for_each(|span| found.insert(span));
-            rest.start = end;
-        }
-        Ok(())
+        scan.for_each(&self.pagemap, span, &mut regions, |region| found.insert(region.span()))
     }
 
     fn read(&self, span: Span, found: &mut Ranges) -> io::Result<()> {
-        let mut entries = [0_u8; ENTRIES_PER_READ * 8];
-        for start in (span.start..span.end).step_by(ENTRIES_PER_READ * 4096) {
-            let pages = (span.end - start).div_ceil(PAGE_BYTES).min(ENTRIES_PER_READ as u64);
-            let wanted = &mut entries[..usize::try_from(pages).unwrap_or(ENTRIES_PER_READ) * 8];
-            self.pagemap.read_exact_at(wanted, start / PAGE_BYTES * 8)?;
-            for (start, entry) in (start..).step_by(4096).zip(wanted.as_chunks::<8>().0) {
-                let entry = u64::from_ne_bytes(*entry);
-                if entry & PRESENT_OR_SWAPPED != 0 && entry & GUARD_ENTRY == 0 {
-                    found.insert(Span { start, end: start + PAGE_BYTES });
-                }
+        for_each_entry(&self.pagemap, span, |start, entry| {
+            if entry & PRESENT_OR_SWAPPED_ENTRY != 0 && entry & GUARD_ENTRY == 0 {
+                found.insert(Span::page(start));
             }
-        }
-        Ok(())
+        })
     }
 }
 

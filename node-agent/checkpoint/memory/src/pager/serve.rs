@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use thiserror::Error;
 
 use crate::pages::{Extent, UnsealedStore};
-use checkpoint_process::ranges::{PAGE_BYTES, Span};
+use checkpoint_process::ranges::Span;
 use checkpoint_process::sys::uffd::Uffd;
 
 use super::fetch::Fetcher;
@@ -216,7 +216,7 @@ impl<'a> FaultServer<'a> {
     /// Handles one page fault. Returns false if it must be retried.
     fn handle_fault(&mut self, at: usize, address: u64) -> Result<bool, ServeError> {
         let client = &self.clients[at];
-        let page = Span { start: address, end: address + PAGE_BYTES };
+        let page = Span::page(address);
         let verdict = match client.space.fault_action(address) {
             FaultAction::Copy(extent) => {
                 let parts = self.fetcher.present(extent);

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use super::InjectError;
 use super::tracee::trace_error;
+use crate::maps::MapsLine;
 
 /// Encoding of the x86-64 `syscall` instruction.
 pub(super) const SYSCALL: [u8; 2] = [0x0f, 0x05];
@@ -47,16 +48,12 @@ pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectErr
 /// Parses a line of `/proc/PID/maps` and returns its range if it is executable (proc_pid_maps(5)). Kernel
 /// mappings have bracketed names. A file name starts with a slash but can end in anything.
 fn parse_code_range(line: &[u8]) -> Option<CodeRange> {
-    let mut fields = line.splitn(6, |byte| *byte == b' ');
-    let (addresses, access) = (std::str::from_utf8(fields.next()?).ok()?, fields.next()?);
-    let (start, end) = addresses.split_once('-')?;
-    let range = u64::from_str_radix(start, 16).ok()?..u64::from_str_radix(end, 16).ok()?;
-    let name = fields.nth(3).unwrap_or_default().trim_ascii_start();
+    let line = String::from_utf8_lossy(line);
+    let MapsLine { span, name, .. } = MapsLine::parse(&line).filter(|line| line.permissions.contains('x'))?;
     match name {
-        _ if access.get(2) != Some(&b'x') => None,
-        b"[vdso]" => Some(CodeRange::Vdso(range)),
-        _ if name.starts_with(b"[") => None,
-        _ => Some(CodeRange::Own(range)),
+        "[vdso]" => Some(CodeRange::Vdso(span.start..span.end)),
+        _ if name.starts_with('[') => None,
+        _ => Some(CodeRange::Own(span.start..span.end)),
     }
 }
 

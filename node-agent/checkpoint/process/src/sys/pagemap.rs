@@ -4,14 +4,13 @@
 use std::fs::File;
 use std::hint::black_box;
 use std::io;
+use std::mem::transmute;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::fs::FileExt;
 use std::ptr;
 use std::sync::OnceLock;
 
-use crate::ranges::{PAGE_BYTES, Span};
-
-/// The size of a page in bytes.
-const PAGE: usize = 4096;
+use crate::ranges::{PAGE, PAGE_BYTES, Span};
 
 /// The request `_IOWR('f', 16, struct pm_scan_arg)`.
 pub const PAGEMAP_SCAN: libc::c_ulong = 0xc060_6610;
@@ -35,6 +34,24 @@ pub mod category {
 
 /// The bit of an entry of `/proc/PID/pagemap` that marks a guard page ([`category::GUARD`]). Earlier kernels never set it.
 pub const GUARD_ENTRY: u64 = 1 << 58;
+
+/// The bits of an entry of `/proc/PID/pagemap` for a page that is in memory or in swap.
+pub const PRESENT_OR_SWAPPED_ENTRY: u64 = 1 << 63 | 1 << 62;
+
+/// Calls `each` with the address and the raw pagemap entry of each page of `span`, in ascending order.
+pub fn for_each_entry(pagemap: &File, span: Span, mut each: impl FnMut(u64, u64)) -> io::Result<()> {
+    const ENTRIES_PER_READ: usize = 8192;
+    let mut entries = Vec::new();
+    for start in (span.start..span.end).step_by(ENTRIES_PER_READ * PAGE) {
+        let pages = usize::try_from((span.end - start) / PAGE_BYTES).unwrap_or(usize::MAX);
+        entries.resize(pages.min(ENTRIES_PER_READ), [0; 8]);
+        pagemap.read_exact_at(entries.as_flattened_mut(), start / PAGE_BYTES * 8)?;
+        for (entry, address) in entries.iter().zip((start..).step_by(PAGE)) {
+            each(address, u64::from_ne_bytes(*entry));
+        }
+    }
+    Ok(())
+}
 
 /// Returns [`category::GUARD`] if the kernel supports it, and 0 otherwise. Scanning for an unsupported
 /// category fails.
@@ -91,47 +108,46 @@ pub struct PagemapScan {
 impl PageRegion {
     /// Encodes the page range as a C `struct page_region`.
     pub fn encode(self) -> [u8; 24] {
-        words([self.start, self.end, self.categories])
+        // SAFETY: the struct consists of three `u64`s, without padding.
+        unsafe { transmute(self) }
+    }
+
+    pub fn span(&self) -> Span {
+        Span { start: self.start, end: self.end }
     }
 }
 
 impl PagemapScan {
     /// Decodes a `struct pm_scan_arg` that was read from another process's memory.
     pub fn decode(bytes: &[u8; 96]) -> Self {
-        let (words, _) = bytes.as_chunks::<8>();
-        let word = |at: usize| u64::from_ne_bytes(words[at]);
-        Self {
-            size: word(0),
-            flags: word(1),
-            start: word(2),
-            end: word(3),
-            walk_end: word(4),
-            vec: word(5),
-            vec_len: word(6),
-            max_pages: word(7),
-            category_inverted: word(8),
-            category_mask: word(9),
-            category_anyof_mask: word(10),
-            return_mask: word(11),
-        }
+        // SAFETY: the struct consists of twelve `u64`s, for which any bytes are valid.
+        unsafe { transmute(*bytes) }
     }
 
     /// Encodes the `PAGEMAP_SCAN` argument as a C `struct pm_scan_arg`.
     pub fn encode(self) -> [u8; 96] {
-        words([
-            self.size,
-            self.flags,
-            self.start,
-            self.end,
-            self.walk_end,
-            self.vec,
-            self.vec_len,
-            self.max_pages,
-            self.category_inverted,
-            self.category_mask,
-            self.category_anyof_mask,
-            self.return_mask,
-        ])
+        // SAFETY: the struct consists of twelve `u64`s, without padding.
+        unsafe { transmute(self) }
+    }
+
+    /// Scans all of `span`, using `regions` as a buffer, and calls `each` for every page region found.
+    pub fn for_each(
+        self,
+        pagemap: &File,
+        span: Span,
+        regions: &mut [PageRegion],
+        mut each: impl FnMut(&PageRegion),
+    ) -> io::Result<()> {
+        let mut rest = span;
+        while !rest.is_empty() {
+            let (found, end) = self.run(pagemap.as_fd(), rest, regions)?;
+            regions[..found].iter().for_each(&mut each);
+            if end <= rest.start {
+                return Err(io::Error::other("PAGEMAP_SCAN made no progress"));
+            }
+            rest.start = end;
+        }
+        Ok(())
     }
 
     /// Runs the `PAGEMAP_SCAN` ioctl on the address range `span`. Returns the number of page regions that
@@ -168,12 +184,4 @@ pub fn with_zero_page<T>(probe: impl FnOnce(u64) -> T) -> io::Result<T> {
     // SAFETY: the page was mapped above, and nothing refers to it any more.
     let _always_succeeds = unsafe { libc::munmap(page, PAGE) };
     Ok(result)
-}
-
-fn words<const WORDS: usize, const BYTES: usize>(words: [u64; WORDS]) -> [u8; BYTES] {
-    let mut bytes = [0; BYTES];
-    for (into, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words) {
-        *into = word.to_ne_bytes();
-    }
-    bytes
 }

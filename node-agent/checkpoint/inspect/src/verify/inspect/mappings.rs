@@ -9,7 +9,8 @@ use crate::proc::ProcDir;
 use crate::verify::Row;
 use crate::verify::container::{Process, Side};
 use crate::verify::snapshot::{FactSubject, Snapshot};
-use checkpoint_process::ranges::PAGE_BYTES;
+use checkpoint_process::maps::MapsLine;
+use checkpoint_process::ranges::{PAGE_BYTES, Span};
 use checkpoint_process::vmas::{self, VM_FLAG_NAMES};
 
 /// The `VmFlags` that an application sets through mmap(2), mlock(2) and madvise(2) and relies on. The others
@@ -83,21 +84,13 @@ fn base_name(path: &str) -> &str {
 /// Parses `smaps`, where each mapping starts with a line like `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh` and
 /// ends with its flags.
 fn parse(smaps: &str) -> Vec<vmas::Vma> {
-    let hex = |digits| u64::from_str_radix(digits, 16).ok();
-    let begin = |line| {
-        let mut fields = str::split(line, ' ');
-        let (start, end) = fields.next()?.split_once('-')?;
-        let (start, end, offset_pages) = (hex(start)?, hex(end)?, hex(fields.nth(1)?)? / PAGE_BYTES);
-        Some(vmas::Vma {
-            start,
-            end,
-            flags: 0,
-            offset_pages,
-            path: if fields.next()? == "00:00" { 0 } else { end },
-        })
+    let vma = |(line, flags): (MapsLine<'_>, u64)| {
+        let Span { start, end } = line.span;
+        let path = if line.has_file() { end } else { 0 };
+        vmas::Vma { start, end, flags, offset_pages: line.offset / PAGE_BYTES, path }
     };
     let flags = smaps.lines().filter_map(|line| line.strip_prefix("VmFlags:")).map(bits);
-    let all = smaps.lines().filter_map(begin).zip(flags).map(|(begun, flags)| vmas::Vma { flags, ..begun });
+    let all = smaps.lines().filter_map(MapsLine::parse).zip(flags).map(vma);
     // Skip `[vsyscall]`, which is at a kernel address.
     all.filter(|mapping| mapping.start.cast_signed() >= 0).collect()
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 
 use crate::pages::Extent;
-use checkpoint_process::ranges::{PAGE_BYTES, Span};
+use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Span};
 use checkpoint_process::sys::uffd::FillError;
 
 use super::{FaultServer, ServeError};
@@ -35,7 +35,7 @@ impl FaultServer<'_> {
     /// Copies a range of pages into a restored process one at a time, skipping those that are no longer
     /// registered with its userfaultfd.
     pub(super) fn copy_page_by_page(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
-        for page in pages(extent.span) {
+        for page in (extent.span.start..extent.span.end).step_by(PAGE).map(Span::page) {
             match self.copy(at, extent.within(page))? {
                 FillOutcome::Filled => {}
                 FillOutcome::MappingChanged => self.clients[at].space.mark_done(page),
@@ -86,11 +86,6 @@ impl FaultServer<'_> {
         let since = *self.out_of_memory_since.get_or_insert_with(Instant::now);
         if since.elapsed() > OUT_OF_MEMORY_TIMEOUT { Err(ServeError::NoMemory) } else { Ok(()) }
     }
-}
-
-fn pages(span: Span) -> impl Iterator<Item = Span> {
-    (span.start / PAGE_BYTES..span.end / PAGE_BYTES)
-        .map(|page| Span { start: page * PAGE_BYTES, end: (page + 1) * PAGE_BYTES })
 }
 
 /// Classifies an error from `UFFDIO_COPY` or `UFFDIO_ZEROPAGE` (ioctl_userfaultfd(2)).
