@@ -1,6 +1,7 @@
 //! Opens perf events (perf_event_open(2)).
 #![expect(unsafe_code, reason = "perf_event_open(2) has no safe wrapper")]
 
+use nix::errno::Errno;
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 
@@ -37,22 +38,13 @@ pub fn open_dummy_event() -> io::Result<OwnedFd> {
         flags: DISABLED,
         ..Attributes::default()
     };
-    let (this_thread, any_cpu, no_group) = (0, -1, -1);
+    // This thread, on any CPU, in no event group.
+    let (pid, cpu, group) = (0, -1, -1);
     // SAFETY: the `size` field matches the size of `attributes`, which the kernel only reads.
     let fd = unsafe {
-        libc::syscall(
-            libc::SYS_perf_event_open,
-            &raw const attributes,
-            this_thread,
-            any_cpu,
-            no_group,
-            CLOSE_ON_EXEC,
-        )
+        libc::syscall(libc::SYS_perf_event_open, &raw const attributes, pid, cpu, group, CLOSE_ON_EXEC)
     };
-    let fd = i32::try_from(fd).map_err(io::Error::other)?;
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    let fd = i32::try_from(Errno::result(fd)?).map_err(io::Error::other)?;
     // SAFETY: the kernel just created this descriptor, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

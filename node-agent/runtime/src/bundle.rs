@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use container_checkpoint::SharedNamespaces;
-use oci_spec::runtime::Spec;
+use oci_spec::runtime::{LinuxSeccomp, Spec};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
@@ -186,6 +186,10 @@ impl Bundle {
         let env = crate::spec::environment(process.env().as_deref().unwrap_or_default(), &own);
         process.set_env(Some(env.map_err(|_| io::ErrorKind::InvalidData)?));
         Ok(())
+    }
+
+    pub(crate) fn seccomp(&self) -> Option<&LinuxSeccomp> {
+        self.spec.linux().as_ref()?.seccomp().as_ref()
     }
 
     /// Whether the container's process has a TTY.

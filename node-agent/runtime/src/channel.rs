@@ -12,7 +12,7 @@ use nix::cmsg_space;
 use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, Backlog, ControlMessage, ControlMessageOwned, MsgFlags, Shutdown, SockFlag, SockType,
-    UnixAddr, accept4, bind, connect, listen, recv, recvmsg, send, sendmsg, setsockopt, shutdown, socket,
+    UnixAddr, accept4, bind, connect, listen, recv, recvmsg, sendmsg, setsockopt, shutdown, socket,
     socketpair, sockopt,
 };
 use nix::sys::time::TimeVal;
@@ -74,19 +74,12 @@ impl Channel {
 
     /// Sends one JSON message over the Unix socket.
     pub(crate) fn send(&self, message: &impl Serialize) -> io::Result<()> {
-        let bytes = serde_json::to_vec(message)?;
-        send(self.fd.as_raw_fd(), &bytes, MsgFlags::MSG_NOSIGNAL)?;
-        Ok(())
+        self.send_with(message, &[])
     }
 
     /// Receives one message. Returns `None` if the peer has closed the connection.
     pub(crate) fn receive<M: DeserializeOwned>(&self) -> io::Result<Option<M>> {
-        let mut buffer = vec![0; self.next_length()?];
-        if buffer.is_empty() {
-            return Ok(None);
-        }
-        let length = recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
-        Ok(Some(serde_json::from_slice(&buffer[..length])?))
+        Ok(self.receive_with()?.0)
     }
 
     /// Blocks until the next message arrives and returns its length, or 0 at end of stream.
@@ -100,9 +93,6 @@ impl Channel {
         };
         if length > MESSAGE_BYTES_MAX { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(length) }
     }
-}
-
-impl Channel {
     /// Sends one JSON message together with file descriptors.
     pub(crate) fn send_with(&self, message: &impl Serialize, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
         let bytes = serde_json::to_vec(message)?;

@@ -17,7 +17,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use thiserror::Error;
 
@@ -36,10 +36,6 @@ pub use events::ContainerEvents;
 
 /// The file in a container's directory that receives the stderr of the container's shim.
 const SHIM_LOG: &str = "shim.log";
-
-/// Maximum number of bytes that [`Runtime::shim_log_tail`] returns from the end of a container shim's error
-/// log.
-const SHIM_LOG_TAIL_BYTES: usize = 2048;
 
 /// Manages the containers of one node.
 #[derive(Debug)]
@@ -151,8 +147,7 @@ impl Runtime {
     /// # Errors
     /// Fails if the persisted state is unreadable, or the shim is alive but does not respond.
     pub fn adopt(&self, instance: &InstanceId) -> Result<Adopted, AdoptError> {
-        let container =
-            Container::new(instance.clone(), &self.instance_dir(instance), &self.instance_run_dir(instance));
+        let container = self.container(instance);
         match container.status() {
             Ok(state) => Ok(Adopted::Live(container, Box::new(state))),
             Err(RequestError::Connect { .. }) => Ok(Adopted::Dead(self.last_state(instance)?.map(Box::new))),
@@ -165,15 +160,6 @@ impl Runtime {
         read_state(&self.instance_dir(instance), &self.instance_run_dir(instance))
     }
 
-    /// Returns the tail of the error log of a container's shim, to help explain why the shim exited. `None`
-    /// if the log is empty.
-    #[must_use]
-    pub fn shim_log_tail(&self, instance: &InstanceId) -> Option<String> {
-        let log = fs::read(self.instance_dir(instance).join(SHIM_LOG)).ok()?;
-        let end = &log[log.len().saturating_sub(SHIM_LOG_TAIL_BYTES)..];
-        Some(String::from_utf8_lossy(end).trim().to_owned()).filter(|text| !text.is_empty())
-    }
-
     /// The binary to re-exec for container shims and for the exec and copy helper processes.
     pub(crate) fn shim_binary(&self) -> &ShimBinary {
         &self.shim_binary
@@ -183,6 +169,10 @@ impl Runtime {
     #[must_use]
     pub fn id_map(&self, instance: &InstanceId) -> Option<crate::IdMap> {
         read_bundle(&self.instance_dir(instance))?.idmap
+    }
+
+    fn container(&self, instance: &InstanceId) -> Container {
+        Container::new(instance.clone(), &self.instance_dir(instance), &self.instance_run_dir(instance))
     }
 
     fn launch(&self, bundle: &Bundle, request: &ShimRequest) -> Result<Container, CreateError> {
@@ -198,7 +188,7 @@ impl Runtime {
         let spec = serde_json::to_vec(bundle).context("encode the container's spec")?;
         replace_file(&dir.join(SPEC_FILE), &spec).path_context("write the container's spec in", &dir)?;
         self.spawn_shim(&dir, &run_dir, listener)?;
-        let container = Container::new(bundle.instance.clone(), &dir, &run_dir);
+        let container = self.container(&bundle.instance);
         container.request(request)?;
         Ok(container)
     }
@@ -208,17 +198,9 @@ impl Runtime {
     fn spawn_shim(&self, dir: &Path, run_dir: &Path, listener: OwnedFd) -> Result<(), OsError> {
         let log = dir.join(SHIM_LOG);
         let stderr = File::create(&log).path_context("create", &log)?;
-        let child = Command::new(format!("/proc/self/fd/{}", self.shim_binary.as_raw_fd()))
-            .arg("shim")
-            .arg("--instance-dir")
-            .arg(dir)
-            .arg("--run-dir")
-            .arg(run_dir)
-            .current_dir("/")
-            .stdin(Stdio::from(listener))
-            .stdout(Stdio::null())
-            .stderr(Stdio::from(stderr))
-            .spawn();
+        let mut command = self.shim_binary.command("shim");
+        command.arg("--instance-dir").arg(dir).arg("--run-dir").arg(run_dir);
+        let child = command.stdin(listener).stdout(Stdio::null()).stderr(stderr).spawn();
         // Dropping the handle neither kills nor reaps the shim. `delete` reaps it by pidfd, or the host's
         // init does if the agent exits.
         child.map(drop).context("start the container's shim")

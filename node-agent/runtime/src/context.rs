@@ -5,32 +5,22 @@ use std::path::PathBuf;
 
 use container_checkpoint::validation::{KernelMount, RestoreSecurityContext};
 use oci_spec::runtime::{PosixRlimit, PosixRlimitType};
-use thiserror::Error;
 
 use crate::bundle::Bundle;
-use crate::mounts::{MountKind, MountPlan, MountPlanError, plan_mounts};
+use crate::mounts::{MountKind, MountPlan, plan_mounts};
 use crate::process::capability_set;
-use crate::security::{SeccompError, SeccompFilters};
-
-/// The container's OCI spec has an invalid seccomp profile or mount.
-#[derive(Debug, Error)]
-pub(crate) enum SecurityContextError {
-    #[error(transparent)]
-    Seccomp(#[from] SeccompError),
-    #[error(transparent)]
-    Mounts(#[from] MountPlanError),
-}
+use crate::protocol::{Refusal, refused};
+use crate::security::SeccompFilters;
 
 /// Returns the security context that the container would get if it were started on this node.
-pub(crate) fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, SecurityContextError> {
+pub(crate) fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refusal> {
     let spec = &bundle.spec;
     let (process, linux) = (spec.process().clone().unwrap_or_default(), spec.linux().as_ref());
     let bounding = capability_set(process.capabilities().as_ref().and_then(|sets| sets.bounding().as_ref()));
-    let filters =
-        linux.and_then(|linux| linux.seccomp().as_ref()).map(SeccompFilters::compile).transpose()?;
+    let filters = bundle.seccomp().map(SeccompFilters::compile).transpose().map_err(refused)?;
     let open_files =
         process.rlimits().iter().flatten().find(|limit| limit.typ() == PosixRlimitType::RlimitNofile);
-    let mounts = plan_mounts(spec.mounts().as_deref().unwrap_or_default())?;
+    let mounts = plan_mounts(spec.mounts().as_deref().unwrap_or_default()).map_err(refused)?;
     Ok(RestoreSecurityContext {
         ids: bundle.idmap.map(|map| map.extents()).unwrap_or_default(),
         capabilities: bounding.iter().map(caps::Capability::bitmask).sum(),

@@ -20,13 +20,13 @@ use container_archive::{Destination, WritableLayer, pack, unpack};
 use container_checkpoint::chain;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_dumpable, set_no_new_privs};
-use nix::unistd::{Gid, Uid, chroot, fchdir, setgroups, setresgid, setresuid};
+use nix::unistd::{chroot, fchdir};
 use serde::{Deserialize, Serialize};
 
 use crate::bundle::{Bundle, read_bundle};
 use crate::client::Runtime;
 use crate::id::InstanceId;
-use crate::namespaces::IdmapNamespace;
+use crate::namespaces::{IdmapNamespace, become_root};
 use crate::pidfd::ProcessHandle;
 use crate::rootfs;
 use crate::state::{ProcessId, ShimState};
@@ -80,8 +80,8 @@ impl Runtime {
     pub fn copy_command(&self, state: &ShimState, request: CopyRequest) -> io::Result<Command> {
         let init = state.init.filter(|_| state.exit.is_none());
         let job = CopyJob { instance_dir: self.instance_dir(&state.instance), init, request };
-        let mut command = Command::new(format!("/proc/self/fd/{}", self.shim_binary().as_raw_fd()));
-        command.arg("container-copy").arg(serde_json::to_string(&job)?).env_clear().current_dir("/");
+        let mut command = self.shim_binary().command("container-copy");
+        command.arg(serde_json::to_string(&job)?).env_clear();
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
     }
@@ -181,9 +181,7 @@ fn enter_exited(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
 }
 
 fn drop_privileges() -> Result<(), Box<dyn Error>> {
-    setgroups(&[])?;
-    setresgid(Gid::from_raw(0), Gid::from_raw(0), Gid::from_raw(0))?;
-    setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0))?;
+    become_root()?;
     for set in [CapSet::Effective, CapSet::Permitted] {
         caps::set(None, set, &HELPER_CAPABILITIES.into())?;
     }

@@ -11,9 +11,9 @@ mod helper;
 
 use crate::terminal::TerminalSize;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use rustix::pipe::{PipeFlags, pipe_with};
@@ -127,14 +127,9 @@ enum HelperEvent {
 impl Exec {
     pub(crate) fn start(program: &ShimBinary, job: ExecJob) -> Result<Self, ExecError> {
         let (control, theirs) = Channel::pair()?;
-        let helper = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()))
-            .arg("container-exec")
-            .current_dir("/")
-            .stdin(theirs.into_fd())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .context("start the exec helper")?;
+        let mut command = program.command("container-exec");
+        command.stdin(theirs.into_fd()).stdout(Stdio::null()).stderr(Stdio::null());
+        let helper = command.spawn().context("start the exec helper")?;
         let mut exec = Self { stdio: None, control, helper };
         exec.stdio = Some(exec.send_job(job)?);
         Ok(exec)

@@ -25,20 +25,19 @@ use std::os::fd::{AsFd, OwnedFd};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{SigSet, Signal};
-use nix::unistd::{
-    Gid, Uid, dup2_stderr, dup2_stdin, dup2_stdout, setgroups, sethostname, setresgid, setresuid, setsid,
-};
+use nix::unistd::{sethostname, setsid};
 use serde::{Deserialize, Serialize};
 
 use crate::bundle::{Bundle, ContainerRole};
 use crate::cgroup::CgroupJoiner;
 use crate::channel::Channel;
+use crate::namespaces::become_root;
 use crate::process::ResolvedCommand;
 use crate::protocol::Refusal;
 use crate::rootfs::{MountStep, MountSteps, Rootfs};
 use crate::state::ExternalMount;
 use crate::sys::{close_all_but, default_signal_actions};
-use crate::terminal::{TerminalSize, open_terminal};
+use crate::terminal::{TerminalSize, connect_stdio, connect_terminal, open_terminal};
 use dray_linux::error::OsContext;
 use dray_linux::fork::exit_now;
 
@@ -102,14 +101,19 @@ impl Init<'_> {
         needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
         close_all_but(&needed).context("close inherited file descriptors")?;
         let rootfs = self.receive_rootfs()?;
-        become_root(self.bundle).context("switch to root in the user namespace")?;
+        if self.bundle.idmap.is_some() {
+            // Changing credentials clears the parent-death signal.
+            become_root()
+                .and_then(|()| set_pdeathsig(Signal::SIGKILL))
+                .context("switch to root in the user namespace")?;
+        }
         let masked = assemble::assemble(self.bundle, rootfs)?;
         if let Some(name) = self.bundle.spec.hostname() {
             sethostname(name).context("set the hostname")?;
         }
         unshare(CloneFlags::CLONE_NEWCGROUP).context("create a cgroup namespace")?;
         self.connect_stdio().context("set up stdio")?;
-        let master = self.bundle.has_terminal().then(connect_terminal);
+        let master = self.bundle.has_terminal().then(allocate_terminal);
         let master = master.transpose().context("allocate a terminal")?;
         let program =
             (self.bundle.role != ContainerRole::Main).then(|| self.resolve_program()).transpose()?;
@@ -126,8 +130,7 @@ impl Init<'_> {
             .process()
             .as_ref()
             .ok_or_else(|| Refusal::bad_workload("the OCI spec has no process"))?;
-        let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-        let program = ResolvedCommand::resolve(process, self.bundle.user.as_deref(), seccomp)?;
+        let program = ResolvedCommand::resolve(process, self.bundle.user.as_deref(), self.bundle.seccomp())?;
         if self.bundle.has_terminal() {
             std::os::unix::fs::fchown(io::stdin(), Some(program.uid()), None)
                 .context("change the terminal's owner to the container's user")?;
@@ -158,21 +161,16 @@ impl Init<'_> {
     /// be checkpointed.
     fn connect_stdio(&self) -> io::Result<()> {
         match &self.stdin {
-            Some(pipe) => dup2_stdin(pipe)?,
-            None => dup2_stdin(File::open("/dev/null")?)?,
+            Some(pipe) => connect_stdio(pipe, &self.stdout, &self.stderr),
+            None => connect_stdio(File::open("/dev/null")?, &self.stdout, &self.stderr),
         }
-        dup2_stdout(&self.stdout)?;
-        Ok(dup2_stderr(&self.stderr)?)
     }
 }
 
 /// Allocates a PTY, connects stdin, stdout and stderr to it, and returns the master.
-fn connect_terminal() -> io::Result<OwnedFd> {
+fn allocate_terminal() -> io::Result<OwnedFd> {
     let (master, slave) = open_terminal(TerminalSize { rows: 24, columns: 80 })?;
-    rustix::process::ioctl_tiocsctty(&slave)?;
-    dup2_stdin(&slave)?;
-    dup2_stdout(&slave)?;
-    dup2_stderr(&slave)?;
+    connect_terminal(&slave)?;
     Ok(master)
 }
 
@@ -184,17 +182,6 @@ fn become_session_leader() -> nix::Result<()> {
     default_signal_actions();
     SigSet::empty().thread_set_mask()?;
     setsid().map(drop)
-}
-
-fn become_root(bundle: &Bundle) -> io::Result<()> {
-    if bundle.idmap.is_some() {
-        setgroups(&[])?;
-        setresgid(Gid::from_raw(0), Gid::from_raw(0), Gid::from_raw(0))?;
-        setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0))?;
-        // Changing credentials clears the parent-death signal.
-        set_pdeathsig(Signal::SIGKILL)?;
-    }
-    Ok(())
 }
 
 fn orphaned() -> Refusal {

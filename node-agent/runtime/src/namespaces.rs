@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
@@ -49,6 +50,13 @@ pub(crate) fn map_ids(pid: i32, idmap: IdMap) -> Result<OwnedFd, OsError> {
         fs::write(&path, &lines).path_context("write", &path)?;
     }
     open_user_namespace(pid)
+}
+
+/// Switches to the root user of the caller's user namespace. This clears the parent-death signal.
+pub(crate) fn become_root() -> nix::Result<()> {
+    setgroups(&[])?;
+    setresgid(Gid::from_raw(0), Gid::from_raw(0), Gid::from_raw(0))?;
+    setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0))
 }
 
 /// Opens the user namespace of a process.

@@ -133,8 +133,7 @@ fn prepare_steps(
 ) -> Result<MountSteps, RootfsError> {
     let plans = plan_mounts(bundle.spec.mounts().as_deref().unwrap_or_default())?;
     let mut steps = MountSteps::default();
-    let wanted = plans.into_iter().filter(which);
-    wanted.into_iter().try_for_each(|plan| prepare_mount(bundle, plan, userns, &mut steps))?;
+    plans.into_iter().filter(which).try_for_each(|plan| prepare_mount(bundle, plan, userns, &mut steps))?;
     Ok(steps)
 }
 
@@ -160,9 +159,7 @@ fn prepare_mount(
         MountKind::Tmpfs => tmpfs(&plan.destination, &plan.data, plan.attributes, owner)?,
         MountKind::Devices => devices(bundle, &plan)?,
         MountKind::Bind { source, options } => {
-            let attr = MountAttr { set: plan.attributes, ..MountAttr::default() };
-            let attr = with_idmap(attr, userns.filter(|_| options.idmapped));
-            bind(source, *options, attr)?
+            bind(source, *options, idmapped(plan.attributes, userns.filter(|_| options.idmapped)))?
         }
     };
     let backing = plan.backing().unwrap_or(MountBacking::Bind);
@@ -174,19 +171,18 @@ fn prepare_mount(
 pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<OwnedFd, RootfsError> {
     create_dir(&bundle.upper_dir(), 0o755)?;
     create_dir(&bundle.work_dir(), 0o700)?;
-    let read_only = MountAttr { set: libc::MOUNT_ATTR_RDONLY, ..MountAttr::default() };
     let layer = |path: &PathBuf, attr| {
         Ok(Layer { path: path.clone(), mount: bind(path, BindOptions::default(), attr)? })
     };
-    let lower = |path: &PathBuf| layer(path, with_idmap(read_only, userns));
+    let lower = |path: &PathBuf| layer(path, idmapped(libc::MOUNT_ATTR_RDONLY, userns));
     let layers = bundle.layers.iter().map(lower).collect::<Result<Vec<_>, RootfsError>>()?;
-    let writable = layer(&bundle.writable_dir, idmap_attr(userns))?;
+    let writable = layer(&bundle.writable_dir, idmapped(0, userns))?;
     Ok(Overlay { layers, writable, owner: bundle.root_id() }.mount()?)
 }
 
 /// Opens the overlay's upper directory through a read-only, `nodev` mount.
 pub(crate) fn open_upper(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
-    let attr = MountAttr { set: libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC, ..MountAttr::default() };
+    let attr = MountAttr::set(libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC);
     bind(&bundle.upper_dir(), BindOptions::default(), attr)
 }
 
@@ -207,20 +203,14 @@ fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, R
 }
 
 pub(crate) fn set_read_only(mount: BorrowedFd<'_>, depth: MountDepth) -> io::Result<()> {
-    mount_setattr(mount, MountAttr { set: libc::MOUNT_ATTR_RDONLY, ..MountAttr::default() }, depth)
+    mount_setattr(mount, MountAttr::set(libc::MOUNT_ATTR_RDONLY), depth)
 }
 
-fn with_idmap(attr: MountAttr, userns: Option<BorrowedFd<'_>>) -> MountAttr {
-    let idmap = idmap_attr(userns);
-    MountAttr { set: attr.set | idmap.set, userns_fd: idmap.userns_fd, ..attr }
-}
-
-fn idmap_attr(userns: Option<BorrowedFd<'_>>) -> MountAttr {
-    userns.map_or(MountAttr::default(), |fd| MountAttr {
-        set: libc::MOUNT_ATTR_IDMAP,
-        userns_fd: u64::from(fd.as_raw_fd().unsigned_abs()),
-        ..MountAttr::default()
-    })
+/// Sets the `MOUNT_ATTR_*` flags `set`, and the ID mapping of `userns` if there is one.
+fn idmapped(set: u64, userns: Option<BorrowedFd<'_>>) -> MountAttr {
+    let Some(userns) = userns else { return MountAttr::set(set) };
+    let userns_fd = userns.as_raw_fd().unsigned_abs().into();
+    MountAttr { userns_fd, ..MountAttr::set(set | libc::MOUNT_ATTR_IDMAP) }
 }
 
 /// Creates a detached tmpfs, owned by `owner` unless `data` sets another owner.
@@ -278,10 +268,7 @@ fn cgroup_mounts(
     owner: u32,
     steps: &mut MountSteps,
 ) -> Result<(), RootfsError> {
-    let attr = MountAttr {
-        set: plan.attributes | libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC,
-        ..MountAttr::default()
-    };
+    let attr = MountAttr::set(plan.attributes | libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC);
     let mut push = |destination, mount| steps.attach(destination, MountBacking::Bind, mount);
     if let Some(only) = cgroup.unified() {
         push(plan.destination.clone(), bind(&only.dir, BindOptions::default(), attr)?);

@@ -21,7 +21,7 @@ mod timer;
 use crate::bundle::{Bundle, SPEC_FILE};
 use std::fs;
 use std::io::{self, Write as _};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -120,6 +120,13 @@ fn log_error(what: &str, error: &dyn std::error::Error) {
     let _written = writeln!(io::stderr(), "shim: {what}: {}", chain(error));
 }
 
+/// Logs the error of an operation that the shim continues without.
+fn log_failure<T>(what: &str, result: Result<T, impl std::error::Error>) {
+    if let Err(error) = result {
+        log_error(what, &error);
+    }
+}
+
 impl Shim {
     fn new(args: &[String]) -> Result<Self, ShimError> {
         let [a, dir, b, run_dir] = args else { return Err(ShimError::Usage) };
@@ -190,31 +197,25 @@ impl Shim {
     /// Blocks until an event source is ready. The caller handles the result in reverse: output before init's
     /// exit, and peers and subscribers from last to first.
     fn wait(&self) -> io::Result<Vec<PollEvent>> {
-        let mut sources = vec![(PollEvent::Connection, PollFd::new(&self.listener, PollFlags::IN))];
-        let peers = self.peers.iter().enumerate();
-        sources.extend(peers.map(|(i, peer)| (PollEvent::Peer(i), PollFd::new(peer, PollFlags::IN))));
+        let mut sources = vec![(PollEvent::Connection, self.listener.as_fd())];
+        sources.extend(self.peers.iter().enumerate().map(|(i, peer)| (PollEvent::Peer(i), peer.as_fd())));
         // Subscribers send nothing after subscribing, so a readable socket means a disconnect.
         let subscribers = self.subscribers.iter().enumerate();
-        sources
-            .extend(subscribers.map(|(i, s)| (PollEvent::SubscriberGone(i), PollFd::new(s, PollFlags::IN))));
-        sources.push((PollEvent::SyncDue, PollFd::new(&self.sync, PollFlags::IN)));
-        sources.push((PollEvent::LeaseExpired, PollFd::new(&self.lease, PollFlags::IN)));
-        sources.extend(self.init.iter().map(|init| (PollEvent::InitExit, PollFd::new(init, PollFlags::IN))));
+        sources.extend(subscribers.map(|(i, subscriber)| (PollEvent::SubscriberGone(i), subscriber.as_fd())));
+        sources.push((PollEvent::SyncDue, self.sync.as_fd()));
+        sources.push((PollEvent::LeaseExpired, self.lease.as_fd()));
+        sources.extend(self.init.iter().map(|init| (PollEvent::InitExit, init.as_fd())));
         // The pager is handled before init's exit, because it may report the cause of that exit.
-        let pager = self.paging.descriptors();
-        sources.extend(pager.map(|fd| (PollEvent::Pager, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
-        sources.extend(
-            self.restoring.iter().map(|criu| (PollEvent::CriuExit, PollFd::new(criu, PollFlags::IN))),
-        );
-        let written = self.output.iter().map(ContainerIo::poll_fd);
-        sources.extend(written.map(|fd| (PollEvent::Output, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
-        let (names, mut fds): (Vec<PollEvent>, Vec<PollFd<'_>>) = sources.into_iter().unzip();
+        sources.extend(self.paging.descriptors().map(|fd| (PollEvent::Pager, fd)));
+        sources.extend(self.restoring.iter().map(|criu| (PollEvent::CriuExit, criu.as_fd())));
+        sources.extend(self.output.iter().map(|output| (PollEvent::Output, output.poll_fd())));
+        let mut fds: Vec<_> = sources.iter().map(|(_, fd)| PollFd::new(fd, PollFlags::IN)).collect();
         match poll(&mut fds, None) {
             Err(rustix::io::Errno::INTR) => return Ok(Vec::new()),
             polled => polled?,
         };
-        let ready = names.into_iter().zip(&fds).filter(|(_, fd)| !fd.revents().is_empty());
-        Ok(ready.map(|(name, _)| name).collect())
+        let ready = sources.iter().zip(&fds).filter(|(_, fd)| !fd.revents().is_empty());
+        Ok(ready.map(|((event, _), _)| *event).collect())
     }
 
     fn handle(&mut self, ready: PollEvent) {
@@ -244,10 +245,8 @@ impl Shim {
     }
 
     fn on_output(&mut self) {
-        if let Some(output) = &mut self.output
-            && let Err(cause) = output.serve()
-        {
-            log_error("failed to write the container's log", &cause);
+        if let Some(output) = &mut self.output {
+            log_failure("failed to write the container's log", output.serve());
         }
     }
 
@@ -255,9 +254,7 @@ impl Shim {
     fn persist_state(&mut self) {
         let final_record = self.state.phase == ContainerPhase::Exited;
         let dir = if final_record { &self.dir } else { &self.run_dir };
-        if let Err(error) = write_state(dir, &self.state) {
-            log_error("failed to persist the container's state", &error);
-        }
+        log_failure("failed to persist the container's state", write_state(dir, &self.state));
     }
 
     /// Sends an event to all subscribers. A subscriber that is not reading is disconnected and may
@@ -293,9 +290,7 @@ fn detach() -> io::Result<OwnedFd> {
 fn raise_nofile_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
-    if let Err(errno) = raised {
-        log_error("failed to raise the open file limit", &errno);
-    }
+    log_failure("failed to raise the open file limit", raised);
 }
 
 fn read_spec(dir: &Path) -> Result<Bundle, OsError> {

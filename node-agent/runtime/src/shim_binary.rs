@@ -4,8 +4,9 @@
 //! the binary through `/proc/<pid>/exe` of a process that is entering the container (CVE-2019-5736).
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
+use std::process::Command;
 
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{OpenTreeFlags, open_tree};
@@ -26,11 +27,12 @@ impl ShimBinary {
             |_not_privileged| rustix::fs::openat(CWD, path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
         Ok(Self { fd: read_only_mount(path).or_else(plain).path_context("open shim binary", path)? })
     }
-}
 
-impl AsRawFd for ShimBinary {
-    fn as_raw_fd(&self) -> RawFd {
-        self.fd.as_raw_fd()
+    /// Builds the command that runs the binary in one of the roles that [`crate::dispatch`] knows.
+    pub(crate) fn command(&self, role: &str) -> Command {
+        let mut command = Command::new(format!("/proc/self/fd/{}", self.fd.as_raw_fd()));
+        command.arg(role).current_dir("/");
+        command
     }
 }
 

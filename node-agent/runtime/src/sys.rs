@@ -1,11 +1,11 @@
 //! Syscalls that have no safe wrapper. This is the only unsafe code in the crate.
 #![expect(unsafe_code, reason = "these system calls have no safe wrapper; this file is the one place")]
 
-use std::ffi::CStr;
 use std::io;
 use std::mem::size_of;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
+use nix::errno::Errno;
 use rustix::net::{AddressFamily, SocketType};
 use seccompiler::BpfProgramRef;
 
@@ -21,10 +21,7 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
         if first < next {
             // SAFETY: close_range takes three integers. The closed descriptors are owned by values copied in
             // the fork, which the caller promises neither to use nor to drop.
-            let rc = unsafe { libc::syscall(libc::SYS_close_range, first, next - 1, 0) };
-            if rc != 0 {
-                return Err(io::Error::last_os_error());
-            }
+            Errno::result(unsafe { libc::syscall(libc::SYS_close_range, first, next - 1, 0) })?;
         }
         first = first.max(next.saturating_add(1));
     }
@@ -63,6 +60,13 @@ pub(crate) struct MountAttr {
     pub userns_fd: u64,
 }
 
+impl MountAttr {
+    /// Sets the `MOUNT_ATTR_*` flags `set`, and changes nothing else.
+    pub(crate) fn set(set: u64) -> Self {
+        Self { set, ..Self::default() }
+    }
+}
+
 /// Whether a mount attribute change is recursive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MountDepth {
@@ -74,22 +78,13 @@ pub(crate) enum MountDepth {
 
 /// Changes the attributes of mounts.
 pub(crate) fn mount_setattr(mount: BorrowedFd<'_>, attr: MountAttr, depth: MountDepth) -> io::Result<()> {
-    const EMPTY: &CStr = c"";
     let flags = match depth {
         MountDepth::One => libc::AT_EMPTY_PATH,
         MountDepth::Tree => libc::AT_EMPTY_PATH | libc::AT_RECURSIVE,
     };
+    let (fd, path, size) = (mount.as_raw_fd(), c"".as_ptr(), size_of::<MountAttr>());
     // SAFETY: the path is a static C string, `attr` a live mount_attr of the size we name.
-    let rc = unsafe {
-        libc::syscall(
-            libc::SYS_mount_setattr,
-            mount.as_raw_fd(),
-            EMPTY.as_ptr(),
-            flags,
-            &raw const attr,
-            size_of::<MountAttr>(),
-        )
-    };
+    let rc = unsafe { libc::syscall(libc::SYS_mount_setattr, fd, path, flags, &raw const attr, size) };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 

@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
+use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout};
 use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, major, minor, openat};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
@@ -26,6 +27,19 @@ pub(crate) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)
     let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
     tcsetwinsize(&master, size)?;
     Ok((master, slave))
+}
+
+/// Makes `slave` the calling process's controlling terminal, stdin, stdout and stderr.
+pub(crate) fn connect_terminal(slave: &OwnedFd) -> io::Result<()> {
+    rustix::process::ioctl_tiocsctty(slave)?;
+    connect_stdio(slave, slave, slave)
+}
+
+/// Replaces the calling process's standard streams.
+pub(crate) fn connect_stdio(stdin: impl AsFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()> {
+    dup2_stdin(stdin)?;
+    dup2_stdout(stdout)?;
+    Ok(dup2_stderr(stderr)?)
 }
 
 /// The size of a terminal in characters.

@@ -287,15 +287,3 @@ fn subscriber_can_disconnect_during_event() {
     {}
     assert!(container.status().expect("the shim is running").fenced);
 }
-
-#[test]
-fn reads_shim_log_tail() {
-    let node = Node::new();
-    let bundle = node.script("web-0@1", FOREVER);
-    let _container = node.start(&bundle);
-    assert_eq!(node.runtime.shim_log_tail(&bundle.instance), None);
-    let log = node.runtime.instance_dir(&bundle.instance).join("shim.log");
-    fs::write(log, format!("{}the end\n", "x".repeat(5000))).expect("write");
-    let tail = node.runtime.shim_log_tail(&bundle.instance).expect("a log tail");
-    assert!(tail.ends_with("the end") && tail.len() < 3000, "{tail}");
-}

@@ -139,7 +139,7 @@ impl Cgroup {
     }
 
     fn freezer(&self) -> Result<&Hierarchy, CgroupError> {
-        self.hierarchy(Controller::Freezer).ok_or(CgroupError::Missing { controller: Controller::Freezer })
+        self.require_hierarchy(Controller::Freezer)
     }
 }
 

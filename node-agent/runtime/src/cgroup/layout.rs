@@ -161,23 +161,23 @@ fn offered_by_v2(mount_point: &Path) -> String {
 fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path) -> String) -> Cgroup {
     let paths = parse_memberships(memberships);
     let mut hierarchies: Vec<Hierarchy> = Vec::new();
-    for mount in mounts(mountinfo).filter_map(cgroup_mount) {
-        let mut controllers = match mount.version {
-            CgroupVersion::V1 => v1_controllers(&mount.options),
-            CgroupVersion::V2 => parse_v2_controllers(&v2_controllers(&mount.point)),
+    for mount in mounts(mountinfo) {
+        let options = || mount.super_options.split(',');
+        // `key` is a name by which `/proc/self/cgroup` lists the hierarchy.
+        let (version, mut controllers, key) = match mount.fs_type {
+            "cgroup" => {
+                let key = options().find(|option| v1_controller(option).is_some()).unwrap_or_default();
+                (CgroupVersion::V1, options().filter_map(v1_controller).collect(), key)
+            }
+            "cgroup2" => (CgroupVersion::V2, parse_v2_controllers(&v2_controllers(&mount.point)), ""),
+            _other => continue,
         };
         controllers
-            .retain(|c| !hierarchies.iter().any(|h| h.version == mount.version && h.controllers.contains(c)));
-        let key = if mount.version == CgroupVersion::V2 { "" } else { mount.first_option() };
+            .retain(|c| !hierarchies.iter().any(|h| h.version == version && h.controllers.contains(c)));
         let own = paths.iter().find(|(names, _)| names.split(',').any(|name| name == key));
         if let (Some((_, path)), false) = (own, controllers.is_empty()) {
-            let dir = mount.directory_of(path);
-            hierarchies.push(Hierarchy {
-                version: mount.version,
-                controllers,
-                mount_point: mount.point,
-                dir,
-            });
+            let dir = directory_of(&mount, version, path);
+            hierarchies.push(Hierarchy { version, controllers, mount_point: mount.point, dir });
         }
     }
     prefer_v2(&mut hierarchies);
@@ -200,54 +200,16 @@ fn prefer_v2(hierarchies: &mut Vec<Hierarchy>) {
 
 /// Parses `/proc/self/cgroup` into a map from controller list (comma-separated, empty for v2) to cgroup path.
 fn parse_memberships(text: &str) -> BTreeMap<&str, &str> {
-    text.lines()
-        .filter_map(|line| {
-            let (_id, rest) = line.split_once(':')?;
-            rest.split_once(':')
-        })
-        .collect()
+    text.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')).collect()
 }
 
-struct CgroupMount<'a> {
-    version: CgroupVersion,
-    /// The directory of the cgroup hierarchy that is the root of this mount.
-    root: PathBuf,
-    point: PathBuf,
-    /// The mount's superblock options. On cgroup v1 they include the controller names.
-    options: Vec<&'a str>,
-}
-
-impl CgroupMount<'_> {
-    fn first_option(&self) -> &str {
-        self.options.iter().copied().find(|option| v1_controller(option).is_some()).unwrap_or_default()
-    }
-
-    /// Returns the directory of the cgroup `path` under this mount. Strips the [`AGENT_LEAF`] that the agent
-    /// may have moved into earlier.
-    fn directory_of(&self, path: &str) -> PathBuf {
-        let path = match self.version {
-            CgroupVersion::V1 => path,
-            CgroupVersion::V2 => {
-                path.strip_suffix(AGENT_LEAF).map_or(path, |parent| parent.trim_end_matches('/'))
-            }
-        };
-        let inside = Path::new(path).strip_prefix(&self.root).unwrap_or(Path::new(""));
-        if inside.as_os_str().is_empty() { self.point.clone() } else { self.point.join(inside) }
-    }
-}
-
-fn cgroup_mount(mount: MountEntry<'_>) -> Option<CgroupMount<'_>> {
-    let version = match mount.fs_type {
-        "cgroup" => CgroupVersion::V1,
-        "cgroup2" => CgroupVersion::V2,
-        _other => return None,
-    };
-    Some(CgroupMount {
-        version,
-        root: mount.root,
-        point: mount.point,
-        options: mount.super_options.split(',').collect(),
-    })
+/// Returns the directory of the cgroup `path` under `mount`. Strips the [`AGENT_LEAF`] that the agent may have
+/// moved into earlier.
+fn directory_of(mount: &MountEntry<'_>, version: CgroupVersion, path: &str) -> PathBuf {
+    let parent = path.strip_suffix(AGENT_LEAF).filter(|_| version == CgroupVersion::V2);
+    let path = parent.map_or(path, |parent| parent.trim_end_matches('/'));
+    let inside = Path::new(path).strip_prefix(&mount.root).unwrap_or(Path::new(""));
+    if inside.as_os_str().is_empty() { mount.point.clone() } else { mount.point.join(inside) }
 }
 
 fn v1_controller(option: &str) -> Option<Controller> {
@@ -261,10 +223,6 @@ fn v1_controller(option: &str) -> Option<Controller> {
         "freezer" => Some(Controller::Freezer),
         _other => None,
     }
-}
-
-fn v1_controllers(options: &[&str]) -> Vec<Controller> {
-    options.iter().filter_map(|option| v1_controller(option)).collect()
 }
 
 /// Maps cgroup v2 controller names to [`Controller`]s. The freezer is always available, and `cpu` includes

@@ -156,11 +156,8 @@ impl Cgroup {
     }
 
     fn check_uses_at_most(&self, memory_bytes: u64) -> Result<(), CgroupError> {
-        match self
-            .require_hierarchy(Controller::Memory)?
-            .anonymous_bytes()
-            .filter(|used| *used > memory_bytes)
-        {
+        let used = self.require_hierarchy(Controller::Memory)?.anonymous_bytes();
+        match used.filter(|used| *used > memory_bytes) {
             Some(used) => Err(CgroupError::InUse { used_mib: used >> 20, wanted_mib: memory_bytes >> 20 }),
             None => Ok(()),
         }

@@ -8,7 +8,6 @@ use thiserror::Error;
 
 use super::Runtime;
 use crate::cgroup::CgroupError;
-use crate::client::Container;
 use crate::id::InstanceId;
 use crate::pidfd::ProcessHandle;
 use crate::protocol::ShimRequest;
@@ -49,9 +48,7 @@ impl Runtime {
     /// Asks a container's shim to kill the container and exit. An unresponsive shim is killed, which also
     /// kills the container. Returns the shim process, which is idle but may not have exited yet.
     fn stop_shim(&self, instance: &InstanceId) -> io::Result<Option<ProcessHandle>> {
-        let container =
-            Container::new(instance.clone(), &self.instance_dir(instance), &self.instance_run_dir(instance));
-        if let Ok(state) = container.request(&ShimRequest::Destroy) {
+        if let Ok(state) = self.container(instance).request(&ShimRequest::Destroy) {
             return ProcessHandle::open(state.shim);
         }
         // The shim has exited or is unresponsive. If it persisted no state, it has not created anything yet.

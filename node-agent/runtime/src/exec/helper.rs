@@ -11,9 +11,7 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_dumpable, set_pdeathsig};
 use nix::sys::signal::{SigSet, Signal, killpg};
-use nix::unistd::{
-    Gid, Pid, Uid, dup2_stderr, dup2_stdin, dup2_stdout, setgroups, setresgid, setresuid, setsid,
-};
+use nix::unistd::{Pid, setsid};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 use serde::{Deserialize, Serialize};
 
@@ -21,12 +19,13 @@ use super::{ExecExit, ExecJob, ExecRequest, HelperEvent, HelperRequest};
 use crate::bundle::{Bundle, read_bundle};
 use crate::cgroup::CgroupJoiner;
 use crate::channel::Channel;
+use crate::namespaces::become_root;
 use crate::pidfd::ProcessHandle;
 use crate::process::ResolvedCommand;
 use crate::protocol::{Refusal, refused};
 use crate::state::exit_of;
 use crate::sys::{close_all_but, default_signal_actions, send_signal, take_stdin};
-use crate::terminal::open_terminal;
+use crate::terminal::{connect_stdio, connect_terminal, open_terminal};
 use container_checkpoint::Freezer;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
@@ -144,8 +143,7 @@ impl Launcher<'_> {
         self.connect_stdio(channel).context("set up stdio")?;
         let process = process_of(&self.bundle, self.request).ok_or_else(not_running)?;
         let user = self.request.user.as_deref().or(self.bundle.user.as_deref());
-        let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-        Ok(ResolvedCommand::resolve(&process, user, seccomp)?)
+        Ok(ResolvedCommand::resolve(&process, user, self.bundle.seccomp())?)
     }
 
     fn enter(&self) -> io::Result<()> {
@@ -160,9 +158,7 @@ impl Launcher<'_> {
             | CloneFlags::from_bits_retain(libc::CLONE_NEWTIME);
         let user = if self.bundle.idmap.is_some() { CloneFlags::CLONE_NEWUSER } else { CloneFlags::empty() };
         setns(self.init.as_fd(), all | user)?;
-        setgroups(&[])?;
-        setresgid(Gid::from_raw(0), Gid::from_raw(0), Gid::from_raw(0))?;
-        setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0))?;
+        become_root()?;
         // Changing credentials clears the parent-death signal.
         set_pdeathsig(Signal::SIGKILL)?;
         setsid()?;
@@ -174,19 +170,12 @@ impl Launcher<'_> {
             (Some(size), _) => {
                 let (master, slave) = open_terminal(size)?;
                 channel.send_with(&ChildMessage::Terminal, &[master.as_fd()])?;
-                rustix::process::ioctl_tiocsctty(&slave)?;
-                connect(&slave, &slave, &slave)
+                connect_terminal(&slave)
             }
-            (None, [stdin, stdout, stderr]) => connect(stdin, stdout, stderr),
+            (None, [stdin, stdout, stderr]) => connect_stdio(stdin, stdout, stderr),
             (None, _missing) => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
-}
-
-fn connect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()> {
-    dup2_stdin(stdin)?;
-    dup2_stdout(stdout)?;
-    Ok(dup2_stderr(stderr)?)
 }
 
 /// Reads the forked child's messages until it execs, which closes its socket. Also returns if the caller

@@ -9,7 +9,7 @@ use std::time::Duration;
 use container_checkpoint::SharedNamespaces;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
-use super::{Shim, log_error};
+use super::{Shim, log_error, log_failure};
 use crate::cgroup::CgroupError;
 use crate::protocol::ShimEvent;
 use crate::sys::set_link;
@@ -28,10 +28,8 @@ impl Shim {
         self.gate = None;
         let status = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED).ok().flatten();
         // In a shared PID namespace, init's exit does not kill the container's other processes.
-        if self.bundle.role.shares() == Some(SharedNamespaces::Processes)
-            && let Err(error) = self.bundle.cgroup.kill_all()
-        {
-            log_error("failed to kill the container's remaining processes", &error);
+        if self.bundle.role.shares() == Some(SharedNamespaces::Processes) {
+            log_failure("failed to kill the container's remaining processes", self.bundle.cgroup.kill_all());
         }
         let reason = self.paging.take_error();
         self.finish(status.as_ref().map_or((255, None), exit_of), reason);
@@ -39,21 +37,15 @@ impl Shim {
 
     /// Reaps the container's init process after it has been sent `SIGKILL`.
     pub(super) fn reap_init(&mut self) {
-        if let Some(init) = self.init.take()
-            && let Err(errno) = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED)
-        {
-            log_error("failed to reap init", &std::io::Error::from(errno));
+        if let Some(init) = self.init.take() {
+            log_failure("failed to reap init", waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED));
         }
     }
 
     /// Records the container's exit. `error` is the reason it failed to start or had to be killed.
     pub(super) fn finish(&mut self, (code, signal): (i32, Option<i32>), error: Option<String>) {
-        if let Some(output) = &mut self.output
-            && let Err(cause) = output.drain()
-        {
-            log_error("failed to write the container's log", &cause);
-        }
         if let Some(mut output) = self.output.take() {
+            log_failure("failed to write the container's log", output.drain());
             output.listeners.broadcast_exit(code);
         }
         let oom = self.bundle.cgroup.oom_kills().is_ok_and(|kills| kills > 0);
@@ -83,13 +75,9 @@ impl Shim {
     pub(super) fn sync_now(&mut self) {
         if self.unsynced {
             self.unsynced = false;
-            if let Err(error) = sync_state(&self.dir) {
-                log_error("failed to sync the container's state file to disk", &error);
-            }
+            log_failure("failed to sync the container's state file to disk", sync_state(&self.dir));
         }
-        if let Err(cause) = self.sync.set(None) {
-            log_error("failed to set the timer", &cause);
-        }
+        log_failure("failed to set the timer", self.sync.set(None));
     }
 
     /// Freezes the container because its lease has expired, and schedules a retry on failure.
@@ -101,9 +89,7 @@ impl Shim {
                 Some(FENCE_RETRY_INTERVAL)
             }
         };
-        if let Err(cause) = self.lease.set(again) {
-            log_error("failed to set the timer", &cause);
-        }
+        log_failure("failed to set the timer", self.lease.set(again));
     }
 
     fn fence(&mut self) -> Result<(), CgroupError> {
@@ -143,10 +129,11 @@ impl Shim {
     /// Sets the container's host-side interface up or down. While a container is frozen, the kernel would
     /// still ACK incoming data, leaving peers waiting forever for a response.
     fn set_link(&self, up: bool) {
-        if let Some(link) = &self.bundle.link
-            && let Err(cause) = set_link(link, up)
-        {
-            log_error("failed to change the state of the container's network interface", &cause);
+        if let Some(link) = &self.bundle.link {
+            log_failure(
+                "failed to change the state of the container's network interface",
+                set_link(link, up),
+            );
         }
     }
 
@@ -165,9 +152,7 @@ impl Shim {
 
     /// Undoes [`Shim::pause`] and [`Shim::flush_output`].
     pub(super) fn resume(&mut self) -> Result<(), CgroupError> {
-        if let Err(cause) = self.resume_output() {
-            log_error("failed to reopen the container's log", &cause);
-        }
+        log_failure("failed to reopen the container's log", self.resume_output());
         if !self.state.fenced {
             self.bundle.cgroup.thaw()?;
         }

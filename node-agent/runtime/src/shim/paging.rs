@@ -14,12 +14,12 @@
 
 use std::os::fd::{BorrowedFd, OwnedFd};
 
-use container_checkpoint::criu::{HookRefusal, HookResult};
+use container_checkpoint::SealedStore;
+use container_checkpoint::criu::{HookRefusal, HookResult, refusal};
 use container_checkpoint::pager::{Pager, PagerReport};
 use container_checkpoint::pages::UnsealError;
-use container_checkpoint::{SealedStore, chain};
 
-use super::{Shim, log_error};
+use super::{Shim, log_failure};
 use crate::protocol::ShimEvent;
 use crate::state::ContainerPhase;
 
@@ -57,9 +57,7 @@ impl Paging {
     /// keeps it until the pager starts.
     pub(super) fn supply(&mut self, line: OwnedFd) {
         let Some(pager) = &self.pager else { return self.pending_connection = Some(line) };
-        if let Err(cause) = pager.connect(line) {
-            log_error("failed to pass the agent's connection to the pager", &cause);
-        }
+        log_failure("failed to pass the agent's connection to the pager", pager.connect(line));
     }
 
     /// The file descriptors of the pager (userfaultfd handler) that the shim's event loop must poll.
@@ -90,15 +88,15 @@ impl Shim {
     /// is set, waits until all pages are loaded so that they can be verified.
     pub(super) fn start_pager(&mut self, is_compared: bool) -> HookResult {
         let Some(memory) = self.paging.memory.take() else { return Ok(()) };
-        let pids = self.bundle.cgroup.pids().map_err(|error| HookRefusal::because(chain(&error)))?;
-        let pager = Pager::start(memory, pids).map_err(|error| HookRefusal::because(chain(&error)))?;
+        let pids = self.bundle.cgroup.pids().map_err(|error| refusal(&error))?;
+        let pager = Pager::start(memory, pids).map_err(|error| refusal(&error))?;
         self.paging.pager = Some(pager);
         if let Some(line) = self.paging.pending_connection.take() {
             self.paging.supply(line);
         }
         self.state.loading_pages = true;
         while self.paging.pager.is_some() && (is_compared || !self.paging.ready) {
-            self.poll_once().map_err(|error| HookRefusal::because(chain(&error)))?;
+            self.poll_once().map_err(|error| refusal(&error))?;
         }
         self.paging.take_hook_error().map_or(Ok(()), Err)
     }
@@ -128,17 +126,10 @@ impl Shim {
     /// Aborts a restore in progress, or kills a running container, after its pager (userfaultfd handler) has
     /// failed.
     fn on_pager_failure(&mut self) {
-        match self.state.phase {
-            ContainerPhase::Restoring => self.restore_verdict = Some(false),
-            ContainerPhase::Running => {
-                if let Err(error) = self.bundle.cgroup.kill_all() {
-                    log_error("failed to kill the container after its pager failed", &error);
-                }
-            }
-            ContainerPhase::Empty
-            | ContainerPhase::Prepared
-            | ContainerPhase::Created
-            | ContainerPhase::Exited => {}
+        if self.state.phase == ContainerPhase::Restoring {
+            self.restore_verdict = Some(false);
+        } else if self.state.phase == ContainerPhase::Running {
+            log_failure("failed to kill the container after its pager failed", self.bundle.cgroup.kill_all());
         }
     }
 }

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use super::create::{create, prepare_cgroup};
 use super::log::LogWriter;
 use super::output::{ContainerEnds, ContainerIo, pipe_inode};
-use super::{Shim, log_error};
+use super::{Shim, log_error, log_failure};
 use crate::channel::Channel;
 use crate::protocol::{Refusal, ShimEvent, ShimReply, ShimRequest, refused};
 use crate::state::{ContainerPhase, ProcessId};
@@ -44,9 +44,7 @@ impl Shim {
             Ok(()) => ShimReply::Done { state: Box::new(self.state.clone()) },
             Err(refusal) => ShimReply::Refused { refusal },
         };
-        if let Err(cause) = peer.send(&reply) {
-            log_error("failed to reply to a request", &cause);
-        }
+        log_failure("failed to reply to a request", peer.send(&reply));
     }
 
     fn attach(&mut self, peer: Channel) {
@@ -166,9 +164,7 @@ impl Shim {
 
     /// Reaps the container's init process after a failed start, and records the exit with the error.
     fn start_failed(&mut self, refusal: &Refusal) {
-        if let Err(error) = self.bundle.cgroup.kill_all() {
-            log_error("failed to kill the container after a failed start", &error);
-        }
+        log_failure("failed to kill the container after a failed start", self.bundle.cgroup.kill_all());
         self.reap_init();
         self.finish((refusal.exit_code(), None), Some(refusal.to_string()));
     }

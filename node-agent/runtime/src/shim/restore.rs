@@ -23,7 +23,7 @@ use rustix::mount::{
 
 use super::create::prepare_cgroup;
 use super::output::{ContainerEnds, ContainerIo};
-use super::{Shim, log_error};
+use super::{Shim, log_error, log_failure};
 use crate::namespaces::ensure_mount_namespace;
 use crate::pidfd::ProcessHandle;
 use crate::protocol::{Refusal, RestoreParams, ShimEvent, refused};
@@ -113,10 +113,9 @@ impl Shim {
         match restored {
             Ok(restored) => {
                 self.on_restored(restored.init);
-                restored
-                    .added_restrictions
-                    .iter()
-                    .for_each(|change| log_error("added a restriction to the restored container", change));
+                for restriction in &restored.added_restrictions {
+                    log_error("added a restriction to the restored container", restriction);
+                }
             }
             Err(message) => self.restore_failed(message),
         }
@@ -151,12 +150,7 @@ impl Shim {
                 }
                 return Ok(());
             }
-            CriuEvent::PreDump
-            | CriuEvent::QueryExtFiles
-            | CriuEvent::PostDump
-            | CriuEvent::PreRestore
-            | CriuEvent::PostSetupNamespaces
-            | CriuEvent::Other(_) => return Ok(()),
+            _ => return Ok(()),
         };
         if let Some(init) = notification.pid.and_then(ProcessId::of) {
             self.state.init = Some(init);
@@ -195,11 +189,9 @@ impl Shim {
         let Ok(pidfd) = pidfd(pid) else {
             return self.restore_failed("CRIU did not report a valid PID for the restored init".to_owned());
         };
-        if let Err(error) = set_parent_death_signal(pid) {
-            // Init has exited already, or it may outlive the shim. In that case the agent finds no shim and
-            // kills the cgroup.
-            log_error("failed to set the container's parent-death signal", &error);
-        }
+        // If this fails, init has exited already, or it may outlive the shim. In that case the agent finds no
+        // shim and kills the cgroup.
+        log_failure("failed to set the container's parent-death signal", set_parent_death_signal(pid));
         if let Some(Err(cause)) = self.output.as_mut().map(ContainerIo::read_terminal) {
             log_error("failed to read the container's terminal", &cause);
         }
@@ -219,13 +211,13 @@ impl Shim {
 
     /// Cleans up after a failed restore. CRIU has killed the restored processes, but the shim must reap init.
     fn restore_failed(&mut self, message: String) {
-        if let Err(error) = self.bundle.cgroup.kill_all() {
-            log_error("failed to kill the remaining processes of a failed restore", &error);
-        }
-        if let Some(Ok(Some(init))) = self.state.init.map(ProcessHandle::open)
-            && let Err(cause) = init.kill().and_then(|()| init.wait(std::time::Duration::from_secs(10)))
-        {
-            log_error("failed to reap the restored init", &cause);
+        log_failure(
+            "failed to kill the remaining processes of a failed restore",
+            self.bundle.cgroup.kill_all(),
+        );
+        if let Some(Ok(Some(init))) = self.state.init.map(ProcessHandle::open) {
+            let reaped = init.kill().and_then(|()| init.wait(std::time::Duration::from_secs(10)));
+            log_failure("failed to reap the restored init", reaped);
         }
         self.broadcast(&ShimEvent::RestoreFailed { message: message.clone() });
         self.finish((255, None), Some(message));
@@ -244,9 +236,7 @@ fn start_criu(
     ends: &ContainerEnds,
 ) -> Result<PreparedRestore, Refusal> {
     let mut criu = Criu::at(params.criu.clone());
-    if let Err(error) = criu.warm_cache() {
-        log_error("failed to cache CRIU's kernel feature checks", &error);
-    }
+    log_failure("failed to cache CRIU's kernel feature checks", criu.warm_cache());
     let mount = |external: &ExternalMount| {
         Some(MountSource { path: external.path.clone(), source: external.staged.clone()? })
     };
@@ -257,17 +247,13 @@ fn start_criu(
         mounts: externals.iter().filter_map(mount).collect(),
         shares: bundle.role.shares(),
         cgroups: bundle.cgroup.dirs().map(Path::to_owned).collect(),
-        security_context: Some(crate::context::security_context(bundle).map_err(refused)?),
+        security_context: Some(crate::context::security_context(bundle)?),
         log_level: params.log_level,
         connections: params.connections,
         verify: params.verify,
     };
-    prepare(
-        &criu,
-        spec,
-        [ends.stdin.as_ref().map(AsFd::as_fd), Some(ends.stdout.as_fd()), Some(ends.stderr.as_fd())],
-    )
-    .map_err(refused)
+    let stdio = [ends.stdin.as_ref(), Some(&ends.stdout), Some(&ends.stderr)];
+    prepare(&criu, spec, stdio.map(|pipe| pipe.map(AsFd::as_fd))).map_err(refused)
 }
 
 /// Checks that `run_dir` and its ancestors are world-searchable. CRIU's child enters the container's user
