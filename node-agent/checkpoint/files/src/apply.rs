@@ -15,7 +15,7 @@ use crate::create::{create, create_node, reopen, set_metadata, set_times};
 use crate::record::{
     BLOCK_BYTES, Block, End, Entry, EntryKind, Hole, Remove, TreeRecord, path_of, split_checked,
 };
-use crate::root::{TreeRoot, parent};
+use crate::root::{ParentCache, TreeRoot, parent};
 use crate::tree::TreeModel;
 
 /// The unit of `st_blocks` (stat(2)).
@@ -26,8 +26,7 @@ const STAT_BLOCK_BYTES: u64 = 512;
 pub(super) struct RoundApplier<'a> {
     root: &'a TreeRoot,
     tree: &'a mut TreeModel,
-    /// The most recently used directory, cached because consecutive entries are usually siblings.
-    parent: Option<(Vec<u8>, OwnedFd)>,
+    parent: ParentCache,
     open: Option<OpenFile>,
     /// Directories whose modification times are set only at the end of the file transfer round, because
     /// changing a child would overwrite them.
@@ -54,7 +53,7 @@ struct OpenFile {
 impl<'a> RoundApplier<'a> {
     pub(super) fn new(root: &'a TreeRoot, tree: &'a mut TreeModel, max_bytes: u64) -> Self {
         let (directories, summary) = (BTreeMap::new(), FileRoundStats::default());
-        Self { root, tree, parent: None, open: None, directories, max_bytes, summary }
+        Self { root, tree, parent: ParentCache::default(), open: None, directories, max_bytes, summary }
     }
 
     pub(super) fn summary(self) -> FileRoundStats {
@@ -90,7 +89,7 @@ impl<'a> RoundApplier<'a> {
         unlinkat(parent, name, flags).map_err(|cause| failed("remove", &remove.path, cause))?;
         if directory {
             self.directories.remove(&remove.path);
-            self.parent = None;
+            self.parent = ParentCache::default();
         }
         Ok(())
     }
@@ -100,7 +99,12 @@ impl<'a> RoundApplier<'a> {
         self.summary.entries += 1;
         check(&entry)?;
         if entry.path.is_empty() {
-            return self.root_entry(entry);
+            let is_directory = entry.kind() == EntryKind::Directory;
+            return if is_directory {
+                self.apply_metadata(entry)
+            } else {
+                invalid_stream("the root is not a directory")
+            };
         }
         split_checked(&entry.path)?;
         let compatible = self.tree.node(&entry.path).map(|(_, node)| node.is_compatible(&entry));
@@ -119,13 +123,6 @@ impl<'a> RoundApplier<'a> {
                 self.apply_metadata(entry)
             }
         }
-    }
-
-    fn root_entry(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
-        if entry.kind() != EntryKind::Directory {
-            return invalid_stream("the root is not a directory");
-        }
-        self.apply_metadata(entry)
     }
 
     /// Applies the metadata of a received directory entry without changing its content. A directory's
@@ -250,13 +247,7 @@ impl<'a> RoundApplier<'a> {
     }
 
     fn parent(&mut self, path: &[u8]) -> Result<&OwnedFd, TreeApplyError> {
-        let directory = parent(path);
-        if self.parent.as_ref().is_none_or(|(path, _)| path != directory) {
-            let opened = self.root.directory(&path_of(directory));
-            let opened = opened.map_err(|cause| failed("open directory", directory, cause))?;
-            self.parent = Some((directory.to_vec(), opened));
-        }
-        Ok(self.parent.as_ref().map_or(self.root.fd(), |(_, fd)| fd))
+        self.parent.open(self.root, path).map_err(|cause| failed("open directory", parent(path), cause))
     }
 }
 

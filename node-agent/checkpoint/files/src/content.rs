@@ -28,21 +28,12 @@ pub(super) enum CompareOutcome {
 }
 
 /// An error while reading a file's content or sending its changes.
+#[derive(Debug, thiserror::Error)]
 pub(super) enum ContentError {
-    Read(Errno),
-    Send(FrameError),
-}
-
-impl From<Errno> for ContentError {
-    fn from(cause: Errno) -> Self {
-        Self::Read(cause)
-    }
-}
-
-impl From<FrameError> for ContentError {
-    fn from(cause: FrameError) -> Self {
-        Self::Send(cause)
-    }
+    #[error(transparent)]
+    Read(#[from] Errno),
+    #[error(transparent)]
+    Send(#[from] FrameError),
 }
 
 /// Callback that sends the file transfer records (data blocks and holes) for one file.

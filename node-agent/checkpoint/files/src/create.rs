@@ -25,16 +25,7 @@ pub(super) fn reopen(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<Ow
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let open = || {
         let file = openat(parent, name, flags, Mode::empty())?;
-        match FileType::from_raw_mode(fstat(&file)?.st_mode) {
-            FileType::RegularFile => Ok(file),
-            FileType::Directory
-            | FileType::Symlink
-            | FileType::CharacterDevice
-            | FileType::BlockDevice
-            | FileType::Fifo
-            | FileType::Socket
-            | FileType::Unknown => Err(Errno::INVAL),
-        }
+        if FileType::from_raw_mode(fstat(&file)?.st_mode).is_file() { Ok(file) } else { Err(Errno::INVAL) }
     };
     open().map_err(|cause| failed("open", &entry.path, cause))
 }

@@ -21,9 +21,6 @@ const RESOLVE_BENEATH: ResolveFlags =
 const RESOLVE_IN_ROOT: ResolveFlags =
     ResolveFlags::IN_ROOT.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
-/// `TMPFS_MAGIC` (statfs(2)).
-const TMPFS: u64 = 0x0102_1994;
-
 /// The open root directory of a transferred directory tree. Path lookups can't escape it.
 #[derive(Debug)]
 pub(super) struct TreeRoot {
@@ -56,7 +53,7 @@ impl TreeRoot {
 
     fn of(fd: OwnedFd) -> Result<Self, Errno> {
         let device = fstat(&fd)?.st_dev;
-        let tmpfs = u64::try_from(fstatfs(&fd)?.f_type).is_ok_and(|kind| kind == TMPFS);
+        let tmpfs = fstatfs(&fd)?.f_type == libc::TMPFS_MAGIC;
         Ok(Self { fd, device, tmpfs })
     }
 
@@ -72,6 +69,22 @@ impl TreeRoot {
     pub(super) fn directory(&self, path: &Path) -> Result<OwnedFd, Errno> {
         let here = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         openat2(&self.fd, here, directory(), Mode::empty(), RESOLVE_BENEATH)
+    }
+}
+
+/// The most recently opened directory of a tree, which is kept because consecutive entries are usually siblings.
+#[derive(Default)]
+pub(super) struct ParentCache(Option<(Vec<u8>, OwnedFd)>);
+
+impl ParentCache {
+    /// Opens the parent directory of `path`.
+    pub(super) fn open(&mut self, root: &TreeRoot, path: &[u8]) -> Result<&OwnedFd, Errno> {
+        let wanted = parent(path);
+        let open = match self.0.take() {
+            Some(open) if open.0 == wanted => open,
+            _other => (wanted.to_vec(), root.directory(Path::new(OsStr::from_bytes(wanted)))?),
+        };
+        Ok(&self.0.insert(open).1)
     }
 }
 

@@ -18,8 +18,8 @@ use crate::error::TreeSendError;
 use crate::frame::FrameWriter;
 use crate::mapped::MappedFiles;
 use crate::record::{Entry, EntryKind, Remove, TreeRecord, path_of, split_checked};
-use crate::root::{TreeRoot, parent};
-use crate::scan::{FileStamp, ctime_of, kind_of, read_error, size, unsigned};
+use crate::root::{ParentCache, TreeRoot, parent};
+use crate::scan::{FileStamp, ctime_of, kind_of, read_error, size};
 use crate::tree::{NodeId, TreeModel};
 use crate::{FileReadStats, FileRoundStats, attributes};
 
@@ -41,8 +41,7 @@ pub(super) struct RoundSender<'a, W> {
     /// to.
     pub(super) link_targets: HashMap<u64, (NodeId, Vec<u8>)>,
     pub(super) out: FrameWriter<W>,
-    /// The most recently used directory, cached because consecutive entries are usually siblings.
-    pub(super) parent: Option<(Vec<u8>, OwnedFd)>,
+    pub(super) parent: ParentCache,
     pub(super) buffer: Vec<u8>,
     pub(super) summary: FileRoundStats,
     pub(super) reading: &'a mut FileReadStats,
@@ -123,7 +122,10 @@ impl<W: Write> RoundSender<'_, W> {
     fn read_entry<'p>(&mut self, path: &'p [u8]) -> Result<SourceEntry<'p>, TreeSendError> {
         let name = if path.is_empty() { OsStr::new(".") } else { split_checked(path)?.1 };
         let failed = |what| move |cause| read_error(what, path, cause);
-        let directory = open_parent(self.root, &mut self.parent, path)?;
+        let directory = self
+            .parent
+            .open(self.root, path)
+            .map_err(|cause| read_error("open directory", parent(path), cause))?;
         let mut stat = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("stat"))?;
         let mut file = None;
         if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
@@ -158,15 +160,9 @@ impl<W: Write> RoundSender<'_, W> {
         let is_hard_linked = found.stat.st_nlink > 1 && found.entry.kind() != EntryKind::Directory;
         if is_hard_linked && let Some((id, leader)) = self.link_targets.get(&found.stat.st_ino) {
             let (id, target) = (*id, leader.clone());
-            let link = Entry {
-                path: found.path.to_vec(),
-                kind: EntryKind::HardLink as i32,
-                target,
-                ..Entry::default()
-            };
             self.tree.add_link(found.path, id);
-            self.summary.entries += 1;
-            return Ok(self.out.record(&TreeRecord::Entry(link))?);
+            let (path, kind) = (found.path.to_vec(), EntryKind::HardLink as i32);
+            return self.announce(&Entry { path, kind, target, ..Entry::default() });
         }
         let blocks = BlockChecksums::for_file_size(found.entry.size);
         if found.file.is_some() {
@@ -200,12 +196,10 @@ impl<W: Write> RoundSender<'_, W> {
     ) -> Result<NodeId, TreeSendError> {
         let before = self.summary.data_bytes;
         let was_there = self.tree.node(found.path).is_some();
-        let mut announced = false;
         if always {
             self.announce(&found.entry)?;
-            announced = true;
         }
-        let ending = self.content(&found, &mut blocks, announced);
+        let ending = self.content(&found, &mut blocks, always);
         let id = self.tree.put(&found.entry, blocks);
         let mapped = self.mapped.contains(&found.stat, found.path);
         let settled = ctime_of(&found.stat) < self.settled_before
@@ -276,24 +270,6 @@ impl<W: Write> RoundSender<'_, W> {
     }
 }
 
-/// Opens the parent directory of `path`, using `last` as a cache.
-fn open_parent<'d>(
-    root: &TreeRoot,
-    last: &'d mut Option<(Vec<u8>, OwnedFd)>,
-    path: &[u8],
-) -> Result<&'d OwnedFd, TreeSendError> {
-    let directory = parent(path);
-    if last.as_ref().is_none_or(|(path, _)| path != directory) {
-        let opened = root.directory(&path_of(directory));
-        let opened = opened.map_err(|cause| read_error("open directory", directory, cause))?;
-        *last = Some((directory.to_vec(), opened));
-    }
-    match last {
-        Some((_, directory)) => Ok(directory),
-        None => Err(read_error("open directory", directory, Errno::NOENT)),
-    }
-}
-
 /// Opens a regular file without updating its atime, and waits for any write in progress: that write has
 /// already set the timestamps, so the rest of its data could go unnoticed. The wait works where `lseek` takes
 /// the inode lock (ext4, tmpfs, btrfs).
@@ -319,7 +295,7 @@ fn entry_from_stat(path: &[u8], stat: &Stat) -> Entry {
         uid: stat.st_uid,
         gid: stat.st_gid,
         mtime_seconds: stat.st_mtime,
-        mtime_nanoseconds: u32::try_from(unsigned(stat.st_mtime_nsec)).unwrap_or(0),
+        mtime_nanoseconds: u32::try_from(stat.st_mtime_nsec).unwrap_or(0),
         size: if kind == EntryKind::File { size(stat) } else { 0 },
         major: major(device),
         minor: minor(device),

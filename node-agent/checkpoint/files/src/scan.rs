@@ -37,7 +37,7 @@ pub(super) struct FileStamp {
 impl FileStamp {
     pub(super) fn of(stat: &Stat, settled: bool, round: u32) -> Self {
         let (inode, size) = (stat.st_ino, size(stat));
-        let (ctime, mtime) = (ctime_of(stat), (stat.st_mtime, unsigned(stat.st_mtime_nsec)));
+        let (ctime, mtime) = (ctime_of(stat), (stat.st_mtime, stat.st_mtime_nsec));
         Self { inode, ctime, mtime, size, settled, round, resent_bytes: None, left_bytes: 0 }
     }
 
@@ -54,12 +54,7 @@ pub(super) fn size(stat: &Stat) -> u64 {
 
 /// Returns the ctime as seconds and nanoseconds.
 pub(super) fn ctime_of(stat: &Stat) -> (i64, u64) {
-    (stat.st_ctime, unsigned(stat.st_ctime_nsec))
-}
-
-/// Converts `stat` nanoseconds, whose type varies by architecture, to `u64`.
-pub(super) fn unsigned(nanoseconds: impl TryInto<u64>) -> u64 {
-    nanoseconds.try_into().unwrap_or(0)
+    (stat.st_ctime, stat.st_ctime_nsec)
 }
 
 /// Which files a scan for changes treats as changed even if their `stat` is unchanged.
@@ -207,7 +202,7 @@ impl TreeScan<'_> {
         let fits = stamp.matches(stat);
         let suspect = match self.suspect {
             Recheck::Nothing => false,
-            Recheck::Unsettled => !stamp.settled || self.is_mapped(path, stat),
+            Recheck::Unsettled => !stamp.settled || self.mapped.contains(stat, path),
             Recheck::Files => !stamp.settled || kind == EntryKind::File,
         };
         if fits && !suspect {
@@ -216,10 +211,6 @@ impl TreeScan<'_> {
         let again = if fits { 0 } else { stamp.resent_bytes.unwrap_or(u64::MAX) };
         self.add_estimate(stat, Some(again.saturating_add(stamp.left_bytes)));
         Finding::Changed
-    }
-
-    fn is_mapped(&self, path: &[u8], stat: &Stat) -> bool {
-        self.mapped.contains(stat, path)
     }
 
     /// Adds a file to the estimates of how much the transfer round will read and send. `expected` is the

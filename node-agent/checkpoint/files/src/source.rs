@@ -28,7 +28,7 @@ use nix::time::{ClockId, clock_gettime};
 use crate::frame::FrameWriter;
 use crate::mapped::MappedFiles;
 use crate::record::{End, FORMAT, Start, TreeRecord};
-use crate::root::TreeRoot;
+use crate::root::{ParentCache, TreeRoot};
 use crate::round::RoundSender;
 use crate::scan::{FileStamp, Recheck, RoundPlan, TreeScan};
 use crate::tree::{NodeId, PathUsage, TreeModel};
@@ -144,7 +144,7 @@ impl TreeSender {
             mapped: &mapped,
             link_targets: plan.link_targets,
             out,
-            parent: None,
+            parent: ParentCache::default(),
             buffer: Vec::new(),
             summary: FileRoundStats::default(),
             reading: &mut self.reading,

@@ -114,11 +114,7 @@ impl TreeReceiver {
                 Err(TreeApplyError::Round { found: round, expected: self.rounds })
             }
             TreeRecord::Start(_) => Ok(()),
-            TreeRecord::Remove(_)
-            | TreeRecord::Entry(_)
-            | TreeRecord::Block(_)
-            | TreeRecord::Hole(_)
-            | TreeRecord::End(_) => invalid_stream("missing start record"),
+            _ => invalid_stream("missing start record"),
         }
     }
 }
