@@ -20,6 +20,7 @@ use checkpoint_fixups::{terminals, vfork, watches};
 use checkpoint_inspect::spec::GHOST_FILE_BYTES_MAX;
 use checkpoint_memory::exclude::{self, ExcludedMemory};
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
+use checkpoint_process::vmas;
 use std::fs::{self, File};
 use std::mem;
 use std::os::fd::AsRawFd;
@@ -33,7 +34,7 @@ use nix::fcntl::Flock;
 use thiserror::Error;
 
 use checkpoint_criu::image::mark_own_network_namespace;
-use checkpoint_criu::rpc::{CgroupMode, CriuOptions, CriuRequest, Kind, NetworkLock};
+use checkpoint_criu::rpc::{CriuOptions, CriuRequest, Kind};
 use checkpoint_criu::session::{
     CriuEnvironment, CriuEvent, CriuNotification, CriuSessionError, HookRefusal, HookResult,
 };
@@ -143,7 +144,7 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
     let logs = File::open(&spec.logs).path_context("open", &spec.logs)?;
     let failed = |cause: CriuSessionError| DumpError::Criu { init: spec.init, cause };
     // One-time, per-process initialization. Do it while the container is still running.
-    exclude::prepare();
+    vmas::prepare();
     escaped::prepare();
     let mut run = DumpRun::new(spec, hooks);
     let mut place = CriuEnvironment {
@@ -168,8 +169,8 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
     run.phases.finish = run.lap();
     let phases = run.phases;
     match (result, run.applied_action) {
-        (result, Some(AppliedAction::Killed)) => Ok(DumpOutcome::Killed { phases, late_error: result.err() }),
-        (Err(CriuSessionError::Refused { .. }), Some(AppliedAction::Kept)) => {
+        (result, Some(PostDumpAction::Kill)) => Ok(DumpOutcome::Killed { phases, late_error: result.err() }),
+        (Err(CriuSessionError::Refused { .. }), Some(PostDumpAction::Keep)) => {
             Ok(DumpOutcome::Kept { phases })
         }
         (Err(cause @ CriuSessionError::Exited { .. }), _) => {
@@ -204,33 +205,16 @@ fn recover(freezer: &Freezer) -> Result<(), DumpError> {
 fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> CriuRequest {
     let external = |path: &PathBuf| format!("mnt[{}]:{}", path.display(), mount_key(path));
     let options = CriuOptions {
-        images_dir_fd: images,
-        work_dir_fd: Some(logs),
-        log_file: Some(DUMP_LOG_FILE.to_owned()),
-        log_level: Some(spec.log_level.number()),
-        notify_scripts: Some(true),
         pid: Some(spec.init),
         external: spec.mounts.iter().map(external).collect(),
         freeze_cgroup: Some(spec.freezer.dir().display().to_string()),
         tcp_established: Some(true),
-        file_locks: Some(true),
-        link_remap: Some(true),
         ghost_limit: Some(GHOST_FILE_BYTES_MAX),
         irmap_scan_paths: watched,
-        orphan_pts_master: Some(true),
-        manage_cgroups_mode: Some(CgroupMode::Ignore as i32),
-        network_lock: Some(NetworkLock::Skip as i32),
         config_file: Some(spec.logs.join(CRIU_CONFIG.0).display().to_string()),
-        ..CriuOptions::default()
+        ..CriuOptions::common(images, logs, DUMP_LOG_FILE, spec.log_level.number())
     };
     CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Dump) }
-}
-
-/// Whether the container was killed or kept after its dump, as the `held` hook decided.
-#[derive(Debug, Clone, Copy)]
-enum AppliedAction {
-    Killed,
-    Kept,
 }
 
 /// The state of a CRIU dump in progress.
@@ -246,19 +230,18 @@ struct DumpRun<'a> {
     snapshot: Option<PendingSnapshot>,
     loopback: Option<LoopbackBlock>,
     exclusion_started: Option<Arc<AtomicBool>>,
-    applied_action: Option<AppliedAction>,
+    /// The decision of the `held` hook, once it has been carried out.
+    applied_action: Option<PostDumpAction>,
 }
 
 impl<'a> DumpRun<'a> {
     fn new(spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Self {
-        let (phases, excluded) = (DumpPhases::default(), ExcludedMemory::new());
-        let since = Instant::now();
         Self {
             spec,
             hooks,
-            since,
-            phases,
-            excluded,
+            since: Instant::now(),
+            phases: DumpPhases::default(),
+            excluded: ExcludedMemory::new(),
             exec_lock: None,
             locks: None,
             seizing: None,
@@ -274,14 +257,7 @@ impl<'a> DumpRun<'a> {
             CriuEvent::PreDump => self.freeze(),
             CriuEvent::QueryExtFiles => self.start_snapshot().and_then(|()| self.exclude_memory(criu)),
             CriuEvent::PostDump => self.finish_snapshot().and_then(|()| self.hold()),
-            CriuEvent::PreRestore
-            | CriuEvent::SetupNamespaces
-            | CriuEvent::PostSetupNamespaces
-            | CriuEvent::OrphanPtsMaster
-            | CriuEvent::PostRestore
-            | CriuEvent::PreResume
-            | CriuEvent::PostResume
-            | CriuEvent::Other(_) => Ok(()),
+            _ => Ok(()),
         }
     }
 
@@ -358,16 +334,13 @@ impl<'a> DumpRun<'a> {
         manifest.write(&self.spec.images).map_err(|error| refusal(&error))?;
         let action = (self.hooks.held)(&self.phases);
         self.phases.held = self.lap();
+        if action == PostDumpAction::Kill {
+            self.spec.freezer.kill_all().map_err(|error| refusal(&error))?;
+        }
+        self.applied_action = Some(action);
         match action {
-            PostDumpAction::Kill => {
-                self.spec.freezer.kill_all().map_err(|error| refusal(&error))?;
-                self.applied_action = Some(AppliedAction::Killed);
-                Ok(())
-            }
-            PostDumpAction::Keep => {
-                self.applied_action = Some(AppliedAction::Kept);
-                Err(HookRefusal::because("the container is kept after the dump"))
-            }
+            PostDumpAction::Kill => Ok(()),
+            PostDumpAction::Keep => Err(HookRefusal::because("the container is kept after the dump")),
         }
     }
 

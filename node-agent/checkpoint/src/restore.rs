@@ -27,7 +27,7 @@ use checkpoint_criu::jail::{self, open_detached};
 use checkpoint_criu::{Criu, CriuSession, FastBreakpoints, SharedNamespaces};
 use checkpoint_fixups::terminals;
 use checkpoint_inspect::validation::{self, AddedRestriction, ImageValidationError};
-use checkpoint_inspect::verify::{self, VerifyError};
+use checkpoint_inspect::verify::VerifyError;
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::PathBuf;
@@ -39,11 +39,11 @@ use thiserror::Error;
 
 use checkpoint_criu::cow::separate_offsets;
 use checkpoint_criu::image::{ImagePatchError, clear_parent_death_signals};
-use checkpoint_criu::rpc::{CgroupMode, CriuOptions, CriuRequest, InheritFd, Kind, NetworkLock};
+use checkpoint_criu::rpc::{CriuOptions, CriuRequest, InheritFd, Kind};
 use checkpoint_criu::session::{CriuEnvironment, CriuNotification, CriuSessionError, HookResult};
-use checkpoint_fixups::locks::LockError;
 use checkpoint_inspect::manifest::{DumpManifest, DumpManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key};
 use checkpoint_process::inject::{InjectError, inject_syscalls};
+use checkpoint_process::vmas;
 use dray_linux::error::{OsContext, OsError};
 use run::{RestoreInputs, RestoreRun};
 
@@ -103,9 +103,6 @@ pub enum RestoreError {
     /// that the restore does not provide.
     #[error("failed to load the dump manifest")]
     Manifest(#[from] DumpManifestError),
-    /// CRIU's list of file locks could not be read.
-    #[error("failed to determine the container's file locks")]
-    Locks(#[from] LockError),
     /// The CRIU images are malformed or request more privileges than the container is allowed.
     #[error("the task's CRIU images failed validation on this node")]
     Validation(#[from] ImageValidationError),
@@ -129,7 +126,7 @@ pub enum RestoreError {
 /// subreaper (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
 pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<PreparedRestore, RestoreError> {
     set_child_subreaper(true).context("become a child subreaper")?;
-    verify::prepare();
+    vmas::prepare();
     let mut inherit = Vec::new();
     let mut numbers = [None; 3];
     for (stream, number) in stdio.into_iter().zip(&mut numbers) {
@@ -202,25 +199,20 @@ impl PreparedRestore {
         let manifest = DumpManifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
         let locks = manifest.locks;
-        let admitted = self
-            .spec
-            .security_context
-            .as_ref()
-            .map(|grant| validation::validate_images(&self.spec, grant, &locks));
-        let added_restrictions = admitted.transpose()?.unwrap_or_default();
+        let added_restrictions = match &self.spec.security_context {
+            Some(security) => validation::validate_images(&self.spec, security, &locks)?,
+            None => BTreeSet::new(),
+        };
         clear_parent_death_signals(&self.spec.images)?;
         separate_offsets(&self.spec.images)?;
         let images = open_detached(&self.spec.images).path_context("open", &self.spec.images)?;
         let logs = open_detached(&self.spec.logs).path_context("open", &self.spec.logs)?;
         let mut inherited = inherited(&manifest.stdio, self.stdio);
         inherited.extend(self.pid_namespace.take());
-        let request = request(&self.spec, inherited, images.as_fd(), logs.as_fd());
+        let request = request(&self.spec, inherited, images.as_raw_fd(), logs.as_raw_fd());
         let log = self.spec.logs.join(RESTORE_LOG_FILE);
-        let checkpoint = RestoreInputs {
-            locks,
-            terminals: terminals::TerminalRestorer::of(manifest.terminals),
-            added_restrictions,
-        };
+        let terminals = terminals::TerminalRestorer::of(manifest.terminals);
+        let checkpoint = RestoreInputs { locks, terminals, added_restrictions };
         let mut run =
             RestoreRun::new(&self.spec, checkpoint, (self.pid().cast_signed(), self.main_init), hook);
         let result =
@@ -256,32 +248,17 @@ fn inherited(pipes: &StdioPipes, numbers: [Option<i32>; 3]) -> Vec<InheritFd> {
 }
 
 /// Builds the CRIU restore request. Pure.
-fn request(
-    spec: &RestoreSpec,
-    inherit_fd: Vec<InheritFd>,
-    images: BorrowedFd<'_>,
-    logs: BorrowedFd<'_>,
-) -> CriuRequest {
+fn request(spec: &RestoreSpec, inherit_fd: Vec<InheritFd>, images: i32, logs: i32) -> CriuRequest {
     let external =
         |mount: &MountSource| format!("mnt[{}]:{}", mount_key(&mount.path), mount.source.display());
     let options = CriuOptions {
-        images_dir_fd: images.as_raw_fd(),
-        work_dir_fd: Some(logs.as_raw_fd()),
-        log_file: Some(RESTORE_LOG_FILE.to_owned()),
-        log_level: Some(spec.log_level.number()),
-        notify_scripts: Some(true),
         root: Some(spec.root.display().to_string()),
         external: spec.mounts.iter().map(external).collect(),
         inherit_fd,
         empty_ns: Some(libc::CLONE_NEWNET.unsigned_abs()),
         tcp_established: Some(spec.connections == TcpRestoreMode::Keep),
         tcp_close: Some(spec.connections == TcpRestoreMode::Close),
-        file_locks: Some(true),
-        link_remap: Some(true),
-        orphan_pts_master: Some(true),
-        manage_cgroups_mode: Some(CgroupMode::Ignore as i32),
-        network_lock: Some(NetworkLock::Skip as i32),
-        ..CriuOptions::default()
+        ..CriuOptions::common(images, logs, RESTORE_LOG_FILE, spec.log_level.number())
     };
     CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Restore) }
 }

@@ -15,7 +15,7 @@ pub(super) fn find(allowed: &[String]) -> Option<(Criu, String)> {
 
 fn try_find(allowed: &[String]) -> Result<(Criu, String)> {
     let mut criu = Criu::find()?;
-    let version = criu.describe()?.version.to_string();
+    let version = criu.version()?.to_string();
     check_version(&version, allowed)?;
     if let Err(error) = criu.warm_cache() {
         tracing::warn!("failed to warm up CRIU, so it will start more slowly: {:#}", anyhow::anyhow!(error));

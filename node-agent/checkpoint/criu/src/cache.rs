@@ -67,7 +67,9 @@ impl KernelCache {
         }
         let kept = fallback_path(program);
         if !trusted_cache_exists(&kept).path_context("check", &kept)? {
-            let found = probe(program, Some(private_run()))?;
+            let tmpfs = || c"tmpfs".to_owned();
+            let private_run = ChildMount { source: tmpfs(), target: c"/run".to_owned(), kind: Some(tmpfs()) };
+            let found = probe(program, Some(private_run))?;
             write_atomically(&kept, &found).path_context("write", &kept)?;
         }
         // The bind mount needs an existing target. The file stays empty: any other CRIU treats it as an
@@ -96,11 +98,6 @@ impl KernelCache {
             }
         }
     }
-}
-
-/// Describes a private tmpfs mount at `/run`.
-fn private_run() -> ChildMount {
-    ChildMount { source: c"tmpfs".to_owned(), target: c"/run".to_owned(), kind: Some(c"tmpfs".to_owned()) }
 }
 
 /// Makes CRIU probe the kernel and returns the contents of the cache file it wrote.
@@ -143,6 +140,5 @@ fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
 }
 
 fn is_tmpfs(dir: &Path) -> bool {
-    const TMPFS_MAGIC: i64 = 0x0102_1994;
-    statfs(dir).is_ok_and(|found| found.f_type == TMPFS_MAGIC)
+    statfs(dir).is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC)
 }

@@ -1,6 +1,6 @@
 //! Locates and starts CRIU, and queries its version and features.
 
-use crate::rpc::{CriuRequest, Kind, feature_check};
+use crate::rpc::{CriuRequest, Kind, VersionNumbers, feature_check};
 use std::path::{Path, PathBuf};
 use std::{env, fmt};
 
@@ -59,16 +59,6 @@ impl fmt::Display for CriuVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.major, self.minor, self.sublevel)
     }
-}
-
-/// The version of the installed CRIU and the optional features it supports on this kernel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CriuInfo {
-    pub version: CriuVersion,
-    /// Whether CRIU can track dirty pages with soft-dirty bits.
-    pub track_memory: bool,
-    /// Whether CRIU can serve pages on demand after a restore (userfaultfd).
-    pub lazy_pages: bool,
 }
 
 impl Criu {
@@ -132,29 +122,22 @@ impl Criu {
         CriuSession::start(&self.program, setup)
     }
 
-    /// Queries CRIU's version and features.
+    /// Returns CRIU's version, after checking that CRIU can probe this kernel.
     ///
     /// # Errors
     /// Fails if CRIU cannot be started or is too old.
-    pub fn describe(&self) -> Result<CriuInfo, CriuError> {
+    pub fn version(&self) -> Result<CriuVersion, CriuError> {
         let query_error = |cause: CriuSessionError| CriuError::Query { program: self.program.clone(), cause };
         let mut session = self.start(CriuEnvironment::default()).map_err(query_error)?;
         let request = CriuRequest { keep_open: Some(true), ..CriuRequest::of(Kind::Version) };
         let numbers = session.call(&request).map_err(query_error)?.version.unwrap_or_default();
-        let version = CriuVersion {
-            major: numbers.major,
-            minor: numbers.minor,
-            sublevel: numbers.sublevel.unwrap_or(0),
-        };
+        let VersionNumbers { major, minor, sublevel } = numbers;
+        let version = CriuVersion { major, minor, sublevel: sublevel.unwrap_or(0) };
         if version < CRIU_VERSION_MIN {
             return Err(CriuError::TooOld { program: self.program.clone(), version });
         }
-        let features = session.call(&feature_check()).map_err(query_error)?.features.unwrap_or_default();
-        Ok(CriuInfo {
-            version,
-            track_memory: features.mem_track.unwrap_or(false),
-            lazy_pages: features.lazy_pages.unwrap_or(false),
-        })
+        session.call(&feature_check()).map_err(query_error)?;
+        Ok(version)
     }
 }
 

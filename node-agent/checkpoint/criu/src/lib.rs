@@ -22,7 +22,7 @@ pub mod wire;
 pub use breakpoints::FastBreakpoints;
 pub use cache::{KernelCache, KernelCacheError};
 pub use cgroup_attach::FastCgroupAttach;
-pub use launch::{Criu, CriuError, CriuInfo, CriuVersion};
+pub use launch::{Criu, CriuError, CriuVersion};
 pub use namespaces::SharedNamespaces;
 pub use session::{
     CriuEnvironment, CriuEvent, CriuNotification, CriuSession, CriuSessionError, HookRefusal, HookResult,

@@ -116,8 +116,7 @@ pub struct CriuOptions {
     pub network_lock: Option<i32>,
 }
 
-/// Optional CRIU features. A request sets those to check to `true`; the response reports whether they are
-/// supported.
+/// Optional CRIU features. A request sets those to check to `true`.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct CriuFeatures {
     /// Dirty page tracking with soft-dirty bits.
@@ -145,14 +144,6 @@ pub struct CriuRequest {
     /// The optional CRIU features to check. Set only in feature check requests.
     #[prost(message, optional, tag = "5")]
     pub features: Option<CriuFeatures>,
-}
-
-/// CRIU's response to a restore request.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct RestoreResult {
-    /// PID of the restored init, or -1.
-    #[prost(int32, required, tag = "1")]
-    pub pid: i32,
 }
 
 /// A notification that CRIU has reached an action script hook.
@@ -184,24 +175,32 @@ pub struct CriuResponse {
     pub kind: i32,
     #[prost(bool, required, tag = "2")]
     pub success: bool,
-    /// The result of a CRIU restore. Set only in the response to a restore request.
-    #[prost(message, optional, tag = "4")]
-    pub restore: Option<RestoreResult>,
     /// The hook that CRIU has reached. Set only if the message is a notification.
     #[prost(message, optional, tag = "5")]
     pub notify: Option<Notify>,
-    /// The `errno` of a failure, if CRIU has one.
-    #[prost(int32, optional, tag = "7")]
-    pub errno: Option<i32>,
-    /// The optional features that CRIU supports. Set only in the response to a feature check.
-    #[prost(message, optional, tag = "8")]
-    pub features: Option<CriuFeatures>,
-    /// The *first* error that CRIU logged, which is not necessarily the fatal one.
-    #[prost(string, optional, tag = "9")]
-    pub message: Option<String>,
     /// CRIU's version. Set only in the response to a version request.
     #[prost(message, optional, tag = "10")]
     pub version: Option<VersionNumbers>,
+}
+
+impl CriuOptions {
+    /// The options that a dump and its restore have in common. `images` and `logs` are open directories.
+    #[must_use]
+    pub fn common(images: i32, logs: i32, log_file: &str, log_level: i32) -> Self {
+        Self {
+            images_dir_fd: images,
+            work_dir_fd: Some(logs),
+            log_file: Some(log_file.to_owned()),
+            log_level: Some(log_level),
+            notify_scripts: Some(true),
+            file_locks: Some(true),
+            link_remap: Some(true),
+            orphan_pts_master: Some(true),
+            manage_cgroups_mode: Some(CgroupMode::Ignore as i32),
+            network_lock: Some(NetworkLock::Skip as i32),
+            ..Self::default()
+        }
+    }
 }
 
 impl CriuRequest {

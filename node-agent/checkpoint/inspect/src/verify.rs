@@ -171,17 +171,13 @@ impl SnapshotLoader {
 impl RestoreVerifier {
     /// Starts a background inspection of the state that CRIU has restored by the end of `post-restore`.
     pub fn start_early_inspection(&mut self, verify: VerifyMode) {
-        if self.is_compared(verify) {
+        if verify != VerifyMode::Security {
             let (container, numbers) =
                 (self.container.clone(), inspect::expected_fds(&self.expected, &self.container));
             self.early = Some(BackgroundJob::spawn(move || {
                 Inspection::mappings(&container)?.processes(&container, &numbers)
             }));
         }
-    }
-
-    fn is_compared(&self, verify: VerifyMode) -> bool {
-        verify != VerifyMode::Security
     }
 
     /// Checks the restored container's sandbox, reapplies the state that CRIU loses, and compares the
@@ -206,7 +202,7 @@ impl RestoreVerifier {
             peers::restore_peer_credentials(expected, container, cgroups).map_err(VerifyError::Reapply)?;
             failures = reapply::reapply_all(expected, container, images).map_err(VerifyError::Reapply)?;
         }
-        if !self.is_compared(*verify) {
+        if *verify == VerifyMode::Security {
             return Ok(());
         }
         // Connections are closed deliberately when a saved checkpoint is restored.
@@ -252,9 +248,4 @@ fn summary(had: &Snapshot, differences: &[Difference<'_>], failures: &reapply::R
         others.chunk_by(|one, next| one.row == next.row).map(|same| same[0].row.to_string()).collect();
     let more = (!others.is_empty()).then(|| format!("and {} more, in {}", others.len(), rows.join(", ")));
     first.iter().map(describe).chain(more).collect::<Vec<_>>().join("; ")
-}
-
-/// Performs the slow once-per-process setup for listing memory mappings ahead of time.
-pub fn prepare() {
-    checkpoint_process::vmas::prepare();
 }

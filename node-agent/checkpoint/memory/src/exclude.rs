@@ -35,11 +35,5 @@ mod supervisor;
 
 pub use supervisor::exclude_memory;
 
-/// Runs the slow one-time setup for listing memory mappings ahead of time, ideally before freezing a
-/// container. Otherwise it runs on first use.
-pub fn prepare() {
-    checkpoint_process::vmas::prepare();
-}
-
 /// The memory ranges to exclude from CRIU's dump, keyed by host PID.
 pub type ExcludedMemory = BTreeMap<i32, Ranges>;

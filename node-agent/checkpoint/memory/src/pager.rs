@@ -41,7 +41,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::mem::ManuallyDrop;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
@@ -53,7 +53,6 @@ use thiserror::Error;
 use crate::dirty::process::container_pid;
 use crate::pages::{ProcessPages, SealedStore, UnsealError};
 use checkpoint_process::error::chain;
-use checkpoint_process::sys::fork::hand_over;
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 use dray_linux::process::{has_exited, pidfd};
 
@@ -157,7 +156,7 @@ impl Pager {
     /// Fails if the pager has exited.
     pub fn connect(&self, connection: OwnedFd) -> io::Result<()> {
         // If the send fails, the descriptor stays open until the shared descriptor table is closed.
-        send(&self.reports, &hand_over(connection).to_ne_bytes(), SendFlags::NOSIGNAL)?;
+        send(&self.reports, &connection.into_raw_fd().to_ne_bytes(), SendFlags::NOSIGNAL)?;
         Ok(())
     }
 

@@ -104,6 +104,7 @@ impl<'a> RestoreRun<'a> {
 
     pub(super) fn handle_notification(&mut self, notification: CriuNotification) -> HookResult {
         let worked = self.lap();
+        self.phases.restore += worked;
         self.init = notification.pid.or(self.init);
         self.join(&notification.event).map_err(|cause| refusal(&RestoreError::Join(cause)))?;
         self.inputs
@@ -112,7 +113,6 @@ impl<'a> RestoreRun<'a> {
             .map_err(|error| refusal(&error))?;
         match notification.event {
             CriuEvent::SetupNamespaces => {
-                self.phases.restore += worked;
                 self.enter_cgroups()?;
                 let result = (self.hook)(notification);
                 self.phases.network = self.lap();
@@ -121,7 +121,6 @@ impl<'a> RestoreRun<'a> {
             CriuEvent::PostRestore => {
                 self.reacquire_locks()?;
                 self.load_expected()?;
-                self.phases.restore += worked;
                 let post_restore_time = self.lap();
                 self.phases.restore += post_restore_time;
                 let result = (self.hook)(notification);
@@ -131,27 +130,16 @@ impl<'a> RestoreRun<'a> {
                 self.phases.held = self.lap();
                 result
             }
-            CriuEvent::PreDump
-            | CriuEvent::QueryExtFiles
-            | CriuEvent::PostDump
-            | CriuEvent::PreRestore
-            | CriuEvent::PostSetupNamespaces
-            | CriuEvent::OrphanPtsMaster
-            | CriuEvent::Other(_) => {
-                self.phases.restore += worked;
-                (self.hook)(notification)
-            }
             CriuEvent::PreResume => {
-                self.phases.restore += worked;
                 (self.hook)(notification).and_then(|()| self.freeze()).inspect_err(|_| self.kill_with_criu())
             }
             CriuEvent::PostResume => {
-                self.phases.restore += worked;
                 let result = self.verify().and_then(|()| (self.hook)(notification));
                 let held = self.lap();
                 self.phases.held += held;
                 result.and_then(|()| self.release())
             }
+            _ => (self.hook)(notification),
         }
     }
 

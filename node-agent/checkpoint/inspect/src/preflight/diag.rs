@@ -173,11 +173,10 @@ pub(super) fn half_open_ports(pid: i32) -> io::Result<BTreeSet<u16>> {
 /// Returns whether a TCP socket that its process has closed still has unsent data. Returns false after three
 /// retransmissions, when the peer is presumed gone.
 fn is_closed_with_unsent_data(message: &[u8]) -> bool {
-    let first = split(&message[INET_MESSAGE_BYTES..], 4, 2);
-    let mut attributes = std::iter::successors(first, |(_, _, rest)| split(rest, 4, 2));
+    let mut attributes = attributes(&message[INET_MESSAGE_BYTES..]);
     read_u32(message, INODE_OFFSET) == 0
         && message[3] < 3
-        && attributes.any(|(kind, info, _)| kind == INET_INFO && read_u32(info, NOT_SENT_OFFSET) > 0)
+        && attributes.any(|(kind, info)| kind == INET_INFO && read_u32(info, NOT_SENT_OFFSET) > 0)
 }
 
 /// Returns the inodes of the TCP sockets that still expect data from a peer in the same task that its process
@@ -211,24 +210,15 @@ pub(crate) fn unix_sockets(pid: i32) -> io::Result<BTreeMap<u64, UnixSocket>> {
 }
 
 fn unix_request() -> Vec<u8> {
-    let words = [u32::MAX, 0, SHOW_NAME_PEER_AND_QUEUES, u32::MAX, u32::MAX];
-    let words = words.iter().flat_map(|word| word.to_ne_bytes());
-    family_byte(libc::AF_UNIX).into_iter().chain([0, 0, 0]).chain(words).collect()
+    // The first word holds the address family in its lowest byte.
+    let words = [libc::AF_UNIX.cast_unsigned(), u32::MAX, 0, SHOW_NAME_PEER_AND_QUEUES, u32::MAX, u32::MAX];
+    words.map(u32::to_le_bytes).concat()
 }
 
 fn inet_request(family: i32, protocol: i32, states: u32) -> Vec<u8> {
-    let protocol = family_byte(protocol);
-    let head = family_byte(family)
-        .into_iter()
-        .chain(protocol)
-        .chain([1 << (INET_INFO - 1), 0])
-        .chain(states.to_ne_bytes());
+    let head = [family.to_le_bytes()[0], protocol.to_le_bytes()[0], 1 << (INET_INFO - 1), 0];
     // Match any address and any cookie.
-    head.chain([0; 40]).chain([0xff; 8]).collect()
-}
-
-fn family_byte(number: i32) -> Option<u8> {
-    u8::try_from(number).ok()
+    [&head[..], &states.to_ne_bytes(), &[0; 40], &[0xff; 8]].concat()
 }
 
 /// The bodies of the netlink messages that make up one sock_diag(7) response.
@@ -249,16 +239,25 @@ fn read_response(socket: &OwnedFd) -> io::Result<Bodies> {
     let mut buffer = vec![0; RESPONSE_BYTES_MAX];
     loop {
         let (read, _) = recv(socket, &mut buffer[..], RecvFlags::empty())?;
-        let mut rest = &buffer[..read];
-        while let Some((kind, body, after)) = split(rest, HEADER_BYTES, 4) {
+        for (kind, body) in split_all(&buffer[..read], HEADER_BYTES, 4) {
             match kind {
                 NLMSG_DONE => return Ok(bodies),
                 NLMSG_ERROR => return Err(io::Error::from_raw_os_error(-read_u32(body, 0).cast_signed())),
-                _answer => bodies.push(body.to_vec()),
+                _response => bodies.push(body.to_vec()),
             }
-            rest = after;
         }
     }
+}
+
+fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    split_all(bytes, 4, 2)
+}
+
+/// Yields the type and body of each netlink message or attribute in `bytes`. See [`split`].
+fn split_all(bytes: &[u8], head: usize, width: usize) -> impl Iterator<Item = (u16, &[u8])> {
+    let parts =
+        std::iter::successors(split(bytes, head, width), move |(_, _, rest)| split(rest, head, width));
+    parts.map(|(kind, body, _)| (kind, body))
 }
 
 /// Splits one netlink message or attribute off the front of `bytes` and returns its type, its body and the
@@ -285,8 +284,7 @@ fn read_u32(bytes: &[u8], at: usize) -> u32 {
 
 fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
     let (mut socket, mut closed) = (UnixSocket::default(), false);
-    let mut rest = message.get(UNIX_MESSAGE_BYTES..)?;
-    while let Some((kind, body, after)) = split(rest, 4, 2) {
+    for (kind, body) in attributes(message.get(UNIX_MESSAGE_BYTES..)?) {
         match kind {
             UNIX_PEER => socket.peer = Some(read_u32(body, 0).into()),
             UNIX_NAME => socket.name = Some(unix_name(body)),
@@ -297,7 +295,6 @@ fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
             UNIX_SHUTDOWN => closed = body.first() == Some(&SHUT_BOTH),
             _other => {}
         }
-        rest = after;
     }
     // A datagram socket isn't shut down when its peer closes, and it is never in an accept queue.
     closed |= i32::from(message[1]) == libc::SOCK_DGRAM;

@@ -173,13 +173,8 @@ fn has_many_signals(pid: i32, status: &Fields<'_>) -> bool {
 
 fn open_files_max(dir: &ProcDir) -> Option<u64> {
     let limits = dir.read("limits").ok()?;
-    limits
-        .lines()
-        .find_map(|line| line.strip_prefix("Max open files"))?
-        .split_whitespace()
-        .next()?
-        .parse()
-        .ok()
+    let columns = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
+    columns.split_whitespace().next()?.parse().ok()
 }
 
 fn is_32_bit(base: &Path) -> bool {

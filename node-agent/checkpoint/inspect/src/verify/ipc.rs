@@ -6,8 +6,7 @@ use std::{fs, io};
 
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
-use super::Row;
-use super::snapshot::{Fact, FactSubject, Snapshot};
+use super::snapshot::{Fact, Snapshot};
 use checkpoint_process::sys::process::control_segment;
 use dray_linux::process::pidfd;
 
@@ -34,14 +33,9 @@ pub(super) fn record(into: &mut Snapshot) -> io::Result<()> {
             };
             let mode = u32::from_str_radix(mode, 8).map_err(io::Error::other)?;
             let object = format!("key {key}, mode {:o}, size {size}", mode & 0o777);
-            into.record(
-                Row::Namespaces,
-                FactSubject::Container,
-                format_args!("System V {table} {id}"),
-                object,
-            );
+            into.record_namespace(format_args!("System V {table} {id}"), object);
             for (_, name, _) in SEGMENT_FLAGS.iter().filter(|mark| mode & mark.0 != 0) {
-                into.record(Row::Namespaces, FactSubject::Container, name, id);
+                into.record_namespace(name, id);
             }
         }
     }

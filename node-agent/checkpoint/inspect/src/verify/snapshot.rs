@@ -64,6 +64,11 @@ impl Snapshot {
         let _strings_take_everything = writeln!(self.0.entry((row, subject)).or_default(), "{name}\t{value}");
     }
 
+    /// Records a property of the container's namespaces.
+    pub(super) fn record_namespace(&mut self, name: impl Display, value: impl Display) {
+        self.record(Row::Namespaces, FactSubject::Container, name, value);
+    }
+
     pub(super) fn merge(&mut self, other: Self) {
         for (key, lines) in other.0 {
             self.0.entry(key).and_modify(|known| known.push_str(&lines)).or_insert(lines);

@@ -11,7 +11,7 @@ use procfs::process::Stat;
 use checkpoint_process::sys::process::compare_memory;
 
 /// Identifies a process across PID reuse and `exec`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ProcessIdentity {
     /// PID in the container's PID namespace.
     pub(super) process: u32,

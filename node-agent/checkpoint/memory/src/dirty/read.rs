@@ -67,10 +67,7 @@ impl<E> PageReadError<E> {
     /// Whether the read failed because the process has exited.
     #[must_use]
     pub fn process_exited(&self) -> bool {
-        match self {
-            Self::Process { cause, .. } => is_process_gone(cause),
-            Self::Sink(_) => false,
-        }
+        matches!(self, Self::Process { cause, .. } if is_process_gone(cause))
     }
 }
 

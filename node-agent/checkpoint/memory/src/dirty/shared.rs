@@ -92,11 +92,8 @@ impl SharedMemory {
                 let is_same =
                     |known: &Segment| !found.fresh && known.pid == found.pid && known.span == mapped.span;
                 let known = before.remove(&mapped.inode).filter(is_same);
-                let segment = known.unwrap_or(Segment {
-                    pid: found.pid,
-                    span: mapped.span,
-                    sums: SparseChecksums::default(),
-                });
+                let sums = known.map(|known| known.sums).unwrap_or_default();
+                let segment = Segment { pid: found.pid, span: mapped.span, sums };
                 if let Ok(true) = segment.is_transferable() {
                     found.mappings.insert(segment.span);
                     self.segments.insert(mapped.inode, segment);

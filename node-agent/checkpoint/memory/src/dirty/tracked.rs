@@ -19,7 +19,7 @@ use checkpoint_process::sys::protect;
 const PROTECT_ATTEMPTS: u32 = 8;
 
 /// The dirty-tracking state of one process.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct TrackedProcess {
     pub(super) identity: ProcessIdentity,
     /// Whether a completed dirty-page scan has already reported this process.
@@ -46,18 +46,7 @@ pub(super) struct TrackedProcess {
 
 impl TrackedProcess {
     pub(super) fn new(identity: ProcessIdentity) -> Self {
-        Self {
-            identity,
-            is_reported: false,
-            protection: None,
-            unregistrable: Ranges::new(),
-            frames: PageFrames::default(),
-            pending_dirty: Ranges::new(),
-            recent: RecentlyDirty::default(),
-            unmarked: Ranges::new(),
-            files: Ranges::new(),
-            sums: PageChecksums::default(),
-        }
+        Self { identity, ..Self::default() }
     }
 
     /// Adds the copy-on-write pages of the process's private file mappings to `found`.

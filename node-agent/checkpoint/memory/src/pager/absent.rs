@@ -134,12 +134,9 @@ impl AbsentPages {
     }
 
     fn in_slots(&self, slots: Span) -> impl Iterator<Item = (u32, Extent)> + '_ {
-        let of = move |(process, lists): (&u32, &'_ ProcessIndex)| {
-            let parts: Vec<Extent> = lists.by_slot.within(slots).collect();
-            let process = *process;
-            parts.into_iter().map(move |part| (process, part))
-        };
-        self.processes.iter().flat_map(of)
+        self.processes
+            .iter()
+            .flat_map(move |(&process, lists)| lists.by_slot.within(slots).map(move |part| (process, part)))
     }
 
     fn to_request(&self, process: u32, part: Extent, urgent: bool) -> PageRequest {

@@ -87,27 +87,15 @@ impl<'a> Fetcher<'a> {
             self.connection = Some(PagerConnection::new(adopt(number)));
         }
         let mut received = Vec::new();
-        while let Some(line) = self.connection.take() {
-            let mut buffer = std::mem::take(&mut self.buffer);
-            let supplied = line.recv_response(&mut buffer);
-            let is_connected = match supplied {
-                Ok(Some(supply)) => {
-                    received.extend(self.store(store, supply)?);
-                    true
-                }
-                Err(ref cause) if cause.kind() == io::ErrorKind::WouldBlock => {
-                    (self.connection, self.buffer) = (Some(line), buffer);
-                    break;
-                }
-                Ok(None) | Err(_) => false,
-            };
-            self.buffer = buffer;
-            if is_connected {
-                self.connection = Some(line);
-            } else {
-                self.disconnect();
+        let mut buffer = std::mem::take(&mut self.buffer);
+        while let Some(connection) = &self.connection {
+            match connection.recv_response(&mut buffer) {
+                Ok(Some(response)) => received.extend(self.store(store, response)?),
+                Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => break,
+                Ok(None) | Err(_) => self.disconnect(),
             }
         }
+        self.buffer = buffer;
         self.flush();
         self.prefetch();
         Ok(received)

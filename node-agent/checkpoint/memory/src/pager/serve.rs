@@ -150,22 +150,17 @@ impl<'a> FaultServer<'a> {
         processes: Vec<OwnedFd>,
     ) -> Self {
         let budget_bytes = memory_budget(spaces.iter().map(|(_, space)| space.missing_bytes()).sum());
-        let client = |(uffd, space)| Client::new(uffd, space, false);
-        let clients = spaces.into_iter().map(client).collect();
-        let buffer = vec![0; usize::try_from(CHUNK_BYTES.max(FAULT_WINDOW_BYTES)).unwrap_or_default()];
-        let fetched = Vec::new();
-        let stats = PagerStats::default();
         Self {
             store,
             fetcher,
-            clients,
+            clients: spaces.into_iter().map(|(uffd, space)| Client::new(uffd, space, false)).collect(),
             processes,
-            fetched,
+            fetched: Vec::new(),
             needs_retry: false,
             prune_threshold: PRUNE_THRESHOLD_MIN,
             budget_bytes,
-            buffer,
-            stats,
+            buffer: vec![0; usize::try_from(CHUNK_BYTES.max(FAULT_WINDOW_BYTES)).unwrap_or_default()],
+            stats: PagerStats::default(),
             out_of_memory_since: None,
         }
     }

@@ -1,7 +1,7 @@
 //! Forks child processes that don't exec.
 
 use std::io;
-use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use dray_linux::fork::exit_now;
@@ -41,15 +41,9 @@ fn close_others(mut keep: [RawFd; 3]) {
     }
 }
 
-/// Transfers ownership of a descriptor to the process that shares our descriptor table. That process must
-/// [`adopt`] the returned number.
-pub fn hand_over(fd: OwnedFd) -> RawFd {
-    fd.into_raw_fd()
-}
-
-/// Takes ownership of a descriptor that the process sharing our descriptor table released with [`hand_over`].
+/// Takes ownership of a descriptor that the process sharing our descriptor table has given up.
 pub fn adopt(number: RawFd) -> OwnedFd {
-    // SAFETY: the number comes from `hand_over` in a process that shares this table and has given up ownership.
+    // SAFETY: the number comes from `into_raw_fd` in a process that shares this table and has given up ownership.
     // Each number is sent once, to a single adopter.
     unsafe { OwnedFd::from_raw_fd(number) }
 }

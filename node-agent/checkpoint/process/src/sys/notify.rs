@@ -1,5 +1,6 @@
 //! Handles another process's system calls through seccomp user notifications (seccomp_unotify(2)).
 
+use nix::errno::Errno;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -44,16 +45,9 @@ pub fn receive(listener: BorrowedFd<'_>) -> io::Result<InterceptedSyscall> {
     // SAFETY: the struct contains only integers, so all zeros is valid. The kernel requires it to be zeroed.
     let mut found: libc::seccomp_notif = unsafe { std::mem::zeroed() };
     // SAFETY: `found` is what this request writes to, and outlives the call.
-    let done = unsafe { libc::ioctl(listener.as_raw_fd(), RECEIVE, &raw mut found) };
-    if done != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(InterceptedSyscall {
-        id: found.id,
-        pid: found.pid.cast_signed(),
-        number: found.data.nr,
-        arguments: found.data.args,
-    })
+    Errno::result(unsafe { libc::ioctl(listener.as_raw_fd(), RECEIVE, &raw mut found) })?;
+    let libc::seccomp_notif { id, pid, data, .. } = found;
+    Ok(InterceptedSyscall { id, pid: pid.cast_signed(), number: data.nr, arguments: data.args })
 }
 
 /// Returns whether the system call that seccomp intercepted is still waiting for a response. If it isn't,

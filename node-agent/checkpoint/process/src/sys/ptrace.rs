@@ -1,5 +1,6 @@
 //! Per-thread ptrace(2) requests for x86-64. All requests must come from the thread that seized the tracee.
 
+use nix::errno::Errno;
 use std::io;
 use std::ptr;
 
@@ -76,7 +77,7 @@ pub fn detach(tid: i32) -> io::Result<()> {
 pub fn registers(tid: i32) -> io::Result<Registers> {
     // SAFETY: the struct contains only integers, so all zeros is valid.
     let mut registers: Registers = unsafe { std::mem::zeroed() };
-    request(libc::PTRACE_GETREGS, tid, 0, ptr::from_mut(&mut registers).expose_provenance())?;
+    request(libc::PTRACE_GETREGS, tid, 0, address_of(&mut registers))?;
     Ok(registers)
 }
 
@@ -87,12 +88,7 @@ pub(crate) fn is_in_native_call(tid: i32) -> io::Result<bool> {
     // The architecture is the second word of `struct ptrace_syscall_info`. The kernel writes no more than the
     // given size.
     let mut words = [0_u32; 2];
-    request(
-        libc::PTRACE_GET_SYSCALL_INFO,
-        tid,
-        size_of_val(&words),
-        ptr::from_mut(&mut words).expose_provenance(),
-    )?;
+    request(libc::PTRACE_GET_SYSCALL_INFO, tid, size_of_val(&words), address_of(&mut words))?;
     Ok(words[1] == AUDIT_ARCH_X86_64)
 }
 
@@ -105,12 +101,7 @@ pub fn set_registers(tid: i32, registers: &Registers) -> io::Result<()> {
 /// the mask that will be restored afterwards.
 pub fn signal_mask(tid: i32) -> io::Result<SignalMask> {
     let mut mask: SignalMask = 0;
-    request(
-        libc::PTRACE_GETSIGMASK,
-        tid,
-        size_of::<SignalMask>(),
-        ptr::from_mut(&mut mask).expose_provenance(),
-    )?;
+    request(libc::PTRACE_GETSIGMASK, tid, size_of::<SignalMask>(), address_of(&mut mask))?;
     Ok(mask)
 }
 
@@ -124,24 +115,14 @@ pub(crate) fn rseq(tid: i32) -> io::Result<Option<u64>> {
     // SAFETY: the struct contains only integers, so all zeros is valid.
     let mut found: libc::ptrace_rseq_configuration = unsafe { std::mem::zeroed() };
     let size = size_of::<libc::ptrace_rseq_configuration>();
-    request(libc::PTRACE_GET_RSEQ_CONFIGURATION, tid, size, ptr::from_mut(&mut found).expose_provenance())?;
+    request(libc::PTRACE_GET_RSEQ_CONFIGURATION, tid, size, address_of(&mut found))?;
     Ok((found.rseq_abi_pointer != 0).then_some(found.rseq_abi_pointer))
 }
 
 /// Returns the stop reason if the tracee has stopped, without blocking. Never reaps a process, not even our
 /// own child.
 pub(crate) fn poll_stop(tid: i32) -> io::Result<Option<StopReason>> {
-    let id = libc::id_t::try_from(tid).map_err(io::Error::other)?;
-    // SAFETY: the struct contains only integers, so all zeros is valid. It means "no event" until the kernel
-    // fills it in.
-    let mut found: libc::siginfo_t = unsafe { std::mem::zeroed() };
-    // SAFETY: `found` outlives the call and is what waitid(2) writes to.
-    let done = unsafe {
-        libc::waitid(libc::P_PID, id, &raw mut found, libc::WSTOPPED | libc::WNOHANG | libc::__WALL)
-    };
-    if done != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    let found = wait(tid, libc::WSTOPPED | libc::WNOHANG)?;
     // SAFETY: `found` was filled in by waitid or is still zero, so the union holds the fields of a child
     // state change.
     let (pid, status) = unsafe { (found.si_pid(), found.si_status()) };
@@ -150,14 +131,7 @@ pub(crate) fn poll_stop(tid: i32) -> io::Result<Option<StopReason>> {
 
 /// Waits for the tracee to stop. Fails if the tracee exits instead, and leaves it unreaped.
 pub fn await_stop(tid: i32) -> io::Result<StopReason> {
-    let id = libc::id_t::try_from(tid).map_err(io::Error::other)?;
-    // SAFETY: the struct contains only integers, so all zeros is valid.
-    let mut found: libc::siginfo_t = unsafe { std::mem::zeroed() };
-    let flags = libc::WSTOPPED | libc::WEXITED | libc::WNOWAIT | libc::__WALL;
-    // SAFETY: `found` outlives the call and is what waitid(2) writes to.
-    if unsafe { libc::waitid(libc::P_PID, id, &raw mut found, flags) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    wait(tid, libc::WSTOPPED | libc::WEXITED | libc::WNOWAIT)?;
     poll_stop(tid)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
 }
 
@@ -173,6 +147,20 @@ pub fn await_any() -> io::Result<(i32, StopReason)> {
             _ended => {}
         }
     }
+}
+
+fn wait(tid: i32, flags: i32) -> io::Result<libc::siginfo_t> {
+    let id = libc::id_t::try_from(tid).map_err(io::Error::other)?;
+    // SAFETY: the struct contains only integers, so all zeros is valid. It means "no event" until the kernel
+    // fills it in.
+    let mut found: libc::siginfo_t = unsafe { std::mem::zeroed() };
+    // SAFETY: `found` outlives the call and is what waitid(2) writes to.
+    Errno::result(unsafe { libc::waitid(libc::P_PID, id, &raw mut found, flags | libc::__WALL) })?;
+    Ok(found)
+}
+
+fn address_of<T>(value: &mut T) -> usize {
+    ptr::from_mut(value).expose_provenance()
 }
 
 fn decode_status(status: i32) -> StopReason {

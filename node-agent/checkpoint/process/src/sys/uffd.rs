@@ -9,15 +9,15 @@ use crate::ranges::{PAGE_BYTES, Span};
 /// address space.
 pub const NEW: u64 = 0xaa00;
 
-const HANDSHAKE: libc::c_ulong = 0xc018_aa3f;
-const REGISTER: libc::c_ulong = 0xc020_aa00;
+pub(super) const HANDSHAKE: libc::c_ulong = 0xc018_aa3f;
+pub(super) const REGISTER: libc::c_ulong = 0xc020_aa00;
 const WAKE: libc::c_ulong = 0x8010_aa02;
 const COPY: libc::c_ulong = 0xc028_aa03;
 const ZERO: libc::c_ulong = 0xc020_aa04;
-const WRITE_PROTECT: libc::c_ulong = 0xc018_aa06;
+pub(super) const WRITE_PROTECT: libc::c_ulong = 0xc018_aa06;
 
 /// The userfaultfd API version (`UFFD_API`).
-const API: u64 = 0xaa;
+pub(super) const API: u64 = 0xaa;
 
 /// The userfaultfd features to enable: `UFFD_FEATURE_EVENT_{FORK,REMAP,REMOVE,UNMAP}`.
 const EVENTS: u64 = 1 << 1 | 1 << 2 | 1 << 3 | 1 << 6;
@@ -69,40 +69,40 @@ impl Uffd {
     /// The descriptor must be nonblocking.
     pub fn new(fd: OwnedFd) -> io::Result<Self> {
         let uffd = Self(fd);
-        uffd.request(HANDSHAKE, &mut [API, EVENTS, 0])?;
+        request(&uffd, HANDSHAKE, &mut [API, EVENTS, 0])?;
         Ok(uffd)
     }
 
     /// Registers `span` for missing-page faults.
     pub fn register(&self, span: Span) -> io::Result<()> {
-        Ok(self.request(REGISTER, &mut [span.start, span.bytes(), MISSING, 0])?)
+        Ok(request(self, REGISTER, &mut [span.start, span.bytes(), MISSING, 0])?)
     }
 
     /// Fills missing pages starting at `address` and wakes the threads waiting for them.
     pub fn copy(&self, address: u64, pages: &[u8]) -> Result<(), FillError> {
         let source = pages.as_ptr().expose_provenance() as u64;
         let mut argument = [address, source, pages.len() as u64, 0, 0];
-        let done = self.request(COPY, &mut argument);
+        let done = request(self, COPY, &mut argument);
         done.map_err(|cause| FillError { done: bytes_filled(argument[4]), cause })
     }
 
     /// Fills a missing page with zeros, and wakes the threads that wait for it.
     pub fn zero(&self, address: u64) -> Result<(), FillError> {
         let mut argument = [address, PAGE_BYTES, 0, 0];
-        let done = self.request(ZERO, &mut argument);
+        let done = request(self, ZERO, &mut argument);
         done.map_err(|cause| FillError { done: bytes_filled(argument[3]), cause })
     }
 
     /// Wakes the threads waiting for a page in `span`, so that they retry the access.
     pub fn wake(&self, span: Span) -> io::Result<()> {
-        Ok(self.request(WAKE, &mut [span.start, span.bytes()])?)
+        Ok(request(self, WAKE, &mut [span.start, span.bytes()])?)
     }
 
     /// Returns whether no process uses the address space any more. Probes by removing a nonexistent write
     /// protection, which has no side effects.
     pub fn has_exited(&self) -> bool {
         const ANYWHERE: u64 = 1 << 20;
-        self.request(WRITE_PROTECT, &mut [ANYWHERE, PAGE_BYTES, 0]) == Err(rustix::io::Errno::SRCH)
+        request(self, WRITE_PROTECT, &mut [ANYWHERE, PAGE_BYTES, 0]) == Err(rustix::io::Errno::SRCH)
     }
 
     /// Reads the pending userfaultfd events. Fails if no descriptor can be allocated for a forked child's
@@ -118,23 +118,15 @@ impl Uffd {
             Err(errno) => Err(errno.into()),
         }
     }
-
-    fn request<const WORDS: usize>(
-        &self,
-        request: libc::c_ulong,
-        argument: &mut [u64; WORDS],
-    ) -> Result<(), rustix::io::Errno> {
-        // SAFETY: each ioctl above takes a struct of as many 64-bit words as its caller passes, and
-        // `argument` outlives the call. COPY also reads our pages, which its caller has borrowed. Only
-        // another process's memory is modified.
-        let done = unsafe { libc::ioctl(self.0.as_raw_fd(), request, argument.as_mut_ptr()) };
-        if done == 0 { Ok(()) } else { Err(last_errno()) }
-    }
 }
 
-fn last_errno() -> rustix::io::Errno {
-    let code = io::Error::last_os_error().raw_os_error();
-    code.map_or(rustix::io::Errno::IO, rustix::io::Errno::from_raw_os_error)
+/// Runs a userfaultfd ioctl.
+pub(super) fn request(uffd: impl AsFd, what: libc::c_ulong, argument: &mut [u64]) -> rustix::io::Result<()> {
+    // SAFETY: each ioctl above takes a struct of as many 64-bit words as its caller passes, and `argument`
+    // outlives the call. COPY also reads our pages, which its caller has borrowed. Only another process's
+    // memory is modified.
+    let done = unsafe { libc::ioctl(uffd.as_fd().as_raw_fd(), what, argument.as_mut_ptr()) };
+    if done == 0 { Ok(()) } else { Err(rustix::io::Errno::from_raw_os_error(nix::errno::Errno::last_raw())) }
 }
 
 /// Converts the result field of `UFFDIO_COPY` or `UFFDIO_ZEROPAGE` to a byte count. A negative result is an

@@ -8,8 +8,8 @@ use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, open, openat2, readl
 
 use crate::proc::ProcDir;
 use crate::verify::container::Container;
-use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
-use crate::verify::{Row, ipc};
+use crate::verify::ipc;
+use crate::verify::snapshot::{Snapshot, join_values};
 
 /// The mount options that restrict an application.
 const MOUNT_FLAGS: [&str; 5] = ["ro", "rw", "nosuid", "nodev", "noexec"];
@@ -31,12 +31,7 @@ pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
     }
     ipc::enter(container.init)?;
     let host = nix::unistd::gethostname()?;
-    seen.record(
-        Row::Namespaces,
-        FactSubject::Container,
-        "the host name",
-        host.as_encoded_bytes().escape_ascii(),
-    );
+    seen.record_namespace("the host name", host.as_encoded_bytes().escape_ascii());
     ipc::record(&mut seen)?;
     Ok(seen)
 }
@@ -44,12 +39,8 @@ pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
 fn record_mounts(mountinfo: &str, into: &mut Snapshot) {
     for MountEntry { point, options, .. } in mounts(mountinfo) {
         let flags = join_values(options.split(',').filter(|option| MOUNT_FLAGS.contains(option)));
-        into.record(
-            Row::Namespaces,
-            FactSubject::Container,
-            format_args!("the mount at {}", point.as_os_str().as_encoded_bytes().escape_ascii()),
-            flags,
-        );
+        let point = point.as_os_str().as_encoded_bytes().escape_ascii();
+        into.record_namespace(format_args!("the mount at {point}"), flags);
     }
 }
 
@@ -72,7 +63,7 @@ fn record_files(path: &str, dir: &OwnedFd, into: &mut Snapshot) -> io::Result<()
             _ => "there".to_owned(),
         };
         let name = entry.file_name().to_bytes().escape_ascii();
-        into.record(Row::Namespaces, FactSubject::Container, format_args!("{path}/{name}"), what);
+        into.record_namespace(format_args!("{path}/{name}"), what);
     }
     Ok(())
 }
