@@ -147,13 +147,15 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
     vmas::prepare();
     escaped::prepare();
     let mut run = DumpRun::new(spec, hooks);
-    let mut place = CriuEnvironment {
+    let mut environment = CriuEnvironment {
         network: Some(format!("/proc/{}/ns/net", spec.init).into()),
         ..CriuEnvironment::default()
     };
     let links = spec.logs.join("namespaces");
-    place.expose_namespaces(spec.init, &links).path_context("link the container's namespaces in", &links)?;
-    let mut session: CriuSession = criu.start(place).map_err(failed)?;
+    environment
+        .expose_namespaces(spec.init, &links)
+        .path_context("link the container's namespaces in", &links)?;
+    let mut session: CriuSession = criu.start(environment).map_err(failed)?;
     let _breakpoints = FastBreakpoints::enable();
     let criu = session.pid().cast_signed();
     let watched = watches::paths(spec.init, &spec.freezer);
@@ -226,7 +228,7 @@ struct DumpRun<'a> {
     excluded: ExcludedMemory,
     exec_lock: Option<Flock<File>>,
     locks: Option<LockScan>,
-    seizing: Option<EarlyInspection>,
+    early_inspection: Option<EarlyInspection>,
     snapshot: Option<PendingSnapshot>,
     loopback: Option<LoopbackBlock>,
     exclusion_started: Option<Arc<AtomicBool>>,
@@ -244,7 +246,7 @@ impl<'a> DumpRun<'a> {
             excluded: ExcludedMemory::new(),
             exec_lock: None,
             locks: None,
-            seizing: None,
+            early_inspection: None,
             snapshot: None,
             loopback: None,
             exclusion_started: None,
@@ -273,7 +275,7 @@ impl<'a> DumpRun<'a> {
             exec_lock.map_err(|_| HookRefusal::because("an exec command is starting in the container"))?,
         );
         escaped::check(&self.spec.freezer)?;
-        self.seizing = Some(EarlyInspection::start(self.spec.init, self.spec.freezer.clone()));
+        self.early_inspection = Some(EarlyInspection::start(self.spec.init, self.spec.freezer.clone()));
         self.loopback =
             self.spec.shares.is_none().then(|| LoopbackBlock::new(self.spec.init, "dump")).transpose()?;
         self.locks = Some(LockScan::start(self.spec.freezer.clone()));
@@ -285,7 +287,7 @@ impl<'a> DumpRun<'a> {
     /// seized all threads but not yet modified them.
     fn start_snapshot(&mut self) -> HookResult {
         let started = Instant::now();
-        let capture = self.seizing.take().map(|seizing| seizing.finish(self.spec));
+        let capture = self.early_inspection.take().map(|early_inspection| early_inspection.finish(self.spec));
         self.snapshot = capture.transpose().map_err(|error| refusal(&error))?;
         self.phases.snapshot += started.elapsed();
         Ok(())
@@ -308,9 +310,10 @@ impl<'a> DumpRun<'a> {
         if self.excluded.is_empty() {
             return Ok(());
         }
-        let carried = mem::take(&mut self.excluded);
-        self.exclusion_started =
-            Some(exclude::exclude_memory(criu, &self.spec.images, carried).map_err(|error| refusal(&error))?);
+        let excluded = mem::take(&mut self.excluded);
+        self.exclusion_started = Some(
+            exclude::exclude_memory(criu, &self.spec.images, excluded).map_err(|error| refusal(&error))?,
+        );
         Ok(())
     }
 
@@ -321,7 +324,7 @@ impl<'a> DumpRun<'a> {
         self.loopback.iter_mut().for_each(LoopbackBlock::unblock);
         self.phases.dump = self.lap();
         self.phases.memory_excluded =
-            self.exclusion_started.as_ref().is_some_and(|begun| begun.load(Ordering::Relaxed));
+            self.exclusion_started.as_ref().is_some_and(|started| started.load(Ordering::Relaxed));
         self.spec.freezer.freeze(FREEZE_TIMEOUT).map_err(|error| refusal(&error))?;
         if self.spec.shares.is_none() {
             mark_own_network_namespace(&self.spec.images).map_err(|error| refusal(&error))?;

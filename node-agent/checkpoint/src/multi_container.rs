@@ -58,7 +58,7 @@ fn dump_main(
     let loopback = Cell::new(None);
     let mut frozen = || {
         followers.iter().try_for_each(|follower| vfork::freeze(&follower.spec.freezer))?;
-        let carried = (hooks.frozen)()?;
+        let excluded = (hooks.frozen)()?;
         if !followers.is_empty() {
             // Block loopback for the whole task, because the other dumps may start before and finish after
             // the main container's.
@@ -66,20 +66,20 @@ fn dump_main(
         }
         followers
             .iter()
-            .try_for_each(|follower| follower.proceed.send(carried.clone()).map_err(|_| sibling_failed()))?;
-        Ok(carried)
+            .try_for_each(|follower| follower.proceed.send(excluded.clone()).map_err(|_| sibling_failed()))?;
+        Ok(excluded)
     };
     let mut held = |phases: &DumpPhases| {
         let started = std::time::Instant::now();
-        let fate = await_all().map_or(PostDumpAction::Keep, |()| {
+        let action = await_all().map_or(PostDumpAction::Keep, |()| {
             loopback.set(None);
             (hooks.held)(&DumpPhases { dump: phases.dump + started.elapsed(), ..*phases })
         });
         for follower in followers {
             // Sending fails if that container's dump has already failed, in which case it needs no decision.
-            let _failed = follower.action.send(fate);
+            let _failed = follower.action.send(action);
         }
-        fate
+        action
     };
     dump(criu, main, DumpHooks { ready: &mut ready, frozen: &mut frozen, held: &mut held })
 }
@@ -100,12 +100,12 @@ impl<'a> SecondaryDump<'a> {
         criu: &'a Criu,
         spec: &'a DumpSpec,
     ) -> (Self, ScopedJoinHandle<'a, Result<DumpOutcome, DumpError>>) {
-        let ((reach, reached), (proceed, may_go), (action, decided)) = (channel(), channel(), channel());
+        let ((reach, reached), (proceed, may_proceed), (action, decided)) = (channel(), channel(), channel());
         let thread = scope.spawn(move || {
-            let carried = Cell::new(ExcludedMemory::new());
+            let excluded = Cell::new(ExcludedMemory::new());
             let mut ready = || {
                 reach.send(()).map_err(|_| sibling_failed())?;
-                may_go.recv().map(|memory| carried.set(memory)).map_err(|_| sibling_failed())
+                may_proceed.recv().map(|memory| excluded.set(memory)).map_err(|_| sibling_failed())
             };
             let mut held = |_: &DumpPhases| {
                 reach.send(()).ok().and_then(|()| decided.recv().ok()).unwrap_or(PostDumpAction::Keep)
@@ -113,7 +113,7 @@ impl<'a> SecondaryDump<'a> {
             dump(
                 criu,
                 spec,
-                DumpHooks { ready: &mut ready, frozen: &mut || Ok(carried.take()), held: &mut held },
+                DumpHooks { ready: &mut ready, frozen: &mut || Ok(excluded.take()), held: &mut held },
             )
         });
         (Self { spec, reached, proceed, action }, thread)

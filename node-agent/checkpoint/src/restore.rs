@@ -143,10 +143,11 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<Pr
         pid_namespace = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
         inherit.push(own.into());
     }
-    let place = CriuEnvironment { cgroups: spec.cgroups.clone(), inherit, ..CriuEnvironment::default() };
-    let shown = jail::container_binds(&spec.root, spec.mounts.iter().map(|mount| mount.source.as_path()));
+    let environment =
+        CriuEnvironment { cgroups: spec.cgroups.clone(), inherit, ..CriuEnvironment::default() };
+    let binds = jail::container_binds(&spec.root, spec.mounts.iter().map(|mount| mount.source.as_path()));
     let session = criu
-        .start_jailed(place, &shown)
+        .start_jailed(environment, &binds)
         .map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
     Ok(PreparedRestore {
         spec,
@@ -228,8 +229,8 @@ impl PreparedRestore {
 /// Fails if init has exited or does not stop for syscall injection.
 pub fn set_parent_death_signal(init: i32) -> Result<(), InjectError> {
     let signal = [libc::PR_SET_PDEATHSIG, libc::SIGKILL].map(|number| u64::from(number.unsigned_abs()));
-    inject_syscalls(init, |visit| {
-        visit.syscall(libc::SYS_prctl, [signal[0], signal[1], 0, 0, 0, 0]).map(drop)
+    inject_syscalls(init, |session| {
+        session.syscall(libc::SYS_prctl, [signal[0], signal[1], 0, 0, 0, 0]).map(drop)
     })
 }
 

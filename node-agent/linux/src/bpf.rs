@@ -53,13 +53,14 @@ pub struct Map {
 }
 
 impl Map {
-    pub fn new(kind: Kind, key_bytes: usize, value_bytes: usize, most: u32) -> io::Result<Map> {
+    pub fn new(kind: Kind, key_bytes: usize, value_bytes: usize, max_entries: u32) -> io::Result<Map> {
         // BPF_MAP_TYPE_HASH with BPF_F_NO_PREALLOC, BPF_MAP_TYPE_LRU_HASH.
         let (kind, flags) = match kind {
             Kind::Hash => (1, 1),
             Kind::LruHash => (9, 0),
         };
-        let attributes = [kind | (key_bytes as u64) << 32, value_bytes as u64 | u64::from(most) << 32, flags];
+        let attributes =
+            [kind | (key_bytes as u64) << 32, value_bytes as u64 | u64::from(max_entries) << 32, flags];
         let fd = bpf_syscall_fd(MAP_CREATE, &attributes)?;
         Ok(Map { fd, key_bytes, value_bytes })
     }
@@ -215,7 +216,7 @@ fn bpf_syscall_fd(command: libc::c_int, attributes: &[u64]) -> io::Result<OwnedF
 fn bpf_syscall(command: libc::c_int, attributes: &[u64]) -> io::Result<i32> {
     // SAFETY: the size passed is that of `attributes`. The memory it points to is only read, and outlives the
     // call.
-    let answer =
+    let result =
         unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes)) };
-    i32::try_from(nix::errno::Errno::result(answer)?).map_err(io::Error::other)
+    i32::try_from(nix::errno::Errno::result(result)?).map_err(io::Error::other)
 }

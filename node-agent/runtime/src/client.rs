@@ -138,8 +138,8 @@ impl Runtime {
     /// Prepares to restore a container: creates the cgroup and mounts and starts a waiting CRIU, but no
     /// container process. The caller then provides the CRIU images, the overlayfs upper directory and the
     /// tmpfs contents ([`ShimState::externals`]), and calls [`Container::restore`].
-    pub fn prepare_restore(&self, bundle: &Bundle, order: &RestoreParams) -> Result<Container, CreateError> {
-        self.launch(bundle, &ShimRequest::Prepare(order.clone()))
+    pub fn prepare_restore(&self, bundle: &Bundle, params: &RestoreParams) -> Result<Container, CreateError> {
+        self.launch(bundle, &ShimRequest::Prepare(params.clone()))
     }
 
     /// Reconnects to an existing container, which a previous agent process may have created.

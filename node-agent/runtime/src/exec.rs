@@ -148,9 +148,9 @@ impl Exec {
         if !wait_readable(&self.control, EXEC_START_TIMEOUT).context("read the exec helper's reply")? {
             return Err(OsError::new("start the command", io::ErrorKind::TimedOut).into());
         }
-        let (notice, fds) =
+        let (event, fds) =
             self.control.receive_with::<HelperEvent>().context("read the exec helper's reply")?;
-        match (notice, ours, fds.into_iter().next()) {
+        match (event, ours, fds.into_iter().next()) {
             (Some(HelperEvent::Started), Some(pipes), _) => Ok(pipes),
             (Some(HelperEvent::Started), None, Some(master)) => Ok(ExecStdio::Terminal { master }),
             (Some(HelperEvent::Failed { refusal }), ..) => Err(refusal.into()),

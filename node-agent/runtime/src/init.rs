@@ -76,27 +76,27 @@ pub(crate) struct Init<'a> {
 
 impl Init<'_> {
     /// Joins the cgroup through `entry` and execs the container's command. Exits on failure.
-    pub(crate) fn run(self, entry: CgroupJoiner) -> ! {
-        let Err(refusal) = self.execute(entry);
+    pub(crate) fn run(self, joiner: CgroupJoiner) -> ! {
+        let Err(refusal) = self.execute(joiner);
         let code = refusal.exit_code();
         // Ignore send errors: the shim may have exited.
         let _sent = self.channel.send(&InitReport::Failed { refusal });
         exit_now(code)
     }
 
-    fn execute(&self, entry: CgroupJoiner) -> Result<Infallible, Refusal> {
-        let program = self.prepare(entry)?;
+    fn execute(&self, joiner: CgroupJoiner) -> Result<Infallible, Refusal> {
+        let program = self.prepare(joiner)?;
         self.wait_for_start()?;
         Ok(program.map_or_else(|| self.resolve_program(), Ok)?.execute()?)
     }
 
     /// Sets up the container and resolves its command. Returns `None` for the main container of a
     /// multi-container task, whose command is resolved at start because an init container may provide it.
-    fn prepare(&self, entry: CgroupJoiner) -> Result<Option<ResolvedCommand>, Refusal> {
+    fn prepare(&self, joiner: CgroupJoiner) -> Result<Option<ResolvedCommand>, Refusal> {
         become_session_leader().context("start a session")?;
         // Join the cgroup first, so that setup is charged to the container and the cgroup namespace is rooted
         // there.
-        entry.join()?;
+        joiner.join()?;
         let mut needed = vec![self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()];
         needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
         close_all_but(&needed).context("close inherited file descriptors")?;
@@ -139,10 +139,10 @@ impl Init<'_> {
     }
 
     fn receive_rootfs(&self) -> Result<Rootfs, Refusal> {
-        let (cue, fds) =
+        let (command, fds) =
             self.channel.receive_with::<InitCommand>().context("read from the container's shim")?;
         let mut fds = fds.into_iter();
-        match (cue, fds.next(), fds.next()) {
+        match (command, fds.next(), fds.next()) {
             (Some(InitCommand::Assemble { steps }), Some(root), Some(empty)) => {
                 Ok(Rootfs { root, empty, submounts: MountSteps { steps, mounts: fds.collect() } })
             }

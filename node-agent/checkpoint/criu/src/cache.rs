@@ -65,25 +65,25 @@ impl KernelCache {
         if !is_tmpfs(Path::new(FALLBACK_DIR)) {
             return Ok(Self::Native);
         }
-        let kept = fallback_path(program);
-        if !trusted_cache_exists(&kept).path_context("check", &kept)? {
+        let cache = fallback_path(program);
+        if !trusted_cache_exists(&cache).path_context("check", &cache)? {
             let tmpfs = || c"tmpfs".to_owned();
             let private_run = ChildMount { source: tmpfs(), target: c"/run".to_owned(), kind: Some(tmpfs()) };
             let found = probe(program, Some(private_run))?;
-            write_atomically(&kept, &found).path_context("write", &kept)?;
+            write_atomically(&cache, &found).path_context("write", &cache)?;
         }
         // The bind mount needs an existing target. The file stays empty: any other CRIU treats it as an
         // outdated cache and removes it.
-        let covered = OpenOptions::new().append(true).create(true).mode(0o600).open(KDAT_PATH);
-        covered.path_context("create", KDAT_PATH)?;
-        Ok(Self::BindMounted(kept))
+        let mount_point = OpenOptions::new().append(true).create(true).mode(0o600).open(KDAT_PATH);
+        mount_point.path_context("create", KDAT_PATH)?;
+        Ok(Self::BindMounted(cache))
     }
 
     /// Exposes the kernel feature cache file, if it exists, read-only inside CRIU's jail (sandbox).
     pub(super) fn bind_into(&self, jail: &mut Jail) -> io::Result<()> {
         let file = match self {
             Self::Native => Path::new(KDAT_PATH),
-            Self::BindMounted(kept) => kept,
+            Self::BindMounted(cache) => cache,
         };
         if file.exists() { jail.bind(file, Path::new(KDAT_PATH), BindMode::ReadOnly) } else { Ok(()) }
     }
@@ -92,8 +92,8 @@ impl KernelCache {
     pub(super) fn mount(&self) -> Option<ChildMount> {
         match self {
             Self::Native => None,
-            Self::BindMounted(kept) => {
-                let source = CString::new(kept.as_os_str().as_encoded_bytes()).ok()?;
+            Self::BindMounted(cache) => {
+                let source = CString::new(cache.as_os_str().as_encoded_bytes()).ok()?;
                 Some(ChildMount { source, target: CString::new(KDAT_PATH).ok()?, kind: None })
             }
         }
@@ -133,10 +133,10 @@ fn trusted_cache_exists(path: &Path) -> io::Result<bool> {
 
 /// Writes a temporary file and renames it to `path`, so readers never see partial contents.
 fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
-    let beside = path.with_extension(format!("{}.new", std::process::id()));
-    let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+    let temporary = path.with_extension(format!("{}.new", std::process::id()));
+    let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(content)?;
-    fs::rename(&beside, path)
+    fs::rename(&temporary, path)
 }
 
 fn is_tmpfs(dir: &Path) -> bool {

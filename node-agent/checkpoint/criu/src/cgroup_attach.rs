@@ -48,7 +48,7 @@ impl FastCgroupAttach {
             }
         };
         // Failing to spawn the thread only makes cgroup attaches slower.
-        let thread = thread::Builder::new().name("moves".to_owned()).spawn(reattach).ok();
+        let thread = thread::Builder::new().name("cgroup-attach".to_owned()).spawn(reattach).ok();
         Self { stop: Some(stop), ready, thread }
     }
 

@@ -42,19 +42,18 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
     if paths.len() < 2 {
         return Ok(());
     }
-    let strange =
+    let malformed =
         |path: &Path| ImagePatchError::Malformed { path: path.to_owned(), reason: "malformed mapping" };
     let read = |path: &Path| read_bounded(path).path_context("read CRIU image", path);
     let mut offsets = Offsets::new();
     for path in &paths {
-        collect(&read(path)?, &mut offsets).map_err(|_| strange(path))?;
+        collect(&read(path)?, &mut offsets).map_err(|_| malformed(path))?;
     }
     let conflicts = offsets.into_iter().filter(|(_, all)| all.len() > 1);
-    let ranks: Ranks = conflicts
-        .flat_map(|(place, all)| all.into_iter().map(move |offset| (place, offset)).zip(0..))
-        .collect();
+    let ranks: Ranks =
+        conflicts.flat_map(|(key, all)| all.into_iter().map(move |offset| (key, offset)).zip(0..)).collect();
     for path in paths.iter().filter(|_| !ranks.is_empty()) {
-        let image = with_distinct_file_ids(&read(path)?, &ranks).map_err(|_| strange(path))?;
+        let image = with_distinct_file_ids(&read(path)?, &ranks).map_err(|_| malformed(path))?;
         fs::write(path, image).path_context("write CRIU image", path)?;
     }
     Ok(())
@@ -71,8 +70,8 @@ fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
 
 fn collect(image: &[u8], offsets: &mut Offsets) -> Result<(), MalformedMessage> {
     for mapping in entry(image)?.messages(MAPPINGS) {
-        if let Some((place, offset)) = private_file_mapping(&mapping?)? {
-            offsets.entry(place).or_default().insert(offset);
+        if let Some((key, offset)) = private_file_mapping(&mapping?)? {
+            offsets.entry(key).or_default().insert(offset);
         }
     }
     Ok(())
@@ -82,8 +81,8 @@ fn with_distinct_file_ids(image: &[u8], ranks: &Ranks) -> Result<Vec<u8>, Malfor
     let (mut memory, mut mappings) = (entry(image)?, Vec::new());
     for mapping in memory.messages(MAPPINGS) {
         let mut mapping = mapping?;
-        if let Some((place @ [_, _, file], offset)) = private_file_mapping(&mapping)?
-            && let Some(rank) = ranks.get(&(place, offset))
+        if let Some((key @ [_, _, file], offset)) = private_file_mapping(&mapping)?
+            && let Some(rank) = ranks.get(&(key, offset))
         {
             mapping.set_long(FILE_ID, rank << 32 | file);
         }

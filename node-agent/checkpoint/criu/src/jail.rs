@@ -77,8 +77,8 @@ impl Jail {
         // CRIU assembles the container's mount tree under `/tmp`.
         let mut jail = Self { mount_points: [(c"/tmp".to_owned(), true)].into(), binds: BTreeMap::new() };
         let real = program.canonicalize()?;
-        let homes = [program, &real].into_iter().filter_map(Path::parent);
-        for path in EXECUTABLE_PATHS.iter().map(Path::new).chain(homes).filter(|path| path.exists()) {
+        let program_dirs = [program, &real].into_iter().filter_map(Path::parent);
+        for path in EXECUTABLE_PATHS.iter().map(Path::new).chain(program_dirs).filter(|path| path.exists()) {
             jail.bind(path, path, BindMode::ReadOnly)?;
         }
         KERNEL_PATHS
@@ -92,8 +92,8 @@ impl Jail {
     pub(crate) fn bind(&mut self, source: &Path, at: &Path, mode: BindMode) -> io::Result<()> {
         let text = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
         let at: PathBuf = Path::new("/").join(at).components().collect();
-        for place in at.ancestors().filter(|place| place.parent().is_some()) {
-            self.mount_points.insert((text(place)?, place != at || source.is_dir()));
+        for point in at.ancestors().filter(|point| point.parent().is_some()) {
+            self.mount_points.insert((text(point)?, point != at || source.is_dir()));
         }
         let source = [OLD_ROOT.to_bytes(), source.canonicalize()?.as_os_str().as_encoded_bytes()].concat();
         self.binds.insert(text(&at)?, (CString::new(source)?, mode));
@@ -111,9 +111,9 @@ impl Jail {
         mkdir(OLD_ROOT, Mode::RWXU)?;
         pivot_root(c".", OLD_ROOT)?;
         self.create_mount_points()?;
-        for (at, (source, shown)) in &self.binds {
+        for (at, (source, mode)) in &self.binds {
             let (source, at) = (source.as_c_str(), at.as_c_str());
-            match shown {
+            match mode {
                 BindMode::ReadOnly => {
                     mount_bind(source, at)?;
                     mount_remount(at, MountFlags::BIND | MountFlags::RDONLY | inert, c"")?;
@@ -130,11 +130,11 @@ impl Jail {
     /// a host directory.
     fn create_mount_points(&self) -> io::Result<()> {
         let before = umask(Mode::empty());
-        for (place, is_directory) in &self.mount_points {
+        for (point, is_directory) in &self.mount_points {
             if *is_directory {
-                mkdir(place.as_c_str(), Mode::from_raw_mode(0o755))?;
+                mkdir(point.as_c_str(), Mode::from_raw_mode(0o755))?;
             } else {
-                mknodat(CWD, place.as_c_str(), FileType::RegularFile, Mode::empty(), 0)?;
+                mknodat(CWD, point.as_c_str(), FileType::RegularFile, Mode::empty(), 0)?;
             }
         }
         umask(before);

@@ -105,19 +105,19 @@ impl Criu {
         CriuSession::start(&self.program, setup)
     }
 
-    /// Starts a CRIU process in the environment `place`, confined to a minimal root filesystem. The only host
-    /// data that it can see are the paths in `shown`.
+    /// Starts a CRIU process in `environment`, confined to a minimal root filesystem. The only host
+    /// data that it can see are the paths in `binds`.
     pub fn start_jailed(
         &self,
-        place: CriuEnvironment,
-        shown: &[(&Path, BindMode)],
+        environment: CriuEnvironment,
+        binds: &[(&Path, BindMode)],
     ) -> Result<CriuSession, CriuSessionError> {
         let mut jail = Jail::for_program(&self.program).path_context("start", &self.program)?;
         self.cache.bind_into(&mut jail).path_context("start", &self.program)?;
-        for &(path, how) in shown {
+        for &(path, how) in binds {
             jail.bind(path, path, how).path_context("give CRIU access to", path)?;
         }
-        let mut setup = place.setup()?;
+        let mut setup = environment.setup()?;
         setup.jail = Some(jail);
         CriuSession::start(&self.program, setup)
     }

@@ -246,10 +246,10 @@ impl CriuSession {
                 };
             };
             let event = CriuEvent::from_name(notify.script());
-            let answer = hook(CriuNotification { event: event.clone(), pid: notify.pid, fd });
-            let sent = self.send(&CriuRequest::notify_reply(answer.is_ok()));
+            let result = hook(CriuNotification { event: event.clone(), pid: notify.pid, fd });
+            let sent = self.send(&CriuRequest::notify_reply(result.is_ok()));
             // Keep the first refusal as the cause. CRIU may call the hook again while rolling back.
-            refusal = refusal.or(answer.err().map(|reason| (event, reason)));
+            refusal = refusal.or(result.err().map(|reason| (event, reason)));
             if sent.is_err() {
                 return Err(self.exited_error(log));
             }

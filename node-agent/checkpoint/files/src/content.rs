@@ -56,14 +56,14 @@ impl FileDiff<'_> {
     /// Emits the file's changed blocks and holes.
     pub(super) fn send(&mut self, emit: &mut Emit<'_>) -> Result<CompareOutcome, ContentError> {
         self.blocks.truncate(self.size);
-        let ending = self.compare(emit);
-        if matches!(ending, Ok(CompareOutcome::Partial { .. }) | Err(ContentError::Read(_))) {
+        let outcome = self.compare(emit);
+        if matches!(outcome, Ok(CompareOutcome::Partial { .. }) | Err(ContentError::Read(_))) {
             // After a truncation, the target's last block may no longer match its checksum, so turn it into a
             // hole.
             let last = self.size - self.size % u64::from(self.blocks.block_size());
             self.emit_hole(last..self.size, emit)?;
         }
-        ending
+        outcome
     }
 
     fn compare(&mut self, emit: &mut Emit<'_>) -> Result<CompareOutcome, ContentError> {

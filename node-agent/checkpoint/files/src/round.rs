@@ -199,19 +199,19 @@ impl<W: Write> RoundSender<'_, W> {
         if always {
             self.announce(&found.entry)?;
         }
-        let ending = self.content(&found, &mut blocks, always);
+        let outcome = self.content(&found, &mut blocks, always);
         let id = self.tree.put(&found.entry, blocks);
         let mapped = self.mapped.contains(&found.stat, found.path);
         let settled = ctime_of(&found.stat) < self.settled_before
             && !mapped
-            && matches!(ending, Ok(CompareOutcome::Complete));
+            && matches!(outcome, Ok(CompareOutcome::Complete));
         let mut stamp = FileStamp::of(&found.stat, settled, self.number);
-        if let Ok(CompareOutcome::Partial { left_bytes }) = ending {
+        if let Ok(CompareOutcome::Partial { left_bytes }) = outcome {
             stamp.left_bytes = left_bytes;
         }
         stamp.resent_bytes = was_there.then(|| self.summary.data_bytes - before);
         self.stamps.insert(id, stamp);
-        match ending {
+        match outcome {
             Ok(_) => {}
             Err(ContentError::Read(cause)) => return Err(read_error("read", found.path, cause)),
             Err(ContentError::Send(cause)) => return Err(cause.into()),
@@ -250,13 +250,13 @@ impl<W: Write> RoundSender<'_, W> {
             sent
         };
         let (size, buffer) = (found.entry.size, &mut self.buffer);
-        let ending =
+        let outcome =
             FileDiff { file, size, blocks, buffer, should_continue: self.should_continue }.send(&mut emit);
-        if matches!(ending, Ok(CompareOutcome::Complete)) {
+        if matches!(outcome, Ok(CompareOutcome::Complete)) {
             self.reading.bytes = self.reading.bytes.saturating_add(size);
             self.reading.took += started.elapsed().saturating_sub(sending);
         }
-        ending
+        outcome
     }
 
     /// If the container is frozen, fails if the file changed while it was being sent.

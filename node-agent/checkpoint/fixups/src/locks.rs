@@ -147,9 +147,9 @@ fn reacquire(pid: i32, locks: &[HeldLock]) -> Result<(), LockError> {
         let path = fs::read_link(format!("/proc/{pid}/fd/{}", one.fd)).unwrap_or_default();
         LockError::Reacquire { process: one.process, fd: one.fd, path, lock: one.lock, cause }
     };
-    let take_all = |visit: &mut InjectionSession| {
+    let take_all = |session: &mut InjectionSession| {
         let mut take_one =
-            |one: &HeldLock| acquire(visit, one.fd, one.lock).map_err(|cause| failed(one, cause));
+            |one: &HeldLock| acquire(session, one.fd, one.lock).map_err(|cause| failed(one, cause));
         Ok(locks.iter().try_for_each(&mut take_one))
     };
     inject_syscalls(pid, take_all).map_err(|cause| failed(&locks[0], cause))?

@@ -125,10 +125,10 @@ impl TerminalRestorer {
         if let Some(init) = init.filter(|_| controls && *event == CriuEvent::PostSetupNamespaces) {
             self.tracer = Some(TracerThread::start(init, self.terminals.clone())?);
         }
-        let Some(following) = self.tracer.take_if(|_| *event == CriuEvent::PostRestore) else {
+        let Some(tracer) = self.tracer.take_if(|_| *event == CriuEvent::PostRestore) else {
             return Ok(());
         };
-        let slaves = following.finish()?;
+        let slaves = tracer.finish()?;
         let freezer = cgroups.iter().find_map(|dir| Freezer::at(dir).ok());
         let freezer = freezer.ok_or_else(|| {
             TerminalError::Inspect(io::Error::other("the container's cgroups have no freezer"))
@@ -147,7 +147,7 @@ impl TerminalRestorer {
             };
             let corrections = plan::corrections(terminal.number, session, processes);
             for (pid, request) in corrections.ok_or(TerminalError::Mismatch)? {
-                inject_syscalls(pid, |visit| syscalls::inject_ioctl(visit, slave, request))?;
+                inject_syscalls(pid, |injection| syscalls::inject_ioctl(injection, slave, request))?;
             }
         }
         Ok(())

@@ -93,7 +93,7 @@ impl EarlyInspection {
     pub fn start(init: i32, freezer: Freezer) -> Self {
         Self(BackgroundJob::spawn(move || {
             let container = Container::find(init, &freezer, Side::Source)?;
-            Inspection::mappings(&container).map(|look| (container, look))
+            Inspection::mappings(&container).map(|inspection| (container, inspection))
         }))
     }
 
@@ -103,15 +103,15 @@ impl EarlyInspection {
         // An exiting process isn't frozen and may be gone by now.
         let early = self.0.join().ok().filter(|(container, _)| container.is_current(&spec.freezer));
         let again = || Self::start(spec.init, spec.freezer.clone()).0.join();
-        let (container, mut look) = early.map_or_else(again, Ok).map_err(VerifyError::Inspect)?;
+        let (container, mut inspection) = early.map_or_else(again, Ok).map_err(VerifyError::Inspect)?;
         if spec.checksums {
             // Compute checksums before CRIU continues and injects its parasite code into the processes.
             let contents = ContentChecksums::of_source(&container).map_err(VerifyError::Inspect)?;
             contents.write(&spec.images).map_err(VerifyError::Snapshot)?;
         }
-        let (numbers, stdio) = (look.threads(&container).map_err(VerifyError::Inspect)?, spec.stdio);
+        let (numbers, stdio) = (inspection.threads(&container).map_err(VerifyError::Inspect)?, spec.stdio);
         Ok(PendingSnapshot(BackgroundJob::spawn(move || {
-            let has = look.processes(&container, &numbers)?.finish(&container, stdio)?;
+            let has = inspection.processes(&container, &numbers)?.finish(&container, stdio)?;
             Ok(CapturedSnapshot {
                 snapshot: has.encode()?,
                 linked_sockets: socket_files::linked(&has, &container)?,
@@ -124,9 +124,9 @@ impl PendingSnapshot {
     /// Waits until the container's state has been recorded, and writes this verification snapshot next to the
     /// CRIU images.
     pub fn finish(self, images: &Path) -> Result<(), VerifyError> {
-        let noted = self.0.join().map_err(VerifyError::Inspect)?;
-        socket_files::undelete(images, &noted.linked_sockets).map_err(VerifyError::Snapshot)?;
-        std::fs::write(images.join(SNAPSHOT_FILE), noted.snapshot).map_err(VerifyError::Snapshot)
+        let captured = self.0.join().map_err(VerifyError::Inspect)?;
+        socket_files::undelete(images, &captured.linked_sockets).map_err(VerifyError::Snapshot)?;
+        std::fs::write(images.join(SNAPSHOT_FILE), captured.snapshot).map_err(VerifyError::Snapshot)
     }
 }
 
@@ -186,13 +186,13 @@ impl RestoreVerifier {
     pub fn verify(
         &mut self,
         spec: &RestoreSpec,
-        tightened: &BTreeSet<AddedRestriction>,
+        added_restrictions: &BTreeSet<AddedRestriction>,
     ) -> Result<(), VerifyError> {
         let early = self.early.take();
         let (Self { expected, container, .. }, RestoreSpec { verify, cgroups, images, .. }) = (&*self, spec);
-        if let Some(grant) = &spec.security_context
-            && let Some(excess) =
-                confinement::find_violation(container, grant, &spec.mounts).map_err(VerifyError::Inspect)?
+        if let Some(security) = &spec.security_context
+            && let Some(excess) = confinement::find_violation(container, security, &spec.mounts)
+                .map_err(VerifyError::Inspect)?
         {
             return Err(VerifyError::Unconfined(excess));
         }
@@ -214,12 +214,12 @@ impl RestoreVerifier {
         let is_unwanted = |difference: &Difference<'_>| {
             !difference.is_rounding()
                 && !is_closed(difference)
-                && !tightened.iter().any(|one| difference.is_due_to(one))
+                && !added_restrictions.iter().any(|one| difference.is_due_to(one))
         };
         let completed = early.map(|early| {
-            let mut look = early.join()?;
-            look.threads(container)?;
-            look.finish(container, StdioPipes::default())
+            let mut inspection = early.join()?;
+            inspection.threads(container)?;
+            inspection.finish(container, StdioPipes::default())
         });
         if matches!(completed, Some(Ok(has)) if !expected.missing_from(&has).any(|one| is_unwanted(&one))) {
             return Ok(());

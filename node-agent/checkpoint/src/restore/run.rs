@@ -33,7 +33,7 @@ pub(super) struct RestoreInputs {
 pub(super) struct RestoreRun<'a> {
     spec: &'a RestoreSpec,
     inputs: RestoreInputs,
-    reading: Option<SnapshotLoader>,
+    snapshot_loader: Option<SnapshotLoader>,
     expected: Option<RestoreVerifier>,
     /// The verification error, if verification failed.
     verify_error: Option<VerifyError>,
@@ -64,7 +64,7 @@ impl<'a> RestoreRun<'a> {
         Self {
             spec,
             inputs,
-            reading: Some(SnapshotLoader::start(&spec.images)),
+            snapshot_loader: Some(SnapshotLoader::start(&spec.images)),
             expected: None,
             verify_error: None,
             is_released: false,
@@ -96,7 +96,7 @@ impl<'a> RestoreRun<'a> {
         self.kill_all();
         kill_orphan(&cause, self.init);
         Err(match (self.verify_error, self.joiner.and_then(NamespaceJoiner::failure), cause) {
-            (Some(finding), ..) => RestoreError::Verify(finding),
+            (Some(error), ..) => RestoreError::Verify(error),
             (None, Some(failure), CriuSessionError::Exited { .. }) => RestoreError::Join(failure),
             (None, _, cause) => RestoreError::Criu { images: self.spec.images.clone(), cause },
         })
@@ -156,7 +156,10 @@ impl<'a> RestoreRun<'a> {
     /// Loads the expected state against which the restored container is verified.
     fn load_expected(&mut self) -> HookResult {
         let (init, freezer) = (self.init()?, self.freezer()?);
-        let expected = self.reading.take().map(|reading| reading.finish(init, &freezer, self.spec.verify));
+        let expected = self
+            .snapshot_loader
+            .take()
+            .map(|snapshot_loader| snapshot_loader.finish(init, &freezer, self.spec.verify));
         self.expected = expected.transpose().map_err(|error| refusal(&error))?;
         Ok(())
     }

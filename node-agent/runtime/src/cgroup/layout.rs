@@ -228,17 +228,17 @@ fn v1_controller(option: &str) -> Option<Controller> {
 /// Maps cgroup v2 controller names to [`Controller`]s. The freezer is always available, and `cpu` includes
 /// CPU accounting.
 fn parse_v2_controllers(offered: &str) -> Vec<Controller> {
-    let mut purposes = vec![Controller::Freezer];
+    let mut controllers = vec![Controller::Freezer];
     for name in offered.split_whitespace() {
         match name {
-            "cpu" => purposes.extend([Controller::Cpu, Controller::Cpuacct]),
-            "memory" => purposes.push(Controller::Memory),
-            "io" => purposes.push(Controller::Io),
-            "pids" => purposes.push(Controller::Pids),
+            "cpu" => controllers.extend([Controller::Cpu, Controller::Cpuacct]),
+            "memory" => controllers.push(Controller::Memory),
+            "io" => controllers.push(Controller::Io),
+            "pids" => controllers.push(Controller::Pids),
             _unused => {}
         }
     }
-    purposes
+    controllers
 }
 
 #[cfg(test)]

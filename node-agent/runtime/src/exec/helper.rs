@@ -42,12 +42,12 @@ pub(crate) fn run() -> ExitCode {
         Ok((Some(HelperRequest::Run { job }), fds)) => (job, fds),
         Ok((Some(HelperRequest::Signal { .. }) | None, _)) | Err(_) => return ExitCode::FAILURE,
     };
-    let notice = match start(&job, fds, &control) {
+    let event = match start(&job, fds, &control) {
         Ok(command) => supervise(&command, &control),
         Err(refusal) => Some(HelperEvent::Failed { refusal }),
     };
     // Ignore send errors: the caller may have disconnected.
-    let _sent = notice.map(|notice| control.send(&notice));
+    let _sent = event.map(|event| control.send(&event));
     ExitCode::SUCCESS
 }
 
@@ -93,11 +93,11 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
         return Err(frozen());
     }
     let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
-    let _entrance = freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| frozen())?;
-    let entry = bundle.cgroup.open_joiner().map_err(refused)?;
+    let _exec_lock = freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| frozen())?;
+    let joiner = bundle.cgroup.open_joiner().map_err(refused)?;
     // Affects only children forked from now on. The child joins the other namespaces itself.
     setns(init.as_fd(), CloneFlags::CLONE_NEWPID).context("enter the container's PID namespace")?;
-    let (command, master) = Launcher { bundle, init, request: &job.request, pipes }.spawn(entry, control)?;
+    let (command, master) = Launcher { bundle, init, request: &job.request, pipes }.spawn(joiner, control)?;
     let master: Vec<BorrowedFd<'_>> = master.iter().map(AsFd::as_fd).collect();
     control.send_with(&HelperEvent::Started, &master).context("notify the caller")?;
     Ok(command)
@@ -112,15 +112,15 @@ impl Launcher<'_> {
     /// if any.
     fn spawn(
         self,
-        entry: CgroupJoiner,
+        joiner: CgroupJoiner,
         control: &Channel,
     ) -> Result<(RunningCommand, Option<OwnedFd>), Refusal> {
         let (ours, theirs) = Channel::pair()?;
-        let options = CloneOptions { flags: 0, cgroup: entry.v2_dir() };
+        let options = CloneOptions { flags: 0, cgroup: joiner.v2_dir() };
         match clone3(&options).context("fork")? {
             Forked::Child => {
                 drop(ours);
-                let Err(refusal) = self.prepare(entry, &theirs).and_then(|command| Ok(command.execute()?));
+                let Err(refusal) = self.prepare(joiner, &theirs).and_then(|command| Ok(command.execute()?));
                 let _sent = theirs.send(&ChildMessage::Failed { refusal });
                 exit_now(125)
             }
@@ -133,9 +133,9 @@ impl Launcher<'_> {
         }
     }
 
-    fn prepare(&self, entry: CgroupJoiner, channel: &Channel) -> Result<ResolvedCommand, Refusal> {
+    fn prepare(&self, joiner: CgroupJoiner, channel: &Channel) -> Result<ResolvedCommand, Refusal> {
         // Join the cgroup first, so that all work the container can influence counts against its limits.
-        entry.join()?;
+        joiner.join()?;
         self.enter().context("enter the container's namespaces")?;
         let needed: Vec<BorrowedFd<'_>> =
             [channel.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd)).collect();

@@ -71,16 +71,16 @@ fn apply_mount_step<'a>(
             (&made, SymlinkPolicy::Refused)
         }
     };
-    let place = open_or_create(root, path, links, kind_of(mount).path_context("inspect", path)?);
-    let place = place.map_err(|cause| mount_point_error("create mount point", path, cause))?;
+    let target = open_or_create(root, path, links, kind_of(mount).path_context("inspect", path)?);
+    let target = target.map_err(|cause| mount_point_error("create mount point", path, cause))?;
     // A symlink in a volume has not been validated earlier, so check the resolved path. The host's /proc is
     // still mounted.
     let real =
-        std::fs::read_link(format!("/proc/self/fd/{}", place.as_raw_fd())).path_context("inspect", path)?;
+        std::fs::read_link(format!("/proc/self/fd/{}", target.as_raw_fd())).path_context("inspect", path)?;
     if real != path && is_reserved(&real) {
         return Err(symlink_in_mount_point(path));
     }
-    Ok(attach(mount.as_fd(), "", place.as_fd()).path_context("mount", path)?)
+    Ok(attach(mount.as_fd(), "", target.as_fd()).path_context("mount", path)?)
 }
 
 fn mount_point_error(what: &'static str, path: &Path, cause: io::Error) -> Refusal {
@@ -105,9 +105,9 @@ fn kind_of(mount: &OwnedFd) -> io::Result<MountPointKind> {
 
 /// Attaches a detached mount at `path` relative to `target`, or at `target` itself if `path` is empty.
 fn attach(mount: BorrowedFd<'_>, path: &str, target: BorrowedFd<'_>) -> io::Result<()> {
-    let to_place =
+    let target_flag =
         if path.is_empty() { MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH } else { MoveMountFlags::empty() };
-    Ok(move_mount(mount, "", target, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | to_place)?)
+    Ok(move_mount(mount, "", target, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | target_flag)?)
 }
 
 /// Creates a detached kernel filesystem, such as procfs, bound to this process's namespaces.
@@ -123,15 +123,15 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), Refusal> {
         // An executable is run from this very path, so the image must not redirect it.
         let is_executable = matches!(file.content, SeedContent::Executable(_));
         let symlinks = if is_executable { SymlinkPolicy::Refused } else { SymlinkPolicy::Followed };
-        let place = open_or_create(root, &file.path, symlinks, MountPointKind::File)?;
+        let target = open_or_create(root, &file.path, symlinks, MountPointKind::File)?;
         // The image controls this path, so it may be a FIFO or a symlink to a file in a volume.
         let is_own =
-            [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&rustix::fs::fstatfs(&place)?.f_type);
-        if !is_own || FileType::from_raw_mode(rustix::fs::fstat(&place)?.st_mode) != FileType::RegularFile {
+            [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&rustix::fs::fstatfs(&target)?.f_type);
+        if !is_own || FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode) != FileType::RegularFile {
             return if is_executable { Err(io::Error::other("not a regular file")) } else { Ok(()) };
         }
         // Reopen through the descriptor that was resolved inside the root. The host's /proc is still mounted.
-        let path = format!("/proc/self/fd/{}", place.as_raw_fd());
+        let path = format!("/proc/self/fd/{}", target.as_raw_fd());
         let mut open = OpenOptions::new().write(true).truncate(true).open(path)?;
         let mode = match &file.content {
             SeedContent::Text(text) => open.write_all(text.as_bytes()).map(|()| 0o644)?,
@@ -163,13 +163,13 @@ fn pivot_into(root: BorrowedFd<'_>) -> io::Result<()> {
 
 /// Bind-mounts `path` read-only over itself. Does nothing if the path does not exist.
 fn make_read_only(root: BorrowedFd<'_>, path: &Path) -> Result<(), Refusal> {
-    let Some(place) = open_existing(root, path)? else { return Ok(()) };
+    let Some(target) = open_existing(root, path)? else { return Ok(()) };
     let cover = || {
         let flags =
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
-        let copy = open_tree(&place, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?;
+        let copy = open_tree(&target, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?;
         set_read_only(copy.as_fd(), MountDepth::Tree)?;
-        attach(copy.as_fd(), "", place.as_fd())
+        attach(copy.as_fd(), "", target.as_fd())
     };
     Ok(cover().path_context("set up read-only path", path)?)
 }
@@ -184,15 +184,15 @@ fn mask_all(
     // A detached mount cannot be cloned before Linux 6.15, so clone the first attached one.
     let mut first_empty: Option<PathBuf> = None;
     for path in paths.iter().map(Path::new) {
-        let Some(place) = open_existing(root, path)? else { continue };
-        let backing = match kind_of(&place).path_context("inspect", path)? {
+        let Some(target) = open_existing(root, path)? else { continue };
+        let backing = match kind_of(&target).path_context("inspect", path)? {
             MountPointKind::File => MountBacking::NullFile,
             MountPointKind::Directory => MountBacking::EmptyDir,
         };
         let cover = match (backing, &first_empty) {
-            (MountBacking::EmptyDir, None) => attach(empty, "", place.as_fd()),
-            (MountBacking::EmptyDir, Some(first)) => attach_copy(first, place.as_fd()),
-            _file => attach_copy(Path::new("/dev/null"), place.as_fd()),
+            (MountBacking::EmptyDir, None) => attach(empty, "", target.as_fd()),
+            (MountBacking::EmptyDir, Some(first)) => attach_copy(first, target.as_fd()),
+            _file => attach_copy(Path::new("/dev/null"), target.as_fd()),
         };
         cover.path_context("mask", path)?;
         if backing == MountBacking::EmptyDir && first_empty.is_none() {
@@ -203,15 +203,15 @@ fn mask_all(
     Ok(masked)
 }
 
-fn attach_copy(of: &Path, place: BorrowedFd<'_>) -> io::Result<()> {
+fn attach_copy(of: &Path, target: BorrowedFd<'_>) -> io::Result<()> {
     let copy = open_tree(CWD, of, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
-    attach(copy.as_fd(), "", place)
+    attach(copy.as_fd(), "", target)
 }
 
 /// Opens a path to mount over. Returns `None` if it does not exist.
 fn open_existing(root: BorrowedFd<'_>, path: &Path) -> Result<Option<OwnedFd>, Refusal> {
     match open(root, path, SymlinkPolicy::Refused) {
-        Ok(place) => Ok(Some(place)),
+        Ok(target) => Ok(Some(target)),
         Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(None)
         }

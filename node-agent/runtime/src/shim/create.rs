@@ -78,15 +78,15 @@ fn fork_init(
     ends: ContainerEnds,
 ) -> Result<(i32, OwnedFd, Channel), Refusal> {
     let (ours, channel) = Channel::pair()?;
-    let entry = bundle.cgroup.open_joiner().map_err(refused)?;
-    let options = CloneOptions { flags: container_flags(bundle.idmap), cgroup: entry.v2_dir() };
+    let joiner = bundle.cgroup.open_joiner().map_err(refused)?;
+    let options = CloneOptions { flags: container_flags(bundle.idmap), cgroup: joiner.v2_dir() };
     let forked = main.map_or_else(|| clone3(&options), |main| main.fork(&options));
     match forked.context("create namespaces")? {
         Forked::Parent(pid, pidfd) => Ok((pid, pidfd, ours)),
         Forked::Child => {
             // Close the shim's end, so that init sees EOF if the shim dies.
             drop(ours);
-            Init { bundle, channel, stdin: ends.stdin, stdout: ends.stdout, stderr: ends.stderr }.run(entry)
+            Init { bundle, channel, stdin: ends.stdin, stdout: ends.stdout, stderr: ends.stderr }.run(joiner)
         }
     }
 }

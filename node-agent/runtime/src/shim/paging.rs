@@ -55,9 +55,9 @@ impl Paging {
 
     /// Hands the connection over which the agent supplies memory pages to the pager (userfaultfd handler), or
     /// keeps it until the pager starts.
-    pub(super) fn supply(&mut self, line: OwnedFd) {
-        let Some(pager) = &self.pager else { return self.pending_connection = Some(line) };
-        log_failure("failed to pass the agent's connection to the pager", pager.connect(line));
+    pub(super) fn supply(&mut self, connection: OwnedFd) {
+        let Some(pager) = &self.pager else { return self.pending_connection = Some(connection) };
+        log_failure("failed to pass the agent's connection to the pager", pager.connect(connection));
     }
 
     /// The file descriptors of the pager (userfaultfd handler) that the shim's event loop must poll.
@@ -91,8 +91,8 @@ impl Shim {
         let pids = self.bundle.cgroup.pids().map_err(|error| refusal(&error))?;
         let pager = Pager::start(memory, pids).map_err(|error| refusal(&error))?;
         self.paging.pager = Some(pager);
-        if let Some(line) = self.paging.pending_connection.take() {
-            self.paging.supply(line);
+        if let Some(connection) = self.paging.pending_connection.take() {
+            self.paging.supply(connection);
         }
         self.state.loading_pages = true;
         while self.paging.pager.is_some() && (is_compared || !self.paging.ready) {

@@ -29,8 +29,8 @@ impl Shim {
             return;
         }
         if request == ShimRequest::SupplyPages && self.paging.accepts_pages() {
-            let agreed = ShimReply::Done { state: Box::new(self.state.clone()) };
-            if peer.send(&agreed).is_ok() {
+            let reply = ShimReply::Done { state: Box::new(self.state.clone()) };
+            if peer.send(&reply).is_ok() {
                 self.paging.supply(peer.into_fd());
             }
             return;
@@ -49,8 +49,8 @@ impl Shim {
 
     fn attach(&mut self, peer: Channel) {
         let Some(output) = &mut self.output else { return };
-        let agreed = ShimReply::Done { state: Box::new(self.state.clone()) };
-        if peer.send_with(&agreed, output.input().as_slice()).is_ok() {
+        let reply = ShimReply::Done { state: Box::new(self.state.clone()) };
+        if peer.send_with(&reply, output.input().as_slice()).is_ok() {
             output.listeners.add(peer.into_fd());
         }
     }
@@ -59,7 +59,7 @@ impl Shim {
         match request {
             ShimRequest::Status | ShimRequest::Subscribe => Ok(()),
             ShimRequest::Create => self.create(),
-            ShimRequest::Prepare(order) => self.prepare(&order),
+            ShimRequest::Prepare(params) => self.prepare(&params),
             ShimRequest::Start => self.start(),
             ShimRequest::Signal { signal } => self.signal(signal),
             ShimRequest::KillAll => self.kill_all(),

@@ -332,9 +332,9 @@ fn attach(mount: &OwnedFd, target: &Path) -> Result<(), OsError> {
 /// mounted on them yet.
 fn stage_volumes(root: &Path, destinations: Vec<PathBuf>) -> Result<Vec<ExternalMount>, OsError> {
     let stage = |(number, path)| {
-        let place = volume_staging_path(root, number);
-        fs::create_dir_all(&place).path_context(STAGE, &place)?;
-        Ok(ExternalMount { path, backing: MountBacking::Bind, staged: Some(place) })
+        let staged = volume_staging_path(root, number);
+        fs::create_dir_all(&staged).path_context(STAGE, &staged)?;
+        Ok(ExternalMount { path, backing: MountBacking::Bind, staged: Some(staged) })
     };
     destinations.into_iter().enumerate().map(stage).collect()
 }

@@ -153,7 +153,7 @@ impl Tracer {
 
     fn create_terminals(&mut self, call: &SyscallEntry) -> Result<(), TerminalError> {
         let last = self.to_create.last().map_or(0, |terminal| terminal.number);
-        let mut made = call.inject_before(|visit| syscalls::create_terminals(visit, last))?;
+        let mut made = call.inject_before(|session| syscalls::create_terminals(session, last))?;
         for terminal in self.to_create.drain(..) {
             let master = made.remove(&terminal.number).ok_or(Mismatch)?;
             if let Some(session) = &terminal.session {
@@ -169,7 +169,9 @@ impl Tracer {
     fn assign_terminal(&mut self, leader: i32, call: &SyscallEntry) -> Result<(), TerminalError> {
         let slave = self.leaders.remove(&leader).and_then(|number| self.slaves.get(&number));
         slave.map_or(Ok(()), |slave| {
-            call.inject_before(|visit| syscalls::inject_ioctl(visit, slave, TerminalIoctl::SetControlling))
+            call.inject_before(|session| {
+                syscalls::inject_ioctl(session, slave, TerminalIoctl::SetControlling)
+            })
         })
     }
 
@@ -179,7 +181,7 @@ impl Tracer {
         let (number, (_, master)) = next.ok_or(Mismatch)?;
         self.offered.insert(process, *number);
         fcntl_setfl(master, call.open_flags()).map_err(|errno| Trace(errno.into()))?;
-        let fd = call.inject_instead(|visit| visit.install_fd(master.as_fd()))?;
+        let fd = call.inject_instead(|session| session.install_fd(master.as_fd()))?;
         call.set_resume_registers(Registers { rax: fd.cast_unsigned().into(), ..call.registers })
     }
 }

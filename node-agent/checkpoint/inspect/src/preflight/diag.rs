@@ -141,15 +141,15 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
     let of = |protocol, states| FAMILIES.map(|family| inet_request(family, protocol, states));
     let handshakes = of(libc::IPPROTO_TCP, 1 << LISTEN | HALF_OPEN | FIN_UNACKED);
     let requests = [&[unix_request()][..], &handshakes, &of(libc::IPPROTO_UDP, u32::MAX)].concat();
-    let mut answers = query(pid, requests)?.into_iter();
-    add_unix(&answers.next().transpose()?.unwrap_or_default(), &mut found);
-    let messages = answers.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
+    let mut responses = query(pid, requests)?.into_iter();
+    add_unix(&responses.next().transpose()?.unwrap_or_default(), &mut found);
+    let messages = responses.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
     let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE_BYTES);
     let (ending, beginning): (Bodies, Bodies) = whole.partition(|message| 1 << message[1] & FIN_UNACKED != 0);
     beginning.iter().for_each(|message| add_inet(message, &mut found));
     found.closed_peer_inodes = sockets_with_closed_peer(pid, &ending)?;
     found.unsent = ending.iter().filter(|message| is_closed_with_unsent_data(message)).count();
-    let datagrams = answers.filter_map(Result::ok).flatten();
+    let datagrams = responses.filter_map(Result::ok).flatten();
     found.unread = datagrams.map(|message| read_u32(&message, RECV_QUEUE_OFFSET)).sum();
     Ok(found)
 }
@@ -199,14 +199,14 @@ fn sockets_with_closed_peer(pid: i32, ending: &Bodies) -> io::Result<BTreeSet<u6
 
 fn tcp_sockets(pid: i32, states: u32) -> io::Result<Bodies> {
     let requests = FAMILIES.map(|family| inet_request(family, libc::IPPROTO_TCP, states));
-    let answers = query(pid, requests.into())?.into_iter().collect::<io::Result<Vec<_>>>()?;
-    Ok(answers.into_iter().flatten().filter(|message| message.len() >= INET_MESSAGE_BYTES).collect())
+    let responses = query(pid, requests.into())?.into_iter().collect::<io::Result<Vec<_>>>()?;
+    Ok(responses.into_iter().flatten().filter(|message| message.len() >= INET_MESSAGE_BYTES).collect())
 }
 
 /// Returns the Unix sockets in the network namespace of `pid`, keyed by inode.
 pub(crate) fn unix_sockets(pid: i32) -> io::Result<BTreeMap<u64, UnixSocket>> {
-    let answers = query(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
-    Ok(answers.concat().iter().filter_map(|message| unix_socket(message)).collect())
+    let responses = query(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
+    Ok(responses.concat().iter().filter_map(|message| unix_socket(message)).collect())
 }
 
 fn unix_request() -> Vec<u8> {

@@ -220,9 +220,9 @@ fn mappings(dir: &ProcDir, base: &Path, budget: &mut MemoryBudget) -> io::Result
 fn mapped(line: &str) -> Option<(&str, &str)> {
     let range = line.split(' ').next()?;
     let link = line.splitn(6, ' ').nth(5)?.trim_start();
-    let closer = link.ends_with(" (deleted)")
+    let may_block = link.ends_with(" (deleted)")
         || ["anon_inode:", "socket:", "/dev/"].iter().any(|start| link.starts_with(start));
-    closer.then_some((range, link))
+    may_block.then_some((range, link))
 }
 
 /// Returns the disk usage of a regular file if it was deleted.

@@ -55,7 +55,7 @@ pub(super) fn validate(
     let (inventory, own) = (images.read("inventory")?, images.read(&format!("ids-{}", first.pid))?);
     let (inventory, own) = (inventory.first()?, own.first()?);
     check_inventory(&inventory)?;
-    validate_new_workload(&own, &inventory.message(INVENTORY_IDS)?, shares)?;
+    check_own_namespaces(&own, &inventory.message(INVENTORY_IDS)?, shares)?;
     // CRIU creates a PID namespace only for PID 1, and joins an existing one if there is a `pidns` image for
     // it.
     let shares_pids = shares == Some(SharedNamespaces::Processes);
@@ -81,7 +81,7 @@ fn check_inventory(inventory: &RawMessage<'_>) -> Result<(), ImageValidationErro
     Ok(())
 }
 
-fn validate_new_workload(
+fn check_own_namespaces(
     own: &RawMessage<'_>,
     of_criu: &RawMessage<'_>,
     shares: Option<SharedNamespaces>,
@@ -125,8 +125,8 @@ fn check_id_maps(
     let image = images.read(&format!("userns-{namespace}"))?;
     let maps = image.first()?;
     let found = [extents(&maps, ID_MAPS[0])?, extents(&maps, ID_MAPS[1])?];
-    let is_granted = found.iter().all(|map| map.iter().eq(BTreeSet::from_iter(assigned)));
-    require!(is_granted, "the container's UID or GID map differs from the one assigned by this node");
+    let is_assigned = found.iter().all(|map| map.iter().eq(BTreeSet::from_iter(assigned)));
+    require!(is_assigned, "the container's UID or GID map differs from the one assigned by this node");
     Ok(())
 }
 

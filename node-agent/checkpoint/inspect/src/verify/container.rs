@@ -126,25 +126,22 @@ fn shift(id: u32, from: u32, to: u32, count: u32) -> Option<u32> {
     id.checked_sub(from).filter(|offset| *offset < count).map(|offset| to + offset)
 }
 
-/// Runs `inspect_with_deadline` on all items in parallel and returns the results in item order.
+/// Runs `inspect` on all items in parallel and returns the results in item order.
 pub(super) fn inspect_each<T: Sync, R: Send>(
     items: &[T],
     into: &mut Snapshot,
-    inspect_with_deadline: impl Fn(&T, &mut Snapshot) -> io::Result<R> + Sync,
+    inspect: impl Fn(&T, &mut Snapshot) -> io::Result<R> + Sync,
 ) -> io::Result<Vec<R>> {
     let (next, started) = (AtomicUsize::new(0), Instant::now());
-    let inspect_with_deadline = |item, into: &mut Snapshot| match started.elapsed() < INSPECTION_TIMEOUT {
-        true => inspect_with_deadline(item, into),
+    let inspect = |item, into: &mut Snapshot| match started.elapsed() < INSPECTION_TIMEOUT {
+        true => inspect(item, into),
         false => Err(io::Error::other(format!(
             "timed out after {INSPECTION_TIMEOUT:?}: the container has too much state to inspect"
         ))),
     };
     let work = |into: &mut Snapshot| -> io::Result<BTreeMap<usize, R>> {
-        let turns = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        turns
-            .take_while(|at| *at < items.len())
-            .map(|at| Ok((at, inspect_with_deadline(&items[at], into)?)))
-            .collect()
+        let indices = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        indices.take_while(|at| *at < items.len()).map(|at| Ok((at, inspect(&items[at], into)?))).collect()
     };
     let help = || {
         let mut part = Snapshot::default();

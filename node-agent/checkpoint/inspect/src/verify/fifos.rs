@@ -42,22 +42,22 @@ fn replace(container: &Container, subject: FactSubject, fd: i32) -> io::Result<(
         return Ok(());
     }
     let number = u64::from(fd.cast_unsigned());
-    let reopen_fifo = |visit: &mut InjectionSession, page: u64| -> Result<(), InjectError> {
-        visit.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
-        let new = visit.syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
-        let opened = visit.duplicate_fd(i32::try_from(new).unwrap_or(-1))?;
+    let reopen_fifo = |session: &mut InjectionSession, page: u64| -> Result<(), InjectError> {
+        session.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
+        let new = session.syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
+        let opened = session.duplicate_fd(i32::try_from(new).unwrap_or(-1))?;
         // Check that it is the same FIFO: the process is still root and may have a fake `/proc`.
         let is_same = fstat(&opened).is_ok_and(|is| (is.st_dev, is.st_ino) == (was.st_dev, was.st_ino));
         if is_same && fcntl_setfl(&opened, flags).is_ok() {
-            let closes =
-                visit.syscall(libc::SYS_fcntl, [number, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0])?;
-            visit.syscall(
+            let closes = session
+                .syscall(libc::SYS_fcntl, [number, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0])?;
+            session.syscall(
                 libc::SYS_dup3,
                 [new, number, closes * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0],
             )?;
         }
-        visit.syscall(libc::SYS_close, [new, 0, 0, 0, 0, 0]).map(drop)
+        session.syscall(libc::SYS_close, [new, 0, 0, 0, 0, 0]).map(drop)
     };
-    inject_syscalls(container.pid_of(subject)?, |visit| visit.with_scratch_page(reopen_fifo))
+    inject_syscalls(container.pid_of(subject)?, |session| session.with_scratch_page(reopen_fifo))
         .map_err(io::Error::other)
 }

@@ -44,9 +44,9 @@ pub(super) struct Inspection {
 
 /// Runs all inspection phases in sequence and returns the container's recorded state.
 pub(super) fn all(container: &Container) -> io::Result<Snapshot> {
-    let mut look = Inspection::mappings(container)?;
-    let numbers = look.threads(container)?;
-    look.processes(container, &numbers)?.finish(container, StdioPipes::default())
+    let mut inspection = Inspection::mappings(container)?;
+    let numbers = inspection.threads(container)?;
+    inspection.processes(container, &numbers)?.finish(container, StdioPipes::default())
 }
 
 /// Returns each process's file descriptor numbers as recorded before the dump. `/proc` can't be used during a
@@ -67,11 +67,11 @@ pub(super) fn expected_fds(had: &Snapshot, container: &Container) -> ProcessFds 
 
 impl Inspection {
     pub(super) fn mappings(container: &Container) -> io::Result<Self> {
-        let (mut look, files) = (Self::default(), mappings::FileNameCache::default());
-        inspect_each(&container.processes, &mut look.snapshot, |&process, into| {
+        let (mut inspection, files) = (Self::default(), mappings::FileNameCache::default());
+        inspect_each(&container.processes, &mut inspection.snapshot, |&process, into| {
             mappings::record(container.side, process, &files, into)
         })?;
-        Ok(look)
+        Ok(inspection)
     }
 
     /// Records the container's threads, and the other state that CRIU's dump disturbs by adding file
@@ -117,11 +117,11 @@ impl Inspection {
         thread::scope(|scope| {
             let namespaces =
                 thread::Builder::new().spawn_scoped(scope, || namespaces::enter_and_inspect(container))?;
-            let surroundings = ObjectContext::find(container, &objects, stdio)?;
+            let context = ObjectContext::find(container, &objects, stdio)?;
             inspect_each(
                 &objects.chunks(OBJECT_BATCH_SIZE).collect::<Vec<_>>(),
                 &mut snapshot,
-                |some, into| some.iter().try_for_each(|object| objects::record(object, &surroundings, into)),
+                |some, into| some.iter().try_for_each(|object| objects::record(object, &context, into)),
             )?;
             snapshot.merge(namespaces.join().unwrap_or_else(|panic| resume_unwind(panic))?);
             Ok(snapshot)

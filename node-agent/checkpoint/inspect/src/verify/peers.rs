@@ -68,10 +68,10 @@ pub(super) fn restore_listener_credentials(had: &Snapshot, container: &Container
             (libc::SYS_setresuid, [!0, 0, !0]),
             (libc::SYS_setresgid, [!0, 0, !0]),
         ];
-        let relisten = |visit: &mut InjectionSession| {
+        let relisten = |session: &mut InjectionSession| {
             calls
                 .into_iter()
-                .try_for_each(|(call, [a, b, c])| visit.syscall(call, [a, b, c, 0, 0, 0]).map(drop))
+                .try_for_each(|(call, [a, b, c])| session.syscall(call, [a, b, c, 0, 0, 0]).map(drop))
         };
         inject_syscalls(container.pid_of(fact.subject)?, relisten).map_err(io::Error::other)?;
     }

@@ -74,8 +74,8 @@ pub(super) fn restore_personalities(had: &Snapshot, container: &Container) -> io
     for fact in had.facts(Row::Scheduling).filter(|fact| fact.name == "personality") {
         let wanted = u64::from_str_radix(fact.value, 16).map_err(|_| fact.malformed())? & ALLOWED;
         if wanted != 0 {
-            let set = inject_syscalls(container.pid_of(fact.subject)?, |visit| {
-                visit.syscall(libc::SYS_personality, [wanted, 0, 0, 0, 0, 0])
+            let set = inject_syscalls(container.pid_of(fact.subject)?, |session| {
+                session.syscall(libc::SYS_personality, [wanted, 0, 0, 0, 0, 0])
             });
             set.map_err(io::Error::other)?;
         }
@@ -93,29 +93,33 @@ pub(super) fn reapply_all(
         let mut own = capabilities(None)?;
         own.effective &= REQUIRED_CAPABILITIES;
         set_capabilities(None, own)?;
-        let mut reach = SubjectResolver { container, open: None, threads: BTreeMap::new() };
+        let mut resolver = SubjectResolver { container, open: None, threads: BTreeMap::new() };
         let mut failures = ReapplyErrors::new();
-        let mut each = |row, carry: &mut dyn FnMut(&Fact<'_>) -> io::Result<()>| {
+        let mut each = |row, reapply: &mut dyn FnMut(&Fact<'_>) -> io::Result<()>| {
             for fact in had.facts(row) {
-                if let Err(cause) = carry(&fact) {
+                if let Err(cause) = reapply(&fact) {
                     failures.entry((row, fact.subject)).or_insert(cause);
                 }
             }
         };
         each(Row::Limits, &mut |fact| limit(container.pid_of(fact.subject)?, fact));
-        each(Row::Tuning, &mut |fact| tune(reach.thread(fact.subject)?, fact));
+        each(Row::Tuning, &mut |fact| tune(resolver.thread(fact.subject)?, fact));
         each(Row::Timers, &mut |fact| match timers::can_reapply(fact) {
-            true => timers::reapply(reach.descriptor(fact.subject)?, fact),
+            true => timers::reapply(resolver.descriptor(fact.subject)?, fact),
             false => Ok(()),
         });
         each(Row::Queues, &mut |fact| match fact.name == ERROR.1 {
-            true => reset(reach.descriptor(fact.subject)?),
+            true => reset(resolver.descriptor(fact.subject)?),
             false => Ok(()),
         });
         each(Row::Namespaces, &mut |fact| restore_dev_symlink(container.init, fact).and(ipc::reapply(fact)));
-        each(Row::Owners, &mut |fact| restore_owner(reach.descriptor(fact.subject)?, fact, container));
-        each(Row::SocketOptions, &mut |fact| options::reapply(reach.descriptor(fact.subject)?.as_fd(), fact));
-        each(Row::Multicast, &mut |fact| multicast::reapply(reach.descriptor(fact.subject)?.as_fd(), fact));
+        each(Row::Owners, &mut |fact| restore_owner(resolver.descriptor(fact.subject)?, fact, container));
+        each(Row::SocketOptions, &mut |fact| {
+            options::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
+        });
+        each(Row::Multicast, &mut |fact| {
+            multicast::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
+        });
         // Drain the inotify events that CRIU caused. Several descriptors may share one queue, so drain all
         // before overflowing any.
         each(Row::UnreadEvents, &mut |fact| read_all_but(0, &container.fetch(fact.subject)?.into()));
@@ -235,8 +239,8 @@ fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     if ioctl_fionread(queue)? > 0 {
         return Ok(());
     }
-    let room = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events")?;
-    let room: u64 = room.trim().parse().map_err(io::Error::other)?;
+    let capacity = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events")?;
+    let capacity: u64 = capacity.trim().parse().map_err(io::Error::other)?;
     let path = scratch.join("overflow");
     let file = File::create_new(&path)?;
     let watch = inotify::add_watch(queue, &path, inotify::WatchFlags::ACCESS | inotify::WatchFlags::MODIFY);
@@ -244,7 +248,7 @@ fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     let watch = watch?;
     // The kernel coalesces identical consecutive events, so alternate between writes and reads.
     let filled =
-        (0..=room / 2).try_for_each(|_| file.write_all_at(&[0], 0).and(file.read_exact_at(&mut [0], 0)));
+        (0..=capacity / 2).try_for_each(|_| file.write_all_at(&[0], 0).and(file.read_exact_at(&mut [0], 0)));
     inotify::remove_watch(queue, watch)?;
     filled?;
     read_all_but(EVENT_BYTES, queue)

@@ -94,11 +94,11 @@ pub(super) fn restore_paths(had: &Snapshot, container: &Container) -> io::Result
         if both.contains('\\') || both.len() as u64 > PAGE_BYTES {
             return Err(fact.malformed());
         }
-        let rename = |visit: &mut InjectionSession, page: u64| {
-            visit.write(page, both.as_bytes())?;
-            visit.syscall(libc::SYS_rename, [page, page + bound.len() as u64 + 1, 0, 0, 0, 0])
+        let rename = |session: &mut InjectionSession, page: u64| {
+            session.write(page, both.as_bytes())?;
+            session.syscall(libc::SYS_rename, [page, page + bound.len() as u64 + 1, 0, 0, 0, 0])
         };
-        inject_syscalls(container.init, |visit| visit.with_scratch_page(rename)).map_err(|error| {
+        inject_syscalls(container.init, |session| session.with_scratch_page(rename)).map_err(|error| {
             io::Error::other(format!(
                 "failed to rename socket {bound} to {:?}: {}",
                 fact.value,

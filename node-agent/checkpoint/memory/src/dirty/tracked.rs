@@ -227,10 +227,10 @@ fn scan_all(pid: i32) -> io::Result<ScannedPages> {
 
 fn inject_userfaultfd(pid: i32) -> Result<OwnedFd, InjectError> {
     let flags = protect::UFFD_CREATE_FLAGS.cast_unsigned().into();
-    inject_from_child(pid, |visit| {
-        let number = visit.syscall(libc::SYS_userfaultfd, [flags, 0, 0, 0, 0, 0])?;
-        let uffd = visit.take_fd(number)?;
-        visit.context("enable write protection", protect::enable_async(uffd.as_fd()))?;
+    inject_from_child(pid, |session| {
+        let number = session.syscall(libc::SYS_userfaultfd, [flags, 0, 0, 0, 0, 0])?;
+        let uffd = session.take_fd(number)?;
+        session.context("enable write protection", protect::enable_async(uffd.as_fd()))?;
         Ok(uffd)
     })
 }

@@ -92,12 +92,12 @@ impl RestoredProcess {
         if let Some(lost) = pages.subtract(&memory).subtract(&unregistered).iter().next() {
             return Err(AttachError::NotMapped { process: self.container_pid, address: lost.start });
         }
-        let fd = inject_syscalls(self.pid, |visit| new_uffd(visit, device));
+        let fd = inject_syscalls(self.pid, |session| new_uffd(session, device));
         let fd = fd.map_err(|cause| AttachError::Inject { process: self.container_pid, cause })?;
-        let carried = stored.excluded.intersect(&memory);
+        let excluded = stored.excluded.intersect(&memory);
         let uffd = Uffd::new(fd).map_err(self.step("enable the userfaultfd events"))?;
-        let (registered, others) = self.register(&uffd, &carried, &stored.pages)?;
-        let eager = self.present(&carried)?.union(&others).union(&pages.intersect(&unregistered));
+        let (registered, others) = self.register(&uffd, &excluded, &stored.pages)?;
+        let eager = self.present(&excluded)?.union(&others).union(&pages.intersect(&unregistered));
         Ok(Attached { uffd, registered, eager })
     }
 
@@ -124,11 +124,11 @@ impl RestoredProcess {
     fn register(
         &self,
         uffd: &Uffd,
-        carried: &Ranges,
+        excluded: &Ranges,
         stored: &Extents,
     ) -> Result<(Ranges, Ranges), AttachError> {
         let (mut ours, mut others) = (Ranges::new(), Ranges::new());
-        for span in carried.iter().filter(|span| stored.within(*span).next().is_some()) {
+        for span in excluded.iter().filter(|span| stored.within(*span).next().is_some()) {
             match uffd.register(span) {
                 Ok(()) => ours.insert(span),
                 Err(cause) if cause.raw_os_error() == Some(libc::EINVAL) => {
@@ -183,11 +183,11 @@ impl RestoredProcess {
 
 /// Creates a userfaultfd by injecting syscalls into the restored process, because a userfaultfd is bound to
 /// the address space of its creator. The permission comes from `device`, an open `/dev/userfaultfd`.
-fn new_uffd(visit: &mut InjectionSession, device: BorrowedFd<'_>) -> Result<OwnedFd, InjectError> {
-    let device = visit.install_fd(device)?;
+fn new_uffd(session: &mut InjectionSession, device: BorrowedFd<'_>) -> Result<OwnedFd, InjectError> {
+    let device = session.install_fd(device)?;
     let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK).unsigned_abs();
-    let made =
-        visit.syscall(libc::SYS_ioctl, [u64::from(device.unsigned_abs()), uffd::NEW, flags.into(), 0, 0, 0]);
-    visit.close(device)?;
-    visit.take_fd(made?)
+    let made = session
+        .syscall(libc::SYS_ioctl, [u64::from(device.unsigned_abs()), uffd::NEW, flags.into(), 0, 0, 0]);
+    session.close(device)?;
+    session.take_fd(made?)
 }

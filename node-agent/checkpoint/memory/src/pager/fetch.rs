@@ -44,9 +44,9 @@ impl<'a> Fetcher<'a> {
     /// Returns the descriptors to poll: the socket to the container's shim and the connection to the node
     /// agent.
     pub(super) fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
-        let of_line = if self.outbox.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
-        let line = self.connection.as_ref().map(|line| PollFd::new(line, of_line));
-        std::iter::once(PollFd::new(self.shim, PollFlags::IN)).chain(line)
+        let events = if self.outbox.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
+        let connection = self.connection.as_ref().map(|connection| PollFd::new(connection, events));
+        std::iter::once(PollFd::new(self.shim, PollFlags::IN)).chain(connection)
     }
 
     /// Returns the parts of `extent` whose pages have already arrived in the page store.
@@ -109,8 +109,12 @@ impl<'a> Fetcher<'a> {
         (length == bytes.len()).then(|| RawFd::from_ne_bytes(bytes))
     }
 
-    fn store(&mut self, store: &UnsealedStore, supply: PageResponse<'_>) -> Result<Option<Span>, ServeError> {
-        let (process, pages, bytes) = match supply {
+    fn store(
+        &mut self,
+        store: &UnsealedStore,
+        response: PageResponse<'_>,
+    ) -> Result<Option<Span>, ServeError> {
+        let (process, pages, bytes) = match response {
             PageResponse::Pages { process, address, bytes } => {
                 (process, Span { start: address, end: address + bytes.len() as u64 }, bytes)
             }
@@ -132,9 +136,9 @@ impl<'a> Fetcher<'a> {
 
     fn prefetch(&mut self) {
         while self.connection.is_some()
-            && let Some(want) = self.absent.next_prefetch()
+            && let Some(request) = self.absent.next_prefetch()
         {
-            self.outbox.push_back(want);
+            self.outbox.push_back(request);
             self.flush();
         }
     }
@@ -142,8 +146,8 @@ impl<'a> Fetcher<'a> {
     /// Sends as many queued page requests as possible without blocking, so that a slow node agent doesn't
     /// delay other page faults.
     fn flush(&mut self) {
-        while let (Some(line), Some(want)) = (&self.connection, self.outbox.front()) {
-            match line.send_request(want) {
+        while let (Some(connection), Some(request)) = (&self.connection, self.outbox.front()) {
+            match connection.send_request(request) {
                 Ok(()) => drop(self.outbox.pop_front()),
                 Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => return,
                 Err(_) => self.disconnect(),

@@ -175,9 +175,9 @@ impl<'a> FaultServer<'a> {
             }
             self.needs_retry = false;
             self.poll_events(pause)?;
-            let answered = self.handle_faults()?;
+            let resolved = self.handle_faults()?;
             let filled = self.fill_fetched()? || self.fill_some()?;
-            pause = match (answered && filled, filled || self.needs_retry || !self.fetcher.has_absent_pages())
+            pause = match (resolved && filled, filled || self.needs_retry || !self.fetcher.has_absent_pages())
             {
                 (true, _) => PollTimeout::None,
                 (false, true) => PollTimeout::Short,
@@ -212,7 +212,7 @@ impl<'a> FaultServer<'a> {
     fn handle_fault(&mut self, at: usize, address: u64) -> Result<bool, ServeError> {
         let client = &self.clients[at];
         let page = Span::page(address);
-        let verdict = match client.space.fault_action(address) {
+        let outcome = match client.space.fault_action(address) {
             FaultAction::Copy(extent) => {
                 let parts = self.fetcher.present(extent);
                 let Some(extent) = parts.into_iter().find(|part| !part.within(page).span.is_empty()) else {
@@ -222,7 +222,7 @@ impl<'a> FaultServer<'a> {
                 match self.copy(at, extent)? {
                     // Some neighboring pages can't be filled, so try the faulting page alone.
                     FillOutcome::MappingChanged => self.copy(at, extent.within(page))?,
-                    verdict => verdict,
+                    outcome => outcome,
                 }
             }
             FaultAction::Zero => client
@@ -231,7 +231,7 @@ impl<'a> FaultServer<'a> {
                 .map_or_else(|stopped| classify(stopped.cause), |()| FillOutcome::Filled),
             FaultAction::Later => FillOutcome::Retry,
         };
-        match verdict {
+        match outcome {
             FillOutcome::Filled | FillOutcome::MappingChanged => {
                 // The page may have been present already, or be unmapped. Wake the thread so that it retries
                 // the access.
@@ -294,11 +294,11 @@ impl<'a> FaultServer<'a> {
     /// Copies the pages of `extent` from the page store into a restored process. Returns whether that
     /// succeeded.
     fn fill(&mut self, at: usize, extent: Extent) -> Result<bool, ServeError> {
-        let verdict = match self.copy(at, extent)? {
+        let outcome = match self.copy(at, extent)? {
             FillOutcome::MappingChanged => self.copy_page_by_page(at, extent)?,
-            verdict => verdict,
+            outcome => outcome,
         };
-        match verdict {
+        match outcome {
             FillOutcome::Filled => return Ok(true),
             FillOutcome::ProcessGone => self.clients[at].gone = true,
             FillOutcome::Retry | FillOutcome::MappingChanged | FillOutcome::OutOfMemory => {

@@ -85,7 +85,7 @@ impl AddressSpace {
 
     /// Decides how to handle a page fault at `address`.
     pub(super) fn fault_action(&self, address: u64) -> FaultAction {
-        if self.deferred.iter().any(|arrival| holds(arrival.at, address)) {
+        if self.deferred.iter().any(|remap| holds(remap.at, address)) {
             return FaultAction::Later;
         }
         let start = address / FAULT_WINDOW_BYTES * FAULT_WINDOW_BYTES;
@@ -119,7 +119,7 @@ impl AddressSpace {
         match change {
             MappingChange::Removed(span) => {
                 self.missing.remove(span);
-                self.deferred.iter_mut().for_each(|arrival| drop(arrival.missing.remove(span)));
+                self.deferred.iter_mut().for_each(|remap| drop(remap.missing.remove(span)));
             }
             MappingChange::Unmapped(span) => {
                 self.missing.remove(span);
@@ -143,7 +143,7 @@ impl AddressSpace {
     /// already vacated that range, takes the pages of the deferred `mremap` events that move into it instead.
     fn take(&mut self, from: Span) -> Vec<Extent> {
         if self.vacated.within(from).next().is_some() {
-            return self.deferred.iter_mut().flat_map(|arrival| arrival.missing.remove(from)).collect();
+            return self.deferred.iter_mut().flat_map(|remap| remap.missing.remove(from)).collect();
         }
         self.vacated.insert(from);
         self.missing.remove(from)
@@ -151,13 +151,13 @@ impl AddressSpace {
 
     /// Applies the deferred `mremap` events whose destination range has since been unmapped.
     fn apply_deferred(&mut self) {
-        for arrival in std::mem::take(&mut self.deferred) {
-            if self.registered.within(arrival.at).any(|taken| !taken.is_empty()) {
-                self.deferred.push(arrival);
+        for remap in std::mem::take(&mut self.deferred) {
+            if self.registered.within(remap.at).any(|taken| !taken.is_empty()) {
+                self.deferred.push(remap);
                 continue;
             }
-            self.registered.insert(arrival.at);
-            arrival.missing.iter().for_each(|extent| self.missing.insert(extent));
+            self.registered.insert(remap.at);
+            remap.missing.iter().for_each(|extent| self.missing.insert(extent));
         }
     }
 }

@@ -103,8 +103,8 @@ impl PagerConnection {
     ///
     /// # Errors
     /// Fails if the pager has closed the connection, or with `WouldBlock` if the socket buffer is full.
-    pub fn send_response(&self, supply: PageResponse<'_>) -> io::Result<()> {
-        match supply {
+    pub fn send_response(&self, response: PageResponse<'_>) -> io::Result<()> {
+        match response {
             PageResponse::Pages { process, address, bytes } => {
                 self.send([0, process.into(), address, address + bytes.len() as u64], bytes)
             }
@@ -119,9 +119,9 @@ impl PagerConnection {
     }
 
     /// Called by the pager (userfaultfd handler): sends a page request to the node agent.
-    pub(super) fn send_request(&self, want: &PageRequest) -> io::Result<()> {
-        let rest = want.left_bytes << 1 | u64::from(want.urgent);
-        self.send([want.process.into(), want.pages.start, want.pages.end, rest], &[])
+    pub(super) fn send_request(&self, request: &PageRequest) -> io::Result<()> {
+        let rest = request.left_bytes << 1 | u64::from(request.urgent);
+        self.send([request.process.into(), request.pages.start, request.pages.end, rest], &[])
     }
 
     /// Called by the pager (userfaultfd handler): receives the node agent's next response to a page request
@@ -188,18 +188,18 @@ mod tests {
     fn messages_round_trip() {
         let (pager, agent) = connection_pair();
         let pages = Span { start: 0x1000, end: 0x3000 };
-        let want = PageRequest { process: 7, pages, urgent: true, left_bytes: 1 << 40 };
-        pager.send_request(&want).unwrap();
-        assert_eq!(agent.recv_request().unwrap(), Some(want));
+        let request = PageRequest { process: 7, pages, urgent: true, left_bytes: 1 << 40 };
+        pager.send_request(&request).unwrap();
+        assert_eq!(agent.recv_request().unwrap(), Some(request));
         let bytes = vec![5; 0x2000];
         let mut buffer = Vec::new();
-        for supply in [
+        for response in [
             PageResponse::Pages { process: 7, address: 0x1000, bytes: &bytes },
             PageResponse::Zero { process: 7, pages },
             PageResponse::Lost { reason: "it is gone" },
         ] {
-            agent.send_response(supply).unwrap();
-            assert_eq!(pager.recv_response(&mut buffer).unwrap(), Some(supply));
+            agent.send_response(response).unwrap();
+            assert_eq!(pager.recv_response(&mut buffer).unwrap(), Some(response));
         }
         assert_eq!(pager.recv_response(&mut buffer).unwrap_err().kind(), io::ErrorKind::WouldBlock);
         drop(agent);

@@ -96,10 +96,10 @@ fn parse(smaps: &str) -> Vec<vmas::Vma> {
 }
 
 fn bits(flags: &str) -> u64 {
-    let places = flags
+    let positions = flags
         .split_ascii_whitespace()
         .filter_map(|flag| VM_FLAG_NAMES.iter().position(|known| *known == flag));
-    places.fold(0, |bits, place| bits | 1 << place)
+    positions.fold(0, |bits, position| bits | 1 << position)
 }
 
 /// Prepares memory mappings for comparison: merges adjacent ones and, on the migration's source, drops
@@ -128,7 +128,8 @@ impl fmt::Display for Mapping {
             0 => write!(f, "{}K", (self.end - self.start) >> 10)?,
             _ => f.write_str("a stack")?,
         }
-        let mut set = VM_FLAG_NAMES.iter().enumerate().filter(|(place, _)| self.flags >> place & 1 == 1);
+        let mut set =
+            VM_FLAG_NAMES.iter().enumerate().filter(|(position, _)| self.flags >> position & 1 == 1);
         set.try_for_each(|(_, flag)| f.write_str(" ").and(f.write_str(flag)))?;
         self.file.iter().try_for_each(|(name, offset)| write!(f, " {name}+{offset:x}"))
     }

@@ -115,8 +115,12 @@ impl<'a> ObjectContext<'a> {
     }
 }
 
-pub(super) fn record(object: &OpenObject, around: &ObjectContext<'_>, into: &mut Snapshot) -> io::Result<()> {
-    let (subject, container) = (object.holder.subject(), around.container);
+pub(super) fn record(
+    object: &OpenObject,
+    context: &ObjectContext<'_>,
+    into: &mut Snapshot,
+) -> io::Result<()> {
+    let (subject, container) = (object.holder.subject(), context.container);
     let fd = container.fetch(subject)?;
     // Stat again: the object's owner may have been restored since the object was listed.
     let stat = fstat(&fd)?;
@@ -126,9 +130,9 @@ pub(super) fn record(object: &OpenObject, around: &ObjectContext<'_>, into: &mut
         into.record(Row::Owners, subject, "user, group and mode", join_values(owner));
     }
     match object.kind {
-        ObjectKind::Socket => sockets::record(object, &fd, around, into)?,
+        ObjectKind::Socket => sockets::record(object, &fd, context, into)?,
         // Skip the stdio pipes, which the shim drains and fills.
-        ObjectKind::Pipe if around.stdio.contains(&Some(stat.st_ino)) => {}
+        ObjectKind::Pipe if context.stdio.contains(&Some(stat.st_ino)) => {}
         ObjectKind::Pipe => {
             into.record(Row::Queues, subject, "the capacity", fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?);
             into.record(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(&fd)?);

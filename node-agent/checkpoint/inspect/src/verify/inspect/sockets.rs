@@ -37,19 +37,19 @@ const BACKLOG_WORD: usize = 7;
 pub(super) fn record(
     object: &OpenObject,
     fd: &OwnedFd,
-    around: &ObjectContext<'_>,
+    context: &ObjectContext<'_>,
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let (subject, socket) = (object.holder.subject(), Socket::of(fd.as_fd())?);
     into.record(Row::Sockets, subject, KIND, join_values([socket.family, socket.kind, socket.protocol]));
-    options::record(&socket, subject, around.container.side, into);
+    options::record(&socket, subject, context.container.side, into);
     if socket.family == libc::AF_UNIX {
-        peers::record(&socket, subject, around.container, into)?;
-        record_unix(object, &socket, around, into)
+        peers::record(&socket, subject, context.container, into)?;
+        record_unix(object, &socket, context, into)
     } else if socket.is_tcp() {
-        record_tcp(&socket, subject, around.container.side, into)
+        record_tcp(&socket, subject, context.container.side, into)
     } else if socket.is_ip() {
-        multicast::record(&socket, subject, &around.groups, into);
+        multicast::record(&socket, subject, &context.groups, into);
         record_addresses(addresses(&socket), subject, into);
         Ok(())
     } else {
@@ -72,12 +72,12 @@ pub(in crate::verify) fn was_connection(had: &Snapshot, subject: FactSubject) ->
 fn record_unix(
     object: &OpenObject,
     socket: &Socket<'_>,
-    around: &ObjectContext<'_>,
+    context: &ObjectContext<'_>,
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let subject = object.holder.subject();
-    let Some(known) = around.unix.get(&object.stat.st_ino) else { return Ok(()) };
-    if let Some(peer) = known.peer.and_then(|peer| around.sockets.get(&peer)) {
+    let Some(known) = context.unix.get(&object.stat.st_ino) else { return Ok(()) };
+    if let Some(peer) = known.peer.and_then(|peer| context.sockets.get(&peer)) {
         into.record(Row::Sockets, subject, "the descriptor at the other end", peer);
     }
     // An accepted connection loses its listener's address, as documented in the compatibility table.
@@ -85,13 +85,13 @@ fn record_unix(
         known.name.as_ref().filter(|_| getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
     {
         into.record(Row::Sockets, subject, "the address", name.escape_debug());
-        socket_files::record(socket.fd, subject, around.container.init, into);
+        socket_files::record(socket.fd, subject, context.container.init, into);
     }
     if socket.listens {
         into.record(Row::Sockets, subject, BACKLOG, known.backlog);
         // The agent freezes when no client is waiting to be accepted. If one slipped in, the server would see
         // it as root, so record a fact that the target can't match.
-        if !known.waiting.is_empty() && around.container.side == Side::Source {
+        if !known.waiting.is_empty() && context.container.side == Side::Source {
             into.record(Row::Peers, subject, "the user of a client that waits to be accepted", "known");
         }
         return Ok(());

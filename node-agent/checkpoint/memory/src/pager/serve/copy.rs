@@ -54,8 +54,8 @@ impl FaultServer<'_> {
         self.store.read(extent.offset, buffer).map_err(ServeError::Store)?;
         let end = extent.span.start + bytes as u64;
         let mut start = extent.span.start;
-        let mut verdict = FillOutcome::Filled;
-        while start < end && verdict == FillOutcome::Filled {
+        let mut outcome = FillOutcome::Filled;
+        while start < end && outcome == FillOutcome::Filled {
             let from = usize::try_from(start - extent.span.start).unwrap_or_default();
             let (done, result) = match client.uffd.copy(start, &buffer[from..]) {
                 Ok(()) => (end - start, FillOutcome::Filled),
@@ -66,7 +66,7 @@ impl FaultServer<'_> {
             };
             start += done;
             self.stats.pages += done / PAGE_BYTES;
-            verdict = result;
+            outcome = result;
         }
         let filled = Span { start: extent.span.start, end: start };
         client.space.mark_done(filled);
@@ -74,12 +74,12 @@ impl FaultServer<'_> {
             let bytes = usize::try_from(filled.bytes()).unwrap_or_default();
             self.store.discard(extent.offset, bytes).map_err(ServeError::Store)?;
         }
-        self.check_out_of_memory(verdict)?;
-        Ok(verdict)
+        self.check_out_of_memory(outcome)?;
+        Ok(outcome)
     }
 
-    fn check_out_of_memory(&mut self, verdict: FillOutcome) -> Result<(), ServeError> {
-        if verdict != FillOutcome::OutOfMemory {
+    fn check_out_of_memory(&mut self, outcome: FillOutcome) -> Result<(), ServeError> {
+        if outcome != FillOutcome::OutOfMemory {
             self.out_of_memory_since = None;
             return Ok(());
         }
