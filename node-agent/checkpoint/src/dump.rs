@@ -271,9 +271,10 @@ impl<'a> DumpRun<'a> {
         // Call the `frozen` hook before any refusal: it makes the caller responsible for thawing.
         let exec_lock = self.spec.freezer.block_exec();
         self.excluded = (self.hooks.frozen)()?;
-        self.exec_lock = Some(
-            exec_lock.map_err(|_| HookRefusal::because("an exec command is starting in the container"))?,
-        );
+        self.exec_lock =
+            Some(exec_lock.map_err(|_| {
+                HookRefusal::because("an exec command is starting in the container; try again")
+            })?);
         escaped::check(&self.spec.freezer)?;
         self.early_inspection = Some(EarlyInspection::start(self.spec.init, self.spec.freezer.clone()));
         self.loopback =

@@ -1,8 +1,7 @@
 //! Dumps all containers of a task in one freeze, with one CRIU process per container running in parallel.
 //!
 //! ```text
-//! all CRIUs are ready -> all containers are frozen -> frozen() -> all are dumped -> held() -> all killed or
-//! all kept
+//! all CRIUs are ready -> all containers are frozen -> frozen() -> all are dumped -> held() -> all killed or kept
 //! ```
 //!
 //! No container is dumped until all are frozen. Each has its own freezer, because CRIU thaws the cgroup that

@@ -1,10 +1,9 @@
 //! Restores a container from a directory of CRIU images. The container becomes a child of the caller.
 //!
 //! ```text
-//! prepare: CRIU starts, waits ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─►
-//! thawed, running
-//!                                        in its cgroups,     gets locks      complete;     verified; last
-//!                                        network still empty and memory      frozen        chance to abort
+//! prepare ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─► thawed, running
+//! CRIU waits        in its cgroups,     gets locks      complete;     verified; last
+//!                   network still empty and memory      frozen        chance to abort
 //! ```
 //!
 //! CRIU sets the processes' credentials, capabilities and seccomp filters only after `post-restore`. So the

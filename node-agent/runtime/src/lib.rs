@@ -5,7 +5,6 @@
 //!
 //! ```text
 //! agent: Runtime::create -> spec.json, shim.sock -> shim: cgroup, mounts, clone3 -> init: pivot_root, waits
-//! for start
 //!        Container::start ------------------------------- signals start ---------> init: drops privileges, execs
 //! ```
 //!

@@ -47,7 +47,7 @@ pub(crate) struct Layer {
 /// An error from mounting the overlayfs root.
 #[derive(Debug, Error)]
 pub(crate) enum OverlayError {
-    #[error("image has no layers")]
+    #[error("cannot mount the root filesystem: the container image has no layers")]
     NoLayers,
     #[error("mounting an image with {0} layers requires Linux 6.7 or later")]
     TooManyLayers(usize),

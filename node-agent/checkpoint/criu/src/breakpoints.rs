@@ -2,7 +2,7 @@
 //!
 //! CRIU stops every thread at a hardware breakpoint at the end of a dump and of a restore. The first such
 //! breakpoint on a machine makes the kernel enable perf event accounting, which waits for an RCU grace
-//! period: 8 to 16 ms while the container is frozen. Setting our own breakpoint beforehand avoids that wait.
+//! period: 8 to 16 ms while the container is frozen. Opening a dummy perf event beforehand avoids that wait.
 
 use std::os::fd::OwnedFd;
 
@@ -17,7 +17,7 @@ pub struct FastBreakpoints {
 }
 
 impl FastBreakpoints {
-    /// Sets a dummy hardware breakpoint, so that the RCU grace period that the first one causes passes before
+    /// Opens a dummy perf event, so that the RCU grace period that the first one causes passes before
     /// the container is frozen. Failure only makes CRIU's breakpoints slower.
     pub fn enable() -> Self {
         Self { _event: perf::open_dummy_event().ok() }

@@ -132,7 +132,7 @@ pub enum CriuSessionError {
     #[error("CRIU failed: {log}")]
     Failed { log: LogTail },
     /// A hook callback aborted the dump or restore, and CRIU rolled back its changes.
-    #[error("aborted in CRIU's {event:?} hook")]
+    #[error("the dump or restore was aborted at CRIU's {event:?} step")]
     Refused {
         /// The CRIU hook point at which the dump or restore was aborted.
         event: CriuEvent,

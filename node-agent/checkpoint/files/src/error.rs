@@ -70,7 +70,7 @@ pub enum TreeApplyError {
     #[error("file transfer out of sequence: received round {found}, expected round {expected}")]
     Round { found: u32, expected: u32 },
     /// The directory tree's digest differs between the source node and the target node.
-    #[error("received directory tree differs from the source's")]
+    #[error("after a file transfer, the received directory tree differs from the one on the source node")]
     Diverged,
     #[error(transparent)]
     Path(#[from] InvalidPath),

@@ -6,9 +6,8 @@
 //! 0:0), FIFOs and sockets. It omits overlayfs attributes that refer to the local node's layers.
 //!
 //! ```text
-//! Source: scan -> plan -> round --frames of records--> Target: arrival -> make
-//!           |               |                                     |
-//!           +---- tree -----+  (what the target has)  tree -------+   equal digests after each round
+//! source node: scan -> plan -> send --frames of records--> target node: validate -> apply
+//! both nodes:  update a model of the target's tree, and compare its digest after each round
 //! ```
 //!
 //! A round's stream is a sequence of [frames](frame), each with a length, a checksum and one [record]. The

@@ -82,7 +82,9 @@ pub enum TerminalError {
     Trace(#[source] io::Error),
     #[error("failed to set up the terminal of a restored process")]
     Inject(#[from] InjectError),
-    #[error("the terminals in the dump manifest do not match the CRIU images")]
+    #[error(
+        "cannot restore the container's terminals: their records in dray.json do not match the CRIU images"
+    )]
     Mismatch,
 }
 

@@ -2,8 +2,7 @@
 //! until the pager (userfaultfd handler) copies them into the restored processes.
 //!
 //! ```text
-//! write, drop_pages, remove_process ─► ... ─► set_excluded, mark_missing ─► seal ─► (descriptors, to the
-//! shim) ─► pager
+//! write, drop_pages, remove_process ─► ... ─► set_excluded, mark_missing ─► seal ─► shim ─► pager
 //! ```
 //!
 //! A resent page replaces the earlier copy and freed slots (byte ranges of the store) are reused, so the

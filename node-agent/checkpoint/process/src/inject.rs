@@ -74,13 +74,15 @@ pub enum InjectError {
     },
     /// The process did not stop for ptrace, or stopped but did not execute the injected syscall. It is frozen
     /// or in uninterruptible sleep.
-    #[error("timed out waiting for process {pid} to stop: it is frozen or busy")]
+    #[error(
+        "timed out waiting for process {pid} to stop for ptrace: the process is frozen or in uninterruptible sleep"
+    )]
     Busy { pid: i32 },
     /// The process runs 32-bit code.
-    #[error("process {pid} is not a 64-bit process")]
+    #[error("cannot inject syscalls into process {pid}: it is not a 64-bit process")]
     Not64Bit { pid: i32 },
     /// The process's executable memory contains no `syscall` instruction, or the chosen one was overwritten.
-    #[error("no usable syscall instruction found in process {pid}")]
+    #[error("cannot inject syscalls into process {pid}: its memory has no usable syscall instruction")]
     NoInstruction { pid: i32 },
     #[error("process {pid} exited during syscall injection")]
     Exited { pid: i32 },

@@ -28,7 +28,7 @@ pub struct CgroupRoot {
 /// An error from detecting or preparing the cgroup layout.
 #[derive(Debug, Error)]
 pub enum LayoutError {
-    #[error("no cgroup hierarchy with a freezer is mounted")]
+    #[error("no cgroup hierarchy with a freezer is mounted: mount cgroup v2, or the v1 freezer controller")]
     NoFreezer,
     #[error("invalid parent cgroup {path:?}: must name a directory and not contain `.` or `..`")]
     BadPath { path: PathBuf },

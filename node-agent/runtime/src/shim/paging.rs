@@ -2,9 +2,8 @@
 //! shim, serves the container's memory from the page store, which holds the memory pages received so far.
 //!
 //! ```text
-//! restore (with descriptors) ─► post-restore hook: pager starts, takes over all memory ─► held, running ─►
-//! all pages loaded
-//!                                    '── failure: restore rejected, nothing has run      '── failure: killed, with the reason
+//! restore request ─► post-restore hook: the pager takes over all memory ─► running ─► all pages loaded
+//!                      '── failure: restore rejected, nothing has run        '── failure: container killed
 //! ```
 //!
 //! The pager requests pages missing from the store from the agent, over a connection that the shim hands to
