@@ -271,10 +271,8 @@ impl<'a> DumpRun<'a> {
         // Call the `frozen` hook before any refusal: it makes the caller responsible for thawing.
         let exec_lock = self.spec.freezer.block_exec();
         self.excluded = (self.hooks.frozen)()?;
-        self.exec_lock =
-            Some(exec_lock.map_err(|_| {
-                HookRefusal::because("an exec command is starting in the container; try again")
-            })?);
+        let is_starting = |_| HookRefusal::because("an exec command is starting in the container; try again");
+        self.exec_lock = Some(exec_lock.map_err(is_starting)?);
         escaped::check(&self.spec.freezer)?;
         self.early_inspection = Some(EarlyInspection::start(self.spec.init, self.spec.freezer.clone()));
         self.loopback =
@@ -288,7 +286,7 @@ impl<'a> DumpRun<'a> {
     /// seized all threads but not yet modified them.
     fn start_snapshot(&mut self) -> HookResult {
         let started = Instant::now();
-        let capture = self.early_inspection.take().map(|early_inspection| early_inspection.finish(self.spec));
+        let capture = self.early_inspection.take().map(|early| early.finish(self.spec));
         self.snapshot = capture.transpose().map_err(|error| refusal(&error))?;
         self.phases.snapshot += started.elapsed();
         Ok(())

@@ -28,7 +28,7 @@ use checkpoint_fixups::terminals;
 use checkpoint_inspect::validation::{self, AddedRestriction, ImageValidationError};
 use checkpoint_inspect::verify::VerifyError;
 use std::collections::BTreeSet;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};

@@ -130,6 +130,8 @@ impl Exec {
         let mut command = program.command("container-exec");
         command.stdin(theirs.into_fd()).stdout(Stdio::null()).stderr(Stdio::null());
         let helper = command.spawn().context("start the exec helper")?;
+        // Close this process's copy of the helper's socket, so that the helper's exit shows as end of stream.
+        drop(command);
         let mut exec = Self { stdio: None, control, helper };
         exec.stdio = Some(exec.send_job(job)?);
         Ok(exec)

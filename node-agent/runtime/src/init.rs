@@ -75,7 +75,7 @@ pub(crate) struct Init<'a> {
 }
 
 impl Init<'_> {
-    /// Joins the cgroup through `entry` and execs the container's command. Exits on failure.
+    /// Joins the cgroup through `joiner` and execs the container's command. Exits on failure.
     pub(crate) fn run(self, joiner: CgroupJoiner) -> ! {
         let Err(refusal) = self.execute(joiner);
         let code = refusal.exit_code();
@@ -124,12 +124,9 @@ impl Init<'_> {
     }
 
     fn resolve_program(&self) -> Result<ResolvedCommand, Refusal> {
-        let process = self
-            .bundle
-            .spec
-            .process()
-            .as_ref()
-            .ok_or_else(|| Refusal::bad_workload("the OCI spec has no process"))?;
+        let Some(process) = self.bundle.spec.process() else {
+            return Err(Refusal::bad_workload("the OCI spec has no process"));
+        };
         let program = ResolvedCommand::resolve(process, self.bundle.user.as_deref(), self.bundle.seccomp())?;
         if self.bundle.has_terminal() {
             std::os::unix::fs::fchown(io::stdin(), Some(program.uid()), None)

@@ -166,15 +166,10 @@ pub fn remap_host_ids(images: &Path, base: u32) -> Result<(), ImagePatchError> {
 
 /// Lists the CRIU image files in `images` whose names start with `prefix`.
 pub(crate) fn images_named(images: &Path, prefix: &str) -> Result<Vec<PathBuf>, OsError> {
-    let entries = fs::read_dir(images).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-    let is_wanted =
-        |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes());
-    Ok(entries
-        .path_context("list", images)?
-        .into_iter()
-        .filter(is_wanted)
-        .map(|entry| entry.path())
-        .collect())
+    let entries: io::Result<Vec<_>> = fs::read_dir(images).and_then(Iterator::collect);
+    let mut entries = entries.path_context("list", images)?;
+    entries.retain(|entry| entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes()));
+    Ok(entries.iter().map(fs::DirEntry::path).collect())
 }
 
 fn with_ids(image: &[u8], base: u32) -> Result<Vec<u8>, &'static str> {

@@ -130,10 +130,7 @@ impl Shim {
     /// still ACK incoming data, leaving peers waiting forever for a response.
     fn set_link(&self, up: bool) {
         if let Some(link) = &self.bundle.link {
-            log_failure(
-                "failed to change the state of the container's network interface",
-                set_link(link, up),
-            );
+            log_failure("failed to set the container's network interface up or down", set_link(link, up));
         }
     }
 

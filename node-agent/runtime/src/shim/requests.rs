@@ -136,10 +136,8 @@ impl Shim {
     /// Flushes the container's output to the log directory, so that logging can continue on any node.
     fn flush_output(&mut self) -> Result<(), Refusal> {
         if !self.state.paused {
-            return Err(Refusal::phase(
-                "flush output",
-                "the container is not paused, so it may still write output",
-            ));
+            let reason = "the container is not paused, so it may still write output";
+            return Err(Refusal::phase("flush output", reason));
         }
         self.output.as_mut().map_or(Ok(()), ContainerIo::save_pending).map_err(refused)
     }

@@ -184,7 +184,9 @@ impl Task {
         let freezer = Freezer::at(self.bundle.cgroup.freezer_dir().expect("a freezer")).expect("freezer");
         let mounts: Vec<_> = state.externals.into_iter().map(|external| external.path).collect();
         let report = preflight::inspect(state.init.expect("init").pid, &freezer, &mounts).expect("a report");
-        report.blockers.iter().map(preflight::Blocker::problem).collect()
+        let problem =
+            |message: String| message.split_once(": ").expect("a problem and a remedy").0.to_owned();
+        report.blockers.iter().map(ToString::to_string).map(problem).collect()
     }
 
     fn processes(&self) -> impl Iterator<Item = Process> {
