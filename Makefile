@@ -16,7 +16,7 @@ BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup images demo sim soak test test-all campaigns test-upgrade test-vm programs lint check bench replay book clean
+.PHONY: help setup images demo sim soak fuzz test test-all campaigns test-upgrade test-vm programs lint check bench replay book clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -40,14 +40,18 @@ soak: images ## migrations of mixed workloads, each with a random fault (N=MIGRA
 	cargo build --locked --release $(BINARIES)
 	target/release/dray-soak --migrations $(or $(N),50) --first $(or $(FIRST),1)
 
-test: images ## run every test: unit, simulation, end to end
+fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS=NAMES)
+	command -v cargo-fuzz >/dev/null || cargo install --locked --root $(TOOLS) cargo-fuzz
+	tests/fuzz/run.sh $(or $(MINUTES),2) $(TARGETS)
+
+test: images ## unit, simulation and end-to-end tests, with a short run of each campaign
 	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl htpasswd:apache2-utils
 	tests/run.sh
 
-test-all: test test-upgrade programs sim soak campaigns test-vm ## everything, also what takes hours
+test-all: test test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
 
 campaigns: images ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; fault coverage of the simulation
-	cargo test --locked --release -p dray-sim -- --ignored campaign_
+	CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --locked -p dray-sim --test seeds -- --ignored campaign_
 	cargo build --locked --release $(BINARIES)
 	cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_
 

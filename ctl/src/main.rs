@@ -1,41 +1,5 @@
-//! `clusterctl`: the command line of a Dray cluster.
-//!
-//! `cli` has the command line, and `cmd` one module per command. Below them, `wait`, `stream` and `render` are shared by
-//! commands; `object` has the kinds of objects, `manifest` reads YAML, `client` calls the schedulers, and only `output` prints.
+//! The command line of a Dray cluster.
 
-mod cli;
-mod client;
-mod cmd;
-mod connection;
-mod connections;
-mod context;
-mod error;
-mod manifest;
-mod object;
-mod output;
-mod render;
-mod stream;
-mod terminal;
-mod wait;
-mod watch;
-
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
-    dray_proto::tls::install_crypto();
-    clap_complete::CompleteEnv::with_factory(cli::complete::command)
-        .var(cmd::completion::VARIABLE)
-        .complete();
-    let cli = cli::Cli::from_args();
-    let mut out = output::Printer::standard();
-    let runtime = match tokio::runtime::Runtime::new() {
-        Ok(runtime) => runtime,
-        Err(cause) => {
-            return out.failure(&anyhow::Error::new(cause).context("failed to start the async runtime"));
-        }
-    };
-    let result = runtime.block_on(cli::run(cli, &mut out));
-    // A thread blocked on reading the terminal can't be stopped, so don't wait for it.
-    runtime.shutdown_background();
-    result.unwrap_or_else(|error| out.failure(&error))
+fn main() -> std::process::ExitCode {
+    clusterctl::run()
 }

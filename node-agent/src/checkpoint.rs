@@ -14,11 +14,11 @@ mod sync;
 mod tests;
 mod writer;
 
-pub(crate) use format::{CheckpointHeader, CheckpointTrailer};
-pub(crate) use reader::CheckpointChain;
+pub use format::{CheckpointHeader, CheckpointTrailer};
+pub use reader::CheckpointChain;
 pub(crate) use store::{CheckpointStore, create, describe};
 pub(crate) use sync::{ensure_chain, refresh, scan_store, sync_store};
-pub(crate) use writer::CheckpointWriter;
+pub use writer::CheckpointWriter;
 
 use crate::handle::NodeHandle;
 use crate::machine::{Machine, blocking};

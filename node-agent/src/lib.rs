@@ -44,7 +44,7 @@
 //! ```
 
 mod catalog;
-mod checkpoint;
+pub mod checkpoint;
 mod clock;
 mod contact;
 mod dns;

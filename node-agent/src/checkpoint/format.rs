@@ -53,7 +53,7 @@ impl SectionKind {
 /// First section of a checkpoint file: the checkpointed task and the requirements for restoring it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct CheckpointHeader {
+pub struct CheckpointHeader {
     /// Name of the checkpoint at the time the file was written.
     pub(crate) name: CheckpointName,
     /// The checkpointed task.
@@ -74,7 +74,7 @@ pub(crate) struct CheckpointHeader {
 /// Last section of a checkpoint file: metadata that is known only once the checkpoint is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct CheckpointTrailer {
+pub struct CheckpointTrailer {
     /// When the task was frozen, in Unix milliseconds.
     pub(crate) at_ms: u64,
     /// Statistics measured while taking the checkpoint.

@@ -39,7 +39,7 @@ struct ChainFile {
 
 /// A checkpoint file together with the files of all base checkpoints that it builds on.
 #[derive(Debug)]
-pub(crate) struct CheckpointChain {
+pub struct CheckpointChain {
     /// The checkpoint's own file first, then that of the checkpoint that it builds on, and so on.
     files: Vec<ChainFile>,
     cache: VecDeque<((usize, u64), Arc<DecodedSection>)>,
@@ -107,7 +107,7 @@ impl ChainFile {
 
 impl CheckpointChain {
     /// Opens the files of a checkpoint chain, newest first. Fails if a file is corrupt or missing.
-    pub(crate) fn open(paths: &[PathBuf]) -> Result<CheckpointChain> {
+    pub fn open(paths: &[PathBuf]) -> Result<CheckpointChain> {
         ensure!((1..=CHAIN_MAX).contains(&paths.len()), "invalid checkpoint chain length {}", paths.len());
         let files = paths.iter().map(|path| ChainFile::scan(path).failed_to("read checkpoint file", path));
         let files = files.collect::<Result<Vec<_>>>()?;
@@ -117,7 +117,7 @@ impl CheckpointChain {
     }
 
     /// Returns the header of the newest checkpoint in the chain.
-    pub(crate) fn header(&self) -> &CheckpointHeader {
+    pub fn header(&self) -> &CheckpointHeader {
         &self.files[0].header
     }
 
@@ -141,7 +141,7 @@ impl CheckpointChain {
     }
 
     /// Replays the checkpoint as the message stream that a migration source would send, in the same order.
-    pub(crate) fn replay(&mut self, to: &mut dyn FnMut(MigrateRequest) -> Result<()>) -> Result<()> {
+    pub fn replay(&mut self, to: &mut dyn FnMut(MigrateRequest) -> Result<()>) -> Result<()> {
         for at in self.files[0].recipes.clone() {
             let content = self.files[0].section(at, SectionKind::Recipe)?;
             let mut recipe = Bytes::from(decompress(&content, SECTION_MAX)?);

@@ -25,7 +25,7 @@ pub(super) const INDEX_BLOCKS: usize = 64 << 10;
 
 /// Writer of a checkpoint file.
 #[derive(Debug)]
-pub(crate) struct CheckpointWriter {
+pub struct CheckpointWriter {
     file: std::io::BufWriter<File>,
     index: BlockIndex,
     lengths: Vec<u32>,
@@ -38,7 +38,7 @@ pub(crate) struct CheckpointWriter {
 impl CheckpointWriter {
     /// Creates a checkpoint file at `path`, which must not exist. With a `base` checkpoint, the file is
     /// incremental: only data blocks that the base lacks are stored.
-    pub(crate) fn create(
+    pub fn create(
         path: &Path,
         header: &CheckpointHeader,
         base: Option<&mut CheckpointChain>,
@@ -62,7 +62,7 @@ impl CheckpointWriter {
     }
 
     /// Appends a message of the migration stream to the checkpoint. The payload must be uncompressed.
-    pub(crate) fn put(&mut self, mut request: MigrateRequest) -> Result<()> {
+    pub fn put(&mut self, mut request: MigrateRequest) -> Result<()> {
         let blocks = match request.message.as_mut() {
             Some(Message::Pages(pages)) => {
                 self.content(ContentType::Memory, pages.coding, &mut pages.data)?

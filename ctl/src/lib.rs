@@ -1,0 +1,48 @@
+//! `clusterctl`: the command line of a Dray cluster.
+//!
+//! `cli` has the command line, and `cmd` one module per command. Below them, `wait`, `stream` and `render` are shared by
+//! commands; `object` has the kinds of objects, `manifest` reads YAML, `client` calls the schedulers, and only `output` prints.
+
+mod cli;
+mod client;
+mod cmd;
+mod connection;
+mod connections;
+mod context;
+mod error;
+mod manifest;
+mod object;
+mod output;
+mod render;
+mod stream;
+mod terminal;
+mod wait;
+mod watch;
+
+use std::process::ExitCode;
+
+/// Runs the command that the process's arguments name.
+pub fn run() -> ExitCode {
+    dray_proto::tls::install_crypto();
+    clap_complete::CompleteEnv::with_factory(cli::complete::command)
+        .var(cmd::completion::VARIABLE)
+        .complete();
+    let cli = cli::Cli::from_args();
+    let mut out = output::Printer::standard();
+    let runtime = match tokio::runtime::Runtime::new() {
+        Ok(runtime) => runtime,
+        Err(cause) => {
+            return out.failure(&anyhow::Error::new(cause).context("failed to start the async runtime"));
+        }
+    };
+    let result = runtime.block_on(cli::run(cli, &mut out));
+    // A thread blocked on reading the terminal can't be stopped, so don't wait for it.
+    runtime.shutdown_background();
+    result.unwrap_or_else(|error| out.failure(&error))
+}
+
+/// Reads and validates manifests and Compose files as `apply -f` does, without a cluster. The fuzz targets call this.
+pub fn validate_files(files: &[String]) -> anyhow::Result<()> {
+    let loaded = manifest::load(files, &manifest::ComposeArgs::default());
+    loaded.map(drop).map_err(|problems| anyhow::anyhow!("{problems}"))
+}
