@@ -85,7 +85,11 @@ const INVALID_CASES: &[(&str, &str, &str)] = &[
         "  type: servce",
         "6:9: spec.type: unknown value \"servce\"; did you mean \"service\"?",
     ),
-    ("kind: Workload", "kind: Deployment", "2:7: kind: unknown value \"Deployment\"; use `kind: Workload`"),
+    (
+        "kind: Workload",
+        "kind: Deployment",
+        "2:7: kind: unknown value \"Deployment\"; use `apiVersion: dray/v1` and `kind: Workload`",
+    ),
     (
         "  template:",
         "  migration: {mode: lazy}\n  template:",
@@ -231,6 +235,26 @@ spec:
         "`http`",
         "`interval`",
     ] {
+        assert!(problems.contains(advice), "no {advice} in\n{problems}");
+    }
+}
+
+#[test]
+fn guessed_container_fields_get_a_working_example() {
+    for (guess, advice) in [
+        ("port: 80", "`ports: [{ port: 80 }]`"),
+        ("memory: 1Gi", "`resources: { limits:"),
+        ("mounts: []", "`volumes: [{ name: data"),
+        ("entrypoint: sh", "`command: [sh, -c]`"),
+        ("healthcheck: {http: /healthz}", "`http: { path: /healthz, port: 80 }`"),
+        ("livenessProbe: {tcp: 80}", "`tcp: { port: 5432 }`"),
+        ("healthcheck: {exec: {command: [CMD-SHELL, date]}}", "use [sh, -c, '...']"),
+        ("healthcheck: {exec: {command: [CMD, date]}}", "remove CMD"),
+        ("volumes: [{name: a, mountPath: /a, size: 5GB}]", "invalid size \"5GB\""),
+        ("volumes: [{name: a, mountPath: /a, accessModes: []}]", "remove it"),
+    ] {
+        let text = GOOD.replace("        resources:", &format!("        {guess}\n        resources:"));
+        let problems = load_text(&text).unwrap_err();
         assert!(problems.contains(advice), "no {advice} in\n{problems}");
     }
 }

@@ -19,7 +19,7 @@ pub struct MemoryBytes(pub u64);
 pub enum QuantityError {
     #[error("invalid CPU quantity {0:?}: use a value such as 250m, 1 or 1.5")]
     Cpu(String),
-    #[error("invalid memory quantity {0:?}: use a value such as 64Mi, 1Gi, 500M or plain bytes")]
+    #[error("invalid size {0:?}: use a value such as 64Mi, 1Gi, 500M or plain bytes")]
     Memory(String),
 }
 

@@ -2,7 +2,6 @@
 //! and planner, with nodes that share their CPUs in proportion to task demand. The planner sees only actual
 //! usage, not demand. Migrations are instantaneous.
 
-use scheduler_core::command::{NodeReport};
 use dray_model::assignment::{MigrationReport, TaskReport};
 use dray_model::migration::{Milestone, Side, TrackingEngine};
 use dray_model::node::{Capabilities, NodeInfo};
@@ -11,6 +10,7 @@ use dray_model::resources::ResourceAmounts;
 use dray_model::usage::{NodeUsage, TaskUsage, UsageHistories, UsageHistory, millis};
 use dray_model::{DesiredState, Migration, MigrationPhase, NodeName, TaskId, TaskPhase, WorkloadName};
 use scheduler_core::balance::Balancer;
+use scheduler_core::command::NodeReport;
 use scheduler_core::load::{ClusterLoad, Metrics};
 use scheduler_core::plan::PlannerConfig;
 use scheduler_core::{Command, Op, Refusal, Reply, State, apply, plan};

@@ -4,7 +4,6 @@
 //! retried with the same request ID until it is acknowledged. No read may return less than the value
 //! acknowledged before the read started.
 
-use scheduler_core::command::{CheckpointRequest};
 use crate::check::InvariantViolation;
 use crate::fabric::{Fabric, Host, Packet, SimEvent};
 use crate::node::name;
@@ -13,6 +12,7 @@ use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadNam
 use dray_model::job::JobPolicy;
 use dray_model::spec::{Labels, MigrationMode, MigrationOverrides, OnTimeout, WorkloadKind, WorkloadSpec};
 use scheduler_core::balance::RebalanceTrigger;
+use scheduler_core::command::CheckpointRequest;
 use scheduler_core::{Command, Op, Refusal, Reply, State};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -52,8 +52,14 @@ fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
         }
         ProbeCheck::Tcp { port } => check_port("tcp.port", *port),
         ProbeCheck::Exec { command } => {
-            let is_named = command.first().is_some_and(|program| !program.is_empty());
-            found.check(is_named, "exec.command", "must not be empty");
+            match command.first().map(String::as_str) {
+                None | Some("") => found.add("exec.command", "must not be empty"),
+                Some("CMD" | "CMD-SHELL") => found.add(
+                    "exec.command",
+                    "must start with the program: remove CMD, or use [sh, -c, '...'] instead of CMD-SHELL",
+                ),
+                Some(_) => {}
+            }
             found.check(command.iter().all(|arg| !arg.contains('\0')), "exec.command", "contains a NUL byte");
         }
         ProbeCheck::Grpc { port, service } => {

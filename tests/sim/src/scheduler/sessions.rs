@@ -1,12 +1,12 @@
 //! The simulated leader's side of the agent sessions.
 
-use scheduler_core::command::{NodeReport};
 use super::{Proposer, Reader, Scheduler, ToNode};
 use crate::fabric::{Fabric, Host, Packet};
 use crate::node::{FromNode, name};
 use dray_model::assignment::Assignment;
 use dray_model::{LogMismatch, LogPosition, NodeName};
 use scheduler_core::assignment::{CheckpointAssignments, assignment_with};
+use scheduler_core::command::NodeReport;
 use scheduler_core::liveness::HeartbeatAction;
 use scheduler_core::replica::{AppliedProposal, LeadershipLost};
 use scheduler_core::{AffectedNodes, Command, Op, Replica, Reply, assignment, diff_to_send};
@@ -61,18 +61,20 @@ impl Scheduler {
                 copies: replicas,
             } => {
                 let images = Vec::new();
-                let report = |node, session| Op::Report(NodeReport {
-                    node,
-                    session,
-                    tasks,
-                    migrations,
-                    images,
-                    checkpoints,
-                    all_checkpoints,
-                    discarded_volumes,
-                    replicas,
-                    disk_pressure: None,
-                });
+                let report = |node, session| {
+                    Op::Report(NodeReport {
+                        node,
+                        session,
+                        tasks,
+                        migrations,
+                        images,
+                        checkpoints,
+                        all_checkpoints,
+                        discarded_volumes,
+                        replicas,
+                        disk_pressure: None,
+                    })
+                };
                 self.report((id, node), report, fabric);
             }
         }
