@@ -218,18 +218,7 @@ impl Cluster {
         self.check_cluster_version(&op).await?;
         let command = Command { now_ms: 0, request_id: Some(request_id), op, by };
         let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
-        let mut unknown = false;
-        loop {
-            match self.attempt(&command).await {
-                Err(ProposeError::Unknown) => unknown = true,
-                Err(ProposeError::NotLeader(_)) => {}
-                done => return done,
-            }
-            if Instant::now() > deadline {
-                return Err(if unknown { ProposeError::Unknown } else { ProposeError::NoLeader });
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
+        retry_proposal(deadline, || self.attempt(&command)).await
     }
 
     /// Proposes a write to this scheduler's own Raft replica, without forwarding to the leader or retries.
@@ -314,6 +303,27 @@ impl Cluster {
     }
 }
 
+/// Repeats a Raft proposal until a leader answers it or `deadline` passes. Once an attempt's outcome is unknown,
+/// no later error may claim that nothing was changed.
+async fn retry_proposal<F: Future<Output = Result<Reply, ProposeError>>>(
+    deadline: Instant,
+    mut attempt: impl FnMut() -> F,
+) -> Result<Reply, ProposeError> {
+    let mut unknown = false;
+    loop {
+        match attempt().await {
+            Err(ProposeError::Unknown) => unknown = true,
+            Err(ProposeError::NotLeader(_)) => {}
+            Err(ProposeError::Overloaded) if unknown => {}
+            done => return done,
+        }
+        if Instant::now() > deadline {
+            return Err(if unknown { ProposeError::Unknown } else { ProposeError::NoLeader });
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
 /// Decides from the gRPC error of a Raft proposal that was forwarded to the leader whether a retry is safe.
 fn classify_forward_error(status: Status) -> ProposeError {
     match details(&status).reason.as_str() {
@@ -341,6 +351,17 @@ pub fn upgrade_blocker(status: &SchedulerStatus, current: ClusterVersion) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn overload_does_not_hide_an_unknown_outcome() {
+        let outcome = |first| {
+            let mut first = Some(first);
+            let attempt = move || std::future::ready(Err(first.take().unwrap_or(ProposeError::Overloaded)));
+            retry_proposal(Instant::now() + 2 * RETRY_DELAY, attempt)
+        };
+        assert!(matches!(outcome(ProposeError::Unknown).await, Err(ProposeError::Unknown)));
+        assert!(matches!(outcome(ProposeError::Overloaded).await, Err(ProposeError::Overloaded)));
+    }
 
     #[test]
     fn upgrade_blocker_names_outdated_scheduler() {
