@@ -13,7 +13,7 @@
 //!
 //! A task's MAC is derived from its IP address, so a neighbor entry never becomes wrong.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -29,9 +29,6 @@ use crate::bridge::BRIDGE;
 use crate::netlink::{LinkError, ignore_errno};
 use crate::node::NodeNetwork;
 use crate::vxlan::TUNNEL;
-
-/// The all-zeros MAC, which marks flood destinations in a VXLAN FDB.
-const FLOOD_MAC: Mac = Mac([0; 6]);
 
 /// State of an FDB entry that never expires and is forwarded rather than delivered to the bridge itself:
 /// `NUD_NOARP | NUD_REACHABLE`. The VXLAN device requires one flag, and the bridge reads the other.
@@ -68,9 +65,6 @@ pub struct ForwardingTables {
     pub remote: BTreeMap<Ipv4Addr, RemoteEndpoint>,
     /// The bridge's forwarding database: the port for each MAC address.
     pub ports: BTreeMap<Mac, ForwardingPort>,
-    /// The nodes to which the VXLAN tunnel floods frames. Only agents of version 0.1 created such FDB
-    /// entries.
-    flood: BTreeSet<Ipv4Addr>,
 }
 
 impl NodeNetwork {
@@ -97,9 +91,9 @@ impl NodeNetwork {
     pub async fn remove_endpoint(&self, address: Ipv4Addr) -> Result<(), LinkError> {
         let mut endpoints = self.remote_endpoints.lock().await;
         let mac = Mac::of(address);
-        self.delete(entry_message(self.links.tunnel, mac, NeighbourFlags::Controller, None)).await?;
+        self.delete(entry_message(self.links.tunnel, mac, NeighbourFlags::Controller)).await?;
         self.delete(neighbour_message(self.links.bridge, address)).await?;
-        self.delete(entry_message(self.links.tunnel, mac, NeighbourFlags::Own, None)).await?;
+        self.delete(entry_message(self.links.tunnel, mac, NeighbourFlags::Own)).await?;
         endpoints.remove(&address);
         Ok(())
     }
@@ -122,22 +116,18 @@ impl NodeNetwork {
             return self.steer(Mac::of(address), self.links.tunnel, TUNNEL).await;
         }
         // Without an entry, the next frame to the address triggers an endpoint lookup.
-        self.delete(entry_message(self.links.buffer_port, Mac::of(address), NeighbourFlags::Controller, None))
-            .await
+        self.delete(entry_message(self.links.buffer_port, Mac::of(address), NeighbourFlags::Controller)).await
     }
 
     /// Takes over the FDB entries for remote tasks that a previous agent process left in the kernel, and
-    /// deletes its FDB entries for packet buffering and flooding.
+    /// deletes its FDB entries for packet buffering.
     pub(crate) async fn adopt_forwarding(&self) -> Result<(), LinkError> {
-        let ForwardingTables { remote, ports, flood } = self.forwarding_tables().await?;
+        let ForwardingTables { remote, ports } = self.forwarding_tables().await?;
         let mut endpoints = self.remote_endpoints.lock().await;
         endpoints.extend(remote.into_iter().map(|(address, remote)| (address, remote.node)));
         for (mac, _) in ports.into_iter().filter(|(_, bridge_entry)| *bridge_entry == ForwardingPort::Buffer)
         {
-            self.delete(entry_message(self.links.buffer_port, mac, NeighbourFlags::Controller, None)).await?;
-        }
-        for node in flood {
-            self.delete(entry_message(self.links.tunnel, FLOOD_MAC, NeighbourFlags::Own, Some(node))).await?;
+            self.delete(entry_message(self.links.buffer_port, mac, NeighbourFlags::Controller)).await?;
         }
         Ok(())
     }
@@ -159,9 +149,6 @@ impl NodeNetwork {
         let Some(mac) = link_address(entry) else { return };
         let port = entry.header.ifindex;
         match (node_address(entry), mac.ip()) {
-            (Some(node), _) if port == self.links.tunnel && mac == FLOOD_MAC => {
-                tables.flood.insert(node);
-            }
             (Some(node), Some(address)) if port == self.links.tunnel => {
                 tables.remote.insert(address, RemoteEndpoint { node, idle: idle(entry) });
             }
@@ -197,14 +184,13 @@ impl NodeNetwork {
     }
 }
 
-fn entry_message(port: u32, mac: Mac, flags: NeighbourFlags, node: Option<Ipv4Addr>) -> NeighbourMessage {
+fn entry_message(port: u32, mac: Mac, flags: NeighbourFlags) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = port;
     message.header.state = STATIC;
     message.header.flags = flags;
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
-    message.attributes.extend(node.map(|node| NeighbourAttribute::Destination(node.into())));
     message
 }
 

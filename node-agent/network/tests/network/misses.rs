@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
 use std::net::Ipv4Addr;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -88,33 +87,4 @@ async fn tunneled_frames_trigger_no_lookup() {
     assert!(matches!(unanswered.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable), "{unanswered}");
     let heard = timeout(Duration::from_millis(100), questions.recv()).await;
     assert!(heard.is_err(), "{heard:?}");
-}
-
-/// Agents of version 0.1 flood ARP requests to all nodes and wait for the task's own reply.
-#[tokio::test(flavor = "multi_thread")]
-async fn node_with_older_agent_can_connect() {
-    let lab = Lab::new(2).await;
-    let (server, client) = (lab.container(0, "s-0@1", SERVER).await, lab.container(1, "c-0@1", CLIENT).await);
-    lab.forward(&[(SERVER, 0), (CLIENT, 1)]).await;
-    let run = |command: &str| {
-        let words: Vec<&str> = command.split(' ').collect();
-        assert!(Command::new(words[0]).args(&words[1..]).status().unwrap().success(), "{command}");
-    };
-    let become_earlier = || {
-        run("ip neigh flush dev dray0 nud permanent");
-        run("bridge link set dev dray-vx flood on bcast_flood on neigh_suppress off isolated off");
-        run("bridge fdb append 00:00:00:00:00:00 dev dray-vx dst 10.77.0.11 self permanent");
-    };
-    lab.nodes[1].namespace().run(become_earlier).unwrap();
-    let (listener, address) = server.listen();
-    let mut near = client.connect(address).unwrap();
-    assert_delivers(&mut near, &mut listener.accept().unwrap().0, b"hello");
-
-    // An upgraded agent removes the flood list.
-    let namespace = lab.nodes[1].namespace().try_clone().unwrap();
-    let upgraded = NodeNetwork::ensure_in(namespace, *lab.nodes[1].spec()).await.unwrap();
-    assert_eq!(upgraded.endpoints().await, lab.remote_endpoints(&upgraded, &[(SERVER, 0)]));
-    let list = || Command::new("bridge").args(["fdb", "show", "dev", "dray-vx"]).output().unwrap().stdout;
-    let list = String::from_utf8(upgraded.namespace().run(list).unwrap()).unwrap();
-    assert!(!list.contains("00:00:00:00:00:00"), "{list}");
 }
