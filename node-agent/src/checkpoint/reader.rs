@@ -99,8 +99,10 @@ impl ChainFile {
     fn find(&self, number: u32) -> Result<(u64, usize)> {
         ensure!(number < self.blocks, "{} has no block {number}", self.path.display());
         let after = self.sections.partition_point(|(_, first)| *first <= number);
-        let (at, first) =
-            self.sections.get(after.wrapping_sub(1)).context("checkpoint block not found in any section")?;
+        let (at, first) = self
+            .sections
+            .get(after.wrapping_sub(1))
+            .context("checkpoint file is corrupt: it refers to data that it does not contain")?;
         Ok((*at, (number - first) as usize))
     }
 }

@@ -13,7 +13,7 @@ use tonic::Status;
 /// The container selected by a request, in a task assigned to this node.
 #[derive(Debug, Clone)]
 pub(super) struct SelectedContainer {
-    /// What the scheduler assigned for the task, with its container list reduced to the selected container.
+    /// The task's assignment, listing only the container that the `exec`, `logs` or similar request names.
     pub(super) task: TaskAssignment,
     pub(super) spec: spec::Container,
     /// The container's name in the runtime.

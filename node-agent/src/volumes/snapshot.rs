@@ -254,8 +254,12 @@ impl ThawGuard {
         command.args(["-c", SCRIPT, "dray-thaw-guard"]).args(dirs).process_group(0);
         let mut guard =
             ThawGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
-        let ready =
-            guard.0.stdout.as_mut().context("the thaw watchdog has no stdout pipe")?.read_exact(&mut [0]);
+        let ready = guard
+            .0
+            .stdout
+            .as_mut()
+            .context("failed to start the helper that thaws volumes if the agent crashes")?
+            .read_exact(&mut [0]);
         ready.context("fsfreeze not found on this node; install util-linux")?;
         Ok(guard)
     }

@@ -50,8 +50,8 @@ impl SentChecksums {
         [&[self.chunk_bytes], &self.sums[..]].concat()
     }
 
-    /// Updates the checksums of the receiver's copy of the volume with a record that was sent to it. Each
-    /// round of records must start with [`StreamRecord::Start`].
+    /// Tracks, on the sending node, how a message of the volume stream changes the receiver's copy. Each
+    /// pass over the volume must start with [`StreamRecord::Start`].
     pub(crate) fn update(&mut self, record: StreamRecord<'_>) {
         match record {
             StreamRecord::Start { size_bytes, .. } => self.resize(size_bytes),

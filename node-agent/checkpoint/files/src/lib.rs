@@ -72,7 +72,7 @@ pub struct FileReadStats {
 pub struct PendingFileChanges {
     /// Number of files and directories to create, update or remove on the target node.
     pub entries: u64,
-    /// Bytes of file content that would be read to detect changes.
+    /// Bytes of file content that the next round would read, to compare with the checksums of what it sent before.
     pub read_bytes: u64,
     /// Estimated bytes of file content to send. A file that has had an incremental update counts with the
     /// size of the last one; any other changed file counts in full.

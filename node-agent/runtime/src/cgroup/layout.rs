@@ -203,8 +203,8 @@ fn parse_memberships(text: &str) -> BTreeMap<&str, &str> {
     text.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')).collect()
 }
 
-/// Returns the directory of the cgroup `path` under `mount`. Strips the [`AGENT_LEAF`] that the agent may have
-/// moved into earlier.
+/// Returns the directory of the cgroup `path` under `mount`. If an earlier run of the agent moved itself into a
+/// child cgroup ([`AGENT_LEAF`]), returns that child's parent.
 fn directory_of(mount: &MountEntry<'_>, version: CgroupVersion, path: &str) -> PathBuf {
     let parent = path.strip_suffix(AGENT_LEAF).filter(|_| version == CgroupVersion::V2);
     let path = parent.map_or(path, |parent| parent.trim_end_matches('/'));

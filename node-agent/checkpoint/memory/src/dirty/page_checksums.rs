@@ -19,7 +19,7 @@ impl PageChecksums {
         self.0.extend(pages.map(|(address, page)| (address, page_checksum(page))));
     }
 
-    /// Records that `pages` are zero (absent) on the migration's target node.
+    /// Records that `pages` will read as zeros on the migration's target node, which holds no copy of them.
     pub(super) fn record_zero(&mut self, pages: &Ranges) {
         self.0.extend(addresses(pages).map(|address| (address, zero_page_checksum())));
     }

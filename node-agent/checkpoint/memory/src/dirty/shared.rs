@@ -131,7 +131,7 @@ impl SharedMemory {
         }
     }
 
-    /// Records that `pages` are zero (absent) on the migration's target node.
+    /// Records that `pages` will read as zeros on the migration's target node, which holds no copy of them.
     pub(super) fn record_zero(&mut self, pid: i32, pages: &Ranges) {
         for address in pages.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
             if let Some(sum) = self.sum_at(pid, address) {

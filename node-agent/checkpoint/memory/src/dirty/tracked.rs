@@ -66,7 +66,7 @@ impl TrackedProcess {
         self.sums.record_sent(batch.pages().filter(|(address, _)| all || files.contains(*address)));
     }
 
-    /// Records that `pages` are zero (absent) on the migration's target node.
+    /// Records that `pages` will read as zeros on the migration's target node, which holds no copy of them.
     pub(super) fn record_zero(&mut self, pages: &Ranges) {
         if !self.recent.is_empty() {
             self.sums.record_zero(pages);
