@@ -37,7 +37,13 @@ pub(crate) async fn take_checkpoint(
     cancel: &CancellationToken,
 ) -> InstanceEvent {
     let job = CheckpointJob { source, id, assigned, cancel, began: Instant::now() };
-    match job.run().await {
+    // Outlives the error handling: removing a large file is slow, and the task may still be throttled.
+    let temp_file = source.checkpoints.store.temp_file();
+    let taken = match &temp_file {
+        Ok(path) => job.run(path).await,
+        Err(error) => Err(failed_while_running(anyhow!("failed to name the checkpoint file: {error}"))),
+    };
+    match taken {
         Ok(event) => event,
         Err(TransferFailure { cause, frozen, .. }) => {
             tracing::warn!(instance = %id, checkpoint = %assigned.checkpoint, frozen, "failed to take checkpoint: {cause:#}");
@@ -58,15 +64,13 @@ struct CheckpointJob<'a> {
 }
 
 impl CheckpointJob<'_> {
-    async fn run(&self) -> Result<InstanceEvent, TransferFailure> {
+    async fn run(&self, temp_file: &Path) -> Result<InstanceEvent, TransferFailure> {
         let CheckpointAction::Take { leave_running, params, deadline_ms, .. } = self.assigned.action else {
             return Err(failed_while_running(anyhow!("this node is not assigned to take the checkpoint")));
         };
         let CheckpointJob { source, id, cancel, .. } = *self;
-        let temp_file =
-            source.checkpoints.store.temp_file().map_err(|error| failed_while_running(error.into()))?;
         let candidate = preflight(source, id, params).await.map_err(failed_while_running)?;
-        let writer = self.open(&temp_file, &candidate, params).await.map_err(failed_while_running)?;
+        let writer = self.open(temp_file, &candidate, params).await.map_err(failed_while_running)?;
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
         let writing = tokio::task::spawn_blocking(move || write(writer, messages, &responses));
         let request = TransferRequest {
@@ -90,7 +94,7 @@ impl CheckpointJob<'_> {
         let freeze_us = frozen_us(&stats).map_or(0, |frozen_us| unix_us().saturating_sub(frozen_us));
         let finished = async {
             let writer = writing.await.context("worker thread panicked")??;
-            self.finish(&temp_file, writer, &stats, freeze_us).await
+            self.finish(temp_file, writer, &stats, freeze_us).await
         };
         let (file, stats) = finished.await.map_err(|cause| TransferFailure::new(cause, !leave_running))?;
         Ok(InstanceEvent::Captured { file, stats, frozen: !leave_running })
