@@ -287,12 +287,17 @@ fn freezer_freezes_thaws_and_kills() {
     for top in freezers() {
         let cgroup = fixture::make_cgroup(&top);
         let freezer = Freezer::at(&cgroup).unwrap();
-        let mut counter = Command::new("sh").args(["-c", "while :; do :; done"]).spawn().unwrap();
+        // Count output, not CPU time: a process is reported as frozen just before it leaves its CPU.
+        let output = tempfile::tempfile().unwrap();
+        let mut counter = Command::new("sh");
+        counter.args(["-c", "while :; do echo; done"]).stdout(output.try_clone().unwrap());
+        let mut counter = counter.spawn().unwrap();
         fs::write(cgroup.join("cgroup.procs"), counter.id().to_string()).unwrap();
-        let used = || fs::read_to_string(format!("/proc/{}/schedstat", counter.id())).unwrap();
+        let used = || output.metadata().unwrap().len();
         for _ in 0..20 {
             freezer.freeze(fixture::TEST_TIMEOUT).unwrap();
             let before = used();
+            thread::sleep(Duration::from_millis(1));
             assert!(freezer.is_frozen().unwrap() && before == used(), "{}", top.display());
             freezer.thaw().unwrap();
             wait_for("the counter to run", || used() != before);
