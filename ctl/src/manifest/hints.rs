@@ -10,6 +10,8 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("", "type", "remove it, and rename a Kubernetes Secret's base64 `data` to `binaryData`: here, `data` is plain text"),
     ("", "immutable", UNSUPPORTED),
     ("", "volumes", VOLUMES),
+    ("", "name labels", "move it into `metadata`"),
+    ("", "replicas template update", "move it into `spec`"),
     ("metadata", "namespace", "remove it: Dray has no namespaces"),
     ("metadata", "annotations", "use `labels`"),
 
@@ -22,8 +24,9 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("spec", "hosts extra_hosts", "use `hostAliases: { NAME: ADDRESS }`"),
     ("spec", "affinity", "use `sessionAffinity: clientIP` for connections, or `template.affinity` for placement"),
     ("spec", "containers initContainers nodeSelector tolerations", "move it into `spec.template`"),
-    ("spec", "image command ports env", "move it into a container: `template: { containers: [{ image: nginx }] }`"),
-    ("spec", "volumes volumeClaimTemplates", VOLUMES),
+    ("spec", CONTAINER_FIELDS, "move it into a container: `template: { containers: [{ image: nginx }] }`"),
+    ("spec", "volumes volumeClaimTemplates storage", VOLUMES),
+    ("spec", "instances count scale", "use `replicas`"),
     ("spec", "priorityClassName", "use `priority: NUMBER`"),
     ("spec", "completions parallelism", "move it into `job`, with `type: job`"),
     ("spec", "activeDeadlineSeconds", "use `job: { activeDeadline: 1h }`"),
@@ -35,7 +38,7 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("spec", "successfulJobsHistoryLimit failedJobsHistoryLimit", UNSUPPORTED),
     ("cron", "successfulJobsHistoryLimit failedJobsHistoryLimit", UNSUPPORTED),
     ("cron", "suspend", "use `suspended`"),
-    ("spec", "restartPolicy", RESTART),
+    ("spec", "restart restartPolicy", RESTART),
     ("spec", "jobTemplate", "use `job` and `template`, directly under `spec`"),
     ("disruptionBudget", "minAvailable", "use `maxUnavailable`"),
     ("update", "atOnce", "use `parallelism`"),
@@ -55,14 +58,14 @@ const FIELDS: &[(&str, &str, &str)] = &[
 
     ("template", "spec", "move its fields directly under `template`"),
     ("template", "metadata", "remove it: tasks get the workload's `metadata.labels`"),
-    ("template", "volumes", VOLUMES),
+    ("template", "volumes storage", VOLUMES),
+    ("template", CONTAINER_FIELDS, "move it into a container: `containers: [{ image: nginx }]`"),
     ("template", "stopGrace terminationGracePeriodSeconds", "use `terminationGracePeriod`, with a unit such as `30s`"),
     ("template", "shareProcesses", "use `shareProcessNamespace`"),
     ("template", "restartPolicy", RESTART),
     ("template", "topologySpreadConstraints", "use `topologySpread: [{ key: zone }]`"),
     ("template", "nodeName", "label the node, and use `nodeSelector`"),
     ("template", "hostAliases", "use `spec.hostAliases: { NAME: ADDRESS }`"),
-    ("template", "securityContext", "move it into each container"),
     ("template", "imagePullSecrets", "remove it, and run `clusterctl registry login`"),
     ("template", "hostNetwork", "not supported; publish ports instead: `ports: [{ port: 80, publish: 8080 }]`"),
     ("template", "serviceAccountName automountServiceAccountToken dnsPolicy", UNSUPPORTED),
@@ -77,7 +80,7 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("container", "pullPolicy pull_policy", "use `imagePullPolicy`"),
     ("container", "limits", "use `resources.limits` for CPU and memory, or `ulimits.nofile`, `shmSize` and `ioLimits`"),
     ("container", "security cap_add cap_drop read_only", "use `securityContext: { readOnlyRootFilesystem: true, capabilities: { add: [], drop: [] } }`"),
-    ("container", "volumeMounts mounts", "use `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `files` for secrets and configs"),
+    ("container", "volumeMounts mounts storage", "use `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `files` for secrets and configs"),
     ("container", "environment", "use `env: [{ name: A, value: b }, { name: C, secret: NAME/KEY }]`"),
     ("container", "entrypoint", "use a list: `command: [sh, -c]`; Docker's command is `args: [...]`"),
     ("container", "port containerPort expose", "use `ports: [{ port: 80 }]`"),
@@ -102,8 +105,9 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("securityContext", "seccompProfile", "remove it: every container has Dray's seccomp profile"),
     ("securityContext", "privileged", "privileged containers are not supported; use `capabilities.add`"),
     ("env", "valueFrom", "use `secret: NAME/KEY` or `config: NAME/KEY`; there is no `fieldRef`, but HOSTNAME is the task's name"),
-    ("ports", "containerPort targetPort target", "use `port`"),
+    ("ports", "containerPort targetPort target", "use `port` for the container's port, and `publish` for a port on the nodes"),
     ("ports", "hostPort nodePort published", "use `publish`"),
+    ("volumes", "type", "remove it; for other kinds of mounts, use the container's `tmpfs` or `hostPaths`"),
     ("volumes", "copies", "use `replicas`"),
     ("volumes", "copyEvery", "use `replicationInterval`"),
     ("volumes", "persistentVolumeClaim storage", "use `size: 1Gi`; every task gets a persistent volume of its own"),
@@ -117,7 +121,7 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("probe", "httpGet", "use `http`"),
     ("probe", "tcpSocket", "use `tcp`"),
     ("probe", "test command", "use `exec: { command: [sh, -c, 'pg_isready || exit 1'] }`, without `CMD` or `CMD-SHELL`"),
-    ("probe", "every periodSeconds", "use `interval`, with a unit such as `10s`"),
+    ("probe", "every period periodSeconds intervalSeconds", "use `interval`, with a unit such as `10s`"),
     ("probe", "timeoutSeconds", "use `timeout`, with a unit such as `2s`"),
     ("probe", "failures retries", "use `failureThreshold`"),
     ("probe", "starting start_period", "use `startPeriod`, with a unit such as `1m`"),
@@ -126,6 +130,9 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("probe", "disable", "use `healthcheck: none`"),
     ("http", "httpHeaders", "use `headers: { NAME: VALUE }`"),
 ];
+
+/// The fields of a container that users also try on the workload or its template.
+const CONTAINER_FIELDS: &str = "image command args env ports resources user workingDir files tmpfs securityContext healthcheck readinessProbe livenessProbe";
 
 const UNSUPPORTED: &str = "remove it: Dray has no such setting";
 const RESTART: &str = "use `restart: { mode: MODE }` in `template`, where MODE is always, onFailure or never";
@@ -172,7 +179,7 @@ const EXAMPLES: &[&str] = &[
 
 /// Returns what to write instead of an unsupported manifest field. `path` is like
 /// `spec.template.containers[0].volumeMounts`.
-pub(super) fn for_field(path: &str) -> Option<&'static str> {
+pub(super) fn for_field(path: &str) -> Option<String> {
     // The fields of a Kubernetes pod spec get the advice for where they belong.
     let path = path.replace("jobTemplate.spec.", "").replace("template.spec.", "template.");
     let mut keys = keys_innermost_first(&path);
@@ -182,8 +189,14 @@ pub(super) fn for_field(path: &str) -> Option<&'static str> {
         "healthcheck" | "readinessProbe" | "livenessProbe" => "probe",
         section => section,
     };
+    // Compose has no containers, so its users write their fields further out.
+    let is_outside = section == "spec" || (section == "template" && name != "restart");
+    let misplaced = || {
+        let advice = lookup(FIELDS, "container", name).filter(|_| is_outside)?;
+        Some(format!("{advice}; a container's fields go in `spec.template.containers`"))
+    };
     // `get -o yaml` adds a status, whose fields are ignored.
-    lookup(FIELDS, section, name).filter(|_| !path.starts_with("status"))
+    lookup(FIELDS, section, name).map(String::from).or_else(misplaced).filter(|_| !path.starts_with("status"))
 }
 
 /// Returns what to write instead of a value that the manifest field at `path` doesn't accept.

@@ -126,7 +126,7 @@ fn explain(source: &ManifestFile, index: &FieldIndex, error: &Error) -> Manifest
     let (field, mut problem) = match error {
         Error::SerdeUnknownField { field, expected, .. } => {
             let path = index.field_of_key(position).unwrap_or_else(|| field.clone());
-            let advice = hints::for_field(&path).map_or_else(|| hint(field, expected), String::from);
+            let advice = hints::for_field(&path).unwrap_or_else(|| hint(field, expected));
             (path, format!("unknown field; {advice}"))
         }
         Error::SerdeMissingField { field, .. } => return missing(source, index, position, field),

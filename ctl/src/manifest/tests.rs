@@ -250,6 +250,7 @@ fn guessed_container_fields_get_a_working_example() {
         ("livenessProbe: {tcp: 80}", "`tcp: { port: 5432 }`"),
         ("healthcheck: {exec: {command: [CMD-SHELL, date]}}", "use [sh, -c, '...']"),
         ("healthcheck: {exec: {command: [CMD, date]}}", "remove CMD"),
+        ("healthcheck: {exec: {command: [redis-cli ping]}}", "one item per argument"),
         ("volumes: [{name: a, mountPath: /a, size: 5GB}]", "invalid size \"5GB\""),
         ("volumes: [{name: a, mountPath: /a, accessModes: []}]", "remove it"),
     ] {
@@ -257,6 +258,23 @@ fn guessed_container_fields_get_a_working_example() {
         let problems = load_text(&text).unwrap_err();
         assert!(problems.contains(advice), "no {advice} in\n{problems}");
     }
+}
+
+#[test]
+fn container_fields_on_the_workload_are_reported_together() {
+    let misplaced =
+        "  healthCheck: {}\n  environment: {}\n  deploy: {}\n  template:\n    restart: {}\n    health: {}";
+    let problems = load_text(&GOOD.replace("  template:", misplaced)).unwrap_err();
+    for advice in [
+        "spec.healthCheck: unknown field; move it into a container",
+        "spec.environment: unknown field; use `env:",
+        "spec.deploy: unknown field; use `spec.replicas`",
+        "spec.template.health: unknown field; use `healthcheck`",
+        "go in `spec.template.containers`",
+    ] {
+        assert!(problems.contains(advice), "no {advice} in\n{problems}");
+    }
+    assert!(!problems.contains("template.restart:"), "{problems}");
 }
 
 #[test]

@@ -58,6 +58,12 @@ fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
                     "exec.command",
                     "must start with the program: remove CMD, or use [sh, -c, '...'] instead of CMD-SHELL",
                 ),
+                Some(program) if program.contains(' ') && !program.contains('/') => found.add(
+                    "exec.command",
+                    format!(
+                        "{program:?} is not a program: write one item per argument, or use [sh, -c, '...']"
+                    ),
+                ),
                 Some(_) => {}
             }
             found.check(command.iter().all(|arg| !arg.contains('\0')), "exec.command", "contains a NUL byte");
