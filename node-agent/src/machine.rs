@@ -171,7 +171,7 @@ impl Machine {
         self.network.get().context("this node has not joined its cluster yet")
     }
 
-    /// Runs blocking work that needs the machine on tokio's blocking thread pool.
+    /// Runs blocking work on tokio's blocking thread pool, passing it a clone of this [`Machine`].
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Machine) -> Result<T> + Send + 'static,

@@ -435,9 +435,8 @@ fn hold(migration: &MigrationAssignment, have: &Instance) -> Next {
     if waits { Next::Settled } else { discard(have) }
 }
 
-/// On a migration's source, keeps the container frozen after the commit until the target no longer needs it.
-/// A worker that is still sending is not canceled: the target has received everything, so the worker finishes
-/// on its own.
+/// On the source of a committed migration, keeps the container frozen until the target has fetched its post-copy
+/// memory. The background task that sent the rest of the state is not canceled: it is about to finish.
 fn retain(have: &Instance) -> Next {
     match have.stage {
         InstanceStage::Frozen => act(InstanceAction::Retain),

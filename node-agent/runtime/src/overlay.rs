@@ -83,7 +83,7 @@ impl Overlay {
     fn mount_on_older_kernel(&self) -> Result<OwnedFd, OverlayError> {
         ensure_mount_namespace().context("create a mount namespace")?;
         let all = || self.layers.iter().chain([&self.writable]);
-        let attached = all().try_for_each(Layer::attach).context("attach the layers");
+        let attached = all().try_for_each(Layer::attach).context("mount the image layers for overlayfs");
         let mounted = attached.map_err(Into::into).and_then(|()| self.mount_with(Self::add_layers_joined));
         // Detach even after an error, so no other code sees the directories with the container's IDs.
         // Unmounting a layer that was never attached fails harmlessly.

@@ -152,9 +152,9 @@ pub enum Op {
         overrides: Box<MigrationOverrides>,
         /// Human-readable reason for the migration, such as `user` or `drain of node-1`.
         reason: String,
-        /// Each task's target node if `target` is `None`; empty if some task has none. The scheduler that
-        /// proposes the command chooses the nodes, so that schedulers of different versions apply it
-        /// identically. `None` until it has chosen.
+        /// The target nodes that the proposing scheduler chose because the user named none, so that all replicas
+        /// apply the same choice whatever their version. Empty if some task fits nowhere; `None` before the
+        /// choice is made.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         chosen: Option<BTreeMap<TaskId, NodeName>>,
     },

@@ -134,7 +134,7 @@ impl Shim {
         }
     }
 
-    /// Marks the container as paused without freezing it, which leaves the cgroup freezer to the agent.
+    /// Records that the agent is about to freeze the container for a dump, so that the shim doesn't thaw it.
     pub(super) fn hold(&mut self) {
         self.state.paused = true;
         self.persist_state();

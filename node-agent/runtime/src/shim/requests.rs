@@ -142,7 +142,7 @@ impl Shim {
         self.output.as_mut().map_or(Ok(()), ContainerIo::save_pending).map_err(refused)
     }
 
-    /// Resumes logging from the current contents of the log directory.
+    /// Reopens the container's log, to append to whatever files are now in the log directory.
     pub(super) fn resume_output(&mut self) -> io::Result<()> {
         self.output.as_mut().map_or(Ok(()), ContainerIo::restore_pending)
     }
