@@ -139,6 +139,11 @@ impl CheckpointChain {
             ensure!(rest.is_empty() && hashes.len() as u64 == count, "checkpoint block index is malformed");
             all.extend(hashes.iter().copied().zip(decode_runs(&index.blocks)));
         }
+        // A checkpoint that reused a missing block would be written without error, but couldn't be restored.
+        let exists = |at: &BlockLocation| {
+            self.files.get(at.depth as usize).is_some_and(|file| at.number < file.blocks)
+        };
+        ensure!(all.iter().all(|(_, at)| exists(at)), "checkpoint block index refers to a missing block");
         Ok(all)
     }
 

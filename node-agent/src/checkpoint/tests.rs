@@ -1,11 +1,14 @@
-use super::format::{SectionKind, read_preamble, read_section};
+use super::format::{SectionKind, read_preamble, read_section, write_preamble, write_section};
 use super::store::describe;
 use super::writer::INDEX_BLOCKS;
 use super::*;
 use bytes::Bytes;
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::{MigrateChunk, MigrateEnd, MigratePages, MigrateRequest, PageRun};
+use dray_proto::v1::{
+    BlockRun, CheckpointIndex, MigrateChunk, MigrateEnd, MigratePages, MigrateRequest, PageRun,
+};
+use prost::Message as _;
 use std::path::{Path, PathBuf};
 
 fn subject() -> CheckpointSubject {
@@ -106,6 +109,24 @@ fn checkpoint_round_trips() {
     assert_eq!(replayed(std::slice::from_ref(&path)).unwrap(), task(0));
     let chain = CheckpointChain::open(&[path]).unwrap();
     assert_eq!((chain.header(), chain.trailer()), (&header(None), &TRAILER));
+}
+
+#[test]
+fn base_whose_index_names_missing_blocks_is_refused() {
+    for depth in [0, 1, u32::MAX] {
+        let dir = tempfile::tempdir().unwrap();
+        let blocks = vec![BlockRun { depth, first: 0, count: 1 }];
+        let index = CheckpointIndex { hashes: vec![7; 16].into(), blocks }.encode_to_vec();
+        let mut file = std::fs::File::create(dir.path().join("a")).unwrap();
+        write_preamble(&mut file).unwrap();
+        write_section(&mut file, SectionKind::Header, &serde_json::to_vec(&header(None)).unwrap()).unwrap();
+        write_section(&mut file, SectionKind::Index, &zstd::bulk::compress(&index, 1).unwrap()).unwrap();
+        write_section(&mut file, SectionKind::Trailer, &serde_json::to_vec(&TRAILER).unwrap()).unwrap();
+        let mut base = CheckpointChain::open(&[dir.path().join("a")]).unwrap();
+        let next =
+            CheckpointWriter::create(&dir.path().join("b"), &header(Some("sha256:a")), Some(&mut base));
+        assert!(format!("{:#}", next.err().unwrap()).contains("missing block"), "depth {depth}");
+    }
 }
 
 #[test]
