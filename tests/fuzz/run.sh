@@ -26,7 +26,7 @@ status=0
 for target in ${*:-$(basename -s .rs tests/fuzz/fuzz_targets/*)}; do
     mkdir -p "$out/$target/corpus"
     if DRAY_FUZZ_SEEDS=corpus sandboxed "$out/$target" "$out"/build/*/debug/"$target" corpus \
-        -max_total_time=$((minutes * 60)) -timeout=20 -max_len=16384 </dev/null >"$out/$target/log" 2>&1; then
+        -max_total_time=$((minutes * 60)) -timeout=20 -max_len=16384 -use_value_profile=1 </dev/null >"$out/$target/log" 2>&1; then
         echo "$target: $(tail -n 1 "$out/$target/log")"
     else
         tail -n 30 "$out/$target/log"
