@@ -2,7 +2,7 @@
 
 mod node;
 
-use container_runtime::{CgroupLimits, CgroupUsage, Controller, CpuQuota, SpecOverrides};
+use container_runtime::{CgroupLimits, CgroupUsage, Controller, CpuClass, CpuQuota, SpecOverrides};
 use node::{Node, eventually, sh, wait_exit};
 
 fn limited(script: &str, limits: CgroupLimits) -> SpecOverrides {
@@ -89,6 +89,18 @@ fn usage_is_accounted_and_limits_can_be_changed() {
         .expect("raise");
     container.kill_all().expect("kill");
     wait_exit(&container);
+}
+
+/// A migration makes the node's other containers idle, also one that is being created or resized.
+#[test]
+fn limits_can_be_set_in_the_idle_class() {
+    let node = Node::new();
+    let bundle = node.script("idle@1", "while :; do sleep 1; done");
+    let _container = node.start(&bundle);
+    bundle.cgroup.set_cpu_class(CpuClass::Idle).expect("idle");
+    let limits = CgroupLimits { cpu_shares: Some(512), ..CgroupLimits::default() };
+    bundle.cgroup.apply_limits(&limits).expect("apply");
+    bundle.cgroup.replace_limits(&limits).expect("replace");
 }
 
 #[test]

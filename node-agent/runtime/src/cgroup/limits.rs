@@ -9,7 +9,7 @@ use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 use serde::{Deserialize, Serialize};
 
 use super::control::{read_existing, write_existing};
-use super::{Cgroup, CgroupError, CgroupVersion, Controller, DEFAULT_PIDS_LIMIT, Hierarchy};
+use super::{Cgroup, CgroupError, CgroupVersion, Controller, DEFAULT_PIDS_LIMIT, Hierarchy, system_error};
 
 /// Default CPU quota period, the same as the kernel's.
 const DEFAULT_PERIOD_US: u64 = 100_000;
@@ -202,7 +202,12 @@ impl Cgroup {
             CgroupVersion::V1 => shares,
             CgroupVersion::V2 => weight_of_shares(shares),
         };
-        hierarchy.cpu().set_shares(value).map_err(hierarchy.error_mapper())
+        match hierarchy.cpu().set_shares(value) {
+            // The kernel refuses a weight while the cgroup is in `CpuClass::Idle`, which a migration of another
+            // task may cause at any time. Leaving that class sets the weight.
+            Err(error) if system_error(&error).raw_os_error() == Some(libc::EINVAL) => Ok(()),
+            set => set.map_err(hierarchy.error_mapper()),
+        }
     }
 
     /// Sets the memory limit and the same limit for memory plus swap, so that swap cannot extend it. The swap
