@@ -75,6 +75,8 @@ use anyhow::{Context as _, Result};
 use catalog::Catalog;
 use checkpoint::Checkpoints;
 use contact::LeaderContact;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use handle::NodeHandle;
 use images::Images;
 use leader::ReportSources;
@@ -167,26 +169,27 @@ async fn serve(config: Config) -> Result<()> {
     let ActionContext { source, target, probe_locks, .. } = parts;
     let agent =
         AgentService { machine, node, contact, images, checkpoints, volumes, source, target, probe_locks };
-    tokio::select! {
-        // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the
-        // agent exits.
-        ended = actor.run() => ended,
-        ended = endpoint_resolver => ended,
-        ended = dns_server => ended,
-        ended = policy_sync => ended,
-        () = catalog.run_persist_loop() => Ok(()),
-        ended = serve::serve(agent.clone()) => ended,
-        () = leader::run_sessions(session.clone(), report_sources) => Ok(()),
-        () = leader::extend_leases(session) => Ok(()),
-        () = images::run_reconciler(agent.images) => Ok(()),
-        () = probes => Ok(()),
-        () = limit_enforcer => Ok(()),
-        () = measuring => Ok(()),
-        () = secret_updates => Ok(()),
-        () = checkpoint::sync_store(agent.checkpoints) => Ok(()),
-        () = agent.volumes.run() => Ok(()),
-        ended = terminated() => ended,
-    }
+    // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the agent
+    // exits. Unlike `select!`, this polls only the future that was woken.
+    let mut loops = FuturesUnordered::from_iter([
+        actor.run().boxed_local(),
+        endpoint_resolver.boxed_local(),
+        dns_server.boxed_local(),
+        policy_sync.boxed_local(),
+        catalog.run_persist_loop().map(Ok).boxed_local(),
+        serve::serve(agent.clone()).boxed_local(),
+        leader::run_sessions(session.clone(), report_sources).map(Ok).boxed_local(),
+        leader::extend_leases(session).map(Ok).boxed_local(),
+        images::run_reconciler(agent.images).map(Ok).boxed_local(),
+        probes.map(Ok).boxed_local(),
+        limit_enforcer.map(Ok).boxed_local(),
+        measuring.map(Ok).boxed_local(),
+        secret_updates.map(Ok).boxed_local(),
+        checkpoint::sync_store(agent.checkpoints).map(Ok).boxed_local(),
+        agent.volumes.run().map(Ok).boxed_local(),
+        terminated().boxed_local(),
+    ]);
+    loops.select_next_some().await
 }
 
 /// Waits for SIGTERM or SIGINT.
