@@ -116,12 +116,14 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let published = set("published", "inet_proto . inet_service", ports);
     let (received, forwarded) = (input_chain(node, rules), forward_chain(node, rules));
     let port = node.spec.port;
+    // The kernel limits a dynamic set to 65,535 elements. With an explicit `size`, it would allocate all buckets
+    // at once and scan them every second.
     format!(
         r#"
 table ip dray {{
-{nodes}{gateways}{closed}{sealed}{published}    set counted {{ type ipv4_addr; size 65535; flags dynamic; }}
-    set callers {{ type ipv4_addr; size 65535; flags dynamic; }}
-    set askers {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout 10s; }}
+{nodes}{gateways}{closed}{sealed}{published}    set counted {{ type ipv4_addr; flags dynamic; }}
+    set callers {{ type ipv4_addr; flags dynamic; }}
+    set askers {{ type ipv4_addr; flags dynamic,timeout; timeout 10s; }}
 
     # Don't track VXLAN, so that no task connection can affect its routing, nor DNS, so that it can't fill the conntrack table.
     chain untracked_in {{
