@@ -349,11 +349,16 @@ fn killed_injector_leaves_tracee_intact() {
 }
 
 /// Waits until the main thread of `pid` has no signals blocked.
+#[track_caller]
 fn wait_for_unblocked_signals(pid: i32) {
     let started = Instant::now();
     while !status(pid, "SigBlk").trim_matches('0').is_empty() {
-        assert!(started.elapsed() < Duration::from_secs(20), "the process still blocks signals");
-        thread::yield_now();
+        assert!(
+            started.elapsed() < Duration::from_secs(20),
+            "the process still blocks signals: {:?}",
+            ["SigBlk", "State"].map(|field| status(pid, field))
+        );
+        thread::sleep(Duration::from_millis(1));
     }
 }
 
