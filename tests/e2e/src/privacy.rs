@@ -5,17 +5,11 @@ use crate::cluster::Cluster;
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
 
-/// Script that lists the files under the node's run directory and data subdirectories as root, and prints
-/// those that `nobody` can read. It starts inside each subdirectory, because a production data directory is
-/// world-searchable but a local cluster's isn't.
-const READ_AS_NOBODY: &str = r#"
-for dir in /run/dray "$1"/*/; do
-    cd "$dir"
-    find . -xdev -type d ! -perm -o=x -prune -o -type f -size +0 -print0 |
-        setpriv --reuid 65534 --regid 65534 --clear-groups xargs --null --no-run-if-empty grep -ls '' |
-        sed "s|^|$dir: |"
-done
-true"#;
+/// Script that lists the files that `nobody` can read under the node's run directory and data subdirectories. It
+/// starts at the subdirectories, because a production data directory is world-searchable but a local cluster's
+/// isn't.
+const LIST_READABLE: &str = r#"exec find /run/dray "$1"/*/ -xdev -ignore_readdir_race -type d ! -perm -o=x -prune \
+    -o -type f -size +0 '(' -perm -o=r -o -uid 65534 -o -gid 65534 ')' -print"#;
 
 impl Cluster {
     /// Checks that no file of a node is readable by an unprivileged user.
@@ -23,7 +17,7 @@ impl Cluster {
         let namespace = format!("--mount=/proc/{}/ns/mnt", self.pid(node)?);
         let data_dir = self.data_dir(node)?;
         let mut command = Command::new("nsenter");
-        command.args([&namespace, "sh", "-euc", READ_AS_NOBODY, "sh"]).arg(data_dir);
+        command.args([&namespace, "sh", "-euc", LIST_READABLE, "sh"]).arg(data_dir);
         let output = command.output().context("failed to run nsenter")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         ensure!(

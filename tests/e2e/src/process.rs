@@ -14,8 +14,6 @@ pub struct Process {
     pub pid: i32,
     /// The command line.
     pub arguments: Vec<String>,
-    /// The process's cgroup path in each hierarchy.
-    pub cgroups: Vec<PathBuf>,
 }
 
 /// Lists all processes, excluding kernel threads and zombies.
@@ -28,14 +26,11 @@ pub fn all() -> Vec<Process> {
 
 /// Reads one process. Returns `None` if it has exited, or is a zombie or kernel thread.
 fn read(pid: i32) -> Option<Process> {
-    let dir = PathBuf::from(format!("/proc/{pid}"));
-    let line = std::fs::read(dir.join("cmdline")).ok().filter(|line| !line.is_empty())?;
+    let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok().filter(|line| !line.is_empty())?;
     let arguments = line.split(|byte| *byte == 0).filter(|part| !part.is_empty());
-    let cgroups = std::fs::read_to_string(dir.join("cgroup")).ok()?;
     Some(Process {
         pid,
         arguments: arguments.map(|part| String::from_utf8_lossy(part).into_owned()).collect(),
-        cgroups: cgroups.lines().filter_map(|line| line.splitn(3, ':').nth(2)).map(PathBuf::from).collect(),
     })
 }
 
@@ -47,6 +42,13 @@ impl std::fmt::Display for Process {
 }
 
 impl Process {
+    /// Reads the process's cgroup path in each hierarchy. Empty if the process has exited.
+    #[must_use]
+    pub fn cgroups(&self) -> Vec<PathBuf> {
+        let text = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).unwrap_or_default();
+        text.lines().filter_map(|line| line.splitn(3, ':').nth(2)).map(PathBuf::from).collect()
+    }
+
     /// Returns whether this process is a daemon whose config file is under `dir`.
     #[must_use]
     pub fn is_daemon_of(&self, dir: &Path) -> bool {

@@ -4,9 +4,9 @@ use anyhow::{Result, bail};
 use std::time::{Duration, Instant};
 
 /// Minimum delay between polls. Slow probes get a longer delay, to leave CPU time for the system under test.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(60);
 /// The delay between polls grows with the time already waited, up to this.
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Polls until `probe` returns a value. An error from `probe` counts as "not yet".
 ///
@@ -24,7 +24,7 @@ pub fn until<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Result
         if waiting.elapsed() >= timeout {
             bail!("timed out after {} s waiting for {what}: {why_not}", timeout.as_secs_f32());
         }
-        let backoff = (waiting.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+        let backoff = (waiting.elapsed() / 5).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         std::thread::sleep(backoff.max(started.elapsed() * 2));
     }
 }

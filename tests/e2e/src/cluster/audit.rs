@@ -91,9 +91,10 @@ impl Cluster {
         crate::wait::until_ok("each task to run exactly once", CLEANUP_TIMEOUT, || {
             let expected = self.expected()?;
             self.audit_checkpoints()?;
+            let (volumes, processes) = (self.volumes()?, process::all());
             for node in self.node_names() {
                 let wanted = expected.get(&node).cloned().unwrap_or_default();
-                self.audit_node(&node, &wanted).with_context(|| node.clone())?;
+                self.audit_node(&node, &wanted, &volumes, &processes).with_context(|| node.clone())?;
             }
             Ok(())
         })
@@ -101,9 +102,9 @@ impl Cluster {
 
     /// Returns the PIDs in a task's container, keyed by node and instance.
     pub fn processes_of(&self, task: &str) -> Result<BTreeMap<(String, String), Vec<i32>>> {
-        let mut found = BTreeMap::new();
+        let (mut found, processes) = (BTreeMap::new(), process::all());
         for node in self.node_names() {
-            for (instance, pids) in instances(&NodePaths::of(self, &node)?) {
+            for (instance, pids) in instances(&NodePaths::of(self, &node)?, &processes) {
                 if is_instance_of(&instance, task) {
                     found.insert((node.clone(), instance), pids);
                 }
@@ -199,7 +200,7 @@ impl Cluster {
         process::kill_and_wait(agent)?;
         let all = process::all();
         let shims = all.iter().filter(|process| shim_of(process, &home.data_dir).is_some()).map(|p| p.pid);
-        let contained = instances(&home).into_values().flatten();
+        let contained = instances(&home, &all).into_values().flatten();
         shims.chain(contained).collect::<Vec<_>>().into_iter().try_for_each(process::kill_and_wait)
     }
 
@@ -256,15 +257,21 @@ impl Cluster {
         Ok(())
     }
 
-    fn audit_node(&self, node: &str, wanted: &BTreeSet<String>) -> Result<()> {
+    fn audit_node(
+        &self,
+        node: &str,
+        wanted: &BTreeSet<String>,
+        all_volumes: &[Volume],
+        processes: &[Process],
+    ) -> Result<()> {
         let home = NodePaths::of(self, node)?;
         let agent = self.pid(node)?;
         let same = |what: &str, found: BTreeSet<String>| {
             ensure!(found == *wanted, "{what}: found {found:?}, expected {wanted:?}");
             Ok(())
         };
-        same("containers with processes", instances(&home).into_keys().collect())?;
-        same("shims", shims(&home.data_dir)?)?;
+        same("containers with processes", instances(&home, processes).into_keys().collect())?;
+        same("shims", shims(&home.data_dir, processes)?)?;
         same("directories", subdirs_in(&home.data_dir.join("containers")))?;
         let volumes = subdirs_in(&home.data_dir.join("volumes"));
         let copies = |volume: Volume| {
@@ -272,7 +279,7 @@ impl Cluster {
                 volume.copy.into_iter().chain(volume.retired_replica).map(|copy| (copy.node, copy.directory));
             [(volume.node, volume.directory)].into_iter().chain(copy)
         };
-        let known = self.volumes()?.into_iter().flat_map(copies).filter(|(on, _)| on == node);
+        let known = all_volumes.iter().cloned().flat_map(copies).filter(|(on, _)| on == node);
         let known: BTreeSet<String> = known.map(|(_, directory)| directory).collect();
         ensure!(volumes.is_subset(&known), "volumes: found {volumes:?}, expected {known:?}");
         for hierarchy in cgroup_dirs(agent, &home) {
@@ -293,10 +300,10 @@ impl Cluster {
 }
 
 /// Returns the PIDs of each instance that has processes on a node.
-fn instances(home: &NodePaths) -> BTreeMap<String, Vec<i32>> {
+fn instances(home: &NodePaths, processes: &[Process]) -> BTreeMap<String, Vec<i32>> {
     let mut found: BTreeMap<String, Vec<i32>> = BTreeMap::new();
-    for process in process::all() {
-        if let Some(instance) = process.cgroups.iter().find_map(|cgroup| home.instance_of(cgroup)) {
+    for process in processes {
+        if let Some(instance) = process.cgroups().iter().find_map(|cgroup| home.instance_of(cgroup)) {
             found.entry(instance).or_default().push(process.pid);
         }
     }
@@ -316,9 +323,9 @@ fn shim_of(process: &Process, data_dir: &Path) -> Option<String> {
 }
 
 /// Returns the instances that have a shim. Fails if an instance has two.
-fn shims(data_dir: &Path) -> Result<BTreeSet<String>> {
+fn shims(data_dir: &Path, processes: &[Process]) -> Result<BTreeSet<String>> {
     let mut found = BTreeSet::new();
-    for instance in process::all().iter().filter_map(|process| shim_of(process, data_dir)) {
+    for instance in processes.iter().filter_map(|process| shim_of(process, data_dir)) {
         ensure!(found.insert(instance.clone()), "found two shims for {instance}");
     }
     Ok(found)

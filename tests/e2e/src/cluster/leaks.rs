@@ -57,7 +57,7 @@ impl ClusterMarkers {
     fn match_process(&self, process: &Process) -> bool {
         let in_cgroup = |path: &PathBuf| path.iter().any(|part| part == self.cgroup.as_str());
         process.has_argument_under(&self.dir)
-            || process.cgroups.iter().any(in_cgroup)
+            || process.cgroups().iter().any(in_cgroup)
             // The kernel reuses the inode numbers of deleted namespaces, possibly for another cluster.
             || !belongs_to_any_cluster(process) && !process.namespaces().is_disjoint(&self.namespaces)
     }
@@ -65,8 +65,11 @@ impl ClusterMarkers {
 
 /// Returns whether a process's cgroup or command line shows that it belongs to any local cluster.
 fn belongs_to_any_cluster(process: &Process) -> bool {
-    let mut cgroups = process.cgroups.iter().flat_map(|path| path.iter());
-    cgroups.any(|part| part.to_string_lossy().starts_with("dray-local"))
+    process
+        .cgroups()
+        .iter()
+        .flat_map(|path| path.iter())
+        .any(|part| part.to_string_lossy().starts_with("dray-local"))
         || process.has_argument_under(&clusters_dir())
 }
 
