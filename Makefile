@@ -48,6 +48,9 @@ test: images ## unit, simulation and end-to-end tests, with a short run of each 
 	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl htpasswd:apache2-utils
 	tests/run.sh
 
+# `make test` runs few repetitions of the tests that repeat. These variables make it run them all.
+test-all: export DRAY_FULL_TESTS := 1
+test-all: export PROPTEST_CASES := 256
 test-all: test test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
 
 campaigns: images ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; fault coverage of the simulation

@@ -74,8 +74,8 @@ fn serve_pages(line: PagerConnection, source: SourcePages, times: usize) -> Join
 }
 
 fn answer(line: &PagerConnection, source: &SourcePages, PageRequest { process, pages, .. }: PageRequest) {
-    let all: Vec<u8> =
-        (pages.start..pages.end).step_by(4096).flat_map(|page| source[&process][&page].clone()).collect();
+    let all = (pages.start..pages.end).step_by(4096).map(|page| &source[&process][&page][..]);
+    let all = all.collect::<Vec<_>>().concat();
     for (address, bytes) in (pages.start..).step_by(SUPPLY_BYTES_MAX).zip(all.chunks(SUPPLY_BYTES_MAX)) {
         let supply = if bytes.iter().all(|byte| *byte == 0) {
             PageResponse::Zero { process, pages: Span { start: address, end: address + bytes.len() as u64 } }

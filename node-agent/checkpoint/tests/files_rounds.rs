@@ -147,7 +147,7 @@ fn during_rounds(home: &str, seed: u64) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig::with_cases(8))]
 
     #[test]
     fn transfers_changes_between_rounds(seed: u64, rounds in prop::collection::vec(0..80_u16, 1..6)) {

@@ -20,8 +20,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const SLOW_REPLY_THRESHOLD: Duration = Duration::from_millis(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Delay between requests. A busy loop would take CPU time from the system under test.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(1);
+/// Delay between requests that measures downtime to the millisecond. A busy loop would take CPU time from the
+/// system under test.
+pub const REQUEST_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Configuration of a counter client.
 #[derive(Debug, Clone)]
@@ -32,6 +33,8 @@ pub struct CounterConfig {
     pub address: SocketAddr,
     /// Redis key of the counter.
     pub key: String,
+    /// Delay between requests.
+    pub interval: Duration,
     /// Maximum run time, after which the client stops by itself.
     pub limit: Duration,
 }
@@ -192,7 +195,7 @@ fn run_requests(
         ensure!(last.is_none_or(|last| value == last + 1), "the counter went from {last:?} to {value}");
         last = Some(value);
         record(tally, value, at_us, took);
-        std::thread::sleep(REQUEST_INTERVAL);
+        std::thread::sleep(job.interval);
     }
     Ok(())
 }
@@ -252,6 +255,7 @@ mod tests {
             netns: None,
             address: serve(replies),
             key: "n".into(),
+            interval: REQUEST_INTERVAL,
             limit: Duration::from_secs(5),
         };
         let tally = Mutex::new(ClientStats::default());

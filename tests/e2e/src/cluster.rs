@@ -5,9 +5,9 @@ pub mod disks;
 pub mod faults;
 pub mod leaks;
 
-use crate::client::{CounterClient, CounterConfig};
+use crate::client::{CounterClient, CounterConfig, REQUEST_INTERVAL};
 use crate::view::{Checkpoint, Event, List, Migration, Node, Task, Volume};
-use crate::{process, wait};
+use crate::{process, short_or_full, wait};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use audit::LinkBaseline;
 use dray_local::{Layout, Member};
@@ -197,6 +197,9 @@ impl Cluster {
 
     /// Stops the cluster and removes its directory.
     fn down(&self) -> Result<()> {
+        if !self.dir().exists() {
+            return Ok(());
+        }
         // Unmount the disks before removing the directories that contain them.
         disks::unmount_all(self.data_dirs());
         self.ctl(&["local", "down"])?;
@@ -494,10 +497,16 @@ impl Cluster {
 
     /// Starts a Redis counter client for `task` in the network namespace of node `from`.
     pub fn start_counter(&self, task: &str, from: &str) -> Result<CounterClient> {
+        self.start_counter_every(short_or_full(10 * REQUEST_INTERVAL, REQUEST_INTERVAL), task, from)
+    }
+
+    /// Like [`Cluster::start_counter`], with the given delay between requests.
+    pub fn start_counter_every(&self, interval: Duration, task: &str, from: &str) -> Result<CounterClient> {
         CounterClient::start(CounterConfig {
             netns: Some(self.netns(from)?),
             address: SocketAddr::new(self.task(task)?.ip.into(), 6379),
             key: "counter".into(),
+            interval,
             limit: CLIENT_TIME_LIMIT,
         })
     }

@@ -31,3 +31,9 @@ pub mod speed;
 pub mod talk;
 pub mod view;
 pub mod wait;
+
+/// Chooses how much load or how many repetitions a test uses: `short` by default, and `full` if `DRAY_FULL_TESTS`
+/// is set, as in `make test-all`.
+pub fn short_or_full<T>(short: T, full: T) -> T {
+    if std::env::var_os("DRAY_FULL_TESTS").is_some() { full } else { short }
+}

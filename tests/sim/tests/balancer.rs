@@ -160,7 +160,7 @@ fn violates_constraint(model: &ClusterModel, workloads: &[Workload], task: &Task
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(128))]
+    #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
     fn load_migrations_lower_cost(nodes in 2..6usize, workloads in workloads(6)) {

@@ -3,7 +3,7 @@
 use crate::guest::Guest;
 use crate::payload::MOUNT;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::client::{ClientStats, CounterClient, CounterConfig};
+use dray_e2e::client::{ClientStats, CounterClient, CounterConfig, REQUEST_INTERVAL};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -52,7 +52,13 @@ impl GuestCounter {
 /// The in-VM side of the client: increments the counter until the file `stop` exists, then writes its
 /// statistics to the file `tally`.
 pub fn count(address: SocketAddr, stop: &Path, tally: &Path) -> Result<()> {
-    let job = CounterConfig { netns: None, address, key: "counter".into(), limit: CLIENT_TIME_LIMIT };
+    let job = CounterConfig {
+        netns: None,
+        address,
+        key: "counter".into(),
+        interval: REQUEST_INTERVAL,
+        limit: CLIENT_TIME_LIMIT,
+    };
     let counting = CounterClient::start(job)?;
     std::fs::write(tally.with_extension("began"), "").context("failed to create the start marker file")?;
     while !counting.is_finished() && !stop.exists() {

@@ -162,12 +162,16 @@ fn map(bytes: usize) -> *mut u8 {
 fn content(seed: u64, page: usize) -> [u64; PAGE / 8] {
     let mut state =
         (page as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ seed.wrapping_mul(0xd134_2543_de82_ef95);
-    std::array::from_fn(|_| {
+    // Without optimization, an iterator would be several times slower than this loop.
+    let (mut words, mut at) = ([0; PAGE / 8], 0);
+    while at < PAGE / 8 {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        state | 1
-    })
+        words[at] = state | 1;
+        at += 1;
+    }
+    words
 }
 
 /// A linear congruential RNG.

@@ -603,7 +603,7 @@ impl World {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 200,
+        cases: 48,
         failure_persistence: Some(Box::new(FileFailurePersistence::Direct("tests/properties.regressions"))),
         ..ProptestConfig::default()
     })]

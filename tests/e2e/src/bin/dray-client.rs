@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use clap::Parser;
-use dray_e2e::client::{CounterClient, CounterConfig};
+use dray_e2e::client::{CounterClient, CounterConfig, REQUEST_INTERVAL};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -26,7 +26,8 @@ struct Arguments {
 fn main() -> Result<()> {
     let Arguments { address, seconds, key, netns } = Arguments::parse();
     let limit = Duration::from_secs(seconds);
-    let counting = CounterClient::start(CounterConfig { netns, address, key, limit })?;
+    let counting =
+        CounterClient::start(CounterConfig { netns, address, key, interval: REQUEST_INTERVAL, limit })?;
     while !counting.is_finished() {
         std::thread::sleep(Duration::from_millis(50));
     }

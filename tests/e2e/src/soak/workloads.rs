@@ -9,7 +9,7 @@
 //! In addition, each task's log must keep all of its earlier content.
 
 use super::plan::SoakFault;
-use crate::client::CounterClient;
+use crate::client::{CounterClient, REQUEST_INTERVAL};
 use crate::cluster::Cluster;
 use crate::load::LoadClient;
 use crate::manifest;
@@ -58,9 +58,9 @@ impl SoakWorkloads {
             cluster.wait_running(task)?;
         }
         let programs = SoakWorkloads {
-            redis: cluster.start_counter("redis-0", watcher)?,
+            redis: cluster.start_counter_every(REQUEST_INTERVAL, "redis-0", watcher)?,
             load: cluster.load_client("load-0", watcher)?,
-            load_counter: cluster.start_counter("load-0", watcher)?,
+            load_counter: cluster.start_counter_every(REQUEST_INTERVAL, "load-0", watcher)?,
             shell_count: 0,
             logs: BTreeMap::new(),
         };

@@ -1,5 +1,6 @@
 //! Load balancing with real containers, on nodes with enforced CPU and memory limits.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_limits};
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// Script that waits for the file `/go`, then burns CPU for up to five minutes.
 const BURN_CPU_SCRIPT: &str =

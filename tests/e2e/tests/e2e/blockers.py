@@ -79,7 +79,7 @@ def spawns():
     def let_pass():
         for fifo in itertools.cycle(fifos):
             os.close(os.open(fifo, os.O_RDWR))
-            time.sleep(0.01)
+            time.sleep(0.02)
 
     fifos = [f"/tmp/fifo-{number}" for number in range(3)]
     for fifo in fifos:

@@ -1,16 +1,16 @@
 //! Processes that are hard to migrate (`blockers.py`) either migrate intact, or are rejected before the
 //! freeze with a message that names the blocker.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
-use dray_e2e::wait;
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::{short_or_full, wait};
 use serde_json::json;
 use std::io::Read;
 use std::process::Stdio;
 use std::time::Duration;
 
-const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
@@ -68,7 +68,7 @@ fn inotify_watches_in_a_busy_volume_migrate() -> Result<()> {
     with_cluster("watch", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let task = &start(cluster, "watch", &["busy_watch"])?;
-        for _ in 0..4 {
+        for _ in 0..short_or_full(2, 4) {
             cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
         }
         wait_for_self_checks(cluster, task)

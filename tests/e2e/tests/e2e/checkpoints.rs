@@ -1,6 +1,6 @@
 //! Checkpoints: rolling a task back, resuming it on another node, and cloning it.
 
-use crate::THREE_MACHINES;
+use crate::{THREE_NODES, TWO_NODES};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster};
@@ -70,7 +70,7 @@ fn wait_for_replication(cluster: &Cluster, name: &str) -> Result<()> {
 
 #[test]
 fn restore_rolls_back_memory_and_files() -> Result<()> {
-    with_cluster("rollback", THREE_MACHINES, |cluster| {
+    with_cluster("rollback", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&counter())?;
         let before = cluster.wait_running("counter-0")?;
@@ -110,7 +110,7 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
 
 #[test]
 fn connections_survive_checkpoint_but_not_restore() -> Result<()> {
-    with_cluster("checkpoint-connections", THREE_MACHINES, |cluster| {
+    with_cluster("checkpoint-connections", TWO_NODES, |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(1, "20s"))?;
         let home = cluster.wait_running("redis-0")?.node;
@@ -144,7 +144,7 @@ fn connections_survive_checkpoint_but_not_restore() -> Result<()> {
 
 #[test]
 fn suspended_task_resumes_on_another_node() -> Result<()> {
-    with_cluster("suspended", THREE_MACHINES, |cluster| {
+    with_cluster("suspended", TWO_NODES, |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(1, "20s"))?;
         let home = cluster.wait_running("redis-0")?.node;
@@ -174,7 +174,7 @@ fn suspended_task_resumes_on_another_node() -> Result<()> {
 
 #[test]
 fn incremental_checkpoints_export_as_one_file() -> Result<()> {
-    with_cluster("increments", THREE_MACHINES, |cluster| {
+    with_cluster("increments", THREE_NODES, |cluster| {
         cluster.import_load()?;
         // Writes during pre-copy end up in the checkpoint too. Keep them small, however long the copy takes.
         let arguments = ["--mib=64", "--hot-mib=2", "--rate=1", "--files=/var/load", "--file-kib=4"];
@@ -227,7 +227,7 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
 
 #[test]
 fn node_loss_restores_latest_checkpoint() -> Result<()> {
-    with_cluster("restored-elsewhere", THREE_MACHINES, |cluster| {
+    with_cluster("restored-elsewhere", THREE_NODES, |cluster| {
         cluster.import("redis")?;
         cluster.apply(&format!("{}  onNodeLoss: restore\n", redis(1, "20s")))?;
         let home = cluster.wait_running("redis-0")?.node;
@@ -253,7 +253,7 @@ fn node_loss_restores_latest_checkpoint() -> Result<()> {
 
 #[test]
 fn periodic_checkpoints_are_taken_and_pruned() -> Result<()> {
-    with_cluster("checkpoint-policy", THREE_MACHINES, |cluster| {
+    with_cluster("checkpoint-policy", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&format!("{}  checkpoint: {{ interval: 2s, keep: 2 }}\n", counter()))?;
         cluster.wait_running("counter-0")?;
@@ -278,7 +278,7 @@ fn periodic_checkpoints_are_taken_and_pruned() -> Result<()> {
 
 #[test]
 fn failed_checkpoint_leaves_task_running() -> Result<()> {
-    with_cluster("checkpoint-fails", THREE_MACHINES, |cluster| {
+    with_cluster("checkpoint-fails", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&counter())?;
         let before = cluster.wait_running("counter-0")?;
@@ -320,7 +320,7 @@ fn failed_checkpoint_leaves_task_running() -> Result<()> {
 
 #[test]
 fn failed_restore_is_retried_without_cold_start() -> Result<()> {
-    with_cluster("restore-fails", THREE_MACHINES, |cluster| {
+    with_cluster("restore-fails", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&counter())?;
         let before = cluster.wait_running("counter-0")?;

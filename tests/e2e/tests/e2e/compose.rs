@@ -1,9 +1,10 @@
-//! Deploys twenty Compose projects to one cluster and checks connectivity between their services. The project
+//! Deploys Compose projects to one cluster and checks connectivity between their services. The project
 //! files are in `tests/e2e/compose`.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, anyhow, ensure};
-use dray_e2e::cluster::{Cluster, ClusterSize, repository, with_cluster};
-use dray_e2e::wait;
+use dray_e2e::cluster::{Cluster, repository, with_cluster};
+use dray_e2e::{short_or_full, wait};
 use std::path::Path;
 use std::time::Duration;
 
@@ -33,22 +34,31 @@ const PROJECTS: [(&str, u16, &str); 20] = [
     ("supabase", 28120, "kong(gotrue mailer -)"),
 ];
 
+/// The projects of a short run: those that the checks of lifecycle, conversion and errors use.
+const SHORT_RUN: [&str; 9] =
+    ["wordpress", "voting", "flask", "django", "nextcloud", "airflow", "immich", "authelia", "tailscale"];
+
 #[test]
-fn twenty_projects_deploy_and_connect() -> Result<()> {
-    with_cluster("compose", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+fn projects_deploy_and_connect() -> Result<()> {
+    with_cluster("compose", TWO_NODES, |cluster| {
         let scratch = tempfile::tempdir()?;
         let user = &ComposeUser { cluster, scratch: scratch.path() };
         user.prepare()?;
+        let is_run = |(name, ..): &(&str, u16, &str)| short_or_full(SHORT_RUN.contains(name), true);
+        let projects: Vec<_> = PROJECTS.into_iter().filter(is_run).collect();
         std::thread::scope(|scope| {
             let apply = |some: &[(&str, u16, &str)]| {
                 some.iter().try_for_each(|(name, ..)| user.run(&format!("apply -f {name} --wait")).map(drop))
             };
-            let threads: Vec<_> = PROJECTS.chunks(5).map(|some| scope.spawn(move || apply(some))).collect();
+            let threads: Vec<_> = projects
+                .chunks(projects.len().div_ceil(4))
+                .map(|some| scope.spawn(move || apply(some)))
+                .collect();
             threads
                 .into_iter()
                 .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
         })?;
-        for (name, port, answer) in PROJECTS {
+        for (name, port, answer) in projects {
             user.wait_for_response(port, answer).context(name)?;
         }
         ensure!(user.http_get(28199).is_err(), "a port published on localhost is reachable from the network");

@@ -1,5 +1,6 @@
 //! Disk limits: tasks can't exhaust a node's disk, and full or frozen volumes are handled.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::{FullDisk, THICK_VOLUMES};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
@@ -11,7 +12,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
 fn node_enforces_disk_limits_and_reserve() -> Result<()> {
-    with_disks("bounds", ClusterSize { schedulers: 1, nodes: 2 }, 128, |cluster| {
+    with_disks("bounds", TWO_NODES, 128, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("calm", 1, "exec sleep 9999"))?;
         let home = cluster.wait_running("calm-0")?.node;
@@ -51,7 +52,7 @@ fn node_enforces_disk_limits_and_reserve() -> Result<()> {
 
 #[test]
 fn thick_volume_accepts_writes_on_full_disk() -> Result<()> {
-    with_disks("thick", ClusterSize { schedulers: 1, nodes: 2 }, 128, |cluster| {
+    with_disks("thick", TWO_NODES, 128, |cluster| {
         cluster.import("busybox")?;
         cluster.node_names().iter().try_for_each(|node| cluster.configure(node, THICK_VOLUMES))?;
         cluster.apply(&with_volume())?;

@@ -1,6 +1,6 @@
 //! Checks the documentation: the tutorial's commands work, links resolve, and the configuration reference is complete.
 
-use crate::THREE_MACHINES;
+use crate::THREE_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{built_binaries_dir, built_binary, repository, with_cluster};
 use std::fs::{self, read_to_string};
@@ -13,7 +13,7 @@ fn tutorial_works() -> Result<()> {
     let page = read_to_string(repository().join("docs/tutorial.md"))?;
     let blocks = page.split("```console\n").skip(1).filter_map(|rest| rest.split("```").next());
     let transcript = blocks.fold("\n".to_owned(), |all, block| all + block);
-    with_cluster("tutorial", THREE_MACHINES, |cluster| {
+    with_cluster("tutorial", THREE_NODES, |cluster| {
         let home = tempfile::tempdir()?;
         let path = format!("{}:{}", built_binaries_dir()?.display(), std::env::var("PATH")?);
         for step in transcript.split("\n$ ").skip(1) {

@@ -1,5 +1,6 @@
 //! WireGuard encryption of task traffic between nodes.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::manifest::shell;
@@ -7,7 +8,7 @@ use dray_e2e::wait;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
+const SIZE: ClusterSize = TWO_NODES;
 /// A workload that publishes WireGuard's UDP port, which would capture the nodes' own traffic.
 const PUBLISHES_WIREGUARD: &str = "{apiVersion: dray/v1, kind: Workload, metadata: {name: vpn}, spec: {type: service, template: \
     {containers: [{name: main, image: 'busybox:1', ports: [{port: 51820, publish: 51820, protocol: udp}]}]}}}";

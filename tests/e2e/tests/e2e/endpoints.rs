@@ -1,9 +1,9 @@
 //! Tasks reach each other by IP address. Nodes look up endpoint locations on demand instead of receiving all
 //! of them.
 
-use crate::THREE_MACHINES;
+use crate::THREE_NODES;
 use anyhow::{Context, Result, anyhow, ensure};
-use dray_e2e::client::{CounterClient, CounterConfig, enter_netns};
+use dray_e2e::client::{CounterClient, CounterConfig, REQUEST_INTERVAL, enter_netns};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::redis;
 use dray_e2e::view::Task;
@@ -19,7 +19,7 @@ const TASKS: [&str; 3] = ["redis-0", "redis-1", "redis-2"];
 
 #[test]
 fn tasks_on_three_nodes_find_each_other() -> Result<()> {
-    with_cluster("places", THREE_MACHINES, |cluster| {
+    with_cluster("places", THREE_NODES, |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(3, "20s"))?;
         let tasks = TASKS.iter().map(|task| cluster.wait_running(task)).collect::<Result<Vec<Task>>>()?;
@@ -31,6 +31,7 @@ fn tasks_on_three_nodes_find_each_other() -> Result<()> {
             netns: Some(netns(cluster, "redis-1")?),
             address: SocketAddr::new(first.ip.into(), 6379),
             key: "counter".into(),
+            interval: REQUEST_INTERVAL,
             limit: Duration::from_secs(300),
         };
         let client = CounterClient::start(job)?;

@@ -5,6 +5,7 @@ use crate::precopy::{LoadFixture, expect_phase};
 use anyhow::{Context, Result, ensure};
 use container_checkpoint::TrackingEngine;
 use dray_e2e::cluster::{ClusterSize, with_cluster};
+use dray_e2e::short_or_full;
 use dray_e2e::view::Migration;
 
 /// The smallest cluster that suffices, because this test also runs on emulated machines.
@@ -16,7 +17,7 @@ const MIGRATION_POLICY: &str = "{ mode: precopy, timeout: 5m, downtimeBudget: 1s
 
 #[test]
 fn best_available_engine_tracks_dirty_pages() -> Result<()> {
-    for mib in [16, 256] {
+    for mib in [16, short_or_full(64, 256)] {
         with_cluster(&format!("engine-{mib}"), SIZE, |cluster| {
             let size = format!("--mib={mib}");
             let mut scene = LoadFixture::start(

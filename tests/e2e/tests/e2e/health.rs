@@ -1,7 +1,7 @@
 //! HTTP, TCP and exec health checks against real applications: readiness, restarts, and probes during
 //! migration.
 
-use crate::THREE_MACHINES;
+use crate::TWO_NODES;
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
@@ -26,7 +26,7 @@ fn wait_for_readiness(cluster: &Cluster, task: &str, ready: bool) -> Result<()> 
 
 #[test]
 fn healthcheck_drives_readiness_and_restarts() -> Result<()> {
-    with_cluster("health", THREE_MACHINES, |cluster| {
+    with_cluster("health", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let script = "mkdir /www; httpd -p 8080 -h /www; while sleep 1; do :; done";
         let probe = "healthcheck: { http: { port: 8080, path: /healthz }, interval: 1s, timeout: 1s, startPeriod: 1day }";
@@ -83,7 +83,7 @@ fn check_separate_liveness_probe(cluster: &Cluster) -> Result<()> {
 /// CRIU can't dump a container while an exec probe runs in it. This test's probe runs much of the time.
 #[test]
 fn frequent_exec_probe_does_not_disturb_migration() -> Result<()> {
-    with_cluster("probed-moves", THREE_MACHINES, |cluster| {
+    with_cluster("probed-moves", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let probe = "healthcheck: { exec: { command: [sleep, \"0.3\"] }, interval: 1s, timeout: 1s, failureThreshold: 30 }";
         cluster.apply(&shell_with_probes("counter", COUNTER_SCRIPT, probe))?;
@@ -104,7 +104,7 @@ fn frequent_exec_probe_does_not_disturb_migration() -> Result<()> {
 
 #[test]
 fn init_reaps_orphans_and_readiness_probe_never_restarts() -> Result<()> {
-    with_cluster("init", THREE_MACHINES, |cluster| {
+    with_cluster("init", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         // `sleep` reaps nobody, and as PID 1 it would inherit the orphan.
         let fields = "init: true

@@ -1,7 +1,8 @@
 //! Behavior that is common in public images works, also after migrations and in a restored checkpoint.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::wait;
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -43,7 +44,7 @@ const LOCKED: &str = "command: [sleep, '9999'], user: '70000', workingDir: /work
 
 #[test]
 fn common_image_behavior_survives_migration_and_restore() -> Result<()> {
-    with_cluster("everyday", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+    with_cluster("everyday", TWO_NODES, |cluster| {
         import(cluster)?;
         check_rejected_containers(cluster)?;
         check_zombies_block_checkpoint(cluster)?;

@@ -1,6 +1,6 @@
 //! Revisions stay pinned to their image when its tag is reassigned, and unused images are garbage-collected.
 
-use crate::THREE_MACHINES;
+use crate::THREE_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{shell, without_min_ready};
@@ -13,7 +13,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn revision_keeps_its_image_after_retag() -> Result<()> {
-    with_cluster("images", THREE_MACHINES, |cluster| {
+    with_cluster("images", THREE_NODES, |cluster| {
         import(cluster, "one")?;
         let app = shell("app", 1, "while :; do /bin/busybox sleep 1; done").replace("busybox:1", "app:1");
         cluster.apply(&without_min_ready(&app))?;

@@ -4,6 +4,7 @@
 //! The campaigns are ignored by default. `DRAY_CAMPAIGN_MIGRATIONS` overrides the number of migrations per
 //! campaign.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
@@ -15,7 +16,6 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 use std::time::Duration;
 
-const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const TASK: &str = "subject-0";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 

@@ -1,6 +1,6 @@
 //! Invalid input is rejected with an error that locates the problem, and leaves the cluster unchanged.
 
-use crate::THREE_MACHINES;
+use crate::THREE_NODES;
 use anyhow::{Context, Result, ensure};
 use container_image::Digest;
 use dray_e2e::cluster::{Cluster, with_cluster};
@@ -9,7 +9,7 @@ use std::io::Write;
 
 #[test]
 fn invalid_input_is_rejected_without_side_effects() -> Result<()> {
-    with_cluster("inputs", THREE_MACHINES, |cluster| {
+    with_cluster("inputs", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("good", 1, COUNTER_SCRIPT))?;
         cluster.wait_running("good-0")?;

@@ -1,8 +1,9 @@
 //! Block I/O limits of volumes.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::wait;
 use rustix::fs::{major, minor};
 use std::os::unix::fs::MetadataExt;
@@ -59,7 +60,7 @@ fn wait_for_io_limits(cluster: &Cluster, limits: &[&str]) -> Result<()> {
 
 #[test]
 fn io_limits_are_restored_after_every_freeze() -> Result<()> {
-    with_cluster("io", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+    with_cluster("io", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(MANIFEST)?;
         let source = cluster.wait_running(TASK)?.node;

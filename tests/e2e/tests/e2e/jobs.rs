@@ -1,6 +1,6 @@
 //! Jobs (node loss, migration), cron jobs, `clusterctl run`, and daemon workloads.
 
-use crate::THREE_MACHINES;
+use crate::{THREE_NODES, TWO_NODES};
 use anyhow::{Context as _, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
@@ -30,7 +30,7 @@ fn delete(cluster: &Cluster, name: &str) -> Result<()> {
 /// The first task exits immediately. The second is still running when its node is powered off.
 #[test]
 fn node_loss_does_not_rerun_succeeded_tasks() -> Result<()> {
-    with_cluster("job-node-loss", THREE_MACHINES, |cluster| {
+    with_cluster("job-node-loss", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         let script = "echo begun; if [ $(hostname) = sums-1 ]; then sleep 25; fi";
         cluster.apply(&job("sums", 2, script))?;
@@ -62,7 +62,7 @@ fn node_loss_does_not_rerun_succeeded_tasks() -> Result<()> {
 /// The shell keeps its count only in memory, so a restart would show in the log.
 #[test]
 fn migrated_job_keeps_its_progress() -> Result<()> {
-    with_cluster("job-moves", THREE_MACHINES, |cluster| {
+    with_cluster("job-moves", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let count = "n=0; while [ $n -lt 60 ]; do n=$((n+1)); echo $n; sleep 0.1; done";
         cluster.apply(&job("count", 1, count))?;
@@ -82,7 +82,7 @@ fn migrated_job_keeps_its_progress() -> Result<()> {
 /// Each run appends a line to the same volume. The third run fails and prints a reason.
 #[test]
 fn cron_runs_share_a_volume() -> Result<()> {
-    with_cluster("schedule", THREE_MACHINES, |cluster| {
+    with_cluster("schedule", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let volumes = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        image:";
         let script = "echo run >> /data/runs; [ $(wc -l < /data/runs) -lt 3 ] || { echo enough; exit 7; }";
@@ -102,7 +102,7 @@ fn cron_runs_share_a_volume() -> Result<()> {
 
 #[test]
 fn run_attaches_and_returns_exit_code() -> Result<()> {
-    with_cluster("run", THREE_MACHINES, |cluster| {
+    with_cluster("run", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let run = |arguments: &[&str], input: &[u8]| -> Result<(Option<i32>, String, String)> {
             let done = cluster.ctl_output(&[&["run"], arguments].concat(), input)?;
@@ -130,7 +130,7 @@ fn run_attaches_and_returns_exit_code() -> Result<()> {
 /// A daemon's tasks stay on their nodes even when the nodes are drained.
 #[test]
 fn daemon_runs_on_every_node() -> Result<()> {
-    with_cluster("daemon", THREE_MACHINES, |cluster| {
+    with_cluster("daemon", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         let script = "trap 'exit 0' TERM; while sleep 0.2; do :; done";
         let manifest = shell("watch", 1, script).replace("type: service", "type: daemon");

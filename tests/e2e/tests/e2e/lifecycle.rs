@@ -1,7 +1,7 @@
 //! The basic workload lifecycle (apply, exec, logs, scale, update, delete), and restarts of containers that
 //! exit.
 
-use crate::THREE_MACHINES;
+use crate::{THREE_NODES, TWO_NODES};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
@@ -12,7 +12,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn workload_from_apply_to_delete() -> Result<()> {
-    with_cluster("lifecycle", THREE_MACHINES, |cluster| {
+    with_cluster("lifecycle", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         let manifest = shell("counter", 1, COUNTER_SCRIPT);
         cluster.apply(&manifest)?;
@@ -77,7 +77,7 @@ fn check_new_revision(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn exited_containers_restart_with_backoff() -> Result<()> {
-    with_cluster("restarts", THREE_MACHINES, |cluster| {
+    with_cluster("restarts", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("fails", 1, "echo here; exit 3"))?;
         wait::until_ok("three restarts", WAIT_TIMEOUT, || {
@@ -102,7 +102,7 @@ fn exited_containers_restart_with_backoff() -> Result<()> {
 /// A container can exit before its agent has reported it as running.
 #[test]
 fn short_lived_containers_restart_and_can_be_deleted() -> Result<()> {
-    with_cluster("brief", THREE_MACHINES, |cluster| {
+    with_cluster("brief", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let brief = shell("brief", 6, "exit 1");
         cluster.apply(&brief.replace("backoff: 200ms, backoffMax: 2s", "backoff: 10ms, backoffMax: 10ms"))?;

@@ -1,10 +1,10 @@
 //! A task's log has every line exactly once and in order across migrations, and so does the output of
 //! `logs -f`.
 
-use crate::THREE_MACHINES;
+use crate::{THREE_NODES, TWO_NODES};
 use anyhow::{Context, Result, anyhow, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
 use dray_e2e::wait;
 use std::io::{BufRead, BufReader};
@@ -84,7 +84,7 @@ impl LogFollower {
 
 #[test]
 fn migrations_keep_every_line_exactly_once() -> Result<()> {
-    with_cluster("logs", THREE_MACHINES, |cluster| {
+    with_cluster("logs", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("fast", 1, FAST_LOGGER_SCRIPT))?;
         let home = cluster.wait_running("fast-0")?.node;
@@ -156,7 +156,7 @@ fn check_previous_log(cluster: &Cluster, target: &str) -> Result<()> {
 /// the log's pipes.
 #[test]
 fn output_survives_migration_while_init_is_redirected() -> Result<()> {
-    with_cluster("logs-redirect", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+    with_cluster("logs-redirect", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let writer = "until [ -e /go ]; do sleep 0.1; done; echo out; echo err >&2; sleep 999";
         cluster.apply(&shell("away", 1, &format!("({writer}) & exec 2>&1 >/dev/null; : >/ready; wait")))?;
@@ -175,7 +175,7 @@ fn output_survives_migration_while_init_is_redirected() -> Result<()> {
 
 #[test]
 fn follow_stops_when_task_exits() -> Result<()> {
-    with_cluster("logs-end", THREE_MACHINES, |cluster| {
+    with_cluster("logs-end", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let brief = shell("brief", 1, "echo one; sleep 1; echo two");
         cluster.apply(&brief.replace("restart: {", "restart: { mode: never,"))?;
@@ -188,7 +188,7 @@ fn follow_stops_when_task_exits() -> Result<()> {
 
 #[test]
 fn checkpoint_includes_log() -> Result<()> {
-    with_cluster("logs-kept", THREE_MACHINES, |cluster| {
+    with_cluster("logs-kept", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("counter", 1, COUNTER_SCRIPT))?;
         cluster.wait_running("counter-0")?;

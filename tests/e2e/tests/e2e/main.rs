@@ -46,8 +46,10 @@ mod volumes;
 
 use dray_e2e::cluster::ClusterSize;
 
-/// The cluster size of most tests: one scheduler and three nodes.
-const THREE_MACHINES: ClusterSize = ClusterSize { schedulers: 1, nodes: 3 };
+/// The cluster size of tests that need no more than a source and a target.
+const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
+/// The cluster size of tests that need a third node, usually for a client.
+const THREE_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 3 };
 /// The cluster size of tests in which a scheduler fails, and of all recovery tests, where agents and nodes
 /// fail while three schedulers run.
 const QUORUM: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };

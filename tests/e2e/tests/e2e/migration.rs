@@ -1,7 +1,7 @@
 //! Live migration under client load, with injected failures. Whatever fails, the client sees a pause but
 //! never an error, and the counter never decreases.
 
-use crate::{QUORUM, THREE_MACHINES};
+use crate::{QUORUM, THREE_NODES, TWO_NODES};
 use anyhow::{Context, Result, bail, ensure};
 use dray_e2e::client::CounterClient;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
@@ -87,7 +87,7 @@ pub(crate) fn expect_phase(migration: &Migration, phase: &str) -> Result<()> {
 
 #[test]
 fn verbose_criu_logs_are_opt_in() -> Result<()> {
-    with_cluster("criu-logs", THREE_MACHINES, |cluster| {
+    with_cluster("criu-logs", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
         let logs = cluster.criu_logs();
         cluster.migrate_and_wait("redis-0", &scene.target)?;
@@ -105,7 +105,7 @@ fn verbose_criu_logs_are_opt_in() -> Result<()> {
 
 #[test]
 fn redis_migrates_back_and_forth_under_load() -> Result<()> {
-    with_cluster("there-and-back", THREE_MACHINES, |cluster| {
+    with_cluster("there-and-back", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis_example()?)?;
         for (target, epoch) in
             [(&scene.target, 1), (&scene.source, 2), (&scene.client_node, 3), (&scene.source, 4)]
@@ -161,7 +161,7 @@ fn agent_killed_at(
 
 #[test]
 fn target_agent_killed_before_restore() -> Result<()> {
-    with_cluster("target-killed-early", THREE_MACHINES, |cluster| {
+    with_cluster("target-killed-early", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "15s"))?;
         let migration = agent_killed_at(cluster, &scene, "target", FaultPoint::TargetReceived)?;
         expect_phase(&migration, "aborted")?;
@@ -173,7 +173,7 @@ fn target_agent_killed_before_restore() -> Result<()> {
 
 #[test]
 fn target_agent_killed_after_restore() -> Result<()> {
-    with_cluster("target-killed-late", THREE_MACHINES, |cluster| {
+    with_cluster("target-killed-late", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "15s"))?;
         let migration = agent_killed_at(cluster, &scene, "target", FaultPoint::TargetRestored)?;
         scene.check_outcome(cluster, &migration)?;
@@ -183,7 +183,7 @@ fn target_agent_killed_after_restore() -> Result<()> {
 
 #[test]
 fn target_agent_killed_after_commit() -> Result<()> {
-    with_cluster("target-killed-committed", THREE_MACHINES, |cluster| {
+    with_cluster("target-killed-committed", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "15s"))?;
         let migration = agent_killed_at(cluster, &scene, "target", FaultPoint::TargetCommitted)?;
         expect_phase(&migration, "cleaned")?;
@@ -194,7 +194,7 @@ fn target_agent_killed_after_commit() -> Result<()> {
 
 #[test]
 fn source_agent_killed_while_frozen() -> Result<()> {
-    with_cluster("source-killed", THREE_MACHINES, |cluster| {
+    with_cluster("source-killed", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "15s"))?;
         let migration = agent_killed_at(cluster, &scene, "source", FaultPoint::SourceFrozen)?;
         expect_phase(&migration, "aborted")?;
@@ -206,7 +206,7 @@ fn source_agent_killed_while_frozen() -> Result<()> {
 
 #[test]
 fn source_agent_killed_after_commit() -> Result<()> {
-    with_cluster("source-killed-committed", THREE_MACHINES, |cluster| {
+    with_cluster("source-killed-committed", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "15s"))?;
         let migration = agent_killed_at(cluster, &scene, "source", FaultPoint::SourceCommitted)?;
         expect_phase(&migration, "cleaned")?;
@@ -217,7 +217,7 @@ fn source_agent_killed_after_commit() -> Result<()> {
 
 #[test]
 fn network_partition_during_transfer() -> Result<()> {
-    with_cluster("cut", THREE_MACHINES, |cluster| {
+    with_cluster("cut", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "8s"))?;
         let held = cluster.failpoint(&scene.source, FaultPoint::SourceSending, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
@@ -239,7 +239,7 @@ fn network_partition_during_transfer() -> Result<()> {
 
 #[test]
 fn failed_step_on_either_side_rolls_back() -> Result<()> {
-    with_cluster("steps-fail", THREE_MACHINES, |cluster| {
+    with_cluster("steps-fail", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
         for (node, point) in [
             (&scene.target, FaultPoint::TargetPrepared),
@@ -269,7 +269,7 @@ const UNDUMPABLE_SCRIPT: &str = "dd if=/dev/zero of=/tmp/big bs=1M count=300 2>/
 
 #[test]
 fn undumpable_task_aborts_with_reason() -> Result<()> {
-    with_cluster("undumpable", THREE_MACHINES, |cluster| {
+    with_cluster("undumpable", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("held", 1, UNDUMPABLE_SCRIPT))?;
         let before = cluster.wait_running("held-0")?;
@@ -297,7 +297,7 @@ fn undumpable_task_aborts_with_reason() -> Result<()> {
 
 #[test]
 fn running_exec_blocks_migration() -> Result<()> {
-    with_cluster("exec-moves", THREE_MACHINES, |cluster| {
+    with_cluster("exec-moves", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("counter", 1, COUNTER_SCRIPT))?;
         let home = cluster.wait_running("counter-0")?.node;
@@ -341,7 +341,7 @@ const FORKING_SCRIPT: &str = "x=$(head -c 8388608 /dev/zero | tr '\\0' x); \
 
 #[test]
 fn cow_memory_over_limit_blocks_migration() -> Result<()> {
-    with_cluster("unshared", THREE_MACHINES, |cluster| {
+    with_cluster("unshared", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("forks", 1, FORKING_SCRIPT))?;
         let before = cluster.wait_running("forks-0")?;

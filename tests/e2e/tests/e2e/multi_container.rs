@@ -1,5 +1,6 @@
 //! Multi-container tasks: shared namespaces and volumes, exits and restarts, and migration as one unit.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
@@ -7,7 +8,6 @@ use dray_e2e::wait;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Script that requests the page repeatedly over one connection. Once `/tmp/stop` exists, it requests nginx's

@@ -1,12 +1,12 @@
 //! Networking: DNS, service IPs, egress, published ports and network policy. Connections survive the
 //! migration of either end.
 
-use crate::THREE_MACHINES;
+use crate::THREE_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, built_binary, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::talk::{EchoStats, IMAGE};
-use dray_e2e::wait;
+use dray_e2e::{short_or_full, wait};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::net::TcpListener;
@@ -14,14 +14,13 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Connections of each kind, migrations per task, and test duration in seconds. Override with, for example,
-/// `DRAY_TALK=1000,10,300`.
-const DEFAULT_SCALE: [usize; 3] = [100, 3, 30];
 
+/// Returns the connections of each kind, the migrations per task, and the test's duration in seconds. Override
+/// with, for example, `DRAY_TALK=1000,10,300`.
 fn scale() -> [usize; 3] {
     let wanted = std::env::var("DRAY_TALK").unwrap_or_default();
     let numbers: Vec<usize> = wanted.split(',').filter_map(|number| number.parse().ok()).collect();
-    numbers.try_into().unwrap_or(DEFAULT_SCALE)
+    numbers.try_into().unwrap_or(short_or_full([10, 3, 30], [100, 3, 30]))
 }
 
 /// Returns the manifest of a workload that runs `dray-talk` and is never restarted.
@@ -67,7 +66,7 @@ fn wait_for_report(kind: &str, child: Child) -> Result<EchoStats> {
 
 #[test]
 fn all_connection_kinds_survive_migration() -> Result<()> {
-    with_cluster("outside", THREE_MACHINES, |cluster| {
+    with_cluster("outside", THREE_NODES, |cluster| {
         cluster.import_binary("dray-talk", IMAGE)?;
         cluster.apply(&talk_command("echo", &["serve", "7000"], "ports: [{port: 7000, publish: 7000}]"))?;
         let mut server = spawn_external(cluster, &["serve", "9000"])?;
@@ -129,7 +128,7 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
 /// restart.
 #[test]
 fn new_connections_always_reach_a_ready_task() -> Result<()> {
-    with_cluster("reconnect", THREE_MACHINES, |cluster| {
+    with_cluster("reconnect", THREE_NODES, |cluster| {
         cluster.import_binary("dray-talk", IMAGE)?;
         let echo = |replicas: u32| {
             let manifest = talk_command("echo", &["serve", "7000"], "ports: [{port: 7000, publish: 7000}]");
@@ -193,7 +192,7 @@ const WEB_SERVER_SCRIPT: &str =
 
 #[test]
 fn dns_and_low_ports_work_without_privileges() -> Result<()> {
-    with_cluster("names", THREE_MACHINES, |cluster| {
+    with_cluster("names", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         let server = shell("shop", 2, WEB_SERVER_SCRIPT)
             .replace("image: busybox:1", "image: busybox:1\n        user: '65534'");
@@ -242,7 +241,7 @@ fn dns_and_low_ports_work_without_privileges() -> Result<()> {
 
 #[test]
 fn a_policy_restricts_ingress_and_egress() -> Result<()> {
-    with_cluster("policy", THREE_MACHINES, |cluster| {
+    with_cluster("policy", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         let mut server = spawn_external(cluster, &["serve", "9000"])?;
         let closed = shell("db", 1, WEB_SERVER_SCRIPT)
@@ -281,7 +280,7 @@ fn check_network_policy(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn drain_waits_for_connections_until_interrupted() -> Result<()> {
-    with_cluster("hanging", THREE_MACHINES, |cluster| {
+    with_cluster("hanging", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         let mut server = spawn_external(cluster, &["serve", "9000"])?;
         cluster.apply(&shell("caller", 1, "sleep 60 | nc 10.77.0.200 9000"))?;
@@ -318,7 +317,7 @@ const IDLE_CLIENT_SCRIPT: &str =
 /// response. A client that only receives would wait forever too, unless its connection is closed.
 #[test]
 fn clients_of_frozen_task_are_disconnected() -> Result<()> {
-    with_cluster("frozen-link", THREE_MACHINES, |cluster| {
+    with_cluster("frozen-link", THREE_NODES, |cluster| {
         cluster.import_binary("dray-talk", IMAGE)?;
         cluster.import("busybox")?;
         cluster.apply(&talk_command("echo", &["serve", "7000"], ""))?;

@@ -1,9 +1,10 @@
 //! `logs` and `exec` deliver a container's output byte for byte.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
-use dray_e2e::wait;
+use dray_e2e::{short_or_full, wait};
 use std::io::{Read, Write};
 use std::process::Stdio;
 use std::time::Duration;
@@ -17,7 +18,7 @@ const PRINTER_SCRIPT: &str = r"echo step; echo ERROR >&2; sleep 1; printf x; yes
 
 #[test]
 fn logs_and_exec_deliver_every_byte() -> Result<()> {
-    with_cluster("output", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+    with_cluster("output", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         check_log_bytes(cluster)?;
         check_logs_during_restarts(cluster)?;
@@ -64,7 +65,7 @@ fn check_log_bytes(cluster: &Cluster) -> Result<()> {
 fn check_logs_during_restarts(cluster: &Cluster) -> Result<()> {
     cluster.apply(&shell("loop", 1, "echo again; exit 1").replace("backoffMax: 2s", "backoffMax: 200ms"))?;
     wait::until_ok("a restart", WAIT_TIMEOUT, || cluster.ctl(&["logs", "loop-0", "--previous"]).map(drop))?;
-    for _ in 0..50 {
+    for _ in 0..short_or_full(15, 50) {
         cluster.ctl(&["logs", "loop-0"])?;
         cluster.ctl(&["logs", "loop-0", "--previous"])?;
     }

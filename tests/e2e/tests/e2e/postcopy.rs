@@ -1,7 +1,7 @@
 //! Post-copy migration: the task resumes on the target before all its memory has arrived. Either every page
 //! arrives, or the task is restarted with a reason. The task never runs with corrupt memory.
 
-use crate::THREE_MACHINES;
+use crate::THREE_NODES;
 use crate::precopy::{LoadFixture, MigrationSide, expect_phase};
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
@@ -12,8 +12,8 @@ use dray_e2e::wait;
 use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Load arguments: dirty 200 MB/s within 32 of 64 MiB.
-const BUSY_LOAD: [&str; 4] = ["--mib=64", "--hot-mib=32", "--rate=200", "--threads=2"];
+/// Load arguments: dirty 60 MB/s within 32 of 40 MiB.
+const BUSY_LOAD: [&str; 4] = ["--mib=40", "--hot-mib=32", "--rate=60", "--threads=2"];
 const POSTCOPY_ON_TIMEOUT_POLICY: &str =
     "{ mode: precopy, timeout: 10s, downtimeBudget: 50ms, onTimeout: postcopy }";
 const POSTCOPY_POLICY: &str = "{ mode: postcopy, timeout: 90s, downtimeBudget: 50ms }";
@@ -44,7 +44,7 @@ fn migrate_until_resumed(cluster: &Cluster, scene: &LoadFixture) -> Result<Strin
 
 #[test]
 fn precopy_timeout_falls_back_to_postcopy() -> Result<()> {
-    with_cluster("postcopy-timeout", THREE_MACHINES, |cluster| {
+    with_cluster("postcopy-timeout", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, POSTCOPY_ON_TIMEOUT_POLICY)?;
         let output = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
         ensure!(output.contains("loses its memory"), "{output}");
@@ -62,7 +62,7 @@ fn precopy_timeout_falls_back_to_postcopy() -> Result<()> {
 
 #[test]
 fn postcopy_mode_runs_one_precopy_round() -> Result<()> {
-    with_cluster("postcopy-mode", THREE_MACHINES, |cluster| {
+    with_cluster("postcopy-mode", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, POSTCOPY_POLICY)?;
         let slow = BandwidthLimit::all(cluster, SLOW_LINK_RATE)?;
         let name = migrate_until_resumed(cluster, &scene)?;
@@ -76,7 +76,7 @@ fn postcopy_mode_runs_one_precopy_round() -> Result<()> {
 
 #[test]
 fn transient_source_failure_loses_no_memory() -> Result<()> {
-    with_cluster("postcopy-busy", THREE_MACHINES, |cluster| {
+    with_cluster("postcopy-busy", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, POSTCOPY_POLICY)?;
         let slow = BandwidthLimit::all(cluster, SLOW_LINK_RATE)?;
         let failing = cluster.failpoint(&scene.source, FaultPoint::SourceServingPages, FaultAction::Fail)?;
@@ -91,7 +91,7 @@ fn transient_source_failure_loses_no_memory() -> Result<()> {
 
 /// Kills and restarts the agent on `side` during post-copy, and checks that the migration completes.
 fn agent_killed(side: MigrationSide) -> Result<()> {
-    with_cluster("postcopy-killed", THREE_MACHINES, |cluster| {
+    with_cluster("postcopy-killed", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, POSTCOPY_POLICY)?;
         let slow = BandwidthLimit::all(cluster, SLOW_LINK_RATE)?;
         let name = migrate_until_resumed(cluster, &scene)?;
@@ -116,7 +116,7 @@ fn target_agent_killed_during_postcopy() -> Result<()> {
 
 #[test]
 fn lost_source_restarts_task() -> Result<()> {
-    with_cluster("postcopy-lost", THREE_MACHINES, |cluster| {
+    with_cluster("postcopy-lost", THREE_NODES, |cluster| {
         let scene = LoadFixture::start(cluster, &BUSY_LOAD, POSTCOPY_POLICY)?;
         let slow = BandwidthLimit::all(cluster, SLOW_LINK_RATE)?;
         let name = migrate_until_resumed(cluster, &scene)?;

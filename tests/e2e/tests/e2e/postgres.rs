@@ -1,12 +1,12 @@
 //! PostgreSQL on a volume: committed transactions survive manifest edits, outages, and the loss of the node.
 
-use crate::THREE_MACHINES;
+use crate::{THREE_NODES, TWO_NODES};
 use anyhow::{Context as _, Result, ensure};
 use dray_e2e::app_fixture::{AppFixture, CLIENT_TASK};
 use dray_e2e::cluster::{Cluster, repository, with_cluster};
 use dray_e2e::manifest::without_min_ready;
 use dray_e2e::postgres::{check_files, init_pgbench, query_totals};
-use dray_e2e::wait;
+use dray_e2e::{short_or_full, wait};
 use std::time::{Duration, Instant};
 
 const TASK: &str = "postgres-0";
@@ -47,13 +47,13 @@ fn apply(cluster: &Cluster, manifest: &str) -> Result<()> {
 
 #[test]
 fn commits_survive_edits_and_scale_to_zero() -> Result<()> {
-    with_cluster("postgres-edits", THREE_MACHINES, |cluster| {
+    with_cluster("postgres-edits", TWO_NODES, |cluster| {
         cluster.import("postgres")?;
         apply(cluster, &manifest(&[])?)?;
         let stage = AppFixture::for_task(cluster, TASK, "postgres")?;
         init_pgbench(&stage, 1)?;
         let mut committed = 0;
-        for edit in 1..=10 {
+        for edit in 1..=short_or_full(3, 10) {
             let (grace, memory) =
                 (format!("terminationGracePeriod: {}s", 30 + edit), format!("memory: {}Mi", 512 + edit));
             let zone = format!("env: [{{ name: TZ, value: 'UTC+{edit}' }}]\n        user:");
@@ -76,7 +76,7 @@ fn commits_survive_edits_and_scale_to_zero() -> Result<()> {
 
 #[test]
 fn keeps_serving_while_node_is_cut_off() -> Result<()> {
-    with_cluster("postgres-cut-off", THREE_MACHINES, |cluster| {
+    with_cluster("postgres-cut-off", THREE_NODES, |cluster| {
         cluster.import("postgres")?;
         apply(cluster, &manifest(&[])?)?;
         let stage = AppFixture::for_task(cluster, TASK, "postgres")?;
@@ -93,6 +93,7 @@ fn keeps_serving_while_node_is_cut_off() -> Result<()> {
         let (since, mut committed) = (Instant::now(), 0);
         while since.elapsed() < Duration::from_secs(60) {
             committed += pgbench_script(&stage)?;
+            std::thread::sleep(short_or_full(Duration::from_secs(3), Duration::ZERO));
         }
         ensure!(cluster.task(TASK)?.phase == "unknown", "the schedulers didn't detect the partition");
         cluster.set_partitioned(&before.node, false)?;
@@ -107,7 +108,7 @@ fn keeps_serving_while_node_is_cut_off() -> Result<()> {
 
 #[test]
 fn fails_over_to_volume_replica_on_node_loss() -> Result<()> {
-    with_cluster("postgres-copied", THREE_MACHINES, |cluster| {
+    with_cluster("postgres-copied", THREE_NODES, |cluster| {
         cluster.import("postgres")?;
         let replicated_at = ("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
         apply(cluster, &(manifest(&[replicated_at])? + "  onNodeLoss: restart\n"))?;

@@ -1,7 +1,7 @@
 //! Pre-copy migration: memory and files are copied while the task runs. Whatever fails, the task runs exactly
 //! once, its data is intact, and its CPU quota is restored.
 
-use crate::{QUORUM, THREE_MACHINES};
+use crate::{QUORUM, THREE_NODES};
 use anyhow::{Context, Result, bail, ensure};
 use dray_e2e::client::CounterClient;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
@@ -103,7 +103,7 @@ pub(crate) fn expect_phase(migration: &Migration, phase: &str) -> Result<()> {
 
 #[test]
 fn precopy_leaves_little_for_the_freeze() -> Result<()> {
-    with_cluster("precopy", THREE_MACHINES, |cluster| {
+    with_cluster("precopy", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, MIGRATION_POLICY)?;
         let name = scene.start_migration(cluster)?;
         let migration = scene.check_outcome(cluster, &name)?;
@@ -128,7 +128,7 @@ fn precopy_leaves_little_for_the_freeze() -> Result<()> {
 
 #[test]
 fn memory_uses_parallel_streams() -> Result<()> {
-    with_cluster("connections", THREE_MACHINES, |cluster| {
+    with_cluster("connections", THREE_NODES, |cluster| {
         for node in cluster.node_names() {
             cluster.configure(&node, "[migration]\nconnections = 3\n")?;
         }
@@ -171,7 +171,7 @@ fn agent_killed_at(
 
 #[test]
 fn agent_killed_during_precopy() -> Result<()> {
-    with_cluster("killed-copying", THREE_MACHINES, |cluster| {
+    with_cluster("killed-copying", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         for (side, point) in [
             (MigrationSide::Source, FaultPoint::SourcePreCopy),
@@ -199,7 +199,7 @@ fn agent_killed_during_precopy() -> Result<()> {
 
 #[test]
 fn source_agent_killed_after_dump() -> Result<()> {
-    with_cluster("killed-frozen", THREE_MACHINES, |cluster| {
+    with_cluster("killed-frozen", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         let migration =
             agent_killed_at(cluster, &mut scene, MigrationSide::Source, FaultPoint::SourceFrozen)?;
@@ -212,7 +212,7 @@ fn source_agent_killed_after_dump() -> Result<()> {
 
 #[test]
 fn target_agent_killed_after_restore() -> Result<()> {
-    with_cluster("killed-restored", THREE_MACHINES, |cluster| {
+    with_cluster("killed-restored", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         let migration =
             agent_killed_at(cluster, &mut scene, MigrationSide::Target, FaultPoint::TargetRestored)?;
@@ -226,7 +226,7 @@ fn target_agent_killed_after_restore() -> Result<()> {
 
 #[test]
 fn target_agent_killed_while_filling_memory() -> Result<()> {
-    with_cluster("killed-filling", THREE_MACHINES, |cluster| {
+    with_cluster("killed-filling", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, MIGRATION_POLICY)?;
         let migration =
             agent_killed_at(cluster, &mut scene, MigrationSide::Target, FaultPoint::TargetFilling)?;
@@ -256,7 +256,7 @@ fn leader_killed_during_precopy() -> Result<()> {
 
 #[test]
 fn network_partition_during_precopy() -> Result<()> {
-    with_cluster("cut-copying", THREE_MACHINES, |cluster| {
+    with_cluster("cut-copying", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, &MIGRATION_POLICY.replace("40s", "8s"))?;
         let held = cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
         let name = scene.start_migration(cluster)?;
@@ -279,7 +279,7 @@ fn network_partition_during_precopy() -> Result<()> {
 
 #[test]
 fn failed_step_rolls_back() -> Result<()> {
-    with_cluster("copying-fails", THREE_MACHINES, |cluster| {
+    with_cluster("copying-fails", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         for (side, point) in [
             (MigrationSide::Source, FaultPoint::SourcePreCopy),
@@ -307,7 +307,7 @@ fn failed_step_rolls_back() -> Result<()> {
 
 #[test]
 fn cancel_during_precopy() -> Result<()> {
-    with_cluster("cancelled", THREE_MACHINES, |cluster| {
+    with_cluster("cancelled", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         let held = cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
         let name = scene.start_migration(cluster)?;
@@ -325,7 +325,7 @@ const NON_CONVERGING_LOAD: [&str; 3] = ["--mib=64", "--rate=200", "--threads=2"]
 
 #[test]
 fn high_dirty_rate_throttles_task() -> Result<()> {
-    with_cluster("throttled", THREE_MACHINES, |cluster| {
+    with_cluster("throttled", THREE_NODES, |cluster| {
         let policy = "{ mode: precopy, timeout: 60s, downtimeBudget: 500ms, bandwidth: 20Mi }";
         let mut scene = LoadFixture::start(cluster, &NON_CONVERGING_LOAD, policy)?;
         let migration =
@@ -352,7 +352,7 @@ fn high_dirty_rate_throttles_task() -> Result<()> {
 
 #[test]
 fn timeout_cancels_or_forces_migration() -> Result<()> {
-    with_cluster("timeouts", THREE_MACHINES, |cluster| {
+    with_cluster("timeouts", THREE_NODES, |cluster| {
         let never = "{ mode: precopy, timeout: 4s, downtimeBudget: 1ms, bandwidth: 1Mi, onTimeout: cancel }";
         let mut scene = LoadFixture::start(cluster, &NON_CONVERGING_LOAD, never)?;
         let name = scene.start_migration(cluster)?;
@@ -373,7 +373,7 @@ const FILE_HEAVY_LOAD: [&str; 3] = ["--mib=2", "--files=/var/load", "--file-kib=
 
 #[test]
 fn heavy_file_writes_time_out_or_throttle() -> Result<()> {
-    with_cluster("files", THREE_MACHINES, |cluster| {
+    with_cluster("files", THREE_NODES, |cluster| {
         let never = "{ mode: precopy, timeout: 5s, downtimeBudget: 50ms, bandwidth: 4Mi }";
         let mut scene = LoadFixture::start(cluster, &FILE_HEAVY_LOAD, never)?;
         let name = scene.start_migration(cluster)?;
@@ -393,7 +393,7 @@ fn heavy_file_writes_time_out_or_throttle() -> Result<()> {
 
 #[test]
 fn migration_group_is_atomic() -> Result<()> {
-    with_cluster("group", THREE_MACHINES, |cluster| {
+    with_cluster("group", THREE_NODES, |cluster| {
         cluster.import_load()?;
         cluster.apply(&load(
             "load",
@@ -438,7 +438,7 @@ fn migration_group_is_atomic() -> Result<()> {
 
 #[test]
 fn dry_run_has_no_side_effects() -> Result<()> {
-    with_cluster("dry-run", THREE_MACHINES, |cluster| {
+    with_cluster("dry-run", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         let snapshot = || -> Result<_> {
             let pids = cluster.processes_of("load-0")?;
@@ -468,7 +468,7 @@ fn dry_run_has_no_side_effects() -> Result<()> {
 
 #[test]
 fn excess_migrations_are_queued() -> Result<()> {
-    with_cluster("turns", THREE_MACHINES, |cluster| {
+    with_cluster("turns", THREE_NODES, |cluster| {
         cluster.import_load()?;
         cluster.apply(&load("load", 6, &["--mib=32", "--rate=5"], 128, MIGRATION_POLICY))?;
         let tasks: Vec<Task> =
@@ -487,9 +487,9 @@ fn excess_migrations_are_queued() -> Result<()> {
                 |m: &&Migration| !["requested", "resumed", "cleaned"].contains(&m.phase.as_str());
             most = most.max(all.iter().filter(in_progress).count());
             ensure!(all.iter().all(Migration::is_finished), "some migrations are still in progress");
-            ensure!(all.iter().all(|m| m.phase == "cleaned"), "{all:?}");
             Ok(())
         })?;
+        cluster.migrations()?.iter().try_for_each(|migration| expect_phase(migration, "cleaned"))?;
         ensure!((1..=2).contains(&most), "{most} concurrent migrations, expected 1 or 2");
         Ok(())
     })

@@ -1,12 +1,12 @@
 //! Migration preserves a container's memory, files, sockets and connections.
 
-use crate::THREE_MACHINES;
+use crate::THREE_NODES;
 use crate::migration::expect_phase;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::load::{BACKLOG_PORT, LoadClient, TCP_ECHO_PORT, UDP_ECHO_PORT};
 use dray_e2e::manifest::{load, shell};
-use dray_e2e::wait;
+use dray_e2e::{short_or_full, wait};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -37,10 +37,16 @@ fn migrate_and_verify(cluster: &Cluster, client: &mut LoadClient, task: &str, ta
 
 #[test]
 fn three_migrations_keep_memory_files_and_sockets() -> Result<()> {
-    with_cluster("three-moves", THREE_MACHINES, |cluster| {
+    with_cluster("three-moves", THREE_NODES, |cluster| {
         cluster.import_load()?;
-        let arguments =
-            ["--mib=64", "--hot-mib=16", "--rate=20", "--threads=3", "--processes=3", "--everything"];
+        let arguments = [
+            short_or_full("--mib=24", "--mib=64"),
+            "--hot-mib=16",
+            "--rate=20",
+            "--threads=3",
+            "--processes=3",
+            "--everything",
+        ];
         let arguments = [&arguments[..], &["--files=/var/load"]].concat();
         cluster.apply(&load("load", 1, &arguments, 512, MIGRATION_POLICY))?;
         let [home, away, watcher] = pick_nodes(cluster, "load-0")?;
@@ -93,7 +99,7 @@ impl EchoClients {
 
 #[test]
 fn connections_with_queued_data_survive_migration() -> Result<()> {
-    with_cluster("connections", THREE_MACHINES, |cluster| {
+    with_cluster("connections", THREE_NODES, |cluster| {
         cluster.import_load()?;
         cluster.apply(&load("load", 1, &["--mib=16", "--everything"], 128, MIGRATION_POLICY))?;
         let [home, away, watcher] = pick_nodes(cluster, "load-0")?;
@@ -119,7 +125,7 @@ fn connections_with_queued_data_survive_migration() -> Result<()> {
 
 #[test]
 fn short_lived_connections_see_no_reset() -> Result<()> {
-    with_cluster("dialling", THREE_MACHINES, |cluster| {
+    with_cluster("dialling", THREE_NODES, |cluster| {
         cluster.import_load()?;
         cluster.apply(&load("load", 1, &["--mib=16"], 128, MIGRATION_POLICY))?;
         let [home, away, watcher] = pick_nodes(cluster, "load-0")?;
@@ -140,7 +146,7 @@ fn short_lived_connections_see_no_reset() -> Result<()> {
 
 #[test]
 fn unaccepted_connections_abort_migration_and_survive() -> Result<()> {
-    with_cluster("backlog", THREE_MACHINES, |cluster| {
+    with_cluster("backlog", THREE_NODES, |cluster| {
         cluster.import_load()?;
         cluster.apply(&load("load", 1, &["--mib=16"], 128, MIGRATION_POLICY))?;
         let [_, away, watcher] = pick_nodes(cluster, "load-0")?;
@@ -178,7 +184,7 @@ fn migrate_with_idle_connections(
 
 #[test]
 fn both_ends_of_a_connection_migrate() -> Result<()> {
-    with_cluster("talking", THREE_MACHINES, |cluster| {
+    with_cluster("talking", THREE_NODES, |cluster| {
         cluster.import_load()?;
         cluster.apply(&load("load", 2, &["--mib=16"], 128, MIGRATION_POLICY))?;
         let (one, other) = (cluster.wait_running("load-0")?, cluster.wait_running("load-1")?);
@@ -225,7 +231,7 @@ fn other_node(cluster: &Cluster, task: &str, avoid: &str) -> Result<String> {
 /// copying host files. (The task has no files open outside its new root.)
 #[test]
 fn chrooted_task_cannot_leak_host_files() -> Result<()> {
-    with_cluster("changed-root", THREE_MACHINES, |cluster| {
+    with_cluster("changed-root", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         let script = "mkdir -p /jail/dev && cp /bin/busybox /jail && ln -s /etc /jail/dev/shm && \
             exec chroot /jail /busybox sh -c 'echo inside; while /busybox sleep 1; do :; done' <&-";

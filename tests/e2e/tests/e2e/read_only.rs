@@ -1,12 +1,13 @@
 //! Read-only volume mounts.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell, without_min_ready};
 
 #[test]
 fn volume_stays_read_only_after_migration() -> Result<()> {
-    with_cluster("read-only", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+    with_cluster("read-only", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let manifest = |read_only: bool| {
             let volume =

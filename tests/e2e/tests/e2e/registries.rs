@@ -1,7 +1,7 @@
 //! Pulling from and pushing to real registries, including faulty ones, and interoperability with other image
 //! tools.
 
-use crate::QUORUM;
+use crate::{QUORUM, TWO_NODES};
 use anyhow::{Context, Result, ensure};
 use container_image::Platform;
 use dray_e2e::cluster::{Cluster, ClusterSize, built_binaries_dir, with_cluster, with_disks};
@@ -84,7 +84,7 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
 
 #[test]
 fn pull_and_push_fail_over_to_another_node() -> Result<()> {
-    with_cluster("registry-failover", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+    with_cluster("registry-failover", TWO_NODES, |cluster| {
         let dir = tempfile::tempdir()?;
         let registry = Registry::plain(cluster, dir.path())?;
         let host = registry.address;

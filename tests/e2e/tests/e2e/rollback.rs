@@ -1,7 +1,7 @@
 //! Failures during a migration's rollback or after its commit, and a CRIU that hangs or dies. The task is
 //! never lost, and keeps running with all its state.
 
-use crate::THREE_MACHINES;
+use crate::THREE_NODES;
 use crate::migration::{RedisFixture, expect_phase};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::FullDisk;
@@ -25,7 +25,7 @@ fn migrate_and_roll_back(cluster: &Cluster, scene: &RedisFixture) -> Result<Migr
 
 #[test]
 fn failed_rollback_step_is_retried() -> Result<()> {
-    with_cluster("unwinding-fails", THREE_MACHINES, |cluster| {
+    with_cluster("unwinding-fails", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
         for (node, point) in
             [(&scene.source, FaultPoint::SourceThawing), (&scene.target, FaultPoint::Removing)]
@@ -45,7 +45,7 @@ fn failed_rollback_step_is_retried() -> Result<()> {
 
 #[test]
 fn source_agent_killed_while_thawing() -> Result<()> {
-    with_cluster("killed-thawing", THREE_MACHINES, |cluster| {
+    with_cluster("killed-thawing", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
         let held = cluster.failpoint(&scene.source, FaultPoint::SourceThawing, FaultAction::Pause)?;
         let migration = migrate_and_roll_back(cluster, &scene)?;
@@ -61,7 +61,7 @@ fn source_agent_killed_while_thawing() -> Result<()> {
 
 #[test]
 fn failed_step_after_commit_is_retried() -> Result<()> {
-    with_cluster("committed-fails", THREE_MACHINES, |cluster| {
+    with_cluster("committed-fails", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
         let (mut from, mut to) = (&scene.source, &scene.target);
         for (is_target, point) in [
@@ -85,7 +85,7 @@ fn failed_step_after_commit_is_retried() -> Result<()> {
 
 #[test]
 fn cancel_works_until_commit() -> Result<()> {
-    with_cluster("cancelled-late", THREE_MACHINES, |cluster| {
+    with_cluster("cancelled-late", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
         for (node, point) in [
             (&scene.source, FaultPoint::SourceDumping),
@@ -117,7 +117,7 @@ fn cancel_works_until_commit() -> Result<()> {
 
 #[test]
 fn rollback_waits_for_file_unpacking() -> Result<()> {
-    with_cluster("cancelled-writing", THREE_MACHINES, |cluster| {
+    with_cluster("cancelled-writing", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
         let writing = cluster.failpoint(&scene.target, FaultPoint::TargetUnpacking, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
@@ -154,7 +154,7 @@ fn migrate_with_hung_criu(cluster: &Cluster, scene: &RedisFixture) -> Result<(St
 
 #[test]
 fn cancel_with_hung_criu_thaws_once_criu_resumes() -> Result<()> {
-    with_cluster("stuck", THREE_MACHINES, |cluster| {
+    with_cluster("stuck", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         let (name, stopped) = migrate_with_hung_criu(cluster, &scene)?;
         wait::until_ok("the migration to reach the frozen phase", WAIT_TIMEOUT, || {
@@ -176,7 +176,7 @@ fn cancel_with_hung_criu_thaws_once_criu_resumes() -> Result<()> {
 
 #[test]
 fn restarted_agent_waits_for_orphaned_criu() -> Result<()> {
-    with_cluster("orphaned", THREE_MACHINES, |cluster| {
+    with_cluster("orphaned", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         let (name, stopped) = migrate_with_hung_criu(cluster, &scene)?;
         cluster.kill(&scene.source)?;
@@ -200,7 +200,7 @@ fn restarted_agent_waits_for_orphaned_criu() -> Result<()> {
 
 #[test]
 fn criu_killed_during_restore_aborts_migration() -> Result<()> {
-    with_cluster("restore-killed", THREE_MACHINES, |cluster| {
+    with_cluster("restore-killed", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         for point in [FaultPoint::TargetJoining, FaultPoint::TargetRestored] {
             let held = cluster.failpoint(&scene.target, point, FaultAction::Pause)?;
@@ -223,7 +223,7 @@ fn criu_killed_during_restore_aborts_migration() -> Result<()> {
 /// committed to a target that no longer had the task.
 #[test]
 fn unreported_criu_exit_aborts_migration() -> Result<()> {
-    with_cluster("restore-killed-unsaid", THREE_MACHINES, |cluster| {
+    with_cluster("restore-killed-unsaid", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         let held = cluster.failpoint(&scene.target, FaultPoint::TargetRestored, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
@@ -247,7 +247,7 @@ fn unreported_criu_exit_aborts_migration() -> Result<()> {
 /// agent or a restarted one.
 #[test]
 fn task_survives_full_run_directory() -> Result<()> {
-    with_cluster("full-run-dir", THREE_MACHINES, |cluster| {
+    with_cluster("full-run-dir", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         for is_killed in [false, true] {
             let held = cluster.failpoint(&scene.source, FaultPoint::SourceDumping, FaultAction::Pause)?;
@@ -279,7 +279,7 @@ fn task_survives_full_run_directory() -> Result<()> {
 /// finds the task neither held nor running.
 #[test]
 fn restarted_agent_waits_for_resuming_task() -> Result<()> {
-    with_cluster("about-to-run", THREE_MACHINES, |cluster| {
+    with_cluster("about-to-run", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         let held = cluster.failpoint(&scene.target, FaultPoint::TargetResuming, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;

@@ -123,6 +123,7 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
                 .wait_for_progress(Duration::from_secs(2))
                 .context("client stalled while the cluster was on hold")?;
             ensure!(processes()? == before, "the tasks' processes changed");
+            std::thread::sleep(Duration::from_millis(250));
         }
         restore(cluster, Some("newest"))?;
         cluster.up()?;

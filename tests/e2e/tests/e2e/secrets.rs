@@ -1,13 +1,14 @@
 //! Secrets and configs are delivered to containers, migrate with them and can be updated. Secret values leak
 //! nowhere else.
 
+use crate::TWO_NODES;
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::wait;
 use std::process::Command;
 use std::time::Duration;
 
-const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
+const SIZE: ClusterSize = TWO_NODES;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prefix of every secret value. `SECRET_PATTERN` matches it as text, base64 or a list of bytes, but doesn't match

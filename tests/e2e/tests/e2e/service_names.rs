@@ -1,15 +1,15 @@
 //! What applications expect of container networking: stable service IPs, Docker's DNS resolver address, plain
 //! TCP instead of MPTCP, and port conflict detection.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, python, shell};
 use dray_e2e::registry::in_netns;
 use dray_e2e::wait;
 use std::net::TcpListener;
 use std::time::Duration;
 
-const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Script that listens the way Go has since 1.24: with MPTCP if the kernel offers it, otherwise with TCP.

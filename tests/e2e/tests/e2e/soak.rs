@@ -2,12 +2,17 @@
 
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::repository;
+use dray_e2e::short_or_full;
 use dray_e2e::soak::Soak;
 
 #[test]
-fn a_dozen_migrations_with_random_faults() -> Result<()> {
-    let soak =
-        Soak { name: "soak", first_seed: 1, migrations: 12, output_dir: repository().join("target/soak") };
+fn migrations_with_random_faults() -> Result<()> {
+    let soak = Soak {
+        name: "soak",
+        first_seed: 1,
+        migrations: short_or_full(3, 12),
+        output_dir: repository().join("target/soak"),
+    };
     let tally = soak.run(&mut |_| {})?;
     println!("{}\n{}", tally.table(), tally.summary());
     let failures = tally.failures.iter().map(|failure| format!("seed {}: {}", failure.seed, failure.message));

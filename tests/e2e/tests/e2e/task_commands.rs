@@ -1,7 +1,8 @@
 //! Commands that act on a single task: attach, cp, diff, commit, top, stats, pause, wait and edit.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
 use dray_e2e::wait;
 use serde_json::Value;
@@ -13,7 +14,6 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 use tempfile::NamedTempFile;
 
-const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const VOLUME: &str = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]";
 

@@ -1,7 +1,7 @@
 //! Rolling updates: automatic rollback of failing releases, `rollout undo`, update order, and in-place
 //! updates.
 
-use crate::THREE_MACHINES;
+use crate::TWO_NODES;
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
@@ -53,7 +53,7 @@ fn check_last_task_rolled_back(cluster: &Cluster, before: &[u64]) -> Result<()> 
 
 #[test]
 fn crashing_release_rolls_back_after_one_task() -> Result<()> {
-    with_cluster("bad-release", THREE_MACHINES, |cluster| {
+    with_cluster("bad-release", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         apply_and_wait(cluster, &release(HEALTHY_SCRIPT, "10s"))?;
         let before = epochs(cluster)?;
@@ -69,7 +69,7 @@ fn crashing_release_rolls_back_after_one_task() -> Result<()> {
 
 #[test]
 fn late_failing_release_rolls_back() -> Result<()> {
-    with_cluster("late-failure", THREE_MACHINES, |cluster| {
+    with_cluster("late-failure", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         apply_and_wait(cluster, &release(HEALTHY_SCRIPT, "5s"))?;
         let before = epochs(cluster)?;
@@ -83,7 +83,7 @@ fn late_failing_release_rolls_back() -> Result<()> {
 
 #[test]
 fn undo_restores_previous_release_and_stale_apply_fails() -> Result<()> {
-    with_cluster("undo", THREE_MACHINES, |cluster| {
+    with_cluster("undo", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         apply_and_wait(cluster, &release(&format!("echo first; {HEALTHY_SCRIPT}"), "0s"))?;
         let refused = cluster.ctl_refused(&["rollout", "undo", "web"], b"")?;
@@ -108,7 +108,7 @@ fn undo_restores_previous_release_and_stale_apply_fails() -> Result<()> {
 /// replaced.
 #[test]
 fn start_first_update_keeps_all_replicas_ready() -> Result<()> {
-    with_cluster("start-first", THREE_MACHINES, |cluster| {
+    with_cluster("start-first", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let release = |word: &str| {
             let policy = "  update: { minReady: 500ms, order: startFirst }\n  disruptionBudget: { maxUnavailable: 0 }\n";
@@ -130,7 +130,7 @@ fn start_first_update_keeps_all_replicas_ready() -> Result<()> {
 
 #[test]
 fn limits_and_grace_period_update_in_place() -> Result<()> {
-    with_cluster("adjusted", THREE_MACHINES, |cluster| {
+    with_cluster("adjusted", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let manifest = shell("web", 1, HEALTHY_SCRIPT);
         apply_and_wait(cluster, &manifest)?;

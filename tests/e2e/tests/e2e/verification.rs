@@ -1,10 +1,11 @@
 //! Post-restore verification: a migration that would change process state is rolled back. For each row of the
 //! comparison table, the test makes CRIU restore that state incorrectly.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use container_checkpoint::verify::Row;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::{manifest, wait};
 use std::fs;
 use std::time::Duration;
@@ -53,7 +54,7 @@ fn corruptions_for(row: Row) -> Vec<ImageCorruption> {
 
 #[test]
 fn any_state_difference_rolls_back_migration() -> Result<()> {
-    with_cluster("verified", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+    with_cluster("verified", TWO_NODES, |cluster| {
         cluster.import("python")?;
         cluster.apply(&manifest::python("subject", include_str!("verified.py")))?;
         let home = cluster.wait_running(TASK)?.node;
@@ -145,7 +146,7 @@ time.sleep(9999)";
 
 #[test]
 fn ownerless_connections_are_drained_or_reported() -> Result<()> {
-    with_cluster("ownerless", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+    with_cluster("ownerless", TWO_NODES, |cluster| {
         let prints = |task, text: &str| {
             wait::until(text, WAIT_TIMEOUT, || Ok(cluster.ctl(&["logs", task])?.contains(text).then_some(())))
         };
@@ -169,7 +170,7 @@ fn ownerless_connections_are_drained_or_reported() -> Result<()> {
 
 #[test]
 fn rseq_cannot_hijack_injected_syscalls() -> Result<()> {
-    with_cluster("rseq", ClusterSize { schedulers: 1, nodes: 2 }, |cluster| {
+    with_cluster("rseq", TWO_NODES, |cluster| {
         cluster.import("python")?;
         cluster.apply(&manifest::python("subject", include_str!("rseq.py")))?;
         wait::until("the script's rseq attempt", WAIT_TIMEOUT, || {

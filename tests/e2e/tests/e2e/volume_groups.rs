@@ -1,6 +1,7 @@
 //! A task's volumes form one consistency group for replication, backups and drains. A volume replica is
 //! either complete or reported as incomplete.
 
+use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::FullDisk;
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
@@ -9,7 +10,6 @@ use dray_e2e::wait;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Script that prints the counters it finds at startup, then keeps incrementing them: first in `/wal`, then

@@ -1,7 +1,7 @@
 //! Volumes persist until they are explicitly deleted, and migrate with their task. Also covers backups and
 //! host paths.
 
-use crate::{QUORUM, THREE_MACHINES};
+use crate::{QUORUM, THREE_NODES, TWO_NODES};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{load, shell, without_min_ready};
@@ -34,7 +34,7 @@ fn wait_for_count_above(cluster: &Cluster, least: u64) -> Result<u64> {
 
 #[test]
 fn volume_survives_migration_and_restart() -> Result<()> {
-    with_cluster("volume", THREE_MACHINES, |cluster| {
+    with_cluster("volume", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&with_volume(&shell("kept", 1, COUNTER_SCRIPT), "/data"))?;
         let before = cluster.wait_running("kept-0")?;
@@ -59,7 +59,7 @@ fn volume_survives_migration_and_restart() -> Result<()> {
 
 #[test]
 fn volume_migrates_under_write_load() -> Result<()> {
-    with_cluster("busy-volume", THREE_MACHINES, |cluster| {
+    with_cluster("busy-volume", THREE_NODES, |cluster| {
         cluster.import_load()?;
         let policy = "{ mode: precopy, timeout: 40s, downtimeBudget: 300ms }";
         let manifest = load("load", 1, &["--mib=16", "--files=/data", "--everything"], 256, policy);
@@ -98,7 +98,7 @@ fn wait_for_markers(cluster: &Cluster, expected: &str) -> Result<()> {
 
 #[test]
 fn data_survives_edits_restarts_scaling_and_workload_deletion() -> Result<()> {
-    with_cluster("volume-kept", THREE_MACHINES, |cluster| {
+    with_cluster("volume-kept", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&marker_manifest("one", ""))?;
         wait_for_markers(cluster, "")?;
@@ -215,7 +215,7 @@ fn task_fails_over_to_volume_replica() -> Result<()> {
 /// volume grows at the next restart.
 #[test]
 fn volume_grows_without_replacing_task() -> Result<()> {
-    with_cluster("growth", THREE_MACHINES, |cluster| {
+    with_cluster("growth", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let sized = |size: &str| {
             let volumes =
@@ -250,9 +250,9 @@ fn volume_grows_without_replacing_task() -> Result<()> {
 /// The task keeps writing while its volume is backed up. A later restore recovers a deleted file.
 #[test]
 fn backup_restores_deleted_file() -> Result<()> {
-    with_cluster("backup", THREE_MACHINES, |cluster| {
+    with_cluster("backup", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
-        let script = "trap 'exit 0' TERM; while sleep 0.01; do echo $((n=n+1)) >> /data/count; done";
+        let script = "trap 'exit 0' TERM; while sleep 0.05; do echo $((n=n+1)) >> /data/count; done";
         let volumes = "volumes: [{ name: data, mountPath: /data, size: 64Mi }]\n        image:";
         cluster.apply(&shell("db", 1, script).replace("image:", volumes))?;
         cluster.wait_running("db-0")?;
@@ -316,7 +316,7 @@ fn host_path_manifest(name: &str, path: &str) -> String {
 /// path is shared between the nodes.
 #[test]
 fn only_shared_host_paths_migrate() -> Result<()> {
-    with_cluster("host-paths", THREE_MACHINES, |cluster| {
+    with_cluster("host-paths", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         let [shared, own] = ["shared", "own"].map(|name| cluster.dir().join(name));
         for dir in [&shared, &own] {
@@ -371,7 +371,7 @@ fn only_shared_host_paths_migrate() -> Result<()> {
 /// on a read-only host path, wherever it is mounted.
 #[test]
 fn read_only_host_path_exposes_only_world_readable_files() -> Result<()> {
-    with_cluster("read-only-path", THREE_MACHINES, |cluster| {
+    with_cluster("read-only-path", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let dir = cluster.dir().join("offered");
         std::fs::create_dir(&dir)?;

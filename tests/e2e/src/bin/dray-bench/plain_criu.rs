@@ -3,7 +3,7 @@
 
 use crate::report::millis;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::client::{ClientStats, CounterClient, CounterConfig, now_us};
+use dray_e2e::client::{ClientStats, CounterClient, CounterConfig, REQUEST_INTERVAL, now_us};
 use dray_e2e::cluster::repository;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -36,6 +36,7 @@ pub(crate) fn measure(migrations: u32, mib: u32) -> Result<PlainCriuTimings> {
         netns: Some("/run/netns/dray-hand-c".into()),
         address: ([10, 88, 100, 1], 6379).into(),
         key: "counter".into(),
+        interval: REQUEST_INTERVAL,
         limit: Duration::from_secs(600),
     })?;
     let mut measured = PlainCriuTimings::default();

@@ -3,7 +3,7 @@
 
 use crate::scenario::{QUIET_PERIOD, ScenarioResult, TimedMigration};
 use anyhow::{Context, Result};
-use dray_e2e::client::CounterClient;
+use dray_e2e::client::{CounterClient, REQUEST_INTERVAL};
 use dray_e2e::cluster::{Cluster, repository};
 use std::time::{Duration, Instant};
 
@@ -49,7 +49,7 @@ fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<(CounterClient, String
         others.next().context("cluster needs a second node")?,
         others.next().context("cluster needs a third node")?,
     );
-    let client = cluster.start_counter(TASK, &watcher)?;
+    let client = cluster.start_counter_every(REQUEST_INTERVAL, TASK, &watcher)?;
     log(&format!(
         "{TASK} is running on {} with IP {}; a client on {watcher} increments a counter over one TCP connection",
         task.node, task.ip

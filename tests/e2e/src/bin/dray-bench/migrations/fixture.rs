@@ -2,7 +2,7 @@
 
 use super::case::MigrationCase;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::client::{CounterClient, now_us};
+use dray_e2e::client::{CounterClient, REQUEST_INTERVAL, now_us};
 use dray_e2e::cluster::Cluster;
 use dray_e2e::load::LoadClient;
 use dray_e2e::manifest::load;
@@ -46,7 +46,7 @@ impl MigrationFixture<'_> {
             others.next().context("cluster needs a third node")?,
         );
         let load = cluster.load_client("load-0", &watcher)?;
-        let client = cluster.start_counter("load-0", &watcher)?;
+        let client = cluster.start_counter_every(REQUEST_INTERVAL, "load-0", &watcher)?;
         Ok(MigrationFixture { cluster, case, nodes: [away, home], client, load })
     }
 
