@@ -205,6 +205,8 @@ impl Machine {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
+    // Boxing compiles tokio's task code once per result type instead of once per caller.
+    let work: Box<dyn FnOnce() -> _ + Send> = Box::new(work);
     tokio::task::spawn_blocking(work).await.context("worker thread panicked")?
 }
 
