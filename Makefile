@@ -12,7 +12,7 @@ DENY := $(firstword $(shell command -v cargo-deny) $(TOOLS)/bin/cargo-deny)
 # Where the traces for `make replay` are. They are not part of the repository.
 TRACES ?= ../shared/traces
 
-BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p dray-e2e
+BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p dray-e2e -p dray-load
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 

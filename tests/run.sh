@@ -40,7 +40,7 @@ tier() {
 }
 
 # The end-to-end tests run the binaries of this same build.
-cargo build --locked --workspace --all-targets
+cargo build --locked --workspace --bins --tests
 row building 4 0
 tier 'unit and crate tests' 2 'not (package(dray-sim) or package(dray-e2e))' --workspace --exclude dray-sim --exclude dray-e2e
 tier simulation 1 'package(dray-sim)' -p dray-sim
