@@ -143,7 +143,7 @@ fn new_connections_always_reach_a_ready_task() -> Result<()> {
         let ports = cluster.node_names().into_iter().map(|node| {
             let to = format!("{}:7000", cluster.member(&node)?.underlay());
             wait::until_ok("the published port to be open", WAIT_TIMEOUT, || {
-                wait_for_success(spawn_external(cluster, &["call", &to, "--seconds", "0", "--reconnect"])?)
+                wait_for_success(spawn_external(cluster, &["call", &to, "--seconds", "0"])?)
             })?;
             Ok((node, spawn_external(cluster, &["call", &to, "--seconds", "40", "--reconnect"])?))
         });
