@@ -41,12 +41,12 @@ tier() {
 
 # The end-to-end tests run the binaries of this same build.
 cargo build --locked --workspace --bins --tests
-row building 4 0
-tier 'unit and crate tests' 2 'not (package(dray-sim) or package(dray-e2e))' --workspace --exclude dray-sim --exclude dray-e2e
+row building 7 0
+tier 'unit and crate tests' 3 'not (package(dray-sim) or package(dray-e2e))' --workspace --exclude dray-sim --exclude dray-e2e
 tier simulation 1 'package(dray-sim)' -p dray-sim
 # Excludes the `make programs` tests, whose images take minutes to build.
-tier 'end to end' 7 'package(dray-e2e)' -p dray-e2e --lib --bins --test e2e
-row total 14 0
+tier 'end to end' 15 'package(dray-e2e)' -p dray-e2e --lib --bins --test e2e
+row total 26 0
 
 printf '\n%s\n' "$table"
 sed 's/\x1b\[[0-9;]*m//g' "$log" | awk "$counts"' END { printf "%d passed, %d failed\n", passed, failed }'
