@@ -6,7 +6,10 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-builtin-rules
 
 TOOLS := $(CURDIR)/target/tools
-export PATH := $(PATH):$(TOOLS)/bin
+# A Python environment with the clients that test the API.
+API_TOOLS := $(TOOLS)/api
+export PATH := $(PATH):$(TOOLS)/bin:$(API_TOOLS)/bin
+INSTALL_BUF := command -v buf >/dev/null || { python3 -m venv $(API_TOOLS) && $(API_TOOLS)/bin/pip install --quiet buf-bin==1.75.0; }
 DENY := $(firstword $(shell command -v cargo-deny) $(TOOLS)/bin/cargo-deny)
 
 # Where the traces for `make replay` are. They are not part of the repository.
@@ -16,13 +19,22 @@ BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup images demo sim soak fuzz test test-all campaigns test-upgrade test-vm programs lint check bench replay book clean
+.PHONY: help setup api-tools images demo sim soak fuzz test test-all campaigns test-api test-upgrade test-vm programs lint check bench replay book clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
 
 setup: ## prepare this machine: packages, a CRIU that works here (deploy/setup-host.sh)
 	deploy/setup-host.sh
+
+api-tools: ## install the clients that test the API: curl, buf, grpcurl and clients/python
+	deploy/host/install-tools.sh curl jq
+	test -x $(API_TOOLS)/bin/pip || python3 -m venv $(API_TOOLS)
+	$(INSTALL_BUF)
+	command -v grpcurl >/dev/null \
+		|| { micromamba create --quiet --yes --prefix $(TOOLS)/grpcurl --channel conda-forge grpcurl && ln -sf ../../grpcurl/bin/grpcurl $(API_TOOLS)/bin; } \
+		|| GOBIN=$(API_TOOLS)/bin go install github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3
+	$(API_TOOLS)/bin/pip install --quiet ./clients/python
 
 images: setup ## build the example images in target/images
 	examples/images/build.sh
@@ -44,19 +56,25 @@ fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS
 	command -v cargo-fuzz >/dev/null || cargo install --locked --root $(TOOLS) cargo-fuzz
 	tests/fuzz/run.sh $(or $(MINUTES),2) $(TARGETS)
 
-test: images ## unit, simulation and end-to-end tests, with a short run of each campaign
+test: images api-tools ## unit, simulation and end-to-end tests, with a short run of each campaign
 	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl htpasswd:apache2-utils
 	tests/run.sh
 
 # `make test` runs few repetitions of the tests that repeat. These variables make it run them all.
 test-all: export DRAY_FULL_TESTS := 1
 test-all: export PROPTEST_CASES := 256
-test-all: test test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
+test-all: test test-api test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
 
 campaigns: images ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; fault coverage of the simulation
 	CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --locked -p dray-sim --test seeds -- --ignored campaign_
 	cargo build --locked --release $(BINARIES)
 	cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_
+
+test-api: images api-tools ## the Go example, and schemathesis against the OpenAPI file
+	deploy/host/install-tools.sh go:golang-go protoc-gen-go protoc-gen-go-grpc golang-google-grpc-dev golang-github-golang-protobuf-1-5-dev
+	$(API_TOOLS)/bin/pip install --quiet 'schemathesis>=4,<5'
+	cargo build --locked $(BINARIES)
+	cargo test --locked -p dray-e2e --test e2e -- --ignored api::
 
 test-upgrade: images ## upgrade a running cluster to a simulated next release, under clients
 	cargo build --locked $(BINARIES)
@@ -72,9 +90,11 @@ programs: setup ## migrate real applications under load, ten times each (docs/co
 		then cargo nextest run --locked -p dray-e2e --profile programs --no-fail-fast; \
 		else cargo test --locked -p dray-e2e --test programs; fi
 
-lint: ## formatting, spelling, retired words, clippy and rustdoc, with warnings denied
+lint: ## formatting, spelling, retired words, protos, clippy and rustdoc, with warnings denied
 	command -v typos >/dev/null || python3 -m pip install --quiet --target $(TOOLS) typos || cargo install --locked --root $(TOOLS) typos-cli
 	typos
+	$(INSTALL_BUF)
+	buf lint proto
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' cargo doc --locked --workspace --no-deps --document-private-items

@@ -1,33 +1,37 @@
-//! Compiles `dray/v1/*.proto` without protoc.
+//! Compiles the `.proto` files without protoc.
 
-use prost::Message;
 use std::path::PathBuf;
 
-const FILES: &[&str] = &[
-    "dray/v1/spec.proto",
-    "dray/v1/resources.proto",
-    "dray/v1/images.proto",
-    "dray/v1/api.proto",
-    "dray/v1/usage.proto",
-    "dray/v1/balancer.proto",
-    "dray/v1/containers.proto",
-    "dray/v1/agent.proto",
-    "dray/v1/peer.proto",
-    "dray/v1/endpoints.proto",
-    "dray/v1/raft.proto",
-    "dray/v1/secrets.proto",
-    "dray/v1/errors.proto",
-];
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+fn main() -> Result<()> {
     println!("cargo:rerun-if-changed=dray");
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    let descriptors = protox::compile(FILES, ["."])?;
-    std::fs::write(out.join("dray.v1.descriptors"), descriptors.encode_to_vec())?;
+    let (public, internal) = (files_in("dray/v1")?, files_in("dray/internal/v1")?);
+    for (name, has_comments) in [("descriptors", false), ("commented.descriptors", true)] {
+        let mut compiler = protox::Compiler::new(["."])?;
+        compiler.include_imports(true).include_source_info(has_comments).open_files(&public)?;
+        // Unlike `protox::compile`, this encoding keeps our own options.
+        std::fs::write(out.join(name), compiler.encode_file_descriptor_set())?;
+    }
+    let all = protox::compile(public.iter().chain(&internal), ["."])?;
+    let mut config = tonic_prost_build::Config::new();
+    config.enable_type_names();
     tonic_prost_build::configure()
-        .bytes(".dray.v1")
-        .btree_map(".dray.v1")
-        .skip_debug([".dray.v1.Registry"])
-        .compile_fds(descriptors)?;
+        .bytes(".dray")
+        .btree_map(".dray")
+        .skip_debug([
+            ".dray.v1.RegistrySettings",
+            ".dray.v1.Secret",
+            ".dray.v1.SecretValues",
+            ".dray.v1.ApplyRequest",
+        ])
+        .compile_fds_with_config(all, config)?;
     Ok(())
+}
+
+fn files_in(dir: &str) -> Result<Vec<PathBuf>> {
+    let mut files = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    files.sort();
+    Ok(files)
 }

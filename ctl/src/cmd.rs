@@ -47,15 +47,11 @@ pub(crate) mod why;
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::{Format, PrintOptions};
+use dray_client::request_id;
 use dray_linux::clock::unix_ms;
 
 /// The exit code after Ctrl-C: 128 + SIGINT, by shell convention.
 const EXIT_INTERRUPTED: u8 = 130;
-
-/// Generates an idempotency key, so that the schedulers apply a retried write only once.
-fn request_id() -> String {
-    uuid::Uuid::new_v4().to_string()
-}
 
 /// Returns the output style for `format`, with ages relative to the current time.
 fn style(format: Format) -> PrintOptions {

@@ -2,6 +2,7 @@
 //! the flags from the environment and the current context.
 
 use clap::Args;
+use dray_client::Client;
 use dray_local::{DEFAULT_DIR, sockets};
 use dray_proto::tls;
 use std::path::{Path, PathBuf};
@@ -91,6 +92,17 @@ pub(crate) struct HostEnv<'a> {
 impl Connection {
     pub(crate) fn has_address(&self) -> bool {
         self.socket.is_some() || !self.server.is_empty()
+    }
+
+    /// Creates a client. Connections are established lazily, by the first request.
+    pub(crate) fn client(&self) -> anyhow::Result<Client> {
+        let client = match self.endpoints()? {
+            Endpoints::Sockets(paths) => Client::with_sockets(&paths)?,
+            Endpoints::Servers { servers, files } => {
+                Client::with_servers(&servers, &tls::Credentials::load(&files)?)?
+            }
+        };
+        Ok(client.with_timeout(self.timeout))
     }
 
     /// Returns the schedulers that the flags name, or else those on this machine.

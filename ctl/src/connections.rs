@@ -1,15 +1,14 @@
 //! Queries how many connections between tasks and hosts outside the cluster are routed through a node.
 
-use crate::client::Client;
-use crate::error::CallError;
-use dray_proto::v1::nodes_client::NodesClient;
-use dray_proto::v1::{GetRequest, TaskConnections};
+use dray_client::{CallError, Client};
+use dray_proto::v1::node_service_client::NodeServiceClient;
+use dray_proto::v1::{ListConnectionsRequest, TaskConnections};
 
 /// Fetches the per-task counts of external connections that are routed through `node`.
 pub(crate) async fn routed_through(client: &Client, node: &str) -> Result<Vec<TaskConnections>, CallError> {
-    let request = GetRequest { name: node.to_owned() };
-    let call = async |channel| NodesClient::new(channel).connections(request.clone()).await;
-    Ok(client.call(call).await?.tasks)
+    let request = ListConnectionsRequest { name: node.to_owned() };
+    let call = async |channel| NodeServiceClient::new(channel).list_connections(request.clone()).await;
+    Ok(client.call(call).await?.items)
 }
 
 /// Formats the total and per-task connection counts. Returns `None` if there are no connections.

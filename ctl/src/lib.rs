@@ -1,10 +1,10 @@
 //! `clusterctl`: the command line of a Dray cluster.
 //!
 //! `cli` has the command line, and `cmd` one module per command. Below them, `wait`, `stream` and `render` are shared by
-//! commands; `object` has the kinds of objects, `manifest` reads YAML, `client` calls the schedulers, and only `output` prints.
+//! commands; `object` has the kinds of objects, `manifest` reads files, `connection` finds the schedulers,
+//! and only `output` prints.
 
 mod cli;
-mod client;
 mod cmd;
 mod connection;
 mod connections;
@@ -17,7 +17,6 @@ mod render;
 mod stream;
 mod terminal;
 mod wait;
-mod watch;
 
 use std::process::ExitCode;
 

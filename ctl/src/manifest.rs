@@ -1,61 +1,34 @@
-//! Reads manifests: YAML or JSON, from files, directories or standard input.
+//! Reads manifests from files, directories or standard input. [`dray_api::manifest`] parses and validates them.
 //!
-//! All manifests are parsed and validated before anything is sent to the cluster. All problems are reported
-//! together, each with its file, line, column and field.
-//!
-//! ```text
-//! source (bytes, size limit) -> index (field positions) -> parse (types) -> validate (semantics)
-//! ```
+//! All manifests are validated before anything is sent to the cluster. All problems are reported together, each
+//! with its file, line, column and field.
 
 mod compose;
-mod health;
-mod hints;
-mod index;
-mod parse;
 mod problem;
-mod secret;
 mod source;
-mod sources;
-mod spec;
-mod suggest;
-mod types;
 
 pub(crate) use compose::ComposeArgs;
 pub(crate) use problem::{ManifestProblem, ManifestProblems};
-pub(crate) use secret::SecretDocument;
-pub(crate) use spec::ManifestSpec;
-pub(crate) use types::{API_VERSION, Manifest, ManifestStatus};
 
-use dray_model::validate::{schedule_violations, violations};
-use index::FieldIndex;
-use parse::ParsedDocument;
+use dray_api::manifest::{Definition, Document, identify, parse};
+use dray_api::tree::Problem;
+use dray_model::secret::{SecretId, SecretKind};
+use dray_proto::v1::Workload;
 use source::ManifestFile;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A parsed workload manifest, with the source position of each field.
-#[derive(Debug, Clone)]
-pub(crate) struct WorkloadDocument {
-    pub(crate) manifest: Manifest,
+/// A valid manifest, and the file that it was read from.
+pub(crate) struct Manifest {
+    pub(crate) document: Document,
     source: Arc<ManifestFile>,
-    index: FieldIndex,
-}
-
-impl WorkloadDocument {
-    /// Builds a manifest error that points at `field`, or at its nearest parent if the document omits the
-    /// field.
-    pub(crate) fn problem(&self, field: &str, problem: &str) -> ManifestProblem {
-        ManifestProblem::at(&self.source, self.index.position(field), field, problem)
-    }
 }
 
 /// All manifests passed to one `clusterctl` command with `-f`.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Manifests {
-    /// Workload manifests, in the order in which they were read.
-    pub(crate) workloads: Vec<WorkloadDocument>,
-    /// Secret and config manifests.
-    pub(crate) secrets: Vec<SecretDocument>,
+    /// The secrets and configs, followed by the workloads. Both are in the order in which they were read.
+    pub(crate) all: Vec<Manifest>,
     /// The Docker Compose project that manifests were generated from, if any.
     pub(crate) project: Option<dray_compose::Project>,
 }
@@ -63,68 +36,90 @@ pub(crate) struct Manifests {
 /// Reads and validates all manifests and Compose files passed with `-f`.
 pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests, ManifestProblems> {
     let (sources, mut problems) = source::read(files);
-    let mut all = Manifests::default();
+    let mut manifests = Manifests::default();
     let (compose_files, sources): (Vec<_>, Vec<_>) =
         sources.into_iter().partition(|source| dray_compose::is_compose(&source.text));
     for source in sources {
-        problems.extend(all.add(&Arc::new(source)));
+        problems.extend(manifests.add(&Arc::new(source)));
     }
-    problems.extend(all.add_project(compose_files, compose));
-    problems.extend(duplicates(&all.workloads));
-    if all.workloads.is_empty() && all.secrets.is_empty() && problems.is_empty() {
+    problems.extend(manifests.add_project(compose_files, compose));
+    problems.extend(duplicates(&manifests.all));
+    if manifests.all.is_empty() && problems.is_empty() {
         let names: Vec<&str> = files.iter().map(|name| source::display_name(name)).collect();
         problems.push(ManifestProblem::in_file(&names.join(", "), "no manifests found; nothing to do"));
     }
-    if problems.is_empty() { Ok(all) } else { Err(ManifestProblems(problems)) }
+    manifests.all.sort_by_key(|manifest| manifest.workload().is_some());
+    if problems.is_empty() { Ok(manifests) } else { Err(ManifestProblems(problems)) }
+}
+
+impl Manifest {
+    pub(crate) fn name(&self) -> &str {
+        &identify(&self.document.definition).1.name
+    }
+
+    /// Returns the object's kind in the singular, such as `workload`.
+    pub(crate) fn kind(&self) -> &'static str {
+        identify(&self.document.definition).0
+    }
+
+    pub(crate) fn workload(&self) -> Option<&Workload> {
+        if let Definition::Workload(workload) = &self.document.definition { Some(workload) } else { None }
+    }
+
+    /// Builds an error that points at `field`, or at its nearest parent if the manifest omits the field.
+    pub(crate) fn problem(&self, field: &str, problem: &str) -> ManifestProblem {
+        ManifestProblem::at(&self.source, self.document.position_of(field), field, problem)
+    }
 }
 
 impl Manifests {
-    /// Parses and adds the YAML documents of a manifest file, and returns their errors.
+    pub(crate) fn workloads(&self) -> impl Iterator<Item = &Workload> {
+        self.all.iter().filter_map(Manifest::workload)
+    }
+
+    pub(crate) fn workloads_mut(&mut self) -> impl Iterator<Item = &mut Workload> {
+        self.all.iter_mut().filter_map(|manifest| match &mut manifest.document.definition {
+            Definition::Workload(workload) => Some(workload),
+            Definition::Secret(_) | Definition::Config(_) => None,
+        })
+    }
+
+    /// Returns the kinds and names of the secrets and configs.
+    pub(crate) fn secrets(&self) -> impl Iterator<Item = SecretId> {
+        self.all.iter().filter_map(|manifest| {
+            let kind = match manifest.document.definition {
+                Definition::Secret(_) => SecretKind::Secret,
+                Definition::Config(_) => SecretKind::Config,
+                Definition::Workload(_) => return None,
+            };
+            Some(SecretId { kind, name: manifest.name().into() })
+        })
+    }
+
+    /// Adds the valid documents of a file, and returns the errors of the others.
     fn add(&mut self, source: &Arc<ManifestFile>) -> Vec<ManifestProblem> {
+        let locate = |Problem { position, field, text }| ManifestProblem::at(source, position, &field, &text);
         let mut problems = Vec::new();
-        for document in parse::documents(source).unwrap_or_else(|problem| vec![Err(vec![problem])]) {
-            match document {
-                Ok(ParsedDocument::Workload(document)) => {
-                    problems.extend(validate(&document));
-                    self.workloads.push(*document);
-                }
-                Ok(ParsedDocument::Secret(secret)) if self.secrets.iter().any(|one| one.id == secret.id) => {
-                    let problem = format!("{} is already defined", secret.id);
-                    problems.push(ManifestProblem::in_file(&source.name, &problem));
-                }
-                Ok(ParsedDocument::Secret(secret)) => self.secrets.push(secret),
-                Err(found) => problems.extend(found),
+        for parsed in parse(&source.text) {
+            match parsed {
+                Ok(document) => self.all.push(Manifest { document, source: Arc::clone(source) }),
+                Err(found) => problems.extend(found.into_iter().map(locate)),
             }
         }
         problems
     }
 }
 
-/// Validates the API version, metadata and spec of a parsed workload.
-fn validate(document: &WorkloadDocument) -> Vec<ManifestProblem> {
-    let manifest = &document.manifest;
-    let version = (manifest.api_version != API_VERSION).then(|| {
-        let problem = format!("unsupported version {:?}: must be {API_VERSION}", manifest.api_version);
-        document.problem("apiVersion", &problem)
-    });
-    let mut found = violations(&manifest.metadata.name, &manifest.metadata.labels, &manifest.spec.0);
-    found.extend(schedule_violations(&manifest.spec.0));
-    let found = found.iter().map(|violation| document.problem(&violation.field, &violation.problem));
-    version.into_iter().chain(found).collect()
-}
-
-/// Reports each workload that reuses the name of an earlier one.
-fn duplicates(documents: &[WorkloadDocument]) -> Vec<ManifestProblem> {
+/// Reports each manifest that has the kind and name of an earlier one.
+fn duplicates(manifests: &[Manifest]) -> Vec<ManifestProblem> {
     let mut seen = BTreeMap::new();
     let mut problems = Vec::new();
-    for document in documents {
-        let position = document.index.position("metadata.name");
-        let at = format!("{}:{}", document.source.name, position.line);
-        if let Some(first) = seen.get(&document.manifest.metadata.name) {
-            let problem = format!("{:?} is already defined at {first}", document.manifest.metadata.name);
-            problems.push(document.problem("metadata.name", &problem));
-        } else {
-            seen.insert(document.manifest.metadata.name.clone(), at);
+    for manifest in manifests {
+        let first: &Manifest = seen.entry((manifest.kind(), manifest.name())).or_insert(manifest);
+        if !std::ptr::eq(first, manifest) {
+            let line = first.document.position_of("metadata.name").line;
+            let problem = format!("{:?} is already defined at {}:{line}", manifest.name(), first.source.name);
+            problems.push(manifest.problem("metadata.name", &problem));
         }
     }
     problems

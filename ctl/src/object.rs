@@ -1,30 +1,19 @@
 //! The API object kinds, one per file.
 //!
 //! To add a kind, implement [`ApiObject`] for its API message in a new file, and add the message to `kinds!`
-//! below. If the kind has its own gRPC client, `requests!` generates the request methods. All generic
-//! commands (`get`, `describe`, `delete`, `-o json`, the debug bundle) are driven by that implementation.
+//! below. All generic commands (`get`, `describe`, `delete`, the debug bundle) are driven by that
+//! implementation. `-o json` needs no code: it prints the message.
 
-/// Implements [`ApiObject::list`], `get`, `watch` and `received` for a kind that has its own gRPC client.
-/// `$all` is the field of the list response that holds the objects.
-macro_rules! requests {
-    ($kind:ident, $client:ident, $all:ident) => {
-        async fn list(channel: super::Channel, request: super::ListRequest) -> super::RpcResult<Vec<Self>> {
-            let mut client =
-                $client::new(channel).max_decoding_message_size(crate::client::RESPONSE_BYTES_MAX);
-            Ok(client.list(request).await?.map(|response| response.$all))
-        }
-
-        async fn get(channel: super::Channel, request: super::GetRequest) -> super::RpcResult<Self> {
-            $client::new(channel).get(request).await
-        }
-
-        fn watch() -> Option<super::Watch> {
-            Some(|channel, request| Box::pin(async move { $client::new(channel).watch(request).await }))
-        }
-
-        fn received(object: super::Received) -> Option<Self> {
-            if let super::Received::$kind(object) = object { Some(object) } else { None }
-        }
+/// Builds [`KindInfo::delete`] from a client's method and its request. `$option` names a further field of
+/// [`Deletion`] that the request has.
+macro_rules! deletion {
+    ($client:ident::$method:ident($request:ident $(, $option:ident)?)) => {
+        Some(|channel, super::Deletion { name, request_id, validate_only, $($option,)? .. }| {
+            let etag = String::new();
+            let request = wire::$request { name, etag, request_id, validate_only, $($option)? };
+            let deleted = async { $client::new(channel).$method(request).await };
+            Box::pin(async { Ok(deleted.await?.map(|one| one.name().to_owned())) })
+        })
     };
 }
 
@@ -40,40 +29,25 @@ mod volume;
 mod workload;
 
 pub(crate) use checkpoint::checkpoint_stats;
-pub(crate) use migration::params_view;
 pub(crate) use node::cpu;
 pub(crate) use target::{ObjectSelection, bare_name, bare_names, known_kinds};
-pub(crate) use task::{is_ready, is_running, status as task_status, status_message, tasks_of};
-pub(crate) use workload::{is_job, runs};
+pub(crate) use task::{is_running, status as task_status, status_message, tasks_of};
+pub(crate) use workload::{is_job, runs, status as workload_status};
 
-use crate::client::Client;
-use crate::error::CallError;
-use crate::manifest::API_VERSION;
-use crate::output::View;
-use crate::output::enum_name::title;
-use dray_proto::v1::watch_response::Object as Received;
-use dray_proto::v1::{GetRequest, ListRequest, WatchRequest, WatchResponse};
+use dray_api::json::Json;
+use dray_client::{CallError, Client, Selection, Watch, WatchEvent};
+use dray_proto::v1 as wire;
 use serde::{Serialize, Serializer};
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status, Streaming};
-
-/// The Rust type of each object kind. The API has one message for both secrets and configs, so those two are
-/// newtypes.
-mod wire {
-    pub(super) use super::secret::{Config, Secret};
-    pub(super) use dray_proto::v1::*;
-}
+use tonic::{Response, Status};
 
 /// The result of a gRPC call to a scheduler.
-pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-/// A pointer to an RPC that only some API object kinds support, such as watch or delete.
+/// A pointer to an RPC that only some API object kinds support, such as delete.
 type Call<Q, A> = fn(Channel, Q) -> Pin<Box<dyn Future<Output = RpcResult<A>>>>;
-
-/// A function that opens a watch stream (change events) for one API object kind.
-pub(crate) type Watch = Call<WatchRequest, Streaming<WatchResponse>>;
 
 /// Static metadata about an API object kind (such as workload or node), used by `get`, `describe` and
 /// `delete`.
@@ -124,50 +98,12 @@ pub(crate) enum DebugPriority {
     Settled,
 }
 
-/// The kind-specific behavior of an API object: how it is fetched and displayed.
+/// The kind-specific behavior of an API object: how it is displayed.
 pub(crate) trait ApiObject {
     /// Returns the names, table columns and other static metadata of this API object kind.
     fn info() -> KindInfo
     where
         Self: Sized;
-
-    /// Lists the API objects of this kind that match the request's label selector.
-    async fn list(channel: Channel, request: ListRequest) -> RpcResult<Vec<Self>>
-    where
-        Self: Sized;
-
-    /// Fetches an API object by name.
-    async fn get(channel: Channel, request: GetRequest) -> RpcResult<Self>
-    where
-        Self: Sized,
-    {
-        let all = Self::list(channel, ListRequest::default()).await?.into_inner();
-        let found = all.into_iter().find(|object| object.name() == request.name);
-        let missing = || Status::not_found(format!("{} {} not found", Self::info().names[0], request.name));
-        found.map(Response::new).ok_or_else(missing)
-    }
-
-    /// Returns the RPC that opens a watch stream, or `None` if this API object kind can't be watched.
-    fn watch() -> Option<Watch>
-    where
-        Self: Sized,
-    {
-        None
-    }
-
-    /// Extracts an API object of this kind from a watch event.
-    fn received(_: Received) -> Option<Self>
-    where
-        Self: Sized,
-    {
-        None
-    }
-
-    /// Returns the object's fields for `-o json` and `-o yaml`.
-    fn view(&self) -> View<'_>;
-
-    /// The API object's name, unique within its kind.
-    fn name(&self) -> String;
 
     /// The API object's row in the table that `clusterctl get` prints.
     fn cells(&self, now_ms: u64) -> Cells;
@@ -229,37 +165,58 @@ macro_rules! kinds {
             pub(crate) fn info(self) -> KindInfo {
                 match self { $(ObjectKind::$kind => <wire::$kind>::info()),+ }
             }
-
-            /// Returns the RPC that opens a watch stream, or `None` if this API object kind can't be watched.
-            pub(crate) fn watch(self) -> Option<Watch> {
-                match self { $(ObjectKind::$kind => <wire::$kind>::watch()),+ }
-            }
-
-            /// Extracts an API object of this kind from a watch event.
-            pub(crate) fn received(self, object: Received) -> Option<Object> {
-                match self { $(ObjectKind::$kind => <wire::$kind>::received(object).map(Object::$kind)),+ }
-            }
         }
 
         impl Object {
             pub(crate) fn kind(&self) -> ObjectKind {
                 match self { $(Object::$kind(_) => ObjectKind::$kind),+ }
             }
+
+            pub(crate) fn metadata(&self) -> &wire::Metadata {
+                match self { $(Object::$kind(object) => dray_api::Object::metadata(object)),+ }
+            }
+
+            /// Returns the object's JSON or YAML document.
+            pub(crate) fn json(&self) -> Json {
+                match self { $(Object::$kind(object) => Json::of(object)),+ }
+            }
         }
 
-        async fn list_by(client: &Client, kind: ObjectKind, request: &ListRequest) -> Result<Vec<Object>, CallError> {
-            let request = || request.clone();
+        $(impl From<wire::$kind> for Object {
+            fn from(object: wire::$kind) -> Object {
+                Object::$kind(object)
+            }
+        })+
+
+        /// Lists the selected API objects of a kind.
+        async fn select(client: &Client, kind: ObjectKind, selection: &Selection) -> Result<Vec<Object>, CallError> {
             match kind {
-                $(ObjectKind::$kind => {
-                    let all = client.call(|channel| <wire::$kind>::list(channel, request())).await?;
-                    Ok(all.into_iter().map(Object::$kind).collect())
-                }),+
+                $(ObjectKind::$kind => Ok(client.list(selection).await?.into_iter().map(Object::$kind).collect())),+
             }
         }
 
         /// Fetches the API object with this kind and name.
         pub(crate) async fn get(client: &Client, kind: ObjectKind, name: &str) -> Result<Object, CallError> {
-            match kind { $(ObjectKind::$kind => get_as(client, name).await.map(Object::$kind)),+ }
+            match kind { $(ObjectKind::$kind => client.get(name).await.map(Object::$kind)),+ }
+        }
+
+        /// A [`Watch`] of a kind that is chosen at run time.
+        pub(crate) enum ObjectWatch<'a> { $($kind(Watch<'a, wire::$kind>)),+ }
+
+        impl<'a> ObjectWatch<'a> {
+            pub(crate) async fn open(client: &'a Client, kind: ObjectKind, selection: Selection) -> Result<Self, CallError> {
+                match kind { $(ObjectKind::$kind => client.watch(selection).await.map(ObjectWatch::$kind)),+ }
+            }
+
+            /// See [`Watch::next`].
+            pub(crate) async fn next(&mut self) -> Result<WatchEvent<Object>, CallError> {
+                match self { $(ObjectWatch::$kind(watch) => watch.next().await.map(erase_kind)),+ }
+            }
+
+            /// See [`Watch::until_served`].
+            pub(crate) async fn until_served(&self) {
+                match self { $(ObjectWatch::$kind(watch) => watch.until_served().await),+ }
+            }
         }
 
         impl Deref for Object {
@@ -279,23 +236,13 @@ macro_rules! kinds {
 
 kinds![Workload, Task, Node, Migration, Checkpoint, Image, Volume, Secret, Config, Event];
 
-/// Fetches the API object of type `T` with this name.
-pub(crate) async fn get_as<T: ApiObject>(client: &Client, name: &str) -> Result<T, CallError> {
-    client.call(|channel| T::get(channel, GetRequest { name: name.to_owned() })).await
-}
-
-/// Like [`get_as`], but returns `None` if the object doesn't exist.
-pub(crate) async fn find<T: ApiObject>(client: &Client, name: &str) -> Result<Option<T>, CallError> {
-    match get_as(client, name).await {
-        Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
-        found => found.map(Some),
+fn erase_kind<T: Into<Object>>(event: WatchEvent<T>) -> WatchEvent<Object> {
+    match event {
+        WatchEvent::Updated(object) => WatchEvent::Updated(object.into()),
+        WatchEvent::Removed(object) => WatchEvent::Removed(object.into()),
+        WatchEvent::Synced => WatchEvent::Synced,
+        WatchEvent::Restarted => WatchEvent::Restarted,
     }
-}
-
-/// Lists the API objects of type `T` that match a label selector.
-pub(crate) async fn list_as<T: ApiObject>(client: &Client, selector: &str) -> Result<Vec<T>, CallError> {
-    let request = ListRequest { label_selector: selector.to_owned(), last_known: false };
-    client.call(|channel| T::list(channel, request.clone())).await
 }
 
 /// Lists the API objects of a kind that match a label selector.
@@ -304,7 +251,7 @@ pub(crate) async fn list(
     kind: ObjectKind,
     selector: &str,
 ) -> Result<Vec<Object>, CallError> {
-    list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: false }).await
+    select(client, kind, &Selection::labels(selector)).await
 }
 
 /// Lists the API objects that match a label selector from one scheduler's possibly stale copy of the cluster
@@ -314,20 +261,19 @@ pub(crate) async fn last_known(
     kind: ObjectKind,
     selector: &str,
 ) -> Result<Vec<Object>, CallError> {
-    list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: true }).await
+    select(client, kind, &Selection { allow_stale: true, ..Selection::labels(selector) }).await
 }
 
 impl Object {
-    /// Returns the object's JSON or YAML document: `apiVersion` and `kind`, followed by its fields.
-    pub(crate) fn document(&self) -> View<'_> {
-        let kind = title(self.kind().singular());
-        View::default().field("apiVersion", API_VERSION).field("kind", kind).merge(self.view())
+    /// The object's name, unique within its kind.
+    pub(crate) fn name(&self) -> String {
+        self.metadata().name.clone()
     }
 }
 
 impl Serialize for Object {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.document().serialize(to)
+        self.json().serialize(to)
     }
 }
 

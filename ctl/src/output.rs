@@ -14,12 +14,11 @@ pub(crate) mod table;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod text;
-mod view;
 
 pub(crate) use format::{Encoding, Format};
-pub(crate) use view::View;
 
 use crate::error::UsageError;
+use dray_api::json::Json;
 use dray_proto::v1::Stream;
 use serde::Serialize;
 use std::fmt::Display;
@@ -209,6 +208,11 @@ pub(crate) fn yaml(value: &impl Serialize) -> anyhow::Result<String> {
         text.push('\n');
     }
     Ok(text)
+}
+
+/// Serializes a message of the API as YAML, with durations as they are written in manifests.
+pub(crate) fn message_yaml(message: &impl prost::Name) -> anyhow::Result<String> {
+    yaml(&Json::of(message).for_people())
 }
 
 /// Whether the given output stream of `clusterctl` is a terminal.

@@ -23,8 +23,13 @@ impl Printer {
     ) -> anyhow::Result<()> {
         match (style.format, objects) {
             (Format::Table | Format::Wide, _) => self.bytes(table(objects, style).as_bytes())?,
-            (Format::Data(encoding), [object]) if single => self.data(encoding, object)?,
-            (Format::Data(encoding), _) => self.data(encoding, &view::list(objects))?,
+            (Format::Data(encoding), [object]) if single => {
+                self.data(encoding, &encoding.adapt(object.json()))?
+            }
+            (Format::Data(encoding), _) => {
+                let list: view::List = objects.iter().map(|object| encoding.adapt(object.json())).collect();
+                self.data(encoding, &list)?;
+            }
             (Format::Name, _) => {
                 for object in objects {
                     self.line(format_args!("{}/{}", object.kind().singular(), object.name()))?;

@@ -6,13 +6,15 @@ mod bundle;
 mod fake;
 mod waiting;
 
-use dray_proto::status::with_reason;
+use dray_api::Object;
+use dray_proto::status::Reason;
+use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;
-use fake::{Recorder, Schedulers, Script};
+use fake::{Recorder, Schedulers, Script, Watched};
 use rustix::termios::{self, tcgetattr, tcsetwinsize};
 use std::io::{BufRead, Read, Write};
 use std::process::Stdio;
-use tonic::{Code, Status};
+use tonic::Status;
 
 const MANIFEST: &str = "\
 apiVersion: dray/v1
@@ -35,13 +37,36 @@ fn manifest(schedulers: &Schedulers, names: &[&str]) -> String {
 }
 
 fn no_leader() -> Status {
-    with_reason(Code::Unavailable, "NoLeader", "no leader is known")
+    Reason::NoLeader.status("no leader is known")
 }
 
-fn applied(request: wire::ApplyWorkloadRequest) -> wire::ApplyWorkloadResponse {
-    let workload = wire::Workload { name: request.name, spec: request.spec, ..Default::default() };
-    let change = wire::Change::Created.into();
-    wire::ApplyWorkloadResponse { workload: Some(workload), change, ..Default::default() }
+fn named(name: &str) -> Option<wire::Metadata> {
+    Some(wire::Metadata { name: name.into(), ..Default::default() })
+}
+
+/// Builds a workload at its first revision, with a `Ready` condition that has this message.
+fn workload_with(name: &str, is_ready: bool, failed: bool, message: &str) -> wire::Workload {
+    let ready = wire::Condition {
+        r#type: "Ready".into(),
+        status: is_ready,
+        failed,
+        message: message.into(),
+        ..Default::default()
+    };
+    let status = wire::WorkloadStatus { revision: 1, conditions: vec![ready], ..Default::default() };
+    wire::Workload { status: Some(status), ..wire::Workload::named(name) }
+}
+
+/// Reports that every workload of the request was created.
+fn applied(request: wire::ApplyRequest) -> wire::ApplyResponse {
+    let created = |document: wire::Document| {
+        let Some(wire::document::Object::Workload(asked)) = document.object else { panic!("not a workload") };
+        let workload = wire::Workload { status: workload_with("", false, false, "").status, ..asked };
+        let change = wire::Change::Created.into();
+        let response = wire::ApplyWorkloadResponse { workload: Some(workload), change, ..Default::default() };
+        wire::ApplyResult { result: Some(wire::apply_result::Result::Workload(response)) }
+    };
+    wire::ApplyResponse { pull: None, results: request.documents.into_iter().map(created).collect() }
 }
 
 #[test]
@@ -91,14 +116,9 @@ fn apply_changes_nothing_if_one_document_is_rejected() {
     let applies = seen.clone();
     let schedulers = Schedulers::new().with(Script {
         apply: Box::new(move |request| {
-            applies.add(request.validate_only);
-            if request.name == "b" {
-                let field = "spec.template.containers[0].image";
-                return Err(
-                    dray_proto::convert::ValidationError::field(field, "there is no such image").into()
-                );
-            }
-            Ok(applied(request))
+            applies.add(request.documents.len());
+            let field = "documents[1].spec.template.containers[0].image";
+            Err(dray_proto::convert::ValidationError::field(field, "there is no such image").into())
         }),
         ..Default::default()
     });
@@ -107,29 +127,29 @@ fn apply_changes_nothing_if_one_document_is_rejected() {
     assert_eq!((code, out.as_str()), (1, ""));
     let first = format!("error: {file}:19:22: spec.template.containers[0].image: there is no such image\n");
     assert!(err.starts_with(&first), "{err}");
-    assert_eq!(seen.all(), [true, true, true]);
+    assert_eq!(seen.all(), [3], "all documents must be in one atomic request");
 }
 
 fn migration(phase: wire::MigrationPhase, failure: &str) -> wire::Migration {
     wire::Migration {
-        name: "m-1".into(),
+        metadata: named("m-1"),
         task: "redis-0".into(),
         source: "node-1".into(),
         target: "node-2".into(),
         phase: phase.into(),
         failure: failure.into(),
-        history: vec![wire::PhaseTime { phase: phase.into(), at_ms: 1_000 }],
+        history: vec![wire::PhaseTime { phase: phase.into(), at: from_ms(1_000) }],
         ..Default::default()
     }
 }
 
-fn sent(index: u64, object: wire::watch_response::Object) -> Result<wire::WatchResponse, Status> {
-    Ok(wire::WatchResponse { index, removed: false, object: Some(object) })
+fn sent(index: u64, object: Watched) -> Result<(u64, Watched), Status> {
+    Ok((index, object))
 }
 
 /// Scripts a scheduler whose migration reaches phase `end` after the first watch stream breaks.
 fn migrating(end: wire::MigrationPhase, failure: &'static str, watches: &Recorder<u64>) -> Script {
-    use wire::watch_response::Object::{Migration, Synced};
+    use Watched::{Migration, Synced};
     let watches = watches.clone();
     Script {
         create_migration: Box::new(|_| Ok(migration(wire::MigrationPhase::Reserved, ""))),
@@ -144,9 +164,9 @@ fn migrating(end: wire::MigrationPhase, failure: &'static str, watches: &Recorde
             watches.add(request.after_index);
             let begun = migration(wire::MigrationPhase::Reserved, "");
             match watches.all().len() {
-                1 => vec![sent(0, Migration(begun)), sent(7, Synced(true)), Err(no_leader())],
-                2 => vec![Err(with_reason(Code::OutOfRange, "Compacted", "too long ago"))],
-                _ => vec![sent(0, Migration(migration(end, failure))), sent(9, Synced(true))],
+                1 => vec![sent(0, Migration(begun)), sent(7, Synced), Err(no_leader())],
+                2 => vec![Err(Reason::Compacted.status("too long ago"))],
+                _ => vec![sent(0, Migration(migration(end, failure))), sent(9, Synced)],
             }
         }),
         ..Default::default()
@@ -166,8 +186,8 @@ fn migrate_wait_survives_broken_watch() {
 
 #[test]
 fn piped_progress_has_no_duplicate_lines() {
+    use Watched::Migration;
     use wire::MigrationPhase::{Cleaned, Converged, Reserved};
-    use wire::watch_response::Object::Migration;
     let at = |(phase, round)| {
         let progress = Some(wire::TransferStatus { round, ..Default::default() });
         sent(0, Migration(wire::Migration { progress, ..migration(phase, "") }))
@@ -197,11 +217,11 @@ fn migrate_wait_fails_on_abort() {
 
 #[test]
 fn migrate_group_sends_one_request_and_waits() {
-    use wire::watch_response::Object::{Migration, Synced};
+    use Watched::{Migration, Synced};
     let recorded = Recorder::default();
     let requests = recorded.clone();
     let member = |name: &str, task: &str, phase| wire::Migration {
-        name: name.into(),
+        metadata: named(name),
         task: task.into(),
         group: "g-1".into(),
         ..migration(phase, "")
@@ -210,12 +230,12 @@ fn migrate_group_sends_one_request_and_waits() {
     let schedulers = Schedulers::new().with(Script {
         create_group: Box::new(move |request| {
             requests.add((request.tasks, request.target, request.policy.unwrap_or_default()));
-            let migrations = both(wire::MigrationPhase::Requested).to_vec();
-            Ok(wire::ListMigrationsResponse { migrations, index: 1 })
+            let items = both(wire::MigrationPhase::Requested).to_vec();
+            Ok(wire::CreateMigrationGroupResponse { items })
         }),
         watch: Box::new(move |_| {
             let now = both(wire::MigrationPhase::Cleaned).map(|member| sent(0, Migration(member)));
-            now.into_iter().chain([sent(7, Synced(true))]).collect()
+            now.into_iter().chain([sent(7, Synced)]).collect()
         }),
         ..Default::default()
     });
@@ -226,7 +246,7 @@ fn migrate_group_sends_one_request_and_waits() {
     assert!(out.contains("db-0 migrated to node-2") && out.contains("web-0 migrated to node-2"), "{out}");
     let (tasks, target, policy) = recorded.all().remove(0);
     assert_eq!((tasks, target.as_str()), (vec!["web-0".to_owned(), "db-0".to_owned()], "node-2"));
-    assert_eq!((policy.downtime_budget_ms, policy.on_timeout()), (50, wire::OnTimeout::Force));
+    assert_eq!((policy.downtime_budget.ms(), policy.on_timeout()), (50, wire::OnTimeout::Force));
 }
 
 #[test]
@@ -236,9 +256,9 @@ fn migrate_reports_rejected_task_and_starts_the_rest() {
         create_migration: Box::new(move |request| {
             asked.add(request.task.clone());
             match request.task.as_str() {
-                "b-0" => Err(with_reason(Code::FailedPrecondition, "NotMovable", "b-0 does not run")),
+                "b-0" => Err(Reason::TaskNotRunning.status("b-0 does not run")),
                 task => Ok(wire::Migration {
-                    name: format!("m-{task}"),
+                    metadata: named(&format!("m-{task}")),
                     task: task.into(),
                     ..migration(wire::MigrationPhase::Requested, "")
                 }),
@@ -253,7 +273,7 @@ fn migrate_reports_rejected_task_and_starts_the_rest() {
         out.contains("migration/m-a-0 started: a-0") && out.contains("migration/m-c-0 started: c-0"),
         "{out}"
     );
-    assert!(err.contains("warning: cannot migrate b-0: b-0 does not run (NotMovable)"), "{err}");
+    assert!(err.contains("warning: cannot migrate b-0: b-0 does not run"), "{err}");
     assert!(err.contains("were still started: migration/m-a-0, migration/m-c-0"), "{err}");
     let (code, out, err) =
         Schedulers::new().with(script(asked.clone())).run("migrate --no-wait b-0 b-0 -o json");
@@ -262,26 +282,27 @@ fn migrate_reports_rejected_task_and_starts_the_rest() {
     assert!(err.contains("no migrations were started"), "{err}");
     let (code, out, err) = Schedulers::new().with(script(asked)).run("migrate --no-wait b-0");
     assert_eq!((code, out.as_str()), (1, ""));
-    assert!(err.starts_with("error: b-0 does not run (NotMovable)"), "{err}");
+    assert!(err.starts_with("error: b-0 does not run"), "{err}");
 }
 
 #[test]
 fn migrate_dry_run_reports_blockers_and_estimate() {
     let response = |blocked: bool| {
         let finding = wire::PreflightFinding {
-            severity: wire::preflight_finding::Severity::Blocker.into(),
+            severity: wire::Severity::Blocker.into(),
             check: "Traced".into(),
             message: "a debugger is attached".into(),
         };
         wire::PreflightMigrationResponse {
+            task: "redis-0".into(),
             source: "node-1".into(),
             target: "node-2".into(),
-            params: Some(wire::MigrationParams { downtime_budget_ms: 100, ..Default::default() }),
+            params: Some(wire::MigrationParams { downtime_budget: from_ms(100), ..Default::default() }),
             findings: if blocked { vec![finding] } else { Vec::new() },
             estimate: Some(wire::MigrationEstimate {
                 processes: 3,
                 memory_bytes: 64 << 20,
-                freeze_us: 60_000,
+                freeze: from_ms(60),
                 ..Default::default()
             }),
         }
@@ -300,7 +321,7 @@ fn migrate_dry_run_reports_blockers_and_estimate() {
 
 #[test]
 fn ctrl_c_stops_waiting_but_not_the_migration() {
-    use wire::watch_response::Object::{Migration, Synced};
+    use Watched::{Migration, Synced};
     let begun = || migration(wire::MigrationPhase::PreCopy, "");
     let watched = Recorder::default();
     let watches = watched.clone();
@@ -308,7 +329,7 @@ fn ctrl_c_stops_waiting_but_not_the_migration() {
         create_migration: Box::new(move |_| Ok(begun())),
         watch: Box::new(move |_| {
             watches.add(());
-            vec![sent(0, Migration(begun())), sent(7, Synced(true)), Err(no_leader())]
+            vec![sent(0, Migration(begun())), sent(7, Synced), Err(no_leader())]
         }),
         ..Default::default()
     });
@@ -327,19 +348,19 @@ fn ctrl_c_stops_waiting_but_not_the_migration() {
 /// Scripts a scheduler that drains `node-1`, which has the given tasks. Running tasks are migrating if
 /// `moves` is set, and blocked otherwise.
 fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> Script {
-    use wire::watch_response::Object::{Synced, Task};
+    use Watched::{Synced, Task};
     let running: Vec<_> = tasks.iter().filter(|(_, phase)| *phase == wire::TaskPhase::Running).collect();
     let migrating = running.iter().filter(|_| can_migrate).map(|(id, _)| (*id).to_owned()).collect();
     let why = |id: &str| wire::BlockedTask { task: id.into(), reason: "it never moves".into() };
     let blocked = running.iter().filter(|_| !can_migrate).map(|(id, _)| why(id)).collect();
-    let plan = wire::DrainResponse { node: None, migrating, blocked };
+    let plan = wire::DrainNodeResponse { node: None, migrating, blocked };
     let there = |(id, phase): &(&str, wire::TaskPhase)| {
-        let (id, phase) = ((*id).into(), (*phase).into());
-        sent(0, Task(wire::Task { id, phase, node: "node-1".into(), ..Default::default() }))
+        let (metadata, phase) = (named(id), (*phase).into());
+        sent(0, Task(wire::Task { metadata, phase, node: "node-1".into(), ..Default::default() }))
     };
     Script {
         drain: Box::new(move |_| Ok(plan.clone())),
-        watch: Box::new(move |_| tasks.iter().map(there).chain([sent(7, Synced(true))]).collect()),
+        watch: Box::new(move |_| tasks.iter().map(there).chain([sent(7, Synced)]).collect()),
         ..Default::default()
     }
 }
@@ -399,28 +420,27 @@ fn drain_continues_after_client_stops_waiting() {
 fn rebalance_prints_plan_and_projected_load() {
     let shares = |cpu_permille| Some(wire::LoadShares { cpu_permille, memory_permille: 200 });
     let load = move |node: &str, before, after| wire::NodeLoad {
-        node: node.into(),
+        name: node.into(),
         before: shares(before),
         after: shares(after),
     };
     let script = || Script {
         rebalance: Box::new(move |request| {
-            assert!(request.validate_only && request.max_migrations == 1, "{request:?}");
+            assert!(request.validate_only && request.max_migrations == Some(1), "{request:?}");
             let migration = wire::Migration {
-                name: "m-1".into(),
+                metadata: named("m-1"),
                 task: "web-1".into(),
                 source: "node-1".into(),
                 target: "node-3".into(),
                 ..Default::default()
             };
             Ok(wire::RebalanceResponse {
-                migrations: vec![migration],
-                plans: [(
-                    "web-1".into(),
-                    wire::PlannedMigration { reason: "spread".into(), expected_freeze_ms: 90 },
-                )]
-                .into(),
-                loads: vec![load("node-1", 585, 488), load("node-3", 0, 97)],
+                migrations: vec![wire::PlannedMigration {
+                    migration: Some(migration),
+                    reason: "spread".into(),
+                    expected_freeze: from_ms(90),
+                }],
+                nodes: vec![load("node-1", 585, 488), load("node-3", 0, 97)],
                 blocked: vec![wire::BlockedTask { task: "db-0".into(), reason: "it never moves".into() }],
             })
         }),
@@ -446,33 +466,23 @@ node-3   0%    10%         20%      20%
     let (_, json, _) = Schedulers::new().with(script()).run("rebalance --max-migrations 1 --dry-run -o json");
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(
-        (&json["migrations"][0]["task"], &json["nodes"][1]["after"]["cpuPermille"]),
+        (&json["migrations"][0]["migration"]["task"], &json["nodes"][1]["after"]["cpuPermille"]),
         (&"web-1".into(), &97.into())
     );
 }
 
 #[test]
 fn apply_wait_reports_pending_and_exited_tasks() {
-    use wire::watch_response::Object::{Synced, Task};
-    let script = |phase: wire::TaskPhase| Script {
-        apply: Box::new(|request| Ok(applied(request))),
-        watch: Box::new(move |_| {
-            let task = wire::Task {
-                id: "redis-0".into(),
-                workload: "redis".into(),
-                phase: phase.into(),
-                message: "no node has room".into(),
-                ..Default::default()
-            };
-            vec![sent(0, Task(task)), sent(7, Synced(true))]
-        }),
-        ..Default::default()
-    };
-    for (phase, expected) in [
-        (wire::TaskPhase::Pending, "0 of 1 ready; redis-0 is Pending: no node has room"),
-        (wire::TaskPhase::Exited, "task/redis-0 exited with code 0 and will not be restarted"),
+    for (failed, expected) in [
+        (false, "0 of 1 ready; redis-0 is Pending: no node has room"),
+        (true, "task/redis-0 exited with code 0 and will not be restarted"),
     ] {
-        let schedulers = Schedulers::new().with(script(phase));
+        let workload = move || Watched::Workload(workload_with("redis", false, failed, expected));
+        let schedulers = Schedulers::new().with(Script {
+            apply: Box::new(|request| Ok(applied(request))),
+            watch: Box::new(move |_| vec![sent(0, workload()), sent(7, Watched::Synced)]),
+            ..Default::default()
+        });
         let file = manifest(&schedulers, &["redis"]);
         let (code, _, err) = schedulers.run(&format!("apply -f {file} --wait --timeout 2s"));
         let last = err.lines().last().unwrap();
@@ -484,14 +494,14 @@ fn apply_wait_reports_pending_and_exited_tasks() {
 fn delete_continues_past_errors_and_reports_them() {
     let schedulers = Schedulers::new().with(Script {
         delete: Box::new(|request| match request.name.as_str() {
-            "b" => Err(with_reason(Code::NotFound, "UnknownWorkload", "there is no workload b")),
-            _ => Ok(wire::Workload { name: request.name, ..Default::default() }),
+            "b" => Err(Reason::NotFound.status("there is no workload b")),
+            _ => Ok(wire::Workload::named(request.name)),
         }),
         ..Default::default()
     });
     let (code, out, err) = schedulers.run("delete a b c");
     assert_eq!((code, out.as_str()), (1, "workload/a deleted\nworkload/c deleted\n"));
-    assert_eq!(err, "error: there is no workload b (UnknownWorkload)\n");
+    assert_eq!(err, "error: there is no workload b\n");
     let (code, _, err) = schedulers.run("delete task a-0");
     let why = "error: cannot delete objects of kind task; supported kinds: workloads, nodes, checkpoints, images, volumes, secrets, configs\n";
     assert_eq!((code, err.as_str()), (2, why));
@@ -503,8 +513,8 @@ fn noop_migrate_succeeds_and_rejection_names_flag() {
         tasks: Box::new(|_| {
             let phase = wire::TaskPhase::Running.into();
             let task =
-                wire::Task { id: "redis-0".into(), node: "node-2".into(), phase, ..Default::default() };
-            Ok(wire::ListTasksResponse { tasks: vec![task], index: 1 })
+                wire::Task { metadata: named("redis-0"), node: "node-2".into(), phase, ..Default::default() };
+            Ok(wire::ListTasksResponse { items: vec![task], ..Default::default() })
         }),
         create_migration: Box::new(|_| {
             Err(dray_proto::convert::ValidationError::field("policy.timeout", "1ms is out of range").into())
@@ -517,15 +527,19 @@ fn noop_migrate_succeeds_and_rejection_names_flag() {
         (0, "", "all selected tasks are already running on node-2\n")
     );
     let (code, _, err) = schedulers.run("migrate --no-wait redis-0 --copy-timeout 1ms");
-    assert_eq!((code, err.as_str()), (1, "error: --copy-timeout: 1ms is out of range (Invalid)\n"));
+    assert_eq!((code, err.as_str()), (1, "error: --copy-timeout: 1ms is out of range\n"));
 }
 
 #[test]
 fn large_list_into_closed_pipe_succeeds() {
     let event = wire::Event { message: "x".repeat(100), ..Default::default() };
-    let events = vec![event; 100_000];
     let schedulers = Schedulers::new().with(Script {
-        events: Box::new(move |_| Ok(wire::ListEventsResponse { events: events.clone(), index: 1 })),
+        events: Box::new(move |request| {
+            // Twenty pages.
+            let next_page_token =
+                if request.page_token.len() < 19 { request.page_token + "x" } else { String::new() };
+            Ok(wire::ListEventsResponse { items: vec![event.clone(); 5000], next_page_token, index: 1 })
+        }),
         ..Default::default()
     });
     let mut child =
@@ -542,27 +556,18 @@ fn lines(texts: &str) -> Vec<wire::LogLine> {
 
 #[test]
 fn logs_follow_resumes_from_last_position() {
-    let opened = Recorder::default();
-    let opens = opened.clone();
     // The second node's clock is behind the first node's.
     let (first, second) =
         (wire::LogCursor { position: 100, at_ms: 9 }, wire::LogCursor { position: 200, at_ms: 2 });
     let schedulers = Schedulers::new().with(Script {
         logs: Box::new(move |request| {
-            let query = (request.tail_lines, request.since_ms, request.after);
-            opens.add(query);
+            let query = (request.tail_lines, request.since.ms(), request.after);
             let response = |text, read| Ok(wire::LogsResponse { lines: lines(text), read: Some(read) });
             match query {
-                (Some(1), Some(60_000), None) => vec![response("two", first), Err(no_leader())],
-                (None, None, Some(after)) if after == first => vec![response("three four", second)],
+                (Some(1), 60_000, None) => vec![response("two", first), Err(no_leader())],
+                (None, 0, Some(after)) if after == first => vec![response("three four", second)],
                 other => panic!("unexpected logs request: {other:?}"),
             }
-        }),
-        task: Box::new(move |_| {
-            // The task is running at first, and has exited once the log stream is reopened.
-            let phase =
-                if opened.all().len() > 1 { wire::TaskPhase::Exited } else { wire::TaskPhase::Running };
-            Ok(wire::Task { phase: phase.into(), ..Default::default() })
         }),
         ..Default::default()
     });
@@ -575,9 +580,9 @@ fn logs_of_multiple_tasks_are_prefixed() {
     let schedulers = Schedulers::new().with(Script {
         tasks: Box::new(|request| {
             assert_eq!(request.label_selector, "app=shop");
-            let task = |id: &str| wire::Task { id: id.into(), ..Default::default() };
+            let task = |id: &str| wire::Task { metadata: named(id), ..Default::default() };
             let tasks = ["web-0", "web-1", "db-0"].map(task).to_vec();
-            Ok(wire::ListTasksResponse { tasks, index: 1 })
+            Ok(wire::ListTasksResponse { items: tasks, ..Default::default() })
         }),
         logs: Box::new(|request| match request.task.as_str() {
             "web-1" => vec![Err(Status::not_found("web-1 has no container on this node yet"))],

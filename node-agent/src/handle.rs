@@ -8,7 +8,7 @@ use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result};
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
-use dray_proto::v1::NodeWarning;
+use dray_proto::internal::NodeWarning;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -5,8 +5,8 @@ use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use dray_model::NodeName;
 use dray_proto::connect::ExpectedPeer;
+use dray_proto::internal::peer_service_client::PeerServiceClient;
 use dray_proto::tls::Peer;
-use dray_proto::v1::peer_client::PeerClient;
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 use tokio::sync::mpsc;
@@ -28,9 +28,9 @@ pub(crate) fn peer_client(
     machine: &Machine,
     node: &NodeName,
     address: impl Display,
-) -> Result<PeerClient<Channel>> {
+) -> Result<PeerServiceClient<Channel>> {
     let expected = ExpectedPeer::Exactly(Peer::Node(node.clone()));
-    Ok(PeerClient::new(machine.credentials.channel_to(&address.to_string(), expected)?))
+    Ok(PeerServiceClient::new(machine.credentials.channel_to(&address.to_string(), expected)?))
 }
 
 /// Converts the status that a server returned to an error with only its message.

@@ -18,8 +18,8 @@ use dray_model::ids::InstanceId;
 use dray_model::secret::{OnChange, SecretRef};
 use dray_model::spec::Container;
 use dray_proto::connect::ExpectedPeer;
-use dray_proto::v1::node_secrets_client::NodeSecretsClient;
-use dray_proto::v1::{SecretContent, SecretSource};
+use dray_proto::internal::node_secret_service_client::NodeSecretServiceClient;
+use dray_proto::internal::{SecretContent, SecretSource};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -138,7 +138,7 @@ impl Secrets {
     async fn fetch_from(&self, scheduler: SocketAddr, source: &SecretRef) -> Result<SecretContent> {
         let channel =
             self.machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
-        let mut client = NodeSecretsClient::new(channel);
+        let mut client = NodeSecretServiceClient::new(channel);
         let answer = timeout(FETCH_TIMEOUT, client.fetch(SecretSource::from(source.clone()))).await;
         let answer = answer.with_context(|| format!("request to scheduler {scheduler} timed out"))?;
         Ok(answer.map_err(|status| anyhow!("{scheduler}: {}", status.message()))?.into_inner())

@@ -30,18 +30,21 @@ use crate::volumes::{self, VolumeService};
 use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_model::ids::InstanceId;
+use dray_proto::convert::from_json;
+use dray_proto::internal::node_container_service_server::NodeContainerServiceServer;
+use dray_proto::internal::node_image_service_server::NodeImageServiceServer;
+use dray_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
+use dray_proto::internal::{
+    CheckContainerRequest, CheckContainerResponse, ConnectionsRequest, ContactRequest, ContactResponse,
+    FetchCheckpointRequest, ListeningPortsRequest, ListeningPortsResponse, MeasureVolumesRequest,
+    MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest, OfferResponse, PagesRequest,
+    PagesResponse, PreflightRequest, PreflightResponse, ReadVolumesRequest, ReplicateVolumeRequest,
+    ReplicateVolumeResponse, StoreVolumeRequest, StoreVolumeResponse, StoredCheckpoint, StoredImages,
+};
 use dray_proto::tls::Peer as Caller;
-use dray_proto::v1::containers_server::ContainersServer;
-use dray_proto::v1::node_images_server::NodeImagesServer;
-use dray_proto::v1::peer_server::{Peer, PeerServer};
 use dray_proto::v1::{
-    CheckContainerRequest, CheckContainerResponse, CheckpointChunk, ConnectionsRequest, ConnectionsResponse,
-    ContactRequest, ContactResponse, ExecRequest, ExecResponse, ExportVolumeRequest, FetchCheckpointRequest,
-    ForwardRequest, ForwardResponse, ImportCheckpointRequest, ImportCheckpointResponse, ImportImageRequest,
-    ImportImageResponse, ListeningPortsRequest, ListeningPortsResponse, LogsRequest, LogsResponse,
-    MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest,
-    OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse, ReplicateVolumeRequest,
-    ReplicateVolumeResponse, StoreVolumeRequest, StoreVolumeResponse, TaskConnections, VolumeChunk,
+    Chunk, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, ImportCheckpointRequest,
+    ImportImageRequest, ListConnectionsResponse, LogsRequest, LogsResponse, TaskConnections,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +78,7 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
         TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
     let callers = agent.machine.credentials.incoming(listener);
     let callers = callers.context("failed to configure TLS with the node's certificates")?;
-    let service = PeerServer::new(agent.clone())
+    let service = PeerServiceServer::new(agent.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     tonic::transport::Server::builder()
@@ -86,8 +89,8 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20)
         .add_service(service)
-        .add_service(NodeImagesServer::new(agent.clone()))
-        .add_service(ContainersServer::new(agent))
+        .add_service(NodeImageServiceServer::new(agent.clone()))
+        .add_service(NodeContainerServiceServer::new(agent))
         .serve_with_incoming(callers)
         .await
         .with_context(|| format!("gRPC server on {listen} failed"))
@@ -124,14 +127,14 @@ fn refuse(caller: &Caller) -> Status {
 }
 
 #[tonic::async_trait]
-impl Peer for AgentService {
+impl PeerService for AgentService {
     type MigrateStream = ResponseStream<MigrateResponse>;
     type MigrateMemoryStream = ResponseStream<MigrateResponse>;
     type PagesStream = ResponseStream<PagesResponse>;
-    type FetchCheckpointStream = ResponseStream<CheckpointChunk>;
-    type ExportCheckpointStream = ResponseStream<CheckpointChunk>;
+    type FetchCheckpointStream = ResponseStream<Chunk>;
+    type ExportCheckpointStream = ResponseStream<Chunk>;
     type ReplicateVolumeStream = ResponseStream<ReplicateVolumeResponse>;
-    type ExportVolumeStream = ResponseStream<VolumeChunk>;
+    type ExportVolumeStream = ResponseStream<Chunk>;
     type LogsStream = ResponseStream<LogsResponse>;
     type ExecStream = ResponseStream<ExecResponse>;
     type ForwardStream = ResponseStream<ForwardResponse>;
@@ -156,10 +159,7 @@ impl Peer for AgentService {
         send::serve_pages(self.source.clone(), target, request.into_inner()).await.map(Response::new)
     }
 
-    async fn import_image(
-        &self,
-        request: Request<Streaming<ImportImageRequest>>,
-    ) -> RpcResult<ImportImageResponse> {
+    async fn import_image(&self, request: Request<Streaming<ImportImageRequest>>) -> RpcResult<StoredImages> {
         require_scheduler(&request)?;
         image::import(&self.images, request.into_inner()).await.map(Response::new)
     }
@@ -183,7 +183,7 @@ impl Peer for AgentService {
     async fn import_checkpoint(
         &self,
         request: Request<Streaming<ImportCheckpointRequest>>,
-    ) -> RpcResult<ImportCheckpointResponse> {
+    ) -> RpcResult<StoredCheckpoint> {
         require_scheduler(&request)?;
         checkpoint::import(&self.checkpoints, request.into_inner()).await.map(Response::new)
     }
@@ -198,7 +198,7 @@ impl Peer for AgentService {
 
     async fn export_volume(
         &self,
-        request: Request<ExportVolumeRequest>,
+        request: Request<ReadVolumesRequest>,
     ) -> RpcResult<Self::ExportVolumeStream> {
         require_scheduler(&request)?;
         let parse = |(name, dir): (String, String)| Some((name, dir.parse().ok()?));
@@ -256,18 +256,18 @@ impl Peer for AgentService {
     ) -> RpcResult<CheckContainerResponse> {
         require_scheduler(&request)?;
         let CheckContainerRequest { container, digest } = request.into_inner();
-        let container = container.unwrap_or_default().try_into()?;
+        let container = from_json(&container, "container")?;
         let found =
             self.machine.blocking(move |machine| lifecycle::check(machine, &container, &digest)).await;
         found.map(Response::new).map_err(rpc::internal)
     }
 
-    async fn connections(&self, request: Request<ConnectionsRequest>) -> RpcResult<ConnectionsResponse> {
+    async fn connections(&self, request: Request<ConnectionsRequest>) -> RpcResult<ListConnectionsResponse> {
         require_scheduler(&request)?;
         let passing = self.machine.blocking(|machine| Ok(machine.network()?.count_nat_flows()?)).await;
         let passing = passing.map_err(rpc::internal)?.into_iter();
-        let tasks = passing.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
-        Ok(Response::new(ConnectionsResponse { tasks }))
+        let items = passing.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
+        Ok(Response::new(ListConnectionsResponse { items }))
     }
 
     async fn listening_ports(

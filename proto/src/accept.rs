@@ -1,7 +1,7 @@
 //! Accepts mutual TLS connections, and routes each one by the identity in its client certificate.
 
 use crate::connect::{ChannelError, ParsedCredentials};
-use crate::tls::{Credentials, Peer};
+use crate::tls::{Credentials, Peer, PeerError};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Delay after an accept error that an immediate retry won't fix, such as too many open files.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout of a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of pending TLS handshakes per source IP. A new one evicts the oldest from that IP instead
@@ -29,7 +29,7 @@ pub const HANDSHAKES_PER_ADDRESS: usize = 256;
 /// can't lock others out.
 const HANDSHAKES_MAX: usize = 8192;
 
-/// A connection from a client whose certificate was signed by the cluster CA.
+/// A connection from a client whose certificate, if it has one, was signed by the cluster CA.
 pub type AcceptedConnection = io::Result<TlsStream<TcpStream>>;
 
 /// The queues for accepted connections, which keep schedulers separate from all other clients.
@@ -37,8 +37,10 @@ pub type AcceptedConnection = io::Result<TlsStream<TcpStream>>;
 pub struct AcceptQueues {
     /// Receives connections from schedulers.
     pub schedulers: mpsc::Sender<AcceptedConnection>,
-    /// Receives connections from nodes and users.
+    /// Receives all other connections.
     pub others: mpsc::Sender<AcceptedConnection>,
+    /// Whether `others` also gets HTTP/1.1 clients, and clients without a certificate, such as health checks.
+    pub is_public: bool,
 }
 
 impl Credentials {
@@ -52,7 +54,7 @@ impl Credentials {
         listener: TcpListener,
         queues: AcceptQueues,
     ) -> Result<impl Future<Output = ()> + Send + use<>, ChannelError> {
-        let tls = TlsAcceptor::from(Arc::new(self.rustls_server()?));
+        let tls = TlsAcceptor::from(Arc::new(self.rustls_server(queues.is_public)?));
         Ok(async move {
             let mut handshakes = Handshakes::default();
             loop {
@@ -78,17 +80,24 @@ impl Credentials {
         listener: TcpListener,
     ) -> Result<ReceiverStream<AcceptedConnection>, ChannelError> {
         let (queue, connections) = mpsc::channel(1);
-        tokio::spawn(self.accept(listener, AcceptQueues { schedulers: queue.clone(), others: queue })?);
+        tokio::spawn(
+            self.accept(
+                listener,
+                AcceptQueues { schedulers: queue.clone(), others: queue, is_public: false },
+            )?,
+        );
         Ok(ReceiverStream::new(connections))
     }
 
-    fn rustls_server(&self) -> Result<ServerConfig, ChannelError> {
+    fn rustls_server(&self, is_public: bool) -> Result<ServerConfig, ChannelError> {
         let ParsedCredentials { roots, chain, key } = self.parse()?;
-        let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).build();
+        let verifier = WebPkiClientVerifier::builder(Arc::new(roots));
+        let verifier = if is_public { verifier.allow_unauthenticated() } else { verifier }.build();
         let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
         let builder = ServerConfig::builder().with_client_cert_verifier(verifier);
         let mut config = builder.with_single_cert(chain, key)?;
         config.alpn_protocols = vec![b"h2".to_vec()];
+        config.alpn_protocols.extend(is_public.then(|| b"http/1.1".to_vec()));
         Ok(config)
     }
 }
@@ -116,7 +125,7 @@ impl Handshakes {
     }
 }
 
-/// Performs the TLS handshake, and queues the connection if the client belongs to the cluster.
+/// Performs the TLS handshake, and queues the connection if it succeeds.
 async fn handshake_and_dispatch(tcp: TcpStream, tls: TlsAcceptor, queues: AcceptQueues) {
     let handshake = async {
         tcp.set_nodelay(true)?;
@@ -129,13 +138,18 @@ async fn handshake_and_dispatch(tcp: TcpStream, tls: TlsAcceptor, queues: Accept
     }
 }
 
+/// Returns the identity in a connection's client certificate.
+///
+/// # Errors
+/// Fails if there is no certificate, or it has no valid identity.
+pub fn peer_of(stream: &TlsStream<TcpStream>) -> Result<Peer, PeerError> {
+    let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    Peer::of_certificate(certificates.first().ok_or(PeerError::NoCertificate)?)
+}
+
 impl AcceptQueues {
     async fn dispatch(&self, stream: TlsStream<TcpStream>) {
-        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let is_scheduler = matches!(
-            certificates.first().map(|leaf| Peer::of_certificate(leaf)),
-            Some(Ok(Peer::Scheduler(_)))
-        );
+        let is_scheduler = matches!(peer_of(&stream), Ok(Peer::Scheduler(_)));
         let queue = if is_scheduler { &self.schedulers } else { &self.others };
         // The receiver is gone only while the process shuts down.
         let _ = queue.send(Ok(stream)).await;

@@ -57,6 +57,9 @@ impl CertificateSubject {
         let mut names = vec![SanType::URI(self.peer.to_string().try_into()?)];
         if self.is_server() {
             names.push(SanType::DnsName(SERVER_NAME.try_into()?));
+        }
+        // Standard clients recognize a scheduler by this name, so a node called `scheduler-1` must not get it.
+        if matches!(self.peer, Peer::Scheduler(_)) {
             names.push(SanType::DnsName(self.name().try_into()?));
         }
         names.extend(self.addresses.iter().copied().map(SanType::IpAddress));
@@ -257,6 +260,14 @@ mod tests {
 
     fn files(dir: &Path) -> CertificateFiles {
         CertificateFiles { ca: dir.join("ca.pem"), cert: dir.join("cert.pem"), key: dir.join("key.pem") }
+    }
+
+    #[test]
+    fn node_cannot_have_a_schedulers_dns_name() {
+        let name = SanType::DnsName("scheduler-1".try_into().unwrap());
+        let scheduler = CertificateSubject { peer: Peer::Scheduler(1), addresses: Vec::new() };
+        assert!(scheduler.alternative_names().unwrap().contains(&name));
+        assert!(!node("scheduler-1").alternative_names().unwrap().contains(&name));
     }
 
     #[test]

@@ -6,54 +6,21 @@
 mod agent;
 mod checkpoint;
 mod endpoints;
-mod health;
-mod job;
+mod enums;
 mod migration;
-mod placement;
 mod resources;
-mod sandbox;
-mod secret;
-mod spec;
-mod update;
 mod usage;
 
-pub use spec::{checked_workload, overrides_from_wire, template_from_wire};
+pub use checkpoint::subject_from_json;
+
 pub use usage::{histories_from_wire, histories_to_wire, report_from_wire, report_with_histories};
 
+use bytes::Bytes;
 use dray_model::validate::Violation;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::fmt::Display;
 use std::str::FromStr;
-
-/// Implements the conversions between a model enum and the protobuf enum of the same name. `UNSPECIFIED` is
-/// either an error (`required "field"`) or the model's `default`. A variant whose protobuf name differs comes
-/// last, as `; Model = Wire`.
-macro_rules! enumeration {
-    ($name:ident, required $field:literal, $variants:tt) => {
-        enumeration!(@ $name, Err(ValidationError::field($field, "is required")), $variants);
-    };
-    ($name:ident, default, $variants:tt) => {
-        enumeration!(@ $name, Ok($name::default()), $variants);
-    };
-    (@ $name:ident, $unspecified:expr, { $($variant:ident),+ $(; $renamed:ident = $on_wire:ident)? }) => {
-        impl From<$name> for wire::$name {
-            fn from(value: $name) -> Self {
-                match value { $($name::$variant => Self::$variant,)+ $($name::$renamed => Self::$on_wire)? }
-            }
-        }
-
-        impl TryFrom<wire::$name> for $name {
-            type Error = ValidationError;
-            fn try_from(value: wire::$name) -> Result<Self, ValidationError> {
-                match value {
-                    wire::$name::Unspecified => $unspecified,
-                    $(wire::$name::$variant => Ok(Self::$variant),)+
-                    $(wire::$name::$on_wire => Ok(Self::$renamed),)?
-                }
-            }
-        }
-    };
-}
-use enumeration;
 
 /// Implements the conversions between a model struct and the protobuf message of the same name, if both have
 /// exactly the listed fields.
@@ -87,6 +54,20 @@ impl ValidationError {
     pub fn field(field: impl Into<String>, problem: impl Into<String>) -> ValidationError {
         ValidationError { violations: vec![Violation { field: field.into(), problem: problem.into() }] }
     }
+}
+
+/// Encodes a part of the model for a daemon, in the JSON that the Raft log and the agent's files use too.
+pub fn to_json(value: &impl Serialize) -> Bytes {
+    // The model has no map with keys that aren't strings, so this can't fail.
+    serde_json::to_vec(value).unwrap_or_default().into()
+}
+
+/// Decodes a field that [`to_json`] has encoded.
+///
+/// # Errors
+/// Returns a violation that names `field`.
+pub fn from_json<T: DeserializeOwned>(json: &[u8], field: &str) -> Result<T, ValidationError> {
+    serde_json::from_slice(json).map_err(|error| ValidationError::field(field, error.to_string()))
 }
 
 /// Unwraps a required field, or returns an error that names it.

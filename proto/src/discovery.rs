@@ -4,11 +4,12 @@
 //! connections until it finds the leader, and backs off exponentially while there is none.
 
 use crate::connect::{ChannelError, ExpectedPeer};
+use crate::internal::agent_message::Message;
+use crate::internal::session_service_client::SessionServiceClient;
+use crate::internal::{AgentMessage, Hello, SchedulerMessage};
+use crate::status::Reason;
 use crate::status::leader_hint;
 use crate::tls::Credentials;
-use crate::v1::agent_message::Message;
-use crate::v1::agent_session_client::AgentSessionClient;
-use crate::v1::{AgentMessage, Hello, SchedulerMessage};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -61,8 +62,7 @@ impl DiscoveryError {
     /// The scheduler's message, if it refused the agent for a reason that only an operator can fix.
     pub fn permanent_refusal(&self) -> Option<&str> {
         let DiscoveryError::Refused { status, .. } = self else { return None };
-        let reason = crate::status::details(status).reason;
-        matches!(reason.as_str(), "AgentTooOld" | "AgentTooNew" | "LogMismatch" | "ClusterOnHold")
+        matches!(Reason::of(status)?, Reason::AgentVersion | Reason::LogMismatch | Reason::ClusterOnHold)
             .then(|| status.message())
     }
 }
@@ -116,7 +116,7 @@ impl LeaderDiscovery {
     ) -> Result<LeaderSession, DiscoveryError> {
         loop {
             let (scheduler, channel) = self.next_candidate()?;
-            let mut client = AgentSessionClient::new(channel).max_decoding_message_size(MESSAGE_MAX);
+            let mut client = SessionServiceClient::new(channel).max_decoding_message_size(MESSAGE_MAX);
             let (sender, outgoing) = mpsc::channel(SEND_QUEUE_CAPACITY);
             // Cannot fail: the queue is empty and its receiver is still in scope.
             let _ = sender.try_send(AgentMessage { message: Some(Message::Hello(hello.clone())) });

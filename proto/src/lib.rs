@@ -1,13 +1,14 @@
 //! Dray's gRPC API and transport security.
 //!
-//! - [`v1`] is generated from `dray/v1/*.proto`.
-//! - [`convert`] is the only path between wire and model types, and the only validator of external input.
+//! - [`v1`] is the public API, and [`internal`] is what only daemons say to each other. Both are generated.
+//! - [`convert`] converts between wire and model types, except for manifests, which `dray-api` converts.
+//! - [`time`] converts timestamps and durations.
 //! - [`tls`] identifies the peer of a connection.
 //! - [`connect`] opens connections and verifies the server's identity.
 //! - [`accept`] accepts incoming connections.
 //! - [`discovery`] finds the leader.
 //! - [`authority`] issues the certificates.
-//! - [`status`] carries per-field errors in gRPC statuses.
+//! - [`status`] has the reasons and details of errors.
 
 #![forbid(unsafe_code)]
 
@@ -17,30 +18,51 @@ pub mod connect;
 pub mod convert;
 pub mod discovery;
 pub mod status;
+pub mod time;
 pub mod tls;
 pub mod version;
 
-/// Prints only the registry's host, so that passwords never appear in logs.
-impl std::fmt::Debug for v1::Registry {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Registry").field("host", &self.host).finish_non_exhaustive()
-    }
-}
+pub use generated::internal::v1 as internal;
+pub use generated::v1;
 
-/// The generated messages, clients and servers.
-pub mod v1 {
+/// The encoded file descriptors of the public API, without comments.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors"));
+/// The encoded file descriptors of the public API with their comments, for gRPC reflection and the schemas.
+pub const COMMENTED_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/commented.descriptors"));
+
+/// Implements `Debug` without any field, so that passwords and secret values never appear in logs.
+macro_rules! opaque_debug {
+    ($($message:ident),+) => {$(
+        impl std::fmt::Debug for v1::$message {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.debug_struct(stringify!($message)).finish_non_exhaustive()
+            }
+        }
+    )+};
+}
+opaque_debug!(RegistrySettings, Secret, SecretValues, ApplyRequest);
+
+mod generated {
     #![allow(
-        missing_docs,
         unreachable_pub,
         unused_qualifications,
         clippy::all,
         clippy::allow_attributes_without_reason,
         clippy::too_many_lines,
         clippy::unwrap_used,
+        rustdoc::all,
         reason = "generated code"
     )]
-    tonic::include_proto!("dray.v1");
 
-    /// The encoded file descriptors, for gRPC reflection.
-    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/dray.v1.descriptors"));
+    /// The messages, clients and servers of the public API.
+    pub mod v1 {
+        tonic::include_proto!("dray.v1");
+    }
+
+    pub mod internal {
+        /// The messages, clients and servers that only schedulers and agents use.
+        pub mod v1 {
+            tonic::include_proto!("dray.internal.v1");
+        }
+    }
 }

@@ -1,38 +1,91 @@
-//! gRPC error statuses with machine-readable details.
+//! gRPC errors with the standard details: a `google.rpc.Status` that holds an `ErrorInfo`, and a `BadRequest`
+//! if fields are invalid (<https://google.aip.dev/193>).
+
+mod reason;
+
+pub use reason::Reason;
 
 use crate::convert::ValidationError;
-use crate::v1::{ErrorDetails, FieldViolation};
-use prost::Message;
-use tonic::{Code, Status};
+use dray_model::event::shorten;
+use dray_model::validate::Violation;
+use std::collections::HashMap;
+use tonic::Status;
+use tonic_types::{ErrorDetails, StatusExt};
+
+/// The `domain` of every `ErrorInfo`.
+pub const DOMAIN: &str = "dray";
 
 /// The metadata key in which a follower returns the leader's address.
 pub const LEADER_KEY: &str = "dray-leader";
 
-/// The machine-readable error reason that an agent returns when it can't connect to a container image
-/// registry.
-pub const REGISTRY_UNREACHABLE: &str = "RegistryUnreachable";
+/// Maximum size of an error's message. An error travels in HTTP/2 trailers, and gRPC's C library, which Python
+/// uses, drops trailers of more than 8 KiB. The message is sent twice, and the details are in base64.
+const MESSAGE_BYTES_MAX: usize = 1200;
+/// Maximum total size of an error's field violations. Further ones are omitted.
+const VIOLATIONS_BYTES_MAX: usize = 2400;
 
-/// Builds a gRPC status with a machine-readable reason.
-pub fn with_reason(code: Code, reason: &str, message: impl Into<String>) -> Status {
-    let details = ErrorDetails { reason: reason.into(), violations: Vec::new() };
-    Status::with_details(code, message, details.encode_to_vec().into())
+impl Reason {
+    /// Builds the gRPC error for this reason.
+    pub fn status(self, message: impl Into<String>) -> Status {
+        self.with_details(message.into(), ErrorDetails::new())
+    }
+
+    /// Returns the reason of a gRPC error, if it has one that this binary knows.
+    pub fn of(status: &Status) -> Option<Reason> {
+        let info = status.get_details_error_info()?;
+        Reason::ALL.iter().copied().find(|reason| reason.name() == info.reason)
+    }
+
+    /// Builds the gRPC error for this reason, naming the fields of the request that caused it.
+    pub fn with_violations(self, invalid: &ValidationError) -> Status {
+        let (mut details, mut bytes) = (ErrorDetails::new(), 0);
+        for Violation { mut field, mut problem } in invalid.violations.iter().cloned() {
+            shorten(&mut field, 200);
+            shorten(&mut problem, 600);
+            bytes += field.len() + problem.len();
+            if bytes > VIOLATIONS_BYTES_MAX {
+                break;
+            }
+            details.add_bad_request_violation(field, problem);
+        }
+        self.with_details(invalid.to_string(), details)
+    }
+
+    fn with_details(self, mut message: String, mut details: ErrorDetails) -> Status {
+        shorten(&mut message, MESSAGE_BYTES_MAX);
+        details.set_error_info(self.name(), DOMAIN, HashMap::new());
+        Status::with_error_details(self.code(), message, details)
+    }
 }
 
-/// Decodes the error details of a gRPC status. Returns empty details if there are none.
-pub fn details(status: &Status) -> ErrorDetails {
-    ErrorDetails::decode(status.details()).unwrap_or_default()
+impl From<ValidationError> for Status {
+    fn from(invalid: ValidationError) -> Status {
+        Reason::InvalidField.with_violations(&invalid)
+    }
+}
+
+/// Returns the invalid fields that a gRPC error names.
+pub fn violations(status: &Status) -> Vec<Violation> {
+    let fields = status.get_details_bad_request().into_iter().flat_map(|bad| bad.field_violations);
+    fields.map(|one| Violation { field: one.field, problem: one.description }).collect()
+}
+
+/// Copies a gRPC error with another message. The details repeat the message, so they are rebuilt.
+pub fn with_message(status: &Status, mut message: String) -> Status {
+    shorten(&mut message, MESSAGE_BYTES_MAX);
+    Status::with_error_details(status.code(), message, status.get_error_details())
 }
 
 /// The status that a follower returns for a leader-only call, with the leader's address if known.
 pub fn not_leader(leader: Option<&str>) -> Status {
-    let mut status = with_reason(Code::FailedPrecondition, "NotLeader", "this scheduler is not the leader");
+    let mut status = Reason::NotLeader.status("this scheduler is not the leader");
     if let Some(address) = leader.and_then(|text| text.parse().ok()) {
         status.metadata_mut().insert(LEADER_KEY, address);
     }
     status
 }
 
-/// The leader's address from a `NotLeader` status, if present.
+/// The leader's address from a `NOT_LEADER` status, if present.
 pub fn leader_hint(status: &Status) -> Option<&str> {
     status.metadata().get(LEADER_KEY)?.to_str().ok()
 }
@@ -52,26 +105,36 @@ pub fn agent_error_message(status: &Status) -> String {
     }
 }
 
-impl From<ValidationError> for Status {
-    fn from(invalid: ValidationError) -> Status {
-        let violations = invalid.violations.iter();
-        let violations = violations
-            .map(|v| FieldViolation { field: v.field.clone(), problem: v.problem.clone() })
-            .collect();
-        let details = ErrorDetails { reason: "Invalid".into(), violations };
-        Status::with_details(Code::InvalidArgument, invalid.to_string(), details.encode_to_vec().into())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prost::Message;
 
     #[test]
     fn details_round_trip() {
         let status = Status::from(ValidationError::field("spec.replicas", "is too large"));
-        assert_eq!(details(&status).violations[0].field, "spec.replicas");
+        assert_eq!(Reason::of(&status), Some(Reason::InvalidField));
+        assert_eq!(violations(&status)[0].field, "spec.replicas");
         assert_eq!(leader_hint(&not_leader(Some("10.77.0.1:7000"))), Some("10.77.0.1:7000"));
         assert_eq!(leader_hint(&not_leader(None)), None);
+    }
+
+    /// Python's `grpc_status` raises an exception if the code or the message differ.
+    #[test]
+    fn details_repeat_code_and_message() {
+        let status = with_message(&Reason::NotFound.status("no such task"), "node-1: no such task".into());
+        let details = tonic_types::Status::decode(status.details()).unwrap();
+        assert_eq!((details.code, details.message.as_str()), (status.code() as i32, status.message()));
+        assert_eq!(Reason::of(&status), Some(Reason::NotFound));
+    }
+
+    #[test]
+    fn many_violations_fit_into_trailers() {
+        let violation = Violation { field: "f".repeat(5000), problem: "a \"b\" ".repeat(5000) };
+        let status = Status::from(ValidationError { violations: vec![violation; 1000] });
+        let mut headers = tonic::codegen::http::HeaderMap::new();
+        status.add_header(&mut headers).unwrap();
+        assert!(headers.values().map(|value| value.len()).sum::<usize>() < 8000);
+        assert!(!violations(&status).is_empty());
     }
 }

@@ -4,6 +4,7 @@
 //! certificate's URI SAN identifies its holder: `dray://scheduler/<id>`, `dray://node/<name>` or
 //! `dray://user/<name>`.
 
+use crate::status::Reason;
 use dray_model::NodeName;
 use rustls::CipherSuite;
 use rustls::crypto::ring;
@@ -54,6 +55,8 @@ impl std::str::FromStr for Peer {
 /// Why no identity could be read from a peer's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
+    #[error("a client certificate is required; see docs/api.md")]
+    NoCertificate,
     /// The certificate is not valid X.509.
     #[error("failed to parse the peer's certificate")]
     Malformed,
@@ -83,19 +86,19 @@ impl Peer {
         uri.ok_or(PeerError::MissingIdentity)?.parse()
     }
 
-    /// Identifies the sender of a request by its client certificate. A request without TLS came through the
-    /// Unix socket, and is attributed to the user `root`.
+    /// Identifies the sender of a request: the `Peer` that the listener has put into the request's extensions,
+    /// or else the holder of the client certificate.
     ///
     /// # Errors
-    /// Returns `UNAUTHENTICATED` if the certificate has no valid identity.
+    /// Returns `UNAUTHENTICATED` if there is neither, or if the certificate has no valid identity.
     pub fn of_request<T>(request: &tonic::Request<T>) -> Result<Peer, tonic::Status> {
-        match request.peer_certs().as_deref().map(Vec::as_slice) {
-            Some([leaf, ..]) => {
-                Peer::of_certificate(leaf).map_err(|e| tonic::Status::unauthenticated(e.to_string()))
-            }
-            Some([]) => Err(tonic::Status::unauthenticated(PeerError::MissingIdentity.to_string())),
-            None => Ok(Peer::User("root".into())),
+        if let Some(stated) = request.extensions().get::<Peer>() {
+            return Ok(stated.clone());
         }
+        let certificates = request.peer_certs().unwrap_or_default();
+        let leaf = certificates.first().ok_or(PeerError::NoCertificate);
+        leaf.and_then(|leaf| Peer::of_certificate(leaf))
+            .map_err(|e| Reason::Unauthenticated.status(e.to_string()))
     }
 }
 
@@ -156,6 +159,14 @@ pub fn install_crypto() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn request_without_certificate_is_unauthenticated() {
+        let mut request = tonic::Request::new(());
+        assert_eq!(Peer::of_request(&request).unwrap_err().code(), tonic::Code::Unauthenticated);
+        request.extensions_mut().insert(Peer::User("ann".into()));
+        assert_eq!(Peer::of_request(&request).unwrap(), Peer::User("ann".into()));
+    }
 
     #[test]
     fn peer_uris_round_trip_and_reject_invalid() {

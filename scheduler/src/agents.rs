@@ -2,9 +2,9 @@
 
 use dray_model::ids::NodeName;
 use dray_proto::connect::ExpectedPeer;
+use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
+use dray_proto::internal::peer_service_client::PeerServiceClient;
 use dray_proto::tls::{Credentials, Peer};
-use dray_proto::v1::node_images_client::NodeImagesClient;
-use dray_proto::v1::peer_client::PeerClient;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,15 +29,19 @@ impl AgentChannels {
         AgentChannels { credentials, channels: Arc::default() }
     }
 
-    /// Returns a `Peer` service client for the agent of `node` at `address`.
+    /// Returns a `PeerService` client for the agent of `node` at `address`.
     ///
     /// # Errors
     /// Fails if the TLS certificates are invalid.
-    pub fn peer_client(&self, node: &NodeName, address: SocketAddr) -> Result<PeerClient<Channel>, Status> {
+    pub fn peer_client(
+        &self,
+        node: &NodeName,
+        address: SocketAddr,
+    ) -> Result<PeerServiceClient<Channel>, Status> {
         self.channel(node, address).map(peer)
     }
 
-    /// Returns a `NodeImages` service client for the agent of `node` at `address`.
+    /// Returns a `NodeImageService` client for the agent of `node` at `address`.
     ///
     /// # Errors
     /// Fails if the TLS certificates are invalid.
@@ -45,8 +49,8 @@ impl AgentChannels {
         &self,
         node: &NodeName,
         address: SocketAddr,
-    ) -> Result<NodeImagesClient<Channel>, Status> {
-        Ok(NodeImagesClient::new(self.channel(node, address)?)
+    ) -> Result<NodeImageServiceClient<Channel>, Status> {
+        Ok(NodeImageServiceClient::new(self.channel(node, address)?)
             .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX))
     }
 
@@ -66,9 +70,9 @@ impl AgentChannels {
     }
 }
 
-/// Wraps a channel to an agent in a `Peer` service client.
-pub fn peer(channel: Channel) -> PeerClient<Channel> {
-    PeerClient::new(channel)
+/// Wraps a channel to an agent in a `PeerService` client.
+pub fn peer(channel: Channel) -> PeerServiceClient<Channel> {
+    PeerServiceClient::new(channel)
         .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(AGENT_MESSAGE_BYTES_MAX)
 }

@@ -1,10 +1,11 @@
 //! The user-facing gRPC API. Each service validates the request, reads or proposes to Raft through
 //! [`Cluster`], and converts the cluster state to API messages. Services make no scheduling decisions.
 //!
-//! Each object kind has one file with its service, its API representation and its watch. To add a kind, add a
-//! file and register the service in [`Api::add_to`].
+//! Each kind of object has one file with its service and its implementation of `kind::Kind`. To add a kind, add
+//! a file and register the service in [`Api::add_to`]. REST calls arrive here as gRPC calls.
 
 mod agents;
+mod apply;
 mod audit;
 mod balancer;
 mod checkpoints;
@@ -12,12 +13,17 @@ mod cluster;
 mod container_check;
 mod containers;
 pub mod error;
+mod events;
 mod image_progress;
 mod images;
+mod kind;
+pub mod limits;
+mod logs;
 mod migrations;
 mod nodes;
 mod ports;
 mod preflight;
+mod pulls;
 mod registries;
 mod secrets;
 mod stream;
@@ -29,31 +35,23 @@ mod workloads;
 use crate::agents::AgentChannels;
 use crate::auth::{nodes_only, users_only};
 use crate::cluster::Cluster;
+use crate::raft::error::ProposeError;
 use crate::transfers::ProgressTracker;
 use audit::PerUser;
 use dray_linux::clock::unix_ms;
+use dray_model::validate::Violation;
+use dray_proto::internal::node_secret_service_server::NodeSecretServiceServer;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
-use scheduler_core::{Command, Op, Reply, State, apply};
+use scheduler_core::{Command, Op, Refusal, Reply, State};
 use tonic::Status;
 use tonic::service::RoutesBuilder;
 use tonic::service::interceptor::InterceptedService;
-use wire::balancer_server::BalancerServer;
-use wire::checkpoints_server::CheckpointsServer;
-use wire::cluster_server::ClusterServer;
-use wire::containers_server::ContainersServer;
-use wire::images_server::ImagesServer;
-use wire::migrations_server::MigrationsServer;
-use wire::node_secrets_server::NodeSecretsServer;
-use wire::nodes_server::NodesServer;
-use wire::registries_server::RegistriesServer;
-use wire::secrets_server::SecretsServer;
-use wire::tasks_server::TasksServer;
-use wire::volumes_server::VolumesServer;
-use wire::workloads_server::WorkloadsServer;
 
-/// Maximum size of an API request.
-const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of an API request: the largest manifests, and the fields around them.
+const REQUEST_BYTES_MAX: usize = dray_api::manifest::TEXT_BYTES_MAX + SHORT_REQUEST_BYTES_MAX;
+/// Maximum size of a request ID, which every scheduler remembers.
+const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Maximum size of a request that carries only an object name.
 pub const SHORT_REQUEST_BYTES_MAX: usize = 16 << 10;
 
@@ -73,72 +71,98 @@ impl Api {
         Api { cluster, agents: AgentChannels::new(credentials), transfers, user: None }
     }
 
-    /// Registers all API services. Only users may call them, except `NodeSecrets`, which only nodes may call.
+    /// Registers all API services. Only users may call them, except `NodeSecretService`, which only nodes may call.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
-            ($($server:ident),+) => {$(
-                let serve = |api| $server::new(api).max_decoding_message_size(REQUEST_BYTES_MAX);
+            ($($module:ident::$server:ident),+) => {$(
+                let serve = |api| wire::$module::$server::new(api).max_decoding_message_size(REQUEST_BYTES_MAX);
                 let server = PerUser { api: self.clone(), serve };
                 routes.add_service(InterceptedService::new(server, users_only));
             )+};
         }
-        add!(WorkloadsServer, TasksServer, NodesServer, MigrationsServer, ImagesServer, CheckpointsServer);
-        add!(ClusterServer, ContainersServer, VolumesServer, RegistriesServer, SecretsServer, BalancerServer);
-        let secrets = NodeSecretsServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
+        add!(
+            apply_service_server::ApplyServiceServer,
+            balancer_service_server::BalancerServiceServer,
+            checkpoint_service_server::CheckpointServiceServer,
+            cluster_service_server::ClusterServiceServer,
+            config_service_server::ConfigServiceServer,
+            container_service_server::ContainerServiceServer,
+            event_service_server::EventServiceServer,
+            image_service_server::ImageServiceServer,
+            migration_service_server::MigrationServiceServer,
+            node_service_server::NodeServiceServer,
+            registry_service_server::RegistryServiceServer,
+            secret_service_server::SecretServiceServer,
+            task_service_server::TaskServiceServer,
+            volume_service_server::VolumeServiceServer,
+            workload_service_server::WorkloadServiceServer
+        );
+        let secrets =
+            NodeSecretServiceServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(secrets, nodes_only));
+    }
+
+    /// Returns the cluster state with all writes that were acknowledged before the call. Copies no table.
+    async fn snapshot(&self) -> Result<State, Status> {
+        self.cluster.read_barrier().await?;
+        Ok(self.stale_snapshot())
+    }
+
+    /// Returns this scheduler's state, which needs no leader.
+    fn stale_snapshot(&self) -> State {
+        self.cluster.handle().view(State::clone)
     }
 
     /// Performs a linearizable read of the cluster state.
     async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T, Status> {
-        self.cluster.read_barrier().await?;
-        Ok(self.cluster.handle().view(read))
+        Ok(read(&self.snapshot().await?))
     }
 
-    /// Reads the cluster state for a list request. If the request sets `last_known`, serves a possibly stale
-    /// local read that needs no Raft leader.
-    async fn read_list<T>(
-        &self,
-        request: &wire::ListRequest,
-        read: impl FnOnce(&State) -> T,
-    ) -> Result<T, Status> {
-        if request.last_known { Ok(self.cluster.handle().view(read)) } else { self.read(read).await }
+    /// Fails if this scheduler has lost its leader for good, so that a long call doesn't serve a stale state.
+    async fn require_leader(&self) -> Result<(), Status> {
+        if self.cluster.handle().status().leader.is_none() {
+            self.cluster.read_barrier().await?;
+        }
+        Ok(())
     }
 
-    /// Proposes `op` to Raft, then calls `read` on the resulting cluster state. With `validate_only`,
-    /// performs a dry run on a copy of the state.
-    async fn write<T>(
-        &self,
-        op: Op,
-        options: WriteOptions,
-        read: impl FnOnce(&State, Reply) -> T,
-    ) -> Result<T, Status> {
+    /// Proposes `op` to Raft, and returns the resulting state and the reply. With `validate_only`, applies it to a
+    /// snapshot instead.
+    async fn write(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), ProposeError> {
+        if options.request_id.len() > REQUEST_ID_BYTES_MAX {
+            let (field, problem) =
+                ("request_id".into(), format!("must be at most {REQUEST_ID_BYTES_MAX} bytes"));
+            return Err(ProposeError::Refused(
+                Refusal::Invalid { violations: vec![Violation { field, problem }] }.into(),
+            ));
+        }
         if options.validate_only {
-            return dry_run(self.read(State::clone).await?, op, read);
+            return dry_run(self.cluster.read_barrier().await.map(|()| self.stale_snapshot())?, op);
         }
         let request_id = Some(options.request_id).filter(|id| !id.is_empty());
         let request_id = request_id.unwrap_or_else(|| self.cluster.new_request_id());
         let reply = self.cluster.propose(op, request_id, self.user.clone()).await?;
-        Ok(self.cluster.handle().view(|state| read(state, reply)))
+        Ok((self.stale_snapshot(), reply))
     }
 }
 
-/// Applies `op` to a copy of the cluster state, bypassing Raft, and calls `read` on the result.
-fn dry_run<T>(mut state: State, op: Op, read: impl FnOnce(&State, Reply) -> T) -> Result<T, Status> {
+/// Applies `op` to a snapshot of the cluster state, bypassing Raft.
+fn dry_run(mut state: State, op: Op) -> Result<(State, Reply), ProposeError> {
     let next = state.applied() + 1;
-    let outcome = apply(&mut state, next, &Command::new(unix_ms(), op));
-    let reply = outcome.result.map_err(error::refusal_status)?;
-    Ok(read(&state, reply))
+    let result = scheduler_core::apply(&mut state, next, &Command::new(unix_ms(), op)).result;
+    Ok((state, result.map_err(|refusal| ProposeError::Refused(refusal.into()))?))
 }
 
 /// Options common to all mutating requests.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct WriteOptions {
     request_id: String,
     validate_only: bool,
 }
 
-/// Returns the error for an API object that was deleted after a request wrote it, but before it could be read
-/// back for the response.
-fn concurrently_deleted(what: &str) -> Status {
-    Status::aborted(format!("the request succeeded, but {what} was deleted right afterwards"))
+impl WriteOptions {
+    /// Returns the options of a request that has no ID, because repeating it does no harm.
+    fn idempotent(validate_only: bool) -> WriteOptions {
+        WriteOptions { request_id: String::new(), validate_only }
+    }
 }

@@ -15,7 +15,7 @@ use crate::session_registry::SessionRegistry;
 use crate::telemetry::raft_logger;
 use crate::transfers::{self, ProgressTracker};
 use crate::vault::Vault;
-use crate::{notifier, timing, upgrade};
+use crate::{health, notifier, timing, upgrade};
 use anyhow::{Context, Result};
 use dray_proto::authority::SECRETS_KEY_FILE;
 use dray_proto::connect::ExpectedPeer;
@@ -29,6 +29,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
 
 /// Number of Raft log entries retained from before the latest Raft snapshot, so that slightly lagging
 /// followers can catch up.
@@ -66,7 +68,9 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         transfers: transfers.clone(),
         endpoints: endpoints.clone(),
         credentials,
+        health: HealthReporter::new(),
     };
+    services.health.set_service_status("", ServingStatus::NotServing).await;
     let tcp = tokio::spawn(services.serve_tcp(config.listen, raft_runtime, stop.clone())?);
     let unix = tokio::spawn(services.serve_unix(&config.unix_socket, stop.clone())?);
     let mut background = JoinSet::new();
@@ -75,6 +79,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.spawn(upgrade::run(cluster.clone(), sessions.clone()));
     background.spawn(sessions.clone().observe_leaders(cluster.clone()));
     background.spawn(endpoints.run());
+    background.spawn(health::report(cluster.clone(), services.health.clone()));
     let planning = config.planning();
     background.spawn(Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run());
     tracing::info!(id = config.id, listen = %config.listen, "serving");

@@ -1,19 +1,19 @@
-//! Authentication and authorization. The client certificate identifies the caller. Callers on the Unix socket
-//! count as the machine's root user. An interceptor in front of each service rejects unauthorized callers
-//! before their message is read.
+//! Authentication and authorization. The client certificate identifies the caller, and the Unix socket
+//! states that its callers are the user `root`. Any other caller is unauthenticated. An interceptor in front of
+//! each service rejects unauthorized callers before their message is read.
 //!
 //! | service | users, root | nodes | schedulers |
 //! | --- | --- | --- | --- |
 //! | user API | yes | no | no |
-//! | AgentSession | no | own session only | no |
-//! | Endpoints | no | yes | no |
-//! | NodeSecrets | no | secrets that its tasks use | no |
-//! | Raft | no | no | voters |
+//! | SessionService | no | own session only | no |
+//! | EndpointService | no | yes | no |
+//! | NodeSecretService | no | secrets that its tasks use | no |
+//! | RaftService | no | no | voters |
 
 use dray_model::NodeName;
-use dray_proto::status::with_reason;
+use dray_proto::status::Reason;
 use dray_proto::tls::Peer;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 /// The name of the authenticated user who sent a request.
 #[derive(Debug, Clone)]
@@ -71,5 +71,5 @@ pub fn node<T>(request: &Request<T>) -> Result<NodeName, Status> {
 
 /// Returns a `PERMISSION_DENIED` status with `message`.
 pub fn denied(message: impl Into<String>) -> Status {
-    with_reason(Code::PermissionDenied, "Denied", message)
+    Reason::PermissionDenied.status(message)
 }

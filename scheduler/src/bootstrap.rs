@@ -2,12 +2,13 @@
 //! empty data directory could also mean a replaced machine or an unmounted disk of an existing cluster.
 
 use crate::cluster::Cluster;
-use dray_proto::status::with_reason;
-use dray_proto::v1::raft_client::RaftClient;
-use dray_proto::v1::{BootstrapRequest, BootstrapResponse, InitializeRequest, SchedulerStatus};
+use dray_proto::internal::raft_service_client::RaftServiceClient;
+use dray_proto::internal::{InitializeRequest, VoterStatus};
+use dray_proto::status::Reason;
+use dray_proto::v1::{BootstrapClusterRequest, BootstrapClusterResponse};
 use futures::future::try_join_all;
 use scheduler_core::replica::BootstrapMembers;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// What a request to bootstrap the cluster has to do.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,20 +45,27 @@ enum BootstrapError {
 ///
 /// # Errors
 /// Fails if a scheduler is unreachable, or if there are signs of an earlier cluster.
-pub async fn run(cluster: &Cluster, request: &BootstrapRequest) -> Result<BootstrapResponse, Status> {
+pub async fn run(
+    cluster: &Cluster,
+    request: &BootstrapClusterRequest,
+) -> Result<BootstrapClusterResponse, Status> {
     let members = match plan(&cluster.statuses().await, request)? {
         BootstrapPlan::Initialize(members) => members,
-        BootstrapPlan::Exists(cluster_id) => return Ok(BootstrapResponse { cluster_id, created: false }),
+        BootstrapPlan::Exists(cluster_id) => {
+            return Ok(BootstrapClusterResponse { cluster_id, created: false });
+        }
     };
-    let found = cluster.voters().values().map(async |voter| match &voter.channel {
+    let found = cluster.voters().values().filter(|_| !request.validate_only).map(async |voter| match &voter
+        .channel
+    {
         None => bootstrap_local(cluster, members.clone()).await,
-        Some(channel) => RaftClient::new(channel.clone())
+        Some(channel) => RaftServiceClient::new(channel.clone())
             .initialize(InitializeRequest { nonces: members.0.clone() })
             .await
             .map(drop),
     });
     try_join_all(found).await?;
-    Ok(BootstrapResponse { cluster_id: members.cluster().to_string(), created: true })
+    Ok(BootstrapClusterResponse { cluster_id: members.cluster().to_string(), created: true })
 }
 
 /// Initializes this scheduler as a member of the new cluster.
@@ -75,13 +83,16 @@ pub async fn bootstrap_local(cluster: &Cluster, members: BootstrapMembers) -> Re
 
 /// Decides what a request to bootstrap the cluster must do, given each scheduler's status. `schedulers` must
 /// not be empty.
-fn plan(schedulers: &[SchedulerStatus], request: &BootstrapRequest) -> Result<BootstrapPlan, BootstrapError> {
+fn plan(
+    schedulers: &[VoterStatus],
+    request: &BootstrapClusterRequest,
+) -> Result<BootstrapPlan, BootstrapError> {
     if let Some(away) = schedulers.iter().find(|one| !one.reachable) {
         return Err(BootstrapError::Unreachable { id: away.id, address: away.address.clone() });
     }
     let first = &schedulers[0];
     let differs =
-        |one: &&SchedulerStatus| (&one.voters, &one.cluster_cidr) != (&first.voters, &first.cluster_cidr);
+        |one: &&VoterStatus| (&one.voters, &one.cluster_cidr) != (&first.voters, &first.cluster_cidr);
     if let Some(other) = schedulers.iter().find(differs) {
         return Err(BootstrapError::ConfigsDiffer(first.id, other.id));
     }
@@ -104,15 +115,9 @@ fn plan(schedulers: &[SchedulerStatus], request: &BootstrapRequest) -> Result<Bo
 
 impl From<BootstrapError> for Status {
     fn from(refused: BootstrapError) -> Status {
-        let (code, reason) = match refused {
-            BootstrapError::Unreachable { .. } => (Code::Unavailable, "SchedulerUnreachable"),
-            BootstrapError::ConfigsDiffer(..) => (Code::FailedPrecondition, "ConfigsDiffer"),
-            BootstrapError::HasCluster { .. } => (Code::FailedPrecondition, "ClusterExists"),
-            BootstrapError::NodesOfAnotherCluster { .. } => {
-                (Code::FailedPrecondition, "NodesOfAnotherCluster")
-            }
-        };
-        with_reason(code, reason, refused.to_string())
+        let is_transient = matches!(refused, BootstrapError::Unreachable { .. });
+        let reason = if is_transient { Reason::SchedulerUnreachable } else { Reason::BootstrapRefused };
+        reason.status(refused.to_string())
     }
 }
 
@@ -120,15 +125,11 @@ impl From<BootstrapError> for Status {
 mod tests {
     use super::*;
 
-    fn check(
-        force: bool,
-        edit: impl FnOnce(&mut [SchedulerStatus; 2]),
-    ) -> Result<BootstrapPlan, BootstrapError> {
-        let empty =
-            |id| SchedulerStatus { id, reachable: true, bootstrap_nonce: 10 * id, ..Default::default() };
+    fn check(force: bool, edit: impl FnOnce(&mut [VoterStatus; 2])) -> Result<BootstrapPlan, BootstrapError> {
+        let empty = |id| VoterStatus { id, reachable: true, bootstrap_nonce: 10 * id, ..Default::default() };
         let mut schedulers = [empty(1), empty(2)];
         edit(&mut schedulers);
-        plan(&schedulers, &BootstrapRequest { force })
+        plan(&schedulers, &BootstrapClusterRequest { force, validate_only: false })
     }
 
     fn members() -> BootstrapMembers {
@@ -171,8 +172,7 @@ mod tests {
 
     #[test]
     fn nodes_of_earlier_cluster_require_force() {
-        let calls =
-            |all: &mut [SchedulerStatus; 2]| all[1].refused_nodes = [("n".into(), "why".into())].into();
+        let calls = |all: &mut [VoterStatus; 2]| all[1].refused_nodes = [("n".into(), "why".into())].into();
         assert!(matches!(check(false, calls), Err(BootstrapError::NodesOfAnotherCluster { .. })));
         assert_eq!(check(true, calls), Ok(BootstrapPlan::Initialize(members())));
     }

@@ -6,11 +6,12 @@
 
 use crate::raft::error::{ProposeError, ReadError};
 use crate::raft::host::RaftHandle;
+use crate::raft::transport::FRAME_BYTES_MAX;
 use crate::vault::Vault;
 use dray_model::NodeName;
-use dray_proto::status::{details, leader_hint, not_leader};
-use dray_proto::v1::raft_client::RaftClient;
-use dray_proto::v1::{ProposeRequest, RaftStatusRequest, ReadIndexRequest, SchedulerStatus};
+use dray_proto::internal::raft_service_client::RaftServiceClient;
+use dray_proto::internal::{ProposeRequest, RaftStatusRequest, ReadIndexRequest, VoterStatus};
+use dray_proto::status::{Reason, not_leader};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use scheduler_core::codec::{decode_result, encode_command};
@@ -53,8 +54,8 @@ pub struct Voter {
 }
 
 /// Fetches another scheduler's status. Returns `None` on error or timeout.
-pub async fn fetch_status(channel: &Channel) -> Option<SchedulerStatus> {
-    try_call(STATUS_TIMEOUT, RaftClient::new(channel.clone()).raft_status(RaftStatusRequest {})).await
+pub async fn fetch_status(channel: &Channel) -> Option<VoterStatus> {
+    try_call(STATUS_TIMEOUT, RaftServiceClient::new(channel.clone()).raft_status(RaftStatusRequest {})).await
 }
 
 /// Waits for the response to a gRPC call that may fail. Returns `None` on error or timeout.
@@ -136,11 +137,11 @@ impl Cluster {
     }
 
     /// Returns this scheduler's status.
-    pub fn local_status(&self) -> SchedulerStatus {
+    pub fn local_status(&self) -> VoterStatus {
         let raft_status = self.handle.status();
         let address = self.voters.get(&self.id).map(|voter| voter.address.to_string());
         let config = self.handle.config();
-        SchedulerStatus {
+        VoterStatus {
             id: self.id,
             address: address.unwrap_or_default(),
             leader: raft_status.leader == Some(self.id),
@@ -176,14 +177,13 @@ impl Cluster {
     }
 
     /// Fetches the status of all schedulers. Those that don't respond are marked unreachable.
-    pub async fn statuses(&self) -> Vec<SchedulerStatus> {
+    pub async fn statuses(&self) -> Vec<VoterStatus> {
         join_all(self.voters.iter().map(|(id, voter)| self.status_of(*id, voter))).await
     }
 
-    async fn status_of(&self, id: u64, voter: &Voter) -> SchedulerStatus {
+    async fn status_of(&self, id: u64, voter: &Voter) -> VoterStatus {
         let Some(channel) = &voter.channel else { return self.local_status() };
-        let unreachable =
-            || SchedulerStatus { id, address: voter.address.to_string(), ..SchedulerStatus::default() };
+        let unreachable = || VoterStatus { id, address: voter.address.to_string(), ..VoterStatus::default() };
         fetch_status(channel).await.unwrap_or_else(unreachable)
     }
 
@@ -260,7 +260,9 @@ impl Cluster {
 
     async fn forward(&self, leader: Channel, command: &Command) -> Result<AppliedProposal, ProposeError> {
         let request = ProposeRequest { command: encode_command(command)?.into() };
-        let response = timeout(ATTEMPT_TIMEOUT, RaftClient::new(leader).propose(request)).await;
+        // A transaction's reply has the previous spec of each workload.
+        let mut leader = RaftServiceClient::new(leader).max_decoding_message_size(FRAME_BYTES_MAX);
+        let response = timeout(ATTEMPT_TIMEOUT, leader.propose(request)).await;
         let response =
             response.map_err(|_| ProposeError::Unknown)?.map_err(classify_forward_error)?.into_inner();
         Ok(AppliedProposal { result: decode_result(&response.outcome)?, index: response.index })
@@ -294,7 +296,7 @@ impl Cluster {
         let index = match self.leader_channel() {
             None => self.local_read_index().await.ok()?,
             Some(leader) => {
-                try_call(ATTEMPT_TIMEOUT, RaftClient::new(leader).read_index(ReadIndexRequest {}))
+                try_call(ATTEMPT_TIMEOUT, RaftServiceClient::new(leader).read_index(ReadIndexRequest {}))
                     .await?
                     .index
             }
@@ -326,18 +328,17 @@ async fn retry_proposal<F: Future<Output = Result<Reply, ProposeError>>>(
 
 /// Decides from the gRPC error of a Raft proposal that was forwarded to the leader whether a retry is safe.
 fn classify_forward_error(status: Status) -> ProposeError {
-    match details(&status).reason.as_str() {
-        "NotLeader" => ProposeError::NotLeader(None),
-        "Overloaded" => ProposeError::Overloaded,
-        "Malformed" => ProposeError::Malformed(status.message().into()),
-        _ if leader_hint(&status).is_some() => ProposeError::NotLeader(None),
+    match Reason::of(&status) {
+        Some(Reason::NotLeader) => ProposeError::NotLeader(None),
+        Some(Reason::Overloaded) => ProposeError::Overloaded,
+        Some(Reason::MalformedCommand) => ProposeError::Malformed(status.message().into()),
         // After a transport error, the request may or may not have been sent.
         _ => ProposeError::Unknown,
     }
 }
 
 /// Returns why a scheduler blocks the upgrade to a cluster version, or `None` if it doesn't.
-pub fn upgrade_blocker(status: &SchedulerStatus, current: ClusterVersion) -> Option<String> {
+pub fn upgrade_blocker(status: &VoterStatus, current: ClusterVersion) -> Option<String> {
     let id = status.id;
     if !status.reachable {
         return Some(format!("scheduler {id} is unreachable"));
@@ -365,12 +366,12 @@ mod tests {
 
     #[test]
     fn upgrade_blocker_names_outdated_scheduler() {
-        let status = |reachable, version: &str, cluster_version| SchedulerStatus {
+        let status = |reachable, version: &str, cluster_version| VoterStatus {
             id: 2,
             reachable,
             version: version.into(),
             cluster_version,
-            ..SchedulerStatus::default()
+            ..VoterStatus::default()
         };
         let check = |status, expected: Option<&str>| {
             assert_eq!(upgrade_blocker(&status, ClusterVersion::TEST_NEXT).as_deref(), expected);

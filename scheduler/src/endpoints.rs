@@ -20,7 +20,7 @@ use crate::raft::host::RaftStatus;
 use catalog::Catalog;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 use dray_proto::convert::ValidationError;
-use dray_proto::v1 as wire;
+use dray_proto::internal as wire;
 use map::EndpointMap;
 use parking_lot::Mutex;
 use std::future::Future;
@@ -31,7 +31,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use wire::endpoints_server::EndpointsServer;
+use wire::endpoint_service_server::EndpointServiceServer;
 
 /// Timeout for a node's first subscription request on a new stream of endpoint locations.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,8 +72,8 @@ impl EndpointsService {
     }
 
     /// Returns the tonic server for the `Endpoints` gRPC service.
-    pub fn server(&self) -> EndpointsServer<EndpointsService> {
-        EndpointsServer::new(self.clone())
+    pub fn server(&self) -> EndpointServiceServer<EndpointsService> {
+        EndpointServiceServer::new(self.clone())
     }
 
     /// Propagates changes of endpoint locations and of the service catalog to the subscribed nodes, until
@@ -122,7 +122,7 @@ impl EndpointsService {
 }
 
 #[tonic::async_trait]
-impl wire::endpoints_server::Endpoints for EndpointsService {
+impl wire::endpoint_service_server::EndpointService for EndpointsService {
     type WatchStream = ReceiverStream<Result<wire::EndpointUpdateResponse, Status>>;
 
     async fn watch(

@@ -23,6 +23,7 @@
 //! notifier          wakes the agent sessions that a state change affects
 //! upgrade           raises the cluster version once all schedulers and agents support it
 //! timing            refuses to start if another scheduler has different lease settings
+//! health            whether this scheduler can serve the API
 //! transfers         progress of running migrations, shown to users
 //! usage             gives every scheduler access to the leader's usage metrics
 //! session_registry  registry of agent sessions and their last heartbeats
@@ -45,6 +46,7 @@ pub mod bootstrap;
 pub mod cluster;
 pub mod config;
 pub mod endpoints;
+pub mod health;
 pub mod leader;
 pub mod notifier;
 pub mod prepull;

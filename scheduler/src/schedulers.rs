@@ -7,11 +7,11 @@ use crate::raft::error::ProposeError;
 use crate::raft::host::RaftHandle;
 use crate::raft::transport::FRAME_BYTES_MAX;
 use crate::transfers::{ProgressTracker, stream_to_follower};
-use dray_proto::v1::raft_server::{Raft, RaftServer};
-use dray_proto::v1::{
+use dray_proto::internal::raft_service_server::{self, RaftServiceServer};
+use dray_proto::internal::{
     InitializeRequest, InitializeResponse, NodeUsageReport, ProposeRequest, ProposeResponse, RaftFrame,
-    RaftSendResponse, RaftStatusRequest, ReadIndexRequest, ReadIndexResponse, SchedulerStatus,
-    TransferProgress, TransfersRequest, UsageRequest,
+    RaftSendResponse, RaftStatusRequest, ReadIndexRequest, ReadIndexResponse, TransferProgress,
+    TransfersRequest, UsageRequest, VoterStatus,
 };
 use scheduler_core::codec::{decode_command, encode_result};
 use scheduler_core::replica::{AppliedProposal, BootstrapMembers};
@@ -31,9 +31,9 @@ pub struct RaftService {
 impl RaftService {
     /// Returns the tonic server for the `Raft` gRPC service, which rejects requests from anyone but Raft
     /// voters before reading their messages.
-    pub fn server(self) -> InterceptedService<RaftServer<RaftService>, RaftService> {
+    pub fn server(self) -> InterceptedService<RaftServiceServer<RaftService>, RaftService> {
         InterceptedService::new(
-            RaftServer::new(self.clone()).max_decoding_message_size(FRAME_BYTES_MAX),
+            RaftServiceServer::new(self.clone()).max_decoding_message_size(FRAME_BYTES_MAX),
             self,
         )
     }
@@ -55,7 +55,7 @@ impl Interceptor for RaftService {
 }
 
 #[tonic::async_trait]
-impl Raft for RaftService {
+impl raft_service_server::RaftService for RaftService {
     type TransfersStream = ReceiverStream<Result<TransferProgress, Status>>;
     type UsageStream = tokio_stream::Iter<std::vec::IntoIter<Result<NodeUsageReport, Status>>>;
 
@@ -98,7 +98,7 @@ impl Raft for RaftService {
         Ok(Response::new(InitializeResponse {}))
     }
 
-    async fn raft_status(&self, _: Request<RaftStatusRequest>) -> RpcResult<SchedulerStatus> {
+    async fn raft_status(&self, _: Request<RaftStatusRequest>) -> RpcResult<VoterStatus> {
         Ok(Response::new(self.cluster.local_status()))
     }
 }

@@ -1,37 +1,41 @@
-//! The scheduler's gRPC listeners: TCP with mutual TLS for all clients, and a Unix socket for the machine's
-//! root user.
+//! The scheduler's listeners: TCP with TLS for all clients, and a Unix socket for the machine's root user. Both
+//! serve gRPC and REST. A client without a certificate gets only the health checks.
 
-use crate::api::{Api, SHORT_REQUEST_BYTES_MAX};
-use crate::auth::nodes_only;
+mod connections;
+
+use crate::api::{Api, SHORT_REQUEST_BYTES_MAX, limits};
+use crate::auth::{denied, nodes_only};
 use crate::cluster::Cluster;
 use crate::endpoints::EndpointsService;
+use crate::health;
 use crate::schedulers::RaftService;
 use crate::session::SessionService;
 use crate::session_registry::SessionRegistry;
 use crate::transfers::ProgressTracker;
 use anyhow::{Context, Result, bail};
-use dray_proto::accept::AcceptQueues;
-use dray_proto::tls::Credentials;
-use dray_proto::v1::DESCRIPTORS;
+use axum::extract::Request;
+use axum::middleware::map_request;
+use axum::response::Response;
+use axum::{Extension, Router};
+use connections::Connections;
+use dray_proto::COMMENTED_DESCRIPTORS;
+use dray_proto::accept::{ACCEPT_RETRY_DELAY, AcceptQueues, AcceptedConnection, peer_of};
+use dray_proto::status::Reason;
+use dray_proto::tls::{Credentials, Peer};
 use std::fs::Permissions;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Routes, RoutesBuilder};
-use tonic::transport::Server;
-
-/// Maximum number of concurrent RPCs per connection, including streaming RPCs.
-const STREAMS_MAX: u32 = 1024;
-/// HTTP/2 keepalive interval and timeout. An unresponsive peer is disconnected after twice this time.
-const KEEPALIVE: Duration = Duration::from_secs(10);
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
+use tonic_reflection::server::Builder as Reflection;
 
 /// Size of the TCP listen backlog.
 const LISTEN_BACKLOG: u32 = 4096;
@@ -48,10 +52,12 @@ pub struct Services {
     pub endpoints: EndpointsService,
     /// TLS credentials for serving and for calls to agents.
     pub credentials: Credentials,
+    /// The status that the gRPC health service returns.
+    pub health: HealthReporter,
 }
 
 impl Services {
-    /// Serves gRPC on TCP until `stop` is canceled. Other schedulers are served on `raft_runtime`, so they
+    /// Serves on TCP until `stop` is canceled. Other schedulers are served on `raft_runtime`, so they
     /// don't queue behind thousands of nodes.
     ///
     /// # Errors
@@ -64,7 +70,7 @@ impl Services {
     ) -> Result<impl Future<Output = Result<()>> + Send + 'static> {
         let (schedulers, from_schedulers) = mpsc::channel(1);
         let (others, from_others) = mpsc::channel(1);
-        let queues = AcceptQueues { schedulers, others };
+        let queues = AcceptQueues { schedulers, others, is_public: true };
         let listener = listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
         let accepting = self.credentials.accept(listener, queues).context("failed to set up TLS")?;
         let mut builder = self.user_routes()?;
@@ -74,18 +80,29 @@ impl Services {
         builder.add_service(InterceptedService::new(sessions.server(), nodes_only));
         builder.add_service(RaftService { cluster: cluster(), transfers: transfers() }.server());
         builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));
-        let routes = builder.routes();
-        let serve = |callers| {
-            let served = server().add_routes(routes.clone());
-            served.serve_with_incoming_shutdown(ReceiverStream::new(callers), stop.clone().cancelled_owned())
+        let (router, anonymous) = (self.router(builder), self.anonymous_router());
+        let serve = |mut accepted: mpsc::Receiver<AcceptedConnection>| {
+            let (router, anonymous, mut connections) =
+                (router.clone(), anonymous.clone(), Connections::new(stop.clone()));
+            async move {
+                while let Some(Ok(stream)) = connections.until_stopped(accepted.recv()).await.flatten() {
+                    match peer_of(&stream) {
+                        Ok(peer) => connections.serve(stream, router.clone(), peer),
+                        Err(error) => {
+                            connections.serve_anonymous(stream, anonymous.clone(), error.to_string())
+                        }
+                    }
+                }
+                connections.close().await;
+            }
         };
         let (to_schedulers, to_others) = (raft_runtime.spawn(serve(from_schedulers)), serve(from_others));
         Ok(async move {
             tokio::select! {
-                served = to_others => served.context("failed to serve TCP connections")?,
+                () = to_others => {}
                 () = accepting => {}
             }
-            to_schedulers.await?.context("failed to serve connections from other schedulers")
+            to_schedulers.await.context("failed to serve connections from other schedulers")
         })
     }
 
@@ -97,38 +114,71 @@ impl Services {
         &self,
         path: &Path,
         stop: CancellationToken,
-    ) -> Result<impl Future<Output = Result<()>> + Send + 'static> {
-        let incoming = UnixListenerStream::new(bind(path)?);
-        let routes = self.user_routes()?.routes();
-        let serving =
-            server().add_routes(routes).serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
-        Ok(async move { serving.await.context("failed to serve the Unix socket") })
+    ) -> Result<impl Future<Output = ()> + Send + 'static> {
+        let (listener, router) = (bind(path)?, self.router(self.user_routes()?));
+        let connections = Connections::new(stop);
+        Ok(async move {
+            while let Some(accepted) = connections.until_stopped(listener.accept()).await {
+                match accepted {
+                    // Only root can open the socket.
+                    Ok((stream, _)) => connections.serve(stream, router.clone(), Peer::User("root".into())),
+                    Err(error) => {
+                        tracing::warn!("failed to accept a connection: {error}");
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                }
+            }
+            connections.close().await;
+        })
     }
 
-    /// Returns the routes for the user API, gRPC health checks and reflection.
+    /// Returns the gRPC routes for the user API, health checks and reflection.
     fn user_routes(&self) -> Result<RoutesBuilder> {
+        let reflection = || {
+            Reflection::configure()
+                .register_encoded_file_descriptor_set(COMMENTED_DESCRIPTORS)
+                .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
+        };
         let mut builder = Routes::builder();
-        // The health status never changes, so the reporter isn't needed.
-        let (_, health) = tonic_health::server::health_reporter();
-        let reflection = tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(DESCRIPTORS)
-            .build_v1()
-            .context("failed to set up gRPC reflection")?;
-        builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
-        builder.add_service(reflection.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
+        builder.add_service(self.grpc_health());
+        builder.add_service(reflection().build_v1()?.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
+        builder.add_service(reflection().build_v1alpha()?.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
         let (cluster, transfers) = (self.cluster.clone(), self.transfers.clone());
         Api::new(cluster, self.credentials.clone(), transfers).add_to(&mut builder);
         Ok(builder)
     }
+
+    fn router(&self, grpc: RoutesBuilder) -> Router {
+        let grpc = grpc.routes().into_axum_router().layer(map_request(limits::check_request));
+        let api = scheduler_rest::router(grpc.into()).layer(map_request(rest_for_users_only));
+        health::router(self.cluster.clone()).merge(api)
+    }
+
+    /// Returns what a client without a valid certificate may use.
+    fn anonymous_router(&self) -> Router {
+        let refuse = async |Extension(why): Extension<String>, request: Request| {
+            scheduler_rest::refuse(&request, Reason::Unauthenticated.status(why))
+        };
+        health::router(self.cluster.clone())
+            .route_service("/grpc.health.v1.Health/Check", self.grpc_health())
+            .fallback(refuse)
+    }
+
+    fn grpc_health(&self) -> HealthServer<HealthService> {
+        HealthServer::new(HealthService::from_health_reporter(self.health.clone()))
+            .max_decoding_message_size(SHORT_REQUEST_BYTES_MAX)
+    }
 }
 
-fn server() -> Server {
-    Server::builder()
-        .max_concurrent_streams(STREAMS_MAX)
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE))
-        .initial_stream_window_size(8 << 20)
-        .initial_connection_window_size(16 << 20)
+/// Refuses a daemon's REST request unread. The gateway would parse its body before a service authorizes the call.
+async fn rest_for_users_only(request: Request) -> Result<Request, Response> {
+    if scheduler_rest::is_grpc(&request) || matches!(request.extensions().get(), Some(Peer::User(_))) {
+        return Ok(request);
+    }
+    Err(scheduler_rest::refuse(
+        &request,
+        denied("only users may call the REST API; use a dray://user certificate"),
+    ))
 }
 
 /// Binds a TCP listener with a backlog for thousands of nodes connecting at once.

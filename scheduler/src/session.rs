@@ -21,7 +21,7 @@ use dray_model::NodeName;
 use dray_model::node::NodeInfo;
 use dray_model::volume::StoredVolume;
 use dray_proto::convert::ValidationError;
-use dray_proto::v1 as wire;
+use dray_proto::internal as wire;
 use prost::Message as _;
 use scheduler_core::apply::plan_record_volumes;
 use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
@@ -32,8 +32,8 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use wire::agent_message::Message::Hello;
-use wire::agent_session_server::{AgentSession, AgentSessionServer};
 use wire::scheduler_message::Message;
+use wire::session_service_server::{self, SessionServiceServer};
 
 /// Timeout for an agent's initial `Hello` message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,8 +58,8 @@ pub struct SessionService {
 
 impl SessionService {
     /// Returns the tonic server for the `AgentSession` gRPC service.
-    pub fn server(self) -> AgentSessionServer<SessionService> {
-        AgentSessionServer::new(self).max_decoding_message_size(SESSION_MESSAGE_BYTES_MAX)
+    pub fn server(self) -> SessionServiceServer<SessionService> {
+        SessionServiceServer::new(self).max_decoding_message_size(SESSION_MESSAGE_BYTES_MAX)
     }
 
     /// Fails unless this scheduler is the Raft leader. Waits briefly for an ongoing election, so that
@@ -133,7 +133,7 @@ struct Attachment {
 }
 
 #[tonic::async_trait]
-impl AgentSession for SessionService {
+impl session_service_server::SessionService for SessionService {
     type AttachStream = ReceiverStream<Result<wire::SchedulerMessage, Status>>;
 
     async fn attach(&self, request: Request<Streaming<wire::AgentMessage>>) -> RpcResult<Self::AttachStream> {

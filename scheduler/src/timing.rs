@@ -5,7 +5,7 @@
 
 use crate::cluster::{Voter, fetch_status};
 use anyhow::{Result, bail};
-use dray_proto::v1::SchedulerStatus;
+use dray_proto::internal::VoterStatus;
 use futures::future::join_all;
 use scheduler_core::liveness::HeartbeatTiming;
 use std::collections::BTreeMap;
@@ -22,8 +22,8 @@ pub async fn check(voters: &BTreeMap<u64, Voter>, own: HeartbeatTiming) -> Resul
     }
 }
 
-fn difference(own: HeartbeatTiming, other: &SchedulerStatus) -> Option<String> {
-    let SchedulerStatus { id, lease_ms, loss_ms, .. } = *other;
+fn difference(own: HeartbeatTiming, other: &VoterStatus) -> Option<String> {
+    let VoterStatus { id, lease_ms, loss_ms, .. } = *other;
     ((lease_ms, loss_ms) != (own.lease_ms, own.loss_ms)).then(|| {
         format!(
             "scheduler {id} runs with lease_ms = {lease_ms} and loss_ms = {loss_ms}, but this scheduler has {} and {}, so tasks of a \
@@ -41,8 +41,7 @@ mod tests {
     #[test]
     fn mismatch_names_the_other_scheduler() {
         let own = HeartbeatTiming::default();
-        let other =
-            |lease_ms, loss_ms| SchedulerStatus { id: 2, lease_ms, loss_ms, ..SchedulerStatus::default() };
+        let other = |lease_ms, loss_ms| VoterStatus { id: 2, lease_ms, loss_ms, ..VoterStatus::default() };
         assert_eq!(difference(own, &other(own.lease_ms, own.loss_ms)), None);
         for (lease_ms, loss_ms) in [(own.lease_ms + 1, own.loss_ms), (own.lease_ms, own.loss_ms + 1)] {
             let message = difference(own, &other(lease_ms, loss_ms)).unwrap();

@@ -3,12 +3,11 @@
 //! receives it within a second.
 
 use crate::cluster::Cluster;
-use dray_model::Migration;
 use dray_model::ids::MigrationId;
 use dray_model::migration::TransferStatus;
 use dray_proto::convert::ValidationError;
-use dray_proto::v1 as wire;
-use dray_proto::v1::raft_client::RaftClient;
+use dray_proto::internal as wire;
+use dray_proto::internal::raft_service_client::RaftServiceClient;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -55,18 +54,9 @@ impl ProgressTracker {
         self.latest.subscribe()
     }
 
-    /// Converts a migration to its API message, including its transfer progress.
-    pub fn render(&self, migration: &Migration) -> wire::Migration {
-        let progress = self.latest.borrow().get(&migration.id).copied();
-        wire::Migration {
-            progress: progress.filter(|_| migration.has_progress()).map(Into::into),
-            ..migration.clone().into()
-        }
-    }
-
-    /// Returns the IDs of the migrations that have recorded progress.
-    pub fn active_ids(&self) -> Vec<MigrationId> {
-        self.latest.borrow().keys().copied().collect()
+    /// Returns a migration's latest progress.
+    pub fn of(&self, id: MigrationId) -> Option<TransferStatus> {
+        self.latest.borrow().get(&id).copied()
     }
 
     fn replace(&self, progress_by_id: ProgressByMigration) {
@@ -111,7 +101,7 @@ pub async fn stream_to_follower(cluster: Cluster, transfers: ProgressTracker, to
 pub async fn follow_leader(cluster: Cluster, transfers: ProgressTracker) {
     loop {
         if let Some(leader) = cluster.leader_channel() {
-            let stream = RaftClient::new(leader).transfers(wire::TransfersRequest {}).await;
+            let stream = RaftServiceClient::new(leader).transfers(wire::TransfersRequest {}).await;
             if let Ok(stream) = stream {
                 copy(stream.into_inner(), &transfers).await;
             }

@@ -6,12 +6,12 @@
 use crate::cluster::{Cluster, upgrade_blocker};
 use crate::session_registry::SessionRegistry;
 use dray_model::NodeName;
-use dray_proto::status::with_reason;
+use dray_proto::status::Reason;
 use scheduler_core::{ClusterVersion, Op, State};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::sleep;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// Interval between checks whether the cluster version can be raised.
 const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,16 +34,16 @@ pub fn check_agent(
     cluster_version: ClusterVersion,
 ) -> Result<(), Status> {
     let needed = agent_protocol(cluster_version);
-    let (reason, age, nearest) = match needed {
+    let (age, nearest) = match needed {
         _ if supported.contains(&needed) => return Ok(()),
-        _ if needed > *supported.end() => ("AgentTooOld", "old", supported.end()),
-        _ => ("AgentTooNew", "new", supported.start()),
+        _ if needed > *supported.end() => ("old", supported.end()),
+        _ => ("new", supported.start()),
     };
     let message = format!(
         "the agent on {node} is too {age} for this cluster: it supports version {nearest} of the agent protocol, but the \
         cluster uses version {needed}; install the same release as the schedulers. The node's containers keep running"
     );
-    Err(with_reason(Code::FailedPrecondition, reason, message))
+    Err(Reason::AgentVersion.status(message))
 }
 
 /// Raises the cluster version whenever this scheduler is the Raft leader and all schedulers and node agents

@@ -4,8 +4,8 @@
 use crate::cluster::Cluster;
 use dray_model::usage::NodeUsage;
 use dray_proto::convert::{report_from_wire, report_with_histories};
-use dray_proto::v1::raft_client::RaftClient;
-use dray_proto::v1::{NodeUsageReport, UsageRequest};
+use dray_proto::internal::raft_service_client::RaftServiceClient;
+use dray_proto::internal::{NodeUsageReport, UsageRequest};
 use scheduler_core::State;
 use scheduler_core::load::{ClusterLoad, Metrics};
 use std::time::Duration;
@@ -55,7 +55,8 @@ pub(crate) async fn loads(cluster: &Cluster) -> ClusterLoad {
 
 async fn fetch(leader: Channel, detail: UsageDetail) -> Result<Vec<NodeUsageReport>, Status> {
     let request = UsageRequest { totals_only: detail == UsageDetail::Totals };
-    let (mut stream, mut all) = (RaftClient::new(leader).usage(request).await?.into_inner(), Vec::new());
+    let (mut stream, mut all) =
+        (RaftServiceClient::new(leader).usage(request).await?.into_inner(), Vec::new());
     while let Some(node) = stream.message().await? {
         all.push(node);
     }

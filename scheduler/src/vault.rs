@@ -9,14 +9,14 @@ use anyhow::{Context as _, anyhow, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use dray_model::secret::{SealedValue, SealedValues, SecretEntries, SecretId, fits_variable};
-use dray_proto::status::with_reason;
+use dray_proto::status::Reason;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// Minimum length of the key in `secrets.key`.
 const KEY_BYTES_MIN: usize = 32;
@@ -51,7 +51,7 @@ pub enum VaultError {
 
 impl From<VaultError> for Status {
     fn from(error: VaultError) -> Status {
-        with_reason(Code::FailedPrecondition, "SecretsKey", error.to_string())
+        Reason::SecretsKey.status(error.to_string())
     }
 }
 

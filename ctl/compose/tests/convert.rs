@@ -66,7 +66,7 @@ fn converts_container_keys() {
             json!({"writeBps": "12Mi", "readIops": 120}),
         ),
         ("init: true", "/init", json!(true)),
-        ("healthcheck: {test: [NONE]}", "/healthcheck", json!("none")),
+        ("healthcheck: {test: [NONE]}", "/healthcheck", json!({"disable": true})),
         ("healthcheck: {test: x, interval: 1s, timeout: 1m30s}", "/healthcheck/interval", json!("1m 30s")),
         ("volumes: ['./conf:/c/']", "/files", json!([{"path": "/c", "config": "p-a-c", "mode": "0444"}])),
         ("volumes: ['./key:/k']", "/files/0/secret", json!("p-a-k/file")),

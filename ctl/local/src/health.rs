@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use dray_proto::v1::cluster_client::ClusterClient;
-use dray_proto::v1::nodes_client::NodesClient;
-use dray_proto::v1::{BootstrapRequest, ListRequest, Liveness, StatusRequest, StatusResponse};
+use dray_proto::v1::cluster_service_client::ClusterServiceClient;
+use dray_proto::v1::node_service_client::NodeServiceClient;
+use dray_proto::v1::{BootstrapClusterRequest, Cluster, GetClusterRequest, ListNodesRequest, Liveness};
 use tonic::transport::{Channel, Endpoint};
 
 use super::layout::{Layout, Member, Role};
@@ -69,7 +69,7 @@ impl Health {
 #[derive(Debug, Default)]
 struct SchedulerResponses {
     /// Each scheduler's status response, by scheduler number.
-    status: BTreeMap<u8, StatusResponse>,
+    status: BTreeMap<u8, Cluster>,
     /// Names of the ready nodes.
     nodes: Vec<String>,
 }
@@ -109,8 +109,8 @@ pub(crate) async fn wait(
 pub(crate) async fn bootstrap(layout: &Layout) -> Result<()> {
     let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
     let attempt = async || -> Result<()> {
-        let mut client = ClusterClient::new(connect(&layout.socket(Member::scheduler(1))).await?);
-        Ok(client.bootstrap(BootstrapRequest::default()).await.map(drop)?)
+        let mut client = ClusterServiceClient::new(connect(&layout.socket(Member::scheduler(1))).await?);
+        Ok(client.bootstrap_cluster(BootstrapClusterRequest::default()).await.map(drop)?)
     };
     loop {
         match attempt().await {
@@ -172,12 +172,14 @@ async fn query_all(layout: &Layout) -> SchedulerResponses {
 }
 
 /// Queries one scheduler for the cluster status and the names of the ready nodes.
-async fn query(socket: &Path) -> Result<(StatusResponse, Vec<String>)> {
+async fn query(socket: &Path) -> Result<(Cluster, Vec<String>)> {
     let channel = connect(socket).await?;
-    let status = ClusterClient::new(channel.clone()).status(StatusRequest {}).await?.into_inner();
-    let nodes = NodesClient::new(channel).list(ListRequest::default()).await?.into_inner().nodes;
+    let status =
+        ClusterServiceClient::new(channel.clone()).get_cluster(GetClusterRequest {}).await?.into_inner();
+    let nodes =
+        NodeServiceClient::new(channel).list_nodes(ListNodesRequest::default()).await?.into_inner().items;
     let ready = nodes.into_iter().filter(|node| node.liveness() == Liveness::Ready);
-    Ok((status, ready.map(|node| node.name).collect()))
+    Ok((status, ready.filter_map(|node| Some(node.metadata?.name)).collect()))
 }
 
 /// Returns the last `LOG_TAIL_LINES` lines of a log file.
@@ -192,14 +194,14 @@ mod tests {
     use super::*;
     use dray_proto::v1::SchedulerStatus;
 
-    fn response(leader: Option<u64>) -> StatusResponse {
+    fn response(leader: Option<u64>) -> Cluster {
         let scheduler = |id| SchedulerStatus { id, leader: Some(id) == leader, ..SchedulerStatus::default() };
-        StatusResponse { schedulers: (1..=3).map(scheduler).collect(), ..StatusResponse::default() }
+        Cluster { schedulers: (1..=3).map(scheduler).collect(), ..Cluster::default() }
     }
 
     #[test]
     fn scheduler_health_follows_its_own_status() {
-        let check = |number: u8, status: Option<StatusResponse>, want: Health| {
+        let check = |number: u8, status: Option<Cluster>, want: Health| {
             let status = status.map(|status| (number, status)).into_iter().collect();
             assert_eq!(scheduler_health(number, &SchedulerResponses { status, nodes: Vec::new() }), want);
         };

@@ -2,10 +2,9 @@
 //! help text, such as `TASK`, selects which names are offered.
 
 use super::Cli;
-use crate::client::Client;
 use crate::connection::Connection;
 use crate::context::{self, ClientConfig};
-use crate::object::{self, ObjectKind};
+use crate::object::{self, Object, ObjectKind};
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use clap_complete::{ArgValueCandidates, CompletionCandidate};
 use std::time::Duration;
@@ -68,9 +67,9 @@ fn kinds_or_names() -> Vec<String> {
 fn names(kind: ObjectKind) -> Vec<String> {
     let list = async {
         let typed = Cli::command().ignore_errors(true).try_get_matches_from(typed_words())?;
-        let client = Client::new(&context::resolve(Connection::from_arg_matches(&typed)?)?)?;
+        let client = context::resolve(Connection::from_arg_matches(&typed)?)?.client()?;
         anyhow::Ok(tokio::time::timeout(COMPLETION_TIMEOUT, object::list(&client, kind, "")).await??)
     };
     let objects = tokio::runtime::Runtime::new().ok().and_then(|runtime| runtime.block_on(list).ok());
-    objects.unwrap_or_default().iter().map(|object| object.name()).collect()
+    objects.unwrap_or_default().iter().map(Object::name).collect()
 }

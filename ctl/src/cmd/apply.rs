@@ -1,30 +1,28 @@
 //! `apply` and `diff`: create and update workloads from manifests.
 //!
-//! `apply` validates all manifests, first locally and then on a scheduler. It changes nothing unless all of
-//! them are valid.
+//! The schedulers apply all manifests as one change. Only a Compose project is applied in steps, because its
+//! workloads wait for each other; it is validated as a whole first.
 
 pub(super) mod project;
 mod project_volumes;
+pub(super) mod request;
 
-use super::{dry_suffix, request_id, secret, style};
-use crate::client::Client;
+use super::secret::Stored;
+use super::{dry_suffix, style};
 use crate::connection::Connection;
-use crate::error::CallError;
-use crate::manifest::{
-    self, ComposeArgs, ManifestProblem, ManifestProblems, ManifestStatus, Manifests, SecretDocument,
-    WorkloadDocument,
-};
+use crate::manifest::{self, ComposeArgs, Manifest, ManifestProblems, Manifests};
 use crate::object::Object;
 use crate::output::{Format, Printer, enum_name};
 use crate::render::diff;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
+use dray_api::Object as _;
+use dray_client::Client;
 use dray_compose::Project;
-use dray_proto::status::details;
-use dray_proto::v1::workloads_client::WorkloadsClient;
-use dray_proto::v1::{self as wire, ApplyWorkloadRequest, ApplyWorkloadResponse, PutSecretRequest};
+use dray_proto::v1::apply_result::Result as Applied;
+use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Change, Workload};
 use project::BuildPolicy;
+use request::apply_manifests;
 use std::process::ExitCode;
-use tonic::Code;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -100,39 +98,19 @@ impl Args {
 /// Runs `clusterctl apply`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mut manifests = manifest::load(&args.files, &args.compose)?;
-    let client = Client::new(connection)?;
+    let client = connection.client()?;
     project::prepare(&client, &mut manifests, args.build_policy(), out).await?;
-    let Manifests { workloads: documents, secrets, project } = &manifests;
-    // Pull first: validation inspects the images.
-    if !args.dry_run {
-        pull(&client, documents, out).await?;
-    }
-    let handovers = match project {
-        Some(project) => project_volumes::plan(&client, &project.name, documents, out).await?,
-        None => Vec::new(),
+    let results = match &manifests.project {
+        Some(project) => apply_project(args, &client, &manifests, project, out).await?,
+        None => apply(args, &client, &manifests.all, ApplyRequest::default(), out).await?,
     };
-    let mut responses = Vec::new();
-    // A single document is validated and applied in one request.
-    if args.dry_run || documents.len() + secrets.len() > 1 || !handovers.is_empty() {
-        responses = validate(&client, documents, secrets).await?;
-    }
-    let mut objects = store(args, &client, &manifests, out).await?;
-    if args.dry_run {
-        for response in &responses {
-            report(args, response, out)?;
-        }
-    } else {
-        project_volumes::perform(&client, &handovers, out).await?;
-        responses = apply(args, &client, documents, project.as_ref(), out).await?;
-    }
     if !args.output.is_human_readable() {
-        objects.extend(responses.iter().filter_map(|r| r.workload.clone()).map(Object::Workload));
+        let objects: Vec<Object> = results.iter().filter_map(object).collect();
         out.objects(&objects, style(args.output), objects.len() == 1)?;
     }
     if args.wait.is_enabled() && !args.dry_run {
-        let workloads = responses.iter().filter_map(|response| response.workload.as_ref());
-        let wanted = workloads.map(WaitGoal::after_apply).collect();
-        wait_until_ready(&client, wanted, out).await?;
+        let goals = results.iter().filter_map(workload).map(WaitGoal::after_apply).collect();
+        wait_until_ready(&client, goals, out).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -156,193 +134,120 @@ pub(crate) async fn diff(
 /// Prints the changes that manifests would make. Returns whether there are any.
 async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Printer) -> anyhow::Result<bool> {
     let mut manifests = manifest::load(&args.files, &args.compose)?;
-    let client = Client::new(connection)?;
+    let client = connection.client()?;
     project::prepare(&client, &mut manifests, BuildPolicy::Never, out).await?;
-    let Manifests { workloads: mut documents, secrets, .. } = manifests;
-    // Clear the etag so that a stale manifest can still be diffed.
-    documents.iter_mut().for_each(|document| document.manifest.status = ManifestStatus::default());
-    let responses = validate(&client, &documents, &secrets).await?;
-    let mut differs = false;
-    for document in &secrets {
-        let response = secret::put(&client, secret::request(document, true)).await?;
-        if response.change() != wire::Change::Unchanged {
-            secret::report(&document.id, &response, true, out)?;
-            differs = true;
+    // Clear the etags so that a stale manifest can still be diffed.
+    manifests.workloads_mut().for_each(|workload| workload.metadata_mut().etag.clear());
+    let options = ApplyRequest { validate_only: true, ..Default::default() };
+    let mut changes = apply_manifests(&client, &manifests.all, options, out).await?;
+    changes.retain(|result| change(result) != Change::Unchanged);
+    for result in &changes {
+        match result {
+            Applied::Workload(response) => show_diff(response, out)?,
+            Applied::Secret(response) => Stored::from(response.clone()).report(true, out)?,
+            Applied::Config(response) => Stored::from(response.clone()).report(true, out)?,
         }
     }
-    for response in &responses {
-        show_diff(response, out)?;
-    }
-    Ok(differs || responses.iter().any(|response| response.change() != wire::Change::Unchanged))
+    Ok(!changes.is_empty())
 }
 
-/// Validates every manifest with a dry-run request to a scheduler. The error lists the problems of all
-/// workloads.
-async fn validate(
-    client: &Client,
-    documents: &[WorkloadDocument],
-    secrets: &[SecretDocument],
-) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
-    let mut assumed = Vec::new();
-    for document in secrets {
-        assumed.extend(secret::put(client, secret::request(document, true)).await?.secret);
-    }
-    let (mut responses, mut found) = (Vec::new(), Vec::new());
-    for document in documents {
-        let dry_run = ApplyWorkloadRequest {
-            validate_only: true,
-            assumed_secrets: assumed.clone(),
-            ..request(document)
-        };
-        match send(client, dry_run).await {
-            Ok(response) => responses.push(response),
-            Err(error) => match problems(document, &error) {
-                Some(problems) => found.extend(problems),
-                None => return Err(error.into()),
-            },
-        }
-    }
-    if found.is_empty() { Ok(responses) } else { Err(ManifestProblems(found).into()) }
-}
-
-/// Pulls the image of every container into the cluster, according to its pull policy.
-async fn pull(client: &Client, documents: &[WorkloadDocument], out: &mut Printer) -> anyhow::Result<()> {
-    let mut done = Vec::new();
-    for document in documents {
-        let template = &document.manifest.spec.0.template;
-        for (i, container) in template.containers.iter().enumerate() {
-            let wanted @ (image, policy) = (&container.image, container.image_pull_policy);
-            if done.contains(&wanted) {
-                continue;
-            }
-            let field = format!("{}.image", template.container_path(i));
-            match super::image::ensure_image(client, image, policy, out).await {
-                Ok(()) => done.push(wanted),
-                Err(error) if matches!(error.downcast_ref(), Some(CallError::Unreachable { .. })) => {
-                    return Err(error);
-                }
-                Err(error) => {
-                    return Err(
-                        ManifestProblems(vec![document.problem(&field, &format!("{error:#}"))]).into()
-                    );
-                }
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Stores the secrets and configs, which must exist before the workloads that use them.
-async fn store(
-    args: &Args,
-    client: &Client,
-    Manifests { workloads, secrets, project }: &Manifests,
-    out: &mut Printer,
-) -> anyhow::Result<Vec<Object>> {
-    // Defer updating these workloads, so that each gets only one new revision, when it is applied. A dry run
-    // applies nothing, so there the secret's response must list the workloads that would be updated.
-    let applied = workloads.iter().filter(|_| !args.dry_run);
-    let deferred: Vec<_> = applied.map(|document| document.manifest.metadata.name.clone()).collect();
-    let mut stored = Vec::new();
-    for document in secrets {
-        let request = PutSecretRequest {
-            deferred: deferred.clone(),
-            project: project.as_ref().map(|project| project.name.clone()).unwrap_or_default(),
-            ..secret::request(document, args.dry_run)
-        };
-        let response = secret::put(client, request).await?;
-        if args.output.is_human_readable() {
-            secret::report(&document.id, &response, args.dry_run, out)?;
-        }
-        stored.extend(response.secret.map(Object::from));
-    }
-    Ok(stored)
-}
-
-/// Applies the workload manifests in order, printing each result immediately.
+/// Applies manifests as one change, and prints the results. `options` has the other fields of the request.
 async fn apply(
     args: &Args,
     client: &Client,
-    documents: &[WorkloadDocument],
-    project: Option<&Project>,
+    manifests: &[Manifest],
+    options: ApplyRequest,
     out: &mut Printer,
-) -> anyhow::Result<Vec<ApplyWorkloadResponse>> {
-    let mut responses = Vec::new();
-    for document in documents {
-        let service = project.and_then(|project| project.workload(&document.manifest.metadata.name));
+) -> anyhow::Result<Vec<Applied>> {
+    let options = ApplyRequest { validate_only: args.dry_run, ..options };
+    let results = apply_manifests(client, manifests, options, out).await?;
+    for result in &results {
+        match result {
+            Applied::Workload(response) => report(args, response, out)?,
+            _ if !args.output.is_human_readable() => {}
+            Applied::Secret(response) => Stored::from(response.clone()).report(args.dry_run, out)?,
+            Applied::Config(response) => Stored::from(response.clone()).report(args.dry_run, out)?,
+        }
+    }
+    Ok(results)
+}
+
+/// Validates a Compose project and pulls its images. Then stores its secrets and configs, and applies each
+/// workload once its dependencies are met.
+async fn apply_project(
+    args: &Args,
+    client: &Client,
+    manifests: &Manifests,
+    project: &Project,
+    out: &mut Printer,
+) -> anyhow::Result<Vec<Applied>> {
+    let options = || ApplyRequest { project: project.name.clone(), ..Default::default() };
+    let handovers = project_volumes::plan(client, &project.name, manifests, out).await?;
+    if args.dry_run {
+        return apply(args, client, &manifests.all, options(), out).await;
+    }
+    apply_manifests(
+        client,
+        &manifests.all,
+        ApplyRequest { validate_only: true, pull: true, ..options() },
+        out,
+    )
+    .await?;
+    let (secrets, workloads) = manifests.all.split_at(manifests.secrets().count());
+    let mut results = Vec::new();
+    if !secrets.is_empty() {
+        let deferred_workloads = workloads.iter().map(|manifest| manifest.name().into()).collect();
+        results = apply(args, client, secrets, ApplyRequest { deferred_workloads, ..options() }, out).await?;
+    }
+    project_volumes::perform(client, &handovers, out).await?;
+    for manifest in workloads {
+        let service = project.workload(manifest.name());
         if let Some(service) = service {
-            project::wait_for_dependencies(client, service, &responses, out).await?;
+            let applied: Vec<&Workload> = results.iter().filter_map(workload).collect();
+            project::wait_for_dependencies(client, service, &applied, out).await?;
         }
-        let mut response =
-            send(client, request(document)).await.map_err(|error| apply_error(document, error))?;
-        report(args, &response, out)?;
-        if service.is_some() {
-            project::retry_failed(client, &mut response, out).await?;
+        let applied = apply(args, client, std::slice::from_ref(manifest), options(), out).await;
+        results.extend(applied.map_err(|error| late_error(manifest, error))?);
+        if let (Some(_), Some(Applied::Workload(response))) = (service, results.last_mut()) {
+            project::retry_failed(client, response, out).await?;
         }
-        responses.push(response);
     }
-    Ok(responses)
+    Ok(results)
 }
 
-fn request(document: &WorkloadDocument) -> ApplyWorkloadRequest {
-    let manifest = &document.manifest;
-    ApplyWorkloadRequest {
-        name: manifest.metadata.name.clone(),
-        labels: manifest.metadata.labels.clone(),
-        spec: Some(manifest.spec.0.clone().into()),
-        etag: document.manifest.status.etag.clone(),
-        request_id: request_id(),
-        ..Default::default()
-    }
-}
-
-async fn send(client: &Client, request: ApplyWorkloadRequest) -> Result<ApplyWorkloadResponse, CallError> {
-    client.call(async |channel| WorkloadsClient::new(channel).apply(request.clone()).await).await
-}
-
-/// Converts the error of a rejected apply request into per-field errors in the manifest. Returns `None` if
-/// the error isn't caused by the manifest.
-fn problems(document: &WorkloadDocument, error: &CallError) -> Option<Vec<ManifestProblem>> {
-    let CallError::Refused(status) = error else { return None };
-    let details = details(status);
-    let found: Vec<_> = details.violations.iter().map(|v| document.problem(&v.field, &v.problem)).collect();
-    if !found.is_empty() {
-        return Some(found);
-    }
-    if details.reason == "EtagMismatch" {
-        let problem = format!(
-            "workload/{} has been modified since this manifest was read (at revision {}); run `clusterctl diff` to \
-             see the changes, or remove `status` to apply it anyway",
-            document.manifest.metadata.name, document.manifest.status.revision
-        );
-        return Some(vec![document.problem("status.etag", &problem)]);
-    }
-    let field = match details.reason.as_str() {
-        "TooLarge" => "spec.template.containers[0].resources",
-        reason if reason.contains("Image") => "spec.template.containers[0].image",
-        _ if is_document_error(status.code()) => "metadata.name",
-        _ => return None,
-    };
-    Some(vec![document.problem(field, status.message())])
-}
-
-/// Whether this gRPC status code indicates a problem with the applied manifest rather than with the cluster.
-fn is_document_error(code: Code) -> bool {
-    matches!(code, Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound | Code::Aborted)
-}
-
-fn apply_error(document: &WorkloadDocument, error: CallError) -> anyhow::Error {
-    match problems(document, &error) {
-        // `ManifestProblems` would claim that nothing was changed, but earlier documents are already applied.
-        Some(problems) => {
-            anyhow::Error::msg(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+/// Rewords the error of a workload that was refused after earlier ones were applied. [`ManifestProblems`] would
+/// claim that nothing was changed.
+fn late_error(manifest: &Manifest, error: anyhow::Error) -> anyhow::Error {
+    match error.downcast::<ManifestProblems>() {
+        Ok(problems) => {
+            anyhow::Error::msg(problems.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
         }
-        None => anyhow::Error::new(error).context(format!("workload/{}", document.manifest.metadata.name)),
+        Err(error) => error.context(format!("workload/{}", manifest.name())),
+    }
+}
+
+fn workload(result: &Applied) -> Option<&Workload> {
+    if let Applied::Workload(response) = result { response.workload.as_ref() } else { None }
+}
+
+fn object(result: &Applied) -> Option<Object> {
+    match result {
+        Applied::Workload(response) => response.workload.clone().map(Object::Workload),
+        Applied::Secret(response) => response.secret.clone().map(Object::Secret),
+        Applied::Config(response) => response.config.clone().map(Object::Config),
+    }
+}
+
+fn change(result: &Applied) -> Change {
+    match result {
+        Applied::Workload(response) => response.change(),
+        Applied::Secret(response) => response.change(),
+        Applied::Config(response) => response.change(),
     }
 }
 
 fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {
-    let name = response.workload.as_ref().map_or("", |workload| &workload.name);
+    let name = response.workload.as_ref().map_or("", Workload::name);
     if args.diff {
         show_diff(response, out)?;
     }
@@ -359,9 +264,9 @@ fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Printer) -> a
 
 fn show_diff(response: &ApplyWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {
     let Some(workload) = &response.workload else { return Ok(()) };
-    if response.change() == wire::Change::Unchanged {
+    if response.change() == Change::Unchanged {
         return Ok(());
     }
-    let text = diff::specs(&workload.name, response.previous.clone(), workload.spec.clone())?;
+    let text = diff::specs(workload.name(), response.previous.clone(), workload.spec.clone())?;
     Ok(diff::print(out, &text)?)
 }

@@ -3,14 +3,14 @@
 mod keys;
 
 use super::exec::{terminal_size, termination_signal};
-use crate::client::Client;
 use crate::output::Printer;
-use crate::stream::container::{ContainerArgs, containers, next, open_streams};
+use crate::stream::container::{ContainerArgs, ContainerRef, containers, next, open_streams};
 use crate::terminal::RawMode;
 use anyhow::Context;
+use dray_client::Client;
 use dray_proto::v1::attach_request::Message as Input;
 use dray_proto::v1::attach_response::Message as Output;
-use dray_proto::v1::{AttachRequest, AttachResponse, Attached, ContainerRef};
+use dray_proto::v1::{AttachRequest, AttachResponse, AttachStart, Attached};
 use keys::DetachKeys;
 use std::io::{IsTerminal, Read};
 use std::process::ExitCode;
@@ -125,7 +125,8 @@ async fn follow(
 
 impl Session {
     async fn open(client: &Client, wanted: &ContainerRef) -> anyhow::Result<Session> {
-        let first = AttachRequest { message: Some(Input::Start(wanted.clone())) };
+        let ContainerRef { task, container } = wanted.clone();
+        let first = AttachRequest { message: Some(Input::Start(AttachStart { task, container })) };
         let call = async |channel, requests| containers(channel).attach(requests).await;
         let (requests, mut output) = open_streams(client, first, call).await?;
         match next(&mut output).await?.and_then(|first| first.message) {

@@ -2,13 +2,12 @@
 //! overloaded nodes.
 
 use super::request_id;
-use crate::client::Client;
-use crate::output::{Printer, describe};
+use crate::output::{Printer, describe, enum_name};
 use crate::stream::container::ReportFormat;
-use dray_model::balancer as model;
-use dray_proto::v1::balancer_client::BalancerClient;
-use dray_proto::v1::{BalancerMode, ConfigureBalancerRequest, GetBalancerSettingsRequest};
-use serde_json::json;
+use dray_api::json::Json;
+use dray_client::Client;
+use dray_proto::v1::balancer_service_client::BalancerServiceClient;
+use dray_proto::v1::{BalancerMode, ConfigureBalancerRequest, GetBalancerRequest};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -70,22 +69,20 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     let request = (change != ConfigureBalancerRequest::default())
         .then(|| ConfigureBalancerRequest { request_id: request_id(), ..change });
     let call = async |channel| match &request {
-        Some(request) => BalancerClient::new(channel).configure(request.clone()).await,
-        None => BalancerClient::new(channel).get_settings(GetBalancerSettingsRequest {}).await,
+        Some(request) => BalancerServiceClient::new(channel).configure_balancer(request.clone()).await,
+        None => BalancerServiceClient::new(channel).get_balancer(GetBalancerRequest {}).await,
     };
     let settings = client.call(call).await?;
-    let mode = model::BalancerMode::try_from(settings.mode())?.to_string();
-    let quiet_hours = Some(settings.quiet_hours).filter(|hours| !hours.is_empty());
     match args.output {
         ReportFormat::Table => {
-            let quiet_hours = quiet_hours.unwrap_or_else(|| "none".into());
+            let mode = enum_name::of(settings.mode());
+            let quiet_hours =
+                if settings.quiet_hours.is_empty() { "none".into() } else { settings.quiet_hours };
             let fields =
                 [("Mode", mode), ("Eagerness", settings.eagerness.to_string()), ("Quiet hours", quiet_hours)];
             out.bytes(describe::fields(&fields).as_bytes())?;
         }
-        ReportFormat::Json => {
-            out.json(&json!({ "mode": mode, "eagerness": settings.eagerness, "quietHours": quiet_hours }))?
-        }
+        ReportFormat::Json => out.json(&Json::of(&settings))?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -4,15 +4,16 @@ mod create;
 mod file;
 
 use super::delete::{self, DeleteOptions};
-use super::{dry_suffix, get, request_id, style};
-use crate::client::Client;
+use super::{dry_suffix, get, style};
 use crate::cmd::describe;
 use crate::object::{Object, ObjectKind, ObjectSelection, bare_name, bare_names};
 use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, wait_until_restored, with_timeout};
 use clap::Subcommand;
+use dray_api::Object as _;
+use dray_client::{Client, request_id};
 use dray_proto::v1::RestoreCheckpointRequest;
-use dray_proto::v1::checkpoints_client::CheckpointsClient;
+use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -185,9 +186,11 @@ async fn restore(
         as_workload: bare_name(ObjectKind::Workload, as_workload)?,
         request_id: request_id(),
         validate_only,
+        ..Default::default()
     };
-    let call = async |channel| CheckpointsClient::new(channel).restore(request.clone()).await;
-    let task = client.call(call).await?.id;
+    let call =
+        async |channel| CheckpointServiceClient::new(channel).restore_checkpoint(request.clone()).await;
+    let task = client.call(call).await?.name().to_owned();
     let dry = dry_suffix(validate_only);
     let how = if as_workload.is_empty() { "restoring from" } else { "starting from" };
     out.line(format_args!("task/{task} {how} checkpoint/{}{dry}", request.name))?;

@@ -3,16 +3,15 @@
 mod certificate;
 
 use super::style;
-use crate::client::Client;
 use crate::connection::Connection;
-use crate::error::CallError;
 use crate::object::{self, ObjectKind};
 use crate::output::{Format, Printer};
 use crate::render;
 use crate::render::status::{has_leader, has_quorum};
 use clap::Subcommand;
-use dray_proto::v1::cluster_client::ClusterClient;
-use dray_proto::v1::{BootstrapRequest, ResumeRequest, StatusRequest, StatusResponse};
+use dray_client::{CallError, Client};
+use dray_proto::v1::cluster_service_client::ClusterServiceClient;
+use dray_proto::v1::{BootstrapClusterRequest, Cluster, GetClusterRequest, ResumeClusterRequest};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -83,23 +82,30 @@ enum Command {
 /// Runs a `clusterctl cluster` subcommand.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
-        Command::Status { output } => show(*output, &Client::new(connection)?, out).await,
+        Command::Status { output } => show(*output, &connection.client()?, out).await,
         Command::Bootstrap { force } => {
-            bootstrap(BootstrapRequest { force: *force }, &Client::new(connection)?, out).await
+            bootstrap(
+                BootstrapClusterRequest { force: *force, validate_only: false },
+                &connection.client()?,
+                out,
+            )
+            .await
         }
-        Command::Resume { force: false } => explain_resume(&Client::new(connection)?).await,
-        Command::Resume { force: true } => resume(&Client::new(connection)?, out).await,
+        Command::Resume { force: false } => explain_resume(&connection.client()?).await,
+        Command::Resume { force: true } => resume(&connection.client()?, out).await,
         Command::Init(args) => certificate::init(args, out),
         Command::Certificate(args) => certificate::issue(args, out),
     }
 }
 
 async fn bootstrap(
-    request: BootstrapRequest,
+    request: BootstrapClusterRequest,
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let done = client.call(async |channel| ClusterClient::new(channel).bootstrap(request).await).await?;
+    let done = client
+        .call(async |channel| ClusterServiceClient::new(channel).bootstrap_cluster(request).await)
+        .await?;
     out.line(format!(
         "cluster {} {}",
         done.cluster_id,
@@ -121,15 +127,19 @@ async fn explain_resume(client: &Client) -> anyhow::Result<ExitCode> {
 }
 
 async fn resume(client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let request = ResumeRequest { request_id: super::request_id() };
-    let done = client.call(async |channel| ClusterClient::new(channel).resume(request.clone()).await).await?;
+    let request = ResumeClusterRequest { request_id: super::request_id(), validate_only: false };
+    let done = client
+        .call(async |channel| ClusterServiceClient::new(channel).resume_cluster(request.clone()).await)
+        .await?;
     out.line(format!("cluster resumed as generation {}", done.generation))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Queries one scheduler for the status of all schedulers. Works without a leader.
-pub(super) async fn status(client: &Client) -> Result<StatusResponse, CallError> {
-    client.call(async |channel| ClusterClient::new(channel).status(StatusRequest {}).await).await
+pub(super) async fn status(client: &Client) -> Result<Cluster, CallError> {
+    client
+        .call(async |channel| ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await)
+        .await
 }
 
 /// Returns a client for the most up-to-date scheduler if the cluster has no quorum, and `None` otherwise.
@@ -139,8 +149,8 @@ pub(super) async fn client_without_quorum(client: &Client) -> Option<Client> {
 
 /// Queries every scheduler for the cluster status, since some may be partitioned. Picks the best response:
 /// one that knows a leader, else one that sees a quorum, with ties broken by the highest Raft log index.
-async fn most_up_to_date(client: &Client) -> Option<(Client, StatusResponse)> {
-    let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
+async fn most_up_to_date(client: &Client) -> Option<(Client, Cluster)> {
+    let ask = async |channel| ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await;
     let responses = client.call_each(STATUS_TIMEOUT, ask).await;
     responses.into_iter().max_by_key(|(_, status)| (has_leader(status), has_quorum(status), status.index))
 }

@@ -1,13 +1,12 @@
 //! `clusterctl commit`: creates a container image from a container's filesystem changes.
 
 use super::{EXIT_INTERRUPTED, image, pause};
-use crate::client::{Client, RetryPolicy};
-use crate::object;
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
-use crate::stream::container::{ContainerArgs, containers};
+use crate::stream::container::{ContainerArgs, ContainerRef, containers};
 use crate::wait::unless_interrupted;
 use anyhow::Context;
+use dray_client::{Client, RetryPolicy};
 use dray_proto::v1::{CommitRequest, Image, Task, TaskPhase};
 use std::process::ExitCode;
 
@@ -45,7 +44,7 @@ pub(crate) struct Args {
 /// Runs `clusterctl commit`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let task = args.container.reference()?.task;
-    let found: Task = object::get_as(client, &task).await?;
+    let found: Task = client.get(&task).await?;
     let pauses = found.phase() == TaskPhase::Running && !found.pause_requested && !args.no_pause;
     let made = unless_interrupted(async {
         if pauses {
@@ -67,11 +66,12 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 }
 
 async fn commit(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<Image> {
-    let container = args.container.reference()?;
+    let ContainerRef { task, container } = args.container.reference()?;
     let mut waiting = Spinner::new(out);
-    waiting.set_message(out, format!("task/{}: archiving changed files", container.task));
+    waiting.set_message(out, format!("task/{task}: archiving changed files"));
     let message = args.message.clone().unwrap_or_default();
-    let request = CommitRequest { container: Some(container), reference: args.name.clone(), message };
+    let request =
+        CommitRequest { task, container, reference: args.name.clone(), message, validate_only: false };
     let call = async |channel| containers(channel).commit(request.clone()).await;
     Ok(client.call_with(RetryPolicy::FailFast, None, call).await?)
 }

@@ -1,12 +1,11 @@
 //! `cordon` and `uncordon`: mark nodes as unschedulable or schedulable.
 
-use super::{dry_suffix, request_id};
-use crate::client::Client;
-use crate::error::UsageError;
+use super::dry_suffix;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
-use dray_proto::v1::NodeRequest;
-use dray_proto::v1::nodes_client::NodesClient;
+use dray_client::{Client, request_id};
+use dray_proto::v1::node_service_client::NodeServiceClient;
+use dray_proto::v1::{CordonNodeRequest, UncordonNodeRequest};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -45,17 +44,19 @@ pub(crate) struct UncordonArgs {
     dry_run: bool,
 }
 
-/// Builds a cordon, uncordon or drain request for one node.
-pub(super) fn node_request(node: &str, validate_only: bool) -> Result<NodeRequest, UsageError> {
-    Ok(NodeRequest { name: bare_name(ObjectKind::Node, node)?, request_id: request_id(), validate_only })
-}
-
 /// Runs `clusterctl cordon`.
 pub(crate) async fn cordon(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     for node in &args.nodes {
-        let request = node_request(node, args.dry_run)?;
-        client.call(async |channel| NodesClient::new(channel).cordon(request.clone()).await).await?;
-        print_result(out, &request, "cordoned")?;
+        let request = CordonNodeRequest {
+            name: bare_name(ObjectKind::Node, node)?,
+            request_id: request_id(),
+            validate_only: args.dry_run,
+            ..Default::default()
+        };
+        client
+            .call(async |channel| NodeServiceClient::new(channel).cordon_node(request.clone()).await)
+            .await?;
+        out.line(format_args!("node/{} cordoned{}", request.name, dry_suffix(args.dry_run)))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -67,14 +68,16 @@ pub(crate) async fn uncordon(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     for node in &args.nodes {
-        let request = node_request(node, args.dry_run)?;
-        client.call(async |channel| NodesClient::new(channel).uncordon(request.clone()).await).await?;
-        print_result(out, &request, "uncordoned")?;
+        let request = UncordonNodeRequest {
+            name: bare_name(ObjectKind::Node, node)?,
+            request_id: request_id(),
+            validate_only: args.dry_run,
+            ..Default::default()
+        };
+        client
+            .call(async |channel| NodeServiceClient::new(channel).uncordon_node(request.clone()).await)
+            .await?;
+        out.line(format_args!("node/{} uncordoned{}", request.name, dry_suffix(args.dry_run)))?;
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn print_result(out: &mut Printer, request: &NodeRequest, what: &str) -> std::io::Result<()> {
-    let dry = dry_suffix(request.validate_only);
-    out.line(format_args!("node/{} {what}{dry}", request.name))
 }

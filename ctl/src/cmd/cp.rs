@@ -2,19 +2,19 @@
 //! `container_archive` unpacks them only at the destination that the user specified.
 
 use super::EXIT_INTERRUPTED;
-use crate::client::Client;
 use crate::error::{UsageError, bail_usage};
 use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::output::progress::TransferProgress;
-use crate::stream::container::{containers, next, open_streams, reference};
+use crate::stream::container::{ContainerRef, containers, next, reference};
 use crate::wait::unless_interrupted;
 use anyhow::Context;
 use bytes::Bytes;
 use container_archive::{Destination, pack, top_name, unpack};
+use dray_client::{CallError, Client, Kind};
 use dray_proto::v1::copy_in_request::Message;
-use dray_proto::v1::copy_response::Message as ResponseMessage;
-use dray_proto::v1::{ContainerRef, CopyInRequest, CopyInStart, CopyOutRequest, CopyResponse};
+use dray_proto::v1::copy_out_response::Message as ResponseMessage;
+use dray_proto::v1::{CopyInRequest, CopyInStart, CopyOutRequest, CopyOutResponse, Task};
 use std::io::{self, BufWriter, IsTerminal, Read, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -24,9 +24,12 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::Streaming;
+use tonic::transport::Channel;
 
 /// Maximum number of archive bytes per gRPC message.
 const CHUNK_BYTES: usize = 256 << 10;
+/// Number of chunks that may wait between the network and the thread that packs or unpacks them.
+const QUEUED_CHUNKS: usize = 8;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -122,17 +125,17 @@ impl Args {
 /// Copies files out of a container. Returns warnings, or `None` after Ctrl-C.
 async fn download(
     args: Args,
-    (container, path): ContainerPath,
+    (ContainerRef { task, container }, path): ContainerPath,
     client: &Client,
     out: &Printer,
 ) -> anyhow::Result<Option<Vec<String>>> {
     if args.destination == "-" && io::stdout().is_terminal() {
         bail_usage!("refusing to write a tar archive to a terminal; redirect the output or specify a path");
     }
-    let request = CopyOutRequest { container: Some(container), path, follow_link: args.follow_link };
+    let request = CopyOutRequest { task, container, path, follow_link: args.follow_link };
     let mut responses =
         client.call(async |channel| containers(channel).copy_out(request.clone()).await).await?;
-    let (chunks, queue) = mpsc::channel::<Bytes>(8);
+    let (chunks, queue) = mpsc::channel::<Bytes>(QUEUED_CHUNKS);
     let archive = SyncIoBridge::new(StreamReader::new(ReceiverStream::new(queue).map(io::Result::Ok)));
     let storing = spawn_blocking(move || args.store(archive, top_name(&request.path)));
     let received = unless_interrupted(receive(&mut responses, chunks, TransferProgress::new(out))).await;
@@ -148,12 +151,13 @@ async fn download(
 /// Forwards the chunks of a tar archive from the node to the thread that unpacks it, until the archive is
 /// complete or unpacking fails. Returns the node's warnings.
 async fn receive(
-    responses: &mut Streaming<CopyResponse>,
+    responses: &mut Streaming<CopyOutResponse>,
     chunks: mpsc::Sender<Bytes>,
     mut progress: TransferProgress,
 ) -> anyhow::Result<Vec<String>> {
     loop {
-        let chunk = match next_response(responses).await? {
+        let message = next(responses).await?.and_then(|response| response.message);
+        let chunk = match message.context("connection lost; retry the copy")? {
             ResponseMessage::Chunk(chunk) => chunk,
             ResponseMessage::Done(done) => return Ok(done.warnings),
         };
@@ -167,15 +171,17 @@ async fn receive(
 /// Copies local files into a container. Returns the warnings from the container's node.
 async fn upload(
     args: Args,
-    (container, path): ContainerPath,
+    (ContainerRef { task, container }, path): ContainerPath,
     client: &Client,
     out: &Printer,
 ) -> anyhow::Result<Vec<String>> {
     let name = if args.source == "-" { "" } else { top_name(&args.source) };
-    let start = CopyInStart { container: Some(container), path, name: name.to_owned(), owners: args.archive };
-    let call = async |channel, requests| containers(channel).copy_in(requests).await;
-    let (requests, mut responses) =
-        open_streams(client, CopyInRequest { message: Some(Message::Start(start)) }, call).await?;
+    // The archive can't be sent twice, so find a scheduler that responds before reading it.
+    let probe = async |channel: Channel| Ok(Task::get(channel.clone(), task.clone()).await?.map(|_| channel));
+    let mut service = containers(client.call(probe).await?);
+    let start = CopyInStart { task, container, path, name: name.to_owned(), owners: args.archive };
+    let (requests, queue) = mpsc::channel(QUEUED_CHUNKS);
+    requests.send(CopyInRequest { message: Some(Message::Start(start)) }).await?;
     let chunks = ChunkWriter { requests: requests.clone(), progress: TransferProgress::new(out) };
     let sending = async {
         match spawn_blocking(move || args.load(BufWriter::with_capacity(CHUNK_BYTES, chunks))).await? {
@@ -187,14 +193,9 @@ async fn upload(
             }
         }
     };
-    match tokio::try_join!(sending, next_response(&mut responses))? {
-        ((), ResponseMessage::Done(done)) => Ok(done.warnings),
-        ((), ResponseMessage::Chunk(_)) => anyhow::bail!("unexpected archive data in the node's response"),
-    }
-}
-
-async fn next_response(responses: &mut Streaming<CopyResponse>) -> anyhow::Result<ResponseMessage> {
-    next(responses).await?.and_then(|response| response.message).context("connection lost; retry the copy")
+    let unpacking = async { Ok(service.copy_in(ReceiverStream::new(queue)).await.map_err(CallError::from)?) };
+    let ((), response) = tokio::try_join!(sending, unpacking)?;
+    Ok(response.into_inner().warnings)
 }
 
 /// A [`Write`] adapter that uploads its input to the container in chunks.

@@ -1,15 +1,16 @@
 //! `delete`: deletes workloads and other user-deletable objects.
 
 use super::apply::project;
-use super::{dry_suffix, request_id};
-use crate::client::Client;
+use super::dry_suffix;
 use crate::connection::Connection;
-use crate::error::{CallError, bail_usage};
+use crate::error::bail_usage;
 use crate::manifest::{self, ComposeArgs, Manifests};
 use crate::object::{self, Deletion, Object, ObjectKind, ObjectSelection};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::wait::{WaitFlags, with_timeout};
+use dray_api::Object as _;
+use dray_client::{CallError, Client, request_id};
 use dray_model::secret::SecretId;
 use dray_proto::v1::{Task, TaskPhase};
 use std::process::ExitCode;
@@ -83,7 +84,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     let manifests =
         (!args.files.is_empty()).then(|| manifest::load(&args.files, &args.compose)).transpose()?;
     let (target, secrets) = targets(args, manifests.as_ref())?;
-    let client = Client::new(connection)?;
+    let client = connection.client()?;
     check_unambiguous(&client, &args.target).await?;
     if let Some(manifests) = &manifests {
         project::check_owner(&client, manifests, out).await?;
@@ -217,11 +218,9 @@ pub(super) async fn delete_quietly(
 /// Returns what `clusterctl delete` must delete, in order: first the workloads or other named objects, then
 /// the manifests' secrets and configs.
 fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(ObjectSelection, Vec<SecretId>)> {
-    if let Some(documents) = manifests {
-        let names =
-            documents.workloads.iter().map(|document| document.manifest.metadata.name.clone()).collect();
-        let secrets = documents.secrets.iter().map(|secret| secret.id.clone()).collect();
-        return Ok((ObjectSelection { kind: ObjectKind::Workload, names }, secrets));
+    if let Some(manifests) = manifests {
+        let names = manifests.workloads().map(|workload| workload.name().to_owned()).collect();
+        return Ok((ObjectSelection { kind: ObjectKind::Workload, names }, manifests.secrets().collect()));
     }
     if args.compose != ComposeArgs::default() {
         bail_usage!("--project-name, --profile and --env-file require -f");
@@ -243,7 +242,8 @@ async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::
     }
     let tasks = object::tasks_of(client, name).await?;
     let lost = tasks.into_iter().find(|task| task.phase() == TaskPhase::Unknown);
-    let why = |Task { id, node, .. }| {
+    let why = |task: Task| {
+        let (id, node) = (task.name(), &task.node);
         format!(
             "; {id} is on lost node {node}. If the machine is permanently down, run `clusterctl delete node {node} --force`"
         )
@@ -260,7 +260,7 @@ pub(super) async fn wait_until_deleted(
     for name in &target.names {
         loop {
             match object::get(client, target.kind, name).await {
-                Ok(Object::Workload(new)) if !new.deleting => break,
+                Ok(Object::Workload(new)) if !object::workload_status(&new).deleting => break,
                 Ok(Object::Node(node)) if !node.deleting => {
                     anyhow::bail!("node/{name} has rejoined the cluster")
                 }

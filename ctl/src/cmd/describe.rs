@@ -1,10 +1,10 @@
 //! `describe`: shows the details of an object and its related objects.
 
 use super::top::usage::{fetch_task_usage, task_table};
-use crate::client::Client;
 use crate::object::{self, Object, ObjectKind, ObjectSelection};
 use crate::output::{Printer, describe};
 use crate::{connections, render};
+use dray_client::Client;
 use dray_linux::clock::unix_ms;
 use std::process::ExitCode;
 

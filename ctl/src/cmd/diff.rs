@@ -1,13 +1,12 @@
 //! `diff`: lists the changes to a task's filesystem. `diff -f` is delegated to the `apply` module.
 
 use super::apply;
-use crate::client::{Client, RetryPolicy};
 use crate::connection::Connection;
 use crate::output::Printer;
 use crate::output::escape::printable;
-use crate::stream::container::{ReportFormat, containers, next, reference};
-use dray_proto::v1::ContainerRef;
-use dray_proto::v1::file_change::Kind;
+use crate::stream::container::{ContainerRef, ReportFormat, containers, next, reference};
+use dray_client::{Client, RetryPolicy};
+use dray_proto::v1::{DiffRequest, FileChange};
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -43,7 +42,7 @@ pub(crate) struct Args {
 /// Runs `clusterctl diff`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let Some(task) = &args.task else { return apply::diff(&args.manifests, connection, out).await };
-    list(&reference(task, args.container.as_deref())?, args.output, &Client::new(connection)?, out).await
+    list(&reference(task, args.container.as_deref())?, args.output, &connection.client()?, out).await
 }
 
 async fn list(
@@ -52,14 +51,15 @@ async fn list(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let call = async |channel| containers(channel).diff(wanted.clone()).await;
+    let request = DiffRequest { task: wanted.task.clone(), container: wanted.container.clone() };
+    let call = async |channel| containers(channel).diff(request.clone()).await;
     let mut changes = client.call_with(RetryPolicy::FailFast, None, call).await?;
     let mut items = Vec::new();
     while let Some(change) = next(&mut changes).await? {
-        let (letter, word) = match change.kind() {
-            Kind::Added => ('A', "added"),
-            Kind::Changed | Kind::Unspecified => ('C', "changed"),
-            Kind::Deleted => ('D', "deleted"),
+        let (letter, word) = match change.change() {
+            FileChange::Added => ('A', "added"),
+            FileChange::Changed | FileChange::Unspecified => ('C', "changed"),
+            FileChange::Deleted => ('D', "deleted"),
         };
         match format {
             ReportFormat::Table => out.line(format_args!("{letter} {}", printable(&change.path, "")))?,

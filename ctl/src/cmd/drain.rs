@@ -1,18 +1,18 @@
 //! `drain`: migrates all tasks off a node, after printing which tasks can migrate and what blocks the others.
 
-use super::cordon::node_request;
 use super::{EXIT_INTERRUPTED, dry_suffix};
-use crate::client::Client;
 use crate::connections;
-use crate::object::{self, ApiObject, Object, ObjectKind};
+use crate::object::{ObjectKind, bare_name};
 use crate::output::migration::{is_finished, migration_stats, reason};
 use crate::output::progress::{Spinner, current_activity};
 use crate::output::{Printer, table};
 use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
-use crate::watch::{Watch, WatchEvent};
-use dray_proto::v1::nodes_client::NodesClient;
+use dray_api::Object as _;
+use dray_client::{Client, Selection, WatchEvent, request_id};
+use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::{
-    BlockedTask, DrainResponse, Event, Liveness, Migration, MigrationPhase, Node, NodeRequest, TaskPhase,
+    BlockedTask, DrainNodeRequest, DrainNodeResponse, Event, Liveness, Migration, MigrationPhase, Node, Task,
+    TaskPhase,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -72,9 +72,8 @@ pub(crate) struct Args {
 
 /// Runs `clusterctl drain`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let request = node_request(&args.node, args.dry_run)?;
-    let plan = drain(client, &request).await?;
-    let node = &request.name;
+    let node = &bare_name(ObjectKind::Node, &args.node)?;
+    let plan = drain(client, node, args.dry_run).await?;
     show(out, node, &plan, args.dry_run)?;
     if args.dry_run {
         out.note(DRY_RUN_NOTE);
@@ -139,11 +138,13 @@ fn still_draining_note(node: &str) -> String {
     format!("node/{node} is still draining; to cancel, run `clusterctl uncordon {node}`")
 }
 
-async fn drain(client: &Client, request: &NodeRequest) -> anyhow::Result<DrainResponse> {
-    Ok(client.call(async |channel| NodesClient::new(channel).drain(request.clone()).await).await?)
+async fn drain(client: &Client, node: &str, validate_only: bool) -> anyhow::Result<DrainNodeResponse> {
+    let request =
+        DrainNodeRequest { name: node.into(), request_id: request_id(), validate_only, ..Default::default() };
+    Ok(client.call(async |channel| NodeServiceClient::new(channel).drain_node(request.clone()).await).await?)
 }
 
-fn show(out: &mut Printer, node: &str, plan: &DrainResponse, dry_run: bool) -> anyhow::Result<()> {
+fn show(out: &mut Printer, node: &str, plan: &DrainNodeResponse, dry_run: bool) -> anyhow::Result<()> {
     let dry = dry_suffix(dry_run);
     out.line(format_args!("node/{node} draining{dry}"))?;
     let moving = plan.migrating.iter().map(|task| [task.clone(), "migrate".into(), String::new()]);
@@ -166,11 +167,11 @@ struct DrainOutcome {
 async fn until_empty(
     client: &Client,
     node: &str,
-    plan: &DrainResponse,
+    plan: &DrainNodeResponse,
     out: &mut Printer,
 ) -> anyhow::Result<DrainOutcome> {
-    let mut tasks = Watch::open(client, ObjectKind::Task, "").await?;
-    let mut migrations = Watch::open(client, ObjectKind::Migration, "").await?;
+    let mut tasks = client.watch(Selection::default()).await?;
+    let mut migrations = client.watch(Selection::default()).await?;
     let mut polls = tokio::time::interval(PLAN_POLL_INTERVAL);
     polls.reset();
     let mut drain = DrainTracker::new(node, &plan.blocked);
@@ -191,7 +192,7 @@ async fn until_empty(
             let plan = refresh_plan(client, node).await?;
             drain.blocked = names(&plan.blocked);
             if plan.migrating.is_empty() {
-                let is_lost = object::get_as::<Node>(client, node).await?.liveness() == Liveness::Lost;
+                let is_lost = client.get::<Node>(node).await?.liveness() == Liveness::Lost;
                 let lost = if is_lost { drain.unmigrated() } else { Vec::new() };
                 return Ok(DrainOutcome { remaining: plan.blocked, lost });
             }
@@ -204,15 +205,15 @@ async fn until_empty(
 
 /// Fetches which tasks a drain would still migrate and which are blocked, with a dry-run drain request. Fails
 /// if the node has been uncordoned.
-async fn refresh_plan(client: &Client, node: &str) -> anyhow::Result<DrainResponse> {
-    if !object::get_as::<Node>(client, node).await?.draining {
-        let events = object::list_as::<Event>(client, "").await?;
-        let uncordon =
-            events.iter().rfind(|e| e.is_part_of(ObjectKind::Node, node) && e.reason == "Uncordoned");
+async fn refresh_plan(client: &Client, node: &str) -> anyhow::Result<DrainNodeResponse> {
+    if !client.get::<Node>(node).await?.draining {
+        let uncordons = Selection::filter(format!("object=node/{node},reason=Uncordoned"));
+        let events = client.list::<Event>(&uncordons).await?;
+        let uncordon = events.iter().max_by_key(|event| event.index);
         let user = uncordon.filter(|event| !event.by.is_empty()).map_or("an unknown user", |event| &event.by);
         anyhow::bail!("drain of node/{node} was canceled: the node was uncordoned by {user}");
     }
-    drain(client, &node_request(node, true)?).await
+    drain(client, node, true).await
 }
 
 fn names(blocked: &[BlockedTask]) -> BTreeSet<String> {
@@ -243,18 +244,18 @@ impl DrainTracker<'_> {
         DrainTracker { node, blocked: names(blocked), ..Default::default() }
     }
 
-    fn task(&mut self, change: WatchEvent) {
+    fn task(&mut self, change: WatchEvent<Task>) {
         match change {
-            WatchEvent::Updated(Object::Task(task))
+            WatchEvent::Updated(task)
                 if task.node == self.node && !task.pinned && !is_terminated(task.phase()) =>
             {
-                self.on_node.insert(task.id);
+                self.on_node.insert(task.name().into());
             }
-            WatchEvent::Updated(Object::Task(task)) if task.node != self.node => {
-                self.reassigned.extend(self.on_node.take(&task.id))
+            WatchEvent::Updated(task) if task.node != self.node => {
+                self.reassigned.extend(self.on_node.take(task.name()))
             }
-            WatchEvent::Updated(object) | WatchEvent::Removed(object) => {
-                self.on_node.remove(&object.name());
+            WatchEvent::Updated(task) | WatchEvent::Removed(task) => {
+                self.on_node.remove(task.name());
             }
             WatchEvent::Synced => self.tasks_synced = true,
             WatchEvent::Restarted => (self.on_node, self.tasks_synced) = (BTreeSet::new(), false),
@@ -262,9 +263,9 @@ impl DrainTracker<'_> {
     }
 
     /// Records a migration watch event. Returns a message if a migration off the node has just finished.
-    fn migration(&mut self, change: WatchEvent) -> Option<String> {
+    fn migration(&mut self, change: WatchEvent<Migration>) -> Option<String> {
         let migration = match change {
-            WatchEvent::Updated(Object::Migration(migration)) => migration,
+            WatchEvent::Updated(migration) => migration,
             WatchEvent::Synced => {
                 self.migrations_synced = true;
                 return None;
@@ -273,18 +274,19 @@ impl DrainTracker<'_> {
                 (self.migrations, self.migrations_synced) = (BTreeMap::new(), false);
                 return None;
             }
-            WatchEvent::Updated(_) | WatchEvent::Removed(_) => return None,
+            WatchEvent::Removed(_) => return None,
         };
         if migration.source != self.node && migration.target != self.node {
             return None;
         }
         let over = is_finished(&migration);
-        let known = self.migrations.insert(migration.name.clone(), migration.clone());
+        let known = self.migrations.insert(migration.name().into(), migration.clone());
         let was_going = known.is_some_and(|before| !is_finished(&before));
         if !(over && was_going && migration.source == self.node) {
             return None;
         }
-        let Migration { name, task, target, failure, .. } = &migration;
+        let Migration { task, target, failure, .. } = &migration;
+        let name = migration.name();
         Some(if migration.phase() == MigrationPhase::Aborted {
             format!("{task} failed to migrate ({name} aborted: {})", reason(failure))
         } else {
@@ -324,7 +326,8 @@ impl DrainTracker<'_> {
         let left = format!("{} left to migrate from {}", self.pending_count(), self.node);
         let leaving = self.migrations.values().find(|one| one.source == self.node && !is_finished(one));
         let Some(migration) = leaving else { return left };
-        let Migration { name, task, target, .. } = migration;
+        let Migration { task, target, .. } = migration;
+        let name = migration.name();
         format!(
             "{left}; migrating {task} to {target} ({name}: {})",
             current_activity(migration).unwrap_or_default()
@@ -340,18 +343,17 @@ fn is_terminated(phase: TaskPhase) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_proto::v1::Task;
 
     #[test]
     fn detects_task_reassigned_without_migration() {
         let mut drain = DrainTracker::new("a", &[]);
         for (id, end) in [("web-0", MigrationPhase::Cleaned), ("web-1", MigrationPhase::Aborted)] {
             for (node, phase) in [("a", MigrationPhase::Prepared), ("b", end)] {
-                let task = Task { id: id.into(), node: node.into(), ..Default::default() };
-                let (name, source, phase) = (id.into(), "a".into(), phase.into());
-                let migration = Migration { name, task: id.into(), source, phase, ..Default::default() };
-                drain.task(WatchEvent::Updated(Object::Task(task)));
-                drain.migration(WatchEvent::Updated(Object::Migration(migration)));
+                let task = Task { node: node.into(), ..Task::named(id) };
+                let (source, phase) = ("a".into(), phase.into());
+                let migration = Migration { task: id.into(), source, phase, ..Migration::named(id) };
+                drain.task(WatchEvent::Updated(task));
+                drain.migration(WatchEvent::Updated(migration));
             }
         }
         assert_eq!(drain.unmigrated(), ["web-1"]);

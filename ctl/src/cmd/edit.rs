@@ -1,14 +1,13 @@
 //! `edit`: opens a workload's manifest in an editor and applies the saved result.
 
 use super::{EXIT_INTERRUPTED, apply, workloads};
-use crate::client::Client;
 use crate::connection::{Connection, variable};
 use crate::error::bail_usage;
-use crate::object::{self, ObjectKind};
 use crate::output::{Printer, yaml};
-use crate::wait::unless_interrupted;
-use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
+use crate::wait::{WaitFlags, WaitGoal, unless_interrupted, wait_until_ready};
 use anyhow::{Context, ensure};
+use dray_api::json::Json;
+use dray_proto::v1::Workload;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -41,7 +40,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         bail_usage!("only one workload can be edited at a time");
     };
     // The manifest includes the workload's etag, which lets `apply` detect concurrent changes.
-    let before = yaml(&object::get(&Client::new(connection)?, ObjectKind::Workload, name).await?)?;
+    let before = yaml(&Json::of(&connection.client()?.get::<Workload>(name).await?).for_people())?;
     let path = write_temp_manifest(name, &before)?;
     let edited = open_editor(&path).await;
     let after =
@@ -68,8 +67,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     if !args.wait.is_enabled() {
         return Ok(code);
     }
-    let client = Client::new(connection)?;
-    let goal = WaitGoal::after_apply(&object::get_as(&client, name).await?);
+    let client = connection.client()?;
+    let goal = WaitGoal::after_apply(&client.get(name).await?);
     // The editor's Ctrl-C handler is still installed.
     let ready = unless_interrupted(wait_until_ready(&client, vec![goal], out)).await?;
     Ok(ready.map_or(ExitCode::from(EXIT_INTERRUPTED), |()| code))

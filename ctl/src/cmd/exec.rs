@@ -1,15 +1,14 @@
 //! `exec`: runs a command in a task's container, optionally with a TTY.
 
-use crate::client::Client;
-use crate::error::{CallError, bail_usage};
+use crate::error::bail_usage;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
-use crate::stream::container::open_streams;
+use crate::stream::container::{containers, open_streams};
 use crate::terminal::{self, RawMode};
 use anyhow::Context;
+use dray_client::{CallError, Client};
 use dray_proto::v1::exec_request::Message as Input;
 use dray_proto::v1::exec_response::Message as Output;
-use dray_proto::v1::tasks_client::TasksClient;
 use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart, TerminalSize};
 use std::io::{IsTerminal, Read};
 use std::process::ExitCode;
@@ -100,7 +99,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     if start.command.first().is_none_or(String::is_empty) {
         bail_usage!("a command is required: `clusterctl exec TASK COMMAND`");
     }
-    let call = async |channel, requests| TasksClient::new(channel).exec(requests).await;
+    let call = async |channel, requests| containers(channel).exec(requests).await;
     let (requests, output) =
         open_streams(client, ExecRequest { message: Some(Input::Start(start)) }, call).await?;
     // Every exit path from here drops `raw`, which restores the terminal.

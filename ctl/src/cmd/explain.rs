@@ -18,7 +18,7 @@ Examples:
 pub(crate) struct Args {}
 
 /// Returns the reference manifest: the first YAML block of `docs/manifest.md`.
-pub(crate) fn manifest() -> &'static str {
+fn manifest() -> &'static str {
     let (_, after) = MANIFEST_DOC.split_once("```yaml\n").unwrap_or_default();
     after.split_once("```").unwrap_or_default().0
 }

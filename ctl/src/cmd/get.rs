@@ -4,15 +4,15 @@ mod filter;
 
 use super::cluster::client_without_quorum;
 use super::style;
-use crate::client::Client;
-use crate::error::{CallError, bail_usage};
-use crate::object::{self, Object, ObjectKind, ObjectSelection, known_kinds};
+use crate::error::bail_usage;
+use crate::object::{self, Object, ObjectKind, ObjectSelection, ObjectWatch, known_kinds};
 use crate::output::{Encoding, Format, PrintOptions, Printer, table};
 use crate::render;
-use crate::watch::{Watch, WatchEvent};
+use crate::render::view::Change;
+use dray_client::{CallError, Client, Selection, WatchEvent};
 use dray_linux::clock::unix_ms;
 use filter::ObjectFilter;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ Examples:
   clusterctl get task/redis-0 -o json
 
   # Print the node of each task
-  clusterctl get tasks -o jsonpath='{range .items[*]}{.name} {.node}{\"\\n\"}{end}'
+  clusterctl get tasks -o jsonpath='{range .items[*]}{.metadata.name} {.node}{\"\\n\"}{end}'
 
   # Watch migrations
   clusterctl get migrations -w
@@ -149,8 +149,8 @@ async fn show(
     let style = PrintOptions { headers: !args.no_headers, ..style(args.output) };
     if args.watch {
         let shows = |object: &Object| is_named(&target, object) && filter.matches(object, style.now_ms);
-        let watch = Watch::open(client, target.kind, &args.selector).await?;
-        return follow(watch, shows, WatchTable::new(target.kind, style), out).await;
+        let watch = ObjectWatch::open(client, target.kind, Selection::labels(&args.selector)).await?;
+        return follow(client, watch, shows, WatchTable::new(target.kind, style), out).await;
     }
     let quorum_lost = async {
         tokio::time::sleep(QUORUM_CHECK_DELAY).await;
@@ -191,17 +191,22 @@ async fn fetch(client: &Client, target: &ObjectSelection, selector: &str) -> any
 
 /// Prints each object as it changes. Returns only on error, including when stdout is closed.
 async fn follow(
-    mut watch: Watch<'_>,
+    client: &Client,
+    mut watch: ObjectWatch<'_>,
     shows: impl Fn(&Object) -> bool,
     mut columns: WatchTable,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let style = columns.style;
-    let mut shown_tasks = BTreeSet::new();
+    // The last state of each object that was printed, because a removal reports only the name.
+    let mut shown = BTreeMap::new();
     loop {
-        let (object, removed) = match next(&mut watch, out).await? {
+        let (object, removed) = match next(client, &mut watch, out).await? {
             WatchEvent::Updated(object) => (object, false),
-            WatchEvent::Removed(object) => (object, true),
+            WatchEvent::Removed(object) => match shown.remove(&object.name()) {
+                Some(last) => (last, true),
+                None => continue,
+            },
             WatchEvent::Synced if style.format.is_human_readable() => {
                 columns.flush(out)?;
                 continue;
@@ -209,21 +214,24 @@ async fn follow(
             WatchEvent::Synced | WatchEvent::Restarted => continue,
         };
         // Print a task one last time when it leaves the selected node.
-        let was_shown = shown_tasks.remove(&object.name());
+        let was_shown = shown.remove(&object.name()).is_some();
         match shows(&object) {
-            true if object.kind() == ObjectKind::Task && !removed => drop(shown_tasks.insert(object.name())),
+            // The expiry of an event is not worth a row.
+            true if object.kind() != ObjectKind::Event && !removed => {
+                drop(shown.insert(object.name(), object.clone()))
+            }
             false if !was_shown => continue,
             true | false => {}
         }
-        let change = || object.document().omit_empty("removed", &removed);
+        let change = |encoding: Encoding| Change { object: encoding.adapt(object.json()), removed };
         match style.format {
             Format::Table | Format::Wide => columns.row(out, &object, removed)?,
-            Format::Data(Encoding::Json) => out.json_line(&change())?,
+            Format::Data(Encoding::Json) => out.json_line(&change(Encoding::Json))?,
             Format::Data(Encoding::Yaml) => {
                 out.line("---")?;
-                out.yaml(&change())?;
+                out.yaml(&change(Encoding::Yaml))?;
             }
-            Format::Data(jsonpath) => out.data(jsonpath, &change())?,
+            Format::Data(jsonpath) => out.data(jsonpath, &change(jsonpath))?,
             Format::Name => {
                 let gone = if removed { " removed" } else { "" };
                 out.line(format_args!("{}/{}{gone}", object.kind().singular(), object.name()))?;
@@ -233,10 +241,14 @@ async fn follow(
 }
 
 /// Returns the next watch event. Without `--timeout`, waits indefinitely for unreachable schedulers.
-async fn next(watch: &mut Watch<'_>, out: &mut Printer) -> Result<WatchEvent, CallError> {
+async fn next(
+    client: &Client,
+    watch: &mut ObjectWatch<'_>,
+    out: &mut Printer,
+) -> Result<WatchEvent<Object>, CallError> {
     loop {
         match watch.next().await {
-            Err(CallError::Unreachable { .. }) if watch.is_endless() => {
+            Err(CallError::Unreachable { .. }) if client.wait_limit().is_none() => {
                 out.warning("no scheduler is responding; the watch will resume once one is reachable");
                 watch.until_served().await;
                 out.note("reconnected to a scheduler");

@@ -5,22 +5,22 @@ pub(crate) mod build;
 mod export;
 mod inspect;
 mod names;
+pub(super) mod progress;
 mod prune;
 mod remote;
 
-pub(crate) use remote::ensure_image;
-
 use super::delete::{self, DeleteOptions};
 use super::{get, style};
-use crate::client::Client;
 use crate::object::{Object, ObjectKind, ObjectSelection};
 use crate::output::text::bytes;
 use crate::output::{Format, Printer};
 use crate::stream::upload;
 use clap::Subcommand;
-use dray_proto::v1::images_client::ImagesClient;
+use dray_api::Object as _;
+use dray_client::Client;
+use dray_proto::v1::image_service_client::ImageServiceClient;
 use dray_proto::v1::import_image_request::Message;
-use dray_proto::v1::{CopyImageRequest, Image, ImportImageRequest, ImportStart};
+use dray_proto::v1::{Image, ImportImageRequest, ImportImageStart, TagImageRequest};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::path::{Path, PathBuf};
@@ -152,9 +152,11 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         Command::Prune(args) => prune::run(args, client, out).await?,
         Command::Export(args) => return export::run(args, client, out).await,
         Command::Tag { source, target, output } => {
-            let request = CopyImageRequest { source: source.clone(), target: target.clone() };
-            let image =
-                client.call(async |channel| ImagesClient::new(channel).tag(request.clone()).await).await?;
+            let request =
+                TagImageRequest { name: source.clone(), target: target.clone(), validate_only: false };
+            let image = client
+                .call(async |channel| ImageServiceClient::new(channel).tag_image(request.clone()).await)
+                .await?;
             report(out, vec![image], "tagged", *output)?;
         }
         Command::Import { file, name, output } => {
@@ -178,13 +180,13 @@ async fn import(client: &Client, path: &Path, name: &str, out: &Printer) -> anyh
     let size_bytes = upload::checked_size(path)?;
     // Ignore parse errors: the node reports what is wrong with the archive.
     let names = if name.is_empty() { names::in_archive(path).unwrap_or_default() } else { Vec::new() };
-    let start = ImportStart { reference: name.to_owned(), size_bytes, names };
+    let start = ImportImageStart { name: name.to_owned(), names };
     let import = async |channel, chunks: BoxStream<'static, _>| {
         let messages = tokio_stream::once(Message::Start(start.clone())).chain(chunks.map(Message::Chunk));
         let requests = messages.map(|message| ImportImageRequest { message: Some(message) });
-        ImagesClient::new(channel).import(requests).await
+        ImageServiceClient::new(channel).import_image(requests).await
     };
-    Ok(upload::send(client, (path, size_bytes), import, out).await?.images)
+    Ok(upload::send(client, (path, size_bytes), import, out).await?.items)
 }
 
 /// Prints the container images that a command produced. Human-readable output includes the verb `done`, such
@@ -197,8 +199,9 @@ pub(super) fn report(
 ) -> anyhow::Result<()> {
     match format {
         Format::Table | Format::Wide => {
-            for Image { reference, digest, size_bytes, .. } in images {
-                out.line(format_args!("image/{reference} {done}: {digest}, {}", bytes(size_bytes)))?;
+            for image in images {
+                let (name, size) = (image.name(), bytes(image.size_bytes));
+                out.line(format_args!("image/{name} {done}: {}, {size}", image.digest))?;
             }
         }
         Format::Data(_) | Format::Name => {

@@ -1,12 +1,12 @@
 //! `label`: updates a node's labels without restarting its agent.
 
-use super::cordon::node_request;
 use super::dry_suffix;
-use crate::client::Client;
 use crate::error::bail_usage;
+use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
+use dray_client::{Client, request_id};
 use dray_proto::v1::LabelNodeRequest;
-use dray_proto::v1::nodes_client::NodesClient;
+use dray_proto::v1::node_service_client::NodeServiceClient;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -38,8 +38,12 @@ pub(crate) struct Args {
 
 /// Runs `clusterctl label`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let mut request =
-        LabelNodeRequest { node: Some(node_request(&args.node, args.dry_run)?), ..Default::default() };
+    let mut request = LabelNodeRequest {
+        name: bare_name(ObjectKind::Node, &args.node)?,
+        request_id: request_id(),
+        validate_only: args.dry_run,
+        ..Default::default()
+    };
     for label in &args.labels {
         match (label.split_once('='), label.strip_suffix('-')) {
             (Some((key, value)), _) => drop(request.set.insert(key.into(), value.into())),
@@ -49,7 +53,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             }
         }
     }
-    let node = client.call(async |channel| NodesClient::new(channel).label(request.clone()).await).await?;
-    out.line(format_args!("{}/{} labeled{}", args.kind, node.name, dry_suffix(args.dry_run)))?;
+    client.call(async |channel| NodeServiceClient::new(channel).label_node(request.clone()).await).await?;
+    out.line(format_args!("{}/{} labeled{}", args.kind, request.name, dry_suffix(args.dry_run)))?;
     Ok(ExitCode::SUCCESS)
 }

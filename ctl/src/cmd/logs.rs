@@ -1,24 +1,28 @@
-//! `logs`: prints container logs. `logs -f` continues across migrations and scheduler failures.
+//! `logs`: prints container logs. With `-f`, the scheduler follows a log across restarts and migrations;
+//! if the scheduler is lost, another one resumes at the last cursor.
 
 mod lines;
 
-use crate::client::{ATTEMPT_TIMEOUT, Client, RetryPolicy};
-use crate::error::{CallError, bail_usage};
-use crate::object::{self, ObjectKind, bare_name};
+use crate::error::bail_usage;
+use crate::object::{ObjectKind, bare_name, tasks_of};
 use crate::output::text::rfc3339;
 use crate::output::{Printer, is_terminal};
+use crate::stream::container::containers;
+use dray_api::Object as _;
+use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy, Selection};
 use dray_model::ids::TaskId;
-use dray_proto::v1::tasks_client::TasksClient;
-use dray_proto::v1::{LogLine, LogsRequest, LogsResponse, Stream, Task, TaskPhase};
+use dray_proto::time::{self, WireTime};
+use dray_proto::v1::{LogLine, LogsRequest, LogsResponse, Stream, Task, Workload};
 use futures::{StreamExt, TryStreamExt, stream};
 use lines::LineAssembler;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::Duration;
-use tonic::Streaming;
+use tonic::{Code, Streaming};
 
-/// Delay before reopening a log stream that has closed.
+/// Delay before reopening a log stream that has broken.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 
 const EXAMPLES: &str = "\
@@ -109,11 +113,11 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 }
 
 async fn tasks_by_selector(client: &Client, selector: &str) -> anyhow::Result<Vec<String>> {
-    let tasks = object::list(client, ObjectKind::Task, selector).await?;
+    let tasks = client.list::<Task>(&Selection::labels(selector)).await?;
     if tasks.is_empty() {
         bail_usage!("no tasks match the selector {selector}");
     }
-    Ok(tasks.iter().map(|task| task.name()).collect())
+    Ok(tasks.iter().map(|task| task.name().into()).collect())
 }
 
 /// Resolves a name to a single task, or to all tasks of a workload.
@@ -122,13 +126,13 @@ async fn tasks_named(client: &Client, name: &str) -> anyhow::Result<Vec<String>>
         return Ok(vec![name.to_owned()]);
     }
     // Fails with "not found" if the workload doesn't exist.
-    object::get(client, ObjectKind::Workload, name).await?;
-    let theirs: Vec<String> = object::tasks_of(client, name).await?.into_iter().map(|task| task.id).collect();
+    client.get::<Workload>(name).await?;
+    let theirs = tasks_of(client, name).await?;
     anyhow::ensure!(
         !theirs.is_empty(),
         "workload/{name} has no tasks; run `clusterctl rollout history {name}` to see why the last one failed"
     );
-    Ok(theirs)
+    Ok(theirs.iter().map(|task| task.name().into()).collect())
 }
 
 /// Streams the log of one task to the output.
@@ -161,7 +165,7 @@ impl<'a> LogPrinter<'a> {
             follow: args.follow,
             tail_lines: args.tail,
             previous: args.previous,
-            since_ms: args.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
+            since: args.since.and_then(time::duration),
             after: None,
         };
         LogPrinter {
@@ -201,14 +205,18 @@ impl<'a> LogPrinter<'a> {
         let mut last_notice = String::new();
         let mut retry = RetryPolicy::FailFast;
         loop {
-            let open = async |channel| TasksClient::new(channel).logs(self.request.clone()).await;
+            let open = async |channel| containers(channel).logs(self.request.clone()).await;
             match self.client.call_with(retry, Some(ATTEMPT_TIMEOUT), open).await {
-                Ok(stream) => self.copy(stream).await?,
-                // The task may be migrating between nodes.
-                Err(error @ CallError::Refused(_))
-                    if self.args.follow && retry == RetryPolicy::UntilTimeout =>
-                {
-                    let notice = format!("waiting: {error}");
+                Ok(stream) => {
+                    if self.copy(stream).await?.is_break() {
+                        return Ok(());
+                    }
+                }
+                Err(error) if retry == RetryPolicy::FailFast => return Err(error.into()),
+                // The task was deleted while the stream was broken, so its log has ended.
+                Err(error) if error.code() == Some(Code::NotFound) => return Ok(()),
+                Err(CallError::Refused(status)) if Client::is_retryable(&status) => {
+                    let notice = format!("waiting: {}", CallError::Refused(status));
                     if notice != last_notice {
                         self.out.borrow_mut().note(&notice);
                         last_notice = notice;
@@ -216,28 +224,27 @@ impl<'a> LogPrinter<'a> {
                 }
                 Err(error) => return Err(error.into()),
             }
-            if !self.args.follow || is_terminated(self.client, &self.request.task).await? {
-                return Ok(());
-            }
             retry = RetryPolicy::UntilTimeout;
             tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
-    /// Prints the log lines from a gRPC stream until it closes. With `--follow`, a retryable stream error
-    /// isn't a failure, because the caller reconnects.
-    async fn copy(&mut self, mut stream: Streaming<LogsResponse>) -> anyhow::Result<()> {
+    /// Prints the log lines from a gRPC stream until it closes. Returns `Continue` if a followed
+    /// stream broke and should be reopened.
+    async fn copy(&mut self, mut stream: Streaming<LogsResponse>) -> anyhow::Result<ControlFlow<()>> {
         loop {
             let response = match stream.message().await {
                 Ok(Some(response)) => response,
-                Ok(None) => return Ok(()),
-                Err(status) if self.args.follow && Client::is_retryable(&status) => return Ok(()),
+                Ok(None) => return Ok(ControlFlow::Break(())),
+                Err(status) if self.args.follow && Client::is_retryable(&status) => {
+                    return Ok(ControlFlow::Continue(()));
+                }
                 Err(status) => return Err(CallError::from(status).into()),
             };
             response.lines.iter().try_for_each(|line| self.print(line))?;
             // Resume the next stream where this one left off.
             let after = response.read.or(self.request.after);
-            self.request = LogsRequest { after, tail_lines: None, since_ms: None, ..self.request.clone() };
+            self.request = LogsRequest { after, tail_lines: None, since: None, ..self.request.clone() };
         }
     }
 
@@ -254,7 +261,7 @@ impl<'a> LogPrinter<'a> {
     }
 
     fn print_line(&self, line: &LogLine) -> std::io::Result<()> {
-        let time = if self.args.timestamps { format!("{} ", rfc3339(line.at_ms)) } else { String::new() };
+        let time = if self.args.timestamps { format!("{} ", rfc3339(line.at.ms())) } else { String::new() };
         self.out
             .borrow_mut()
             .log(line.stream(), &[self.prefix.as_bytes(), time.as_bytes(), &line.text].concat())
@@ -267,7 +274,7 @@ pub(super) async fn read(
     request: LogsRequest,
     each: &mut dyn FnMut(LogLine),
 ) -> Result<(), CallError> {
-    let open = async |channel| TasksClient::new(channel).logs(request.clone()).await;
+    let open = async |channel| containers(channel).logs(request.clone()).await;
     let mut stream = client.call(open).await?;
 
     let mut lines = LineAssembler::default();
@@ -276,10 +283,4 @@ pub(super) async fn read(
     }
     lines.finish().for_each(each);
     Ok(())
-}
-
-/// Whether a task has exited, stopped or been deleted, so that its log is complete.
-async fn is_terminated(client: &Client, task: &str) -> Result<bool, CallError> {
-    let task = object::find::<Task>(client, task).await?;
-    Ok(task.is_none_or(|task| matches!(task.phase(), TaskPhase::Exited | TaskPhase::Stopped)))
 }

@@ -5,18 +5,20 @@ mod dry_run;
 pub(super) mod follow;
 mod start;
 
-use super::{EXIT_INTERRUPTED, request_id, style};
-use crate::client::Client;
-use crate::error::{CallError, bail_usage};
-use crate::object::{self, Object, ObjectKind, bare_name, bare_names};
+use super::{EXIT_INTERRUPTED, style};
+use crate::error::bail_usage;
+use crate::object::{Object, ObjectKind, bare_name, bare_names};
 use crate::output::{Format, Printer};
 use crate::wait::WaitFlags;
 use clap::ValueEnum;
+use dray_api::Object as _;
+use dray_client::{CallError, Client, Selection, request_id};
 use dray_model::resources::{MemoryBytes, QuantityError};
 use dray_model::validate::{BANDWIDTH_MIN, Violation};
 use dray_proto::convert::ValidationError;
-use dray_proto::status::details;
-use dray_proto::v1::migrations_client::MigrationsClient;
+use dray_proto::status::violations;
+use dray_proto::time;
+use dray_proto::v1::migration_service_client::MigrationServiceClient;
 use dray_proto::v1::{self as wire, CancelMigrationRequest, Migration, MigrationPolicy};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -118,8 +120,7 @@ enum Verification {
     Contents = wire::Verification::Contents as isize,
 }
 
-/// Parses a duration of at least 1 ms. Zero is rejected because in a request it means "use the workload's
-/// setting".
+/// Parses a duration of at least 1 ms.
 fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if time.as_millis() == 0 { Err("must be at least 1ms".into()) } else { Ok(time) }
@@ -135,12 +136,12 @@ enum Mode {
     /// Use the best memory transfer mode that both the source and the target node support
     Auto = wire::MigrationMode::Auto as isize,
     /// Copy memory while the task runs, then freeze it to copy the remainder
-    Precopy = wire::MigrationMode::PreCopy as isize,
+    Precopy = wire::MigrationMode::Precopy as isize,
     /// Freeze the task while all memory is copied
-    Stopcopy = wire::MigrationMode::StopCopy as isize,
+    Stopcopy = wire::MigrationMode::Stopcopy as isize,
     /// Copy memory once, resume the task on the target, then fetch the remaining pages. If the source fails
     /// before they are all fetched, the task loses its memory and is restarted
-    Postcopy = wire::MigrationMode::PostCopy as isize,
+    Postcopy = wire::MigrationMode::Postcopy as isize,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -150,22 +151,19 @@ enum OnTimeout {
     /// Freeze the task for as long as it takes to copy the remaining data, even beyond the downtime budget
     Force = wire::OnTimeout::Force as isize,
     /// Switch to post-copy: resume the task on the target and fetch the remaining pages (see --mode)
-    Postcopy = wire::OnTimeout::PostCopy as isize,
+    Postcopy = wire::OnTimeout::Postcopy as isize,
 }
 
 impl MigrationParamsArgs {
     fn policy(&self) -> MigrationPolicy {
-        let millis = |time: Option<Duration>| {
-            time.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
-        };
-        // Zero means that the workload's setting applies.
+        // Where a field is not set, the workload's setting applies.
         MigrationPolicy {
             automatic: None,
             mode: self.mode.map_or(0, |mode| mode as i32),
-            timeout_ms: millis(self.copy_timeout),
-            downtime_budget_ms: millis(self.downtime_budget),
+            timeout: self.copy_timeout.and_then(time::duration),
+            downtime_budget: self.downtime_budget.and_then(time::duration),
             on_timeout: self.on_timeout.map_or(0, |action| action as i32),
-            bandwidth_bytes_per_s: self.bandwidth.unwrap_or_default().0,
+            bandwidth: self.bandwidth.map(String::from).unwrap_or_default(),
             verify: self.verify.map_or(0, |what| what as i32),
         }
     }
@@ -175,7 +173,7 @@ impl MigrationParamsArgs {
 /// `--mode` for `policy.mode`.
 fn with_flag_names(error: CallError) -> CallError {
     let CallError::Refused(status) = &error else { return error };
-    let named = details(status).violations.into_iter();
+    let named = violations(status).into_iter();
     let violations: Vec<_> =
         named.map(|v| Violation { field: flag_for_field(&v.field).to_owned(), problem: v.problem }).collect();
     if violations.is_empty() { error } else { Status::from(ValidationError { violations }).into() }
@@ -239,7 +237,7 @@ async fn follow_or_show(
     if !quiet {
         for migration in &migrations {
             let started = if args.wait.is_enabled() { "" } else { " started" };
-            out.line(format_args!("migration/{}{started}: {}", migration.name, format_route(migration)))?;
+            out.line(format_args!("migration/{}{started}: {}", migration.name(), format_route(migration)))?;
         }
     }
     if follows { follow(args, &migrations, client, out).await } else { Ok(ExitCode::SUCCESS) }
@@ -275,12 +273,12 @@ async fn tasks(args: &Args, target: &str, client: &Client) -> anyhow::Result<Vec
     let Some(selector) = &args.selector else {
         return Ok(bare_names(ObjectKind::Task, &args.tasks)?);
     };
-    let mut running = object::list_as::<wire::Task>(client, selector).await?;
+    let mut running = client.list::<wire::Task>(&Selection::labels(selector)).await?;
     running.retain(|task| task.phase() == wire::TaskPhase::Running);
     if running.is_empty() {
         bail_usage!("no running tasks match the selector {selector}");
     }
-    Ok(running.into_iter().filter(|task| task.node != target).map(|task| task.id).collect())
+    Ok(running.into_iter().filter(|task| task.node != target).map(|task| task.name().into()).collect())
 }
 
 /// Formats a migration's task and nodes: `redis-0 from node-1 to node-2`.
@@ -298,12 +296,15 @@ pub(crate) async fn cancel(
     let request = CancelMigrationRequest {
         name: bare_name(ObjectKind::Migration, &args.migration)?,
         request_id: request_id(),
+        ..Default::default()
     };
-    let cancel = async |channel| MigrationsClient::new(channel).cancel(request.clone()).await;
+    let cancel = async |channel| MigrationServiceClient::new(channel).cancel_migration(request.clone()).await;
     let migration = client.call(cancel).await?;
     out.line(format_args!(
         "migration/{} canceled; {} stays on {}",
-        migration.name, migration.task, migration.source
+        migration.name(),
+        migration.task,
+        migration.source
     ))?;
     if !migration.group.is_empty() {
         out.note(format_args!("the other migrations in group {} were also canceled", migration.group));

@@ -1,13 +1,14 @@
 //! `pause` and `unpause`: freeze and thaw all processes of tasks.
 
+use super::style;
 use super::wait::wait_for_tasks;
-use super::{request_id, style};
-use crate::client::Client;
 use crate::object::{Object, ObjectKind, bare_name};
 use crate::output::{Format, Printer};
 use crate::wait::with_timeout;
 use anyhow::{Context, ensure};
-use dray_proto::v1::tasks_client::TasksClient;
+use dray_api::Object as _;
+use dray_client::{Client, request_id};
+use dray_proto::v1::task_service_client::TaskServiceClient;
 use dray_proto::v1::{PauseTaskRequest, Task};
 use std::process::ExitCode;
 
@@ -43,7 +44,7 @@ pub(crate) async fn run(
     for name in &args.tasks {
         let task = set_paused(client, &bare_name(ObjectKind::Task, name)?, paused, out).await?;
         if args.output.is_human_readable() {
-            out.line(format_args!("task/{} {}", task.id, if paused { "paused" } else { "unpaused" }))?;
+            out.line(format_args!("task/{} {}", task.name(), if paused { "paused" } else { "unpaused" }))?;
         }
         tasks.push(Object::Task(task));
     }
@@ -60,9 +61,15 @@ pub(super) async fn set_paused(
     paused: bool,
     out: &mut Printer,
 ) -> anyhow::Result<Task> {
-    let request =
-        PauseTaskRequest { name: name.into(), paused, request_id: request_id(), validate_only: false };
-    let task = client.call(async |channel| TasksClient::new(channel).pause(request.clone()).await).await?;
+    let request = PauseTaskRequest {
+        name: name.into(),
+        paused: Some(paused),
+        request_id: request_id(),
+        ..Default::default()
+    };
+    let task = client
+        .call(async |channel| TaskServiceClient::new(channel).pause_task(request.clone()).await)
+        .await?;
     let judge = |_: &Task, now: Option<&Task>| {
         let now = now.with_context(|| format!("task {name} was deleted while waiting"))?;
         ensure!(

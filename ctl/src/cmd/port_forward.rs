@@ -1,11 +1,11 @@
 //! `port-forward`: forwards local ports to a task or workload.
 
-use crate::client::Client;
 use crate::error::bail_usage;
 use crate::object::{self, ObjectKind, ObjectSelection};
 use crate::output::Printer;
 use crate::stream::forward::Tunnel;
 use anyhow::Context as _;
+use dray_client::Client;
 use std::net::IpAddr;
 use std::process::ExitCode;
 use std::rc::Rc;

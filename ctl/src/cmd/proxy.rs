@@ -1,9 +1,9 @@
 //! `proxy`: a SOCKS5 server (RFC 1928) through which local applications reach tasks and workloads by name.
 
-use crate::client::Client;
 use crate::output::Printer;
 use crate::stream::forward::Tunnel;
 use anyhow::{Context as _, bail};
+use dray_client::Client;
 use fast_socks5::server::Socks5ServerProtocol;
 use fast_socks5::util::target_addr::TargetAddr;
 use fast_socks5::{ReplyError, Socks5Command};

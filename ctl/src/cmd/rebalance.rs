@@ -1,15 +1,17 @@
 //! `clusterctl rebalance`: prints and starts the live migrations that the scheduler recommends to relieve
 //! overloaded nodes, and lists the tasks that would benefit but can't be migrated.
 
+use super::EXIT_INTERRUPTED;
 use super::migrate::follow;
-use super::{EXIT_INTERRUPTED, request_id};
-use crate::client::Client;
 use crate::output::text::count;
 use crate::output::{Format, Printer, table};
-use crate::render::view;
 use crate::wait::WaitFlags;
-use dray_proto::v1::balancer_client::BalancerClient;
-use dray_proto::v1::{LoadShares, RebalanceRequest, RebalanceResponse};
+use dray_api::Object as _;
+use dray_api::json::Json;
+use dray_client::{Client, request_id};
+use dray_proto::time::WireTime;
+use dray_proto::v1::balancer_service_client::BalancerServiceClient;
+use dray_proto::v1::{LoadShares, Migration, RebalanceRequest, RebalanceResponse};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -55,53 +57,59 @@ pub(crate) struct Args {
 /// Runs `clusterctl rebalance`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let request = RebalanceRequest {
-        max_migrations: args.max_migrations,
+        max_migrations: Some(args.max_migrations),
         request_id: request_id(),
         validate_only: args.dry_run,
     };
-    let rebalance = async |channel| BalancerClient::new(channel).rebalance(request.clone()).await;
+    let rebalance = async |channel| BalancerServiceClient::new(channel).rebalance(request.clone()).await;
     let mut plan = client.call(rebalance).await?;
     if args.output.is_human_readable() {
         show(out, args, &plan)?;
     }
+    let started: Vec<Migration> =
+        plan.migrations.iter().filter_map(|planned| planned.migration.clone()).collect();
     let mut code = ExitCode::SUCCESS;
-    if args.wait.is_enabled() && !args.dry_run && !plan.migrations.is_empty() {
-        let Some(ended) = follow::wait_until_finished(&plan.migrations, client, out).await? else {
+    if args.wait.is_enabled() && !args.dry_run && !started.is_empty() {
+        let Some(ended) = follow::wait_until_finished(&started, client, out).await? else {
             return Ok(ExitCode::from(EXIT_INTERRUPTED));
         };
         if args.output.is_human_readable() {
             follow::print_summaries(client, &ended, args.output, out).await?;
         }
         code = follow::exit_code(&ended);
-        plan.migrations = ended;
+        for (planned, migration) in plan.migrations.iter_mut().zip(ended) {
+            planned.migration = Some(migration);
+        }
     }
     match args.output {
         Format::Table | Format::Wide => {}
-        Format::Data(encoding) => out.data(encoding, &view::rebalance(&plan))?,
-        Format::Name => {
-            plan.migrations.iter().try_for_each(|m| out.line(format_args!("migration/{}", m.name)))?
-        }
+        Format::Data(encoding) => out.data(encoding, &encoding.adapt(Json::of(&plan)))?,
+        Format::Name => started.iter().try_for_each(|m| out.line(format_args!("migration/{}", m.name())))?,
     }
     Ok(code)
 }
 
 fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<()> {
-    let rows = plan.migrations.iter().map(|m| {
-        let name = if args.dry_run { String::new() } else { format!(" ({})", m.name) };
-        let planned = plan.plans.get(&m.task).cloned().unwrap_or_default();
-        let freeze = format!("frozen for about {} ms", planned.expected_freeze_ms);
-        [m.task.clone(), format!("{} to {}{name}, {freeze}", m.source, m.target), planned.reason]
+    let rows = plan.migrations.iter().filter_map(|planned| {
+        let m = planned.migration.as_ref()?;
+        let name = if args.dry_run { String::new() } else { format!(" ({})", m.name()) };
+        let freeze = format!("frozen for about {} ms", planned.expected_freeze.ms());
+        Some([
+            m.task.clone(),
+            format!("{} to {}{name}, {freeze}", m.source, m.target),
+            planned.reason.clone(),
+        ])
     });
     if let Some(table) = table::plan(rows, &plan.blocked) {
         out.bytes(table.as_bytes())?;
         out.line("")?;
     }
-    let loads = plan.loads.iter().map(|load| {
+    let loads = plan.nodes.iter().map(|load| {
         let cells = |of: fn(LoadShares) -> u64| {
             [load.before, load.after].map(|shares| shares.map(of).map_or("-".into(), percent))
         };
         [
-            &[load.node.clone()][..],
+            &[load.name.clone()][..],
             &cells(|shares| shares.cpu_permille),
             &cells(|shares| shares.memory_permille),
         ]

@@ -3,15 +3,17 @@
 
 mod docker;
 
-use crate::client::{Client, RetryPolicy};
 use crate::error::bail_usage;
 use crate::output::{Format, Printer};
+use crate::render::view;
 use anyhow::Context;
 use clap::Subcommand;
+use dray_api::Object as _;
+use dray_api::json::Json;
+use dray_client::{Client, RetryPolicy, Selection};
 use dray_model::image::{DOCKER_HUB, registry_name};
-use dray_proto::v1::registries_client::RegistriesClient;
-use dray_proto::v1::{ListRegistriesRequest, LoginRequest, LogoutRequest, Registry};
-use serde_json::json;
+use dray_proto::v1::registry_service_client::RegistryServiceClient;
+use dray_proto::v1::{LoginRegistryRequest, LogoutRegistryRequest, Registry, RegistrySettings};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -121,13 +123,16 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         Command::Login(args) => login(args, client, out).await?,
         Command::List { output } => list(client, *output, out).await?,
         Command::Logout { host, all } => {
-            let request = LogoutRequest { host: registry_name(host), all: *all };
+            let request =
+                LogoutRegistryRequest { name: registry_name(host), all: *all, validate_only: false };
             let response = client
-                .call(async |channel| RegistriesClient::new(channel).logout(request.clone()).await)
+                .call(async |channel| {
+                    RegistryServiceClient::new(channel).logout_registry(request.clone()).await
+                })
                 .await?;
             let rest =
                 if response.kept { "; other settings were kept (use --all to remove them)" } else { "" };
-            out.line(format_args!("registry/{} logged out{rest}", request.host))?;
+            out.line(format_args!("registry/{} logged out{rest}", request.name))?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -141,7 +146,7 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
         None => Default::default(),
     };
     let done = if username.is_empty() { "configured" } else { "logged in" };
-    let registry = Registry {
+    let settings = RegistrySettings {
         host: host.clone(),
         authorities_pem: read_pem(&args.authority)?,
         keys_pem: read_pem(&args.signed_by)?,
@@ -151,11 +156,12 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
         username,
         password,
     };
-    if registry == (Registry { host: host.clone(), ..Registry::default() }) {
+    if settings == (RegistrySettings { host: host.clone(), ..Default::default() }) {
         bail_usage!("no settings specified; use --username or another flag");
     }
-    let request = LoginRequest { registry: Some(registry), replace: args.replace };
-    let send = async |channel| RegistriesClient::new(channel).login(request.clone()).await;
+    let request =
+        LoginRegistryRequest { settings: Some(settings), replace: args.replace, validate_only: false };
+    let send = async |channel| RegistryServiceClient::new(channel).login_registry(request.clone()).await;
     let response = client
         .call_with(RetryPolicy::FailFast, None, send)
         .await
@@ -200,13 +206,11 @@ fn read_pem(files: &[PathBuf]) -> anyhow::Result<String> {
 }
 
 async fn list(client: &Client, format: Format, out: &mut Printer) -> anyhow::Result<()> {
-    let ask = async |channel| RegistriesClient::new(channel).list(ListRegistriesRequest {}).await;
-    let all = client.call(ask).await?.registries;
-    let items = json!({ "items": all.iter().map(view).collect::<Vec<_>>() });
+    let all = client.list::<Registry>(&Selection::default()).await?;
     match format {
-        Format::Data(encoding) => out.data(encoding, &items)?,
+        Format::Data(encoding) => out.data(encoding, &all.iter().map(Json::of).collect::<view::List>())?,
         Format::Name => {
-            all.iter().try_for_each(|registry| out.line(format_args!("registry/{}", registry.host)))?
+            all.iter().try_for_each(|registry| out.line(format_args!("registry/{}", registry.name())))?
         }
         Format::Table | Format::Wide if all.is_empty() => out.note("No registries configured."),
         Format::Table | Format::Wide => {
@@ -217,28 +221,17 @@ async fn list(client: &Client, format: Format, out: &mut Printer) -> anyhow::Res
     Ok(())
 }
 
-fn view(registry: &Registry) -> serde_json::Value {
-    json!({
-        "host": registry.host,
-        "username": registry.username,
-        "plainHttp": registry.plain_http,
-        "authorities": registry.authorities_pem,
-        "signedBy": registry.keys_pem,
-        "mirrors": registry.mirrors,
-        "proxy": registry.proxy,
-    })
-}
-
 fn row(registry: &Registry) -> Vec<String> {
+    let settings = registry.settings.clone().unwrap_or_default();
     let count = |pem: &str| pem.matches("-----BEGIN ").count().to_string();
     let cells = [
-        registry.host.clone(),
-        registry.username.clone(),
-        if registry.plain_http { "http" } else { "https" }.into(),
-        count(&registry.authorities_pem),
-        count(&registry.keys_pem),
-        registry.mirrors.join(","),
-        registry.proxy.clone(),
+        registry.name().into(),
+        settings.username,
+        if settings.plain_http { "http" } else { "https" }.into(),
+        count(&settings.authorities_pem),
+        count(&settings.keys_pem),
+        settings.mirrors.join(","),
+        settings.proxy,
     ];
     cells.map(|cell| if cell.is_empty() { "-".into() } else { cell }).into()
 }

@@ -1,13 +1,12 @@
 //! `restart`: performs a rolling restart of a workload's tasks, with an unchanged template.
 
-use super::{dry_suffix, request_id, workloads};
-use crate::client::Client;
-use crate::object;
+use super::{dry_suffix, workloads};
 use crate::output::Printer;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
-use dray_model::image::PullPolicy;
-use dray_proto::v1::workloads_client::WorkloadsClient;
-use dray_proto::v1::{self as wire, RestartWorkloadRequest};
+use dray_api::Object;
+use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy, request_id};
+use dray_proto::v1::workload_service_client::WorkloadServiceClient;
+use dray_proto::v1::{PullPolicy, RestartWorkloadRequest, Workload};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -38,17 +37,8 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let mut wanted = Vec::new();
     for name in &workloads(&args.target, "restarted")? {
-        if !args.dry_run {
-            pull(client, name, out).await?;
-        }
-        let request = RestartWorkloadRequest {
-            name: name.clone(),
-            etag: String::new(),
-            request_id: request_id(),
-            validate_only: args.dry_run,
-        };
-        let restart = async |channel| WorkloadsClient::new(channel).restart(request.clone()).await;
-        wanted.push(WaitGoal::for_workload(&client.call(restart).await?));
+        let restarted = send(client, &client.get(name).await?, args.dry_run).await?;
+        wanted.push(WaitGoal::for_workload(&restarted));
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} restarting{dry}"))?;
     }
@@ -58,13 +48,20 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     Ok(ExitCode::SUCCESS)
 }
 
-/// Pulls the images of the workload's containers that have `imagePullPolicy: always`.
-async fn pull(client: &Client, name: &str, out: &mut Printer) -> anyhow::Result<()> {
-    let workload: wire::Workload = object::get_as(client, name).await?;
-    let template = workload.spec.and_then(|spec| spec.template).unwrap_or_default();
-    for container in template.containers.iter().filter(|c| c.image_pull_policy() == wire::PullPolicy::Always)
-    {
-        super::image::ensure_image(client, &container.image, PullPolicy::Always, out).await?;
-    }
-    Ok(())
+/// Starts a rolling restart. The scheduler first pulls the images that have `imagePullPolicy: always`, which may
+/// take longer than a request usually may.
+pub(super) async fn send(
+    client: &Client,
+    workload: &Workload,
+    validate_only: bool,
+) -> Result<Workload, CallError> {
+    let templates = workload.spec.iter().filter_map(|spec| spec.template.as_ref());
+    let mut containers =
+        templates.flat_map(|template| template.init_containers.iter().chain(&template.containers));
+    let pulls = containers.any(|container| container.image_pull_policy() == PullPolicy::Always);
+    let name = workload.name().into();
+    let request =
+        RestartWorkloadRequest { name, etag: String::new(), request_id: request_id(), validate_only };
+    let restart = async |channel| WorkloadServiceClient::new(channel).restart_workload(request.clone()).await;
+    client.call_with(RetryPolicy::FailFast, (!pulls).then_some(ATTEMPT_TIMEOUT), restart).await
 }

@@ -1,15 +1,20 @@
 //! `rollout`: watches, pauses, resumes and rolls back the rolling update of a workload.
 
-use super::{dry_suffix, request_id, restart, workloads};
-use crate::client::Client;
-use crate::object::{self, is_job, runs};
+use super::{dry_suffix, restart, workloads};
+use crate::object::{is_job, runs, workload_status};
 use crate::output::Printer;
 use crate::output::text::age;
-use crate::wait::{WaitFlags, WaitGoal, format_failure, wait_until_ready};
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 use clap::Subcommand;
+use dray_api::Object;
+use dray_api::wait::describe;
+use dray_client::{Client, request_id};
 use dray_linux::clock::unix_ms;
-use dray_proto::v1::workloads_client::WorkloadsClient;
-use dray_proto::v1::{PauseUpdateRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload};
+use dray_proto::time::WireTime;
+use dray_proto::v1::workload_service_client::WorkloadServiceClient;
+use dray_proto::v1::{
+    PauseRolloutRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload, WorkloadStatus,
+};
 use std::process::ExitCode;
 
 const STATUS_EXAMPLES: &str = "\
@@ -123,7 +128,7 @@ fn workload_name(arg: &str, done: &str) -> anyhow::Result<String> {
 }
 
 async fn find(client: &Client, arg: &str) -> anyhow::Result<Workload> {
-    Ok(object::get_as(client, &workload_name(arg, "updated")?).await?)
+    Ok(client.get(&workload_name(arg, "updated")?).await?)
 }
 
 async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
@@ -134,13 +139,14 @@ async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Re
         request_id: request_id(),
         validate_only: args.dry_run,
     };
-    let undo = async |channel| WorkloadsClient::new(channel).undo(request.clone()).await;
+    let undo = async |channel| WorkloadServiceClient::new(channel).undo_workload(request.clone()).await;
     let undone: Workload = client.call(undo).await?;
-    let like = undone.revisions.last().map_or(0, |revision| revision.copy_of);
-    let (name, dry) = (&undone.name, dry_suffix(args.dry_run));
+    let status = workload_status(&undone);
+    let like = status.revisions.last().map_or(0, |revision| revision.copy_of);
+    let (name, dry) = (undone.name(), dry_suffix(args.dry_run));
     out.line(format_args!(
         "workload/{name} rolling back to revision {like} (new revision {}){dry}",
-        undone.revision
+        status.revision
     ))?;
     if args.wait.is_enabled() && !args.dry_run {
         wait_until_ready(client, vec![WaitGoal::for_workload(&undone)], out).await?;
@@ -150,9 +156,15 @@ async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Re
 
 async fn set_paused(arg: &str, paused: bool, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let name = workload_name(arg, if paused { "paused" } else { "resumed" })?;
-    let request =
-        PauseUpdateRequest { name: name.clone(), paused, request_id: request_id(), validate_only: false };
-    client.call(async |channel| WorkloadsClient::new(channel).pause_update(request.clone()).await).await?;
+    let request = PauseRolloutRequest {
+        name: name.clone(),
+        paused: Some(paused),
+        request_id: request_id(),
+        ..Default::default()
+    };
+    client
+        .call(async |channel| WorkloadServiceClient::new(channel).pause_rollout(request.clone()).await)
+        .await?;
     out.line(format_args!("workload/{name} {}", if paused { "paused" } else { "resumed" }))?;
     Ok(())
 }
@@ -163,23 +175,26 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
         out.bytes(runs(workload, now_ms).as_bytes())?;
         return Ok(());
     }
-    if workload.revisions.is_empty() {
-        out.line(format_args!("workload/{} has no rollout history", workload.name))?;
+    let status = workload_status(workload);
+    if status.revisions.is_empty() {
+        out.line(format_args!("workload/{} has no rollout history", workload.name()))?;
         return Ok(());
     }
     let row = |known: &Revision| {
         vec![
             known.number.to_string(),
-            age(known.created_ms, now_ms),
+            age(known.created_at.ms(), now_ms),
             known.image.clone(),
             origin(known),
-            revision_status(workload, known),
+            revision_status(status, known),
         ]
     };
-    let rows = workload.revisions.iter().map(row);
+    let rows = status.revisions.iter().map(row);
     out.table(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows)?;
-    for failed in workload.revisions.iter().filter(|known| !known.last_logs.is_empty()) {
-        out.line(format_args!("\nrevision {}: {}", failed.number, format_failure(failed)))?;
+    for known in &status.revisions {
+        if let Some(failure) = known.failure.as_ref().filter(|failure| !failure.last_logs.is_empty()) {
+            out.line(format_args!("\nrevision {}: {}", known.number, describe(failure)))?;
+        }
     }
     Ok(())
 }
@@ -196,12 +211,12 @@ fn origin(revision: &Revision) -> String {
 }
 
 /// Describes the rollout status of a workload revision, such as `current`, `replaced` or `in progress`.
-fn revision_status(workload: &Workload, revision: &Revision) -> String {
-    match workload.rollout {
-        _ if !revision.failed_task.is_empty() => {
-            format!("failed: {}: {}", revision.failed_task, revision.failure)
-        }
-        _ if revision.number < workload.revision => "replaced".into(),
+fn revision_status(status: &WorkloadStatus, revision: &Revision) -> String {
+    if let Some(failure) = &revision.failure {
+        return format!("failed: {}: {}", failure.task, failure.reason);
+    }
+    match status.rollout {
+        _ if revision.number < status.revision => "replaced".into(),
         Some(rollout) if rollout.paused => "paused".into(),
         Some(_) => "in progress".into(),
         None => "current".into(),

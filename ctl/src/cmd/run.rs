@@ -6,19 +6,22 @@
 
 mod docker;
 
-use super::{EXIT_INTERRUPTED, delete, exec, logs, request_id};
-use crate::client::Client;
+use super::{EXIT_INTERRUPTED, apply, delete, exec, logs};
 use crate::error::bail_usage;
-use crate::object::{self, Object, ObjectKind, ObjectSelection, status_message};
+use crate::object::{ObjectKind, ObjectSelection, status_message};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::wait::{unless_interrupted, with_timeout};
-use crate::watch::{Watch, WatchEvent};
 use anyhow::Context;
-use dray_model::image::PullPolicy;
-use dray_model::resources::{CpuMillis, MemoryBytes, Quantities};
-use dray_proto::v1::workloads_client::WorkloadsClient;
-use dray_proto::v1::{self as wire, ApplyWorkloadRequest, RestartMode, Task, TaskPhase, WorkloadKind};
+use dray_api::Object;
+use dray_api::manifest::Definition;
+use dray_client::{CallError, Client, Selection, WatchEvent};
+use dray_model::resources::{CpuMillis, MemoryBytes};
+use dray_proto::time::duration;
+use dray_proto::v1::apply_result::Result as Applied;
+use dray_proto::v1::{
+    self as wire, ApplyRequest, PullPolicy, RestartMode, Task, TaskPhase, Workload, WorkloadType,
+};
 use std::convert::Infallible;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -118,27 +121,15 @@ impl Args {
 /// Runs `clusterctl run` and returns the container's exit code.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let name = args.name.clone().unwrap_or_else(|| generate_name(&args.image));
-    if object::get(client, ObjectKind::Workload, &name).await.is_ok() {
+    if client.get::<Workload>(&name).await.is_ok() {
         bail_usage!(
             "workload {name} already exists; choose another --name, or run `clusterctl delete {name}`"
         );
     }
-    let request = ApplyWorkloadRequest {
-        name: name.clone(),
-        spec: Some(spec(args)?),
-        request_id: request_id(),
-        ..Default::default()
-    };
-    super::image::ensure_image(client, &args.image, args.pull, out).await?;
-    let apply = async |channel| WorkloadsClient::new(channel).apply(request.clone()).await;
-    let applied = match client.call(apply).await {
-        Err(refusal) if refusal.code() == Some(tonic::Code::InvalidArgument) => {
-            out.warning(format_args!("failed to start the container: {refusal}"));
-            return Ok(ExitCode::from(EXIT_CANNOT_START));
-        }
-        applied => applied?,
-    };
-    applied.warnings.iter().for_each(|warning| out.warning(warning));
+    if let Err(why) = create(args, &name, client, out).await? {
+        out.warning(format_args!("failed to start the container: {why}"));
+        return Ok(ExitCode::from(EXIT_CANNOT_START));
+    }
     if args.detach {
         let started = async |out: &mut Printer| wait_until_started(client, &name, out).await;
         if let Err(why) = with_timeout(client, "waiting for the container to start", out, started).await? {
@@ -153,6 +144,28 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         remove(client, &name, out).await;
     }
     Ok(ended?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)))
+}
+
+/// Pulls the image and creates the job. The inner error is the reason why the cluster refused the container.
+async fn create(
+    args: &Args,
+    name: &str,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<Result<(), String>> {
+    let job = Definition::Workload(Workload { spec: Some(spec(args)?), ..Workload::named(name) });
+    let results = match apply::request::send(client, [job], ApplyRequest::default(), out).await {
+        Err(error)
+            if error.downcast_ref().and_then(CallError::code) == Some(tonic::Code::InvalidArgument) =>
+        {
+            return Ok(Err(error.to_string().replace("documents[0].", "")));
+        }
+        results => results?,
+    };
+    if let [Applied::Workload(applied)] = &results[..] {
+        applied.warnings.iter().for_each(|warning| out.warning(warning));
+    }
+    Ok(Ok(()))
 }
 
 /// Streams the container's output until it exits, and returns its exit code.
@@ -172,9 +185,9 @@ async fn attach(args: &Args, name: &str, client: &Client, out: &mut Printer) -> 
     // Cancel-safe: the watch stores each exit status as soon as it sees it.
     tokio::select! {
         followed = logs::run(&follow, client, out) => followed?,
-        never = watch_exit(client, name, &task, &mut last_exit) => match never {},
+        never = watch_exit(client, &task, &mut last_exit) => match never {},
     };
-    let code = match object::find::<Task>(client, &task).await? {
+    let code = match client.find::<Task>(&task).await? {
         Some(ended) if !ended.suspended.is_empty() => Some(0),
         ended => ended.and_then(|ended| ended.last_exit).or(last_exit).map(|exit| exit.code),
     };
@@ -185,17 +198,10 @@ async fn attach(args: &Args, name: &str, client: &Client, out: &mut Printer) -> 
 }
 
 /// Watches a task and records its exit status, which can't be queried once the task is deleted.
-async fn watch_exit(
-    client: &Client,
-    workload: &str,
-    id: &str,
-    last_exit: &mut Option<wire::Exit>,
-) -> Infallible {
-    if let Ok(mut tasks) = Watch::of_workloads(client, ObjectKind::Task, vec![workload.to_owned()]).await {
+async fn watch_exit(client: &Client, id: &str, last_exit: &mut Option<wire::Exit>) -> Infallible {
+    if let Ok(mut tasks) = client.watch::<Task>(Selection::any_of("name", [id])).await {
         while let Ok(change) = tasks.next().await {
-            if let WatchEvent::Updated(Object::Task(task)) = change
-                && task.id == id
-            {
+            if let WatchEvent::Updated(task) = change {
                 *last_exit = task.last_exit.or(*last_exit);
             }
         }
@@ -209,10 +215,10 @@ async fn wait_until_started(
     name: &str,
     out: &mut Printer,
 ) -> anyhow::Result<Result<(), String>> {
-    let mut tasks = Watch::of_workloads(client, ObjectKind::Task, vec![name.to_owned()]).await?;
+    let mut tasks = client.watch::<Task>(Selection::any_of("workload", [name])).await?;
     let mut waiting = Spinner::new(out);
     loop {
-        let WatchEvent::Updated(Object::Task(task)) = tasks.next().await? else { continue };
+        let WatchEvent::Updated(task) = tasks.next().await? else { continue };
         match task.phase() {
             TaskPhase::Running | TaskPhase::Exited => return Ok(Ok(())),
             TaskPhase::Failed => return Ok(Err(task.message)),
@@ -233,11 +239,16 @@ async fn remove(client: &Client, name: &str, out: &mut Printer) {
 }
 
 fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
-    let limits = Quantities { cpu: args.cpus, memory: args.memory, pids: None };
+    let limits = wire::Quantities {
+        cpu: args.cpus.map(|cpu| cpu.to_string()).unwrap_or_default(),
+        memory: args.memory.map(|memory| memory.to_string()).unwrap_or_default(),
+        pids: None,
+    };
     let idle = args.is_interactive();
     let container = wire::Container {
         name: "main".into(),
         image: args.image.clone(),
+        image_pull_policy: args.pull.into(),
         stdin: args.stdin && args.detach,
         tty: args.tty && args.detach,
         command: if idle {
@@ -250,7 +261,7 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         working_dir: args.workdir.clone().unwrap_or_default(),
         user: args.user.clone().unwrap_or_default(),
         host_paths: args.volume.clone(),
-        resources: Some(wire::Resources { requests: None, limits: Some(limits.into()) }),
+        resources: Some(wire::Resources { requests: None, limits: Some(limits) }),
         ..Default::default()
     };
     let restart = wire::RestartPolicy { mode: RestartMode::Never.into(), ..Default::default() };
@@ -262,13 +273,11 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
         ..Default::default()
     };
     // An attached client deletes the job itself, after it has read the exit code.
-    let ttl_ms = if args.rm && args.detach { Duration::ZERO } else { FINISHED_JOB_TTL };
-    let ttl_ms = u64::try_from(ttl_ms.as_millis()).unwrap_or(u64::MAX);
+    let ttl = if args.rm && args.detach { Duration::ZERO } else { FINISHED_JOB_TTL };
     Ok(wire::WorkloadSpec {
-        kind: WorkloadKind::Job.into(),
-        replicas: 1,
+        r#type: WorkloadType::Job.into(),
         template: Some(template),
-        job: Some(wire::JobPolicy { ttl_after_finished_ms: Some(ttl_ms), ..Default::default() }),
+        job: Some(wire::JobPolicy { ttl_after_finished: duration(ttl), ..Default::default() }),
         ..Default::default()
     })
 }
@@ -295,7 +304,7 @@ pub(super) fn parse_env_var(text: &str) -> anyhow::Result<wire::EnvVar> {
             (text, std::env::var(text).with_context(|| format!("environment variable {text} is not set"))?)
         }
     };
-    Ok(wire::EnvVar { name: name.into(), value, source: None })
+    Ok(wire::EnvVar { name: name.into(), value, ..Default::default() })
 }
 
 /// Generates a workload name from the image name and a random suffix.
@@ -335,7 +344,7 @@ mod tests {
     fn env_var_falls_back_to_local_environment() {
         assert_eq!(
             parse_env_var("A=b=c").unwrap(),
-            wire::EnvVar { name: "A".into(), value: "b=c".into(), source: None }
+            wire::EnvVar { name: "A".into(), value: "b=c".into(), ..Default::default() }
         );
         assert_eq!(parse_env_var("PATH").unwrap().value, std::env::var("PATH").unwrap());
         assert!(parse_env_var("NO_SUCH_VARIABLE").unwrap_err().to_string().contains("NO_SUCH_VARIABLE"));

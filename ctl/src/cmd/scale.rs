@@ -1,11 +1,11 @@
 //! `scale`: sets the number of replicas of a workload.
 
-use super::{dry_suffix, request_id, workloads};
-use crate::client::Client;
+use super::{dry_suffix, workloads};
 use crate::output::Printer;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
+use dray_client::{Client, request_id};
 use dray_proto::v1::ScaleWorkloadRequest;
-use dray_proto::v1::workloads_client::WorkloadsClient;
+use dray_proto::v1::workload_service_client::WorkloadServiceClient;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -40,14 +40,14 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     for name in &workloads(&args.target, "scaled")? {
         let request = ScaleWorkloadRequest {
             name: name.clone(),
-            replicas: args.replicas,
+            replicas: Some(args.replicas),
             etag: String::new(),
             request_id: request_id(),
             validate_only: args.dry_run,
         };
-        let scale = async |channel| WorkloadsClient::new(channel).scale(request.clone()).await;
+        let scale = async |channel| WorkloadServiceClient::new(channel).scale_workload(request.clone()).await;
         let scaled = client.call(scale).await?;
-        wanted.push(WaitGoal::replica_count(&scaled));
+        wanted.extend(scaled.workload.as_ref().map(WaitGoal::replica_count));
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} scaled to {}{dry}", args.replicas))?;
         scaled.warnings.iter().for_each(|warning| out.warning(format_args!("workload/{name}: {warning}")));

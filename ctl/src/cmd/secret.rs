@@ -4,16 +4,17 @@
 mod values;
 
 use super::delete::{self, DeleteOptions};
-use super::{dry_suffix, get, request_id, style};
-use crate::client::Client;
+use super::{dry_suffix, get, style};
 use crate::error::bail_usage;
-use crate::manifest::SecretDocument;
-use crate::object::{self, ObjectSelection};
+use crate::object::{self, Object, ObjectSelection};
 use crate::output::{Format, Printer, enum_name};
 use anyhow::Context as _;
-use dray_model::secret::{SecretId, SecretKind, SecretRef};
-use dray_proto::v1::secrets_client::SecretsClient;
-use dray_proto::v1::{self as wire, PutMode, PutSecretRequest, PutSecretResponse};
+use dray_api::Object as _;
+use dray_client::{CallError, Client, request_id};
+use dray_model::secret::{SecretEntries, SecretId, SecretKind, SecretRef};
+use dray_proto::v1::config_service_client::ConfigServiceClient;
+use dray_proto::v1::secret_service_client::SecretServiceClient;
+use dray_proto::v1::{self as wire, PutConfigResponse, PutMode, PutSecretResponse};
 use std::process::ExitCode;
 
 const USAGE_HELP: &str = "\
@@ -109,6 +110,44 @@ struct PutArgs {
     output: Format,
 }
 
+/// The result of writing a secret or config.
+pub(super) struct Stored {
+    object: Object,
+    change: wire::Change,
+    effects: Vec<String>,
+}
+
+impl From<PutSecretResponse> for Stored {
+    fn from(response: PutSecretResponse) -> Stored {
+        let change = response.change();
+        Stored {
+            object: Object::Secret(response.secret.unwrap_or_default()),
+            change,
+            effects: response.effects,
+        }
+    }
+}
+
+impl From<PutConfigResponse> for Stored {
+    fn from(response: PutConfigResponse) -> Stored {
+        let change = response.change();
+        Stored {
+            object: Object::Config(response.config.unwrap_or_default()),
+            change,
+            effects: response.effects,
+        }
+    }
+}
+
+impl Stored {
+    /// Prints whether the secret or config changed, and the effects on the workloads that use it.
+    pub(super) fn report(&self, dry_run: bool, out: &mut Printer) -> std::io::Result<()> {
+        let (kind, name) = (self.object.kind().singular(), self.object.name());
+        out.line(format_args!("{kind}/{name} {}{}", enum_name::change(self.change), dry_suffix(dry_run)))?;
+        self.effects.iter().try_for_each(|effect| out.line(format_args!("  {effect}")))
+    }
+}
+
 /// Runs a `clusterctl secret` or `clusterctl config` subcommand.
 pub(crate) async fn run(
     kind: SecretKind,
@@ -130,54 +169,57 @@ pub(crate) async fn run(
             return Ok(delete::delete_objects(client, &target, DeleteOptions::default(), out).await?.1);
         }
     };
-    let secret =
-        SecretDocument { id: SecretId { kind, name: args.name.clone() }, entries: args.values.read()? };
-    let response =
-        put(client, PutSecretRequest { mode: mode.into(), ..request(&secret, args.dry_run) }).await?;
-    match response.secret.clone().filter(|_| !args.output.is_human_readable()) {
-        Some(stored) => out.objects(&[stored.into()], style(args.output), true)?,
-        None => report(&secret.id, &response, args.dry_run, out)?,
+    let stored = put(client, kind, args, args.values.read()?, mode).await;
+    let stored = stored.with_context(|| format!("failed to store the values of {}", args.name))?;
+    if args.output.is_human_readable() {
+        stored.report(args.dry_run, out)?;
+    } else {
+        out.objects(&[stored.object], style(args.output), true)?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Builds a request that replaces all values of a secret or config.
-pub(super) fn request(secret: &SecretDocument, validate_only: bool) -> PutSecretRequest {
-    PutSecretRequest {
-        kind: wire::SecretKind::from(secret.id.kind).into(),
-        name: secret.id.name.clone(),
-        entries: secret.entries.iter().map(|(key, value)| (key.clone(), value.clone().into())).collect(),
-        request_id: request_id(),
-        validate_only,
-        ..Default::default()
+async fn put(
+    client: &Client,
+    kind: SecretKind,
+    args: &PutArgs,
+    entries: SecretEntries,
+    mode: PutMode,
+) -> Result<Stored, CallError> {
+    let binary_data = entries.into_iter().map(|(key, value)| (key, value.into())).collect();
+    let (mode, request_id, validate_only) = (mode.into(), request_id(), args.dry_run);
+    match kind {
+        SecretKind::Secret | SecretKind::Registry => {
+            let secret = Some(wire::Secret { binary_data, ..wire::Secret::named(&args.name) });
+            let request = wire::PutSecretRequest { secret, mode, request_id, validate_only };
+            let put = async |channel| SecretServiceClient::new(channel).put_secret(request.clone()).await;
+            client.call(put).await.map(Stored::from)
+        }
+        SecretKind::Config => {
+            let config = Some(wire::Config { binary_data, ..wire::Config::named(&args.name) });
+            let request = wire::PutConfigRequest { config, mode, request_id, validate_only };
+            let put = async |channel| ConfigServiceClient::new(channel).put_config(request.clone()).await;
+            client.call(put).await.map(Stored::from)
+        }
     }
-}
-
-/// Stores a secret or config in the cluster.
-pub(super) async fn put(client: &Client, request: PutSecretRequest) -> anyhow::Result<PutSecretResponse> {
-    let stored = client.call(async |channel| SecretsClient::new(channel).put(request.clone()).await).await;
-    stored.with_context(|| format!("failed to store the values of {}", request.name))
-}
-
-/// Prints whether a secret or config changed, and the effects on the workloads that use it.
-pub(super) fn report(
-    id: &SecretId,
-    response: &PutSecretResponse,
-    dry_run: bool,
-    out: &mut Printer,
-) -> std::io::Result<()> {
-    out.line(format_args!("{id} {}{}", enum_name::change(response.change()), dry_suffix(dry_run)))?;
-    response.effects.iter().try_for_each(|effect| out.line(format_args!("  {effect}")))
 }
 
 async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    if source.key.is_none() {
-        let SecretId { kind, name } = source.id;
+    let SecretId { kind, name } = source.id;
+    let Some(key) = source.key.filter(|key| !key.is_empty()) else {
         bail_usage!("a key is required: {name}/KEY; run `clusterctl {kind} ls` to list the keys");
-    }
-    let request = wire::SecretSource::from(source);
-    let content =
-        client.call(async |channel| SecretsClient::new(channel).reveal(request.clone()).await).await?;
-    content.entries.values().try_for_each(|value| out.bytes(value))?;
+    };
+    let reveal = async |channel| {
+        let (name, key) = (name.clone(), key.clone());
+        match kind {
+            SecretKind::Secret | SecretKind::Registry => {
+                SecretServiceClient::new(channel).reveal_secret(wire::RevealSecretRequest { name, key }).await
+            }
+            SecretKind::Config => {
+                ConfigServiceClient::new(channel).reveal_config(wire::RevealConfigRequest { name, key }).await
+            }
+        }
+    };
+    client.call(reveal).await?.values.values().try_for_each(|value| out.bytes(value))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,10 +1,11 @@
 //! `stats`: shows the resource usage of containers. Nodes report cumulative counters, so rates are computed
 //! from two samples.
 
-use crate::client::Client;
 use crate::output::Printer;
 use crate::output::text::bytes;
 use crate::stream::container::{ReportFormat, containers};
+use dray_client::Client;
+use dray_proto::time::WireTime;
 use dray_proto::v1::{ContainerStats, StatsRequest};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -91,7 +92,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     loop {
         tokio::time::sleep(STATS_INTERVAL).await;
         let now = client.call(sample).await?;
-        let views = views(&before.containers, &now.containers);
+        let views = views(&before.items, &now.items);
         show(args, &views, out)?;
         now.warnings.iter().for_each(|warning| {
             out.warning(format_args!("statistics are missing for some tasks: {warning}"))
@@ -123,15 +124,16 @@ impl<'a> ContainerStatsView<'a> {
     fn of(before: Option<&ContainerStats>, now: &'a ContainerStats) -> ContainerStatsView<'a> {
         let percent = |counter_us: fn(&ContainerStats) -> Option<u64>| {
             let used_us = counter_us(now)?.checked_sub(counter_us(before?)?)?;
-            let permille = used_us.checked_div(now.at_ms.checked_sub(before?.at_ms)?)?;
+            let permille =
+                used_us.checked_div(now.node_uptime.ms().checked_sub(before?.node_uptime.ms())?)?;
             Some(permille as f64 / 10.0)
         };
         ContainerStatsView {
             task: &now.task,
             container: &now.container,
             node: &now.node,
-            cpu_percent: percent(|stats| Some(stats.cpu_us)),
-            throttled_percent: percent(|stats| Some(stats.throttled_us)),
+            cpu_percent: percent(|stats| Some(stats.cpu_time.us())),
+            throttled_percent: percent(|stats| Some(stats.throttled_time.us())),
             memory_bytes: now.memory_bytes,
             memory_limit_bytes: now.memory_limit_bytes,
             received_bytes: now.received_bytes,
@@ -139,9 +141,13 @@ impl<'a> ContainerStatsView<'a> {
             read_bytes: now.read_bytes,
             written_bytes: now.written_bytes,
             pids: now.pids,
-            cpu_pressure_percent: percent(|stats| stats.cpu_pressure_us),
-            memory_pressure_percent: percent(|stats| stats.memory_pressure_us),
-            io_pressure_percent: percent(|stats| stats.io_pressure_us),
+            cpu_pressure_percent: percent(|stats| {
+                stats.cpu_pressure.is_some().then(|| stats.cpu_pressure.us())
+            }),
+            memory_pressure_percent: percent(|stats| {
+                stats.memory_pressure.is_some().then(|| stats.memory_pressure.us())
+            }),
+            io_pressure_percent: percent(|stats| stats.io_pressure.is_some().then(|| stats.io_pressure.us())),
         }
     }
 
@@ -165,11 +171,17 @@ impl<'a> ContainerStatsView<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use dray_proto::time::{from_ms, from_us};
 
     #[test]
     fn rate_needs_two_samples_of_same_instance() {
         let sample = |node: &str, at_ms, cpu_us| {
-            [ContainerStats { node: node.into(), at_ms, cpu_us, ..Default::default() }]
+            [ContainerStats {
+                node: node.into(),
+                node_uptime: from_ms(at_ms),
+                cpu_time: from_us(cpu_us),
+                ..Default::default()
+            }]
         };
         let before = sample("a", 1_000, 500_000);
         for (now, percent) in [

@@ -1,11 +1,12 @@
 //! `taint`: adds and removes node taints, which reserve a node for workloads that tolerate them.
 
-use super::cordon::node_request;
 use super::dry_suffix;
-use crate::client::Client;
+use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
+use dray_api::Object as _;
+use dray_client::{Client, request_id};
 use dray_proto::v1::TaintNodeRequest;
-use dray_proto::v1::nodes_client::NodesClient;
+use dray_proto::v1::node_service_client::NodeServiceClient;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -38,20 +39,26 @@ pub(crate) struct Args {
 
 /// Runs `clusterctl taint`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let mut request =
-        TaintNodeRequest { node: Some(node_request(&args.node, args.dry_run)?), ..Default::default() };
+    let mut request = TaintNodeRequest {
+        name: bare_name(ObjectKind::Node, &args.node)?,
+        request_id: request_id(),
+        validate_only: args.dry_run,
+        ..Default::default()
+    };
     for taint in &args.taints {
         match taint.strip_suffix('-') {
             Some(name) => request.remove.push(name.into()),
             None => request.add.push(taint.clone()),
         }
     }
-    let node = client.call(async |channel| NodesClient::new(channel).taint(request.clone()).await).await?;
+    let node = client
+        .call(async |channel| NodeServiceClient::new(channel).taint_node(request.clone()).await)
+        .await?;
     let done = if node.taints.is_empty() {
         "has no taints".into()
     } else {
         format!("tainted: {}", node.taints.join(", "))
     };
-    out.line(format_args!("node/{} {done}{}", node.name, dry_suffix(args.dry_run)))?;
+    out.line(format_args!("node/{} {done}{}", node.name(), dry_suffix(args.dry_run)))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -2,13 +2,14 @@
 
 pub(super) mod usage;
 
-use crate::client::Client;
 use crate::error::bail_usage;
 use crate::output::Printer;
 use crate::output::text::{bytes, span};
 use crate::stream::container::{ContainerArgs, ReportFormat, containers};
-use dray_proto::v1::ContainerProcess;
-use serde_json::json;
+use dray_api::json::Json;
+use dray_client::Client;
+use dray_proto::time::WireTime;
+use dray_proto::v1::{ContainerProcess, TopRequest};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -63,24 +64,17 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         }
         (_, None) => {}
     }
-    let all = client.call(async |channel| containers(channel).top(wanted.clone()).await).await?.processes;
+    let request = TopRequest { task: wanted.task, container: wanted.container };
+    let all = client.call(async |channel| containers(channel).top(request.clone()).await).await?;
     match args.output {
-        ReportFormat::Table => out.table(&COLUMNS, all.into_iter().map(row))?,
-        ReportFormat::Json => out.json(&json!({ "items": all.iter().map(view).collect::<Vec<_>>() }))?,
+        ReportFormat::Table => out.table(&COLUMNS, all.items.into_iter().map(row))?,
+        ReportFormat::Json => out.json(&Json::of(&all))?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn row(process: ContainerProcess) -> Vec<String> {
-    let ContainerProcess { pid, parent, uid, state, threads, cpu_ms, resident_bytes, command } = process;
+    let ContainerProcess { pid, parent, uid, state, threads, cpu_time, resident_bytes, command } = process;
     let [pid, parent, uid] = [pid, parent, uid].map(|id| id.to_string());
-    vec![pid, parent, uid, state, threads.to_string(), span(cpu_ms), bytes(resident_bytes), command]
-}
-
-fn view(process: &ContainerProcess) -> serde_json::Value {
-    let ContainerProcess { pid, parent, uid, state, threads, cpu_ms, resident_bytes, command } = process;
-    json!({
-        "pid": pid, "parent": parent, "uid": uid, "state": state, "threads": threads,
-        "cpuMs": cpu_ms, "residentBytes": resident_bytes, "command": command,
-    })
+    vec![pid, parent, uid, state, threads.to_string(), span(cpu_time.ms()), bytes(resident_bytes), command]
 }

@@ -1,9 +1,9 @@
 //! `version`: prints the client and server versions.
 
 use super::cluster::status;
-use crate::client::Client;
 use crate::connection::Connection;
-use crate::output::{Format, Printer, View};
+use crate::output::{Format, Printer};
+use serde::Serialize;
 use std::process::ExitCode;
 
 const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -22,8 +22,15 @@ pub(crate) struct Args {
 }
 
 /// The output of `version -o json`: the `clusterctl` version, and the scheduler's if one responded.
-pub(super) fn view(server: Option<&str>) -> View<'_> {
-    View::default().field("client", CLIENT_VERSION).optional("server", server)
+#[derive(Serialize)]
+pub(super) struct Versions<'a> {
+    client: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    server: Option<&'a str>,
+}
+
+pub(super) fn view(server: Option<&str>) -> Versions<'_> {
+    Versions { client: CLIENT_VERSION, server }
 }
 
 /// Runs `clusterctl version`.
@@ -41,5 +48,5 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
 
 /// Fetches the version of the first scheduler that responds.
 async fn server_version(connection: &Connection) -> anyhow::Result<String> {
-    Ok(status(&Client::new(connection)?).await?.version)
+    Ok(status(&connection.client()?).await?.version)
 }

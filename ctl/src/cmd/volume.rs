@@ -4,15 +4,15 @@ mod backup;
 mod file;
 mod snapshots;
 
-use super::{dry_suffix, request_id};
-use crate::client::Client;
-use crate::object;
+use super::dry_suffix;
 use crate::output::Printer;
 use crate::wait::with_timeout;
 use anyhow::{Context, ensure};
 use clap::Subcommand;
-use dray_proto::v1::volumes_client::VolumesClient;
-use dray_proto::v1::{AttachVolumeRequest, FailoverRequest, MoveVolumeRequest, Volume};
+use dray_api::Object as _;
+use dray_client::{Client, Selection, request_id};
+use dray_proto::v1::volume_service_client::VolumeServiceClient;
+use dray_proto::v1::{AttachVolumeRequest, FailoverVolumesRequest, MoveVolumeRequest, Volume};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -177,11 +177,13 @@ pub(super) async fn attach(
         to: to.to_owned(),
         request_id: request_id(),
         validate_only: dry_run,
+        ..Default::default()
     };
-    let volume =
-        client.call(async |channel| VolumesClient::new(channel).attach(request.clone()).await).await?;
+    let volume = client
+        .call(async |channel| VolumeServiceClient::new(channel).attach_volume(request.clone()).await)
+        .await?;
     let dry = dry_suffix(dry_run);
-    Ok(out.line(format_args!("volume/{name} attached as {} on {}{dry}", volume.name, volume.node))?)
+    Ok(out.line(format_args!("volume/{name} attached as {} on {}{dry}", volume.name(), volume.node))?)
 }
 
 /// Maps the path `-` to `None`; both mean stdin or stdout.
@@ -190,10 +192,13 @@ fn unless_dash(file: Option<&Path>) -> Option<&Path> {
 }
 
 async fn failover(task: &str, dry_run: bool, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
-    let request = FailoverRequest { task: task.to_owned(), request_id: request_id(), validate_only: dry_run };
-    let done =
-        client.call(async |channel| VolumesClient::new(channel).failover(request.clone()).await).await?;
-    for Volume { name, node, .. } in done.volumes {
+    let request =
+        FailoverVolumesRequest { task: task.to_owned(), request_id: request_id(), validate_only: dry_run };
+    let done = client
+        .call(async |channel| VolumeServiceClient::new(channel).failover_volumes(request.clone()).await)
+        .await?;
+    for volume in done.items {
+        let (name, node) = (volume.name(), &volume.node);
         out.line(format_args!("volume/{name} failed over to {node}{}", dry_suffix(dry_run)))?;
     }
     Ok(())
@@ -211,10 +216,11 @@ pub(super) async fn move_to(
         name: name.into(),
         node: node.into(),
         request_id: request_id(),
-        validate_only: false,
+        ..Default::default()
     };
-    let mut volume =
-        client.call(async |channel| VolumesClient::new(channel).r#move(request.clone()).await).await?;
+    let mut volume = client
+        .call(async |channel| VolumeServiceClient::new(channel).move_volume(request.clone()).await)
+        .await?;
     let what = format!("waiting for volume/{name} to move to {node}");
     with_timeout(client, &what, out, async |_| {
         while volume.node != node {
@@ -229,7 +235,7 @@ pub(super) async fn move_to(
                 volume.replication_error
             );
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;
-            let found = list(client).await?.into_iter().find(|volume| volume.name == name);
+            let found = client.find::<Volume>(name).await?;
             volume = found.with_context(|| format!("volume/{name} was deleted or renamed"))?;
         }
         Ok(())
@@ -240,5 +246,5 @@ pub(super) async fn move_to(
 
 /// Lists all volumes in the cluster.
 pub(super) async fn list(client: &Client) -> anyhow::Result<Vec<Volume>> {
-    Ok(object::list_as(client, "").await?)
+    Ok(client.list(&Selection::default()).await?)
 }

@@ -1,16 +1,16 @@
 //! `wait`: waits until tasks exit, become ready, or are deleted.
 
-use crate::client::Client;
-use crate::object::{self, Object, ObjectKind, bare_name};
+use crate::object::{ObjectKind, bare_name, status_message};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::stream::container::ReportFormat;
-use crate::wait::with_timeout;
-use crate::watch::{Watch, WatchEvent};
-use anyhow::{Result, bail};
+use crate::wait::{WatchCache, with_timeout};
+use anyhow::{Context, Result, bail};
+use dray_api::Object;
+use dray_api::wait::{READY, Verdict};
+use dray_client::{Client, Selection};
 use dray_proto::v1::{Task, TaskPhase};
 use serde_json::json;
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -58,8 +58,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
     for name in &args.tasks {
         let name = bare_name(ObjectKind::Task, name)?;
         match args.condition {
-            Condition::Delete => tasks.extend(object::find::<Task>(client, &name).await?),
-            Condition::Exit | Condition::Ready => tasks.push(object::get_as(client, &name).await?),
+            Condition::Delete => tasks.extend(client.find::<Task>(&name).await?),
+            Condition::Exit | Condition::Ready => tasks.push(client.get(&name).await?),
         }
     }
     let judge = |first: &Task, now: Option<&Task>| match args.condition {
@@ -75,7 +75,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
         ReportFormat::Table => codes.iter().flatten().try_for_each(|code| out.line(code))?,
         ReportFormat::Json => {
             let items =
-                tasks.iter().zip(codes).map(|(task, code)| json!({ "task": task.id, "exitCode": code }));
+                tasks.iter().zip(codes).map(|(task, code)| json!({ "task": task.name(), "exitCode": code }));
             out.json(&json!({ "items": items.collect::<Vec<_>>() }))?;
         }
     }
@@ -85,19 +85,24 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
 /// Returns the container's exit code if it isn't running, or if it has exited since the initial state
 /// `first`.
 fn exit_code(first: &Task, now: Option<&Task>) -> Result<Option<i32>> {
-    let Some(now) = now else { bail!("task {} was deleted before its node reported an exit code", first.id) };
-    let has_ended = matches!(now.phase(), TaskPhase::Exited | TaskPhase::Backoff | TaskPhase::Stopped);
+    let Some(now) = now else {
+        bail!("task {} was deleted before its node reported an exit code", first.name())
+    };
+    let has_ended = matches!(now.phase(), TaskPhase::Exited | TaskPhase::BackOff | TaskPhase::Stopped);
     match now.last_exit {
         Some(exit) if has_ended || now.last_exit != first.last_exit => Ok(Some(exit.code)),
-        None if has_ended => bail!("task {} was stopped without a reported exit code", now.id),
+        None if has_ended => bail!("task {} was stopped without a reported exit code", now.name()),
         Some(_) | None => Ok(None),
     }
 }
 
 fn is_ready(first: &Task, now: Option<&Task>) -> Result<bool> {
-    match now.filter(|now| now.phase() != TaskPhase::Exited) {
-        Some(now) => Ok(object::is_ready(now)),
-        None => bail!("task {} has exited or was deleted, and will not become ready", first.id),
+    let name = first.name();
+    let now = now.with_context(|| format!("task {name} was deleted, and will not become ready"))?;
+    match now.condition(READY).map(Verdict::from) {
+        Some(Verdict::Met(_)) => Ok(true),
+        Some(Verdict::Pending(_)) | None => Ok(false),
+        Some(Verdict::Failed(why)) => bail!("task {name} will not become ready: {why}"),
     }
 }
 
@@ -109,29 +114,25 @@ pub(super) async fn wait_for_tasks<T>(
     judge: impl Fn(&Task, Option<&Task>) -> Result<Option<T>>,
     out: &mut Printer,
 ) -> Result<Vec<T>> {
-    let workloads = tasks.iter().map(|task| task.workload.clone()).collect();
-    let mut watch = Watch::of_workloads(client, ObjectKind::Task, workloads).await?;
+    if tasks.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut known =
+        WatchCache::<Task>::open(client, Selection::any_of("name", tasks.iter().map(Task::name))).await?;
     let mut waiting = Spinner::new(out);
     let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
-    let (mut known, mut is_synced) = (BTreeMap::new(), false);
-    while let Some(open) = results.iter().position(Option::is_none) {
-        if let Some(task) = known.get(&tasks[open].id).filter(|_| is_synced) {
-            waiting.set_message(out, object::status_message(task));
+    loop {
+        for (first, result) in tasks.iter().zip(&mut results).filter(|(_, result)| result.is_none()) {
+            *result = judge(first, known.objects.get(first.name()))?;
         }
-        match watch.next().await? {
-            WatchEvent::Updated(Object::Task(task)) => drop(known.insert(task.id.clone(), task)),
-            WatchEvent::Updated(_) => {}
-            WatchEvent::Removed(object) => drop(known.remove(&object.name())),
-            WatchEvent::Synced => is_synced = true,
-            WatchEvent::Restarted => (known, is_synced) = (BTreeMap::new(), false),
+        let Some(open) = results.iter().position(Option::is_none) else {
+            return Ok(results.into_iter().flatten().collect());
+        };
+        if let Some(task) = known.objects.get(tasks[open].name()) {
+            waiting.set_message(out, status_message(task));
         }
-        for (first, result) in
-            tasks.iter().zip(&mut results).filter(|(_, result)| is_synced && result.is_none())
-        {
-            *result = judge(first, known.get(&first.id))?;
-        }
+        known.changed().await?;
     }
-    Ok(results.into_iter().flatten().collect())
 }
 
 #[cfg(test)]
@@ -143,7 +144,11 @@ mod tests {
     fn running_container_ignores_previous_exit() {
         let task = |phase: TaskPhase, at_ms: Option<u64>| Task {
             phase: phase.into(),
-            last_exit: at_ms.map(|at_ms| dray_proto::v1::Exit { code: 3, at_ms, ..Default::default() }),
+            last_exit: at_ms.map(|at_ms| dray_proto::v1::Exit {
+                code: 3,
+                at: dray_proto::time::from_ms(at_ms),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let first = task(Running, Some(1));

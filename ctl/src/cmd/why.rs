@@ -1,15 +1,15 @@
 //! `clusterctl why`: explains why a task is on its node, or how loaded a node is, as reported by the balancer
 //! (which migrates tasks off overloaded nodes).
 
-use crate::client::Client;
 use crate::error::bail_usage;
 use crate::object::{self, ObjectKind, ObjectSelection};
 use crate::output::{Printer, describe};
 use crate::stream::container::ReportFormat;
+use dray_api::json::Json;
+use dray_client::Client;
 use dray_proto::v1::ExplainRequest;
-use dray_proto::v1::balancer_client::BalancerClient;
+use dray_proto::v1::balancer_service_client::BalancerServiceClient;
 use dray_proto::v1::explain_request::Subject;
-use serde_json::json;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -53,20 +53,16 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         }
     };
     let request = ExplainRequest { subject: Some(subject) };
-    let all = client
-        .call(async |channel| BalancerClient::new(channel).explain(request.clone()).await)
-        .await?
-        .explanations;
+    let explained = client
+        .call(async |channel| BalancerServiceClient::new(channel).explain(request.clone()).await)
+        .await?;
     match args.output {
         ReportFormat::Table => {
-            let lines: Vec<_> = all.iter().map(|one| (one.topic.as_str(), one.text.clone())).collect();
+            let lines: Vec<_> =
+                explained.items.iter().map(|one| (one.topic.as_str(), one.text.clone())).collect();
             out.bytes(describe::fields(&lines).as_bytes())?;
         }
-        ReportFormat::Json => {
-            let items: Vec<_> =
-                all.iter().map(|one| json!({ "topic": one.topic, "text": one.text })).collect();
-            out.json(&json!({ "items": items }))?;
-        }
+        ReportFormat::Json => out.json(&Json::of(&explained))?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -2,15 +2,8 @@
 
 use super::source::ManifestFile;
 use crate::output::escape::printable;
+use dray_api::tree::Position;
 use std::fmt;
-
-/// A 1-based line and column in a manifest file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SourcePosition {
-    pub(crate) line: usize,
-    /// The 1-based column, counted in characters, not bytes.
-    pub(crate) column: usize,
-}
 
 /// One parse or validation error in a manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +35,7 @@ impl ManifestProblem {
     /// Creates an error at a line and column of a manifest file.
     pub(super) fn at(
         source: &ManifestFile,
-        position: SourcePosition,
+        position: Position,
         field: &str,
         problem: &str,
     ) -> ManifestProblem {
@@ -95,7 +88,7 @@ impl fmt::Display for ManifestProblems {
 }
 
 /// Renders a source line with carets under the problem's column. Long lines are cropped.
-fn snippet(line: &str, position: SourcePosition) -> String {
+fn snippet(line: &str, position: Position) -> String {
     const WIDTH: usize = 100;
     let first = position.column.saturating_sub(WIDTH / 2).max(1);
     let shown: String = line.chars().skip(first - 1).take(WIDTH).collect();

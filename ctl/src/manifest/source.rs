@@ -1,12 +1,11 @@
-//! Finds the files passed with `-f` and reads at most [`MANIFEST_SIZE_MAX`] bytes of each.
+//! Finds the files passed with `-f` and reads at most [`TEXT_BYTES_MAX`] bytes of each.
 
-use super::problem::{ManifestProblem, SourcePosition};
+use super::problem::ManifestProblem;
+use dray_api::manifest::TEXT_BYTES_MAX;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-/// Maximum size of a manifest file, in bytes.
-const MANIFEST_SIZE_MAX: u64 = 4 << 20;
 /// The argument of `-f` that means standard input.
 const STDIN: &str = "-";
 /// File extensions that are read when `-f` names a directory.
@@ -24,14 +23,6 @@ pub(crate) struct ManifestFile {
 }
 
 impl ManifestFile {
-    /// Whether the rest of the line from `position` is empty or only a comment.
-    pub(super) fn ends_at(&self, position: SourcePosition) -> bool {
-        let rest: String =
-            self.line(position.line).unwrap_or_default().chars().skip(position.column - 1).collect();
-        let rest = rest.trim_start_matches([':', ' ']);
-        rest.is_empty() || rest.starts_with('#')
-    }
-
     /// Whether the file appears to contain a `Secret` document, even if it isn't valid YAML. Errors never
     /// quote lines of such a file.
     pub(super) fn may_hold_secret(&self) -> bool {
@@ -104,11 +95,11 @@ fn read_file(path: &Path) -> Result<ManifestFile, ManifestProblem> {
 
 fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
     let mut bytes = Vec::new();
-    from.take(MANIFEST_SIZE_MAX + 1)
+    from.take(TEXT_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(|cause| ManifestProblem::in_file(name, &format!("failed to read: {cause}")))?;
-    if bytes.len() as u64 > MANIFEST_SIZE_MAX {
-        let problem = format!("file exceeds the manifest size limit of {} MiB", MANIFEST_SIZE_MAX >> 20);
+    if bytes.len() > TEXT_BYTES_MAX {
+        let problem = format!("file exceeds the manifest size limit of {} MiB", TEXT_BYTES_MAX >> 20);
         return Err(ManifestProblem::in_file(name, &problem));
     }
     let text = String::from_utf8(bytes).map_err(|error| {

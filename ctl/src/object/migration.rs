@@ -1,7 +1,6 @@
 //! Display of live migrations of tasks between nodes.
 
 use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
-use crate::output::View;
 use crate::output::describe::{failure_log, fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
 use crate::output::migration::{
@@ -9,8 +8,9 @@ use crate::output::migration::{
     phases, reason, rounds, steps,
 };
 use crate::output::table::plain;
-use crate::output::text::{age, bytes, if_known, micros, rfc3339, rfc3339_micros, span};
-use dray_proto::v1::migrations_client::MigrationsClient;
+use crate::output::text::{age, bytes, if_known, micros, span};
+use dray_api::Object as _;
+use dray_proto::time::WireTime;
 use dray_proto::v1::{self as wire, MigrationPhase};
 
 impl ApiObject for wire::Migration {
@@ -38,58 +38,26 @@ impl ApiObject for wire::Migration {
         }
     }
 
-    requests!(Migration, MigrationsClient, migrations);
-
-    fn view(&self) -> View<'_> {
-        View::default()
-            .field("name", &self.name)
-            .omit_empty("group", &self.group)
-            .field("task", &self.task)
-            .field("source", &self.source)
-            .field("target", &self.target)
-            .field("epoch", self.epoch)
-            .field("phase", enum_name::of(self.phase()))
-            .field("reason", &self.reason)
-            .omit_empty("failure", &self.failure)
-            .field("params", params_view(self.params.unwrap_or_default()))
-            .field("forced", self.forced)
-            .optional("progress", self.progress.map(progress_view))
-            .list("history", self.history.iter().map(phase_view))
-            .list("rounds", self.rounds.iter().map(round_view))
-            .list("steps", self.steps.iter().map(step_view))
-            .field("bytes", self.bytes)
-            .field("sent", sent_view(self.sent.unwrap_or_default()))
-            .field("frozenBytes", self.frozen_bytes)
-            .field("memoryBytes", self.memory_bytes)
-            .field("freezeUs", self.freeze_us)
-            .field("throttlePercent", self.throttle_percent)
-            .omit_empty("deadline", &if_known(self.deadline_ms, rfc3339))
-    }
-
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
     fn cells(&self, now_ms: u64) -> Cells {
         let progress = self.progress.unwrap_or_default();
         let rounds = self.rounds.len().max(progress.round as usize);
         let narrow = vec![
-            self.name.clone(),
+            self.name().into(),
             self.task.clone(),
             self.source.clone(),
             self.target.clone(),
             title(enum_name::of(self.phase())),
             if rounds == 0 { String::new() } else { rounds.to_string() },
             if_known(progress.remaining_bytes, bytes),
-            per_second(progress.bandwidth_bytes_per_s),
+            per_second(progress.bandwidth_bytes_per_second),
             freeze(self),
             if_known(sent(self), bytes),
             elapsed(self, now_ms),
-            age(self.history.first().map_or(0, |time| time.at_ms), now_ms),
+            age(self.history.first().map_or(0, |time| time.at.ms()), now_ms),
         ];
         let more = vec![
             enum_name::of(self.params.unwrap_or_default().engine()),
-            per_second(progress.dirty_bytes_per_s),
+            per_second(progress.dirty_bytes_per_second),
             percent(progress.throttle_percent.max(self.throttle_percent)),
             if_known(self.memory_bytes, bytes),
             self.group.clone(),
@@ -102,7 +70,7 @@ impl ApiObject for wire::Migration {
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let mut text = fields(&[
-            ("Name", self.name.clone()),
+            ("Name", self.name().into()),
             ("Group", self.group.clone()),
             ("Task", self.task.clone()),
             ("Source", self.source.clone()),
@@ -111,7 +79,7 @@ impl ApiObject for wire::Migration {
             ("Phase", title(enum_name::of(self.phase()))),
             ("Reason", self.reason.clone()),
             ("Failure", reason(&self.failure).to_owned()),
-            ("Started", timestamp_with_age(self.history.first().map_or(0, |time| time.at_ms), now_ms)),
+            ("Started", timestamp_with_age(self.history.first().map_or(0, |time| time.at.ms()), now_ms)),
             (
                 "Forced",
                 if self.forced { "yes: pre-copy did not converge in time".into() } else { String::new() },
@@ -148,8 +116,8 @@ impl ApiObject for wire::Migration {
 
 /// Formats a migration's freeze time. During pre-copy, shows the current estimate with a `~` prefix.
 fn freeze(migration: &wire::Migration) -> String {
-    let estimated = migration.progress.unwrap_or_default().estimated_freeze_us;
-    match (migration.freeze_us, estimated) {
+    let estimated = migration.progress.unwrap_or_default().estimated_freeze.us();
+    match (migration.freeze.us(), estimated) {
         (0, 0) => String::new(),
         (0, estimated) => format!("~{}", micros(estimated)),
         (frozen, _) => micros(frozen),
@@ -192,60 +160,8 @@ fn totals(migration: &wire::Migration) -> String {
 /// Formats a migration's duration: from its request until the task resumed or the migration was aborted, or
 /// until now if neither has happened.
 fn elapsed(migration: &wire::Migration, now_ms: u64) -> String {
-    let began_ms = migration.history.first().map_or(0, |time| time.at_ms);
-    let end = |phase| migration.history.iter().find(|time| time.phase() == phase).map(|time| time.at_ms);
+    let began_ms = migration.history.first().map_or(0, |time| time.at.ms());
+    let end = |phase| migration.history.iter().find(|time| time.phase() == phase).map(|time| time.at.ms());
     let ended_ms = end(MigrationPhase::Resumed).or(end(MigrationPhase::Aborted));
     span(ended_ms.unwrap_or(now_ms).saturating_sub(began_ms))
-}
-
-/// The JSON and YAML representation of migration parameters.
-pub(crate) fn params_view(params: wire::MigrationParams) -> View<'static> {
-    View::default()
-        .field("mode", enum_name::lowercase(params.mode()))
-        .field("engine", enum_name::of(params.engine()))
-        .field("downtimeBudgetMs", params.downtime_budget_ms)
-        .field("timeoutMs", params.timeout_ms)
-        .field("onTimeout", enum_name::lowercase(params.on_timeout()))
-        .omit_empty("bandwidthBytesPerSecond", &params.bandwidth_bytes_per_s)
-        .optional("verify", (params.verify() == wire::Verification::Contents).then_some("contents"))
-}
-
-fn progress_view(progress: wire::TransferStatus) -> View<'static> {
-    View::default()
-        .field("round", progress.round)
-        .field("sent", sent_view(progress.sent.unwrap_or_default()))
-        .field("remainingBytes", progress.remaining_bytes)
-        .field("dirtyBytesPerSecond", progress.dirty_bytes_per_s)
-        .field("bandwidthBytesPerSecond", progress.bandwidth_bytes_per_s)
-        .omit_empty("estimatedFreezeUs", &progress.estimated_freeze_us)
-        .omit_empty("estimatedMemoryUs", &progress.estimated_memory_us)
-        .omit_empty("estimatedFilesUs", &progress.estimated_files_us)
-        .field("throttlePercent", progress.throttle_percent)
-}
-
-fn sent_view(sent: wire::TransferBytes) -> View<'static> {
-    View::default()
-        .field("memory", sent.memory)
-        .field("files", sent.files)
-        .field("checkpoint", sent.checkpoint)
-}
-
-fn phase_view(time: &wire::PhaseTime) -> View<'_> {
-    View::default().field("phase", enum_name::of(time.phase())).field("at", rfc3339(time.at_ms))
-}
-
-fn round_view(round: &wire::PreCopyRound) -> View<'_> {
-    View::default()
-        .field("number", round.number)
-        .field("sentBytes", round.sent_bytes)
-        .field("dirtyBytes", round.dirty_bytes)
-        .field("durationUs", round.took_us)
-}
-
-fn step_view(step: &wire::MigrationStep) -> View<'_> {
-    View::default()
-        .field("side", enum_name::of(step.side()))
-        .field("name", &step.name)
-        .field("startedAt", rfc3339_micros(step.started_us))
-        .field("durationUs", step.took_us)
 }

@@ -1,13 +1,14 @@
 //! Display of nodes: the machines that run tasks.
 
-use super::{ApiObject, Cells, Deletion, KindInfo, ObjectKind};
-use crate::output::View;
+use super::{ApiObject, Cells, KindInfo, ObjectKind};
 use crate::output::describe::{fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
 use crate::output::table::{pairs, plain};
-use crate::output::text::{age, bytes, cpu_cores, rfc3339, share};
-use dray_proto::v1::nodes_client::NodesClient;
-use dray_proto::v1::{self as wire, DeleteNodeRequest};
+use crate::output::text::{age, bytes, cpu_cores, share};
+use dray_api::Object as _;
+use dray_proto::time::WireTime;
+use dray_proto::v1 as wire;
+use dray_proto::v1::node_service_client::NodeServiceClient;
 
 impl ApiObject for wire::Node {
     fn info() -> KindInfo {
@@ -26,66 +27,27 @@ impl ApiObject for wire::Node {
             wide_columns: &["ADDRESS", "KERNEL", "CRIU", "CGROUP", "AGENT", "LABELS"],
             related: &[ObjectKind::Task, ObjectKind::Volume, ObjectKind::Event],
             max_listed: usize::MAX,
-            delete: Some(|channel, Deletion { name, force, request_id, validate_only, .. }| {
-                let request = DeleteNodeRequest { name, force, request_id, validate_only };
-                Box::pin(async { Ok(NodesClient::new(channel).delete(request).await?.map(|one| one.name)) })
-            }),
+            delete: deletion!(NodeServiceClient::delete_node(DeleteNodeRequest, force)),
         }
     }
 
-    requests!(Node, NodesClient, nodes);
-
-    fn view(&self) -> View<'_> {
-        let about = self.capabilities.clone().unwrap_or_default();
-        let capabilities = View::default()
-            .field("kernel", about.kernel)
-            .field("criu", about.criu)
-            .field("cgroup", about.cgroup)
-            .field("agentVersion", about.agent_version)
-            .field("cpus", about.cpus);
-        View::default()
-            .field("name", &self.name)
-            .omit_empty("labels", &self.labels)
-            .field("liveness", enum_name::of(self.liveness()))
-            .field("cordoned", self.cordoned)
-            .field("draining", self.draining)
-            .field("deleting", self.deleting)
-            .omit_empty("silent", &self.silent)
-            .omit_empty("diskPressure", &self.disk_pressure)
-            .field("capacity", resources_view(self.capacity.unwrap_or_default()))
-            .field("reserved", resources_view(self.used.unwrap_or_default()))
-            .optional("used", self.measured.map(usage_view))
-            .omit_empty("taints", &self.taints)
-            .field("tasks", self.tasks)
-            .field("peerAddress", &self.peer_address)
-            .field("underlayIp", &self.underlay_ip)
-            .field("overlayIp", &self.overlay_ip)
-            .field("capabilities", capabilities)
-            .field("registeredAt", rfc3339(self.registered_ms))
-            .field("since", rfc3339(self.since_ms))
-    }
-
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
     fn cells(&self, now_ms: u64) -> Cells {
-        let (capacity, used) = (self.capacity.unwrap_or_default(), self.used.unwrap_or_default());
+        let (capacity, reserved) = (self.capacity.unwrap_or_default(), self.reserved.unwrap_or_default());
         let about = self.capabilities.clone().unwrap_or_default();
-        let measured = |of: fn(&wire::Quantities) -> u64| {
-            self.measured.map_or("-".into(), |part| {
+        let measured = |of: fn(&wire::ResourceAmounts) -> u64| {
+            self.used.map_or("-".into(), |part| {
                 format!("{}%", of(&part).saturating_mul(100) / of(&capacity).max(1))
             })
         };
         let narrow = vec![
-            self.name.clone(),
+            self.name().into(),
             status(self),
             self.tasks.to_string(),
-            measured(wire::Quantities::cpu_millis),
-            share(used.cpu_millis(), capacity.cpu_millis(), cpu_cores),
-            measured(wire::Quantities::memory_bytes),
-            share(used.memory_bytes(), capacity.memory_bytes(), bytes),
-            age(self.registered_ms, now_ms),
+            measured(|amounts| amounts.cpu_millis),
+            share(reserved.cpu_millis, capacity.cpu_millis, cpu_cores),
+            measured(|amounts| amounts.memory_bytes),
+            share(reserved.memory_bytes, capacity.memory_bytes, bytes),
+            age(self.created_ms(), now_ms),
         ];
         let more = vec![
             self.underlay_ip.clone(),
@@ -93,21 +55,21 @@ impl ApiObject for wire::Node {
             about.criu,
             about.cgroup,
             about.agent_version,
-            pairs(&self.labels),
+            pairs(&self.metadata().labels),
         ];
         (narrow, more)
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let about = self.capabilities.clone().unwrap_or_default();
-        let (capacity, used) = (self.capacity.unwrap_or_default(), self.used.unwrap_or_default());
+        let (capacity, reserved) = (self.capacity.unwrap_or_default(), self.reserved.unwrap_or_default());
         let mut text = fields(&[
-            ("Name", self.name.clone()),
-            ("Labels", pairs(&self.labels)),
+            ("Name", self.name().into()),
+            ("Labels", pairs(&self.metadata().labels)),
             ("Taints", self.taints.join(", ")),
             ("Status", status(self)),
-            ("Since", timestamp_with_age(self.since_ms, now_ms)),
-            ("Registered", timestamp_with_age(self.registered_ms, now_ms)),
+            ("Since", timestamp_with_age(self.since.ms(), now_ms)),
+            ("Registered", timestamp_with_age(self.created_ms(), now_ms)),
             ("Address", self.peer_address.clone()),
             ("Underlay IP", self.underlay_ip.clone()),
             ("Overlay IP", self.overlay_ip.clone()),
@@ -127,12 +89,18 @@ impl ApiObject for wire::Node {
                     text(free),
                 ]
             };
-        let (measured, number) = (self.measured.unwrap_or_default(), |n: u64| n.to_string());
+        let number = |n: u64| n.to_string();
         let mut rows = vec![
-            row("cpu", measured.cpu_millis, used.cpu_millis(), capacity.cpu_millis(), cpu),
-            row("memory", measured.memory_bytes, used.memory_bytes(), capacity.memory_bytes(), bytes),
-            row("pids", None, used.pids(), capacity.pids(), number),
-            row("disk", None, used.disk_bytes(), capacity.disk_bytes(), bytes),
+            row("cpu", self.used.map(|used| used.cpu_millis), reserved.cpu_millis, capacity.cpu_millis, cpu),
+            row(
+                "memory",
+                self.used.map(|used| used.memory_bytes),
+                reserved.memory_bytes,
+                capacity.memory_bytes,
+                bytes,
+            ),
+            row("pids", None, reserved.pids, capacity.pids, number),
+            row("disk", None, reserved.disk_bytes, capacity.disk_bytes, bytes),
         ];
         let reserved = |name: &str| self.counted_reserved.get(name).copied().unwrap_or(0);
         rows.extend(
@@ -165,12 +133,4 @@ fn status(node: &wire::Node) -> String {
 /// Formats a CPU quantity in manifest syntax, such as `250m` or `2`.
 pub(crate) fn cpu(millis: u64) -> String {
     dray_model::CpuMillis(millis).to_string()
-}
-
-fn usage_view(amounts: wire::Quantities) -> View<'static> {
-    View::default().field("cpuMillis", amounts.cpu_millis()).field("memoryBytes", amounts.memory_bytes())
-}
-
-fn resources_view(amounts: wire::Quantities) -> View<'static> {
-    usage_view(amounts).field("pids", amounts.pids()).field("diskBytes", amounts.disk_bytes())
 }

@@ -8,15 +8,8 @@ use std::fmt::Debug;
 pub(crate) fn of(value: impl Debug + Into<i32>) -> String {
     match format!("{value:?}").as_str() {
         "Unspecified" => "unknown".into(),
-        // Spelled as in Kubernetes.
-        "Backoff" => "backOff".into(),
         variant => variant[..1].to_lowercase() + &variant[1..],
     }
-}
-
-/// Returns the name of a value that manifests spell in lowercase: `precopy` for `MigrationMode::PreCopy`.
-pub(crate) fn lowercase(value: impl Debug + Into<i32>) -> String {
-    of(value).to_lowercase()
 }
 
 /// Display name of the result of `apply` for a workload, using kubectl's terms.
@@ -40,8 +33,8 @@ mod tests {
         assert_eq!(of(MigrationPhase::PreCopy), "preCopy");
         assert_eq!(of(TrackingEngine::SoftDirty), "softDirty");
         assert_eq!(of(TaskPhase::Unspecified), "unknown");
-        assert_eq!(title(of(TaskPhase::Backoff)), "BackOff");
-        assert_eq!(lowercase(MigrationMode::StopCopy), "stopcopy");
+        assert_eq!(title(of(TaskPhase::BackOff)), "BackOff");
+        assert_eq!(of(MigrationMode::Stopcopy), "stopcopy");
         assert_eq!([Change::Updated, Change::Created].map(change), ["configured", "created"]);
     }
 }

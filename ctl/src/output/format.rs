@@ -2,6 +2,7 @@
 
 use super::jsonpath::Template;
 use clap::builder::{PossibleValue, StringValueParser, TypedValueParser, ValueParserFactory};
+use dray_api::json::Json;
 use std::ffi::OsStr;
 
 /// The format in which a command prints its results (`--output`).
@@ -22,6 +23,13 @@ pub(crate) enum Encoding {
     Json,
     Yaml,
     JsonPath(&'static Template),
+}
+
+impl Encoding {
+    /// Adapts a message to this format: YAML is for people, and the others are for programs.
+    pub(crate) fn adapt(self, message: Json) -> Json {
+        if self == Encoding::Yaml { message.for_people() } else { message }
+    }
 }
 
 const FORMATS: [(&str, Format); 5] = [

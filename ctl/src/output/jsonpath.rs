@@ -36,7 +36,7 @@ impl FromStr for Template {
 
     fn from_str(mut text: &str) -> Result<Template, String> {
         if !text.contains('{') {
-            return Err("put the path in braces, as in jsonpath='{.items[*].name}'".into());
+            return Err("put the path in braces, as in jsonpath='{.items[*].metadata.name}'".into());
         }
         parse(&mut text, false)
     }

@@ -3,6 +3,7 @@
 use super::enum_name;
 use super::table::plain;
 use super::text::{bytes, count, if_known, join_known, manifest_duration, micros, span};
+use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::MigrationPhase;
 
@@ -36,7 +37,7 @@ pub(crate) fn is_finished(migration: &wire::Migration) -> bool {
 pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
     let params = migration.params.unwrap_or_default();
     let postcopy_enabled =
-        params.mode() == wire::MigrationMode::PostCopy || params.on_timeout() == wire::OnTimeout::PostCopy;
+        params.mode() == wire::MigrationMode::Postcopy || params.on_timeout() == wire::OnTimeout::Postcopy;
     let tracks_memory =
         !matches!(params.engine(), wire::TrackingEngine::None | wire::TrackingEngine::Unspecified);
     migration.phase() == MigrationPhase::Resumed && postcopy_enabled && tracks_memory
@@ -44,13 +45,13 @@ pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
 
 /// Formats migration parameters on one line.
 pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
-    let (timeout, on_timeout) = (manifest_duration(params.timeout_ms), params.on_timeout());
+    let (timeout, on_timeout) = (manifest_duration(params.timeout.ms()), params.on_timeout());
     join_known([
-        format!("mode {}", enum_name::lowercase(params.mode())),
+        format!("mode {}", enum_name::of(params.mode())),
         format!("engine {}", enum_name::of(params.engine())),
-        format!("downtime budget {}", manifest_duration(params.downtime_budget_ms)),
-        format!("timeout {timeout}, then {}", enum_name::lowercase(on_timeout)),
-        if_known(params.bandwidth_bytes_per_s, |rate| format!("bandwidth limit {}", per_second(rate))),
+        format!("downtime budget {}", manifest_duration(params.downtime_budget.ms())),
+        format!("timeout {timeout}, then {}", enum_name::of(on_timeout)),
+        if_known(params.bandwidth_bytes_per_second, |rate| format!("bandwidth limit {}", per_second(rate))),
         if params.verify() == wire::Verification::Contents { "contents verified" } else { "" }.into(),
     ])
 }
@@ -64,9 +65,9 @@ pub(crate) fn format_progress(progress: &wire::TransferStatus) -> String {
         if_known(sent.memory, |amount| format!("{} of memory sent", bytes(amount))),
         if_known(sent.files, |amount| format!("{} of files sent", bytes(amount))),
         if_known(progress.remaining_bytes, |amount| format!("{} remaining", bytes(amount))),
-        if_known(progress.bandwidth_bytes_per_s, |rate| format!("{} sent", per_second(rate))),
-        if_known(progress.dirty_bytes_per_s, |rate| format!("{} dirtied", per_second(rate))),
-        if_known(progress.estimated_freeze_us, estimate),
+        if_known(progress.bandwidth_bytes_per_second, |rate| format!("{} sent", per_second(rate))),
+        if_known(progress.dirty_bytes_per_second, |rate| format!("{} dirtied", per_second(rate))),
+        if_known(progress.estimated_freeze.us(), estimate),
         if_known(progress.throttle_percent.into(), |percent| format!("throttled by {percent}%")),
     ])
 }
@@ -74,7 +75,7 @@ pub(crate) fn format_progress(progress: &wire::TransferStatus) -> String {
 /// Formats the estimated freeze time's split between memory and files, larger part first.
 fn freeze_breakdown(progress: &wire::TransferStatus) -> String {
     let mut shares =
-        [(progress.estimated_memory_us, "for memory"), (progress.estimated_files_us, "for files")];
+        [(progress.estimated_memory.us(), "for memory"), (progress.estimated_files.us(), "for files")];
     shares.sort_unstable_by_key(|(took_us, _)| std::cmp::Reverse(*took_us));
     let known = shares.iter().filter(|(took_us, _)| *took_us > 0);
     let known: Vec<_> = known.map(|(took_us, what)| format!("{} {what}", micros(*took_us))).collect();
@@ -84,7 +85,7 @@ fn freeze_breakdown(progress: &wire::TransferStatus) -> String {
 /// Formats a migration's statistics on one line.
 pub(crate) fn migration_stats(migration: &wire::Migration) -> String {
     join_known([
-        if_known(migration.freeze_us, |us| format!("freeze {}", micros(us))),
+        if_known(migration.freeze.us(), |us| format!("freeze {}", micros(us))),
         if_known(migration.bytes, |amount| format!("sent {}", bytes(amount))),
         if_known(migration.frozen_bytes, |amount| format!("{} of it while frozen", bytes(amount))),
         if_known(migration.rounds.len() as u64, |rounds| count(rounds, "round")),
@@ -97,11 +98,11 @@ pub(crate) fn migration_stats(migration: &wire::Migration) -> String {
 /// duration.
 pub(crate) fn phases(migration: &wire::Migration) -> String {
     let history = &migration.history;
-    let started = history.first().map_or(0, |time| time.at_ms);
-    let ends = history.iter().skip(1).map(|next| Some(next.at_ms)).chain([None]);
+    let started = history.first().map_or(0, |time| time.at.ms());
+    let ends = history.iter().skip(1).map(|next| Some(next.at.ms())).chain([None]);
     let rows = history.iter().zip(ends).map(|(time, end)| {
-        let at = span(time.at_ms.saturating_sub(started));
-        let took = end.map(|end| span(end.saturating_sub(time.at_ms))).unwrap_or_default();
+        let at = span(time.at.ms().saturating_sub(started));
+        let took = end.map(|end| span(end.saturating_sub(time.at.ms()))).unwrap_or_default();
         vec![enum_name::of(time.phase()), at, took]
     });
     plain(&["PHASE", "START", "DURATION"], rows.collect())
@@ -114,7 +115,7 @@ pub(crate) fn rounds(migration: &wire::Migration) -> String {
             round.number.to_string(),
             bytes(round.sent_bytes),
             bytes(round.dirty_bytes),
-            micros(round.took_us),
+            micros(round.duration.us()),
         ]
     };
     let rows: Vec<_> = migration.rounds.iter().map(row).collect();
@@ -130,7 +131,7 @@ pub(crate) fn steps(migration: &wire::Migration) -> String {
             wire::Side::Target => migration.target.clone(),
             wire::Side::Unspecified => String::new(),
         };
-        vec![enum_name::of(step.side()), node, step.name.clone(), micros(step.took_us)]
+        vec![enum_name::of(step.side()), node, step.name.clone(), micros(step.duration.us())]
     };
     let rows: Vec<_> = migration.steps.iter().map(row).collect();
     if rows.is_empty() { String::new() } else { plain(&["SIDE", "NODE", "STEP", "DURATION"], rows) }

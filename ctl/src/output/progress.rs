@@ -6,6 +6,8 @@ use super::enum_name;
 use super::migration::{format_progress, is_in_postcopy};
 use super::text::{bytes, manifest_duration, span};
 use bytes::Bytes;
+use dray_api::Object as _;
+use dray_proto::time::WireTime;
 use dray_proto::v1::{Migration, MigrationPhase};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::collections::BTreeMap;
@@ -160,9 +162,12 @@ impl MigrationDisplay {
     /// Prints the phases that a migration has entered since the last call, and its progress. With several
     /// migrations and no terminal, prints nothing; each migration gets one summary line at the end.
     pub(crate) fn update(&mut self, out: &mut Printer, migration: &Migration) {
-        let followed = self.followed.entry(migration.name.clone()).or_default();
-        let about =
-            if self.is_multiple { format!("{} {} ", migration.name, migration.task) } else { String::new() };
+        let followed = self.followed.entry(migration.name().into()).or_default();
+        let about = if self.is_multiple {
+            format!("{} {} ", migration.name(), migration.task)
+        } else {
+            String::new()
+        };
         if self.is_multiple && self.lines.is_none() {
             if let Some(text) = current_activity(migration) {
                 out.awaited = format!("{about}{text}");
@@ -211,7 +216,7 @@ fn phase_line(migration: &Migration, i: usize) -> String {
     let time = &migration.history[i];
     let phase = enum_name::of(time.phase());
     match i.checked_sub(1).and_then(|i| migration.history.get(i)) {
-        Some(before) => format!("{phase:<10} {:>9}", span(time.at_ms.saturating_sub(before.at_ms))),
+        Some(before) => format!("{phase:<10} {:>9}", span(time.at.ms().saturating_sub(before.at.ms()))),
         None => phase,
     }
 }
@@ -249,7 +254,7 @@ fn copying(migration: &Migration) -> String {
     match &migration.progress {
         None => format!("pre-copying memory from {source} to {target}"),
         Some(progress) => {
-            let budget = migration.params.unwrap_or_default().downtime_budget_ms;
+            let budget = migration.params.unwrap_or_default().downtime_budget.ms();
             format!("{} (budget {})", format_progress(progress), manifest_duration(budget))
         }
     }

@@ -1,20 +1,11 @@
 //! Formats timestamps, durations and sizes for display.
 
 use std::fmt::Display;
-use std::time::{Duration, UNIX_EPOCH};
-
-/// The latest timestamp that RFC 3339 can represent (the end of year 9999), in Unix microseconds.
-const RFC3339_MAX_US: u64 = 253_402_300_799_999_999;
+use std::time::Duration;
 
 /// Formats Unix milliseconds as RFC 3339 in UTC.
 pub(crate) fn rfc3339(ms: u64) -> String {
-    let time = UNIX_EPOCH + Duration::from_millis(ms.min(RFC3339_MAX_US / 1000));
-    humantime::format_rfc3339_millis(time).to_string()
-}
-
-/// Formats Unix microseconds as RFC 3339 in UTC.
-pub(crate) fn rfc3339_micros(us: u64) -> String {
-    humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(us.min(RFC3339_MAX_US))).to_string()
+    dray_api::json::rfc3339(ms.saturating_mul(1000))
 }
 
 /// Formats an age compactly, like kubectl's AGE column: `45s`, `3m5s`, `24h`.

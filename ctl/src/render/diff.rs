@@ -1,7 +1,6 @@
 //! Renders the changes that `apply` would make as a unified diff of workload specs.
 
-use crate::manifest::ManifestSpec;
-use crate::output::{Printer, TextStyle, yaml};
+use crate::output::{Printer, TextStyle, message_yaml};
 use dray_proto::v1 as wire;
 use similar::TextDiff;
 
@@ -20,7 +19,7 @@ pub(crate) fn specs(
 fn text(spec: Option<wire::WorkloadSpec>) -> anyhow::Result<String> {
     match spec {
         None => Ok(String::new()),
-        Some(spec) => yaml(&ManifestSpec::try_from(spec)?),
+        Some(spec) => message_yaml(&spec),
     }
 }
 

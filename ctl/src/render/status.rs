@@ -3,7 +3,7 @@
 use crate::object::{Object, is_running};
 use crate::output::table::plain;
 use crate::output::{Format, PrintOptions, Printer};
-use dray_proto::v1::{Liveness, SchedulerStatus, StatusResponse};
+use dray_proto::v1::{Cluster, Liveness, SchedulerStatus};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -69,7 +69,7 @@ impl<'a> StatusView<'a> {
     /// Builds the `cluster status` output from a status response, with node and task counts if those lists
     /// are given.
     pub(crate) fn of(
-        status: &'a StatusResponse,
+        status: &'a Cluster,
         nodes: Option<&'a [Object]>,
         tasks: Option<&[Object]>,
     ) -> StatusView<'a> {
@@ -94,35 +94,35 @@ impl<'a> StatusView<'a> {
 
 /// Returns the cluster ID of the responding scheduler or, if it has no data, of the first other scheduler
 /// that has one.
-fn cluster_id(status: &StatusResponse) -> &str {
+fn cluster_id(status: &Cluster) -> &str {
     let others = status.schedulers.iter().map(|one| &one.cluster_id);
     std::iter::once(&status.cluster_id).chain(others).find(|id| !id.is_empty()).map_or("", String::as_str)
 }
 
-fn is_member(status: &StatusResponse, scheduler: &SchedulerStatus) -> bool {
+fn is_member(status: &Cluster, scheduler: &SchedulerStatus) -> bool {
     scheduler.reachable && !scheduler.cluster_id.is_empty() && scheduler.cluster_id == cluster_id(status)
 }
 
 /// Returns the nodes that schedulers refuse to serve, with reasons. If the cluster has a leader, schedulers
 /// that don't belong to the cluster are ignored.
-fn refused_nodes(status: &StatusResponse) -> BTreeMap<&str, &str> {
+fn refused_nodes(status: &Cluster) -> BTreeMap<&str, &str> {
     let schedulers = status.schedulers.iter().filter(|one| is_member(status, one) || !has_leader(status));
     schedulers.flat_map(|one| &one.refused_nodes).map(|(node, why)| (&**node, &**why)).collect()
 }
 
 /// Whether the responding scheduler can reach a quorum of the cluster's schedulers.
-pub(crate) fn has_quorum(status: &StatusResponse) -> bool {
+pub(crate) fn has_quorum(status: &Cluster) -> bool {
     2 * status.schedulers.iter().filter(|one| is_member(status, one)).count() > status.schedulers.len()
 }
 
 /// Whether the cluster has both a leader and a quorum.
-pub(crate) fn has_leader(status: &StatusResponse) -> bool {
+pub(crate) fn has_leader(status: &Cluster) -> bool {
     has_quorum(status) && status.schedulers.iter().any(|one| one.leader && is_member(status, one))
 }
 
 /// Whether the cluster is fully healthy: it has a leader, isn't on hold (read-only because its Raft log is
 /// outdated), and all schedulers and nodes are available.
-pub(crate) fn is_healthy(status: &StatusResponse, nodes: &[Object]) -> bool {
+pub(crate) fn is_healthy(status: &Cluster, nodes: &[Object]) -> bool {
     let serves_all = status.hold.is_none() && refused_nodes(status).is_empty();
     let is_complete = status.schedulers.iter().all(|one| is_member(status, one));
     has_leader(status) && serves_all && is_complete && nodes.iter().all(is_ready)
@@ -135,7 +135,7 @@ fn is_ready(node: &Object) -> bool {
 /// Prints the cluster status in the requested format.
 pub(crate) fn print(
     out: &mut Printer,
-    status: &StatusResponse,
+    status: &Cluster,
     nodes: &[Object],
     tasks: &[Object],
     style: PrintOptions,
@@ -149,7 +149,7 @@ pub(crate) fn print(
     }
 }
 
-fn scheduler<'a>(status: &StatusResponse, scheduler: &'a SchedulerStatus) -> SchedulerView<'a> {
+fn scheduler<'a>(status: &Cluster, scheduler: &'a SchedulerStatus) -> SchedulerView<'a> {
     SchedulerView {
         id: scheduler.id,
         address: &scheduler.address,

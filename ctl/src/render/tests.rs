@@ -7,6 +7,9 @@ use crate::object::{ObjectKind, task_status};
 use crate::output::Encoding;
 use crate::output::tests::CapturedOutput;
 use crate::output::{Format, PrintOptions};
+use dray_api::manifest::{self, Definition};
+use dray_api::spec;
+use dray_proto::time::{from_ms, from_us};
 use dray_proto::v1 as wire;
 use std::path::Path;
 
@@ -26,50 +29,46 @@ fn check(name: &str, text: &str) {
     );
 }
 
-fn labels(pairs: &[(&str, &str)]) -> std::collections::BTreeMap<String, String> {
-    pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+fn metadata(name: &str, labels: &[(&str, &str)]) -> Option<wire::Metadata> {
+    let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+    Some(wire::Metadata { name: name.into(), labels, etag: "17".into(), created_at: from_ms(THEN_MS) })
 }
 
 fn workload() -> wire::Workload {
-    let limits =
-        wire::Quantities { cpu_millis: Some(1_500), memory_bytes: Some(64 << 20), ..Default::default() };
+    let limits = wire::Quantities { cpu: "1500m".into(), memory: "64Mi".into(), pids: None };
     let container = wire::Container {
         name: "main".into(),
         image: "redis:7".into(),
         args: vec!["--port".into(), "6379".into()],
-        ports: vec![wire::Port { port: 6379, publish: 7000, ..Default::default() }],
+        ports: vec![wire::Port { port: 6379, publish: Some(7000), ..Default::default() }],
         resources: Some(wire::Resources { requests: None, limits: Some(limits) }),
         ..Default::default()
     };
     let template = wire::Template { containers: vec![container], ..Default::default() };
-    wire::Workload {
-        name: "redis".into(),
-        labels: labels(&[("app", "redis"), ("tier", "cache")]),
-        spec: Some(wire::WorkloadSpec {
-            kind: wire::WorkloadKind::Service.into(),
-            replicas: 3,
-            template: Some(template),
-            ..Default::default()
-        }),
+    let written = wire::WorkloadSpec { replicas: Some(3), template: Some(template), ..Default::default() };
+    let status = wire::WorkloadStatus {
         revision: 2,
-        etag: "17".into(),
-        created_ms: THEN_MS,
         running: 2,
         updated: 1,
-        unready: 1,
-        deleting: false,
+        ready: 1,
         rollout: Some(wire::Rollout { from: 1, paused: false }),
         wanted: 3,
         service_ip: "10.89.0.2".into(),
         ..Default::default()
+    };
+    wire::Workload {
+        metadata: metadata("redis", &[("app", "redis"), ("tier", "cache")]),
+        spec: Some(spec::write(spec::read(written).unwrap())),
+        status: Some(status),
     }
 }
 
 fn task() -> wire::Task {
     wire::Task {
-        id: "redis-0".into(),
+        metadata: metadata("redis-0", &[("app", "redis")]),
         workload: "redis".into(),
         slot: 0,
+        ready: true,
         revision: 2,
         epoch: 3,
         ip: "10.88.0.9".into(),
@@ -77,10 +76,8 @@ fn task() -> wire::Task {
         node: "node-1".into(),
         desired: wire::DesiredState::Run.into(),
         phase: wire::TaskPhase::Running.into(),
-        created_ms: THEN_MS,
-        since_ms: THEN_MS + 1_234,
+        since: from_ms(THEN_MS + 1_234),
         migration: "m-3".into(),
-        labels: labels(&[("app", "redis")]),
         image: "redis:7".into(),
         ..Default::default()
     }
@@ -89,26 +86,29 @@ fn task() -> wire::Task {
 /// Returns four tasks: one running, one pending, one OOM-killed and one unready.
 fn sample_tasks() -> Vec<Object> {
     let pending = wire::Task {
-        id: "redis-1".into(),
+        metadata: metadata("redis-1", &[("app", "redis")]),
         node: String::new(),
         migration: String::new(),
         phase: wire::TaskPhase::Pending.into(),
+        ready: false,
         message: "0 of 3 nodes fit: 2 lack memory, 1 is cordoned".into(),
         ..task()
     };
-    let exit = wire::Exit { code: 137, signal: 9, oom_killed: true, node_oom: false, at_ms: NOW_MS - 5_000 };
+    let exit =
+        wire::Exit { code: 137, signal: 9, oom_killed: true, node_oom: false, at: from_ms(NOW_MS - 5_000) };
     let killed = wire::Task {
-        id: "redis-2".into(),
+        metadata: metadata("redis-2", &[("app", "redis")]),
         migration: String::new(),
-        phase: wire::TaskPhase::Backoff.into(),
+        phase: wire::TaskPhase::BackOff.into(),
+        ready: false,
         restarts: 4,
         last_exit: Some(exit),
         ..task()
     };
     let unready = wire::Task {
-        id: "redis-3".into(),
+        metadata: metadata("redis-3", &[("app", "redis")]),
         migration: String::new(),
-        unready: true,
+        ready: false,
         message: "readiness: HTTP 503 from :8080/healthz".into(),
         ..task()
     };
@@ -117,26 +117,25 @@ fn sample_tasks() -> Vec<Object> {
 
 fn node() -> wire::Node {
     wire::Node {
-        name: "node-1".into(),
-        labels: labels(&[("zone", "a")]),
-        capacity: Some(wire::Quantities {
-            cpu_millis: Some(2_000),
-            memory_bytes: Some(4 << 30),
-            pids: Some(32_768),
-            disk_bytes: Some(100 << 30),
+        metadata: metadata("node-1", &[("zone", "a")]),
+        capacity: Some(wire::ResourceAmounts {
+            cpu_millis: 2_000,
+            memory_bytes: 4 << 30,
+            pids: 32_768,
+            disk_bytes: 100 << 30,
         }),
-        used: Some(wire::Quantities {
-            cpu_millis: Some(250),
-            memory_bytes: Some(64 << 20),
-            pids: Some(100),
-            disk_bytes: Some(20 << 30),
+        reserved: Some(wire::ResourceAmounts {
+            cpu_millis: 250,
+            memory_bytes: 64 << 20,
+            pids: 100,
+            disk_bytes: 20 << 30,
         }),
         liveness: wire::Liveness::Ready.into(),
         cordoned: true,
         peer_address: "10.77.0.11:7100".into(),
         underlay_ip: "10.77.0.11".into(),
         overlay_ip: "10.88.0.2".into(),
-        capabilities: Some(wire::Capabilities {
+        capabilities: Some(wire::NodeCapabilities {
             kernel: "6.18.0".into(),
             criu: "4.2.1".into(),
             cgroup: "hybrid".into(),
@@ -144,8 +143,7 @@ fn node() -> wire::Node {
             cpus: 2,
             ..Default::default()
         }),
-        registered_ms: THEN_MS,
-        since_ms: THEN_MS,
+        since: from_ms(THEN_MS),
         tasks: 1,
         ..Default::default()
     }
@@ -155,23 +153,23 @@ fn params() -> wire::MigrationParams {
     wire::MigrationParams {
         mode: wire::MigrationMode::Auto.into(),
         engine: wire::TrackingEngine::WriteProtect.into(),
-        downtime_budget_ms: 100,
-        timeout_ms: 600_000,
+        downtime_budget: from_ms(100),
+        timeout: from_ms(600_000),
         on_timeout: wire::OnTimeout::Cancel.into(),
-        bandwidth_bytes_per_s: 200 << 20,
+        bandwidth_bytes_per_second: 200 << 20,
         verify: wire::Verification::State.into(),
     }
 }
 
 fn round(number: u32, sent_bytes: u64, dirty_bytes: u64, took_us: u64) -> wire::PreCopyRound {
-    wire::PreCopyRound { number, sent_bytes, dirty_bytes, took_us }
+    wire::PreCopyRound { number, sent_bytes, dirty_bytes, duration: from_us(took_us) }
 }
 
 /// Returns a migration in the pre-copy phase.
 fn copying() -> wire::Migration {
     let migration = migration();
     wire::Migration {
-        name: "m-5".into(),
+        metadata: metadata("m-5", &[]),
         group: "g-5".into(),
         phase: wire::MigrationPhase::PreCopy.into(),
         history: migration.history[..4].to_vec(),
@@ -180,17 +178,17 @@ fn copying() -> wire::Migration {
         bytes: 0,
         frozen_bytes: 0,
         memory_bytes: 0,
-        freeze_us: 0,
+        freeze: None,
         sent: None,
         progress: Some(wire::TransferStatus {
             round: 2,
             sent: Some(wire::TransferBytes { memory: 300 << 20, files: 1 << 20, checkpoint: 0 }),
             remaining_bytes: 14 << 20,
-            dirty_bytes_per_s: 40 << 20,
-            bandwidth_bytes_per_s: 110 << 20,
-            estimated_freeze_us: 187_000,
-            estimated_memory_us: 27_000,
-            estimated_files_us: 110_000,
+            dirty_bytes_per_second: 40 << 20,
+            bandwidth_bytes_per_second: 110 << 20,
+            estimated_freeze: from_us(187_000),
+            estimated_memory: from_us(27_000),
+            estimated_files: from_us(110_000),
             throttle_percent: 20,
         }),
         ..migration
@@ -216,11 +214,11 @@ fn migration() -> wire::Migration {
     let step = |side: wire::Side, name: &str, at_us, took_us| wire::MigrationStep {
         side: side.into(),
         name: name.into(),
-        started_us: THEN_MS * 1_000 + at_us,
-        took_us,
+        started_at: from_us(THEN_MS * 1_000 + at_us),
+        duration: from_us(took_us),
     };
     wire::Migration {
-        name: "m-3".into(),
+        metadata: metadata("m-3", &[]),
         task: "redis-0".into(),
         source: "node-1".into(),
         target: "node-2".into(),
@@ -229,7 +227,7 @@ fn migration() -> wire::Migration {
         reason: "user".into(),
         failure: String::new(),
         history: times
-            .map(|(phase, at)| wire::PhaseTime { phase: phase.into(), at_ms: THEN_MS + at })
+            .map(|(phase, at)| wire::PhaseTime { phase: phase.into(), at: from_ms(THEN_MS + at) })
             .to_vec(),
         steps: vec![
             step(wire::Side::Target, "prepare", 500, 39_200),
@@ -238,8 +236,8 @@ fn migration() -> wire::Migration {
         ],
         bytes: 270_000_000,
         memory_bytes: 256 << 20,
-        freeze_us: 78_700,
-        deadline_ms: THEN_MS + 60_000,
+        freeze: from_us(78_700),
+        deadline: from_ms(THEN_MS + 60_000),
         params: Some(params()),
         rounds: vec![round(1, 256 << 20, 14 << 20, 1_700_000), round(2, 14 << 20, 900_000, 110_000)],
         sent: Some(wire::TransferBytes { memory: 268_000_000, files: 1_200_000, checkpoint: 800_000 }),
@@ -250,10 +248,9 @@ fn migration() -> wire::Migration {
 
 fn checkpoint() -> wire::Checkpoint {
     wire::Checkpoint {
-        name: "redis-0-57".into(),
+        metadata: metadata("redis-0-57", &[("app", "redis")]),
         subject: Some(wire::CheckpointSubject {
             task: "redis-0".into(),
-            labels: labels(&[("app", "redis")]),
             spec: workload().spec,
             revision: 2,
             ip: "10.88.0.9".into(),
@@ -265,17 +262,16 @@ fn checkpoint() -> wire::Checkpoint {
         node: "node-1".into(),
         epoch: 3,
         leave_running: true,
-        created_ms: THEN_MS,
         file: Some(wire::CheckpointFile {
             digest: "sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08".into(),
             size_bytes: 11 << 20,
-            at_ms: THEN_MS + 1_400,
+            at: from_ms(THEN_MS + 1_400),
         }),
         stats: Some(wire::CheckpointStats {
             memory_bytes: 256 << 20,
             content_bytes: 40 << 20,
-            freeze_us: 48_300,
-            took_us: 2_310_000,
+            freeze: from_us(48_300),
+            duration: from_us(2_310_000),
         }),
         holders: vec!["node-1".into(), "node-3".into()],
         ..Default::default()
@@ -285,7 +281,7 @@ fn checkpoint() -> wire::Checkpoint {
 /// Returns two unusable checkpoints: one failed, and one whose file is no longer on any node.
 fn unusable_checkpoints() -> [wire::Checkpoint; 2] {
     let failed = wire::Checkpoint {
-        name: "redis-0-60".into(),
+        metadata: metadata("redis-0-60", &[("app", "redis")]),
         phase: wire::CheckpointPhase::Failed.into(),
         reason: wire::CheckpointOrigin::User.into(),
         failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \x1b[1m this".into(),
@@ -295,17 +291,21 @@ fn unusable_checkpoints() -> [wire::Checkpoint; 2] {
         holders: Vec::new(),
         ..checkpoint()
     };
-    let lost = wire::Checkpoint { name: "before".into(), holders: Vec::new(), ..checkpoint() };
+    let lost = wire::Checkpoint {
+        metadata: metadata("before", &[("app", "redis")]),
+        holders: Vec::new(),
+        ..checkpoint()
+    };
     [failed, lost]
 }
 
 fn event() -> wire::Event {
     wire::Event {
         by: "ann".into(),
-        repeats: 0,
-        first_ms: 0,
+        metadata: metadata("42", &[]),
+        count: 1,
         index: 42,
-        at_ms: NOW_MS - 30_000,
+        at: from_ms(NOW_MS - 30_000),
         level: wire::EventLevel::Warning.into(),
         object: "migration/m-3".into(),
         reason: "Aborted".into(),
@@ -315,26 +315,27 @@ fn event() -> wire::Event {
 
 fn image() -> wire::Image {
     wire::Image {
-        reference: "redis:7".into(),
+        metadata: metadata("redis:7", &[]),
         digest: "sha256:c06eaf4928b28e34715532e54b80ab512e21152c81f1c2b1e4a3c0d01fb6555c".into(),
         size_bytes: 8_500_000,
         nodes: vec!["node-1".into(), "node-2".into()],
-        imported_ms: THEN_MS,
     }
 }
 
 /// Returns one volume in use and one orphaned volume.
 fn volumes() -> Vec<Object> {
     let used = wire::Volume {
-        name: "db-0/data".into(),
+        metadata: metadata("db-0/data", &[]),
         node: "node-2".into(),
         size_bytes: 10 << 30,
-        created_ms: THEN_MS,
         task: "db-0".into(),
-        dir: "db-0.data.1700000000000@m-7".into(),
-        replica_node: "node-3".into(),
-        replica_ms: NOW_MS - 42_000,
-        replica_dir: "db-0.data.1700000000000@c-90".into(),
+        directory: "db-0.data.1700000000000@m-7".into(),
+        replica: Some(wire::VolumeReplica {
+            node: "node-3".into(),
+            at: from_ms(NOW_MS - 42_000),
+            directory: "db-0.data.1700000000000@c-90".into(),
+            in_sync: false,
+        }),
         replication_error: "failed to replicate to node-3: No space left on device".into(),
         reserved_bytes: 10 << 30,
         usage: Some(wire::VolumeUsage {
@@ -347,13 +348,11 @@ fn volumes() -> Vec<Object> {
         ..Default::default()
     };
     let left = wire::Volume {
-        name: "db-0/data.1".into(),
+        metadata: metadata("db-0/data.1", &[]),
         node: "node-1".into(),
         task: String::new(),
-        dir: "db-0.data.1690000000000@1".into(),
-        replica_node: String::new(),
-        replica_ms: 0,
-        replica_dir: String::new(),
+        directory: "db-0.data.1690000000000@1".into(),
+        replica: None,
         replication_error: String::new(),
         usage: None,
         ..used.clone()
@@ -364,12 +363,12 @@ fn volumes() -> Vec<Object> {
 /// Returns sample objects, grouped by kind.
 fn samples() -> Vec<(ObjectKind, Vec<Object>)> {
     let aborted = wire::Migration {
-        name: "m-4".into(),
+        metadata: metadata("m-4", &[]),
         phase: wire::MigrationPhase::Aborted.into(),
         failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \x1b[1m this".into(),
         history: vec![
             migration().history[0],
-            wire::PhaseTime { phase: wire::MigrationPhase::Aborted.into(), at_ms: THEN_MS + 900 },
+            wire::PhaseTime { phase: wire::MigrationPhase::Aborted.into(), at: from_ms(THEN_MS + 900) },
         ],
         steps: Vec::new(),
         rounds: Vec::new(),
@@ -377,7 +376,7 @@ fn samples() -> Vec<(ObjectKind, Vec<Object>)> {
         bytes: 0,
         frozen_bytes: 0,
         memory_bytes: 0,
-        freeze_us: 0,
+        freeze: None,
         ..migration()
     };
     vec![
@@ -451,12 +450,13 @@ fn descriptions() {
 
 #[test]
 fn printed_workload_is_manifest_plus_status() {
-    let mut value: serde_json::Value =
-        serde_json::from_str(&shown(&[Object::Workload(workload())], Format::Data(Encoding::Json), true))
-            .unwrap();
-    value.as_object_mut().unwrap().remove("status").unwrap();
-    let manifest: crate::manifest::Manifest = serde_json::from_value(value).unwrap();
-    assert_eq!(manifest.spec, workload().spec.unwrap().try_into().unwrap());
+    for encoding in [Encoding::Json, Encoding::Yaml] {
+        let text = shown(&[Object::Workload(workload())], Format::Data(encoding), true);
+        let Definition::Workload(read) = manifest::parse(&text).remove(0).unwrap().definition else {
+            panic!("not a workload:\n{text}");
+        };
+        assert_eq!(read.spec, workload().spec);
+    }
 }
 
 #[test]
@@ -480,7 +480,7 @@ fn task_status_shows_suspend_and_restore() {
 #[test]
 fn diff_shows_spec_changes() {
     let mut after = workload().spec.unwrap();
-    after.replicas = 5;
+    after.replicas = Some(5);
     let text = diff::specs("redis", workload().spec, Some(after)).unwrap();
     check("scale.diff", &text);
     assert_eq!(diff::specs("redis", workload().spec, workload().spec).unwrap(), "");

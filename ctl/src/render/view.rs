@@ -1,59 +1,35 @@
-//! The JSON and YAML output of results that aren't a single API object.
+//! The JSON and YAML documents that wrap API objects.
 
-use crate::manifest::API_VERSION;
-use crate::object::{ApiObject, Object, params_view};
-use crate::output::{View, enum_name};
-use dray_proto::v1 as wire;
+use crate::object::Object;
+use dray_api::API_VERSION;
+use dray_api::json::Json;
+use serde::Serialize;
 
-/// Wraps API objects in a `kind: List` envelope, preserving their order.
-pub(crate) fn list(items: &[Object]) -> View<'_> {
-    View::default().field("apiVersion", API_VERSION).field("kind", "List").field("items", items)
+/// The `kind: List` envelope.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct List {
+    api_version: &'static str,
+    kind: &'static str,
+    items: Vec<Json>,
 }
 
-/// The result of a migration dry run for one task.
-pub(crate) fn preflight<'a>(task: &'a str, response: &'a wire::PreflightMigrationResponse) -> View<'a> {
-    let findings = response.findings.iter().map(|finding| {
-        View::default()
-            .field("severity", enum_name::of(finding.severity()))
-            .field("check", &finding.check)
-            .field("message", &finding.message)
-    });
-    let estimate = response.estimate.map(|estimate| {
-        View::default()
-            .field("processes", estimate.processes)
-            .field("memoryBytes", estimate.memory_bytes)
-            .field("filesBytes", estimate.files_bytes)
-            .omit_empty("dirtyBytesPerSecond", &estimate.dirty_bytes_per_s)
-            .omit_empty("bandwidthBytesPerSecond", &estimate.bandwidth_bytes_per_s)
-            .omit_empty("precopyUs", &estimate.precopy_us)
-            .omit_empty("freezeUs", &estimate.freeze_us)
-    });
-    View::default()
-        .field("task", task)
-        .field("source", &response.source)
-        .omit_empty("target", &response.target)
-        .optional("params", response.params.map(params_view))
-        .list("findings", findings)
-        .optional("estimate", estimate)
+/// One change in the output of `get --watch`.
+#[derive(Serialize)]
+pub(crate) struct Change {
+    #[serde(flatten)]
+    pub(crate) object: Json,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) removed: bool,
 }
 
-/// A rebalancing plan: the migrations, most beneficial first, and each node's load before and after them.
-pub(crate) fn rebalance(plan: &wire::RebalanceResponse) -> View<'_> {
-    let migrations = plan.migrations.iter().map(|migration| {
-        let freeze_ms = plan.plans.get(&migration.task).map(|planned| planned.expected_freeze_ms);
-        migration.view().field("expectedFreezeMs", freeze_ms)
-    });
-    let shares = |load: wire::LoadShares| {
-        View::default().field("cpuPermille", load.cpu_permille).field("memoryPermille", load.memory_permille)
-    };
-    // A node without recent metrics has neither `before` nor `after`.
-    let nodes = plan.loads.iter().map(|load| {
-        View::default()
-            .field("name", &load.node)
-            .optional("before", load.before.map(shares))
-            .optional("after", load.after.map(shares))
-    });
-    let blocked =
-        plan.blocked.iter().map(|one| View::default().field("task", &one.task).field("reason", &one.reason));
-    View::default().list("migrations", migrations).list("nodes", nodes).list("blocked", blocked)
+impl FromIterator<Json> for List {
+    fn from_iter<I: IntoIterator<Item = Json>>(items: I) -> List {
+        List { api_version: API_VERSION, kind: "List", items: items.into_iter().collect() }
+    }
+}
+
+/// Wraps API objects in a list, preserving their order.
+pub(crate) fn list(items: &[Object]) -> List {
+    items.iter().map(Object::json).collect()
 }

@@ -1,11 +1,10 @@
 //! Arguments and gRPC helpers shared by the commands that operate on a single container.
 
-use crate::client::{Client, RESPONSE_BYTES_MAX};
-use crate::error::{CallError, UsageError};
+use crate::error::UsageError;
 use crate::object::{ObjectKind, bare_name};
 use anyhow::Context;
-use dray_proto::v1::ContainerRef;
-use dray_proto::v1::containers_client::ContainersClient;
+use dray_client::{CallError, Client, RESPONSE_BYTES_MAX};
+use dray_proto::v1::container_service_client::ContainerServiceClient;
 use std::cell::RefCell;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -14,6 +13,14 @@ use tonic::{Response, Status, Streaming};
 
 /// Capacity of the request channel of a bidirectional stream, in messages.
 const REQUEST_QUEUE_CAPACITY: usize = 16;
+
+/// One container of a task.
+#[derive(Debug, Clone)]
+pub(crate) struct ContainerRef {
+    pub(crate) task: String,
+    /// Empty for the task's main container.
+    pub(crate) container: String,
+}
 
 /// Arguments that select one container of a task.
 #[derive(Debug, clap::Args)]
@@ -49,8 +56,8 @@ pub(crate) fn reference(task: &str, container: Option<&str>) -> Result<Container
     })
 }
 
-pub(crate) fn containers(channel: Channel) -> ContainersClient<Channel> {
-    ContainersClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+pub(crate) fn containers(channel: Channel) -> ContainerServiceClient<Channel> {
+    ContainerServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 /// Opens a bidirectional streaming call. The sender is returned only after a scheduler has accepted the first

@@ -1,9 +1,8 @@
 //! Tunnels local connections to task ports through a scheduler.
 
-use super::container::open_streams;
-use crate::client::Client;
+use super::container::{containers, open_streams};
+use dray_client::Client;
 use dray_proto::v1::forward_request::Message;
-use dray_proto::v1::tasks_client::TasksClient;
 use dray_proto::v1::{ForwardRequest, ForwardResponse, ForwardStart};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::sync::mpsc;
@@ -23,7 +22,7 @@ impl Tunnel {
     pub(crate) async fn open(client: &Client, to: &str, port: u16) -> anyhow::Result<Tunnel> {
         let start = ForwardStart { to: to.to_owned(), port: port.into() };
         let call = async |channel, requests| {
-            let mut responses = TasksClient::new(channel).forward(requests).await?;
+            let mut responses = containers(channel).forward(requests).await?;
             // The first response confirms that the task accepted the connection.
             let _open = responses.get_mut().message().await?;
             Ok(responses)

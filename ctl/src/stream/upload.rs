@@ -1,17 +1,17 @@
 //! Uploads a local file to a scheduler.
 
-use crate::client::{Client, RetryPolicy};
-use crate::object::RpcResult;
 use crate::output::Printer;
 use crate::output::progress::UploadProgress;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use dray_client::{Client, RetryPolicy};
 use futures::stream::BoxStream;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use tokio_stream::StreamExt;
 use tokio_util::io::ReaderStream;
 use tonic::transport::Channel;
+use tonic::{Response, Status};
 
 /// Number of file bytes per gRPC message.
 const UPLOAD_CHUNK_BYTES: usize = 1 << 20;
@@ -31,7 +31,7 @@ pub(crate) fn checked_size(path: &Path) -> Result<u64> {
 pub(crate) async fn send<T>(
     client: &Client,
     (path, size): (&Path, u64),
-    import: impl AsyncFn(Channel, BoxStream<'static, Bytes>) -> RpcResult<T>,
+    import: impl AsyncFn(Channel, BoxStream<'static, Bytes>) -> Result<Response<T>, Status>,
     out: &Printer,
 ) -> Result<T> {
     let progress = UploadProgress::new(out, size);

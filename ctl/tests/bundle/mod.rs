@@ -1,7 +1,8 @@
 //! Tests of `debug bundle`: what the archive contains, and what it must not.
 
 use crate::fake::{Recorder, Schedulers, Script};
-use crate::{migration, no_leader, wait_until};
+use crate::{migration, named, no_leader, wait_until};
+use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -19,22 +20,20 @@ fn leaky_script(logs: Recorder<wire::LogsRequest>) -> Script {
     Script {
         status: Box::new(|_| {
             let scheduler = wire::SchedulerStatus { id: 2, leader: true, term: 7, ..Default::default() };
-            Ok(wire::StatusResponse {
-                version: "9.9.9".into(),
-                schedulers: vec![scheduler],
-                ..Default::default()
-            })
+            Ok(wire::Cluster { version: "9.9.9".into(), schedulers: vec![scheduler], ..Default::default() })
         }),
-        workloads: Box::new(|_| Ok(wire::ListWorkloadsResponse { workloads: vec![workload()], index: 1 })),
-        tasks: Box::new(|_| Ok(wire::ListTasksResponse { tasks: tasks(), index: 1 })),
+        workloads: Box::new(|_| {
+            Ok(wire::ListWorkloadsResponse { items: vec![workload()], ..Default::default() })
+        }),
+        tasks: Box::new(|_| Ok(wire::ListTasksResponse { items: tasks(), ..Default::default() })),
         migrations: Box::new(|_| {
             let failed = migration(wire::MigrationPhase::Aborted, &format!("CRIU said:\n{SECRET:?}"));
-            Ok(wire::ListMigrationsResponse { migrations: vec![failed], index: 1 })
+            Ok(wire::ListMigrationsResponse { items: vec![failed], ..Default::default() })
         }),
         events: Box::new(|_| {
             let message = format!("template: env TOKEN={SECRET}");
             let event = wire::Event { object: "task/web-0".into(), message, ..Default::default() };
-            Ok(wire::ListEventsResponse { events: vec![event], index: 1 })
+            Ok(wire::ListEventsResponse { items: vec![event], ..Default::default() })
         }),
         logs: Box::new(move |request| {
             logs.add(request.clone());
@@ -42,7 +41,7 @@ fn leaky_script(logs: Recorder<wire::LogsRequest>) -> Script {
                 return vec![Err(Status::unavailable("node-2: no connection"))];
             }
             let line = |text: &str| wire::LogLine {
-                at_ms: 1,
+                at: from_ms(1),
                 stream: wire::Stream::Stderr.into(),
                 text: format!("{text}\n").into(),
             };
@@ -68,16 +67,16 @@ fn workload() -> wire::Workload {
         }]},
     });
     let spec: dray_model::WorkloadSpec = serde_json::from_value(manifest).unwrap();
-    wire::Workload { name: "web".into(), spec: Some(spec.into()), ..Default::default() }
+    wire::Workload { metadata: named("web"), spec: Some(dray_api::spec::write(spec)), ..Default::default() }
 }
 
 fn tasks() -> Vec<wire::Task> {
     let task = |id: &str, node: &str, restarts: u32| wire::Task {
-        id: id.into(),
+        metadata: named(id),
         workload: "web".into(),
         node: node.into(),
         restarts,
-        phase: wire::TaskPhase::Backoff.into(),
+        phase: wire::TaskPhase::BackOff.into(),
         message: format!("it printed {SECRET}"),
         ..Default::default()
     };

@@ -2,23 +2,16 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that can't be set up must fail")]
 
-mod registries;
+mod service;
 
 use dray_proto::v1 as wire;
-use dray_proto::v1::balancer_server::{Balancer, BalancerServer};
-use dray_proto::v1::cluster_server::{Cluster, ClusterServer};
-use dray_proto::v1::migrations_server::{Migrations, MigrationsServer};
-use dray_proto::v1::nodes_server::{Nodes, NodesServer};
-use dray_proto::v1::registries_server::RegistriesServer;
-use dray_proto::v1::tasks_server::{Tasks, TasksServer};
-use dray_proto::v1::workloads_server::{Workloads, WorkloadsServer};
-use futures::stream::{self, BoxStream, StreamExt};
+use service::Fake;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
+use tonic::Status;
 use tonic::transport::Server;
-use tonic::{Request, Response, Status, Streaming};
 
 /// A scripted handler for a unary RPC.
 type Handler<Q, A> = Box<dyn Fn(Q) -> Result<A, Status> + Send + Sync>;
@@ -27,21 +20,32 @@ type StreamHandler<Q, A> = Box<dyn Fn(Q) -> Vec<Result<A, Status>> + Send + Sync
 
 /// The RPC handlers of a fake scheduler. RPCs without a handler return `Unimplemented`.
 pub(crate) struct Script {
-    pub(crate) apply: Handler<wire::ApplyWorkloadRequest, wire::ApplyWorkloadResponse>,
+    pub(crate) apply: Handler<wire::ApplyRequest, wire::ApplyResponse>,
     pub(crate) delete: Handler<wire::DeleteWorkloadRequest, wire::Workload>,
-    pub(crate) drain: Handler<wire::NodeRequest, wire::DrainResponse>,
+    pub(crate) drain: Handler<wire::DrainNodeRequest, wire::DrainNodeResponse>,
     pub(crate) create_migration: Handler<wire::CreateMigrationRequest, wire::Migration>,
-    pub(crate) create_group: Handler<wire::CreateMigrationGroupRequest, wire::ListMigrationsResponse>,
-    pub(crate) preflight: Handler<wire::CreateMigrationRequest, wire::PreflightMigrationResponse>,
+    pub(crate) create_group: Handler<wire::CreateMigrationGroupRequest, wire::CreateMigrationGroupResponse>,
+    pub(crate) preflight: Handler<wire::PreflightMigrationRequest, wire::PreflightMigrationResponse>,
     pub(crate) rebalance: Handler<wire::RebalanceRequest, wire::RebalanceResponse>,
-    pub(crate) watch: StreamHandler<wire::WatchRequest, wire::WatchResponse>,
-    pub(crate) events: Handler<wire::ListRequest, wire::ListEventsResponse>,
+    /// Serves the watches of all kinds, whose requests are alike. Each gets the objects of its kind.
+    pub(crate) watch: StreamHandler<wire::WatchTasksRequest, (u64, Watched)>,
+    pub(crate) events: Handler<wire::ListEventsRequest, wire::ListEventsResponse>,
     pub(crate) logs: StreamHandler<wire::LogsRequest, wire::LogsResponse>,
-    pub(crate) task: Handler<wire::GetRequest, wire::Task>,
-    pub(crate) status: Handler<wire::StatusRequest, wire::StatusResponse>,
-    pub(crate) workloads: Handler<wire::ListRequest, wire::ListWorkloadsResponse>,
-    pub(crate) tasks: Handler<wire::ListRequest, wire::ListTasksResponse>,
-    pub(crate) migrations: Handler<wire::ListRequest, wire::ListMigrationsResponse>,
+    pub(crate) task: Handler<wire::GetTaskRequest, wire::Task>,
+    pub(crate) status: Handler<wire::GetClusterRequest, wire::Cluster>,
+    pub(crate) workloads: Handler<wire::ListWorkloadsRequest, wire::ListWorkloadsResponse>,
+    pub(crate) tasks: Handler<wire::ListTasksRequest, wire::ListTasksResponse>,
+    pub(crate) migrations: Handler<wire::ListMigrationsRequest, wire::ListMigrationsResponse>,
+}
+
+/// What a scripted watch sends.
+#[derive(Clone)]
+#[expect(clippy::large_enum_variant, reason = "a script has a handful of these")]
+pub(crate) enum Watched {
+    Workload(wire::Workload),
+    Task(wire::Task),
+    Migration(wire::Migration),
+    Synced,
 }
 
 impl Default for Script {
@@ -93,15 +97,7 @@ impl Schedulers {
         let fake = Fake(Arc::new(script));
         self.runtime.spawn(async move {
             let incoming = UnixListenerStream::new(UnixListener::from_std(listener).unwrap());
-            let server = Server::builder()
-                .add_service(WorkloadsServer::new(fake.clone()))
-                .add_service(TasksServer::new(fake.clone()))
-                .add_service(MigrationsServer::new(fake.clone()))
-                .add_service(BalancerServer::new(fake.clone()))
-                .add_service(NodesServer::new(fake.clone()))
-                .add_service(RegistriesServer::new(fake.clone()))
-                .add_service(ClusterServer::new(fake));
-            server.serve_with_incoming(incoming).await
+            Server::builder().serve_with_incoming(fake, incoming).await
         });
         self
     }
@@ -159,346 +155,5 @@ impl<T: Clone> Recorder<T> {
 
     pub(crate) fn all(&self) -> Vec<T> {
         self.0.lock().unwrap().clone()
-    }
-}
-
-#[derive(Clone)]
-struct Fake(Arc<Script>);
-
-type Stream<T> = BoxStream<'static, Result<T, Status>>;
-
-/// Streams `items`, then keeps the stream open like a watch, unless the last item is an error.
-fn streamed<T: Send + 'static>(items: Vec<Result<T, Status>>) -> Result<Response<Stream<T>>, Status> {
-    let breaks = items.last().is_some_and(Result::is_err);
-    let items = stream::iter(items);
-    Ok(Response::new(if breaks { items.boxed() } else { items.chain(stream::pending()).boxed() }))
-}
-
-#[tonic::async_trait]
-impl Workloads for Fake {
-    type WatchStream = Stream<wire::WatchResponse>;
-
-    async fn apply(
-        &self,
-        request: Request<wire::ApplyWorkloadRequest>,
-    ) -> Result<Response<wire::ApplyWorkloadResponse>, Status> {
-        (self.0.apply)(request.into_inner()).map(Response::new)
-    }
-
-    async fn get(&self, _: Request<wire::GetRequest>) -> Result<Response<wire::Workload>, Status> {
-        Err(Status::not_found("there is no such workload"))
-    }
-
-    async fn list(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListWorkloadsResponse>, Status> {
-        (self.0.workloads)(request.into_inner()).map(Response::new)
-    }
-
-    async fn delete(
-        &self,
-        request: Request<wire::DeleteWorkloadRequest>,
-    ) -> Result<Response<wire::Workload>, Status> {
-        (self.0.delete)(request.into_inner()).map(Response::new)
-    }
-
-    async fn scale(
-        &self,
-        _: Request<wire::ScaleWorkloadRequest>,
-    ) -> Result<Response<wire::Workload>, Status> {
-        unimplemented()
-    }
-
-    async fn restart(
-        &self,
-        _: Request<wire::RestartWorkloadRequest>,
-    ) -> Result<Response<wire::Workload>, Status> {
-        unimplemented()
-    }
-
-    async fn undo(&self, _: Request<wire::UndoWorkloadRequest>) -> Result<Response<wire::Workload>, Status> {
-        unimplemented()
-    }
-
-    async fn pause_update(
-        &self,
-        _: Request<wire::PauseUpdateRequest>,
-    ) -> Result<Response<wire::Workload>, Status> {
-        unimplemented()
-    }
-
-    async fn watch(
-        &self,
-        request: Request<wire::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
-        streamed((self.0.watch)(request.into_inner()))
-    }
-}
-
-#[tonic::async_trait]
-impl Tasks for Fake {
-    type WatchStream = Stream<wire::WatchResponse>;
-    type LogsStream = Stream<wire::LogsResponse>;
-    type ExecStream = Stream<wire::ExecResponse>;
-    type ForwardStream = Stream<wire::ForwardResponse>;
-
-    async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Task>, Status> {
-        (self.0.task)(request.into_inner()).map(Response::new)
-    }
-
-    async fn list(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListTasksResponse>, Status> {
-        (self.0.tasks)(request.into_inner()).map(Response::new)
-    }
-
-    async fn watch(
-        &self,
-        request: Request<wire::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
-        streamed((self.0.watch)(request.into_inner()))
-    }
-
-    async fn logs(&self, request: Request<wire::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
-        let items = (self.0.logs)(request.into_inner());
-        Ok(Response::new(stream::iter(items).boxed()))
-    }
-
-    /// Echoes the forwarded data back to the client.
-    async fn forward(
-        &self,
-        request: Request<Streaming<wire::ForwardRequest>>,
-    ) -> Result<Response<Self::ForwardStream>, Status> {
-        use wire::forward_request::Message;
-        let responses = request.into_inner().map(|message| {
-            let data = match message?.message {
-                Some(Message::Data(data)) => data,
-                Some(Message::Start(_)) | None => Default::default(),
-            };
-            Ok(wire::ForwardResponse { data })
-        });
-        Ok(Response::new(Box::pin(responses)))
-    }
-
-    /// A fake shell that prints its TTY settings, echoes its input, and exits on `exit N`.
-    async fn exec(
-        &self,
-        request: Request<Streaming<wire::ExecRequest>>,
-    ) -> Result<Response<Self::ExecStream>, Status> {
-        use wire::exec_request::Message;
-        let input = request
-            .into_inner()
-            .filter_map(|message| std::future::ready(message.ok().and_then(|request| request.message)));
-        let output = input.filter_map(|message| {
-            std::future::ready(match message {
-                Message::Start(start) => {
-                    let size = start.size.map(|size| format!("{}x{}", size.rows, size.columns));
-                    Some(stdout(format!("tty {} {}\n", start.tty, size.unwrap_or_default())))
-                }
-                Message::Stdin(bytes) => {
-                    let text = String::from_utf8_lossy(&bytes).into_owned();
-                    Some(match text.trim().strip_prefix("exit ") {
-                        Some(code) => wire::exec_response::Message::ExitCode(code.parse().unwrap()),
-                        None => stdout(format!("read {text:?}\n")),
-                    })
-                }
-                Message::StdinClosed(_) => Some(wire::exec_response::Message::ExitCode(3)),
-                Message::Resize(_) => None,
-            })
-        });
-        let response = |message| Ok(wire::ExecResponse { message: Some(message) });
-        Ok(Response::new(output.map(response).boxed()))
-    }
-
-    async fn pause(&self, _: Request<wire::PauseTaskRequest>) -> Result<Response<wire::Task>, Status> {
-        Err(Status::unimplemented("pause"))
-    }
-}
-
-fn stdout(text: String) -> wire::exec_response::Message {
-    wire::exec_response::Message::Stdout(text.into_bytes().into())
-}
-
-#[tonic::async_trait]
-impl Migrations for Fake {
-    type WatchStream = Stream<wire::WatchResponse>;
-
-    async fn create(
-        &self,
-        request: Request<wire::CreateMigrationRequest>,
-    ) -> Result<Response<wire::Migration>, Status> {
-        (self.0.create_migration)(request.into_inner()).map(Response::new)
-    }
-
-    async fn create_group(
-        &self,
-        request: Request<wire::CreateMigrationGroupRequest>,
-    ) -> Result<Response<wire::ListMigrationsResponse>, Status> {
-        (self.0.create_group)(request.into_inner()).map(Response::new)
-    }
-
-    async fn preflight(
-        &self,
-        request: Request<wire::CreateMigrationRequest>,
-    ) -> Result<Response<wire::PreflightMigrationResponse>, Status> {
-        (self.0.preflight)(request.into_inner()).map(Response::new)
-    }
-
-    async fn get(&self, _: Request<wire::GetRequest>) -> Result<Response<wire::Migration>, Status> {
-        unimplemented()
-    }
-
-    async fn list(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListMigrationsResponse>, Status> {
-        (self.0.migrations)(request.into_inner()).map(Response::new)
-    }
-
-    async fn watch(
-        &self,
-        request: Request<wire::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
-        streamed((self.0.watch)(request.into_inner()))
-    }
-
-    async fn cancel(
-        &self,
-        _: Request<wire::CancelMigrationRequest>,
-    ) -> Result<Response<wire::Migration>, Status> {
-        unimplemented()
-    }
-}
-
-#[tonic::async_trait]
-impl Nodes for Fake {
-    type WatchStream = Stream<wire::WatchResponse>;
-
-    /// Reports no connections for any node.
-    async fn connections(
-        &self,
-        _: Request<wire::GetRequest>,
-    ) -> Result<Response<wire::ConnectionsResponse>, Status> {
-        Ok(Response::new(Default::default()))
-    }
-
-    async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Node>, Status> {
-        let name = request.into_inner().name;
-        Ok(Response::new(wire::Node { name, draining: true, ..Default::default() }))
-    }
-
-    async fn list(&self, _: Request<wire::ListRequest>) -> Result<Response<wire::ListNodesResponse>, Status> {
-        unimplemented()
-    }
-
-    async fn watch(&self, _: Request<wire::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        unimplemented()
-    }
-
-    async fn label(&self, _: Request<wire::LabelNodeRequest>) -> Result<Response<wire::Node>, Status> {
-        unimplemented()
-    }
-
-    async fn taint(&self, _: Request<wire::TaintNodeRequest>) -> Result<Response<wire::Node>, Status> {
-        unimplemented()
-    }
-
-    async fn cordon(&self, _: Request<wire::NodeRequest>) -> Result<Response<wire::Node>, Status> {
-        unimplemented()
-    }
-
-    async fn uncordon(&self, _: Request<wire::NodeRequest>) -> Result<Response<wire::Node>, Status> {
-        unimplemented()
-    }
-
-    async fn delete(&self, _: Request<wire::DeleteNodeRequest>) -> Result<Response<wire::Node>, Status> {
-        unimplemented()
-    }
-
-    async fn drain(
-        &self,
-        request: Request<wire::NodeRequest>,
-    ) -> Result<Response<wire::DrainResponse>, Status> {
-        (self.0.drain)(request.into_inner()).map(Response::new)
-    }
-}
-
-#[tonic::async_trait]
-impl Cluster for Fake {
-    type WatchEventsStream = Stream<wire::WatchResponse>;
-
-    async fn status(
-        &self,
-        request: Request<wire::StatusRequest>,
-    ) -> Result<Response<wire::StatusResponse>, Status> {
-        (self.0.status)(request.into_inner()).map(Response::new)
-    }
-
-    async fn bootstrap(
-        &self,
-        _: Request<wire::BootstrapRequest>,
-    ) -> Result<Response<wire::BootstrapResponse>, Status> {
-        Err(Status::unimplemented("bootstrap"))
-    }
-
-    async fn resume(
-        &self,
-        _: Request<wire::ResumeRequest>,
-    ) -> Result<Response<wire::ResumeResponse>, Status> {
-        Err(Status::unimplemented("resume"))
-    }
-
-    async fn list_events(
-        &self,
-        request: Request<wire::ListRequest>,
-    ) -> Result<Response<wire::ListEventsResponse>, Status> {
-        (self.0.events)(request.into_inner()).map(Response::new)
-    }
-
-    async fn watch_events(
-        &self,
-        request: Request<wire::WatchRequest>,
-    ) -> Result<Response<Self::WatchEventsStream>, Status> {
-        streamed((self.0.watch)(request.into_inner()))
-    }
-}
-
-#[tonic::async_trait]
-impl Balancer for Fake {
-    async fn rebalance(
-        &self,
-        request: Request<wire::RebalanceRequest>,
-    ) -> Result<Response<wire::RebalanceResponse>, Status> {
-        (self.0.rebalance)(request.into_inner()).map(Response::new)
-    }
-
-    async fn get_settings(
-        &self,
-        _: Request<wire::GetBalancerSettingsRequest>,
-    ) -> Result<Response<wire::BalancerSettings>, Status> {
-        unimplemented()
-    }
-
-    async fn configure(
-        &self,
-        _: Request<wire::ConfigureBalancerRequest>,
-    ) -> Result<Response<wire::BalancerSettings>, Status> {
-        unimplemented()
-    }
-
-    async fn list_task_usage(
-        &self,
-        _: Request<wire::ListTaskUsageRequest>,
-    ) -> Result<Response<wire::ListTaskUsageResponse>, Status> {
-        unimplemented()
-    }
-
-    async fn explain(
-        &self,
-        _: Request<wire::ExplainRequest>,
-    ) -> Result<Response<wire::ExplainResponse>, Status> {
-        unimplemented()
     }
 }

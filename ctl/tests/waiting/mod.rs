@@ -1,27 +1,20 @@
 //! Tests `--wait` with a large number of tasks.
 
-use crate::fake::{Schedulers, Script};
-use crate::{applied, manifest, sent};
-use dray_proto::v1::watch_response::Object::{Synced, Task};
-use dray_proto::v1::{self as wire, TaskPhase};
+use crate::fake::{Schedulers, Script, Watched};
+use crate::{applied, manifest, sent, workload_with};
 
 const TASKS: u32 = 2000;
 
 #[test]
 fn wait_batches_updates_of_many_tasks() {
-    let task = |slot, phase: TaskPhase| {
-        let (id, workload) = (format!("big-{slot}"), "big".into());
-        Task(wire::Task { id, workload, slot, phase: phase.into(), ..Default::default() })
+    let with_ready = |ready| {
+        Watched::Workload(workload_with("big", ready == TASKS, false, &format!("{ready} of {TASKS} ready")))
     };
     let schedulers = Schedulers::new().with(Script {
-        apply: Box::new(|mut request| {
-            request.spec.as_mut().unwrap().replicas = TASKS;
-            Ok(applied(request))
-        }),
+        apply: Box::new(|request| Ok(applied(request))),
         watch: Box::new(move |_| {
-            let pending = (0..TASKS).map(|slot| sent(0, task(slot, TaskPhase::Pending)));
-            let running = (0..TASKS).map(|slot| sent(8, task(slot, TaskPhase::Running)));
-            pending.chain([sent(7, Synced(true))]).chain(running).collect()
+            let changes = (1..=TASKS).map(|ready| sent(8, with_ready(ready)));
+            [sent(0, with_ready(0)), sent(7, Watched::Synced)].into_iter().chain(changes).collect()
         }),
         ..Default::default()
     });

@@ -5,7 +5,7 @@ use anyhow::{Result, bail};
 use dray_model::assignment::{Assignment, AssignmentDiff};
 use dray_proto::discovery::{LeaderDiscovery, LeaderSession};
 use dray_proto::tls::Credentials;
-use dray_proto::v1 as wire;
+use dray_proto::{internal as wire, v1};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,7 +93,7 @@ fn usage(assignment: &Assignment) -> wire::UsageReport {
         let (working_set_bytes, unreclaimable_bytes) = (permille << 20, permille << 20);
         (
             task.to_string(),
-            wire::TaskUsage {
+            v1::TaskUsage {
                 cpu_millis: permille,
                 working_set_bytes,
                 unreclaimable_bytes,
@@ -108,21 +108,17 @@ fn usage(assignment: &Assignment) -> wire::UsageReport {
 /// addresses are fake, and nothing is ever sent to them.
 fn hello(name: &str, number: u32) -> wire::Hello {
     let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 0)) + number);
-    let capacity = wire::Quantities {
-        cpu_millis: Some(64_000),
-        memory_bytes: Some(256 << 30),
-        pids: Some(100_000),
-        disk_bytes: None,
-    };
+    let capacity =
+        v1::ResourceAmounts { cpu_millis: 64_000, memory_bytes: 256 << 30, pids: 100_000, disk_bytes: 0 };
     wire::Hello {
         name: name.into(),
         boot_id: "hollow".into(),
         capacity: Some(capacity),
         peer_address: SocketAddr::from((address, 7100)).to_string(),
         underlay_ip: address.to_string(),
-        capabilities: Some(wire::Capabilities {
+        capabilities: Some(v1::NodeCapabilities {
             agent_version: env!("CARGO_PKG_VERSION").into(),
-            ..wire::Capabilities::default()
+            ..v1::NodeCapabilities::default()
         }),
         protocol: dray_proto::version::newest(dray_proto::version::AGENT_PROTOCOL),
         oldest_protocol: dray_proto::version::AGENT_PROTOCOL,

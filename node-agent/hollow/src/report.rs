@@ -6,7 +6,7 @@ use dray_model::assignment::{Assignment, ImageReport, MigrationReport, TaskRepor
 use dray_model::ids::{Epoch, MigrationId, TaskId};
 use dray_model::migration::{MigrationStats, Milestone};
 use dray_model::task::TaskPhase;
-use dray_proto::v1::Report;
+use dray_proto::internal::Report;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The tasks, container images and migrations already reported in the current session with the scheduler.

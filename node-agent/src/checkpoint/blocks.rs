@@ -3,7 +3,7 @@
 //! Memory is split into pages. Archives use content-defined chunking (see `fastcdc`), so an insertion into a
 //! file changes only the blocks around it, not all that follow.
 
-use dray_proto::v1::BlockRun;
+use dray_proto::internal::BlockRun;
 use fastcdc::v2020::FastCDC;
 use ring::digest::{SHA256, digest};
 use std::collections::BTreeMap;

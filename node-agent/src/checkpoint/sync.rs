@@ -10,8 +10,8 @@ use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CHAIN_MAX, CheckpointFile};
 use dray_model::ids::CheckpointName;
 use dray_proto::connect::ExpectedPeer;
-use dray_proto::v1::FetchCheckpointRequest;
-use dray_proto::v1::peer_client::PeerClient;
+use dray_proto::internal::FetchCheckpointRequest;
+use dray_proto::internal::peer_service_client::PeerServiceClient;
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -135,7 +135,7 @@ async fn fetch(
     file: &CheckpointFile,
 ) -> Result<()> {
     let mut peer =
-        PeerClient::new(checkpoints.machine.credentials.channel_to(holder, ExpectedPeer::AnyNode)?);
+        PeerServiceClient::new(checkpoints.machine.credentials.channel_to(holder, ExpectedPeer::AnyNode)?);
     let request = FetchCheckpointRequest { name: name.to_string(), digest: file.digest.clone() };
     let mut chunks = peer.fetch_checkpoint(request).await.map_err(rpc::remote_error)?.into_inner();
     let temp_file = checkpoints.store.temp_file()?;

@@ -4,8 +4,8 @@ use super::writer::INDEX_BLOCKS;
 use super::*;
 use bytes::Bytes;
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
-use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::{
+use dray_proto::internal::migrate_request::Message;
+use dray_proto::internal::{
     BlockRun, CheckpointIndex, MigrateChunk, MigrateEnd, MigratePages, MigrateRequest, PageRun,
 };
 use prost::Message as _;

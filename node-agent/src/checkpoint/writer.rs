@@ -8,8 +8,8 @@ use super::reader::CheckpointChain;
 use super::store::create;
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
-use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::{CheckpointEntry, CheckpointIndex, Coding, MigrateRequest};
+use dray_proto::internal::migrate_request::Message;
+use dray_proto::internal::{CheckpointEntry, CheckpointIndex, Coding, MigrateRequest};
 use prost::Message as _;
 use std::fs::File;
 use std::io::Write;
@@ -89,7 +89,7 @@ impl CheckpointWriter {
     }
 
     fn content(&mut self, content: ContentType, coding: i32, data: &mut Bytes) -> Result<Vec<BlockLocation>> {
-        ensure!(coding == i32::from(Coding::Raw), "checkpoint payload must be uncompressed");
+        ensure!(coding == i32::from(Coding::Unspecified), "checkpoint payload must be uncompressed");
         let data = std::mem::take(data);
         self.content_bytes += data.len() as u64;
         split_blocks(content, &data).into_iter().map(|block| self.block(block)).collect()

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use container_image::{Blob, Digest, Image, ImageDocuments, ImageIngest, ImageReference, IngestError, Layer};
 use container_registry::Repository;
 use dray_proto::connect::ExpectedPeer;
-use dray_proto::v1::DigestRequest;
-use dray_proto::v1::node_images_client::NodeImagesClient;
+use dray_proto::internal::DigestRequest;
+use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use std::cmp::Reverse;
@@ -37,7 +37,7 @@ pub(super) enum LayerOrigin {
 /// Client for downloading blobs from another node's agent.
 pub(super) struct Peer {
     address: String,
-    client: NodeImagesClient<Channel>,
+    client: NodeImageServiceClient<Channel>,
     /// Set when the peer is unreachable, so that the remaining layers skip it instead of timing out again.
     is_unreachable: AtomicBool,
 }
@@ -212,7 +212,8 @@ impl LayerOrigin {
 
 impl Peer {
     pub(super) fn new(machine: &Machine, address: &str) -> Result<Peer> {
-        let client = NodeImagesClient::new(machine.credentials.channel_to(address, ExpectedPeer::AnyNode)?);
+        let client =
+            NodeImageServiceClient::new(machine.credentials.channel_to(address, ExpectedPeer::AnyNode)?);
         Ok(Peer { address: address.into(), client, is_unreachable: AtomicBool::new(false) })
     }
 

@@ -8,7 +8,7 @@ use super::{GcGuard, Images, refresh};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_image::{Image, ImageDocuments, ImageReference, Platform, PlatformError};
 use container_registry::{FetchedManifest, RegistryError, Repository, TrustedKeys, similar_tags};
-use dray_proto::v1 as wire;
+use dray_proto::internal as wire;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(crate) async fn pull(
     images: &Images,
     request: &wire::NodePullRequest,
     progress: &ProgressTracker,
-) -> Result<wire::Image> {
+) -> Result<wire::StoredImage> {
     let wanted = PullSpec::parse(request)?;
     let reading = |source: &wire::Repository| Ok(Arc::new(open(source, progress)?.for_pull(&source.name)));
     let repositories = request.repositories.iter().map(reading).collect::<Result<Vec<_>>>()?;
@@ -52,7 +52,7 @@ pub(crate) async fn pull(
     refresh(images).await;
     tracing::info!(image = %reference, digest = %image.manifest, "pulled image");
     let (digest, size_bytes) = (image.manifest.to_string(), image.size_bytes());
-    Ok(wire::Image { reference: reference.to_string(), digest, size_bytes, ..Default::default() })
+    Ok(wire::StoredImage { reference: reference.to_string(), digest, size_bytes })
 }
 
 impl PullSpec {

@@ -6,7 +6,7 @@ use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow};
 use container_image::{Blob, Digest, ImageReference, PlatformError};
 use container_registry::{Login, RegistryClient, RegistryError, RegistrySettings, TrustedKeys};
-use dray_proto::v1 as wire;
+use dray_proto::{internal as wire, v1};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 
@@ -18,38 +18,38 @@ const MAX_PARALLEL_UPLOADS: usize = 4;
 pub(crate) struct RegistryUnreachable(String);
 
 /// Validates a registry's settings and, if they include a password, tries to log in.
-pub(crate) async fn check(settings: &wire::Registry) -> Result<wire::LoginResponse> {
+pub(crate) async fn check(settings: &v1::RegistrySettings) -> Result<v1::LoginRegistryResponse> {
     if !settings.keys_pem.is_empty() {
         TrustedKeys::from_pem(&settings.keys_pem)?;
     }
     let registry = client(settings, &ProgressTracker::default())?;
     if settings.password.is_empty() {
-        return Ok(wire::LoginResponse { auth_not_required: false });
+        return Ok(v1::LoginRegistryResponse { auth_not_required: false });
     }
     match registry.check().await {
-        Ok(asked) => Ok(wire::LoginResponse { auth_not_required: !asked }),
+        Ok(asked) => Ok(v1::LoginRegistryResponse { auth_not_required: !asked }),
         Err(error @ RegistryError::Denied(_)) => Err(anyhow!("{error}; check the username and password")),
         Err(error) => Err(with_hint(&settings.host, error)),
     }
 }
 
 /// Searches a registry for repositories, or lists the tags of one repository.
-pub(crate) async fn search(request: &wire::NodeSearchRequest) -> Result<wire::SearchResponse> {
+pub(crate) async fn search(request: &wire::NodeSearchRequest) -> Result<v1::SearchImagesResponse> {
     let source = request.repository.as_ref().context("the request names no registry")?;
     let registry = open(source, &ProgressTracker::default())?;
     let host = registry.host().to_owned();
-    let result = |name, description: Option<String>| wire::SearchResult {
+    let result = |name, description: Option<String>| v1::SearchResult {
         name: format!("{host}/{name}"),
         description: description.unwrap_or_default(),
     };
-    let results = if request.tags {
+    let items = if request.tags {
         let tags = registry.for_pull(&source.name).tags().await.map_err(|error| with_hint(&host, error))?;
         tags.iter().map(|tag| result(format!("{}:{tag}", source.name), None)).collect()
     } else {
         let found = registry.search(&source.name).await.map_err(|error| with_hint(&host, error))?;
         found.into_iter().map(|found| result(found.name, found.description)).collect()
     };
-    Ok(wire::SearchResponse { results })
+    Ok(v1::SearchImagesResponse { items })
 }
 
 /// Pushes an image to a registry. The manifest is uploaded last, so the tag never points to an incomplete
@@ -58,7 +58,7 @@ pub(crate) async fn push(
     machine: &Machine,
     request: &wire::NodePushRequest,
     progress: &ProgressTracker,
-) -> Result<wire::Image> {
+) -> Result<wire::StoredImage> {
     let (reference, digest): (ImageReference, Digest) = (request.reference.parse()?, request.digest.parse()?);
     let tag = reference.tag().context("a tag is required to push an image")?;
     let target = request.repository.as_ref().context("the request names no registry")?;
@@ -83,7 +83,7 @@ pub(crate) async fn push(
     uploads.try_collect::<()>().await.map_err(advised)?;
     repository.push_manifest(tag, &manifest).await.map_err(advised)?;
     let (reference, digest) = (request.reference.clone(), image.platform_manifest_digest().to_string());
-    Ok(wire::Image { reference, digest, size_bytes, ..Default::default() })
+    Ok(wire::StoredImage { reference, digest, size_bytes })
 }
 
 /// Creates a client for the registry that hosts `repository`.
@@ -91,8 +91,8 @@ pub(super) fn open(repository: &wire::Repository, progress: &ProgressTracker) ->
     client(repository.registry.as_ref().context("the request names no registry")?, progress)
 }
 
-fn client(settings: &wire::Registry, progress: &ProgressTracker) -> Result<RegistryClient> {
-    let wire::Registry { host, username, password, authorities_pem, plain_http, proxy, .. } =
+fn client(settings: &v1::RegistrySettings, progress: &ProgressTracker) -> Result<RegistryClient> {
+    let v1::RegistrySettings { host, username, password, authorities_pem, plain_http, proxy, .. } =
         settings.clone();
     let login = (!password.is_empty()).then_some(Login { username, password });
     let progress = progress.clone();

@@ -7,7 +7,7 @@ use crate::machine::Machine;
 use crate::rpc;
 use agent_core::fence;
 use dray_linux::clock::boot_ms;
-use dray_proto::v1::ContactRequest;
+use dray_proto::internal::ContactRequest;
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::timeout;

@@ -19,9 +19,9 @@ use dray_model::ids::{CheckpointName, MigrationId};
 use dray_model::{LogPosition, VolumeDir};
 use dray_proto::convert::{histories_from_wire, report_with_histories};
 use dray_proto::discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
-use dray_proto::v1::agent_message::Message as ToScheduler;
-use dray_proto::v1::scheduler_message::Message as FromScheduler;
-use dray_proto::v1::{
+use dray_proto::internal::agent_message::Message as ToScheduler;
+use dray_proto::internal::scheduler_message::Message as FromScheduler;
+use dray_proto::internal::{
     AgentMessage, Heartbeat, Hello, Report, SchedulerMessage, TransferProgress, VolumeOnDisk, Welcome,
 };
 use std::collections::{BTreeMap, BTreeSet};

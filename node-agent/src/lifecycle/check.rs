@@ -14,7 +14,7 @@ use container_runtime::{
 };
 use dray_model::signal::signal_number;
 use dray_model::spec::Container;
-use dray_proto::v1::{CheckContainerResponse, FieldViolation};
+use dray_proto::internal::{CheckContainerResponse, FieldViolation};
 use rustix::process::{Resource, getrlimit};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

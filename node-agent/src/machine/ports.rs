@@ -3,7 +3,7 @@
 use super::Machine;
 use anyhow::Result;
 use container_network::encryption::WIREGUARD_PORT;
-use dray_proto::v1::ListeningPortsResponse;
+use dray_proto::internal::ListeningPortsResponse;
 use procfs::{ProcError, ProcResult, net};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

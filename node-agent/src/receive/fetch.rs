@@ -22,9 +22,9 @@ use container_runtime::{Adopted, Container, ContainerPhase};
 use dray_model::assignment::{Assignment, MigrationAssignment};
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::Side;
-use dray_proto::v1::pages_request::Message;
-use dray_proto::v1::peer_client::PeerClient;
-use dray_proto::v1::{PagesRequest, PagesResponse, PagesStart, PagesWanted};
+use dray_proto::internal::pages_request::Message;
+use dray_proto::internal::peer_service_client::PeerServiceClient;
+use dray_proto::internal::{PagesRequest, PagesResponse, PagesStart, PagesWanted};
 use futures::future::join_all;
 use std::collections::VecDeque;
 use std::io;
@@ -185,7 +185,7 @@ struct PageStream {
 
 impl PageStream {
     async fn open(
-        mut source: PeerClient<Channel>,
+        mut source: PeerServiceClient<Channel>,
         migration: MigrationId,
         container: u32,
         background: bool,

@@ -22,7 +22,7 @@ use container_checkpoint::files::sync;
 use container_checkpoint::pages::SealedStore;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
-use dray_proto::v1::{MigrateChunk, MigrateRequest};
+use dray_proto::internal::{MigrateChunk, MigrateRequest};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use tokio::sync::mpsc;

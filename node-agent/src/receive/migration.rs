@@ -25,7 +25,7 @@ use container_checkpoint::preflight::TargetRequirements;
 use dray_model::NodeName;
 use dray_model::ids::MigrationId;
 use dray_model::migration::{MigrationStep, Side};
-use dray_proto::v1::{MigrateRequest, MigrateResponse, MigrateStart, migrate_response};
+use dray_proto::internal::{MigrateRequest, MigrateResponse, MigrateStart, migrate_response};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 

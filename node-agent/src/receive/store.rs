@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::PAGE_BYTES;
 use container_checkpoint::pages::PageStore;
 use dray_model::ids::InstanceId;
-use dray_proto::v1::{MigrateCarried, MigrateDrop, MigrateMissing, MigratePages};
+use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateMissing, MigratePages};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::PathBuf;

@@ -9,9 +9,9 @@ use crate::transfer::METADATA_ARCHIVE;
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_model::ids::MigrationId;
 use dray_model::migration::Side;
+use dray_proto::internal::migrate_request::Message;
+use dray_proto::internal::{MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, migrate_response};
 use dray_proto::status::agent_error_message;
-use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::{MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, migrate_response};
 use futures::{Stream, StreamExt as _};
 use tonic::{Status, Streaming};
 

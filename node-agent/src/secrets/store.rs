@@ -19,7 +19,7 @@ use dray_linux::file::replace_file;
 use dray_model::ids::InstanceId;
 use dray_model::secret::{SecretFile, SecretRef, fits_variable};
 use dray_model::spec::Container;
-use dray_proto::v1::SecretContent;
+use dray_proto::internal::SecretContent;
 use prost::Message as _;
 use rustix::mount::{MountFlags, mount};
 use std::collections::BTreeMap;

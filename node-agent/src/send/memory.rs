@@ -7,8 +7,8 @@ use crate::transfer::{CHUNK_BYTES, Outbox, OutboxItem, Pages, container_and_pid,
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::dirty::{DirtyPageTracker, MemoryScan, PageBatch, PageReadError, read_pages};
 use container_checkpoint::{PAGE_BYTES, Ranges, Span};
-use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::{MigrateCarried, MigrateDrop, MigrateForget, MigrateMissing};
+use dray_proto::internal::migrate_request::Message;
+use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateForget, MigrateMissing};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -10,12 +10,12 @@ use agent_core::compression::AdaptiveCompression;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
-use dray_proto::status::agent_error_message;
-use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::migrate_response::Message as ResponseMessage;
-use dray_proto::v1::{
+use dray_proto::internal::migrate_request::Message;
+use dray_proto::internal::migrate_response::Message as ResponseMessage;
+use dray_proto::internal::{
     MigrateFreezing, MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, OfferRequest,
 };
+use dray_proto::status::agent_error_message;
 use futures::StreamExt as _;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};

@@ -4,7 +4,7 @@ use crate::transfer::versions;
 use agent_core::versions::{TransferPeer, VersionRange, negotiate};
 use anyhow::{Context as _, Result};
 use dray_model::NodeName;
-use dray_proto::v1::OfferResponse;
+use dray_proto::internal::OfferResponse;
 
 /// Returns the highest transfer protocol version that both this agent and the migration's target support. If
 /// there is none, the error names the node to upgrade.

@@ -9,10 +9,10 @@ use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from
 use anyhow::{Context as _, Result, ensure};
 use dray_model::NodeName;
 use dray_model::ids::CheckpointName;
+use dray_proto::convert::to_json;
+use dray_proto::internal::{FetchCheckpointRequest, StoredCheckpoint};
 use dray_proto::v1::import_checkpoint_request::Message;
-use dray_proto::v1::{
-    CheckpointChunk, FetchCheckpointRequest, ImportCheckpointRequest, ImportCheckpointResponse,
-};
+use dray_proto::v1::{Chunk, ImportCheckpointRequest};
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -27,7 +27,7 @@ pub(super) fn fetch(
     checkpoints: &Checkpoints,
     node: &NodeName,
     request: &FetchCheckpointRequest,
-) -> Result<ResponseStream<CheckpointChunk>, Status> {
+) -> Result<ResponseStream<Chunk>, Status> {
     let name: CheckpointName = request.name.parse().map_err(rpc::invalid_argument)?;
     let assignment = checkpoints.node.assignment();
     if !assignment.checkpoints.get(&name).is_some_and(|order| order.readers.contains(node)) {
@@ -47,7 +47,7 @@ pub(super) fn fetch(
 pub(super) async fn export(
     checkpoints: &Checkpoints,
     request: &FetchCheckpointRequest,
-) -> Result<ResponseStream<CheckpointChunk>, Status> {
+) -> Result<ResponseStream<Chunk>, Status> {
     let name: CheckpointName = request.name.parse().map_err(rpc::invalid_argument)?;
     let files = ensure_chain(checkpoints, &name).await.map_err(rpc::internal)?;
     let temp_file = checkpoints.store.temp_file()?;
@@ -67,8 +67,8 @@ fn flatten(files: &[std::path::PathBuf], to: &Path) -> Result<()> {
     writer.finish(chain.trailer())
 }
 
-fn copy(path: &Path, to: &ResponseSender<CheckpointChunk>) -> Result<()> {
-    let mut writer = chunk_writer(to, |data| Ok(CheckpointChunk { data }));
+fn copy(path: &Path, to: &ResponseSender<Chunk>) -> Result<()> {
+    let mut writer = chunk_writer(to, |data| Ok(Chunk { data }));
     std::io::copy(&mut File::open(path).failed_to("open", path)?, &mut writer)?;
     Ok(writer.flush()?)
 }
@@ -77,11 +77,11 @@ fn copy(path: &Path, to: &ResponseSender<CheckpointChunk>) -> Result<()> {
 pub(super) async fn import(
     checkpoints: &Checkpoints,
     mut requests: Streaming<ImportCheckpointRequest>,
-) -> Result<ImportCheckpointResponse, Status> {
-    let Some(Message::Name(name)) = requests.message().await?.and_then(|request| request.message) else {
+) -> Result<StoredCheckpoint, Status> {
+    let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message) else {
         return Err(Status::invalid_argument("the first message must specify the checkpoint name"));
     };
-    let name: CheckpointName = name.parse().map_err(rpc::invalid_argument)?;
+    let name: CheckpointName = start.name.parse().map_err(rpc::invalid_argument)?;
     if checkpoints.digest(&name).is_some() {
         return Err(Status::already_exists(format!("checkpoint {name} already exists on this node")));
     }
@@ -117,7 +117,7 @@ pub(super) async fn import(
 
 /// Validates an imported checkpoint by reading it in full, then adds it to this node's checkpoint store.
 /// Rejects a file that can't be restored.
-fn adopt(checkpoints: &Checkpoints, path: &Path, name: &CheckpointName) -> Result<ImportCheckpointResponse> {
+fn adopt(checkpoints: &Checkpoints, path: &Path, name: &CheckpointName) -> Result<StoredCheckpoint> {
     let mut chain = CheckpointChain::open(&[path.to_owned()])?;
     ensure!(chain.header().subject.base.is_none(), "the checkpoint is incremental and its base is missing");
     chain.replay(&mut |_| Ok(()))?;
@@ -126,8 +126,8 @@ fn adopt(checkpoints: &Checkpoints, path: &Path, name: &CheckpointName) -> Resul
     // Protect the checkpoint before adding it to the store, or it would be garbage-collected as unassigned.
     checkpoints.expected.insert(name.clone());
     checkpoints.store.commit_new(path, name, &file)?;
-    Ok(ImportCheckpointResponse {
-        subject: Some(header.subject.into()),
+    Ok(StoredCheckpoint {
+        subject: to_json(&header.subject),
         file: Some(file.into()),
         stats: Some(trailer.stats.into()),
         capabilities: Some(header.capabilities.into()),

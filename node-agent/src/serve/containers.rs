@@ -1,4 +1,4 @@
-//! The `Containers` gRPC service: attach, copy, top, stats, diff and commit. Only schedulers may call it.
+//! The `NodeContainerService`: attach, copy, top, stats, diff and commit. Only schedulers may call it.
 
 mod attach;
 mod changes;
@@ -7,20 +7,20 @@ mod usage;
 
 use super::{AgentService, RpcResult, require_scheduler};
 use crate::rpc::ResponseStream;
-use dray_proto::v1::containers_server::Containers;
+use dray_proto::internal::StoredImage;
+use dray_proto::internal::node_container_service_server::NodeContainerService;
 use dray_proto::v1::{
-    AttachRequest, AttachResponse, CommitRequest, ContainerRef, CopyInRequest, CopyOutRequest, CopyResponse,
-    FileChange, Image, StatsRequest, StatsResponse, TopResponse,
+    AttachRequest, AttachResponse, CommitRequest, CopyInRequest, CopyInResponse, CopyOutRequest,
+    CopyOutResponse, DiffRequest, DiffResponse, StatsRequest, StatsResponse, TopRequest, TopResponse,
 };
 use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
 #[tonic::async_trait]
-impl Containers for AgentService {
+impl NodeContainerService for AgentService {
     type AttachStream = ResponseStream<AttachResponse>;
-    type CopyOutStream = ResponseStream<CopyResponse>;
-    type CopyInStream = ResponseStream<CopyResponse>;
-    type DiffStream = BoxStream<'static, Result<FileChange, Status>>;
+    type CopyOutStream = ResponseStream<CopyOutResponse>;
+    type DiffStream = BoxStream<'static, Result<DiffResponse, Status>>;
 
     async fn attach(&self, request: Request<Streaming<AttachRequest>>) -> RpcResult<Self::AttachStream> {
         require_scheduler(&request)?;
@@ -32,12 +32,12 @@ impl Containers for AgentService {
         copy::copy_out(self, request.into_inner()).await.map(Response::new)
     }
 
-    async fn copy_in(&self, request: Request<Streaming<CopyInRequest>>) -> RpcResult<Self::CopyInStream> {
+    async fn copy_in(&self, request: Request<Streaming<CopyInRequest>>) -> RpcResult<CopyInResponse> {
         require_scheduler(&request)?;
         copy::copy_in(self, request.into_inner()).await.map(Response::new)
     }
 
-    async fn top(&self, request: Request<ContainerRef>) -> RpcResult<TopResponse> {
+    async fn top(&self, request: Request<TopRequest>) -> RpcResult<TopResponse> {
         require_scheduler(&request)?;
         usage::top(self, request.get_ref()).await.map(Response::new)
     }
@@ -47,13 +47,13 @@ impl Containers for AgentService {
         usage::stats(self, &request.get_ref().names).await.map(Response::new)
     }
 
-    async fn diff(&self, request: Request<ContainerRef>) -> RpcResult<Self::DiffStream> {
+    async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {
         require_scheduler(&request)?;
         let changes = changes::diff(self, request.get_ref()).await?;
         Ok(Response::new(stream::iter(changes).map(Ok).boxed()))
     }
 
-    async fn commit(&self, request: Request<CommitRequest>) -> RpcResult<Image> {
+    async fn commit(&self, request: Request<CommitRequest>) -> RpcResult<StoredImage> {
         require_scheduler(&request)?;
         changes::commit(self, request.into_inner()).await.map(Response::new)
     }

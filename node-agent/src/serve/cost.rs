@@ -16,6 +16,7 @@ use agent_core::converge::ASSUMED_BANDWIDTH;
 use agent_core::rate::time;
 use container_checkpoint::preflight::PreflightReport;
 use dray_model::migration::{MigrationParams, TrackingEngine};
+use dray_proto::time::from_us;
 use dray_proto::v1::MigrationEstimate;
 
 /// Assumed rate at which a task's shared memory is processed while the task is frozen, in bytes per second.
@@ -54,15 +55,16 @@ pub(super) fn estimate(
         (false, _) => (0, memory.saturating_add(files_bytes), 0),
     };
     let time_us = |bytes, rate| micros(time(bytes, rate));
+    let freeze_us = micros(known.fixed)
+        .saturating_add(time_us(frozen, free))
+        .saturating_add(time_us(compared, SHARED_MEMORY_BYTES_PER_S));
     MigrationEstimate {
         memory_bytes: report.resident_bytes,
         files_bytes,
-        dirty_bytes_per_s: 0,
-        bandwidth_bytes_per_s: bandwidth,
-        precopy_us: time_us(running, bandwidth),
-        freeze_us: micros(known.fixed)
-            .saturating_add(time_us(frozen, free))
-            .saturating_add(time_us(compared, SHARED_MEMORY_BYTES_PER_S)),
+        dirty_bytes_per_second: 0,
+        bandwidth_bytes_per_second: bandwidth,
+        precopy: from_us(time_us(running, bandwidth)),
+        freeze: from_us(freeze_us),
         processes: u32::try_from(report.processes).unwrap_or(u32::MAX),
     }
 }
@@ -71,6 +73,7 @@ pub(super) fn estimate(
 mod tests {
     use super::*;
     use dray_model::spec::{MigrationMode, OnTimeout};
+    use dray_proto::time::WireTime;
     use std::time::Duration;
 
     const MB: u64 = 1_000_000;
@@ -108,7 +111,7 @@ mod tests {
             PastCosts { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40), measured_for_task };
         let way = EstimateInputs { params, known, node_limit: Some(25 * MB) };
         let found = estimate(&report, 20 * MB, &way);
-        let found = (found.precopy_us / 1000, found.freeze_us / 1000, found.bandwidth_bytes_per_s);
+        let found = (found.precopy.ms(), found.freeze.ms(), found.bandwidth_bytes_per_second);
         assert_eq!(found, (precopy_ms, freeze_ms, 25 * MB), "{mode:?} {engine:?}");
     }
 

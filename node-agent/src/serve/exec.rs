@@ -13,7 +13,7 @@ use anyhow::anyhow;
 use container_runtime::{Exec, ExecError, ExecRequest as RuntimeExecRequest, ExecStdio, TerminalSize};
 use dray_proto::v1::exec_request::Message;
 use dray_proto::v1::exec_response::Message as ResponseMessage;
-use dray_proto::v1::{ContainerRef, ExecRequest, ExecResponse, ExecStart};
+use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart};
 use futures::future::join_all;
 use rustix::termios::{Winsize, tcsetwinsize};
 use std::os::fd::{AsFd, OwnedFd};
@@ -40,8 +40,7 @@ pub(super) async fn exec(
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must specify the command"));
     };
-    let wanted = ContainerRef { task: start.task.clone(), container: start.container.clone() };
-    let chosen = SelectedContainer::find(&agent, &wanted)?;
+    let chosen = SelectedContainer::find(&agent, &start.task, &start.container)?;
     if chosen.task.paused {
         return Err(chosen.precondition_error("is paused; run `clusterctl unpause` first"));
     }

@@ -5,9 +5,9 @@ use crate::machine::{Machine, blocking};
 use crate::rpc;
 use anyhow::{Context as _, Result, ensure};
 use container_image::{ImageConfig, ImageReference, ImportError, ImportOptions, ImportedImage};
-use dray_linux::clock::unix_ms;
+use dray_proto::internal::{StoredImage, StoredImages};
+use dray_proto::v1::ImportImageRequest;
 use dray_proto::v1::import_image_request::Message;
-use dray_proto::v1::{Image, ImportImageRequest, ImportImageResponse};
 use std::collections::BTreeSet;
 use std::io::{Error, Read, Seek};
 use tokio_stream::StreamExt;
@@ -19,12 +19,12 @@ use tonic::{Status, Streaming};
 pub(super) async fn import(
     images: &Images,
     mut requests: Streaming<ImportImageRequest>,
-) -> Result<ImportImageResponse, Status> {
+) -> Result<StoredImages, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Start(start)) = first else {
         return Err(Status::invalid_argument("the first message must specify the image name"));
     };
-    let reference = (!start.reference.is_empty()).then(|| parse_reference(&start.reference)).transpose()?;
+    let reference = (!start.name.is_empty()).then(|| parse_reference(&start.name)).transpose()?;
     let chunks = requests.map(|request| match request.map(|request| request.message) {
         Ok(Some(Message::Chunk(bytes))) => Ok(bytes),
         Ok(Some(Message::Start(_)) | None) => {
@@ -40,9 +40,7 @@ pub(super) async fn import(
         images::collect_garbage(images).await;
     }
     let imported = imported.map_err(rpc::invalid_argument)?;
-    Ok(ImportImageResponse {
-        images: imported.iter().map(|image| describe(&images.machine, image)).collect(),
-    })
+    Ok(StoredImages { images: imported.iter().map(describe).collect() })
 }
 
 pub(super) fn parse_reference(text: &str) -> Result<ImageReference, Status> {
@@ -50,13 +48,11 @@ pub(super) fn parse_reference(text: &str) -> Result<ImageReference, Status> {
 }
 
 /// Describes an image that was just added to this node's image store.
-pub(super) fn describe(machine: &Machine, ImportedImage { reference, image }: &ImportedImage) -> Image {
-    Image {
+pub(super) fn describe(ImportedImage { reference, image }: &ImportedImage) -> StoredImage {
+    StoredImage {
         reference: reference.to_string(),
         digest: image.manifest.to_string(),
         size_bytes: image.size_bytes(),
-        nodes: vec![machine.config.name.to_string()],
-        imported_ms: unix_ms(),
     }
 }
 

@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result};
 use dray_linux::clock::unix_ms;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::{InstanceId, TaskId};
+use dray_proto::time::WireTime;
 use dray_proto::v1::{LogCursor, LogsRequest, LogsResponse};
 use files::{LogEntry, LogReader};
 use selection::LogFilter;
@@ -90,7 +91,7 @@ async fn send(
     responses: &ResponseSender<LogsResponse>,
     may_grow: impl Fn() -> bool + Clone + Send + 'static,
 ) -> Result<()> {
-    let since_ms = request.since_ms.map_or(0, |ms| unix_ms().saturating_sub(ms));
+    let since_ms = request.since.map_or(0, |age| unix_ms().saturating_sub(Some(age).ms()));
     let mut out =
         LogSender { responses, selection: LogFilter::new(since_ms, request.tail_lines), read: None };
     let after = request.after;
@@ -180,7 +181,7 @@ mod tests {
             assert_eq!(sent(&request).await, (text.into(), Some(8)));
         }
         let since = humantime::parse_rfc3339("2026-01-31T12:00:05.1Z").unwrap().elapsed().unwrap();
-        let request = LogsRequest { since_ms: since.as_millis().try_into().ok(), ..request };
+        let request = LogsRequest { since: dray_proto::time::duration(since), ..request };
         assert_eq!(sent(&request).await, ("6 7 8".into(), Some(8)));
     }
 

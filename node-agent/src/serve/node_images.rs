@@ -1,4 +1,4 @@
-//! The `NodeImages` gRPC service: serves container image blobs to other nodes, and runs image and registry
+//! The `NodeImageService`: serves container image blobs to other nodes, and runs image and registry
 //! operations for the schedulers.
 
 use super::{AgentService, RpcResult, require_node, require_scheduler};
@@ -7,33 +7,33 @@ use crate::machine::Machine;
 use crate::rpc::{self, CHUNK_BYTES, ResponseStream, chunk_writer, stream_from_thread};
 use anyhow::{Result, ensure};
 use container_image::{Digest, ImageReference};
-use dray_proto::status::with_reason;
-use dray_proto::v1 as wire;
-use dray_proto::v1::image_event::Event;
-use dray_proto::v1::node_images_server::NodeImages;
+use dray_proto::internal::node_image_event::Event;
+use dray_proto::internal::node_image_service_server::NodeImageService;
+use dray_proto::status::Reason;
+use dray_proto::{internal as wire, v1};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 /// Interval between progress updates during a container image pull or push.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 #[tonic::async_trait]
-impl NodeImages for AgentService {
-    type FetchBlobStream = BoxStream<'static, Result<wire::ImageChunk, Status>>;
-    type PullStream = ResponseStream<wire::ImageEvent>;
-    type PushStream = ResponseStream<wire::ImageEvent>;
-    type ExportStream = ResponseStream<wire::ImageChunk>;
+impl NodeImageService for AgentService {
+    type FetchBlobStream = BoxStream<'static, Result<v1::Chunk, Status>>;
+    type PullStream = ResponseStream<wire::NodeImageEvent>;
+    type PushStream = ResponseStream<wire::NodeImageEvent>;
+    type ExportStream = ResponseStream<v1::Chunk>;
 
     async fn fetch_blob(&self, request: Request<wire::DigestRequest>) -> RpcResult<Self::FetchBlobStream> {
         require_node(&request)?;
         let digest: Digest = request.get_ref().digest.parse().map_err(refused)?;
         let file = tokio::fs::File::open(self.machine.images.blob_path(&digest)).await?;
         let chunks = ReaderStream::with_capacity(file, CHUNK_BYTES);
-        Ok(Response::new(chunks.map(|data| Ok(wire::ImageChunk { data: data? })).boxed()))
+        Ok(Response::new(chunks.map(|data| Ok(v1::Chunk { data: data? })).boxed()))
     }
 
     async fn pull(&self, request: Request<wire::NodePullRequest>) -> RpcResult<Self::PullStream> {
@@ -50,17 +50,17 @@ impl NodeImages for AgentService {
         Ok(stream_progress(push))
     }
 
-    async fn search(&self, request: Request<wire::NodeSearchRequest>) -> RpcResult<wire::SearchResponse> {
+    async fn search(&self, request: Request<wire::NodeSearchRequest>) -> RpcResult<v1::SearchImagesResponse> {
         require_scheduler(&request)?;
         registry::search(request.get_ref()).await.map(Response::new).map_err(refused)
     }
 
-    async fn check(&self, request: Request<wire::Registry>) -> RpcResult<wire::LoginResponse> {
+    async fn check(&self, request: Request<v1::RegistrySettings>) -> RpcResult<v1::LoginRegistryResponse> {
         require_scheduler(&request)?;
         registry::check(request.get_ref()).await.map(Response::new).map_err(refused)
     }
 
-    async fn tag(&self, request: Request<wire::Image>) -> RpcResult<wire::Image> {
+    async fn tag(&self, request: Request<wire::StoredImage>) -> RpcResult<wire::StoredImage> {
         require_scheduler(&request)?;
         let image =
             self.machine.blocking(|machine| tag(machine, request.into_inner())).await.map_err(refused)?;
@@ -69,28 +69,28 @@ impl NodeImages for AgentService {
         Ok(Response::new(image))
     }
 
-    async fn inspect(&self, request: Request<wire::Image>) -> RpcResult<wire::ImageDocuments> {
+    async fn inspect(&self, request: Request<wire::StoredImage>) -> RpcResult<wire::ImageDocuments> {
         require_scheduler(&request)?;
-        let documents = self.machine.blocking(|machine| inspect(machine, request.into_inner())).await;
+        let documents = self.machine.blocking(move |machine| inspect(machine, request.get_ref())).await;
         documents.map(Response::new).map_err(refused)
     }
 
-    async fn export(&self, request: Request<wire::Image>) -> RpcResult<Self::ExportStream> {
+    async fn export(&self, request: Request<wire::StoredImage>) -> RpcResult<Self::ExportStream> {
         require_scheduler(&request)?;
         let (store, wanted) = (self.machine.images.clone(), request.into_inner());
         Ok(Response::new(stream_from_thread(rpc::internal, move |to| {
             let (image, reference) = (store.image(&wanted.digest.parse()?)?, wanted.reference.parse()?);
-            Ok(store.save(&image, &reference, &mut chunk_writer(to, |data| Ok(wire::ImageChunk { data })))?)
+            Ok(store.save(&image, &reference, &mut chunk_writer(to, |data| Ok(v1::Chunk { data })))?)
         })))
     }
 
-    async fn progress(&self, request: Request<wire::DigestRequest>) -> RpcResult<wire::ImageProgress> {
+    async fn progress(&self, request: Request<wire::DigestRequest>) -> RpcResult<v1::ImageProgress> {
         require_scheduler(&request)?;
         Ok(Response::new(self.images.progress(&request.get_ref().digest.parse().map_err(refused)?)))
     }
 }
 
-fn tag(machine: &Machine, image: wire::Image) -> Result<wire::Image> {
+fn tag(machine: &Machine, image: wire::StoredImage) -> Result<wire::StoredImage> {
     let reference: ImageReference = image.reference.parse()?;
     ensure!(reference.digest().is_none(), "image name {reference} must not contain a digest; use NAME:TAG");
     ensure!(
@@ -100,19 +100,21 @@ fn tag(machine: &Machine, image: wire::Image) -> Result<wire::Image> {
     Ok(image)
 }
 
-fn inspect(machine: &Machine, known: wire::Image) -> Result<wire::ImageDocuments> {
+fn inspect(machine: &Machine, known: &wire::StoredImage) -> Result<wire::ImageDocuments> {
     let image = machine.images.image(&known.digest.parse()?)?;
     let read = |digest| std::fs::read(machine.images.blob_path(digest)).map(Into::into);
     let (manifest, configuration) =
         (read(image.platform_manifest_digest())?, read(&image.config_blob.digest)?);
-    Ok(wire::ImageDocuments { image: Some(known), manifest, configuration })
+    Ok(wire::ImageDocuments { manifest, configuration })
 }
 
 /// Runs a container image pull or push and streams its progress. The operation is cancelled if the client
 /// disconnects.
-fn stream_progress<F>(work: impl FnOnce(ProgressTracker) -> F) -> Response<ResponseStream<wire::ImageEvent>>
+fn stream_progress<F>(
+    work: impl FnOnce(ProgressTracker) -> F,
+) -> Response<ResponseStream<wire::NodeImageEvent>>
 where
-    F: Future<Output = Result<wire::Image>> + Send + 'static,
+    F: Future<Output = Result<wire::StoredImage>> + Send + 'static,
 {
     let (answers, stream) = mpsc::channel(16);
     let progress = ProgressTracker::default();
@@ -126,7 +128,10 @@ where
             let all: Vec<_> =
                 notes.chain([Event::Progress(progress.snapshot())]).map(Ok).chain(end).collect();
             for update in all {
-                if answers.send(update.map(|update| wire::ImageEvent { event: Some(update) })).await.is_err()
+                if answers
+                    .send(update.map(|update| wire::NodeImageEvent { event: Some(update) }))
+                    .await
+                    .is_err()
                 {
                     return;
                 }
@@ -142,6 +147,6 @@ where
 fn refused(error: impl Into<anyhow::Error>) -> Status {
     let error = error.into();
     let is_unreachable = error.is::<registry::RegistryUnreachable>();
-    let reason = if is_unreachable { dray_proto::status::REGISTRY_UNREACHABLE } else { "Image" };
-    with_reason(Code::FailedPrecondition, reason, format!("{error:#}"))
+    let reason = if is_unreachable { Reason::RegistryUnreachable } else { Reason::ImageRefused };
+    reason.status(format!("{error:#}"))
 }

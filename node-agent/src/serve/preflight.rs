@@ -13,8 +13,9 @@ use dray_model::NodeName;
 use dray_model::ids::{Epoch, InstanceId, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::MigrationMode;
-use dray_proto::v1::preflight_finding::Severity;
-use dray_proto::v1::{PreflightFinding, PreflightRequest, PreflightResponse};
+use dray_proto::internal::{PreflightRequest, PreflightResponse};
+use dray_proto::v1::PreflightFinding;
+use dray_proto::v1::Severity;
 use tonic::Status;
 
 /// The result of inspecting a task for migration.

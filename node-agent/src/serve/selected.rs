@@ -7,7 +7,6 @@ use container_runtime::{Adopted, Container, ContainerPhase, ShimState};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::TaskId;
 use dray_model::spec;
-use dray_proto::v1::ContainerRef;
 use tonic::Status;
 
 /// The container selected by a request, in a task assigned to this node.
@@ -21,11 +20,16 @@ pub(super) struct SelectedContainer {
 }
 
 impl SelectedContainer {
-    pub(super) fn find(agent: &AgentService, wanted: &ContainerRef) -> Result<SelectedContainer, Status> {
-        let id: TaskId = wanted.task.parse().map_err(rpc::invalid_argument)?;
+    /// Finds a task's container by name. An empty name selects the main container.
+    pub(super) fn find(
+        agent: &AgentService,
+        task: &str,
+        container: &str,
+    ) -> Result<SelectedContainer, Status> {
+        let id: TaskId = task.parse().map_err(rpc::invalid_argument)?;
         let task = agent.node.assignment().tasks.get(&id).cloned();
         let task = task.ok_or_else(|| Status::not_found(format!("task {id} not found on this node")))?;
-        let named = InstanceContainer::named(&task.instance(), &task, &wanted.container);
+        let named = InstanceContainer::named(&task.instance(), &task, container);
         let (member, task) = named.map_err(|error| Status::not_found(format!("{error:#}")))?;
         Ok(SelectedContainer { spec: task.template.containers[0].clone(), name: runtime_id(&member), task })
     }

@@ -7,7 +7,7 @@ use super::CHUNK_BYTES;
 use agent_core::compression::{AdaptiveCompression, ChunkEncoding};
 use bytes::Bytes;
 use container_checkpoint::{PAGE_BYTES, Ranges, Span};
-use dray_proto::v1::{Coding, MigratePages, PageRun};
+use dray_proto::internal::{Coding, MigratePages, PageRun};
 use std::time::Instant;
 
 /// End of the user address space on x86-64 without five-level paging.
@@ -65,13 +65,13 @@ pub(crate) fn encode(pages: Pages, choice: &mut AdaptiveCompression) -> MigrateP
 /// poor sample of compression performance.
 pub(super) fn maybe_compress(data: Bytes, choice: &mut AdaptiveCompression) -> (Coding, Bytes) {
     if data.len() < COMPRESS_BYTES_MIN {
-        return (Coding::Raw, data);
+        return (Coding::Unspecified, data);
     }
     let packed = match choice.choose() {
         ChunkEncoding::Raw => None,
         ChunkEncoding::Compressed => compress(&data, choice),
     };
-    packed.map_or((Coding::Raw, data), |packed| (Coding::Zstd, packed))
+    packed.map_or((Coding::Unspecified, data), |packed| (Coding::Zstd, packed))
 }
 
 /// Compresses data. Returns `None` if the result is not smaller.
@@ -101,7 +101,7 @@ pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
 /// Reverses [`maybe_compress`]. Fails if the decompressed data exceeds `most` bytes.
 pub(super) fn decompress(coding: i32, data: Bytes, most: usize) -> Result<Bytes, CodingError> {
     match Coding::try_from(coding) {
-        Ok(Coding::Raw) => Ok(data),
+        Ok(Coding::Unspecified) => Ok(data),
         Ok(Coding::Zstd) => Ok(zstd::bulk::decompress(&data, most).map_err(CodingError::Decompress)?.into()),
         Err(_) => Err(CodingError::Unknown(coding)),
     }
@@ -173,7 +173,7 @@ mod tests {
     fn pages_round_trip_in_both_codings() {
         let noise = |i: usize| (i.wrapping_mul(2_654_435_761) >> 13).to_le_bytes()[0];
         for (pages, mut choice, coding) in [
-            (sample(|_| 1), AdaptiveCompression::default(), Coding::Raw),
+            (sample(|_| 1), AdaptiveCompression::default(), Coding::Unspecified),
             (sample(|_| 1), slow(), Coding::Zstd),
             (sample(noise), slow(), Coding::Zstd),
         ] {
@@ -192,7 +192,7 @@ mod tests {
         })
         .take(3 * 4096)
         .collect();
-        assert_eq!(encode(sample(|i| noise[i]), &mut slow()).coding(), Coding::Raw);
+        assert_eq!(encode(sample(|i| noise[i]), &mut slow()).coding(), Coding::Unspecified);
     }
 
     #[track_caller]

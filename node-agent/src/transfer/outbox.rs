@@ -9,8 +9,8 @@ use agent_core::rate_limit::RateLimiter;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use dray_model::migration::TransferBytes as SentBytes;
-use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::{MigrateChunk, MigrateEnd, MigrateRequest, MigrateRound};
+use dray_proto::internal::migrate_request::Message;
+use dray_proto::internal::{MigrateChunk, MigrateEnd, MigrateRequest, MigrateRound};
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -376,7 +376,7 @@ mod tests {
     use super::*;
     use crate::transfer::{ArchivePart, ArchiveReader, CHUNK_BYTES};
     use container_checkpoint::Ranges;
-    use dray_proto::v1::{MigrateDrop, MigrateForget};
+    use dray_proto::internal::{MigrateDrop, MigrateForget};
     use std::io::{Read, Write};
 
     #[tokio::test]

@@ -12,8 +12,9 @@ use anyhow::{Context as _, Result, ensure};
 use container_volume::{BlockReceiver, is_volume, sync_parent};
 use dray_model::assignment::VolumeAction;
 use dray_model::{Epoch, VolumeDir, VolumeId};
-use dray_proto::v1::store_volume_request::Message;
-use dray_proto::v1::{StoreVolumeRequest, StoreVolumeResponse, StoreVolumeStart, StoredVolume, VolumeChunk};
+use dray_proto::internal::store_volume_request::Message;
+use dray_proto::internal::{StoreVolumeRequest, StoreVolumeResponse, StoreVolumeStart, StoredVolume};
+use dray_proto::v1::Chunk;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{BufRead, Error, Read, Write};
@@ -31,17 +32,14 @@ const TRANSFER_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Streams a point-in-time archive of volumes. `dirs` maps each name in the archive to its volume directory.
-pub(crate) fn export(
-    volumes: VolumeService,
-    dirs: BTreeMap<String, VolumeDir>,
-) -> ResponseStream<VolumeChunk> {
+pub(crate) fn export(volumes: VolumeService, dirs: BTreeMap<String, VolumeDir>) -> ResponseStream<Chunk> {
     stream_from_thread(rpc::aborted, move |to| send(&volumes, &dirs, to))
 }
 
 fn send(
     volumes: &VolumeService,
     dirs: &BTreeMap<String, VolumeDir>,
-    to: &ResponseSender<VolumeChunk>,
+    to: &ResponseSender<Chunk>,
 ) -> Result<()> {
     let machine = &volumes.machine;
     let started = Instant::now();
@@ -61,7 +59,7 @@ fn send(
     let inputs = dirs.values().map(|dir| snapshot_input(volumes, dir, Vec::new())).collect::<Result<_>>()?;
     let mut snapshotter =
         Snapshotter::open(inputs, &machine.limits.reserve)?.lifting_io_limits(machine, dirs.values().next());
-    let mut out = chunk_writer(to, |data| Ok(VolumeChunk { data }));
+    let mut out = chunk_writer(to, |data| Ok(Chunk { data }));
     let names = dirs.keys().cloned().collect::<Vec<_>>().join("\n");
     let length = u16::try_from(names.len()).context("too many volumes for one archive")?;
     out.write_all(&[&MAGIC[..], &length.to_le_bytes(), names.as_bytes()].concat())?;

@@ -62,6 +62,12 @@ impl Migration {
         self.phase < MigrationPhase::Committed
     }
 
+    /// Whether the migration was aborted, or the task runs on the target with all its memory. The source node
+    /// may still have to clean up.
+    pub fn is_finished(&self) -> bool {
+        self.phase >= MigrationPhase::Resumed && !self.is_postcopy_pending()
+    }
+
     /// Whether the nodes are working on the migration, and memory pages may be in transit.
     pub fn is_in_progress(&self) -> bool {
         let working = MigrationPhase::Requested < self.phase && self.phase < MigrationPhase::Resumed;

@@ -18,7 +18,7 @@ pub type SecretEntries = BTreeMap<String, Vec<u8>>;
 pub type SealedValues = BTreeMap<String, SealedValue>;
 
 /// What a secret is for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SecretKind {
     /// Passwords and keys for containers.
@@ -40,7 +40,7 @@ impl fmt::Display for SecretKind {
 }
 
 /// Identifies a secret by kind and name, as in `config/shop`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SecretId {
     pub kind: SecretKind,
     /// Unique among the secrets of the same kind.

@@ -59,6 +59,21 @@ impl Selector {
     pub fn selects(&self, labels: &Labels) -> bool {
         self.requirements.iter().all(|requirement| requirement.admits(labels.get(&requirement.key)))
     }
+
+    /// Like [`Selector::selects`], for labels that `value_of` computes on demand.
+    pub fn selects_by(&self, value_of: impl Fn(&str) -> Option<String>) -> bool {
+        self.requirements.iter().all(|requirement| requirement.admits(value_of(&requirement.key).as_ref()))
+    }
+
+    /// Whether `value` meets the requirements for `key`.
+    pub fn admits(&self, key: &str, value: &String) -> bool {
+        self.requirements.iter().all(|requirement| requirement.key != key || requirement.admits(Some(value)))
+    }
+
+    /// Returns the keys that the selector's requirements name.
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.requirements.iter().map(|requirement| requirement.key.as_str())
+    }
 }
 
 /// Finds a label key whose requirements are unsatisfiable for a node that has the labels `fixed` and must

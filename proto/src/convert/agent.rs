@@ -1,45 +1,46 @@
 //! Conversions for the messages between schedulers and agents.
 
-use super::{ValidationError, each, enumerated, optional, parsed, required, template_from_wire};
-use crate::v1 as wire;
-use crate::v1::volume_action::Action;
+use super::{ValidationError, each, enumerated, from_json, optional, parsed, required, to_json};
+use crate::internal::volume_action::Action;
+use crate::{internal, v1 as wire};
 use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointAssignment, ImageAssignment, ImageReport, MigrationAssignment,
     PeerNode, ReplicaReport, ReplicationOutcome, TaskAssignment, TaskReport, VolumeAction, VolumeAssignment,
 };
 use dray_model::ids::{Epoch, NodeName};
 use dray_model::multi_container::CONTAINERS_MAX;
+use dray_model::secret::SecretRef;
+use dray_model::spec::{Egress, NetworkPolicy};
 use dray_model::task::ContainerStatus;
-use dray_model::{ClusterId, LogPosition, VolumeDir};
+use dray_model::{ClusterId, LogPosition, Template, VolumeDir};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
-use std::sync::Arc;
 
 /// Maximum length of a container image reference or digest, in bytes.
 const IMAGE_NAME_MAX: usize = 512;
 
-impl From<LogPosition> for wire::LogPosition {
+impl From<LogPosition> for internal::LogPosition {
     fn from(LogPosition { cluster, generation, leadership, index }: LogPosition) -> Self {
-        wire::LogPosition { cluster: cluster.0, generation, leadership, index }
+        internal::LogPosition { cluster: cluster.0, generation, leadership, index }
     }
 }
 
-impl From<wire::LogPosition> for LogPosition {
-    fn from(wire::LogPosition { cluster, generation, leadership, index }: wire::LogPosition) -> Self {
+impl From<internal::LogPosition> for LogPosition {
+    fn from(internal::LogPosition { cluster, generation, leadership, index }: internal::LogPosition) -> Self {
         LogPosition { cluster: ClusterId(cluster), generation, leadership, index }
     }
 }
 
-impl From<TaskAssignment> for wire::TaskAssignment {
+impl From<TaskAssignment> for internal::TaskAssignment {
     fn from(t: TaskAssignment) -> Self {
         let images = t.secondary_images.into_iter().map(|(name, image)| (name, image.into()));
-        wire::TaskAssignment {
+        internal::TaskAssignment {
             task: t.task.into(),
             epoch: t.epoch.0,
             revision: t.revision,
-            template: Some(Arc::unwrap_or_clone(t.template).into()),
+            template: to_json(&t.template),
             ip: t.ip.to_string(),
             desired: wire::DesiredState::from(t.desired).into(),
             image: t.image.map(Into::into),
@@ -55,10 +56,10 @@ impl From<TaskAssignment> for wire::TaskAssignment {
     }
 }
 
-impl TryFrom<wire::TaskAssignment> for TaskAssignment {
+impl TryFrom<internal::TaskAssignment> for TaskAssignment {
     type Error = ValidationError;
-    fn try_from(t: wire::TaskAssignment) -> Result<Self, ValidationError> {
-        let template = template_from_wire(required(t.template, "template")?)?;
+    fn try_from(t: internal::TaskAssignment) -> Result<Self, ValidationError> {
+        let template: Template = from_json(&t.template, "template")?;
         if template.containers.is_empty() {
             return Err(ValidationError::field("template.containers", "must not be empty"));
         }
@@ -83,37 +84,83 @@ impl TryFrom<wire::TaskAssignment> for TaskAssignment {
     }
 }
 
-impl From<VolumeAssignment> for wire::VolumeAssignment {
-    fn from(v: VolumeAssignment) -> Self {
-        wire::VolumeAssignment { name: v.name, dir: v.dir.into(), size_bytes: v.size_bytes, used: v.used }
+impl From<NetworkPolicy> for internal::NetworkPolicy {
+    fn from(policy: NetworkPolicy) -> Self {
+        let names = policy.allow_from.map(|names| names.into_iter().map(Into::into).collect());
+        internal::NetworkPolicy {
+            allow_from: names.map(|values| wire::StringList { values }),
+            no_egress: policy.egress == Egress::None,
+            host_aliases: policy.host_aliases,
+        }
     }
 }
 
-impl TryFrom<wire::VolumeAssignment> for VolumeAssignment {
+impl TryFrom<internal::NetworkPolicy> for NetworkPolicy {
     type Error = ValidationError;
-    fn try_from(v: wire::VolumeAssignment) -> Result<Self, ValidationError> {
+    fn try_from(policy: internal::NetworkPolicy) -> Result<Self, ValidationError> {
+        let names =
+            |from: wire::StringList| from.values.iter().map(|name| parsed(name, "allow_from")).collect();
+        Ok(NetworkPolicy {
+            allow_from: policy.allow_from.map(names).transpose()?,
+            egress: if policy.no_egress { Egress::None } else { Egress::All },
+            host_aliases: policy.host_aliases,
+        })
+    }
+}
+
+impl From<SecretRef> for internal::SecretSource {
+    fn from(source: SecretRef) -> Self {
+        let kind = internal::SecretKind::from(source.id.kind).into();
+        internal::SecretSource { kind, reference: source.reference(), pin: source.pin }
+    }
+}
+
+impl TryFrom<internal::SecretSource> for SecretRef {
+    type Error = ValidationError;
+    fn try_from(source: internal::SecretSource) -> Result<Self, ValidationError> {
+        Ok(SecretRef { pin: source.pin, ..SecretRef::new(source.kind().try_into()?, &source.reference) })
+    }
+}
+
+impl From<VolumeAssignment> for internal::VolumeAssignment {
+    fn from(v: VolumeAssignment) -> Self {
+        internal::VolumeAssignment { name: v.name, dir: v.dir.into(), size_bytes: v.size_bytes, used: v.used }
+    }
+}
+
+impl TryFrom<internal::VolumeAssignment> for VolumeAssignment {
+    type Error = ValidationError;
+    fn try_from(v: internal::VolumeAssignment) -> Result<Self, ValidationError> {
         let dir = parsed(&v.dir, "volumes.dir")?;
         Ok(VolumeAssignment { name: v.name, dir, size_bytes: v.size_bytes, used: v.used })
     }
 }
 
-fn volume_action_to_wire((dir, assignment): (VolumeDir, VolumeAction)) -> wire::VolumeAction {
+fn volume_action_to_wire((dir, assignment): (VolumeDir, VolumeAction)) -> internal::VolumeAction {
     let assignment = match assignment {
         VolumeAction::Discard => Action::Discard(true),
         VolumeAction::Send { node, to, replica_dir, interval_ms, group, generation, idle } => {
             let (node, to, replica_dir, group) =
                 (node.into(), to.to_string(), replica_dir.into(), group.into());
-            Action::Send(wire::SendReplica { node, to, replica_dir, interval_ms, group, generation, idle })
+            Action::Send(internal::SendReplica {
+                node,
+                to,
+                replica_dir,
+                interval_ms,
+                group,
+                generation,
+                idle,
+            })
         }
         VolumeAction::Keep { from, size_bytes } => {
-            Action::Keep(wire::KeepReplica { from: from.into(), size_bytes })
+            Action::Keep(internal::KeepReplica { from: from.into(), size_bytes })
         }
     };
-    wire::VolumeAction { dir: dir.into(), action: Some(assignment) }
+    internal::VolumeAction { dir: dir.into(), action: Some(assignment) }
 }
 
 fn volume_action_from_wire(
-    message: wire::VolumeAction,
+    message: internal::VolumeAction,
 ) -> Result<(VolumeDir, VolumeAction), ValidationError> {
     let assignment = match required(message.action, "volumes.action")? {
         Action::Discard(_) => VolumeAction::Discard,
@@ -133,9 +180,9 @@ fn volume_action_from_wire(
     Ok((parsed(&message.dir, "volumes.dir")?, assignment))
 }
 
-impl From<ImageAssignment> for wire::ImageAssignment {
+impl From<ImageAssignment> for internal::ImageAssignment {
     fn from(i: ImageAssignment) -> Self {
-        wire::ImageAssignment {
+        internal::ImageAssignment {
             reference: i.reference,
             digest: i.digest,
             holders: i.holders.iter().map(ToString::to_string).collect(),
@@ -144,9 +191,9 @@ impl From<ImageAssignment> for wire::ImageAssignment {
     }
 }
 
-impl TryFrom<wire::ImageAssignment> for ImageAssignment {
+impl TryFrom<internal::ImageAssignment> for ImageAssignment {
     type Error = ValidationError;
-    fn try_from(i: wire::ImageAssignment) -> Result<Self, ValidationError> {
+    fn try_from(i: internal::ImageAssignment) -> Result<Self, ValidationError> {
         let holders = i.holders.iter().map(|holder| parsed(holder, "holders"));
         Ok(ImageAssignment {
             holders: holders.collect::<Result<_, _>>()?,
@@ -157,8 +204,8 @@ impl TryFrom<wire::ImageAssignment> for ImageAssignment {
     }
 }
 
-fn peer(name: NodeName, peer: PeerNode) -> wire::PeerNode {
-    wire::PeerNode {
+fn peer(name: NodeName, peer: PeerNode) -> internal::PeerNode {
+    internal::PeerNode {
         name: name.into(),
         peer_address: peer.peer_address.to_string(),
         underlay_ip: peer.underlay_ip.to_string(),
@@ -166,7 +213,7 @@ fn peer(name: NodeName, peer: PeerNode) -> wire::PeerNode {
     }
 }
 
-fn peer_from_wire(peer: &wire::PeerNode) -> Result<(NodeName, PeerNode), ValidationError> {
+fn peer_from_wire(peer: &internal::PeerNode) -> Result<(NodeName, PeerNode), ValidationError> {
     let node = PeerNode {
         peer_address: parsed(&peer.peer_address, "peer_address")?,
         underlay_ip: parsed(&peer.underlay_ip, "underlay_ip")?,
@@ -175,17 +222,17 @@ fn peer_from_wire(peer: &wire::PeerNode) -> Result<(NodeName, PeerNode), Validat
     Ok((parsed(&peer.name, "name")?, node))
 }
 
-fn route(ip: Ipv4Addr, underlay_ip: Ipv4Addr) -> wire::Route {
-    wire::Route { ip: ip.to_string(), underlay_ip: underlay_ip.to_string() }
+fn route(ip: Ipv4Addr, underlay_ip: Ipv4Addr) -> internal::Route {
+    internal::Route { ip: ip.to_string(), underlay_ip: underlay_ip.to_string() }
 }
 
-fn route_from_wire(route: &wire::Route) -> Result<(Ipv4Addr, Ipv4Addr), ValidationError> {
+fn route_from_wire(route: &internal::Route) -> Result<(Ipv4Addr, Ipv4Addr), ValidationError> {
     Ok((parsed(&route.ip, "ip")?, parsed(&route.underlay_ip, "underlay_ip")?))
 }
 
-impl From<Assignment> for wire::Assignment {
+impl From<Assignment> for internal::Assignment {
     fn from(a: Assignment) -> Self {
-        wire::Assignment {
+        internal::Assignment {
             generation: a.generation,
             position: a.position.map(Into::into),
             tasks: a.tasks.into_values().map(Into::into).collect(),
@@ -199,9 +246,9 @@ impl From<Assignment> for wire::Assignment {
     }
 }
 
-impl TryFrom<wire::Assignment> for Assignment {
+impl TryFrom<internal::Assignment> for Assignment {
     type Error = ValidationError;
-    fn try_from(a: wire::Assignment) -> Result<Self, ValidationError> {
+    fn try_from(a: internal::Assignment) -> Result<Self, ValidationError> {
         let tasks: Vec<TaskAssignment> = each(a.tasks)?;
         let migrations: Vec<MigrationAssignment> = each(a.migrations)?;
         let images: Vec<ImageAssignment> = each(a.images)?;
@@ -248,7 +295,7 @@ fn join<K: Ord + FromStr<Err: Display>, V>(
     Ok(changes)
 }
 
-impl From<AssignmentDiff> for wire::AssignmentDiff {
+impl From<AssignmentDiff> for internal::AssignmentDiff {
     fn from(d: AssignmentDiff) -> Self {
         let (tasks, removed_tasks) = split(d.tasks);
         let (migrations, removed_migrations) = split(d.migrations);
@@ -257,7 +304,7 @@ impl From<AssignmentDiff> for wire::AssignmentDiff {
         let (images, removed_images) = split(d.images);
         let (checkpoints, removed_checkpoints) = split(d.checkpoints);
         let (volumes, removed_volumes) = split(d.volumes);
-        wire::AssignmentDiff {
+        internal::AssignmentDiff {
             base: d.base,
             generation: d.generation,
             position: d.position.map(Into::into),
@@ -279,10 +326,10 @@ impl From<AssignmentDiff> for wire::AssignmentDiff {
     }
 }
 
-impl TryFrom<wire::AssignmentDiff> for AssignmentDiff {
+impl TryFrom<internal::AssignmentDiff> for AssignmentDiff {
     type Error = ValidationError;
-    fn try_from(d: wire::AssignmentDiff) -> Result<Self, ValidationError> {
-        let changed = Assignment::try_from(wire::Assignment {
+    fn try_from(d: internal::AssignmentDiff) -> Result<Self, ValidationError> {
+        let changed = Assignment::try_from(internal::Assignment {
             generation: d.generation,
             position: d.position,
             tasks: d.tasks,
@@ -308,9 +355,9 @@ impl TryFrom<wire::AssignmentDiff> for AssignmentDiff {
     }
 }
 
-impl From<TaskReport> for wire::TaskReport {
+impl From<TaskReport> for internal::TaskReport {
     fn from(r: TaskReport) -> Self {
-        wire::TaskReport {
+        internal::TaskReport {
             task: r.task.into(),
             transfer_phase: wire::TransferPhase::from(r.transfer_phase).into(),
             retry_ms: r.retry_ms,
@@ -327,9 +374,9 @@ impl From<TaskReport> for wire::TaskReport {
     }
 }
 
-impl TryFrom<wire::TaskReport> for TaskReport {
+impl TryFrom<internal::TaskReport> for TaskReport {
     type Error = ValidationError;
-    fn try_from(r: wire::TaskReport) -> Result<Self, ValidationError> {
+    fn try_from(r: internal::TaskReport) -> Result<Self, ValidationError> {
         Ok(TaskReport {
             transfer_phase: r.transfer_phase().into(),
             retry_ms: r.retry_ms,
@@ -374,21 +421,21 @@ impl TryFrom<wire::ContainerStatus> for ContainerStatus {
     }
 }
 
-impl From<ReplicaReport> for wire::ReplicaReport {
+impl From<ReplicaReport> for internal::ReplicaReport {
     fn from(r: ReplicaReport) -> Self {
-        use wire::replica_report::Outcome;
+        use internal::replica_report::Outcome;
         let (outcome, idle_generation) = match r.outcome {
             ReplicationOutcome::Stored { at_ms, idle_generation } => (Outcome::AtMs(at_ms), idle_generation),
             ReplicationOutcome::Failed { reason } => (Outcome::Failure(reason), None),
         };
-        wire::ReplicaReport { dir: r.dir.into(), outcome: Some(outcome), idle_generation }
+        internal::ReplicaReport { dir: r.dir.into(), outcome: Some(outcome), idle_generation }
     }
 }
 
-impl TryFrom<wire::ReplicaReport> for ReplicaReport {
+impl TryFrom<internal::ReplicaReport> for ReplicaReport {
     type Error = ValidationError;
-    fn try_from(r: wire::ReplicaReport) -> Result<Self, ValidationError> {
-        use wire::replica_report::Outcome;
+    fn try_from(r: internal::ReplicaReport) -> Result<Self, ValidationError> {
+        use internal::replica_report::Outcome;
         let outcome = match required(r.outcome, "replicas.outcome")? {
             Outcome::AtMs(at_ms) => ReplicationOutcome::Stored { at_ms, idle_generation: r.idle_generation },
             Outcome::Failure(reason) => ReplicationOutcome::Failed { reason },
@@ -397,21 +444,21 @@ impl TryFrom<wire::ReplicaReport> for ReplicaReport {
     }
 }
 
-impl From<ImageReport> for wire::ImageReport {
+impl From<ImageReport> for internal::ImageReport {
     fn from(ImageReport { reference, digest, size_bytes, removed }: ImageReport) -> Self {
-        wire::ImageReport { reference, digest, size_bytes, removed }
+        internal::ImageReport { reference, digest, size_bytes, removed }
     }
 }
 
-impl TryFrom<wire::ImageReport> for ImageReport {
+impl TryFrom<internal::ImageReport> for ImageReport {
     type Error = ValidationError;
-    fn try_from(r: wire::ImageReport) -> Result<Self, ValidationError> {
+    fn try_from(r: internal::ImageReport) -> Result<Self, ValidationError> {
         let is_name =
             |text: &str| text.len() <= IMAGE_NAME_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_name(&r.reference) || !is_name(&r.digest) {
             return Err(ValidationError::field("images", "contains an invalid image reference or digest"));
         }
-        let wire::ImageReport { reference, digest, size_bytes, removed } = r;
+        let internal::ImageReport { reference, digest, size_bytes, removed } = r;
         Ok(ImageReport { reference, digest, size_bytes, removed })
     }
 }

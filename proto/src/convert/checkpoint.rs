@@ -1,77 +1,63 @@
 //! Protobuf conversions for checkpoints, the schedulers' checkpoint assignments to agents, and the agents'
 //! reports.
 
-use super::{ValidationError, enumeration, if_set, optional, parsed, required, same_fields};
-use crate::v1 as wire;
-use crate::v1::checkpoint_assignment::Action as WireAction;
-use crate::v1::checkpoint_report::Event as WireEvent;
+use super::{ValidationError, from_json, parsed, required, to_json};
+use crate::internal::checkpoint_assignment::Action as WireAction;
+use crate::internal::checkpoint_report::Event as WireEvent;
+use crate::time::{WireTime, from_ms, from_us};
+use crate::{internal, v1 as wire};
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment, CheckpointEvent, CheckpointReport};
-use dray_model::checkpoint::{
-    Checkpoint, CheckpointFile, CheckpointOrigin, CheckpointPhase, CheckpointStats, CheckpointSubject,
-};
+use dray_model::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use dray_model::ids::Epoch;
 
-enumeration!(CheckpointPhase, required "phase", { Taking, Ready, Failed });
-enumeration!(CheckpointOrigin, required "reason", { User, Policy, Import });
+/// Decodes the description of a checkpoint's task, which may come from an imported file.
+///
+/// # Errors
+/// Fails if the JSON is malformed, or the task has no container.
+pub fn subject_from_json(json: &[u8]) -> Result<CheckpointSubject, ValidationError> {
+    let subject: CheckpointSubject = from_json(json, "subject")?;
+    match subject.spec.template.containers.is_empty() {
+        true => Err(ValidationError::field("subject", "has no containers")),
+        false => Ok(subject),
+    }
+}
 
-impl From<CheckpointSubject> for wire::CheckpointSubject {
-    fn from(s: CheckpointSubject) -> Self {
-        wire::CheckpointSubject {
-            task: s.task.into(),
-            labels: s.labels,
-            spec: Some(s.spec.into()),
-            revision: s.revision,
-            ip: s.ip.to_string(),
-            image_digest: s.image_digest.unwrap_or_default(),
-            base: s.base.map(String::from).unwrap_or_default(),
+impl From<CheckpointFile> for wire::CheckpointFile {
+    fn from(CheckpointFile { digest, size_bytes, at_ms }: CheckpointFile) -> Self {
+        wire::CheckpointFile { digest, size_bytes, at: from_ms(at_ms) }
+    }
+}
+
+impl From<wire::CheckpointFile> for CheckpointFile {
+    fn from(wire::CheckpointFile { digest, size_bytes, at }: wire::CheckpointFile) -> Self {
+        CheckpointFile { digest, size_bytes, at_ms: at.ms() }
+    }
+}
+
+impl From<CheckpointStats> for wire::CheckpointStats {
+    fn from(CheckpointStats { memory_bytes, content_bytes, freeze_us, took_us }: CheckpointStats) -> Self {
+        wire::CheckpointStats {
+            memory_bytes,
+            content_bytes,
+            freeze: from_us(freeze_us),
+            duration: from_us(took_us),
         }
     }
 }
 
-impl TryFrom<wire::CheckpointSubject> for CheckpointSubject {
-    type Error = ValidationError;
-    fn try_from(s: wire::CheckpointSubject) -> Result<Self, ValidationError> {
-        Ok(CheckpointSubject {
-            task: parsed(&s.task, "subject.task")?,
-            labels: s.labels,
-            spec: required(s.spec, "subject.spec")?.try_into()?,
-            revision: s.revision,
-            ip: parsed(&s.ip, "subject.ip")?,
-            image_digest: if_set(s.image_digest),
-            base: optional(&s.base, "subject.base")?,
-        })
+impl From<wire::CheckpointStats> for CheckpointStats {
+    fn from(
+        wire::CheckpointStats { memory_bytes, content_bytes, freeze, duration }: wire::CheckpointStats,
+    ) -> Self {
+        CheckpointStats { memory_bytes, content_bytes, freeze_us: freeze.us(), took_us: duration.us() }
     }
 }
 
-same_fields!(CheckpointFile { digest, size_bytes, at_ms });
-
-same_fields!(CheckpointStats { memory_bytes, content_bytes, freeze_us, took_us });
-
-impl From<Checkpoint> for wire::Checkpoint {
-    fn from(c: Checkpoint) -> Self {
-        wire::Checkpoint {
-            name: c.name.into(),
-            subject: Some(c.subject.into()),
-            phase: wire::CheckpointPhase::from(c.phase).into(),
-            failure: c.failure.unwrap_or_default(),
-            reason: wire::CheckpointOrigin::from(c.reason).into(),
-            node: c.node.into(),
-            epoch: c.epoch.0,
-            leave_running: c.leave_running,
-            created_ms: c.created_ms,
-            file: c.file.map(Into::into),
-            stats: Some(c.stats.into()),
-            holders: c.holders.into_iter().map(String::from).collect(),
-            deleted: c.deleted,
-        }
-    }
-}
-
-impl From<CheckpointAssignment> for wire::CheckpointAssignment {
+impl From<CheckpointAssignment> for internal::CheckpointAssignment {
     fn from(c: CheckpointAssignment) -> Self {
         let action = match c.action {
             CheckpointAction::Take { epoch, leave_running, params, deadline_ms } => {
-                WireAction::Take(wire::TakeCheckpoint {
+                WireAction::Take(internal::TakeCheckpoint {
                     epoch: epoch.0,
                     leave_running,
                     params: Some(params.into()),
@@ -80,9 +66,9 @@ impl From<CheckpointAssignment> for wire::CheckpointAssignment {
             }
             CheckpointAction::Keep { file } => WireAction::Keep(file.into()),
         };
-        wire::CheckpointAssignment {
+        internal::CheckpointAssignment {
             checkpoint: c.checkpoint.into(),
-            subject: Some(c.subject.into()),
+            subject: to_json(&c.subject),
             action: Some(action),
             holders: c.holders.iter().map(ToString::to_string).collect(),
             readers: c.readers.into_iter().map(String::from).collect(),
@@ -90,9 +76,9 @@ impl From<CheckpointAssignment> for wire::CheckpointAssignment {
     }
 }
 
-impl TryFrom<wire::CheckpointAssignment> for CheckpointAssignment {
+impl TryFrom<internal::CheckpointAssignment> for CheckpointAssignment {
     type Error = ValidationError;
-    fn try_from(c: wire::CheckpointAssignment) -> Result<Self, ValidationError> {
+    fn try_from(c: internal::CheckpointAssignment) -> Result<Self, ValidationError> {
         let action = match required(c.action, "action")? {
             WireAction::Take(take) => CheckpointAction::Take {
                 epoch: Epoch(take.epoch),
@@ -104,7 +90,7 @@ impl TryFrom<wire::CheckpointAssignment> for CheckpointAssignment {
         };
         Ok(CheckpointAssignment {
             checkpoint: parsed(&c.checkpoint, "checkpoint")?,
-            subject: required(c.subject, "subject")?.try_into()?,
+            subject: subject_from_json(&c.subject)?,
             action,
             holders: c.holders.iter().map(|holder| parsed(holder, "holders")).collect::<Result<_, _>>()?,
             readers: c.readers.iter().map(|reader| parsed(reader, "readers")).collect::<Result<_, _>>()?,
@@ -112,23 +98,24 @@ impl TryFrom<wire::CheckpointAssignment> for CheckpointAssignment {
     }
 }
 
-impl From<CheckpointReport> for wire::CheckpointReport {
+impl From<CheckpointReport> for internal::CheckpointReport {
     fn from(r: CheckpointReport) -> Self {
         let event = match r.event {
-            CheckpointEvent::Taken { file, stats } => {
-                WireEvent::Taken(wire::CheckpointTaken { file: Some(file.into()), stats: Some(stats.into()) })
-            }
+            CheckpointEvent::Taken { file, stats } => WireEvent::Taken(internal::CheckpointTaken {
+                file: Some(file.into()),
+                stats: Some(stats.into()),
+            }),
             CheckpointEvent::Failed { failure } => WireEvent::Failed(failure),
             CheckpointEvent::Held { digest } => WireEvent::Held(digest),
             CheckpointEvent::Dropped => WireEvent::Dropped(true),
         };
-        wire::CheckpointReport { checkpoint: r.checkpoint.into(), event: Some(event) }
+        internal::CheckpointReport { checkpoint: r.checkpoint.into(), event: Some(event) }
     }
 }
 
-impl TryFrom<wire::CheckpointReport> for CheckpointReport {
+impl TryFrom<internal::CheckpointReport> for CheckpointReport {
     type Error = ValidationError;
-    fn try_from(r: wire::CheckpointReport) -> Result<Self, ValidationError> {
+    fn try_from(r: internal::CheckpointReport) -> Result<Self, ValidationError> {
         let event = match required(r.event, "event")? {
             WireEvent::Taken(taken) => CheckpointEvent::Taken {
                 file: required(taken.file, "taken.file")?.into(),

@@ -1,18 +1,18 @@
 //! Protobuf conversions for endpoint subscriptions, endpoint updates and the service catalog.
 
-use super::{ValidationError, optional, parsed};
-use crate::v1 as wire;
+use super::{ValidationError, enumerated, if_set, optional, parsed};
+use crate::{internal, v1 as wire};
 use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 use dray_model::ids::WorkloadName;
-use dray_model::spec::SessionAffinity;
+use dray_model::spec::{Port, SessionAffinity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-impl From<EndpointSubscription> for wire::EndpointSubscriptionRequest {
+impl From<EndpointSubscription> for internal::EndpointSubscriptionRequest {
     fn from(subscription: EndpointSubscription) -> Self {
         let texts = |addresses: BTreeSet<Ipv4Addr>| addresses.iter().map(Ipv4Addr::to_string).collect();
-        wire::EndpointSubscriptionRequest {
+        internal::EndpointSubscriptionRequest {
             subscribe: texts(subscription.subscribe),
             unsubscribe: texts(subscription.unsubscribe),
             seen: subscription.seen.map(Into::into),
@@ -22,9 +22,9 @@ impl From<EndpointSubscription> for wire::EndpointSubscriptionRequest {
     }
 }
 
-impl TryFrom<wire::EndpointSubscriptionRequest> for EndpointSubscription {
+impl TryFrom<internal::EndpointSubscriptionRequest> for EndpointSubscription {
     type Error = ValidationError;
-    fn try_from(request: wire::EndpointSubscriptionRequest) -> Result<Self, ValidationError> {
+    fn try_from(request: internal::EndpointSubscriptionRequest) -> Result<Self, ValidationError> {
         Ok(EndpointSubscription {
             subscribe: addresses(&request.subscribe, "subscribe")?,
             unsubscribe: addresses(&request.unsubscribe, "unsubscribe")?,
@@ -35,21 +35,21 @@ impl TryFrom<wire::EndpointSubscriptionRequest> for EndpointSubscription {
     }
 }
 
-impl From<EndpointUpdate> for wire::EndpointUpdateResponse {
+impl From<EndpointUpdate> for internal::EndpointUpdateResponse {
     fn from(update: EndpointUpdate) -> Self {
-        let routes = update.nodes.into_iter().map(|(ip, node)| wire::Route {
+        let routes = update.nodes.into_iter().map(|(ip, node)| internal::Route {
             ip: ip.to_string(),
             underlay_ip: node.map(|node| node.to_string()).unwrap_or_default(),
         });
         let catalog = update.catalog.map(Into::into);
         let position = update.position.map(Into::into);
-        wire::EndpointUpdateResponse { index: update.index, position, routes: routes.collect(), catalog }
+        internal::EndpointUpdateResponse { index: update.index, position, routes: routes.collect(), catalog }
     }
 }
 
-impl TryFrom<wire::EndpointUpdateResponse> for EndpointUpdate {
+impl TryFrom<internal::EndpointUpdateResponse> for EndpointUpdate {
     type Error = ValidationError;
-    fn try_from(response: wire::EndpointUpdateResponse) -> Result<Self, ValidationError> {
+    fn try_from(response: internal::EndpointUpdateResponse) -> Result<Self, ValidationError> {
         let nodes = response.routes.iter().map(|route| {
             let node = optional(&route.underlay_ip, "routes.underlay_ip")?;
             Ok((parsed(&route.ip, "routes.ip")?, node))
@@ -61,29 +61,29 @@ impl TryFrom<wire::EndpointUpdateResponse> for EndpointUpdate {
     }
 }
 
-impl From<CatalogChange> for wire::CatalogChange {
+impl From<CatalogChange> for internal::CatalogChange {
     fn from(change: CatalogChange) -> Self {
         let removed = change.services.iter().filter(|(_, service)| service.is_none());
         let removed = removed.map(|(name, _)| name.to_string()).collect();
         let services =
             change.services.into_iter().filter_map(|(name, service)| Some(service_to_wire(name, service?)));
         let node = |(underlay, CatalogNode { ip, public_key, mtu }): (Ipv4Addr, CatalogNode)| {
-            wire::CatalogNode { underlay_ip: underlay.to_string(), ip: ip.to_string(), public_key, mtu }
+            internal::CatalogNode { underlay_ip: underlay.to_string(), ip: ip.to_string(), public_key, mtu }
         };
         let nodes =
-            change.nodes.map(|all| wire::NodeAddresses { nodes: all.into_iter().map(node).collect() });
-        wire::CatalogChange { full: change.is_full, services: services.collect(), removed, nodes }
+            change.nodes.map(|all| internal::NodeAddresses { nodes: all.into_iter().map(node).collect() });
+        internal::CatalogChange { full: change.is_full, services: services.collect(), removed, nodes }
     }
 }
 
-fn service_to_wire(name: WorkloadName, service: Service) -> wire::Service {
-    let task = |(slot, ServiceTask { ip, ready, gone }): (u32, ServiceTask)| wire::ServiceTask {
+fn service_to_wire(name: WorkloadName, service: Service) -> internal::Service {
+    let task = |(slot, ServiceTask { ip, ready, gone }): (u32, ServiceTask)| internal::ServiceTask {
         slot,
         ip: ip.to_string(),
         ready,
         gone,
     };
-    wire::Service {
+    internal::Service {
         name: name.into(),
         address: service.address.map(|address| address.to_string()).unwrap_or_default(),
         tasks: service.tasks.into_iter().map(task).collect(),
@@ -92,9 +92,9 @@ fn service_to_wire(name: WorkloadName, service: Service) -> wire::Service {
     }
 }
 
-impl TryFrom<wire::CatalogChange> for CatalogChange {
+impl TryFrom<internal::CatalogChange> for CatalogChange {
     type Error = ValidationError;
-    fn try_from(change: wire::CatalogChange) -> Result<Self, ValidationError> {
+    fn try_from(change: internal::CatalogChange) -> Result<Self, ValidationError> {
         let mut services = BTreeMap::new();
         for service in change.services {
             services.insert(parsed(&service.name, "catalog.name")?, Some(service.try_into()?));
@@ -102,7 +102,7 @@ impl TryFrom<wire::CatalogChange> for CatalogChange {
         for name in &change.removed {
             services.insert(parsed(name, "catalog.removed")?, None);
         }
-        let node = |node: wire::CatalogNode| {
+        let node = |node: internal::CatalogNode| {
             let ip = parsed(&node.ip, "catalog.nodes.ip")?;
             let known = CatalogNode { ip, public_key: node.public_key, mtu: node.mtu };
             Ok((parsed(&node.underlay_ip, "catalog.nodes.underlay_ip")?, known))
@@ -113,10 +113,10 @@ impl TryFrom<wire::CatalogChange> for CatalogChange {
     }
 }
 
-impl TryFrom<wire::Service> for Service {
+impl TryFrom<internal::Service> for Service {
     type Error = ValidationError;
-    fn try_from(service: wire::Service) -> Result<Self, ValidationError> {
-        let task = |task: &wire::ServiceTask| {
+    fn try_from(service: internal::Service) -> Result<Self, ValidationError> {
+        let task = |task: &internal::ServiceTask| {
             let ip = parsed(&task.ip, "catalog.tasks.ip")?;
             Ok((task.slot, ServiceTask { ip, ready: task.ready, gone: task.gone }))
         };
@@ -124,7 +124,33 @@ impl TryFrom<wire::Service> for Service {
             address: optional(&service.address, "catalog.address")?,
             tasks: service.tasks.iter().map(task).collect::<Result<_, ValidationError>>()?,
             ports: super::each(service.ports)?,
-            session_affinity: super::spec::session_affinity(service.client_affinity),
+            session_affinity: if service.client_affinity {
+                SessionAffinity::ClientIp
+            } else {
+                SessionAffinity::None
+            },
+        })
+    }
+}
+
+impl From<Port> for internal::ServicePort {
+    fn from(Port { name, port, protocol, publish }: Port) -> Self {
+        let (protocol, publish) = (wire::Protocol::from(protocol).into(), publish.unwrap_or_default().into());
+        internal::ServicePort { name, port: port.into(), protocol, publish }
+    }
+}
+
+impl TryFrom<internal::ServicePort> for Port {
+    type Error = ValidationError;
+    fn try_from(port: internal::ServicePort) -> Result<Self, ValidationError> {
+        let field = "catalog.ports";
+        let number =
+            |port| u16::try_from(port).map_err(|_| ValidationError::field(field, "has an invalid port"));
+        Ok(Port {
+            name: port.name,
+            port: number(port.port)?,
+            protocol: enumerated::<wire::Protocol, _>(port.protocol, field)?,
+            publish: if_set(number(port.publish)?),
         })
     }
 }
@@ -163,7 +189,10 @@ mod tests {
             nodes: [(task, Some(node)), (gone, None)].into(),
             catalog: Some(catalog),
         };
-        assert_eq!(EndpointUpdate::try_from(wire::EndpointUpdateResponse::from(update.clone())), Ok(update));
+        assert_eq!(
+            EndpointUpdate::try_from(internal::EndpointUpdateResponse::from(update.clone())),
+            Ok(update)
+        );
         let subscription = EndpointSubscription {
             subscribe: [task].into(),
             unsubscribe: [gone].into(),
@@ -172,11 +201,11 @@ mod tests {
             catalog: true,
         };
         assert_eq!(
-            EndpointSubscription::try_from(wire::EndpointSubscriptionRequest::from(subscription.clone())),
+            EndpointSubscription::try_from(internal::EndpointSubscriptionRequest::from(subscription.clone())),
             Ok(subscription)
         );
         let wrong =
-            wire::EndpointSubscriptionRequest { subscribe: vec!["redis-0".into()], ..Default::default() };
+            internal::EndpointSubscriptionRequest { subscribe: vec!["redis-0".into()], ..Default::default() };
         assert!(EndpointSubscription::try_from(wrong).unwrap_err().to_string().contains("subscribe"));
     }
 }

@@ -1,31 +1,23 @@
-//! Conversions for migrations: the record, parameters, statistics and agent reports.
+//! Conversions for migrations: parameters, statistics and agent reports.
 
-use super::{ValidationError, each, enumerated, enumeration, if_set, parsed, required, same_fields};
-use crate::v1 as wire;
+use super::{ValidationError, each, enumerated, if_set, parsed, required, same_fields};
+use crate::time::{WireTime, from_ms, from_us};
+use crate::{internal, v1 as wire};
 use dray_model::assignment::{MigrationAssignment, MigrationReport};
 use dray_model::ids::MigrationId;
 use dray_model::migration::{
-    FreezeTrigger, Migration, MigrationParams, MigrationPhase, MigrationStats, MigrationStep, Milestone,
-    PhaseTime, PreCopyRound, Side, TrackingEngine, TransferBytes, TransferStatus,
+    MigrationParams, MigrationStats, MigrationStep, Milestone, PreCopyRound, TransferBytes, TransferStatus,
 };
-
-enumeration!(Side, required "side", { Source, Target });
-enumeration!(TrackingEngine, required "engine", { None, SoftDirty, WriteProtect });
-enumeration!(FreezeTrigger, required "freeze", { WhenReady, Wait, Now });
-enumeration!(MigrationPhase, required "phase", {
-    Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed, Resumed, Filled, Cleaned,
-    Aborted
-});
 
 impl From<MigrationParams> for wire::MigrationParams {
     fn from(params: MigrationParams) -> Self {
         wire::MigrationParams {
             mode: wire::MigrationMode::from(params.mode).into(),
             engine: wire::TrackingEngine::from(params.engine).into(),
-            downtime_budget_ms: params.downtime_budget_ms,
-            timeout_ms: params.timeout_ms,
+            downtime_budget: from_ms(params.downtime_budget_ms),
+            timeout: from_ms(params.timeout_ms),
             on_timeout: wire::OnTimeout::from(params.on_timeout).into(),
-            bandwidth_bytes_per_s: params.bandwidth_bytes_per_s.unwrap_or_default(),
+            bandwidth_bytes_per_second: params.bandwidth_bytes_per_s.unwrap_or_default(),
             verify: wire::Verification::from(params.verify).into(),
         }
     }
@@ -34,25 +26,21 @@ impl From<MigrationParams> for wire::MigrationParams {
 impl TryFrom<wire::MigrationParams> for MigrationParams {
     type Error = ValidationError;
     fn try_from(params: wire::MigrationParams) -> Result<Self, ValidationError> {
-        // Unlike a user's policy, the parameters of a migration have no defaults.
-        let mode = required(if_set(params.mode), "params.mode")?;
-        let on_timeout = required(if_set(params.on_timeout), "params.on_timeout")?;
-        let verify = required(if_set(params.verify), "params.verify")?;
         Ok(MigrationParams {
-            mode: enumerated::<wire::MigrationMode, _>(mode, "params.mode")?,
+            mode: enumerated::<wire::MigrationMode, _>(params.mode, "params.mode")?,
             engine: enumerated::<wire::TrackingEngine, _>(params.engine, "params.engine")?,
-            downtime_budget_ms: params.downtime_budget_ms,
-            timeout_ms: params.timeout_ms,
-            on_timeout: enumerated::<wire::OnTimeout, _>(on_timeout, "params.on_timeout")?,
-            bandwidth_bytes_per_s: if_set(params.bandwidth_bytes_per_s),
-            verify: enumerated::<wire::Verification, _>(verify, "params.verify")?,
+            downtime_budget_ms: params.downtime_budget.ms(),
+            timeout_ms: params.timeout.ms(),
+            on_timeout: enumerated::<wire::OnTimeout, _>(params.on_timeout, "params.on_timeout")?,
+            bandwidth_bytes_per_s: if_set(params.bandwidth_bytes_per_second),
+            verify: enumerated::<wire::Verification, _>(params.verify, "params.verify")?,
         })
     }
 }
 
-impl From<MigrationAssignment> for wire::MigrationAssignment {
+impl From<MigrationAssignment> for internal::MigrationAssignment {
     fn from(m: MigrationAssignment) -> Self {
-        wire::MigrationAssignment {
+        internal::MigrationAssignment {
             migration: m.migration.into(),
             side: wire::Side::from(m.side).into(),
             phase: wire::MigrationPhase::from(m.phase).into(),
@@ -60,16 +48,16 @@ impl From<MigrationAssignment> for wire::MigrationAssignment {
             peer: m.peer.into(),
             peer_address: m.peer_address.to_string(),
             params: Some(m.params.into()),
-            freeze: wire::FreezeTrigger::from(m.freeze).into(),
+            freeze: internal::FreezeTrigger::from(m.freeze).into(),
             peer_lost: m.peer_lost,
             deadline_ms: m.deadline_ms.unwrap_or_default(),
         }
     }
 }
 
-impl TryFrom<wire::MigrationAssignment> for MigrationAssignment {
+impl TryFrom<internal::MigrationAssignment> for MigrationAssignment {
     type Error = ValidationError;
-    fn try_from(m: wire::MigrationAssignment) -> Result<Self, ValidationError> {
+    fn try_from(m: internal::MigrationAssignment) -> Result<Self, ValidationError> {
         Ok(MigrationAssignment {
             migration: parsed(&m.migration, "migration")?,
             side: enumerated::<wire::Side, _>(m.side, "side")?,
@@ -78,7 +66,7 @@ impl TryFrom<wire::MigrationAssignment> for MigrationAssignment {
             peer: parsed(&m.peer, "peer")?,
             peer_address: parsed(&m.peer_address, "peer_address")?,
             params: required(m.params, "params")?.try_into()?,
-            freeze: enumerated::<wire::FreezeTrigger, _>(m.freeze, "freeze")?,
+            freeze: enumerated::<internal::FreezeTrigger, _>(m.freeze, "freeze")?,
             peer_lost: m.peer_lost,
             deadline_ms: if_set(m.deadline_ms),
         })
@@ -87,7 +75,17 @@ impl TryFrom<wire::MigrationAssignment> for MigrationAssignment {
 
 same_fields!(TransferBytes { memory, files, checkpoint });
 
-same_fields!(PreCopyRound { number, sent_bytes, dirty_bytes, took_us });
+impl From<PreCopyRound> for wire::PreCopyRound {
+    fn from(PreCopyRound { number, sent_bytes, dirty_bytes, took_us }: PreCopyRound) -> Self {
+        wire::PreCopyRound { number, sent_bytes, dirty_bytes, duration: from_us(took_us) }
+    }
+}
+
+impl From<wire::PreCopyRound> for PreCopyRound {
+    fn from(wire::PreCopyRound { number, sent_bytes, dirty_bytes, duration }: wire::PreCopyRound) -> Self {
+        PreCopyRound { number, sent_bytes, dirty_bytes, took_us: duration.us() }
+    }
+}
 
 impl From<TransferStatus> for wire::TransferStatus {
     fn from(p: TransferStatus) -> Self {
@@ -95,11 +93,11 @@ impl From<TransferStatus> for wire::TransferStatus {
             round: p.round,
             sent: Some(p.sent.into()),
             remaining_bytes: p.remaining_bytes,
-            dirty_bytes_per_s: p.dirty_bytes_per_s,
-            bandwidth_bytes_per_s: p.bandwidth_bytes_per_s,
-            estimated_freeze_us: p.estimated_freeze_us,
-            estimated_memory_us: p.estimated_memory_us,
-            estimated_files_us: p.estimated_files_us,
+            dirty_bytes_per_second: p.dirty_bytes_per_s,
+            bandwidth_bytes_per_second: p.bandwidth_bytes_per_s,
+            estimated_freeze: from_us(p.estimated_freeze_us),
+            estimated_memory: from_us(p.estimated_memory_us),
+            estimated_files: from_us(p.estimated_files_us),
             throttle_percent: p.throttle_percent,
         }
     }
@@ -111,114 +109,83 @@ impl From<wire::TransferStatus> for TransferStatus {
             round: p.round,
             sent: p.sent.unwrap_or_default().into(),
             remaining_bytes: p.remaining_bytes,
-            dirty_bytes_per_s: p.dirty_bytes_per_s,
-            bandwidth_bytes_per_s: p.bandwidth_bytes_per_s,
-            estimated_freeze_us: p.estimated_freeze_us,
-            estimated_memory_us: p.estimated_memory_us,
-            estimated_files_us: p.estimated_files_us,
+            dirty_bytes_per_s: p.dirty_bytes_per_second,
+            bandwidth_bytes_per_s: p.bandwidth_bytes_per_second,
+            estimated_freeze_us: p.estimated_freeze.us(),
+            estimated_memory_us: p.estimated_memory.us(),
+            estimated_files_us: p.estimated_files.us(),
             throttle_percent: p.throttle_percent,
         }
     }
 }
 
-impl From<(MigrationId, TransferStatus)> for wire::MigrationProgress {
+impl From<(MigrationId, TransferStatus)> for internal::MigrationProgress {
     fn from((migration, progress): (MigrationId, TransferStatus)) -> Self {
-        wire::MigrationProgress { migration: migration.into(), progress: Some(progress.into()) }
+        internal::MigrationProgress { migration: migration.into(), progress: Some(progress.into()) }
     }
 }
 
-impl TryFrom<wire::MigrationProgress> for (MigrationId, TransferStatus) {
+impl TryFrom<internal::MigrationProgress> for (MigrationId, TransferStatus) {
     type Error = ValidationError;
-    fn try_from(p: wire::MigrationProgress) -> Result<Self, ValidationError> {
+    fn try_from(p: internal::MigrationProgress) -> Result<Self, ValidationError> {
         Ok((parsed(&p.migration, "migration")?, required(p.progress, "progress")?.into()))
     }
 }
 
 impl From<MigrationStep> for wire::MigrationStep {
     fn from(MigrationStep { side, name, started_us, took_us }: MigrationStep) -> Self {
-        wire::MigrationStep { side: wire::Side::from(side).into(), name, started_us, took_us }
+        wire::MigrationStep {
+            side: wire::Side::from(side).into(),
+            name,
+            started_at: from_us(started_us),
+            duration: from_us(took_us),
+        }
     }
 }
 
 impl TryFrom<wire::MigrationStep> for MigrationStep {
     type Error = ValidationError;
     fn try_from(step: wire::MigrationStep) -> Result<Self, ValidationError> {
-        let wire::MigrationStep { side, name, started_us, took_us } = step;
+        let wire::MigrationStep { side, name, started_at, duration } = step;
+        let (started_us, took_us) = (started_at.us(), duration.us());
         Ok(MigrationStep { side: enumerated::<wire::Side, _>(side, "side")?, name, started_us, took_us })
     }
 }
 
-impl From<PhaseTime> for wire::PhaseTime {
-    fn from(time: PhaseTime) -> Self {
-        wire::PhaseTime { phase: wire::MigrationPhase::from(time.phase).into(), at_ms: time.at_ms }
-    }
-}
-
-/// Converts a migration record to protobuf. Leaves `progress` unset, because the record does not contain it.
-/// The caller fills it in.
-impl From<Migration> for wire::Migration {
-    fn from(m: Migration) -> Self {
-        wire::Migration {
-            name: m.id.into(),
-            task: m.task.into(),
-            source: m.source.into(),
-            target: m.target.into(),
-            epoch: m.epoch.0,
-            phase: wire::MigrationPhase::from(m.phase).into(),
-            reason: m.reason,
-            failure: m.failure.unwrap_or_default(),
-            history: m.history.into_iter().map(Into::into).collect(),
-            steps: m.stats.steps.into_iter().map(Into::into).collect(),
-            bytes: m.stats.bytes.total(),
-            memory_bytes: m.stats.memory_bytes,
-            freeze_us: m.stats.freeze_us,
-            deadline_ms: m.deadline_ms.unwrap_or_default(),
-            group: m.group.map(String::from).unwrap_or_default(),
-            params: Some(m.params.into()),
-            forced: m.forced,
-            rounds: m.stats.rounds.into_iter().map(Into::into).collect(),
-            sent: Some(m.stats.bytes.into()),
-            frozen_bytes: m.stats.frozen_bytes,
-            throttle_percent: m.stats.throttle_percent,
-            progress: None,
-        }
-    }
-}
-
-fn milestone_to_wire(milestone: Milestone) -> (wire::Milestone, String) {
+fn milestone_to_wire(milestone: Milestone) -> (internal::Milestone, String) {
     match milestone {
-        Milestone::Prepared => (wire::Milestone::Prepared, String::new()),
-        Milestone::PreCopy => (wire::Milestone::PreCopy, String::new()),
-        Milestone::Converged => (wire::Milestone::Converged, String::new()),
-        Milestone::Frozen => (wire::Milestone::Frozen, String::new()),
-        Milestone::Restored => (wire::Milestone::Restored, String::new()),
-        Milestone::Resumed => (wire::Milestone::Resumed, String::new()),
-        Milestone::Filled => (wire::Milestone::Filled, String::new()),
-        Milestone::Cleaned => (wire::Milestone::Cleaned, String::new()),
-        Milestone::Failed { failure } => (wire::Milestone::Failed, failure),
+        Milestone::Prepared => (internal::Milestone::Prepared, String::new()),
+        Milestone::PreCopy => (internal::Milestone::PreCopy, String::new()),
+        Milestone::Converged => (internal::Milestone::Converged, String::new()),
+        Milestone::Frozen => (internal::Milestone::Frozen, String::new()),
+        Milestone::Restored => (internal::Milestone::Restored, String::new()),
+        Milestone::Resumed => (internal::Milestone::Resumed, String::new()),
+        Milestone::Filled => (internal::Milestone::Filled, String::new()),
+        Milestone::Cleaned => (internal::Milestone::Cleaned, String::new()),
+        Milestone::Failed { failure } => (internal::Milestone::Failed, failure),
     }
 }
 
 fn milestone_from_wire(number: i32, failure: String) -> Result<Milestone, ValidationError> {
     let unknown = |_| ValidationError::field("milestone", format!("unsupported value {number}"));
-    match wire::Milestone::try_from(number).map_err(unknown)? {
-        wire::Milestone::Unspecified => Err(ValidationError::field("milestone", "is required")),
-        wire::Milestone::Prepared => Ok(Milestone::Prepared),
-        wire::Milestone::PreCopy => Ok(Milestone::PreCopy),
-        wire::Milestone::Converged => Ok(Milestone::Converged),
-        wire::Milestone::Frozen => Ok(Milestone::Frozen),
-        wire::Milestone::Restored => Ok(Milestone::Restored),
-        wire::Milestone::Resumed => Ok(Milestone::Resumed),
-        wire::Milestone::Filled => Ok(Milestone::Filled),
-        wire::Milestone::Cleaned => Ok(Milestone::Cleaned),
-        wire::Milestone::Failed => Ok(Milestone::Failed { failure }),
+    match internal::Milestone::try_from(number).map_err(unknown)? {
+        internal::Milestone::Unspecified => Err(ValidationError::field("milestone", "is required")),
+        internal::Milestone::Prepared => Ok(Milestone::Prepared),
+        internal::Milestone::PreCopy => Ok(Milestone::PreCopy),
+        internal::Milestone::Converged => Ok(Milestone::Converged),
+        internal::Milestone::Frozen => Ok(Milestone::Frozen),
+        internal::Milestone::Restored => Ok(Milestone::Restored),
+        internal::Milestone::Resumed => Ok(Milestone::Resumed),
+        internal::Milestone::Filled => Ok(Milestone::Filled),
+        internal::Milestone::Cleaned => Ok(Milestone::Cleaned),
+        internal::Milestone::Failed => Ok(Milestone::Failed { failure }),
     }
 }
 
-impl From<MigrationReport> for wire::MigrationReport {
+impl From<MigrationReport> for internal::MigrationReport {
     fn from(r: MigrationReport) -> Self {
         let (milestone, failure) = milestone_to_wire(r.milestone);
-        wire::MigrationReport {
+        internal::MigrationReport {
             migration: r.migration.into(),
             side: wire::Side::from(r.side).into(),
             milestone: milestone.into(),
@@ -234,9 +201,9 @@ impl From<MigrationReport> for wire::MigrationReport {
     }
 }
 
-impl TryFrom<wire::MigrationReport> for MigrationReport {
+impl TryFrom<internal::MigrationReport> for MigrationReport {
     type Error = ValidationError;
-    fn try_from(r: wire::MigrationReport) -> Result<Self, ValidationError> {
+    fn try_from(r: internal::MigrationReport) -> Result<Self, ValidationError> {
         Ok(MigrationReport {
             migration: parsed(&r.migration, "migration")?,
             side: enumerated::<wire::Side, _>(r.side, "side")?,

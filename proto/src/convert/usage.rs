@@ -1,7 +1,7 @@
 //! Protobuf conversions for agents' resource usage reports. They never fail: entries with an invalid task id
 //! are skipped, and the receiver caps the values at the node's capacity.
 
-use crate::v1 as wire;
+use crate::{internal, v1 as wire};
 use dray_model::TaskId;
 use dray_model::usage::{NodeUsage, TaskUsage, UsageHistories, UsageHistory};
 
@@ -31,15 +31,15 @@ impl From<wire::TaskUsage> for TaskUsage {
     }
 }
 
-impl From<&NodeUsage> for wire::UsageReport {
+impl From<&NodeUsage> for internal::UsageReport {
     fn from(usage: &NodeUsage) -> Self {
         let tasks = usage.tasks.iter().map(|(task, usage)| (task.to_string(), (*usage).into()));
-        wire::UsageReport { tasks: tasks.collect(), other: Some(usage.other.into()), histories: None }
+        internal::UsageReport { tasks: tasks.collect(), other: Some(usage.other.into()), histories: None }
     }
 }
 
-impl From<&wire::UsageReport> for NodeUsage {
-    fn from(report: &wire::UsageReport) -> Self {
+impl From<&internal::UsageReport> for NodeUsage {
+    fn from(report: &internal::UsageReport) -> Self {
         let tasks =
             report.tasks.iter().filter_map(|(task, usage)| Some((task.parse().ok()?, (*usage).into())));
         NodeUsage { tasks: tasks.collect(), other: report.other.unwrap_or_default().into() }
@@ -47,20 +47,20 @@ impl From<&wire::UsageReport> for NodeUsage {
 }
 
 /// Converts usage histories to their protobuf message.
-pub fn histories_to_wire(histories: &UsageHistories) -> wire::UsageHistories {
-    let one = |history: &UsageHistory| wire::UsageHistory {
+pub fn histories_to_wire(histories: &UsageHistories) -> internal::UsageHistories {
+    let one = |history: &UsageHistory| internal::UsageHistory {
         cpu_millis: history.slots(),
         span_ms: history.span_ms,
         peak_bytes: history.peak_bytes,
         growth_bytes_per_s: history.growth_bytes_per_s,
     };
     let tasks = histories.tasks.iter().map(|(task, history)| (task.to_string(), one(history)));
-    wire::UsageHistories { tasks: tasks.collect(), other: histories.other.as_ref().map(one) }
+    internal::UsageHistories { tasks: tasks.collect(), other: histories.other.as_ref().map(one) }
 }
 
 /// Converts usage histories from a protobuf message that was received at `now_ms`.
-pub fn histories_from_wire(histories: &wire::UsageHistories, now_ms: u64) -> UsageHistories {
-    let one = |one: &wire::UsageHistory| {
+pub fn histories_from_wire(histories: &internal::UsageHistories, now_ms: u64) -> UsageHistories {
+    let one = |one: &internal::UsageHistory| {
         let mut history = UsageHistory::from_slots(&one.cpu_millis, one.span_ms, one.peak_bytes, now_ms);
         history.growth_bytes_per_s = one.growth_bytes_per_s;
         history
@@ -74,11 +74,11 @@ pub fn histories_from_wire(histories: &wire::UsageHistories, now_ms: u64) -> Usa
 
 /// Builds a node's resource usage report from each task's latest sample, with the full usage histories
 /// attached.
-pub fn report_with_histories(histories: &UsageHistories) -> wire::UsageReport {
-    wire::UsageReport { histories: Some(histories_to_wire(histories)), ..(&histories.last()).into() }
+pub fn report_with_histories(histories: &UsageHistories) -> internal::UsageReport {
+    internal::UsageReport { histories: Some(histories_to_wire(histories)), ..(&histories.last()).into() }
 }
 
 /// Splits a usage report that was received at `now_ms` into the current usage and the attached histories.
-pub fn report_from_wire(report: &wire::UsageReport, now_ms: u64) -> (NodeUsage, UsageHistories) {
+pub fn report_from_wire(report: &internal::UsageReport, now_ms: u64) -> (NodeUsage, UsageHistories) {
     (report.into(), report.histories.as_ref().map(|all| histories_from_wire(all, now_ms)).unwrap_or_default())
 }

@@ -26,6 +26,7 @@ mod report;
 mod secrets;
 mod spec_diff;
 mod tasks;
+mod transaction;
 mod unknown_volumes;
 mod updates;
 mod volume_expansion;
@@ -35,10 +36,10 @@ mod workloads;
 
 pub use unknown_volumes::plan_record_volumes;
 
-use crate::codec::digest_of;
 use crate::command::{Command, NodeReport, Op};
+use crate::hash::digest_of;
 use crate::outcome::OpResult;
-use crate::outcome::{Outcome, Reply};
+use crate::outcome::{Change, Outcome, Reply};
 use crate::place::TargetSelection;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -109,17 +110,16 @@ fn apply_batch(state: &mut State, steps: &[Op]) -> Reply {
 fn apply_op(state: &mut State, op: &Op) -> OpResult {
     hold::check_allows(state, op)?;
     match op {
-        Op::ApplyWorkload { name, labels, spec, etag } => {
-            workloads::apply(state, name, labels, spec, etag.as_deref())
-                .map(|reply| secrets::refresh_pins(state, name, reply))
+        Op::IfMatch { object, etag, op } => {
+            check_etag(state, object, etag).and_then(|()| apply_op(state, op))
         }
-        Op::ScaleWorkload { name, replicas, etag } => {
-            workloads::scale(state, name, *replicas, etag.as_deref())
+        Op::Transaction { steps } => transaction::apply(state, steps),
+        Op::ApplyWorkload { name, labels, spec } => {
+            workloads::apply(state, name, labels, spec).map(|reply| secrets::refresh_pins(state, name, reply))
         }
-        Op::RestartWorkload { name, etag } => workloads::restart(state, name, etag.as_deref()),
-        Op::DeleteWorkload { name, etag, volumes } => {
-            workloads::delete(state, name, etag.as_deref(), *volumes)
-        }
+        Op::ScaleWorkload { name, replicas } => workloads::scale(state, name, *replicas),
+        Op::RestartWorkload { name } => workloads::restart(state, name),
+        Op::DeleteWorkload { name, volumes } => workloads::delete(state, name, *volumes),
         Op::DeleteVolume { id } => volumes::delete(state, id),
         Op::AttachVolume { id, to } => volumes::attach(state, id, to),
         Op::ImportVolume { node, volumes } => volumes::import(state, node, volumes),
@@ -131,7 +131,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::StopReplication { id } => volume_replicas::stop(state, id),
         Op::FailOver { task } => failover::fail_over(state, task),
         Op::RemoveWorkload { name } => workloads::remove(state, name),
-        Op::UndoWorkload { name, to, etag } => updates::undo(state, name, *to, etag.as_deref()),
+        Op::UndoWorkload { name, to } => updates::undo(state, name, *to),
         Op::PauseUpdate { name, paused } => updates::set_paused(state, name, *paused),
         Op::StartRun { workload, due_ms } => jobs::start_run(state, workload, *due_ms),
         Op::SkipRun { workload, due_ms, why } => jobs::skip_run(state, workload, *due_ms, why),
@@ -183,8 +183,8 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::TaintNode { node, add, remove } => nodes::taint(state, node, add, remove),
         Op::Preempt(preemption) => balancing::preempt(state, preemption),
         Op::Autoscale { name, etag, replicas, reason } => {
-            workloads::scale(state, name, *replicas, Some(etag))
-                .inspect(|_| state.info(name, "Autoscaled", reason))
+            check_etag(state, &Change::Workload(name.clone()), etag)?;
+            workloads::scale(state, name, *replicas).inspect(|_| state.info(name, "Autoscaled", reason))
         }
         Op::ReserveMigration { id, limits, link_limit } => {
             migrations::reserve(state, *id, limits, *link_limit)
@@ -211,6 +211,13 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         // Handled by the Raft replica; no effect on the state.
         Op::TakeSnapshot | Op::Compare { .. } => Ok(Reply::Done),
     }
+}
+
+/// Refuses a command if the object exists with another etag. A missing object passes, because recreating it
+/// can't overwrite anything.
+fn check_etag(state: &State, object: &Change, given: &str) -> Result<(), Refusal> {
+    let Some(current) = state.etag(object).filter(|current| current != given) else { return Ok(()) };
+    Err(Refusal::EtagMismatch { object: object.to_string(), given: given.into(), current })
 }
 
 /// Builds the refusal for a command that the state has outdated. `what` is the precondition that held when

@@ -1,7 +1,7 @@
 //! Encodes Raft commands, their results and the replicated state as one version byte followed by JSON. No
 //! other module depends on the format.
 
-use crate::command::{Command, Op};
+use crate::command::Command;
 use crate::hash::digest;
 use crate::outcome::OpResult;
 use crate::state::{State, StateTables};
@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 /// The encoding version of Raft log entries and snapshots. Increment it whenever the shape of encoded data
 /// changes. Adding an optional field that is omitted at its default value doesn't count as a change.
-pub const VERSION: u8 = 4;
+pub const VERSION: u8 = 5;
 
 /// An error decoding a Raft command, its result or a Raft snapshot. In each variant, `what` names the
 /// expected value.
@@ -91,11 +91,6 @@ pub fn fingerprint(state: &State) -> Result<u64, EncodeError> {
 
 pub(crate) fn fingerprint_of(tables: StateTables) -> Result<u64, EncodeError> {
     encode("the replicated state", &tables.without_messages()).map(|bytes| digest(&bytes))
-}
-
-/// The digest of an operation's encoding, used to detect a request id that is reused for a different request.
-pub(crate) fn digest_of(op: &Op) -> u64 {
-    encode("an operation", op).map(|bytes| digest(&bytes)).unwrap_or_default()
 }
 
 fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, EncodeError> {

@@ -1,7 +1,7 @@
 //! The commands that change the cluster state. Each command is one Raft log entry and contains everything
 //! needed to apply it, including the leader's time.
 
-use crate::outcome::BlockedTask;
+use crate::outcome::{BlockedTask, Change};
 use crate::version::ClusterVersion;
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport};
 use dray_model::balancer::{BalancerMode, QuietHours};
@@ -49,35 +49,23 @@ impl Command {
 /// the leader's liveness tracking, and the third from the planner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
+    /// Applies `op` unless `object` exists with another etag (see [`crate::State::etag`]). Whether a missing
+    /// object is an error is up to `op`.
+    IfMatch { object: Change, etag: String, op: Box<Op> },
+    /// Applies all steps in order, or none if any of them is refused.
+    Transaction { steps: Vec<Op> },
     /// Creates or updates a workload.
-    ApplyWorkload {
-        name: WorkloadName,
-        labels: Labels,
-        spec: Box<WorkloadSpec>,
-        /// Precondition: the workload's current etag must equal this value.
-        etag: Option<String>,
-    },
+    ApplyWorkload { name: WorkloadName, labels: Labels, spec: Box<WorkloadSpec> },
     /// Changes a workload's replica count.
-    ScaleWorkload {
-        name: WorkloadName,
-        replicas: u32,
-        /// Precondition: the workload's current etag must equal this value.
-        etag: Option<String>,
-    },
+    ScaleWorkload { name: WorkloadName, replicas: u32 },
     /// Replaces a workload's tasks as if its template had changed.
-    RestartWorkload {
-        name: WorkloadName,
-        /// Precondition: the workload's current etag must equal this value.
-        etag: Option<String>,
-    },
+    RestartWorkload { name: WorkloadName },
     /// Rolls a workload back by creating a new revision that equals an earlier one.
     UndoWorkload {
         name: WorkloadName,
         /// The revision to roll back to. Defaults to the latest one that differs from the current one and
         /// didn't fail.
         to: Option<u64>,
-        /// Precondition: the workload's current etag must equal this value.
-        etag: Option<String>,
     },
     /// Pauses or resumes a workload's rolling update.
     PauseUpdate {
@@ -94,8 +82,6 @@ pub enum Op {
     /// Stops a workload's tasks, then removes the workload.
     DeleteWorkload {
         name: WorkloadName,
-        /// Precondition: the workload's current etag must equal this value.
-        etag: Option<String>,
         /// Whether to delete the workload's volumes too.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         volumes: bool,
@@ -539,16 +525,38 @@ impl Op {
     /// retries of the same request compare equal.
     pub(crate) fn without_choices(&self) -> Op {
         let mut asked = self.clone();
-        if let Op::CreateMigration { chosen, .. } = &mut asked {
-            *chosen = None;
-        }
-        if let Op::Rebalance { chosen, .. } = &mut asked {
-            chosen.clear();
-        }
+        asked.clear_choices();
         asked
     }
+
     /// The minimum cluster version at which this operation may be appended to the Raft log.
     pub fn min_version(&self) -> ClusterVersion {
-        if matches!(self, Op::TestNextVersion) { ClusterVersion::TEST_NEXT } else { ClusterVersion::FIRST }
+        let own = if matches!(self, Op::TestNextVersion) {
+            ClusterVersion::TEST_NEXT
+        } else {
+            ClusterVersion::FIRST
+        };
+        self.nested().iter().map(Op::min_version).fold(own, Ord::max)
+    }
+
+    /// The operations that this operation directly contains.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation contains operations")]
+    pub(crate) fn nested(&self) -> &[Op] {
+        match self {
+            Op::IfMatch { op, .. } => std::slice::from_ref(op),
+            Op::Transaction { steps } | Op::Batch { steps } => steps,
+            _ => &[],
+        }
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation contains a choice")]
+    fn clear_choices(&mut self) {
+        match self {
+            Op::CreateMigration { chosen, .. } => *chosen = None,
+            Op::Rebalance { chosen, .. } => chosen.clear(),
+            Op::IfMatch { op, .. } => op.clear_choices(),
+            Op::Transaction { steps } | Op::Batch { steps } => steps.iter_mut().for_each(Op::clear_choices),
+            _ => {}
+        }
     }
 }

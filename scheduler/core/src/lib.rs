@@ -17,6 +17,7 @@ pub mod checkpoints;
 pub mod clock;
 pub mod codec;
 pub mod command;
+pub mod conditions;
 mod disruption_budget;
 pub mod hash;
 pub mod liveness;

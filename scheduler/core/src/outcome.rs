@@ -3,9 +3,11 @@
 use crate::refusal::Refusal;
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
+use dray_model::secret::SecretId;
 use dray_model::spec::WorkloadSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::fmt;
 
 /// The result of applying an operation: its reply, or why it was refused.
 pub type OpResult = Result<Reply, Refusal>;
@@ -89,6 +91,11 @@ pub enum Reply {
         /// Number of operations in the batch that weren't refused.
         done: u32,
     },
+    /// All steps of a transaction were applied.
+    Transaction {
+        /// The reply to each step, in order.
+        replies: Vec<Reply>,
+    },
     /// A checkpoint was started or imported.
     Checkpoint { name: CheckpointName },
     /// A task is being restored from a checkpoint.
@@ -111,8 +118,9 @@ pub struct BlockedTask {
     pub reason: String,
 }
 
-/// A cluster object, such as a workload or a node, that a command wrote or removed.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// A cluster object, such as a workload or a node, that a command wrote or removed, or that a precondition
+/// refers to. Displayed as `KIND/NAME`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Change {
     Workload(WorkloadName),
     Task(TaskId),
@@ -122,6 +130,24 @@ pub enum Change {
     Image(String),
     Checkpoint(CheckpointName),
     Volume(VolumeId),
+    /// A secret, config or registry.
+    Secret(SecretId),
     /// A cluster event, by its sequence number.
     Event(u64),
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Change::Workload(name) => write!(f, "workload/{name}"),
+            Change::Task(id) => write!(f, "task/{id}"),
+            Change::Node(name) => write!(f, "node/{name}"),
+            Change::Migration(id) => write!(f, "migration/{id}"),
+            Change::Image(reference) => write!(f, "image/{reference}"),
+            Change::Checkpoint(name) => write!(f, "checkpoint/{name}"),
+            Change::Volume(id) => write!(f, "volume/{id}"),
+            Change::Secret(id) => write!(f, "{id}"),
+            Change::Event(position) => write!(f, "event/{position}"),
+        }
+    }
 }

@@ -1,5 +1,5 @@
 //! Reasons why the Raft state machine refuses a command. `apply` decides them identically on every scheduler.
-//! Their messages are shown to users, and their variant names are the API's error reasons.
+//! Their messages are shown to users.
 
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
@@ -46,11 +46,22 @@ pub enum Refusal {
     /// One or more fields failed validation.
     #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Invalid { violations: Vec<Violation> },
-    /// The workload was modified after the caller read it.
+    /// The object was modified after the caller read it.
     #[error(
-        "workload {name} has been modified: its etag is {current:?}, not {given:?}; get the latest version and retry"
+        "{object} has been modified: its etag is {current:?}, not {given:?}; get the latest version and retry"
     )]
-    EtagMismatch { name: WorkloadName, given: String, current: String },
+    EtagMismatch {
+        /// The object's kind and name, such as `node/node-1`.
+        object: String,
+        given: String,
+        current: String,
+    },
+    /// At least one step of a transaction was refused, so none was applied.
+    #[error("{}", .refusals.iter().map(|(_, refusal)| refusal.to_string()).collect::<Vec<_>>().join("; "))]
+    Transaction {
+        /// Every refused step: its index in the transaction, counted from zero, and the reason.
+        refusals: Vec<(usize, Refusal)>,
+    },
     /// A rollback is impossible: every earlier revision of the workload either failed or has the same
     /// template as the current one.
     #[error(

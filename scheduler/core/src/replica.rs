@@ -377,7 +377,7 @@ impl Replica {
             }
             let outcome = apply(&mut self.state, index, &command);
             let (changes, affected) = (outcome.changes, outcome.affected);
-            effects.applied.push(AppliedEntry { index, changes, affected });
+            effects.applied.push(AppliedEntry { index, clock_ms: self.state.clock_ms(), changes, affected });
             self.respond(entry, outcome.result, effects);
         }
         if wants_snapshot && !self.drafting {

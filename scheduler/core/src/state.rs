@@ -3,10 +3,14 @@
 //! Only [`crate::apply()`] modifies the state. Every write goes through a method that keeps the indexes
 //! consistent and records the change for watchers. A Raft snapshot contains only the [`StateTables`]; the
 //! indexes are rebuilt on load.
+//!
+//! Cloning a [`State`] takes constant time: every table and index that grows with the cluster is a persistent
+//! collection (`imbl`), which shares its tree nodes with its clones and copies them on write.
 
 mod addresses;
 mod comparable;
 mod epochs;
+mod etags;
 mod events;
 mod identity;
 mod images;
@@ -43,6 +47,7 @@ use dray_model::resources::ResourceAmounts;
 use dray_model::secret::Secret;
 use dray_model::spec::{Template, WorkloadKind};
 use dray_model::{Checkpoint, Liveness, Migration, Node, Task, TaskPhase, Volume, VolumeId, Workload};
+use imbl::{OrdMap, OrdSet};
 use keepers::KeeperIndex;
 use progress::ReconcileIndex;
 use serde::{Deserialize, Serialize};
@@ -58,25 +63,25 @@ pub struct StateTables {
     pub(crate) clock_ms: u64,
     pub(crate) identity: ClusterIdentity,
     pub(crate) addresses: AddressPool,
-    pub(crate) workloads: BTreeMap<WorkloadName, Workload>,
+    pub(crate) workloads: OrdMap<WorkloadName, Workload>,
     /// Each workload's task templates by revision: the current one, those that tasks still run, and the
     /// revision history. Container images are pinned by digest.
-    pub(crate) templates: BTreeMap<WorkloadName, BTreeMap<u64, Arc<Template>>>,
-    pub(crate) tasks: BTreeMap<TaskId, Task>,
+    pub(crate) templates: OrdMap<WorkloadName, BTreeMap<u64, Arc<Template>>>,
+    pub(crate) tasks: OrdMap<TaskId, Task>,
     pub(crate) grants: EpochGrants,
-    pub(crate) nodes: BTreeMap<NodeName, Node>,
+    pub(crate) nodes: OrdMap<NodeName, Node>,
     /// Each node's session ID: the Raft log index of its agent's latest registration.
-    pub(crate) sessions: BTreeMap<NodeName, u64>,
+    pub(crate) sessions: OrdMap<NodeName, u64>,
     pub(crate) migrations: Migrations,
-    pub(crate) images: BTreeMap<String, Image>,
-    pub(crate) checkpoints: BTreeMap<CheckpointName, Checkpoint>,
+    pub(crate) images: OrdMap<String, Image>,
+    pub(crate) checkpoints: OrdMap<CheckpointName, Checkpoint>,
     pub(crate) witness_sets: WitnessSets,
     #[serde(default)]
     pub(crate) balancer: BalancerSettings,
     pub(crate) volumes: Volumes,
     pub(crate) service_addresses: AddressPool,
     /// Secrets of all kinds (including configs), keyed by `KIND/NAME`.
-    pub(crate) secrets: BTreeMap<String, Secret>,
+    pub(crate) secrets: OrdMap<String, Secret>,
     pub(crate) events: EventLog,
     pub(crate) requests: ReplyCache,
 }
@@ -89,13 +94,15 @@ pub struct State {
     keepers: KeeperIndex,
     progress: ReconcileIndex,
     /// Tasks that will be restored from a checkpoint.
-    restoring: BTreeSet<TaskId>,
+    restoring: OrdSet<TaskId>,
     /// Workloads that have an `affinity.with` or `affinity.awayFrom` rule.
-    with_affinity: BTreeSet<WorkloadName>,
+    with_affinity: OrdSet<WorkloadName>,
     changes: Vec<Change>,
     affected: AffectedNodes,
     /// The user whose command is being applied.
     user: Option<String>,
+    /// The workloads that the transaction in progress applies. Empty outside of a transaction.
+    upcoming: BTreeSet<WorkloadName>,
 }
 
 impl State {
@@ -107,20 +114,20 @@ impl State {
             clock_ms: 0,
             identity: ClusterIdentity::default(),
             addresses: AddressPool::new(cidr),
-            workloads: BTreeMap::new(),
-            templates: BTreeMap::new(),
-            tasks: BTreeMap::new(),
+            workloads: OrdMap::new(),
+            templates: OrdMap::new(),
+            tasks: OrdMap::new(),
             grants: EpochGrants::default(),
-            nodes: BTreeMap::new(),
-            sessions: BTreeMap::new(),
+            nodes: OrdMap::new(),
+            sessions: OrdMap::new(),
             migrations: Migrations::default(),
-            images: BTreeMap::new(),
-            checkpoints: BTreeMap::new(),
+            images: OrdMap::new(),
+            checkpoints: OrdMap::new(),
             witness_sets: WitnessSets::default(),
             balancer: BalancerSettings::default(),
             volumes: Volumes::default(),
             service_addresses: AddressPool::new(cidr.services()),
-            secrets: BTreeMap::new(),
+            secrets: OrdMap::new(),
             events: EventLog::default(),
             requests: ReplyCache::default(),
         })
@@ -139,6 +146,7 @@ impl State {
             changes: Vec::new(),
             affected: AffectedNodes::default(),
             user: None,
+            upcoming: BTreeSet::new(),
         }
     }
 
@@ -189,12 +197,22 @@ impl State {
         self.tables.addresses.cidr()
     }
 
-    pub fn workloads(&self) -> &BTreeMap<WorkloadName, Workload> {
+    pub fn workloads(&self) -> &OrdMap<WorkloadName, Workload> {
         &self.tables.workloads
     }
 
     pub fn workload(&self, name: &WorkloadName) -> Option<&Workload> {
         self.tables.workloads.get(name)
+    }
+
+    /// Whether a workload exists, or will exist once the transaction in progress has been applied.
+    pub(crate) fn expects_workload(&self, name: &WorkloadName) -> bool {
+        self.workload(name).is_some() || self.is_upcoming(name)
+    }
+
+    /// Whether the transaction in progress applies a workload.
+    pub(crate) fn is_upcoming(&self, name: &WorkloadName) -> bool {
+        self.upcoming.contains(name)
     }
 
     /// Returns a workload, or the refusal for a command that names an unknown one.
@@ -212,7 +230,7 @@ impl State {
         self.tables.templates.get(name)?.get(&revision)
     }
 
-    pub fn tasks(&self) -> &BTreeMap<TaskId, Task> {
+    pub fn tasks(&self) -> &OrdMap<TaskId, Task> {
         &self.tables.tasks
     }
 
@@ -310,7 +328,7 @@ impl State {
         &self.tables.grants
     }
 
-    pub fn nodes(&self) -> &BTreeMap<NodeName, Node> {
+    pub fn nodes(&self) -> &OrdMap<NodeName, Node> {
         &self.tables.nodes
     }
 
@@ -364,7 +382,7 @@ impl State {
     }
 
     /// Returns all in-progress migrations and the most recently finished ones.
-    pub fn migrations(&self) -> &BTreeMap<MigrationId, Migration> {
+    pub fn migrations(&self) -> &OrdMap<MigrationId, Migration> {
         &self.tables.migrations.records
     }
 
@@ -383,12 +401,12 @@ impl State {
     }
 
     /// Returns the cluster's container images, keyed by reference.
-    pub fn images(&self) -> &BTreeMap<String, Image> {
+    pub fn images(&self) -> &OrdMap<String, Image> {
         &self.tables.images
     }
 
     /// Returns all checkpoints, including deleted ones that incremental checkpoints still build on.
-    pub fn checkpoints(&self) -> &BTreeMap<CheckpointName, Checkpoint> {
+    pub fn checkpoints(&self) -> &OrdMap<CheckpointName, Checkpoint> {
         &self.tables.checkpoints
     }
 
@@ -468,5 +486,30 @@ impl State {
     /// Returns the cluster's recent events.
     pub fn events(&self) -> &EventLog {
         &self.tables.events
+    }
+}
+
+/// Edits every value of a table. A persistent map has no mutable iterator, so the table is rebuilt.
+fn edit_all<K: Ord + Clone, V: Clone>(table: &mut OrdMap<K, V>, edit: impl Fn(&mut V)) {
+    for (key, mut value) in std::mem::take(table) {
+        edit(&mut value);
+        table.insert(key, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::codec::{decode_state, encode_state};
+    use crate::command::Op;
+    use crate::testing::{cluster, run};
+
+    #[test]
+    fn clone_shares_tables_but_not_writes() {
+        let mut state = cluster(40);
+        let (clone, encoded) = (state.clone(), encode_state(&state).unwrap());
+        assert!(clone.nodes().ptr_eq(state.nodes()));
+        run(&mut state, Op::Cordon { node: "node-7".parse().unwrap() }).unwrap();
+        assert!(clone.nodes() != state.nodes());
+        assert!(clone == decode_state(&encoded).unwrap());
     }
 }

@@ -1,8 +1,9 @@
 //! Checks that this crate can't do I/O, by allowing only the dependencies listed here.
 
 /// Allowed dependencies, each with the reason why it is needed.
-const ALLOWED_DEPENDENCIES: [&str; 8] = [
+const ALLOWED_DEPENDENCIES: [&str; 9] = [
     "dray-model", // shared data types
+    "imbl",       // persistent collections, which make the state cheap to clone
     "serde",      // serialization of commands and state
     "serde_json", // the serialization format
     "thiserror",  // errors

@@ -6,8 +6,8 @@ use super::stream::{ResponseStream, relay};
 use crate::agents::{AGENT_MESSAGE_BYTES_MAX, peer};
 use crate::cluster::RpcResult;
 use dray_model::ids::{NodeName, TaskId};
-use dray_proto::v1::containers_client::ContainersClient;
-use dray_proto::v1::peer_client::PeerClient;
+use dray_proto::internal::node_container_service_client::NodeContainerServiceClient;
+use dray_proto::internal::peer_service_client::PeerServiceClient;
 use scheduler_core::place::waiting::reason;
 use scheduler_core::{Refusal, State};
 use std::net::SocketAddr;
@@ -41,12 +41,13 @@ impl Api {
 }
 
 impl AgentConnection {
-    pub(super) fn peer(&self) -> PeerClient<Channel> {
+    pub(super) fn peer(&self) -> PeerServiceClient<Channel> {
         peer(self.channel.clone())
     }
 
-    pub(super) fn containers(&self) -> ContainersClient<Channel> {
-        ContainersClient::new(self.channel.clone()).max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX)
+    pub(super) fn containers(&self) -> NodeContainerServiceClient<Channel> {
+        NodeContainerServiceClient::new(self.channel.clone())
+            .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX)
     }
 
     /// Extracts the message from a node agent's gRPC response, prefixing any error with the node name.

@@ -1,43 +1,45 @@
-//! The `Balancer` gRPC service: load balancer settings, rebalancing and task usage.
+//! `BalancerService`: the balancer's settings, rebalancing and task usage.
 
 use super::error::{invalid, parse_field, parse_optional, refusal_status};
-use super::migrations::{ids_of, render_blocked};
+use super::kind::text;
+use super::migrations::render_blocked;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 use crate::usage::{self, UsageDetail, with_metrics};
+use dray_model::resources::ResourceAmounts;
 use dray_model::usage::{UsageHistory, millis};
 use dray_model::{NodeName, TaskId, WorkloadName};
+use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use scheduler_core::balance::{self, BalancePlan, MIGRATIONS_MAX, RebalanceTrigger};
 use scheduler_core::command::PlannedMigration;
 use scheduler_core::load::{ClusterLoad, Metrics, NodeLoad};
 use scheduler_core::{Op, State};
 use tonic::{Request, Response, Status};
-use wire::balancer_server::Balancer;
+use wire::balancer_service_server::BalancerService;
 use wire::explain_request::Subject;
 
+const MIGRATIONS_DEFAULT: u32 = 10;
+
 #[tonic::async_trait]
-impl Balancer for Api {
-    async fn get_settings(
-        &self,
-        _: Request<wire::GetBalancerSettingsRequest>,
-    ) -> RpcResult<wire::BalancerSettings> {
-        Ok(Response::new(self.read(|state| state.balancer().clone().into()).await?))
+impl BalancerService for Api {
+    async fn get_balancer(&self, _: Request<wire::GetBalancerRequest>) -> RpcResult<wire::BalancerSettings> {
+        Ok(Response::new(self.read(render_settings).await?))
     }
 
-    async fn configure(
+    async fn configure_balancer(
         &self,
         request: Request<wire::ConfigureBalancerRequest>,
     ) -> RpcResult<wire::BalancerSettings> {
         let request = request.into_inner();
-        let hours = |text: &String| parse_optional(text, "quietHours").map(Vec::from_iter);
+        let hours = |text: &String| parse_optional(text, "quiet_hours").map(Vec::from_iter);
         let op = Op::ConfigureBalancer {
             mode: (request.mode != 0).then(|| request.mode().try_into()).transpose()?,
             eagerness: request.eagerness,
             quiet_hours: request.quiet_hours.as_ref().map(hours).transpose()?,
         };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        Ok(Response::new(self.write(op, options, |state, _| state.balancer().clone().into()).await?))
+        Ok(Response::new(render_settings(&self.write(op, options).await?.0)))
     }
 
     async fn rebalance(
@@ -45,8 +47,9 @@ impl Balancer for Api {
         request: Request<wire::RebalanceRequest>,
     ) -> RpcResult<wire::RebalanceResponse> {
         let wire::RebalanceRequest { max_migrations, request_id, validate_only } = request.into_inner();
+        let max_migrations = max_migrations.unwrap_or(MIGRATIONS_DEFAULT);
         if !(1..=MIGRATIONS_MAX).contains(&max_migrations) {
-            return Err(invalid("maxMigrations", format!("must be between 1 and {MIGRATIONS_MAX}")));
+            return Err(invalid("max_migrations", format!("must be between 1 and {MIGRATIONS_MAX}")));
         }
         let trigger = RebalanceTrigger::User(max_migrations);
         self.cluster.read_barrier().await?;
@@ -57,9 +60,12 @@ impl Balancer for Api {
         });
         let (response, chosen) = planned.await;
         let options = WriteOptions { request_id, validate_only };
-        let op = Op::Rebalance { trigger, chosen };
-        let started = self.write(op, options, |state, reply| self.rendered(state, &ids_of(reply)));
-        Ok(Response::new(wire::RebalanceResponse { migrations: started.await?, ..response }))
+        let started =
+            self.start_migrations(Op::Rebalance { trigger, chosen: chosen.clone() }, options).await?;
+        let state = self.stale_snapshot();
+        let migrations =
+            started.into_iter().map(|migration| render_planned(&state, &chosen, migration)).collect();
+        Ok(Response::new(wire::RebalanceResponse { migrations, ..response }))
     }
 
     async fn list_task_usage(
@@ -78,8 +84,8 @@ impl Balancer for Api {
                 .map(|(node, (task, history))| render_task(state, node, task, history))
                 .collect()
         };
-        let tasks = with_metrics(&self.cluster, UsageDetail::Histories, list).await;
-        Ok(Response::new(wire::ListTaskUsageResponse { tasks }))
+        let items = with_metrics(&self.cluster, UsageDetail::Histories, list).await;
+        Ok(Response::new(wire::ListTaskUsageResponse { items }))
     }
 
     async fn explain(&self, request: Request<wire::ExplainRequest>) -> RpcResult<wire::ExplainResponse> {
@@ -100,7 +106,7 @@ impl Balancer for Api {
         };
         let all = self.read(explain).await??.into_iter();
         let all = all.map(|(topic, text)| wire::Explanation { topic: topic.into(), text });
-        Ok(Response::new(wire::ExplainResponse { explanations: all.collect() }))
+        Ok(Response::new(wire::ExplainResponse { items: all.collect() }))
     }
 }
 
@@ -114,20 +120,40 @@ fn render_plan(state: &State, loads: &ClusterLoad, plan: &BalancePlan) -> wire::
     let load = |name: &NodeName| {
         let before = loads.nodes.get(name);
         wire::NodeLoad {
-            node: name.to_string(),
+            name: name.to_string(),
             before: before.map(shares),
             after: plan.loads.get(name).or(before).map(shares),
         }
     };
-    let planned = |PlannedMigration { task, reason, .. }: &PlannedMigration| {
-        let expected_freeze_ms = state.task(task).map_or(0, balance::expected_freeze_ms);
-        (task.to_string(), wire::PlannedMigration { reason: reason.clone(), expected_freeze_ms })
-    };
     wire::RebalanceResponse {
         migrations: Vec::new(),
-        loads: state.nodes().keys().map(load).collect(),
-        plans: plan.migrations.iter().map(planned).collect(),
+        nodes: state.nodes().keys().map(load).collect(),
         blocked: plan.blocked.iter().cloned().map(render_blocked).collect(),
+    }
+}
+
+/// Adds to a started migration why the balancer chose it.
+fn render_planned(
+    state: &State,
+    chosen: &[PlannedMigration],
+    migration: wire::Migration,
+) -> wire::PlannedMigration {
+    let planned = chosen.iter().find(|planned| planned.task.to_string() == migration.task);
+    wire::PlannedMigration {
+        reason: planned.map(|planned| planned.reason.clone()).unwrap_or_default(),
+        expected_freeze: from_ms(
+            planned.and_then(|planned| state.task(&planned.task)).map_or(0, balance::expected_freeze_ms),
+        ),
+        migration: Some(migration),
+    }
+}
+
+fn render_settings(state: &State) -> wire::BalancerSettings {
+    let settings = state.balancer();
+    wire::BalancerSettings {
+        mode: wire::BalancerMode::from(settings.mode).into(),
+        eagerness: settings.eagerness,
+        quiet_hours: text(settings.quiet_hours.as_ref()),
     }
 }
 
@@ -137,6 +163,7 @@ fn render_task(state: &State, node: &NodeName, task: &TaskId, history: &UsageHis
         node: node.to_string(),
         usage: Some(history.last.into()),
         reserved: Some(state.needs(task).into()),
-        recommended: balance::recommended_requests(history).map(Into::into),
+        recommended: balance::recommended_requests(history)
+            .map(|requests| ResourceAmounts::from(requests).into()),
     }
 }

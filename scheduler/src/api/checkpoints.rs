@@ -1,38 +1,46 @@
-//! The `Checkpoints` gRPC service. Checkpoint files are streamed to and from one node in chunks, with
-//! backpressure.
+//! `CheckpointService`. Checkpoint files are streamed to and from one node in chunks, with backpressure.
 
 use super::error::{invalid, missing, no_node, parse_field, parse_optional, refusal_status, relayed};
 use super::images::receiver;
+use super::kind::{
+    Field, Kind, View, created, if_match, own_changes, reads, render_conditions, spelled, text,
+};
 use super::stream::{ResponseStream, forward_until_error, relay};
-use super::tasks::task_named;
-use super::watch::WatchSource;
-use super::{Api, WriteOptions, concurrently_deleted};
+use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
-use dray_model::checkpoint::{CheckpointOrigin, CheckpointSubject};
-use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
-use dray_model::selector::Selector;
+use dray_model::checkpoint::{Checkpoint, CheckpointOrigin};
+use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::spec::Labels;
+use dray_proto::convert::subject_from_json;
+use dray_proto::internal::{FetchCheckpointRequest, StoredCheckpoint};
 use dray_proto::v1 as wire;
+use imbl::OrdMap;
 use scheduler_core::checkpoints::{chain, restorable};
 use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint};
-use scheduler_core::place::waiting::PendingReasons;
-use scheduler_core::{Change, Op, Refusal, Reply, State};
-use std::collections::BTreeSet;
+use scheduler_core::{Change, Op, Refusal, Reply, State, conditions};
 use std::net::SocketAddr;
 use tonic::{Request, Response, Status, Streaming};
-use wire::checkpoints_server::Checkpoints;
+use wire::checkpoint_service_server::CheckpointService;
 use wire::import_checkpoint_request::Message;
-use wire::watch_response::Object;
 
 /// Maximum size of an imported checkpoint file.
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
 
 #[tonic::async_trait]
-impl Checkpoints for Api {
-    type WatchStream = ResponseStream<wire::WatchResponse>;
-    type ExportStream = ResponseStream<wire::CheckpointChunk>;
+impl CheckpointService for Api {
+    type ExportCheckpointStream = ResponseStream<wire::Chunk>;
 
-    async fn create(&self, request: Request<wire::CreateCheckpointRequest>) -> RpcResult<wire::Checkpoint> {
+    reads! {
+        get_checkpoint(GetCheckpointRequest) -> Checkpoint,
+        list_checkpoints(ListCheckpointsRequest) -> ListCheckpointsResponse,
+        watch_checkpoints(WatchCheckpointsRequest) -> WatchCheckpointsResponse in WatchCheckpointsStream,
+        wait_checkpoint(WaitCheckpointRequest) = "Ready"
+    }
+
+    async fn create_checkpoint(
+        &self,
+        request: Request<wire::CreateCheckpointRequest>,
+    ) -> RpcResult<wire::Checkpoint> {
         let request = request.into_inner();
         let op = Op::CreateCheckpoint(CheckpointRequest {
             task: parse_field(&request.task, "task")?,
@@ -42,76 +50,66 @@ impl Checkpoints for Api {
             origin: CheckpointOrigin::User,
         });
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let created = self.write(op, options, created).await?;
-        Ok(Response::new(created.ok_or_else(|| concurrently_deleted("the checkpoint"))?))
+        self.add_checkpoint(op, options).await
     }
 
-    async fn get(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::Checkpoint> {
-        let name = parse_field(&request.into_inner().name, "name")?;
-        let found = self.read(|state| checkpoint_named(state, &name)).await?;
-        Ok(Response::new(found.ok_or_else(|| refusal_status(Refusal::UnknownCheckpoint { name }))?))
+    async fn delete_checkpoint(
+        &self,
+        request: Request<wire::DeleteCheckpointRequest>,
+    ) -> RpcResult<wire::Checkpoint> {
+        let wire::DeleteCheckpointRequest { name, etag, request_id, validate_only } = request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |name| Op::DeleteCheckpoint {
+            name,
+        })
+        .await
     }
 
-    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListCheckpointsResponse> {
-        let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
-        let list = self.read_list(request.get_ref(), |state| {
-            let shown = state.checkpoints().values().filter(|c| !c.deleted);
-            let selected = shown.filter(|c| selector.selects(&c.subject.labels));
-            let checkpoints = selected.map(|checkpoint| checkpoint.clone().into()).collect();
-            wire::ListCheckpointsResponse { checkpoints, index: state.applied() }
-        });
-        Ok(Response::new(list.await?))
+    async fn restore_checkpoint(
+        &self,
+        request: Request<wire::RestoreCheckpointRequest>,
+    ) -> RpcResult<wire::Task> {
+        let wire::RestoreCheckpointRequest { name, as_workload, etag, request_id, validate_only } =
+            request.into_inner();
+        let (name, as_workload) =
+            (wire::Checkpoint::id(&name)?, parse_optional(&as_workload, "as_workload")?);
+        let op = if_match::<wire::Checkpoint>(
+            &name,
+            &etag,
+            Op::RestoreCheckpoint { name: name.clone(), as_workload },
+        );
+        match self.write(op, WriteOptions { request_id, validate_only }).await? {
+            (state, Reply::Task { task }) => self.written(&state, &task).map(Response::new),
+            _ => Err(Status::internal("no task was restored")),
+        }
     }
 
-    async fn watch(&self, request: Request<wire::WatchRequest>) -> RpcResult<Self::WatchStream> {
-        self.watch_objects(WatchedCheckpoints, request.into_inner()).await
-    }
-
-    async fn delete(&self, request: Request<wire::DeleteCheckpointRequest>) -> RpcResult<wire::Checkpoint> {
-        let request = request.into_inner();
-        let name: CheckpointName = parse_field(&request.name, "name")?;
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        // Read the checkpoint first: it can't be read after the deletion.
-        let before = self.read(|state| checkpoint_named(state, &name)).await?;
-        self.write(Op::DeleteCheckpoint { name: name.clone() }, options, |_, _| ()).await?;
-        // On a retried request, the checkpoint is already deleted.
-        let gone = || wire::Checkpoint { name: name.into(), ..Default::default() };
-        Ok(Response::new(before.unwrap_or_else(gone)))
-    }
-
-    async fn restore(&self, request: Request<wire::RestoreCheckpointRequest>) -> RpcResult<wire::Task> {
-        let request = request.into_inner();
-        let as_workload: Option<WorkloadName> = parse_optional(&request.as_workload, "as_workload")?;
-        let op = Op::RestoreCheckpoint { name: parse_field(&request.name, "name")?, as_workload };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let restored = self.write(op, options, restored).await?;
-        Ok(Response::new(restored.ok_or_else(|| concurrently_deleted("the task"))?))
-    }
-
-    async fn export(&self, request: Request<wire::GetRequest>) -> RpcResult<Self::ExportStream> {
+    async fn export_checkpoint(
+        &self,
+        request: Request<wire::ExportCheckpointRequest>,
+    ) -> RpcResult<Self::ExportCheckpointStream> {
         let name: CheckpointName = parse_field(&request.into_inner().name, "name")?;
         let (node, address, digest) =
             self.read(|state| export_source(state, &name)).await?.map_err(refusal_status)?;
         self.audit_access(format!("checkpoint/{name}"), "Export", format!("from {node}")).await?;
-        let request = wire::FetchCheckpointRequest { name: name.into(), digest };
+        let request = FetchCheckpointRequest { name: name.into(), digest };
         let response = self.agents.peer_client(&node, address)?.export_checkpoint(request).await;
         let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(Response::new(relay(chunks, node.to_string())))
     }
 
-    async fn import(
+    async fn import_checkpoint(
         &self,
         request: Request<Streaming<wire::ImportCheckpointRequest>>,
     ) -> RpcResult<wire::Checkpoint> {
         let mut file = request.into_inner();
-        let first = file.message().await?.ok_or_else(|| missing("name"))?;
-        let Some(Message::Name(name)) = &first.message else { return Err(missing("name")) };
-        let name: CheckpointName = parse_field(name, "name")?;
+        let first = file.message().await?.unwrap_or_default();
+        let Some(Message::Start(start)) = &first.message else { return Err(missing("start")) };
+        let name: CheckpointName = parse_field(&start.name, "name")?;
         let (node, address) = self.read(|state| import_target(state, &name)).await??;
         let (messages, broken) = forward_until_error(first, file, size_limit());
         let response = self.agents.peer_client(&node, address)?.import_checkpoint(messages).await;
         let imported = broken.finish(response, &node)?;
-        self.announce_checkpoint(node, name, imported).await.map(Response::new)
+        self.announce_checkpoint(node, name, imported).await
     }
 }
 
@@ -121,67 +119,86 @@ impl Api {
         &self,
         node: NodeName,
         name: CheckpointName,
-        imported: wire::ImportCheckpointResponse,
-    ) -> Result<wire::Checkpoint, Status> {
+        imported: StoredCheckpoint,
+    ) -> RpcResult<wire::Checkpoint> {
         let incomplete = |field| invalid(field, format!("is missing in the response from {node}"));
-        let subject: CheckpointSubject = imported.subject.ok_or_else(|| incomplete("subject"))?.try_into()?;
         let op = Op::ImportCheckpoint(ImportedCheckpoint {
             name,
-            subject: Box::new(subject),
+            subject: Box::new(subject_from_json(&imported.subject)?),
             file: imported.file.ok_or_else(|| incomplete("file"))?.into(),
             stats: imported.stats.unwrap_or_default().into(),
             needs: Box::new(imported.capabilities.unwrap_or_default().into()),
             node,
         });
-        let options = WriteOptions { request_id: String::new(), validate_only: false };
-        self.write(op, options, created).await?.ok_or_else(|| concurrently_deleted("the checkpoint"))
+        self.add_checkpoint(op, WriteOptions::default()).await
+    }
+
+    /// Writes an operation that creates a checkpoint, and returns it.
+    async fn add_checkpoint(&self, op: Op, options: WriteOptions) -> RpcResult<wire::Checkpoint> {
+        match self.write(op, options).await? {
+            (state, Reply::Checkpoint { name }) => self.written(&state, &name).map(Response::new),
+            _ => Err(Status::internal("no checkpoint was created")),
+        }
     }
 }
 
-/// Supplies checkpoints to the API's watch streams.
-struct WatchedCheckpoints;
-
-impl WatchSource for WatchedCheckpoints {
+impl Kind for wire::Checkpoint {
     type Id = CheckpointName;
+    type Record = Checkpoint;
 
-    fn all(&self, state: &State) -> Vec<CheckpointName> {
-        state.checkpoints().keys().cloned().collect()
+    const FIELDS: &[Field<Self>] = &[
+        ("task", |checkpoint| checkpoint.subject.task.to_string()),
+        ("workload", |checkpoint| checkpoint.subject.task.workload.to_string()),
+        ("phase", |checkpoint| spelled(checkpoint.phase)),
+    ];
+
+    fn table(state: &State) -> &OrdMap<CheckpointName, Checkpoint> {
+        state.checkpoints()
     }
 
-    fn affected(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<CheckpointName> {
-        let touched = changes.iter().filter_map(|change| match change {
-            Change::Checkpoint(name) => Some(name.clone()),
-            _ => None,
-        });
-        touched.collect()
+    fn change(name: &CheckpointName) -> Change {
+        Change::Checkpoint(name.clone())
     }
 
-    fn find(
-        &self,
-        state: &State,
-        name: &CheckpointName,
-        _: &mut PendingReasons<'_>,
-    ) -> Option<(Object, Labels)> {
-        let found = checkpoint_named(state, name)?;
-        let labels = found.subject.as_ref().map(|subject| subject.labels.clone()).unwrap_or_default();
-        Some((Object::Checkpoint(found), labels))
+    own_changes!(Checkpoint);
+
+    fn render(_: &mut View<'_>, checkpoint: &Checkpoint) -> wire::Checkpoint {
+        let c = checkpoint.clone();
+        wire::Checkpoint {
+            metadata: created(c.created_ms),
+            phase: wire::CheckpointPhase::from(c.phase).into(),
+            conditions: render_conditions(conditions::of_checkpoint(checkpoint)),
+            failure: c.failure.unwrap_or_default(),
+            reason: wire::CheckpointOrigin::from(c.reason).into(),
+            node: c.node.into(),
+            epoch: c.epoch.0,
+            leave_running: c.leave_running,
+            subject: Some(wire::CheckpointSubject {
+                task: c.subject.task.into(),
+                revision: c.subject.revision,
+                ip: c.subject.ip.to_string(),
+                image_digest: c.subject.image_digest.unwrap_or_default(),
+                base: text(c.subject.base.as_ref()),
+                spec: Some(dray_api::spec::write(c.subject.spec)),
+            }),
+            file: c.file.map(Into::into),
+            stats: Some(c.stats.into()),
+            holders: c.holders.into_iter().map(String::from).collect(),
+        }
     }
 
-    fn tombstone(&self, name: &CheckpointName) -> Object {
-        Object::Checkpoint(wire::Checkpoint { name: name.to_string(), ..Default::default() })
+    fn not_found(name: CheckpointName) -> Status {
+        refusal_status(Refusal::UnknownCheckpoint { name })
     }
-}
 
-/// Returns the checkpoint that a Raft command created, as named in the command's `reply`.
-fn created(state: &State, reply: Reply) -> Option<wire::Checkpoint> {
-    let Reply::Checkpoint { name } = reply else { return None };
-    checkpoint_named(state, &name)
-}
+    /// A deleted checkpoint is kept while others build on it.
+    fn is_shown(checkpoint: &Checkpoint) -> bool {
+        !checkpoint.deleted
+    }
 
-/// Returns the task that is being restored from a checkpoint.
-fn restored(state: &State, reply: Reply) -> Option<wire::Task> {
-    let Reply::Task { task } = reply else { return None };
-    task_named(state, &task)
+    fn labels<'a>(_: &'a State, checkpoint: &'a Checkpoint) -> &'a Labels {
+        &checkpoint.subject.labels
+    }
 }
 
 /// Chooses the node to export a checkpoint from. Prefers a ready node that has the checkpoint and all earlier
@@ -221,12 +238,6 @@ fn size_limit() -> impl FnMut(&wire::ImportCheckpointRequest) -> Result<(), Stat
         }
         Ok(())
     }
-}
-
-/// Looks up a checkpoint by name, ignoring checkpoints marked as deleted.
-pub(super) fn checkpoint_named(state: &State, name: &CheckpointName) -> Option<wire::Checkpoint> {
-    let shown = state.checkpoint(name).filter(|checkpoint| !checkpoint.deleted);
-    shown.map(|checkpoint| checkpoint.clone().into())
 }
 
 #[cfg(test)]

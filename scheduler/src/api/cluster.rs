@@ -1,27 +1,22 @@
-//! The `Cluster` gRPC service: status, bootstrap, resume and events.
+//! `ClusterService`: status, bootstrap and resume.
 
-use super::stream::ResponseStream;
-use super::watch::WatchSource;
 use super::{Api, WriteOptions};
 use crate::bootstrap;
 use crate::cluster::RpcResult;
-use dray_model::spec::Labels;
+use dray_proto::internal::VoterStatus;
+use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use scheduler_core::place::waiting::PendingReasons;
-use scheduler_core::{Change, Op, State};
-use std::collections::BTreeSet;
+use scheduler_core::Op;
 use tonic::{Request, Response};
-use wire::cluster_server::Cluster;
-use wire::watch_response::Object;
+use wire::cluster_service_server::ClusterService;
 
 #[tonic::async_trait]
-impl Cluster for Api {
-    type WatchEventsStream = ResponseStream<wire::WatchResponse>;
-
-    /// Returns the cluster status. Works without a leader, which is when users need the status most.
-    async fn status(&self, _: Request<wire::StatusRequest>) -> RpcResult<wire::StatusResponse> {
-        let schedulers = self.cluster.statuses().await;
-        Ok(Response::new(self.cluster.handle().view(|state| wire::StatusResponse {
+impl ClusterService for Api {
+    /// Works without a leader, which is when users need the status most.
+    async fn get_cluster(&self, _: Request<wire::GetClusterRequest>) -> RpcResult<wire::Cluster> {
+        let schedulers = self.cluster.statuses().await.into_iter().map(render_scheduler).collect();
+        let state = self.stale_snapshot();
+        Ok(Response::new(wire::Cluster {
             cluster_cidr: state.cidr().to_string(),
             index: state.applied(),
             schedulers,
@@ -30,67 +25,40 @@ impl Cluster for Api {
             cluster_id: state.identity().cluster().map(|id| id.to_string()).unwrap_or_default(),
             generation: state.identity().generation(),
             hold: state.identity().hold().map(|hold| wire::ClusterHold {
-                since_ms: hold.since_ms,
+                since: from_ms(hold.since_ms),
                 nodes: hold.nodes.iter().map(|(node, seen)| (node.to_string(), seen.index)).collect(),
             }),
-        })))
+        }))
     }
 
-    async fn bootstrap(
+    async fn bootstrap_cluster(
         &self,
-        request: Request<wire::BootstrapRequest>,
-    ) -> RpcResult<wire::BootstrapResponse> {
+        request: Request<wire::BootstrapClusterRequest>,
+    ) -> RpcResult<wire::BootstrapClusterResponse> {
         Ok(Response::new(bootstrap::run(&self.cluster, request.get_ref()).await?))
     }
 
-    async fn resume(&self, request: Request<wire::ResumeRequest>) -> RpcResult<wire::ResumeResponse> {
-        let options = WriteOptions { request_id: request.into_inner().request_id, validate_only: false };
-        let resumed = self.write(Op::ResumeCluster, options, |state, _| state.identity().generation());
-        Ok(Response::new(wire::ResumeResponse { generation: resumed.await? }))
-    }
-
-    async fn list_events(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListEventsResponse> {
-        let list = self.read_list(request.get_ref(), |state| wire::ListEventsResponse {
-            events: state.events().iter().cloned().map(Into::into).collect(),
-            index: state.applied(),
-        });
-        Ok(Response::new(list.await?))
-    }
-
-    async fn watch_events(&self, request: Request<wire::WatchRequest>) -> RpcResult<Self::WatchEventsStream> {
-        // Events have no labels to select by.
-        let request = wire::WatchRequest { label_selector: String::new(), ..request.into_inner() };
-        self.watch_objects(WatchedEvents, request).await
+    async fn resume_cluster(
+        &self,
+        request: Request<wire::ResumeClusterRequest>,
+    ) -> RpcResult<wire::ResumeClusterResponse> {
+        let wire::ResumeClusterRequest { request_id, validate_only } = request.into_inner();
+        let (state, _) = self.write(Op::ResumeCluster, WriteOptions { request_id, validate_only }).await?;
+        Ok(Response::new(wire::ResumeClusterResponse { generation: state.identity().generation() }))
     }
 }
 
-/// Supplies cluster events to the API's watch streams. An event's ID is its sequence number among all events
-/// ever recorded.
-struct WatchedEvents;
-
-impl WatchSource for WatchedEvents {
-    type Id = u64;
-
-    const MUTABLE: bool = false;
-
-    fn all(&self, state: &State) -> Vec<u64> {
-        state.events().positions().collect()
-    }
-
-    fn affected(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<u64> {
-        let touched = changes.iter().filter_map(|change| match change {
-            Change::Event(position) => Some(*position),
-            _ => None,
-        });
-        touched.collect()
-    }
-
-    fn find(&self, state: &State, position: &u64, _: &mut PendingReasons<'_>) -> Option<(Object, Labels)> {
-        let found = state.events().get(*position)?;
-        Some((Object::Event(found.clone().into()), Labels::new()))
-    }
-
-    fn tombstone(&self, _: &u64) -> Object {
-        Object::Event(wire::Event::default())
+fn render_scheduler(status: VoterStatus) -> wire::SchedulerStatus {
+    wire::SchedulerStatus {
+        id: status.id,
+        address: status.address,
+        leader: status.leader,
+        reachable: status.reachable,
+        term: status.term,
+        applied: status.applied,
+        version: status.version,
+        cluster_version: status.cluster_version,
+        cluster_id: status.cluster_id,
+        refused_nodes: status.refused_nodes,
     }
 }

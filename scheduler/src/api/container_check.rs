@@ -9,7 +9,8 @@ use super::error::check_violations;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Container, Template};
 use dray_model::validate::Violation;
-use dray_proto::v1::{CheckContainerRequest, CheckContainerResponse};
+use dray_proto::convert::to_json;
+use dray_proto::internal::{CheckContainerRequest, CheckContainerResponse};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -93,7 +94,6 @@ fn prepare_check(state: &State, name: &WorkloadName, container: &Container) -> O
     // Skip hollow nodes: they report no kernel, and nothing listens at their address.
     let able = holders.filter(|node| node.is_ready() && !node.info.capabilities.kernel.is_empty());
     let holders = able.take(CHECK_NODES_MAX).map(|node| (node.name.clone(), node.info.peer_address));
-    let request =
-        CheckContainerRequest { container: Some(container.clone().into()), digest: image.digest.clone() };
+    let request = CheckContainerRequest { container: to_json(container), digest: image.digest.clone() };
     Some(ContainerCheck { request, holders: holders.collect() })
 }

@@ -1,17 +1,24 @@
-//! The `Containers` gRPC service. Every call is forwarded to the agent on the task's node.
+//! `ContainerService`. Every call is forwarded to the agent on the task's node. When the client or the agent
+//! disconnects, the other one's stream is dropped.
 
 use super::Api;
 use super::error::missing;
-use super::stream::{ResponseStream, prepend};
+use super::stream::{ResponseStream, forward_until_error, prepend};
 use crate::cluster::RpcResult;
-use dray_model::{Task, TaskPhase};
+use dray_api::Object;
+use dray_linux::clock::unix_ms;
+use dray_model::image::normalized;
+use dray_model::{Task, TaskId, TaskPhase, Workload};
+use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use futures::{StreamExt, stream};
 use scheduler_core::State;
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
-use wire::containers_server::Containers;
+use wire::container_service_server::ContainerService;
+use wire::exec_request::Message::Start;
 
 /// Timeout for fetching container statistics from one node.
 const STATS_TIMEOUT: Duration = Duration::from_secs(4);
@@ -19,11 +26,41 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(4);
 const STATS_NODES_MAX: usize = 256;
 
 #[tonic::async_trait]
-impl Containers for Api {
+impl ContainerService for Api {
+    type LogsStream = ResponseStream<wire::LogsResponse>;
+    type ExecStream = ResponseStream<wire::ExecResponse>;
+    type ForwardStream = ResponseStream<wire::ForwardResponse>;
     type AttachStream = ResponseStream<wire::AttachResponse>;
-    type CopyOutStream = ResponseStream<wire::CopyResponse>;
-    type CopyInStream = ResponseStream<wire::CopyResponse>;
-    type DiffStream = ResponseStream<wire::FileChange>;
+    type CopyOutStream = ResponseStream<wire::CopyOutResponse>;
+    type DiffStream = ResponseStream<wire::DiffResponse>;
+
+    async fn logs(&self, request: Request<wire::LogsRequest>) -> RpcResult<Self::LogsStream> {
+        self.stream_logs(request.into_inner()).await
+    }
+
+    async fn exec(&self, request: Request<Streaming<wire::ExecRequest>>) -> RpcResult<Self::ExecStream> {
+        let mut input = request.into_inner();
+        let first = input.message().await?.ok_or_else(|| missing("start"))?;
+        let Some(Start(start)) = &first.message else { return Err(missing("start")) };
+        // Keep the arguments out of the audit event: they may contain passwords.
+        let program = start.command.first().cloned().unwrap_or_default();
+        let agent = self.connect_audited(&start.task, "Exec", program).await?;
+        agent.relay(agent.peer().exec(prepend(first, input)).await)
+    }
+
+    async fn forward(
+        &self,
+        request: Request<Streaming<wire::ForwardRequest>>,
+    ) -> RpcResult<Self::ForwardStream> {
+        let mut input = request.into_inner();
+        let first = input.message().await?.and_then(|first| first.message);
+        let Some(wire::forward_request::Message::Start(start)) = first else { return Err(missing("start")) };
+        let task = self.read(|state| resolve_task(state, &start.to)).await??.to_string();
+        let agent = self.connect_audited(&task, "Forward", format!("port {}", start.port)).await?;
+        let start = wire::ForwardStart { to: task, ..start };
+        let first = wire::ForwardRequest { message: Some(wire::forward_request::Message::Start(start)) };
+        agent.relay(agent.peer().forward(prepend(first, input)).await)
+    }
 
     async fn attach(
         &self,
@@ -39,26 +76,26 @@ impl Containers for Api {
     }
 
     async fn copy_out(&self, request: Request<wire::CopyOutRequest>) -> RpcResult<Self::CopyOutStream> {
-        let wire::CopyOutRequest { container, path, .. } = request.get_ref();
-        let agent = self.connect_audited(task_of(container.as_ref())?, "CopyOut", path.clone()).await?;
+        let wire::CopyOutRequest { task, path, .. } = request.get_ref();
+        let agent = self.connect_audited(task, "CopyOut", path.clone()).await?;
         agent.relay(agent.containers().copy_out(request.into_inner()).await)
     }
 
     async fn copy_in(
         &self,
         request: Request<Streaming<wire::CopyInRequest>>,
-    ) -> RpcResult<Self::CopyInStream> {
+    ) -> RpcResult<wire::CopyInResponse> {
         let mut input = request.into_inner();
         let first = input.message().await?.unwrap_or_default();
         let Some(wire::copy_in_request::Message::Start(start)) = &first.message else {
             return Err(missing("start"));
         };
-        let agent =
-            self.connect_audited(task_of(start.container.as_ref())?, "CopyIn", start.path.clone()).await?;
-        agent.relay(agent.containers().copy_in(prepend(first, input)).await)
+        let agent = self.connect_audited(&start.task, "CopyIn", start.path.clone()).await?;
+        let (messages, broken) = forward_until_error(first, input, |_| Ok(()));
+        broken.finish(agent.containers().copy_in(messages).await, &agent.node).map(Response::new)
     }
 
-    async fn top(&self, request: Request<wire::ContainerRef>) -> RpcResult<wire::TopResponse> {
+    async fn top(&self, request: Request<wire::TopRequest>) -> RpcResult<wire::TopResponse> {
         let agent = self.connect_to_task(&request.get_ref().task).await?;
         agent.unwrap_response(agent.containers().top(request.into_inner()).await).map(Response::new)
     }
@@ -70,26 +107,29 @@ impl Containers for Api {
         let mut all = wire::StatsResponse::default();
         while let Some(response) = responses.next().await {
             match response {
-                Ok(response) => all.containers.extend(response.containers),
+                Ok(response) => all.items.extend(response.items),
                 Err(status) => all.warnings.push(status.message().to_owned()),
             }
         }
-        all.containers.sort_by_cached_key(|stats| stats.task.parse::<dray_model::ids::TaskId>().ok());
+        all.items.sort_by_cached_key(|stats| stats.task.parse::<TaskId>().ok());
         Ok(Response::new(all))
     }
 
-    async fn diff(&self, request: Request<wire::ContainerRef>) -> RpcResult<Self::DiffStream> {
+    async fn diff(&self, request: Request<wire::DiffRequest>) -> RpcResult<Self::DiffStream> {
         let agent = self.connect_to_task(&request.get_ref().task).await?;
         agent.relay(agent.containers().diff(request.into_inner()).await)
     }
 
     async fn commit(&self, request: Request<wire::CommitRequest>) -> RpcResult<wire::Image> {
-        let wire::CommitRequest { container, reference, .. } = request.get_ref();
-        let agent = self
-            .connect_audited(task_of(container.as_ref())?, "Commit", format!("to image {reference}"))
-            .await?;
-        let image = agent.unwrap_response(agent.containers().commit(request.get_ref().clone()).await)?;
-        self.announce_as(&request.get_ref().reference, agent.node, image).await.map(Response::new)
+        let request = request.into_inner();
+        let (task, reference) = (&request.task, request.reference.clone());
+        if request.validate_only {
+            self.connect_to_task(task).await?;
+            return Ok(Response::new(wire::Image::named(normalized(&reference))));
+        }
+        let agent = self.connect_audited(task, "Commit", format!("to image {reference}")).await?;
+        let image = agent.unwrap_response(agent.containers().commit(request).await)?;
+        self.announce_as(&reference, agent.node, image).await.map(Response::new)
     }
 }
 
@@ -104,8 +144,24 @@ impl Api {
     }
 }
 
-fn task_of(container: Option<&wire::ContainerRef>) -> Result<&str, Status> {
-    Ok(&container.ok_or_else(|| missing("container"))?.task)
+/// Resolves a name or IP address to a task. For a workload name or service IP, picks one of the ready tasks.
+fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
+    let ip = to.parse::<Ipv4Addr>().ok();
+    let is_meant =
+        |workload: &&Workload| workload.name.as_str() == to || ip.is_some() && workload.service_ip == ip;
+    if let Some(workload) = state.workloads().values().find(is_meant) {
+        let ready: Vec<&Task> =
+            state.tasks_of(&workload.name).filter(|task| task.observed.is_ready()).collect();
+        // Approximate round robin.
+        let turn = usize::try_from(unix_ms()).unwrap_or_default().checked_rem(ready.len());
+        let none = || Reason::TaskNotRunning.status(format!("workload {} has no ready tasks", workload.name));
+        return turn.map(|turn| ready[turn].id.clone()).ok_or_else(none);
+    }
+    let Some(ip) = ip else {
+        return to.parse().map_err(|_| Reason::NotFound.status(format!("workload or task {to} not found")));
+    };
+    let task = state.tasks().values().find(|task| task.ip == ip).map(|task| task.id.clone());
+    task.ok_or_else(|| Reason::NotFound.status(format!("no task has the IP address {ip}")))
 }
 
 /// Resolves task and workload names to running tasks, grouped by node. No names means all running tasks.
@@ -117,7 +173,7 @@ fn running_by_node(state: &State, names: &[String]) -> Result<Vec<Vec<String>>, 
             || name.parse().is_ok_and(|id| state.task(&id).is_some())
     };
     if let Some(unknown) = names.iter().find(|name| !exists(name)) {
-        return Err(Status::not_found(format!("workload or task {unknown} not found")));
+        return Err(Reason::NotFound.status(format!("workload or task {unknown} not found")));
     }
     let mut by_node = BTreeMap::<_, Vec<String>>::new();
     for task in state.tasks().values().filter(|task| task.observed.phase == TaskPhase::Running) {

@@ -1,55 +1,106 @@
-//! Maps errors to gRPC status codes.
+//! Maps errors to gRPC errors with their reasons.
 
 use crate::raft::error::{ProposeError, ReadError};
 use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
-use dray_proto::status::{agent_error_message, not_leader, with_reason};
+use dray_proto::status::{Reason, agent_error_message, not_leader, with_message};
 use scheduler_core::Refusal;
 use std::fmt::Display;
 use std::str::FromStr;
-use tonic::{Code, Status};
+use tonic::Status;
 
-/// Converts a command's `Refusal` to a gRPC status. Its variant name becomes the machine-readable error
-/// reason, and invalid fields go into the status details.
+/// Converts a command's `Refusal` to a gRPC error.
 pub fn refusal_status(refusal: Refusal) -> Status {
-    let code = match refusal {
-        Refusal::Invalid { violations } => return ValidationError { violations }.into(),
-        Refusal::RequestIdReused { .. } | Refusal::InvalidAttachTarget { .. } => Code::InvalidArgument,
-        Refusal::UnknownWorkload { .. }
-        | Refusal::UnknownTask { .. }
-        | Refusal::UnknownNode { .. }
-        | Refusal::UnknownMigration { .. }
-        | Refusal::UnknownCheckpoint { .. }
-        | Refusal::UnknownSecret { .. }
-        | Refusal::UnknownVolume { .. }
-        | Refusal::UnknownImage { .. } => Code::NotFound,
-        // The request conflicts with a concurrent change, so the caller should read again and retry.
-        Refusal::EtagMismatch { .. } | Refusal::Stale { .. } => Code::Aborted,
-        Refusal::NoAddress { .. } => Code::ResourceExhausted,
-        // The request can't succeed until the cluster state changes.
-        _ => Code::FailedPrecondition,
-    };
-    with_reason(code, &reason(&refusal), refusal.to_string())
+    match refusal {
+        Refusal::Invalid { violations } => ValidationError { violations }.into(),
+        refusal => reason(&refusal).status(refusal.to_string()),
+    }
 }
 
-/// Returns the `Refusal`'s variant name in CamelCase.
-fn reason(refusal: &Refusal) -> String {
-    format!("{refusal:?}").chars().take_while(|c| c.is_alphanumeric()).collect()
+fn reason(refusal: &Refusal) -> Reason {
+    use Refusal as R;
+    match refusal {
+        R::Invalid { .. } | R::InvalidAttachTarget { .. } => Reason::InvalidField,
+        R::Transaction { refusals } => refusals.first().map_or(Reason::Conflict, |(_, first)| reason(first)),
+        R::RequestIdReused { .. } => Reason::RequestIdReused,
+        R::UnknownWorkload { .. }
+        | R::UnknownTask { .. }
+        | R::UnknownNode { .. }
+        | R::UnknownMigration { .. }
+        | R::UnknownCheckpoint { .. }
+        | R::UnknownSecret { .. }
+        | R::UnknownVolume { .. }
+        | R::UnknownImage { .. } => Reason::NotFound,
+        R::SecretExists { .. } | R::CheckpointExists { .. } | R::WorkloadExists { .. } => {
+            Reason::AlreadyExists
+        }
+        R::EtagMismatch { .. } => Reason::EtagMismatch,
+        R::Stale { .. } | R::SessionExpired { .. } => Reason::Conflict,
+        R::SecretInUse { .. }
+        | R::ImageInUse { .. }
+        | R::CheckpointInUse { .. }
+        | R::VolumeInUse { .. }
+        | R::NodeReady { .. }
+        | R::NodeHasTasks { .. }
+        | R::NodeHasVolumes { .. } => Reason::InUse,
+        R::BeingDeleted { .. } => Reason::BeingDeleted,
+        R::TooLarge { .. } => Reason::TooLarge,
+        R::NothingToUndo { .. } | R::AlreadyRolledBack { .. } | R::NoSuchRevision { .. } => {
+            Reason::NoSuchRevision
+        }
+        R::NoUpdate { .. } => Reason::NoRollout,
+        R::NotPlaced { .. }
+        | R::NotRunning { .. }
+        | R::NothingToPause { .. }
+        | R::NothingToCheckpoint { .. }
+        | R::Stopping { .. } => Reason::TaskNotRunning,
+        R::Paused { .. } => Reason::TaskPaused,
+        R::AlreadyMigrating { .. } | R::BeingCheckpointed { .. } => Reason::TaskBusy,
+        R::NotMigratable { .. }
+        | R::SourceUnfit { .. }
+        | R::CannotCheckpoint { .. }
+        | R::DrainRetriesExhausted { .. }
+        | R::DisruptionBudgetExceeded { .. } => Reason::NotMigratable,
+        R::AlreadyOnNode { .. } => Reason::AlreadyOnNode,
+        R::TargetUnfit { .. } | R::NoTarget { .. } => Reason::NoTarget,
+        R::MigrationDecided { .. } => Reason::MigrationDecided,
+        R::ForeignBase { .. }
+        | R::ChainTooLong { .. }
+        | R::CheckpointNotReady { .. }
+        | R::CheckpointUnavailable { .. }
+        | R::CannotRestoreInPlace { .. } => Reason::CheckpointUnusable,
+        R::VolumeNodeLost { .. }
+        | R::NoFailover { .. }
+        | R::VolumeUnavailable { .. }
+        | R::VolumesOnDifferentNodes { .. } => Reason::VolumeUnavailable,
+        R::NoAddress { .. } => Reason::NoAddress,
+        R::ClusterOnHold => Reason::ClusterOnHold,
+        R::ClusterNotOnHold => Reason::ClusterNotOnHold,
+    }
 }
 
 impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Status {
+        let reason = match error {
+            ProposeError::Refused(refusal) => return refusal_status(*refusal),
+            ProposeError::NotLeader(leader) => return not_leader(leader.as_deref()),
+            ProposeError::Uninitialized => return ReadError::Uninitialized.into(),
+            ProposeError::NoLeader => Reason::NoLeader,
+            ProposeError::Unknown => Reason::OutcomeUnknown,
+            ProposeError::Overloaded => Reason::Overloaded,
+            ProposeError::ClusterVersionTooOld { .. } => Reason::ClusterVersionTooOld,
+            ProposeError::Malformed(_) => Reason::MalformedCommand,
+        };
+        reason.status(error.to_string())
+    }
+}
+
+impl From<ReadError> for ProposeError {
+    fn from(error: ReadError) -> ProposeError {
         match error {
-            ProposeError::Refused(refusal) => refusal_status(*refusal),
-            ProposeError::NotLeader(leader) => not_leader(leader.as_deref()),
-            ProposeError::NoLeader => with_reason(Code::Unavailable, "NoLeader", error.to_string()),
-            ProposeError::Uninitialized => ReadError::Uninitialized.into(),
-            ProposeError::Unknown => with_reason(Code::Unavailable, "Unknown", error.to_string()),
-            ProposeError::Overloaded => with_reason(Code::ResourceExhausted, "Overloaded", error.to_string()),
-            ProposeError::ClusterVersionTooOld { .. } => {
-                with_reason(Code::FailedPrecondition, "ClusterVersionTooOld", error.to_string())
-            }
-            ProposeError::Malformed(_) => with_reason(Code::Internal, "Malformed", error.to_string()),
+            ReadError::NotLeader(leader) => ProposeError::NotLeader(leader),
+            ReadError::Uninitialized => ProposeError::Uninitialized,
+            ReadError::NoLeader => ProposeError::NoLeader,
         }
     }
 }
@@ -58,8 +109,8 @@ impl From<ReadError> for Status {
     fn from(error: ReadError) -> Status {
         match error {
             ReadError::NotLeader(leader) => not_leader(leader.as_deref()),
-            ReadError::Uninitialized => with_reason(Code::Unavailable, "Uninitialized", error.to_string()),
-            ReadError::NoLeader => with_reason(Code::Unavailable, "NoLeader", error.to_string()),
+            ReadError::Uninitialized => Reason::NotBootstrapped.status(error.to_string()),
+            ReadError::NoLeader => Reason::NoLeader.status(error.to_string()),
         }
     }
 }
@@ -89,7 +140,12 @@ pub fn check_violations(violations: Vec<Violation>) -> Result<(), Status> {
 
 /// Returns the error for a request that no node is ready to serve.
 pub fn no_node(message: impl Into<String>) -> Status {
-    with_reason(Code::Unavailable, "NoNode", message)
+    Reason::NoReadyNode.status(message)
+}
+
+/// Unwraps a field that has no default.
+pub fn required<T>(value: Option<T>, field: &str) -> Result<T, Status> {
+    value.ok_or_else(|| invalid(field, "is required"))
 }
 
 /// Returns the error for a request stream that doesn't start with `field`.
@@ -99,22 +155,22 @@ pub fn missing(field: &str) -> Status {
 
 /// Copies a gRPC error from another process for forwarding to the client, prefixing its message with `from`.
 pub fn relayed(status: &Status, from: &str) -> Status {
-    let message = format!("{from}: {}", agent_error_message(status));
-    Status::with_details(status.code(), message, bytes::Bytes::copy_from_slice(status.details()))
+    with_message(status, format!("{from}: {}", agent_error_message(status)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_proto::status::details;
+    use dray_proto::status::violations;
+    use tonic::Code;
 
     #[test]
     fn refusal_status_keeps_reason_and_violations() {
         let unknown = refusal_status(Refusal::UnknownWorkload { name: "redis".parse().unwrap() });
-        assert_eq!((unknown.code(), details(&unknown).reason.as_str()), (Code::NotFound, "UnknownWorkload"));
+        assert_eq!((unknown.code(), Reason::of(&unknown)), (Code::NotFound, Some(Reason::NotFound)));
         let field = Violation { field: "spec.replicas".into(), problem: "is too large".into() };
         let invalid = refusal_status(Refusal::Invalid { violations: vec![field] });
         assert_eq!(invalid.code(), Code::InvalidArgument);
-        assert_eq!(details(&invalid).violations[0].field, "spec.replicas");
+        assert_eq!(violations(&invalid)[0].field, "spec.replicas");
     }
 }

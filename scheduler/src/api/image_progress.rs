@@ -3,6 +3,7 @@
 
 use super::Api;
 use crate::cluster::try_call;
+use dray_api::Object;
 use dray_model::image::Image;
 use dray_model::{Task, TaskPhase};
 use dray_proto::v1 as wire;
@@ -28,20 +29,20 @@ pub(super) fn missing_image<'s>(state: &'s State, task: &Task) -> Option<&'s Ima
 impl Api {
     /// Fills in the download progress for tasks that are waiting for a container image.
     pub(super) async fn add_image_progress(&self, tasks: &mut [wire::Task]) {
-        let waiting = tasks.iter_mut().filter(|task| task.image_progress.is_some()).take(PROGRESS_TASKS_MAX);
+        let waiting = tasks.iter_mut().filter(|task| task.pulling.is_some()).take(PROGRESS_TASKS_MAX);
         let requests: Vec<_> = waiting.map(|task| self.fetch_progress(task)).collect();
         futures::future::join_all(requests).await;
     }
 
     async fn fetch_progress(&self, shown: &mut wire::Task) -> Option<()> {
         let (node, address, digest) = self.cluster.handle().view(|state| {
-            let task = state.task(&shown.id.parse().ok()?)?;
+            let task = state.task(&shown.name().parse().ok()?)?;
             let node = state.node_of(task)?;
             Some((node.name.clone(), node.info.peer_address, missing_image(state, task)?.digest.clone()))
         })?;
         let mut agent = self.agents.images_client(&node, address).ok()?;
-        let request = wire::DigestRequest { digest };
-        shown.image_progress = Some(try_call(PROGRESS_TIMEOUT, agent.progress(request)).await?);
+        let request = dray_proto::internal::DigestRequest { digest };
+        shown.pulling = Some(try_call(PROGRESS_TIMEOUT, agent.progress(request)).await?);
         Some(())
     }
 }

@@ -1,24 +1,28 @@
-//! The `Images` gRPC service, for container images. An imported image archive is streamed to one node, and
+//! `ImageService`. An imported image archive is streamed to one node, and
 //! the image is then recorded in the Raft log.
 
 use super::error::{missing, no_node, refusal_status, relayed};
+use super::kind::{Field, Kind, View, created, own_changes, reads};
 use super::{Api, WriteOptions, stream};
 use crate::cluster::RpcResult;
+use dray_api::Object;
 use dray_linux::clock::unix_ms;
 use dray_model::Node;
 use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;
-use dray_model::image::{PullPolicy, normalized};
+use dray_model::image::{Image, PullPolicy, normalized};
 use dray_model::spec::Template;
+use dray_proto::internal::StoredImage;
+use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_proto::v1 as wire;
-use scheduler_core::{Command, Op, Refusal, State, apply};
+use imbl::OrdMap;
+use scheduler_core::{Change, Command, Op, Refusal, State, apply};
 use std::cmp::Reverse;
 use std::net::SocketAddr;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
-use wire::images_server::Images;
+use wire::image_service_server::ImageService;
 use wire::import_image_request::Message::Start;
-use wire::node_images_client::NodeImagesClient;
 
 /// Maximum number of container image names in one imported image archive.
 const IMPORTED_NAMES_MAX: usize = 1000;
@@ -26,14 +30,37 @@ const IMPORTED_NAMES_MAX: usize = 1000;
 /// Maximum number of nodes that try to reach a container registry before it is considered unreachable.
 const NODES_TRIED_MAX: usize = 5;
 
-/// A node's name, and a gRPC client for its agent's container image service (`NodeImages`).
-pub(super) type ImageAgent = (NodeName, NodeImagesClient<Channel>);
+/// A node's name, and a gRPC client for its agent's `NodeImageService`.
+pub(super) type ImageAgent = (NodeName, NodeImageServiceClient<Channel>);
 
 #[tonic::async_trait]
-impl Images for Api {
-    type ExportStream = stream::ResponseStream<wire::ImageChunk>;
+impl ImageService for Api {
+    type PullImageStream = stream::ResponseStream<wire::ImageEvent>;
+    type PushImageStream = stream::ResponseStream<wire::ImageEvent>;
+    type ExportImageStream = stream::ResponseStream<wire::Chunk>;
 
-    async fn import(
+    reads! {
+        get_image(GetImageRequest) -> Image,
+        list_images(ListImagesRequest) -> ListImagesResponse,
+        watch_images(WatchImagesRequest) -> WatchImagesResponse in WatchImagesStream
+    }
+
+    async fn pull_image(&self, request: Request<wire::PullImageRequest>) -> RpcResult<Self::PullImageStream> {
+        self.pull(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn push_image(&self, request: Request<wire::PushImageRequest>) -> RpcResult<Self::PushImageStream> {
+        self.push(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn search_images(
+        &self,
+        request: Request<wire::SearchImagesRequest>,
+    ) -> RpcResult<wire::SearchImagesResponse> {
+        self.search(request.into_inner()).await
+    }
+
+    async fn import_image(
         &self,
         request: Request<Streaming<wire::ImportImageRequest>>,
     ) -> RpcResult<wire::ImportImageResponse> {
@@ -49,63 +76,66 @@ impl Images for Api {
         self.read(|state| check_names(state, &start, &response.images)).await?.map_err(|problem| {
             Status::failed_precondition(format!("failed to import the archive: {node} returned {problem}"))
         })?;
-        let mut images = Vec::new();
+        let mut items = Vec::new();
         for image in response.images {
-            images.push(self.announce(node.clone(), image).await?);
+            items.push(self.announce(node.clone(), image).await?);
         }
-        Ok(Response::new(wire::ImportImageResponse { images }))
+        Ok(Response::new(wire::ImportImageResponse { items }))
     }
 
-    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListImagesResponse> {
-        let list = self.read_list(request.get_ref(), |state| {
-            let images = state.images().values().map(|image| image.clone().into()).collect();
-            wire::ListImagesResponse { images, index: state.applied() }
-        });
-        Ok(Response::new(list.await?))
+    async fn tag_image(&self, request: Request<wire::TagImageRequest>) -> RpcResult<wire::Image> {
+        let wire::TagImageRequest { name, target, validate_only } = request.into_inner();
+        let (image, (node, mut agent)) = self.holder(&name).await?;
+        let tagged = StoredImage { reference: normalized(&target), ..image };
+        if validate_only {
+            return Ok(Response::new(unrecorded(tagged)));
+        }
+        let tagged = agent.tag(tagged).await.map_err(|status| agent_error(&status, &node))?.into_inner();
+        self.announce_as(&target, node, tagged).await.map(Response::new)
     }
 
-    async fn tag(&self, request: Request<wire::CopyImageRequest>) -> RpcResult<wire::Image> {
-        let (image, (node, mut agent)) = self.holder(&request.get_ref().source).await?;
-        let response =
-            agent.tag(wire::Image { reference: normalized(&request.get_ref().target), ..image }).await;
-        let tagged = response.map_err(|status| agent_error(&status, &node))?.into_inner();
-        self.announce_as(&request.get_ref().target, node, tagged).await.map(Response::new)
-    }
-
-    async fn inspect(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::ImageDocuments> {
+    async fn inspect_image(
+        &self,
+        request: Request<wire::InspectImageRequest>,
+    ) -> RpcResult<wire::InspectImageResponse> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
-        let documents = agent.inspect(image).await.map_err(|status| agent_error(&status, &node))?;
-        Ok(Response::new(documents.into_inner()))
+        let shown = self.find(&self.stale_snapshot(), &image.reference);
+        let documents =
+            agent.inspect(image).await.map_err(|status| agent_error(&status, &node))?.into_inner();
+        Ok(Response::new(wire::InspectImageResponse {
+            image: shown,
+            manifest: String::from_utf8_lossy(&documents.manifest).into_owned(),
+            configuration: String::from_utf8_lossy(&documents.configuration).into_owned(),
+        }))
     }
 
-    async fn export(&self, request: Request<wire::GetRequest>) -> RpcResult<Self::ExportStream> {
+    async fn export_image(
+        &self,
+        request: Request<wire::ExportImageRequest>,
+    ) -> RpcResult<Self::ExportImageStream> {
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
         let chunks = agent.export(image).await.map_err(|status| agent_error(&status, &node))?.into_inner();
         Ok(Response::new(stream::relay(chunks, node.to_string())))
     }
 
-    async fn delete(&self, request: Request<wire::DeleteImageRequest>) -> RpcResult<wire::Image> {
-        let request = request.into_inner();
-        let reference = normalized(&request.reference);
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        // Read the image first: it can't be read after the deletion.
-        let before = self.read(|state| state.images().get(&reference).cloned()).await?;
-        self.write(Op::DeleteImage { reference: reference.clone() }, options, |_, _| ()).await?;
-        // On a retried request, the image is already deleted.
-        let gone = || wire::Image { reference, ..Default::default() };
-        Ok(Response::new(before.map_or_else(gone, Into::into)))
+    async fn delete_image(&self, request: Request<wire::DeleteImageRequest>) -> RpcResult<wire::Image> {
+        let wire::DeleteImageRequest { name, etag, request_id, validate_only } = request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |reference| Op::DeleteImage {
+            reference,
+        })
+        .await
     }
 }
 
 impl Api {
     /// Looks up a container image and one ready node that holds it.
-    async fn holder(&self, reference: &str) -> Result<(wire::Image, ImageAgent), Status> {
+    async fn holder(&self, reference: &str) -> Result<(StoredImage, ImageAgent), Status> {
         let (image, mut agents) = self.holders(reference).await?;
         Ok((image, agents.swap_remove(0)))
     }
 
     /// Looks up a container image and the ready nodes that hold it. Fails if there is no such node.
-    pub(super) async fn holders(&self, reference: &str) -> Result<(wire::Image, Vec<ImageAgent>), Status> {
+    pub(super) async fn holders(&self, reference: &str) -> Result<(StoredImage, Vec<ImageAgent>), Status> {
         let reference = normalized(reference);
         let find = |state: &State| {
             let unknown = || refusal_status(Refusal::UnknownImage { reference: reference.clone() });
@@ -115,7 +145,8 @@ impl Api {
             if agents.is_empty() {
                 return Err(no_node(format!("no ready node has image {reference}")));
             }
-            Ok((image.clone().into(), agents))
+            let Image { reference, digest, size_bytes, .. } = image.clone();
+            Ok((StoredImage { reference, digest, size_bytes }, agents))
         };
         self.read(find).await?
     }
@@ -137,7 +168,7 @@ impl Api {
         &self,
         wanted: &str,
         node: NodeName,
-        image: wire::Image,
+        image: StoredImage,
     ) -> Result<wire::Image, Status> {
         if image.reference != normalized(wanted) {
             let message = format!("{node} returned image {:?} instead of {wanted}", image.reference);
@@ -147,27 +178,64 @@ impl Api {
     }
 
     /// Records in the Raft log that `node` holds a container image that a user imported.
-    pub(super) async fn announce(&self, node: NodeName, image: wire::Image) -> Result<wire::Image, Status> {
+    pub(super) async fn announce(&self, node: NodeName, image: StoredImage) -> Result<wire::Image, Status> {
         // Validate the node's response like an image report.
         let (reference, digest) = (image.reference.clone(), image.digest.clone());
-        ImageReport::try_from(wire::ImageReport { reference, digest, ..Default::default() })?;
+        ImageReport::try_from(dray_proto::internal::ImageReport { reference, digest, ..Default::default() })?;
         let (reference, digest) = (image.reference.clone(), image.digest.clone());
         let op = Op::ImportImage { node, reference, digest, size_bytes: image.size_bytes };
-        let options = WriteOptions { request_id: String::new(), validate_only: false };
-        let known = self.write(op, options, |state, _| state.images().get(&image.reference).cloned());
-        Ok(known.await?.map_or(image, Into::into))
+        let (state, _) = self.write(op, WriteOptions::default()).await?;
+        Ok(self.find(&state, &image.reference).unwrap_or_else(|| unrecorded(image)))
     }
+}
+
+impl Kind for wire::Image {
+    type Id = String;
+    type Record = Image;
+
+    const FIELDS: &[Field<Self>] = &[("digest", |image| image.digest.clone())];
+
+    fn table(state: &State) -> &OrdMap<String, Image> {
+        state.images()
+    }
+
+    fn change(reference: &String) -> Change {
+        Change::Image(reference.clone())
+    }
+
+    own_changes!(Image);
+
+    fn render(_: &mut View<'_>, image: &Image) -> wire::Image {
+        wire::Image {
+            metadata: created(image.imported_ms),
+            digest: image.digest.clone(),
+            size_bytes: image.size_bytes,
+            nodes: image.holders.iter().map(ToString::to_string).collect(),
+        }
+    }
+
+    fn not_found(reference: String) -> Status {
+        refusal_status(Refusal::UnknownImage { reference })
+    }
+
+    fn id(name: &str) -> Result<String, Status> {
+        Ok(normalized(name))
+    }
+}
+
+/// Converts an image that the cluster has no record of under this name.
+pub(super) fn unrecorded(StoredImage { reference, digest, size_bytes }: StoredImage) -> wire::Image {
+    wire::Image { digest, size_bytes, ..wire::Image::named(reference) }
 }
 
 /// Checks the container image names that a node found in an imported archive, and rejects those that the user
 /// didn't request. Otherwise the node could overwrite arbitrary images.
-fn check_names(state: &State, start: &wire::ImportStart, images: &[wire::Image]) -> Result<(), String> {
+fn check_names(state: &State, start: &wire::ImportImageStart, images: &[StoredImage]) -> Result<(), String> {
     if images.len() > IMPORTED_NAMES_MAX {
         return Err(format!("more than {IMPORTED_NAMES_MAX} images"));
     }
-    let names =
-        if start.reference.is_empty() { &start.names[..] } else { std::slice::from_ref(&start.reference) };
-    let is_allowed = |image: &&wire::Image| match names {
+    let names = if start.name.is_empty() { &start.names[..] } else { std::slice::from_ref(&start.name) };
+    let is_allowed = |image: &&StoredImage| match names {
         [] => state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest),
         names => names.iter().any(|name| normalized(name) == image.reference),
     };
@@ -190,7 +258,7 @@ pub(super) fn agent_error(status: &Status, node: &NodeName) -> Status {
     ))
 }
 
-/// For a dry run, adds the container images that `clusterctl apply` would pull to a copy of the cluster
+/// For a dry run, adds the container images that would be pulled to a copy of the cluster
 /// state. Returns one warning per image.
 pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<String> {
     let mut warnings = Vec::new();

@@ -1,90 +1,70 @@
-//! The `Migrations` gRPC service.
+//! `MigrationService`.
 
 use super::error::{parse_field, parse_optional, refusal_status};
-use super::stream::ResponseStream;
-use super::watch::WatchSource;
+use super::kind::{Field, Kind, View, created, reads, render_conditions, spelled, text};
 use super::workloads::labels_of;
-use super::{Api, WriteOptions, concurrently_deleted};
+use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
-use crate::transfers::{ProgressByMigration, ProgressTracker};
 use crate::usage;
+use dray_api::spec::read_overrides;
+use dray_model::Migration;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
-use dray_model::selector::Selector;
+use dray_model::migration::PhaseTime;
 use dray_model::spec::{Labels, MigrationOverrides};
-use dray_proto::convert::overrides_from_wire;
+use dray_proto::time::{from_ms, from_us};
 use dray_proto::v1 as wire;
-use scheduler_core::place::waiting::PendingReasons;
+use imbl::OrdMap;
 use scheduler_core::place::{ClusterSnapshot, choose_targets};
-use scheduler_core::{BlockedTask, Change, Op, Refusal, Reply, State};
+use scheduler_core::{BlockedTask, Change, Op, Refusal, Reply, State, conditions};
 use std::collections::{BTreeMap, BTreeSet};
-use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
-use wire::migrations_server::Migrations;
-use wire::watch_response::Object;
+use wire::migration_service_server::MigrationService;
 
 #[tonic::async_trait]
-impl Migrations for Api {
-    type WatchStream = ResponseStream<wire::WatchResponse>;
-
-    async fn create(&self, request: Request<wire::CreateMigrationRequest>) -> RpcResult<wire::Migration> {
-        let request = request.into_inner();
-        let params = CreateMigrationParams::parse(&[request.task], &request.target, request.policy)?;
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let created = self.create_migrations(params, options, |state, ids| self.rendered(state, ids)).await?;
-        Ok(Response::new(created.into_iter().next().ok_or_else(|| concurrently_deleted("the migration"))?))
+impl MigrationService for Api {
+    reads! {
+        get_migration(GetMigrationRequest) -> Migration,
+        list_migrations(ListMigrationsRequest) -> ListMigrationsResponse,
+        watch_migrations(WatchMigrationsRequest) -> WatchMigrationsResponse in WatchMigrationsStream,
+        wait_migration(WaitMigrationRequest) = "Succeeded"
     }
 
-    async fn create_group(
-        &self,
-        request: Request<wire::CreateMigrationGroupRequest>,
-    ) -> RpcResult<wire::ListMigrationsResponse> {
-        let request = request.into_inner();
-        let params = CreateMigrationParams::parse(&request.tasks, &request.target, request.policy)?;
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let created = self.create_migrations(params, options, |state, ids| wire::ListMigrationsResponse {
-            migrations: self.rendered(state, ids),
-            index: state.applied(),
-        });
-        Ok(Response::new(created.await?))
-    }
-
-    async fn preflight(
+    async fn create_migration(
         &self,
         request: Request<wire::CreateMigrationRequest>,
+    ) -> RpcResult<wire::Migration> {
+        let wire::CreateMigrationRequest { task, target, policy, request_id, validate_only } =
+            request.into_inner();
+        let params = CreateMigrationParams::parse(&[task], &target, policy)?;
+        let mut created = self.create_migrations(params, WriteOptions { request_id, validate_only }).await?;
+        created.pop().map(Response::new).ok_or_else(|| Status::internal("no migration was created"))
+    }
+
+    async fn create_migration_group(
+        &self,
+        request: Request<wire::CreateMigrationGroupRequest>,
+    ) -> RpcResult<wire::CreateMigrationGroupResponse> {
+        let wire::CreateMigrationGroupRequest { tasks, target, policy, request_id, validate_only } =
+            request.into_inner();
+        let params = CreateMigrationParams::parse(&tasks, &target, policy)?;
+        let items = self.create_migrations(params, WriteOptions { request_id, validate_only }).await?;
+        Ok(Response::new(wire::CreateMigrationGroupResponse { items }))
+    }
+
+    async fn preflight_migration(
+        &self,
+        request: Request<wire::PreflightMigrationRequest>,
     ) -> RpcResult<wire::PreflightMigrationResponse> {
         self.run_preflight(request.into_inner()).await.map(Response::new)
     }
 
-    async fn get(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::Migration> {
-        let id = parse_field(&request.into_inner().name, "name")?;
-        let found = self.read(|state| state.migration(id).map(|m| self.transfers.render(m))).await?;
-        Ok(Response::new(found.ok_or_else(|| refusal_status(Refusal::UnknownMigration { id }))?))
-    }
-
-    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListMigrationsResponse> {
-        let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
-        let list = self.read_list(request.get_ref(), |state| {
-            let labels = |m: &dray_model::Migration| labels_of(state, &m.task.workload);
-            let selected = state.migrations().values().filter(|m| selector.selects(&labels(m)));
-            let migrations = selected.map(|m| self.transfers.render(m)).collect();
-            wire::ListMigrationsResponse { migrations, index: state.applied() }
-        });
-        Ok(Response::new(list.await?))
-    }
-
-    async fn watch(&self, request: Request<wire::WatchRequest>) -> RpcResult<Self::WatchStream> {
-        let (transfers, progress) = (self.transfers.clone(), self.transfers.subscribe());
-        self.watch_objects(WatchedMigrations { transfers, progress }, request.into_inner()).await
-    }
-
-    async fn cancel(&self, request: Request<wire::CancelMigrationRequest>) -> RpcResult<wire::Migration> {
-        let request = request.into_inner();
-        let id: MigrationId = parse_field(&request.name, "name")?;
-        let op = Op::AbortMigration { id, failure: "cancelled by the user".into() };
-        let options = WriteOptions { request_id: request.request_id, validate_only: false };
-        let aborted =
-            self.write(op, options, |state, _| state.migration(id).map(|m| self.transfers.render(m)));
-        Ok(Response::new(aborted.await?.ok_or_else(|| concurrently_deleted("the migration"))?))
+    async fn cancel_migration(
+        &self,
+        request: Request<wire::CancelMigrationRequest>,
+    ) -> RpcResult<wire::Migration> {
+        let wire::CancelMigrationRequest { name, etag, request_id, validate_only } = request.into_inner();
+        let op = |id| Op::AbortMigration { id, failure: "cancelled by the user".into() };
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, op).await
     }
 }
 
@@ -104,7 +84,7 @@ impl CreateMigrationParams {
         Ok(CreateMigrationParams {
             tasks: tasks.iter().map(|task| parse_field(task, "task")).collect::<Result<_, _>>()?,
             target: parse_optional(target, "target")?,
-            overrides: overrides_from_wire(policy.unwrap_or_default(), "policy.")?,
+            overrides: read_overrides(policy.unwrap_or_default())?,
         })
     }
 }
@@ -115,12 +95,11 @@ const TARGET_SELECTION_ATTEMPTS_MAX: usize = 3;
 
 impl Api {
     /// Creates the requested migrations, choosing target nodes if the user gave none.
-    async fn create_migrations<T>(
+    async fn create_migrations(
         &self,
         params: CreateMigrationParams,
         options: WriteOptions,
-        read: impl Fn(&State, &[MigrationId]) -> T,
-    ) -> Result<T, Status> {
+    ) -> Result<Vec<wire::Migration>, Status> {
         let mut chosen = self.choose_targets(&params).await?;
         let mut attempts = 1;
         loop {
@@ -131,8 +110,7 @@ impl Api {
                 reason: "user".into(),
                 chosen: chosen.clone(),
             };
-            let written = self.write(op, options.clone(), |state, reply| read(state, &ids_of(reply)));
-            let refused = match written.await {
+            let refused = match self.start_migrations(op, options.clone()).await {
                 Err(refused) if matches!(refused.code(), Code::FailedPrecondition | Code::Aborted) => refused,
                 done => return done,
             };
@@ -156,55 +134,102 @@ impl Api {
         self.read(choose).await.map(Some)
     }
 
-    pub(super) fn rendered(&self, state: &State, ids: &[MigrationId]) -> Vec<wire::Migration> {
-        let found = ids.iter().filter_map(|id| state.migration(*id));
-        found.map(|migration| self.transfers.render(migration)).collect()
+    /// Writes an operation that creates migrations, and returns them.
+    pub(super) async fn start_migrations(
+        &self,
+        op: Op,
+        options: WriteOptions,
+    ) -> Result<Vec<wire::Migration>, Status> {
+        let (state, Reply::Migrations { ids }) = self.write(op, options).await? else {
+            return Ok(Vec::new());
+        };
+        ids.iter().map(|id| self.written(&state, id)).collect()
     }
 }
 
-/// Supplies migrations to the API's watch streams, including their transfer progress, which is not replicated
-/// through Raft.
-struct WatchedMigrations {
-    transfers: ProgressTracker,
-    progress: watch::Receiver<ProgressByMigration>,
-}
-
-impl WatchSource for WatchedMigrations {
+impl Kind for wire::Migration {
     type Id = MigrationId;
+    type Record = Migration;
 
-    fn all(&self, state: &State) -> Vec<MigrationId> {
-        state.migrations().keys().copied().collect()
+    const FIELDS: &[Field<Self>] = &[
+        ("task", |migration| migration.task.to_string()),
+        ("workload", |migration| migration.task.workload.to_string()),
+        ("source", |migration| migration.source.to_string()),
+        ("target", |migration| migration.target.to_string()),
+        ("phase", |migration| spelled(migration.phase)),
+        ("group", |migration| text(migration.group.as_ref())),
+    ];
+
+    fn table(state: &State) -> &OrdMap<MigrationId, Migration> {
+        state.migrations()
     }
 
-    fn affected(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<MigrationId> {
-        let recorded = changes.iter().filter_map(|change| match change {
-            Change::Migration(id) => Some(*id),
-            _ => None,
-        });
-        recorded.chain(self.transfers.active_ids()).collect()
+    fn change(id: &MigrationId) -> Change {
+        Change::Migration(*id)
     }
 
-    async fn external_change(&mut self) {
-        // An error means that the sender is gone and no more progress will arrive.
-        if self.progress.changed().await.is_err() {
-            std::future::pending().await
+    /// A migration has the labels of its workload.
+    fn affected(state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<MigrationId> {
+        let mut touched = BTreeSet::new();
+        for change in changes {
+            match change {
+                Change::Migration(id) => drop(touched.insert(*id)),
+                Change::Workload(name) => {
+                    touched.extend(
+                        state.migrations().values().filter(|m| m.task.workload == *name).map(|m| m.id),
+                    );
+                }
+                _ => {}
+            }
+        }
+        touched
+    }
+
+    fn render(view: &mut View<'_>, migration: &Migration) -> wire::Migration {
+        let m = migration.clone();
+        let entered = |PhaseTime { phase, at_ms }| wire::PhaseTime {
+            phase: wire::MigrationPhase::from(phase).into(),
+            at: from_ms(at_ms),
+        };
+        wire::Migration {
+            metadata: created(m.history.first().map_or(0, |first| first.at_ms)),
+            group: text(m.group.as_ref()),
+            task: m.task.into(),
+            source: m.source.into(),
+            target: m.target.into(),
+            epoch: m.epoch.0,
+            phase: wire::MigrationPhase::from(m.phase).into(),
+            conditions: render_conditions(conditions::of_migration(migration)),
+            reason: m.reason,
+            failure: m.failure.unwrap_or_default(),
+            params: Some(m.params.into()),
+            forced: m.forced,
+            progress: view.api.transfers.of(m.id).filter(|_| migration.has_progress()).map(Into::into),
+            history: m.history.into_iter().map(entered).collect(),
+            rounds: m.stats.rounds.into_iter().map(Into::into).collect(),
+            steps: m.stats.steps.into_iter().map(Into::into).collect(),
+            bytes: m.stats.bytes.total(),
+            sent: Some(m.stats.bytes.into()),
+            frozen_bytes: m.stats.frozen_bytes,
+            memory_bytes: m.stats.memory_bytes,
+            freeze: from_us(m.stats.freeze_us),
+            throttle_percent: m.stats.throttle_percent,
+            deadline: from_ms(m.deadline_ms.unwrap_or_default()),
         }
     }
 
-    fn find(&self, state: &State, id: &MigrationId, _: &mut PendingReasons<'_>) -> Option<(Object, Labels)> {
-        let found = state.migration(*id)?;
-        Some((Object::Migration(self.transfers.render(found)), labels_of(state, &found.task.workload)))
+    fn not_found(id: MigrationId) -> Status {
+        refusal_status(Refusal::UnknownMigration { id })
     }
 
-    fn tombstone(&self, id: &MigrationId) -> Object {
-        Object::Migration(wire::Migration { name: id.to_string(), ..Default::default() })
+    fn labels<'a>(state: &'a State, migration: &'a Migration) -> &'a Labels {
+        labels_of(state, &migration.task.workload)
     }
-}
 
-/// Returns the IDs of the migrations that a Raft command created, as listed in the command's `reply`.
-pub(super) fn ids_of(reply: Reply) -> Vec<MigrationId> {
-    let Reply::Migrations { ids } = reply else { return Vec::new() };
-    ids
+    /// The progress of a transfer isn't replicated through Raft.
+    fn is_volatile(_: &State, migration: &Migration, _: u64) -> bool {
+        migration.has_progress()
+    }
 }
 
 /// Converts a task that can't be migrated, and the reason, to an API message.

@@ -7,7 +7,7 @@ use crate::cluster::try_call;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Protocol, Template};
 use dray_model::validate::Violation;
-use dray_proto::v1::{ListeningPortsRequest, ListeningPortsResponse};
+use dray_proto::internal::{ListeningPortsRequest, ListeningPortsResponse};
 use futures::future::join_all;
 use scheduler_core::State;
 use std::net::SocketAddr;

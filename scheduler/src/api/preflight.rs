@@ -3,16 +3,17 @@
 
 use super::Api;
 use super::error::{parse_field, parse_optional, refusal_status};
+use dray_api::spec::read_overrides;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::is_older;
-use dray_proto::convert::overrides_from_wire;
+use dray_proto::internal::PreflightRequest;
 use dray_proto::v1 as wire;
 use scheduler_core::Refusal;
 use scheduler_core::place::{ClusterSnapshot, FeasibleMigration, MigrationRequest, check_migration};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::Status;
-use wire::preflight_finding::Severity;
+use wire::Severity;
 
 /// Timeout for the preflight check in which the agent on a migration's source node inspects the task.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,7 +23,7 @@ const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 struct SourcePreflight {
     migration: FeasibleMigration,
     source_address: SocketAddr,
-    request: wire::PreflightRequest,
+    request: PreflightRequest,
     /// A preflight warning that the scheduler finds without asking the node agent: the target node has an
     /// older kernel.
     scheduler_finding: Option<wire::PreflightFinding>,
@@ -33,11 +34,11 @@ impl Api {
     /// finding in the response gives the reason.
     pub(super) async fn run_preflight(
         &self,
-        request: wire::CreateMigrationRequest,
+        request: wire::PreflightMigrationRequest,
     ) -> Result<wire::PreflightMigrationResponse, Status> {
         let task: TaskId = parse_field(&request.task, "task")?;
         let target = parse_optional(&request.target, "target")?;
-        let overrides = overrides_from_wire(request.policy.unwrap_or_default(), "policy.")?;
+        let overrides = read_overrides(request.policy.unwrap_or_default())?;
         let migration_request =
             MigrationRequest { task: &task, target: target.as_ref(), overrides: &overrides };
         // As in `migrate`, usage metrics help to choose a target but never override the user's choice.
@@ -54,6 +55,7 @@ impl Api {
             Err(refusal) => {
                 let source = self.read(|state| state.task(&task).and_then(|task| task.node.clone())).await?;
                 Ok(wire::PreflightMigrationResponse {
+                    task: request.task,
                     source: source.map(String::from).unwrap_or_default(),
                     target: request.target,
                     findings: vec![finding(Severity::Blocker, "Scheduler", refusal.to_string())],
@@ -65,6 +67,7 @@ impl Api {
 
     async fn inspect_on_source(&self, preflight: SourcePreflight) -> wire::PreflightMigrationResponse {
         let SourcePreflight { migration, source_address, request, scheduler_finding } = preflight;
+        let task = request.task.clone();
         let inspection = async {
             let mut agent = self.agents.peer_client(&migration.source, source_address)?;
             let response = tokio::time::timeout(PREFLIGHT_TIMEOUT, agent.preflight(request)).await;
@@ -79,6 +82,7 @@ impl Api {
         };
         findings.extend(scheduler_finding);
         wire::PreflightMigrationResponse {
+            task,
             source: migration.source.into(),
             target: migration.target.into(),
             params: Some(migration.params.into()),
@@ -95,7 +99,7 @@ fn prepare_preflight(
     let (state, migration) = (snapshot.state(), check_migration(snapshot, migration_request)?);
     let address = |name| state.require_node(name).map(|node| node.info.peer_address);
     let epoch = state.task(migration_request.task).map(|task| task.epoch.0).unwrap_or_default();
-    let request = wire::PreflightRequest {
+    let request = PreflightRequest {
         task: migration_request.task.to_string(),
         epoch,
         params: Some(migration.params.into()),

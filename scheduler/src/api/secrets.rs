@@ -1,80 +1,174 @@
-//! The `Secrets` gRPC service for users and the `NodeSecrets` service for agents. Errors and logs never
+//! `SecretService` and `ConfigService` for users, and `NodeSecretService` for agents. Errors and logs never
 //! contain secret values.
 
-use super::error::{check_violations, parse_field, refusal_status};
-use super::workloads::render_change;
-use super::{Api, WriteOptions, concurrently_deleted};
+use super::apply::ApplyOptions;
+use super::error::{refusal_status, required};
+use super::kind::{Kind, View, created, reads};
+use super::{Api, WriteOptions};
 use crate::auth;
 use crate::cluster::RpcResult;
-use dray_model::secret::{SealedValues, Secret, SecretEntries, SecretId, SecretKind, SecretRef};
-use dray_model::validate::secret_violations;
-use dray_proto::status::with_reason;
-use dray_proto::tls::Peer;
+use dray_api::manifest::Definition;
+use dray_model::secret::{PutMode, SealedValues, Secret, SecretId, SecretKind, SecretRef};
+use dray_proto::internal::node_secret_service_server::NodeSecretService;
+use dray_proto::internal::{SecretContent, SecretSource};
+use dray_proto::status::Reason;
+use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use scheduler_core::command::SecretWrite;
-use scheduler_core::{Op, Refusal, Reply, State};
-use tonic::{Code, Request, Response, Status};
-use wire::node_secrets_server::NodeSecrets;
-use wire::secrets_server::Secrets;
+use scheduler_core::{Change, Op, Refusal, State};
+use std::collections::BTreeSet;
+use tonic::{Request, Response, Status};
+use wire::config_service_server::ConfigService;
+use wire::secret_service_server::SecretService;
+
+/// Implements all of [`Kind`] but `render` for one kind of secret. All kinds share a table, keyed by `KIND/NAME`.
+macro_rules! stored_as_secret {
+    ($kind:ident) => {
+        type Id = String;
+        type Record = Secret;
+
+        fn table(state: &State) -> &imbl::OrdMap<String, Secret> {
+            state.secret_table()
+        }
+
+        fn change(key: &String) -> scheduler_core::Change {
+            scheduler_core::Change::Secret($crate::api::secrets::id_of(SecretKind::$kind, key))
+        }
+
+        fn affected(
+            state: &State,
+            changes: &std::collections::BTreeSet<&scheduler_core::Change>,
+        ) -> std::collections::BTreeSet<String> {
+            $crate::api::secrets::affected(SecretKind::$kind, state, changes)
+        }
+
+        fn not_found(key: String) -> Status {
+            refusal_status(Refusal::UnknownSecret {
+                id: $crate::api::secrets::id_of(SecretKind::$kind, &key),
+            })
+        }
+
+        fn id(name: &str) -> Result<String, Status> {
+            Ok(SecretId { kind: SecretKind::$kind, name: name.into() }.to_string())
+        }
+
+        fn name_of(key: &String) -> String {
+            $crate::api::secrets::id_of(SecretKind::$kind, key).name
+        }
+
+        fn is_shown(secret: &Secret) -> bool {
+            secret.id.kind == SecretKind::$kind
+        }
+    };
+}
+pub(super) use stored_as_secret;
 
 #[tonic::async_trait]
-impl Secrets for Api {
-    async fn put(&self, request: Request<wire::PutSecretRequest>) -> RpcResult<wire::PutSecretResponse> {
-        let request = request.into_inner();
-        let mode = request.mode().try_into()?;
-        let id = SecretId { kind: request.kind().try_into()?, name: request.name };
-        let entries: SecretEntries =
-            request.entries.into_iter().map(|(key, value)| (key, value.into())).collect();
-        let deferred =
-            request.deferred.iter().map(|name| parse_field(name, "deferred")).collect::<Result<_, _>>()?;
-        check_violations(secret_violations(&id, &entries))?;
-        let values = self.cluster.vault().seal(&id, &entries)?;
-        self.check_keys().await?;
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let op =
-            Op::PutSecret(SecretWrite { id: id.clone(), values, mode, deferred, project: request.project });
-        let response = self.write(op, options, |state, reply| {
-            let Reply::Secret { change, effects } = reply else { return None };
-            let secret = Some(render_secret(state, state.secret(&id)?));
-            Some(wire::PutSecretResponse { secret, change: render_change(change).into(), effects })
-        });
-        response.await?.map(Response::new).ok_or_else(|| concurrently_deleted(&id.to_string()))
+impl SecretService for Api {
+    reads! {
+        get_secret(GetSecretRequest) -> Secret,
+        list_secrets(ListSecretsRequest) -> ListSecretsResponse,
+        watch_secrets(WatchSecretsRequest) -> WatchSecretsResponse in WatchSecretsStream
     }
 
-    async fn list(&self, request: Request<wire::ListSecretsRequest>) -> RpcResult<wire::ListSecretsResponse> {
-        let kind = SecretKind::try_from(request.get_ref().kind())?;
-        let secrets = self.read(|state| {
-            let of_kind = state.secrets().filter(|secret| secret.id.kind == kind);
-            of_kind.map(|secret| render_secret(state, secret)).collect()
-        });
-        Ok(Response::new(wire::ListSecretsResponse { secrets: secrets.await? }))
-    }
-
-    async fn reveal(&self, request: Request<wire::SecretSource>) -> RpcResult<wire::SecretContent> {
-        let user = Peer::of_request(&request)?;
-        let source = SecretRef::try_from(request.into_inner())?;
-        let values = self.read(|state| Some(state.secret(&source.id)?.values.clone())).await?;
-        let content = self.content(&source, values)?;
-        self.audit_access(source.id.to_string(), "Reveal", source.reference()).await?;
-        tracing::info!(%user, "revealed {} {}", source.id.kind, source.reference());
-        Ok(Response::new(content))
-    }
-
-    async fn delete(
+    async fn put_secret(
         &self,
-        request: Request<wire::DeleteSecretRequest>,
-    ) -> RpcResult<wire::DeleteSecretResponse> {
-        let request = request.into_inner();
-        let id = SecretId { kind: request.kind().try_into()?, name: request.name };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        self.write(Op::DeleteSecret { id }, options, |_, _| Response::new(wire::DeleteSecretResponse {}))
-            .await
+        request: Request<wire::PutSecretRequest>,
+    ) -> RpcResult<wire::PutSecretResponse> {
+        let mode = request.get_ref().mode().try_into().unwrap_or(PutMode::Replace);
+        let wire::PutSecretRequest { secret, request_id, validate_only, .. } = request.into_inner();
+        let options = ApplyOptions {
+            write: WriteOptions { request_id, validate_only },
+            mode: Some(mode),
+            ..Default::default()
+        };
+        match self.apply_one(Definition::Secret(required(secret, "secret")?), options).await? {
+            wire::apply_result::Result::Secret(response) => Ok(Response::new(response)),
+            _ => Err(Status::internal("a secret was applied as another kind")),
+        }
+    }
+
+    async fn reveal_secret(
+        &self,
+        request: Request<wire::RevealSecretRequest>,
+    ) -> RpcResult<wire::SecretValues> {
+        let wire::RevealSecretRequest { name, key } = request.into_inner();
+        self.reveal(SecretId { kind: SecretKind::Secret, name }, key).await
+    }
+
+    async fn delete_secret(&self, request: Request<wire::DeleteSecretRequest>) -> RpcResult<wire::Secret> {
+        let wire::DeleteSecretRequest { name, etag, request_id, validate_only } = request.into_inner();
+        let op = |key: String| Op::DeleteSecret { id: id_of(SecretKind::Secret, &key) };
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, op).await
+    }
+}
+
+impl Kind for wire::Secret {
+    stored_as_secret!(Secret);
+
+    fn render(view: &mut View<'_>, secret: &Secret) -> wire::Secret {
+        wire::Secret {
+            metadata: created(secret.created_ms),
+            status: Some(render_status(view.state, secret)),
+            ..Default::default()
+        }
     }
 }
 
 #[tonic::async_trait]
-impl NodeSecrets for Api {
-    async fn fetch(&self, request: Request<wire::SecretSource>) -> RpcResult<wire::SecretContent> {
+impl ConfigService for Api {
+    reads! {
+        get_config(GetConfigRequest) -> Config,
+        list_configs(ListConfigsRequest) -> ListConfigsResponse,
+        watch_configs(WatchConfigsRequest) -> WatchConfigsResponse in WatchConfigsStream
+    }
+
+    async fn put_config(
+        &self,
+        request: Request<wire::PutConfigRequest>,
+    ) -> RpcResult<wire::PutConfigResponse> {
+        let mode = request.get_ref().mode().try_into().unwrap_or(PutMode::Replace);
+        let wire::PutConfigRequest { config, request_id, validate_only, .. } = request.into_inner();
+        let options = ApplyOptions {
+            write: WriteOptions { request_id, validate_only },
+            mode: Some(mode),
+            ..Default::default()
+        };
+        match self.apply_one(Definition::Config(required(config, "config")?), options).await? {
+            wire::apply_result::Result::Config(response) => Ok(Response::new(response)),
+            _ => Err(Status::internal("a config was applied as another kind")),
+        }
+    }
+
+    async fn reveal_config(
+        &self,
+        request: Request<wire::RevealConfigRequest>,
+    ) -> RpcResult<wire::SecretValues> {
+        let wire::RevealConfigRequest { name, key } = request.into_inner();
+        self.reveal(SecretId { kind: SecretKind::Config, name }, key).await
+    }
+
+    async fn delete_config(&self, request: Request<wire::DeleteConfigRequest>) -> RpcResult<wire::Config> {
+        let wire::DeleteConfigRequest { name, etag, request_id, validate_only } = request.into_inner();
+        let op = |key: String| Op::DeleteSecret { id: id_of(SecretKind::Config, &key) };
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, op).await
+    }
+}
+
+impl Kind for wire::Config {
+    stored_as_secret!(Config);
+
+    fn render(view: &mut View<'_>, secret: &Secret) -> wire::Config {
+        wire::Config {
+            metadata: created(secret.created_ms),
+            status: Some(render_status(view.state, secret)),
+            ..Default::default()
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl NodeSecretService for Api {
+    async fn fetch(&self, request: Request<SecretSource>) -> RpcResult<SecretContent> {
         let node = auth::node(&request)?;
         let source = SecretRef::try_from(request.into_inner())?;
         let values = self.read(|state| {
@@ -87,26 +181,31 @@ impl NodeSecrets for Api {
 }
 
 impl Api {
+    async fn reveal(&self, id: SecretId, key: String) -> RpcResult<wire::SecretValues> {
+        let values = self.read(|state| Some(state.secret(&id)?.values.clone())).await?;
+        let source = SecretRef { id, key: Some(key).filter(|key| !key.is_empty()), pin: None };
+        let content = self.content(&source, values)?;
+        self.audit_access(source.id.to_string(), "Reveal", source.reference()).await?;
+        tracing::info!(user = self.user.as_deref(), "revealed {} {}", source.id.kind, source.reference());
+        Ok(Response::new(wire::SecretValues { values: content.entries }))
+    }
+
     /// Decrypts the secret values that `source` selects.
-    fn content(
-        &self,
-        source: &SecretRef,
-        values: Option<SealedValues>,
-    ) -> Result<wire::SecretContent, Status> {
+    fn content(&self, source: &SecretRef, values: Option<SealedValues>) -> Result<SecretContent, Status> {
         let id = &source.id;
         let values = values.ok_or_else(|| refusal_status(Refusal::UnknownSecret { id: id.clone() }))?;
         if let Some(key) = source.key.as_ref().filter(|key| !values.contains_key(*key)) {
-            return Err(with_reason(Code::NotFound, "UnknownKey", format!("{id} has no key {key:?}")));
+            return Err(Reason::NotFound.status(format!("{id} has no key {key:?}")));
         }
         let values = source.select(&values).map(|(key, value)| (key.clone(), value.clone())).collect();
         let entries = self.cluster.vault().open(id, &values)?;
         let entries = entries.into_iter().map(|(key, value)| (key, value.into())).collect();
-        Ok(wire::SecretContent { entries, changed_ms: changed_ms(&values) })
+        Ok(SecretContent { entries, changed_ms: changed_ms(&values) })
     }
 
     /// Fails if another reachable scheduler has a different encryption key (`secrets.key`), and so couldn't
     /// decrypt a secret that this one encrypts.
-    async fn check_keys(&self) -> Result<(), Status> {
+    pub(super) async fn check_keys(&self) -> Result<(), Status> {
         let (ours, all) = (self.cluster.vault().key_id(), self.cluster.statuses().await);
         let Some(other) = all.iter().find(|other| other.reachable && other.secrets_key_id != ours) else {
             return Ok(());
@@ -115,20 +214,33 @@ impl Api {
         let message = format!(
             "schedulers {one} and {other} have different secrets.key files; copy the same file to both and restart them (see docs/secrets.md)"
         );
-        Err(with_reason(Code::FailedPrecondition, "SecretsKey", message))
+        Err(Reason::SecretsKey.status(message))
     }
 }
 
-/// Converts a secret's metadata, without its values, to an API message.
-fn render_secret(state: &State, secret: &Secret) -> wire::Secret {
-    wire::Secret {
-        kind: wire::SecretKind::from(secret.id.kind).into(),
-        name: secret.id.name.clone(),
+/// Returns the secret that a key of the table stands for.
+pub(super) fn id_of(kind: SecretKind, key: &str) -> SecretId {
+    SecretId { kind, name: key.split_once('/').map_or(key, |(_, name)| name).into() }
+}
+
+/// Returns the keys of the secrets of one kind that have changed, or whose users may have.
+pub(super) fn affected(kind: SecretKind, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
+    let mut ids: Vec<&SecretId> = changes
+        .iter()
+        .filter_map(|change| if let Change::Secret(id) = change { Some(id) } else { None })
+        .collect();
+    if changes.iter().any(|change| matches!(change, Change::Workload(_) | Change::Checkpoint(_))) {
+        ids.extend(state.secrets().map(|secret| &secret.id));
+    }
+    ids.into_iter().filter(|id| id.kind == kind).map(ToString::to_string).collect()
+}
+
+fn render_status(state: &State, secret: &Secret) -> wire::SecretStatus {
+    wire::SecretStatus {
         keys: secret.values.keys().cloned().collect(),
-        created_ms: secret.created_ms,
+        used_by: state.users_of_secret(&secret.id),
+        changed_at: from_ms(changed_ms(&secret.values)),
         project: secret.project.clone(),
-        changed_ms: changed_ms(&secret.values),
-        users: state.users_of_secret(&secret.id),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Helpers for proxying gRPC streams between API clients and node agents.
+//! Helpers for producing gRPC streams, and for proxying them between API clients and node agents.
 
 use super::error::relayed;
 use crate::cluster::RpcResult;
@@ -7,10 +7,43 @@ use futures::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
 /// A boxed gRPC response stream.
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// Maximum number of responses that are queued for a slow client.
+const QUEUE_LEN: usize = 16;
+
+/// The sending half of a response stream.
+pub(super) struct Sender<T>(mpsc::Sender<Result<T, Status>>);
+
+impl<T> Sender<T> {
+    pub(super) async fn send(&self, message: T) -> Result<(), Status> {
+        self.0.send(Ok(message)).await.map_err(|_| Status::cancelled("the client has disconnected"))
+    }
+}
+
+/// Returns the stream of what `producer` sends, followed by its error if it fails. The producer is canceled when
+/// the client disconnects.
+pub(super) fn produce<T: Send + 'static, F>(
+    producer: impl FnOnce(Sender<T>) -> F,
+) -> Response<ResponseStream<T>>
+where
+    F: Future<Output = Result<(), Status>> + Send + 'static,
+{
+    let (queue, responses) = mpsc::channel(QUEUE_LEN);
+    let producing = producer(Sender(queue.clone()));
+    tokio::spawn(async move {
+        tokio::select! {
+            ended = producing => if let Err(status) = ended { drop(queue.send(Err(status)).await) },
+            () = queue.closed() => {}
+        }
+    });
+    Response::new(Box::pin(ReceiverStream::new(responses)))
+}
 
 /// Holds the error that terminated a client's request stream.
 #[derive(Debug, Clone, Default)]

@@ -1,86 +1,82 @@
-//! The `Volumes` gRPC service.
+//! `VolumeService`.
 
-use super::error::{invalid, no_node, parse_field, refusal_status, relayed};
+use super::error::{invalid, missing, no_node, parse_field, refusal_status, relayed};
+use super::kind::{Field, Kind, View, created, if_match, reads, text};
 use super::stream::{ResponseStream, forward_until_error, relay};
-use super::{Api, WriteOptions, concurrently_deleted};
+use super::{Api, WriteOptions};
 use crate::cluster::{RpcResult, try_call};
+use dray_model::volume::VolumeReplica;
 use dray_model::{NodeName, TaskId, Volume, VolumeDir, VolumeId};
-use dray_proto::v1 as wire;
+use dray_proto::time::from_ms;
+use dray_proto::{internal, v1 as wire};
 use futures::StreamExt;
 use futures::future::join_all;
+use imbl::OrdMap;
+use internal::store_volume_request::Message as RequestMessage;
 use scheduler_core::command::ImportedVolume;
 use scheduler_core::replication::VolumeGroup;
-use scheduler_core::{Op, Refusal, State};
-use std::collections::BTreeMap;
+use scheduler_core::{Change, Op, Refusal, State};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 use wire::import_volume_request::Message;
-use wire::store_volume_request::Message as RequestMessage;
-use wire::volumes_server::Volumes;
+use wire::volume_service_server::VolumeService;
 
 /// Timeout for fetching volume usage from a node while listing volumes.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[tonic::async_trait]
-impl Volumes for Api {
-    type ExportStream = ResponseStream<wire::VolumeChunk>;
+impl VolumeService for Api {
+    type ExportVolumeStream = ResponseStream<wire::Chunk>;
 
-    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListVolumesResponse> {
-        let list = self.read_list(request.get_ref(), |state| {
-            (render_all(state, state.volumes().records().values()), dirs_by_node(state))
-        });
-        let (mut list, dirs) = list.await?;
-        let measured = join_all(dirs.into_iter().map(|(node, dirs)| self.measure(node, dirs))).await;
-        let mut usage: BTreeMap<_, _> =
-            measured.into_iter().flatten().flat_map(|response| response.usage).collect();
-        list.volumes.iter_mut().for_each(|volume| volume.usage = usage.remove(&volume.dir));
-        Ok(Response::new(list))
+    reads! {
+        get_volume(GetVolumeRequest) -> Volume,
+        list_volumes(ListVolumesRequest) -> ListVolumesResponse,
+        watch_volumes(WatchVolumesRequest) -> WatchVolumesResponse in WatchVolumesStream
     }
 
-    async fn delete(&self, request: Request<wire::DeleteVolumeRequest>) -> RpcResult<wire::Volume> {
-        let request = request.into_inner();
-        let id: VolumeId = parse_field(&request.name, "name")?;
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        // Read the volume first: it can't be read after the deletion.
-        let before = self.read(|state| volume_named(state, &id)).await?;
-        self.write(Op::DeleteVolume { id: id.clone() }, options, |_, _| ()).await?;
-        // On a retried request, the volume is already deleted.
-        let gone = || wire::Volume { name: id.into(), ..Default::default() };
-        Ok(Response::new(before.unwrap_or_else(gone)))
+    async fn delete_volume(&self, request: Request<wire::DeleteVolumeRequest>) -> RpcResult<wire::Volume> {
+        let wire::DeleteVolumeRequest { name, etag, request_id, validate_only } = request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |id| Op::DeleteVolume { id })
+            .await
     }
 
-    async fn attach(&self, request: Request<wire::AttachVolumeRequest>) -> RpcResult<wire::Volume> {
-        let request = request.into_inner();
-        let to: VolumeId = parse_field(&request.to, "to")?;
-        let op = Op::AttachVolume { id: parse_field(&request.name, "name")?, to: to.clone() };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let attached = self.write(op, options, |state, _| volume_named(state, &to)).await?;
-        Ok(Response::new(attached.ok_or_else(|| concurrently_deleted("the volume"))?))
+    async fn attach_volume(&self, request: Request<wire::AttachVolumeRequest>) -> RpcResult<wire::Volume> {
+        let wire::AttachVolumeRequest { name, to, etag, request_id, validate_only } = request.into_inner();
+        let (id, to): (_, VolumeId) = (wire::Volume::id(&name)?, parse_field(&to, "to")?);
+        let op = if_match::<wire::Volume>(&id, &etag, Op::AttachVolume { id: id.clone(), to: to.clone() });
+        let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
+        self.written(&state, &to).map(Response::new)
     }
 
-    async fn failover(
+    async fn move_volume(&self, request: Request<wire::MoveVolumeRequest>) -> RpcResult<wire::Volume> {
+        let wire::MoveVolumeRequest { name, node, etag, request_id, validate_only } = request.into_inner();
+        let node = parse_field(&node, "node")?;
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |id| Op::MoveVolume {
+            id,
+            node,
+        })
+        .await
+    }
+
+    async fn failover_volumes(
         &self,
-        request: Request<wire::FailoverRequest>,
-    ) -> RpcResult<wire::ListVolumesResponse> {
-        let request = request.into_inner();
-        let task: TaskId = parse_field(&request.task, "task")?;
+        request: Request<wire::FailoverVolumesRequest>,
+    ) -> RpcResult<wire::FailoverVolumesResponse> {
+        let wire::FailoverVolumesRequest { task, request_id, validate_only } = request.into_inner();
+        let task: TaskId = parse_field(&task, "task")?;
         let op = Op::ForceFailover { task: task.clone() };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let volumes = self.write(op, options, |state, _| render_all(state, state.volumes().of_slot(&task)));
-        Ok(Response::new(volumes.await?))
+        let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
+        let items =
+            state.volumes().of_slot(&task).filter_map(|volume| self.find(&state, &volume.id)).collect();
+        Ok(Response::new(wire::FailoverVolumesResponse { items }))
     }
 
-    async fn r#move(&self, request: Request<wire::MoveVolumeRequest>) -> RpcResult<wire::Volume> {
-        let request = request.into_inner();
-        let id: VolumeId = parse_field(&request.name, "name")?;
-        let op = Op::MoveVolume { id: id.clone(), node: parse_field(&request.node, "node")? };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let moving = self.write(op, options, |state, _| volume_named(state, &id)).await?;
-        Ok(Response::new(moving.ok_or_else(|| concurrently_deleted("the volume"))?))
-    }
-
-    async fn export(&self, request: Request<wire::GetRequest>) -> RpcResult<Self::ExportStream> {
+    async fn export_volume(
+        &self,
+        request: Request<wire::ExportVolumeRequest>,
+    ) -> RpcResult<Self::ExportVolumeStream> {
         let (task, id) = parse_selection(&request.into_inner().name)?;
         let found = self.read(|state| locate_volumes(state, &task, id.as_ref())).await?;
         let (node, address, volumes) = found.map_err(refusal_status)?;
@@ -88,20 +84,20 @@ impl Volumes for Api {
             self.audit_access(format!("volume/{}", volume.id), "Export", format!("from {node}")).await?;
         }
         let dirs = volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
-        let request = wire::ExportVolumeRequest { dirs: dirs.collect() };
+        let request = internal::ReadVolumesRequest { dirs: dirs.collect() };
         let response = self.agents.peer_client(&node, address)?.export_volume(request).await;
         let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(Response::new(relay(chunks, node.to_string())))
     }
 
-    async fn import(
+    async fn import_volume(
         &self,
         request: Request<Streaming<wire::ImportVolumeRequest>>,
-    ) -> RpcResult<wire::ListVolumesResponse> {
+    ) -> RpcResult<wire::ImportVolumeResponse> {
         let mut file = request.into_inner();
         let first = file.message().await?.and_then(|request| request.message);
-        let Some(Message::Name(name)) = first else {
-            return Err(invalid("name", "is required"));
+        let Some(Message::Start(wire::ImportVolumeStart { name })) = first else {
+            return Err(missing("start"));
         };
         let (task, id) = parse_selection(&name)?;
         let (target, created_ms) = self.read(|state| (import_target(state, &task), state.clock_ms())).await?;
@@ -112,19 +108,19 @@ impl Volumes for Api {
         let since = dray_linux::clock::unix_time();
         let number = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
         let name = id.map(|id| id.name).unwrap_or_default();
-        let start = wire::StoreVolumeStart { task: task.to_string(), name, max_bytes, created_ms, number };
+        let start =
+            internal::StoreVolumeStart { task: task.to_string(), name, max_bytes, created_ms, number };
         let (messages, broken) =
             forward_until_error(RequestMessage::Start(start), file.map(to_store_message), |_| Ok(()));
-        let messages = messages.map(|message| wire::StoreVolumeRequest { message: Some(message) });
+        let messages = messages.map(|message| internal::StoreVolumeRequest { message: Some(message) });
         let response = self.agents.peer_client(&node, address)?.import_volume(messages).await;
         let stored = broken.finish(response, &node)?.volumes;
         let volumes = stored.iter().map(imported).collect::<Result<Vec<_>, _>>()?;
         let dirs: Vec<VolumeDir> = volumes.iter().map(|volume| volume.dir.clone()).collect();
-        let options = WriteOptions { request_id: String::new(), validate_only: false };
-        let imported = self.write(Op::ImportVolume { node, volumes }, options, |state, _| {
-            render_all(state, state.volumes().all_of_slot(&task).filter(|volume| dirs.contains(&volume.dir)))
-        });
-        Ok(Response::new(imported.await?))
+        let (state, _) = self.write(Op::ImportVolume { node, volumes }, WriteOptions::default()).await?;
+        let imported = state.volumes().all_of_slot(&task).filter(|volume| dirs.contains(&volume.dir));
+        let items = imported.filter_map(|volume| self.find(&state, &volume.id)).collect();
+        Ok(Response::new(wire::ImportVolumeResponse { items }))
     }
 }
 
@@ -135,18 +131,21 @@ impl Api {
         &self,
         (node, address): (NodeName, SocketAddr),
         dirs: Vec<String>,
-    ) -> Option<wire::MeasureVolumesResponse> {
+    ) -> Option<internal::MeasureVolumesResponse> {
         let mut agent = self.agents.peer_client(&node, address).ok()?;
-        try_call(USAGE_TIMEOUT, agent.measure_volumes(wire::MeasureVolumesRequest { dirs })).await
+        try_call(USAGE_TIMEOUT, agent.measure_volumes(internal::MeasureVolumesRequest { dirs })).await
     }
 }
 
-/// Returns the volume directories of each ready node that is sending heartbeats.
-fn dirs_by_node(state: &State) -> BTreeMap<(NodeName, SocketAddr), Vec<String>> {
+/// Groups the directories of volumes by their node, if that is ready and sending heartbeats.
+fn dirs_by_node(state: &State, volumes: &[wire::Volume]) -> BTreeMap<(NodeName, SocketAddr), Vec<String>> {
     let mut dirs: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    for volume in state.volumes().records().values() {
-        if let Some(node) = state.node(&volume.node).filter(|node| node.is_ready() && !node.silent) {
-            dirs.entry((node.name.clone(), node.info.peer_address)).or_default().push(volume.dir.to_string());
+    for volume in volumes {
+        let node = volume.node.parse().ok().and_then(|name| state.node(&name));
+        if let Some(node) = node.filter(|node| node.is_ready() && !node.silent) {
+            dirs.entry((node.name.clone(), node.info.peer_address))
+                .or_default()
+                .push(volume.directory.clone());
         }
     }
     dirs
@@ -161,7 +160,7 @@ fn parse_selection(name: &str) -> Result<(TaskId, Option<VolumeId>), Status> {
     Ok((id.task.clone(), Some(id)))
 }
 
-fn imported(stored: &wire::StoredVolume) -> Result<ImportedVolume, Status> {
+fn imported(stored: &internal::StoredVolume) -> Result<ImportedVolume, Status> {
     let (id, dir) = (parse_field(&stored.name, "volumes.name")?, parse_field(&stored.dir, "volumes.dir")?);
     Ok(ImportedVolume { id, dir, size_bytes: stored.size_bytes })
 }
@@ -170,7 +169,7 @@ fn imported(stored: &wire::StoredVolume) -> Result<ImportedVolume, Status> {
 fn to_store_message(message: Result<wire::ImportVolumeRequest, Status>) -> Result<RequestMessage, Status> {
     match message?.message {
         Some(Message::Chunk(chunk)) => Ok(RequestMessage::Chunk(chunk)),
-        Some(Message::Name(_)) | None => Err(invalid("chunk", "is required")),
+        Some(Message::Start(_)) | None => Err(invalid("chunk", "is required")),
     }
 }
 
@@ -208,36 +207,73 @@ fn import_target(state: &State, slot: &TaskId) -> Option<(NodeName, SocketAddr, 
     Some((best.name.clone(), best.info.peer_address, max_bytes))
 }
 
-fn render_all<'a>(state: &State, volumes: impl Iterator<Item = &'a Volume>) -> wire::ListVolumesResponse {
-    let volumes = volumes.map(|volume| render(state, volume)).collect();
-    wire::ListVolumesResponse { volumes, index: state.applied() }
+impl Kind for wire::Volume {
+    type Id = VolumeId;
+    type Record = Volume;
+
+    const FIELDS: &[Field<Self>] = &[
+        ("task", |volume| volume.id.task.to_string()),
+        ("workload", |volume| volume.id.task.workload.to_string()),
+        ("node", |volume| volume.node.to_string()),
+    ];
+
+    fn table(state: &State) -> &OrdMap<VolumeId, Volume> {
+        state.volumes().records()
+    }
+
+    fn change(id: &VolumeId) -> Change {
+        Change::Volume(id.clone())
+    }
+
+    fn affected(state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<VolumeId> {
+        let mut touched = BTreeSet::new();
+        for change in changes {
+            match change {
+                Change::Volume(id) => drop(touched.insert(id.clone())),
+                Change::Task(task) => {
+                    touched.extend(state.volumes().of_slot(task).map(|volume| volume.id.clone()))
+                }
+                _ => {}
+            }
+        }
+        touched
+    }
+
+    fn render(view: &mut View<'_>, volume: &Volume) -> wire::Volume {
+        wire::Volume {
+            metadata: created(volume.created_ms),
+            node: volume.node.to_string(),
+            size_bytes: volume.size_bytes,
+            reserved_bytes: volume.reserved_bytes,
+            task: text(view.state.user_of_volume(volume)),
+            directory: volume.dir.to_string(),
+            replica: volume.replica.as_ref().map(render_replica),
+            retired_replica: volume.retired_replica.as_ref().map(render_replica),
+            replication_error: text(volume.replication_error.as_ref()),
+            usage: None,
+            destination: text(volume.destination.as_ref()),
+            project: text(volume.project.as_ref()),
+        }
+    }
+
+    fn not_found(id: VolumeId) -> Status {
+        refusal_status(Refusal::UnknownVolume { id })
+    }
+
+    async fn enrich(api: &Api, volumes: &mut [wire::Volume]) {
+        let dirs = dirs_by_node(&api.stale_snapshot(), volumes);
+        let measured = join_all(dirs.into_iter().map(|(node, dirs)| api.measure(node, dirs))).await;
+        let mut usage: BTreeMap<_, _> =
+            measured.into_iter().flatten().flat_map(|response| response.usage).collect();
+        volumes.iter_mut().for_each(|volume| volume.usage = usage.remove(&volume.directory));
+    }
 }
 
-fn volume_named(state: &State, id: &VolumeId) -> Option<wire::Volume> {
-    state.volume(id).map(|volume| render(state, volume))
-}
-
-fn render(state: &State, volume: &Volume) -> wire::Volume {
-    wire::Volume {
-        name: volume.id.to_string(),
-        node: volume.node.to_string(),
-        size_bytes: volume.size_bytes,
-        created_ms: volume.created_ms,
-        task: state.user_of_volume(volume).map(ToString::to_string).unwrap_or_default(),
-        dir: volume.dir.to_string(),
-        replica_node: volume.replica.as_ref().map(|copy| copy.node.to_string()).unwrap_or_default(),
-        replica_dir: volume.replica.as_ref().map(|copy| copy.dir.to_string()).unwrap_or_default(),
-        replica_ms: volume.replica.as_ref().and_then(|copy| copy.at_ms).unwrap_or_default(),
-        replica_in_sync: volume.replica.as_ref().is_some_and(|copy| copy.in_sync),
-        replication_error: volume.replication_error.clone().unwrap_or_default(),
-        retired_replica: volume.retired_replica.as_ref().map(|replica| wire::RetiredReplica {
-            node: replica.node.to_string(),
-            dir: replica.dir.to_string(),
-            at_ms: replica.at_ms.unwrap_or_default(),
-        }),
-        usage: None,
-        reserved_bytes: volume.reserved_bytes,
-        destination: volume.destination.as_ref().map(ToString::to_string).unwrap_or_default(),
-        project: volume.project.clone().unwrap_or_default(),
+fn render_replica(replica: &VolumeReplica) -> wire::VolumeReplica {
+    wire::VolumeReplica {
+        node: replica.node.to_string(),
+        at: from_ms(replica.at_ms.unwrap_or_default()),
+        directory: replica.dir.to_string(),
+        in_sync: replica.in_sync,
     }
 }

@@ -4,230 +4,173 @@
 //! A response's `index` is the log index up to which all changes have been sent. Only the last response of a
 //! batch carries the new index, so a watch that is interrupted mid-batch repeats the batch when it resumes.
 //!
-//! Each object kind implements [`WatchSource`] in its own file.
+//! A slow watcher costs a short queue and one hash per object. The changes that it falls behind on are coalesced.
 
 use super::Api;
-use super::error::parse_field;
-use super::stream::ResponseStream;
+use super::kind::{Kind, RECHECK_INTERVAL, Selection, View};
+use super::stream::{ResponseStream, Sender, produce};
 use crate::cluster::RpcResult;
-use crate::raft::host::RaftHandle;
 use crate::raft::ring::Compacted;
-use dray_model::selector::Selector;
-use dray_model::spec::Labels;
-use dray_proto::status::with_reason;
-use dray_proto::v1 as wire;
-use prost::Message;
+use dray_proto::status::Reason;
+use dray_proto::v1::WatchEventType;
+use scheduler_core::State;
 use scheduler_core::hash::digest;
-use scheduler_core::place::waiting::PendingReasons;
-use scheduler_core::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
-use std::time::Instant;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Response, Status};
-use wire::watch_response::Object;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::Status;
 
-/// Maximum number of responses queued for a slow watcher. Beyond this, changes are coalesced.
-const WATCH_QUEUE_LEN: usize = 64;
-
-/// A kind of API object, such as tasks or nodes, that users can watch for changes.
-pub(super) trait WatchSource: Send + Sync + 'static {
-    /// The ID type of the watched API objects, such as a task ID or node name.
-    type Id: Ord + Clone + Send + Sync;
-
-    /// Whether the watched API objects can change or be removed. If not, as with events, a watch doesn't
-    /// track what it has sent.
-    const MUTABLE: bool = true;
-
-    /// Returns the IDs of all API objects of the watched kind, such as all tasks.
-    fn all(&self, state: &State) -> Vec<Self::Id>;
-
-    /// Returns the IDs of the watched objects whose API representation may be affected by `changes` to the
-    /// cluster state.
-    fn affected(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<Self::Id>;
-
-    /// Waits until watched objects change for a reason outside the Raft-replicated state, such as a
-    /// migration's transfer progress. Cancel safe.
-    fn external_change(&mut self) -> impl Future<Output = ()> + Send {
-        std::future::pending()
-    }
-
-    /// Looks up a watched object, and returns its API message with the labels that label selectors match
-    /// against.
-    fn find<'a>(
-        &self,
-        state: &'a State,
-        id: &Self::Id,
-        reasons: &mut PendingReasons<'a>,
-    ) -> Option<(Object, Labels)>;
-
-    /// Returns the message that a watch sends for a deleted API object, which carries only its name.
-    fn tombstone(&self, id: &Self::Id) -> Object;
-}
+/// Number of objects that are rendered from one snapshot. No snapshot is kept while waiting for the client.
+const CHUNK_LEN: usize = 256;
 
 impl From<Compacted> for Status {
     fn from(compacted: Compacted) -> Status {
-        with_reason(Code::OutOfRange, "Compacted", compacted.to_string())
+        Reason::Compacted.status(compacted.to_string())
     }
 }
 
 impl Api {
-    /// Starts a watch on one kind of API object, and returns its gRPC response stream.
-    pub(super) async fn watch_objects<W: WatchSource>(
+    /// Starts a watch after a log index, or with all objects if that is zero. `message` builds each response.
+    pub(super) async fn watch<K: Kind, M: Send + 'static>(
         &self,
-        watched: W,
-        request: wire::WatchRequest,
-    ) -> RpcResult<ResponseStream<wire::WatchResponse>> {
-        let selector = parse_field::<Selector>(&request.label_selector, "label_selector")?;
-        self.cluster.read_barrier().await?;
-        let (queue, responses) = mpsc::channel(WATCH_QUEUE_LEN);
-        let resumed = request.after_index > 0;
-        let watch = Watch {
-            handle: self.cluster.handle().clone(),
-            watched,
-            selector,
-            index: request.after_index,
-            sent: BTreeMap::new(),
-            resumed,
-            queue,
-        };
-        tokio::spawn(watch.run());
-        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+        selection: Selection<K>,
+        after_index: u64,
+        message: fn(WatchEventType, Option<K>, u64) -> M,
+    ) -> RpcResult<ResponseStream<M>> {
+        let state = self.snapshot().await?;
+        if after_index > state.applied() {
+            let message = format!(
+                "index {after_index} is ahead of the cluster's log; list again and watch from the returned index"
+            );
+            return Err(Reason::Compacted.status(message));
+        }
+        let (api, sent, volatile) = (self.clone(), BTreeMap::new(), BTreeSet::new());
+        let is_catching_up = after_index > 0;
+        Ok(produce(move |out| {
+            Watch { api, selection, index: after_index, is_catching_up, sent, volatile, message, out }.run()
+        }))
     }
 }
 
-struct Watch<W: WatchSource> {
-    handle: RaftHandle,
-    watched: W,
-    selector: Selector,
-    /// Raft log index up to which all changes have been sent to the watching client.
+struct Watch<K: Kind, M> {
+    api: Api,
+    selection: Selection<K>,
+    /// The log index up to which all changes have been sent.
     index: u64,
-    /// Hash of the version of each API object that was last sent to the watching client, to avoid sending it
-    /// twice.
-    sent: BTreeMap<W::Id, u64>,
-    /// Whether this watch continues an earlier, interrupted one, so that the client may have objects that
-    /// this watch hasn't sent.
-    resumed: bool,
-    queue: mpsc::Sender<Result<wire::WatchResponse, Status>>,
+    /// Whether this is the first batch of a resumed watch, whose client may have any object.
+    is_catching_up: bool,
+    /// The objects that the client has, each with its hash as it was last sent, or zero if that is unknown.
+    sent: BTreeMap<K::Id, u64>,
+    /// The objects that can change without a log entry that affects them.
+    volatile: BTreeSet<K::Id>,
+    message: fn(WatchEventType, Option<K>, u64) -> M,
+    out: Sender<M>,
 }
 
-/// A Raft log index, and the updates up to that index that the watching client lacks.
-type UpdateBatch<Id> = (u64, Vec<ObjectUpdate<Id>>);
-
-/// A watched API object's current state, or its removal.
-struct ObjectUpdate<Id> {
-    id: Id,
-    object: Object,
-    present: bool,
-}
-
-impl<W: WatchSource> Watch<W> {
-    async fn run(mut self) {
-        let mut applied = self.handle.subscribe_applied();
-        if self.resumed {
-            // This scheduler may lag behind the one that served the watch before.
-            self.handle.wait_applied(self.index).await;
-        } else if self.send_snapshot().await.is_err() {
-            return;
-        }
+impl<K: Kind, M> Watch<K, M> {
+    async fn run(mut self) -> Result<(), Status> {
+        let raft = self.api.cluster.handle().clone();
+        let (mut applied, mut status) = (raft.subscribe_applied(), raft.subscribe_status());
+        // The leader may have been lost since the read barrier.
+        status.mark_changed();
+        self.start().await?;
+        let mut recheck_at = Instant::now();
         loop {
-            let started = Instant::now();
-            let batch = self.collect();
-            // Sleep for as long as the state lock was held, so that a watch doesn't starve others.
-            tokio::time::sleep(started.elapsed()).await;
-            let (index, updates) = match batch {
-                Ok(batch) => batch,
-                Err(compacted) => return drop(self.send(Err(compacted.into())).await),
-            };
-            if self.send_batch(index, updates).await.is_err() {
-                return;
+            let (state, changes) = raft.view_with_ring(|state, ring| {
+                ring.after(self.index)
+                    .map(|changes| (state.clone(), changes.into_iter().cloned().collect::<Vec<_>>()))
+            })?;
+            let (mut ids, index) = (K::affected(&state, &changes.iter().collect()), state.applied());
+            drop((state, changes));
+            let is_recheck = Instant::now() >= recheck_at;
+            if is_recheck {
+                ids.extend(self.volatile.iter().cloned());
             }
-            // Changes made while sending wake this immediately. A disconnected watcher ends the loop even if
-            // nothing changes.
+            let busy = self.send(ids.into_iter().collect(), index).await?;
+            self.is_catching_up = false;
+            if is_recheck {
+                recheck_at = Instant::now() + RECHECK_INTERVAL.max(10 * busy);
+            }
+            // Leave at least half of a CPU to others.
+            sleep(busy).await;
+            // Cancel safe: all arms only wait. The senders live as long as `raft`.
             tokio::select! {
-                changed = applied.changed() => if changed.is_err() { return },
-                () = self.watched.external_change() => {}
-                () = self.queue.closed() => return,
+                _ = applied.changed() => {}
+                _ = status.changed() => self.api.require_leader().await?,
+                () = sleep_until(recheck_at), if !self.volatile.is_empty() => {}
             }
         }
     }
 
-    async fn send_snapshot(&mut self) -> Result<(), Disconnected> {
-        let (index, all) = self.handle.view(|state| {
-            let found = self.find(state, self.watched.all(state));
-            (state.applied(), found.into_iter().filter(|found| found.present).collect::<Vec<_>>())
-        });
-        for found in all {
-            self.mark_if_new(&found);
-            self.send(Ok(response(0, found))).await?;
+    /// Sends the existing objects. A resumed watch instead finds those that may have changed unnoticed.
+    async fn start(&mut self) -> Result<(), Status> {
+        let (state, since_ms) = self
+            .api
+            .cluster
+            .handle()
+            .view_with_ring(|state, ring| (state.clone(), ring.clock_ms_at(self.index)));
+        if self.is_catching_up {
+            for (id, record) in self.selection.records(&state, None) {
+                self.sent.insert(id.clone(), 0);
+                self.volatile.extend(K::is_volatile(&state, record, since_ms).then(|| id.clone()));
+            }
+            return Ok(());
+        }
+        let ids = self.selection.records(&state, None).map(|(id, _)| id.clone()).collect();
+        let index = state.applied();
+        drop(state);
+        self.send(ids, 0).await?;
+        self.index = index;
+        self.out.send((self.message)(WatchEventType::Synced, None, index)).await
+    }
+
+    /// Sends those objects that the client lacks, the last one with `index`. Returns how long rendering took.
+    async fn send(&mut self, ids: Vec<K::Id>, index: u64) -> Result<Duration, Status> {
+        let (mut held, mut busy) = (None, Duration::ZERO);
+        for chunk in ids.chunks(CHUNK_LEN) {
+            let started = Instant::now();
+            let updates = self.updates(&self.api.stale_snapshot(), chunk);
+            busy += started.elapsed();
+            for update in updates {
+                if let Some((event, object)) = held.replace(update) {
+                    self.out.send((self.message)(event, Some(object), self.index)).await?;
+                }
+            }
         }
         self.index = index;
-        let synced = wire::WatchResponse { index, removed: false, object: Some(Object::Synced(true)) };
-        self.send(Ok(synced)).await
-    }
-
-    fn collect(&mut self) -> Result<UpdateBatch<W::Id>, Compacted> {
-        let (applied, found) = self.handle.view_with_ring(|state, ring| {
-            let touched = self.watched.affected(state, &ring.after(self.index)?);
-            Ok::<_, Compacted>((state.applied(), self.find(state, touched)))
-        })?;
-        Ok((applied, found.into_iter().filter(|found| self.mark_if_new(found)).collect()))
-    }
-
-    /// Builds the watch update for each API object in `ids`. An object that doesn't match the watch's label
-    /// selector counts as removed.
-    fn find(&self, state: &State, ids: impl IntoIterator<Item = W::Id>) -> Vec<ObjectUpdate<W::Id>> {
-        let mut reasons = PendingReasons::new(state);
-        let found = ids.into_iter().map(|id| match self.watched.find(state, &id, &mut reasons) {
-            Some((object, labels)) => ObjectUpdate { id, object, present: self.selector.selects(&labels) },
-            None => ObjectUpdate { object: self.watched.tombstone(&id), id, present: false },
-        });
-        found.collect()
-    }
-
-    /// Returns whether the watching client lacks this version of the API object, and marks the version as
-    /// sent.
-    fn mark_if_new(&mut self, found: &ObjectUpdate<W::Id>) -> bool {
-        if !W::MUTABLE {
-            return found.present;
+        if let Some((event, object)) = held {
+            self.out.send((self.message)(event, Some(object), index)).await?;
         }
-        if !found.present {
-            return self.sent.remove(&found.id).is_some() || self.resumed;
-        }
-        let digest = digest_of(&found.object);
-        self.sent.insert(found.id.clone(), digest) != Some(digest)
+        Ok(busy)
     }
 
-    async fn send_batch(
-        &mut self,
-        applied: u64,
-        mut updates: Vec<ObjectUpdate<W::Id>>,
-    ) -> Result<(), Disconnected> {
-        let last = updates.pop();
-        for found in updates {
-            self.send(Ok(response(self.index, found))).await?;
+    /// Returns the objects that differ from what the client has, and marks them as sent. An object that isn't
+    /// selected counts as deleted.
+    fn updates(&mut self, state: &State, ids: &[K::Id]) -> Vec<(WatchEventType, K)> {
+        let mut view = View::new(&self.api, state);
+        let mut updates = Vec::new();
+        for id in ids {
+            let record = K::table(state).get(id).filter(|record| self.selection.selects(state, id, record));
+            if K::IS_APPEND_ONLY {
+                updates.extend(record.map(|record| (WatchEventType::Put, view.render(id, record))));
+                continue;
+            }
+            self.volatile.remove(id);
+            let Some(record) = record else {
+                if self.sent.remove(id).is_some() || (self.is_catching_up && self.selection.admits_name(id)) {
+                    updates.push((WatchEventType::Deleted, K::named(K::name_of(id))));
+                }
+                continue;
+            };
+            if K::is_volatile(state, record, view.now_ms) {
+                self.volatile.insert(id.clone());
+            }
+            let object: K = view.render(id, record);
+            let hash = digest(&object.encode_to_vec());
+            if self.sent.insert(id.clone(), hash) != Some(hash) {
+                updates.push((WatchEventType::Put, object));
+            }
         }
-        self.index = applied;
-        match last {
-            Some(last) => self.send(Ok(response(applied, last))).await,
-            None => Ok(()),
-        }
+        updates
     }
-
-    async fn send(&self, message: Result<wire::WatchResponse, Status>) -> Result<(), Disconnected> {
-        self.queue.send(message).await.map_err(|_| Disconnected)
-    }
-}
-
-/// The client of an API watch has disconnected.
-struct Disconnected;
-
-fn response<Id>(index: u64, found: ObjectUpdate<Id>) -> wire::WatchResponse {
-    wire::WatchResponse { index, removed: !found.present, object: Some(found.object) }
-}
-
-fn digest_of(object: &Object) -> u64 {
-    let response = wire::WatchResponse { index: 0, removed: false, object: Some(object.clone()) };
-    digest(&response.encode_to_vec())
 }

@@ -1,244 +1,221 @@
-//! The `Workloads` gRPC service.
+//! `WorkloadService`.
 
-use super::error::{parse_field, refusal_status};
-use super::stream::ResponseStream;
-use super::watch::WatchSource;
-use super::{Api, WriteOptions, concurrently_deleted, dry_run};
+use super::apply::ApplyOptions;
+use super::error::{refusal_status, required};
+use super::kind::{Field, Kind, NO_LABELS, View, created, if_match, reads, render_conditions, spelled, text};
+use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
+use dray_api::manifest::Definition;
+use dray_api::wait::{READY, last_release, release};
 use dray_model::ids::WorkloadName;
+use dray_model::image::PullPolicy;
+use dray_model::job::JobRun;
 use dray_model::schedule::Schedule;
-use dray_model::secret::SecretId;
-use dray_model::selector::Selector;
 use dray_model::spec::Labels;
+use dray_model::update::{Revision, RevisionOrigin, TaskFailure};
 use dray_model::{Task, TaskPhase, Workload};
-use dray_proto::convert::checked_workload;
+use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use scheduler_core::place::waiting::PendingReasons;
-use scheduler_core::{Change, Op, Refusal, Reply, State, WorkloadChange};
+use imbl::OrdMap;
+use scheduler_core::{Change, Op, Refusal, Reply, State, conditions};
 use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
-use wire::watch_response::Object;
-use wire::workloads_server::Workloads;
+use wire::workload_service_server::WorkloadService;
 
 #[tonic::async_trait]
-impl Workloads for Api {
-    type WatchStream = ResponseStream<wire::WatchResponse>;
+impl WorkloadService for Api {
+    reads! {
+        get_workload(GetWorkloadRequest) -> Workload,
+        list_workloads(ListWorkloadsRequest) -> ListWorkloadsResponse,
+        watch_workloads(WatchWorkloadsRequest) -> WatchWorkloadsResponse in WatchWorkloadsStream
+    }
 
-    async fn apply(
+    async fn wait_workload(&self, request: Request<wire::WaitWorkloadRequest>) -> RpcResult<wire::Workload> {
+        let wire::WaitWorkloadRequest { name, condition, timeout, revision } = request.into_inner();
+        if !condition.is_empty() && !condition.eq_ignore_ascii_case(READY) {
+            return self.wait(&name, &condition, timeout, |_, condition| condition.into()).await;
+        }
+        let revision = if revision == 0 { last_release(self.get(&name).await?.get_ref()) } else { revision };
+        self.wait(&name, READY, timeout, |workload, _| release(workload, revision)).await
+    }
+
+    async fn apply_workload(
         &self,
         request: Request<wire::ApplyWorkloadRequest>,
     ) -> RpcResult<wire::ApplyWorkloadResponse> {
-        let request = request.into_inner();
-        let spec = checked_workload(&request.name, &request.labels, request.spec)?;
-        let name: WorkloadName = parse_field(&request.name, "metadata.name")?;
-        let (image_warnings, port_warning) = tokio::try_join!(
-            self.check_startable(&name, &spec.template),
-            self.check_ports(&name, &spec.template)
-        )?;
-        let template = spec.template.clone();
-        let op = Op::ApplyWorkload {
-            name: name.clone(),
-            labels: request.labels,
-            spec: Box::new(spec),
-            etag: optional_etag(request.etag),
-        };
-        let respond = |state: &State, reply| {
-            let mut response = apply_response(state, &name, reply);
-            response.warnings.extend(image_warnings.into_iter().chain(port_warning));
-            Response::new(response)
-        };
-        if !request.validate_only {
-            let options = WriteOptions { request_id: request.request_id, validate_only: false };
-            return self.write(op, options, respond).await;
+        let wire::ApplyWorkloadRequest { workload, request_id, validate_only } = request.into_inner();
+        let definition = Definition::Workload(required(workload, "workload")?);
+        let options =
+            ApplyOptions { write: WriteOptions { request_id, validate_only }, ..Default::default() };
+        match self.apply_one(definition, options).await? {
+            wire::apply_result::Result::Workload(response) => Ok(Response::new(response)),
+            _ => Err(Status::internal("a workload was applied as another kind")),
         }
-        let mut state = self.read(State::clone).await?;
-        for secret in request.assumed_secrets {
-            let id = SecretId { kind: secret.kind().try_into()?, name: secret.name };
-            state.assume_secret(&id, &secret.keys);
-        }
-        let pulls = super::images::assume_pulled(&mut state, &template);
-        let mut response = dry_run(state, op, respond)?;
-        response.get_mut().warnings.extend(pulls);
-        Ok(response)
     }
 
-    async fn get(&self, request: Request<wire::GetRequest>) -> RpcResult<wire::Workload> {
-        let name = parse_field(&request.into_inner().name, "name")?;
-        let found = self.read(|state| workload_named(state, &name)).await?;
-        Ok(Response::new(found.ok_or_else(|| refusal_status(Refusal::UnknownWorkload { name }))?))
-    }
-
-    async fn list(&self, request: Request<wire::ListRequest>) -> RpcResult<wire::ListWorkloadsResponse> {
-        let selector = parse_field::<Selector>(&request.get_ref().label_selector, "label_selector")?;
-        let list = self.read_list(request.get_ref(), |state| {
-            let selected = state.workloads().values().filter(|w| selector.selects(&w.labels));
-            let workloads = selected.map(|workload| render_workload(state, workload)).collect();
-            wire::ListWorkloadsResponse { workloads, index: state.applied() }
-        });
-        Ok(Response::new(list.await?))
-    }
-
-    async fn delete(&self, request: Request<wire::DeleteWorkloadRequest>) -> RpcResult<wire::Workload> {
-        let request = request.into_inner();
-        let name: WorkloadName = parse_field(&request.name, "name")?;
-        let etag = optional_etag(request.etag);
-        let op = Op::DeleteWorkload { name: name.clone(), etag, volumes: request.volumes };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        // Read the workload first: without tasks, the write may remove it immediately.
-        let before = self.read(|state| workload_named(state, &name)).await?;
-        let after = self.write(op, options, |state, _| workload_named(state, &name)).await?;
-        // On a retried request, the workload is already deleted.
-        let gone = || wire::Workload { name: name.into(), ..Default::default() };
-        let before = || wire::Workload { deleting: true, ..before.unwrap_or_else(gone) };
-        Ok(Response::new(after.unwrap_or_else(before)))
-    }
-
-    async fn scale(&self, request: Request<wire::ScaleWorkloadRequest>) -> RpcResult<wire::Workload> {
-        let request = request.into_inner();
-        let name: WorkloadName = parse_field(&request.name, "name")?;
-        let etag = optional_etag(request.etag);
-        let op = Op::ScaleWorkload { name: name.clone(), replicas: request.replicas, etag };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        let warned = |state: &State, reply| {
-            let wire::ApplyWorkloadResponse { workload, warnings, .. } = apply_response(state, &name, reply);
-            workload.map(|workload| wire::Workload { warnings, ..workload })
-        };
-        let scaled = self.write(op, options, warned).await?;
-        Ok(Response::new(scaled.ok_or_else(|| concurrently_deleted(name.as_str()))?))
-    }
-
-    async fn restart(&self, request: Request<wire::RestartWorkloadRequest>) -> RpcResult<wire::Workload> {
-        let wire::RestartWorkloadRequest { name, etag, request_id, validate_only } = request.into_inner();
-        let op = |name| Op::RestartWorkload { name, etag: optional_etag(etag) };
-        self.write_workload(&name, op, WriteOptions { request_id, validate_only }).await
-    }
-
-    async fn undo(&self, request: Request<wire::UndoWorkloadRequest>) -> RpcResult<wire::Workload> {
-        let wire::UndoWorkloadRequest { name, to, etag, request_id, validate_only } = request.into_inner();
-        let op = |name| Op::UndoWorkload { name, to: (to > 0).then_some(to), etag: optional_etag(etag) };
-        self.write_workload(&name, op, WriteOptions { request_id, validate_only }).await
-    }
-
-    async fn pause_update(&self, request: Request<wire::PauseUpdateRequest>) -> RpcResult<wire::Workload> {
-        let wire::PauseUpdateRequest { name, paused, request_id, validate_only } = request.into_inner();
-        let op = |name| Op::PauseUpdate { name, paused };
-        self.write_workload(&name, op, WriteOptions { request_id, validate_only }).await
-    }
-
-    async fn watch(&self, request: Request<wire::WatchRequest>) -> RpcResult<Self::WatchStream> {
-        let request = request.into_inner();
-        self.watch_objects(WatchedWorkloads { names: watched_workloads(&request)? }, request).await
-    }
-}
-
-impl Api {
-    async fn write_workload(
+    async fn delete_workload(
         &self,
-        name: &str,
-        op: impl FnOnce(WorkloadName) -> Op,
-        options: WriteOptions,
+        request: Request<wire::DeleteWorkloadRequest>,
     ) -> RpcResult<wire::Workload> {
-        let name: WorkloadName = parse_field(name, "name")?;
-        let written = self.write(op(name.clone()), options, |state, _| workload_named(state, &name)).await?;
-        written.map(Response::new).ok_or_else(|| concurrently_deleted(name.as_str()))
+        let wire::DeleteWorkloadRequest { name, volumes, etag, request_id, validate_only } =
+            request.into_inner();
+        let op = |name| Op::DeleteWorkload { name, volumes };
+        let deleted =
+            self.delete::<wire::Workload>(&name, &etag, WriteOptions { request_id, validate_only }, op);
+        let mut deleted = deleted.await?;
+        deleted.get_mut().status.get_or_insert_default().deleting = true;
+        Ok(deleted)
+    }
+
+    async fn scale_workload(
+        &self,
+        request: Request<wire::ScaleWorkloadRequest>,
+    ) -> RpcResult<wire::ScaleWorkloadResponse> {
+        let wire::ScaleWorkloadRequest { name, replicas, etag, request_id, validate_only } =
+            request.into_inner();
+        let name = wire::Workload::id(&name)?;
+        let op = Op::ScaleWorkload { name: name.clone(), replicas: required(replicas, "replicas")? };
+        let op = if_match::<wire::Workload>(&name, &etag, op);
+        let (state, reply) = self.write(op, WriteOptions { request_id, validate_only }).await?;
+        let warnings = if let Reply::Workload { warnings, .. } = reply { warnings } else { Vec::new() };
+        Ok(Response::new(wire::ScaleWorkloadResponse {
+            workload: Some(self.written(&state, &name)?),
+            warnings,
+        }))
+    }
+
+    async fn restart_workload(
+        &self,
+        request: Request<wire::RestartWorkloadRequest>,
+    ) -> RpcResult<wire::Workload> {
+        let wire::RestartWorkloadRequest { name, etag, request_id, validate_only } = request.into_inner();
+        let (state, id) = (self.snapshot().await?, wire::Workload::id(&name)?);
+        let containers = &state.require_workload(&id).map_err(refusal_status)?.spec.template.containers;
+        for container in
+            containers.iter().filter(|one| one.image_pull_policy == PullPolicy::Always && !validate_only)
+        {
+            self.ensure_image(container, None).await?;
+        }
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |name| Op::RestartWorkload {
+            name,
+        })
+        .await
+    }
+
+    async fn undo_workload(&self, request: Request<wire::UndoWorkloadRequest>) -> RpcResult<wire::Workload> {
+        let wire::UndoWorkloadRequest { name, to, etag, request_id, validate_only } = request.into_inner();
+        let op = |name| Op::UndoWorkload { name, to: (to > 0).then_some(to) };
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, op).await
+    }
+
+    async fn pause_rollout(&self, request: Request<wire::PauseRolloutRequest>) -> RpcResult<wire::Workload> {
+        let wire::PauseRolloutRequest { name, paused, etag, request_id, validate_only } =
+            request.into_inner();
+        let paused = required(paused, "paused")?;
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |name| Op::PauseUpdate {
+            name,
+            paused,
+        })
+        .await
     }
 }
 
-/// Parses the workloads that a watch is restricted to.
-pub(super) fn watched_workloads(request: &wire::WatchRequest) -> Result<BTreeSet<WorkloadName>, Status> {
-    request.workloads.iter().map(|name| parse_field(name, "workloads")).collect()
-}
-
-/// Supplies workloads to the API's watch streams, including their task counts.
-struct WatchedWorkloads {
-    /// Restricts the watch to these workloads. Empty means all workloads.
-    names: BTreeSet<WorkloadName>,
-}
-
-impl WatchedWorkloads {
-    fn watches(&self, name: &WorkloadName) -> bool {
-        self.names.is_empty() || self.names.contains(name)
-    }
-}
-
-impl WatchSource for WatchedWorkloads {
+impl Kind for wire::Workload {
     type Id = WorkloadName;
+    type Record = Workload;
 
-    fn all(&self, state: &State) -> Vec<WorkloadName> {
-        state.workloads().keys().filter(|name| self.watches(name)).cloned().collect()
+    const FIELDS: &[Field<Self>] = &[("type", |workload| spelled(workload.spec.kind))];
+
+    fn table(state: &State) -> &OrdMap<WorkloadName, Workload> {
+        state.workloads()
     }
 
-    fn affected(&self, _: &State, changes: &BTreeSet<&Change>) -> BTreeSet<WorkloadName> {
+    fn change(name: &WorkloadName) -> Change {
+        Change::Workload(name.clone())
+    }
+
+    fn affected(_: &State, changes: &BTreeSet<&Change>) -> BTreeSet<WorkloadName> {
         let touched = changes.iter().filter_map(|change| match change {
             Change::Workload(name) => Some(name.clone()),
             Change::Task(task) => Some(task.workload.clone()),
             _ => None,
         });
-        touched.filter(|name| self.watches(name)).collect()
+        touched.collect()
     }
 
-    fn find(
-        &self,
-        state: &State,
-        name: &WorkloadName,
-        _: &mut PendingReasons<'_>,
-    ) -> Option<(Object, Labels)> {
-        let found = state.workload(name)?;
-        Some((Object::Workload(render_workload(state, found)), found.labels.clone()))
+    fn render(view: &mut View<'_>, workload: &Workload) -> wire::Workload {
+        wire::Workload {
+            metadata: created(workload.created_ms),
+            spec: Some(dray_api::spec::write(workload.spec.clone())),
+            status: Some(render_status(view, workload)),
+        }
     }
 
-    fn tombstone(&self, name: &WorkloadName) -> Object {
-        Object::Workload(wire::Workload { name: name.to_string(), ..Default::default() })
+    fn not_found(name: WorkloadName) -> Status {
+        refusal_status(Refusal::UnknownWorkload { name })
+    }
+
+    fn labels<'a>(_: &'a State, workload: &'a Workload) -> &'a Labels {
+        &workload.labels
+    }
+
+    /// Until a workload is ready, its conditions depend on the time and on why its tasks are pending.
+    fn is_volatile(state: &State, workload: &Workload, since_ms: u64) -> bool {
+        conditions::of_workload(state, workload, since_ms).iter().any(|one| one.kind == READY && !one.status)
     }
 }
 
-fn optional_etag(etag: String) -> Option<String> {
-    Some(etag).filter(|etag| !etag.is_empty())
-}
-
-fn apply_response(state: &State, name: &WorkloadName, reply: Reply) -> wire::ApplyWorkloadResponse {
-    let workload = workload_named(state, name);
-    let Reply::Workload { change, previous, warnings } = reply else {
-        return wire::ApplyWorkloadResponse { workload, ..Default::default() };
+fn render_status(View { state, now_ms, .. }: &View<'_>, workload: &Workload) -> wire::WorkloadStatus {
+    let count = |counts: &dyn Fn(&Task) -> bool| {
+        u32::try_from(state.tasks_of(&workload.name).filter(|task| counts(task)).count()).unwrap_or(u32::MAX)
     };
-    let previous = previous.map(|spec| (*spec).into());
-    wire::ApplyWorkloadResponse { workload, change: render_change(change).into(), previous, warnings }
-}
-
-pub(super) fn render_change(change: WorkloadChange) -> wire::Change {
-    match change {
-        WorkloadChange::Created => wire::Change::Created,
-        WorkloadChange::Updated => wire::Change::Updated,
-        WorkloadChange::Unchanged => wire::Change::Unchanged,
-    }
-}
-
-/// Converts a workload to its API message, adding its task counts.
-pub(super) fn render_workload(state: &State, workload: &Workload) -> wire::Workload {
-    let tasks = || state.tasks_of(&workload.name);
-    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-    let runs = |task: &&Task| task.observed.phase == TaskPhase::Running;
-    let is_ready = |task: &&Task| task.observed.is_ready();
-    wire::Workload {
-        name: workload.name.to_string(),
-        labels: workload.labels.clone(),
-        spec: Some(workload.spec.clone().into()),
+    wire::WorkloadStatus {
+        conditions: render_conditions(conditions::of_workload(state, workload, *now_ms)),
         revision: workload.revision,
-        etag: workload.etag.clone(),
-        created_ms: workload.created_ms,
-        deleting: workload.deleting,
-        running: count(tasks().filter(runs).count()),
-        updated: count(tasks().filter(is_ready).filter(|task| task.revision == workload.revision).count()),
-        unready: count(tasks().filter(runs).filter(|task| !is_ready(task)).count()),
-        rollout: workload.rollout.map(Into::into),
-        revisions: workload.revisions.clone().into_iter().map(Into::into).collect(),
         wanted: workload.wanted(),
-        runs: workload.runs.clone().into_iter().map(Into::into).collect(),
-        succeeded: count(tasks().filter(|task| state.is_done(task) && has_succeeded(task)).count()),
-        next_run_ms: next_run_ms(workload),
-        warnings: Vec::new(),
-        service_ip: workload.service_ip.map(|ip| ip.to_string()).unwrap_or_default(),
+        running: count(&|task| task.observed.phase == TaskPhase::Running),
+        ready: count(&|task| task.observed.is_ready()),
+        updated: count(&|task| task.observed.is_ready() && task.revision == workload.revision),
+        succeeded: count(&|task| state.is_done(task) && has_succeeded(task)),
+        service_ip: text(workload.service_ip.as_ref()),
+        deleting: workload.deleting,
+        rollout: workload
+            .rollout
+            .map(|rollout| wire::Rollout { from: rollout.from.unwrap_or_default(), paused: rollout.paused }),
+        revisions: workload.revisions.iter().map(render_revision).collect(),
+        runs: workload.runs.iter().map(render_run).collect(),
+        next_run_at: from_ms(next_run_ms(workload)),
     }
+}
+
+fn render_revision((number, revision): (&u64, &Revision)) -> wire::Revision {
+    let (origin, copy_of) = match revision.origin {
+        RevisionOrigin::Apply => (wire::RevisionOrigin::Apply, 0),
+        RevisionOrigin::Restart => (wire::RevisionOrigin::Restart, 0),
+        RevisionOrigin::Undo { to } => (wire::RevisionOrigin::Undo, to),
+        RevisionOrigin::Rollback { to } => (wire::RevisionOrigin::Rollback, to),
+    };
+    wire::Revision {
+        number: *number,
+        created_at: from_ms(revision.created_ms),
+        origin: origin.into(),
+        copy_of,
+        image: revision.image.clone(),
+        failure: revision.failure.clone().map(render_failure),
+    }
+}
+
+fn render_run((number, run): (&u64, &JobRun)) -> wire::JobRun {
+    wire::JobRun {
+        number: *number,
+        started_at: from_ms(run.started_ms),
+        ended_at: from_ms(run.ended_ms.unwrap_or_default()),
+        failure: run.failure.clone().map(render_failure),
+    }
+}
+
+fn render_failure(TaskFailure { task, reason, last_logs }: TaskFailure) -> wire::TaskFailure {
+    wire::TaskFailure { task: task.into(), reason, last_logs }
 }
 
 fn has_succeeded(task: &Task) -> bool {
@@ -253,12 +230,7 @@ fn next_run_ms(workload: &Workload) -> u64 {
     next.unwrap_or_default()
 }
 
-/// Looks up a workload by name and converts it to its API message.
-pub(super) fn workload_named(state: &State, name: &WorkloadName) -> Option<wire::Workload> {
-    state.workload(name).map(|found| render_workload(state, found))
-}
-
 /// Returns a workload's labels, or no labels if the workload doesn't exist.
-pub(super) fn labels_of(state: &State, workload: &WorkloadName) -> Labels {
-    state.workload(workload).map(|workload| workload.labels.clone()).unwrap_or_default()
+pub(super) fn labels_of<'a>(state: &'a State, workload: &WorkloadName) -> &'a Labels {
+    state.workload(workload).map_or(&NO_LABELS, |workload| &workload.labels)
 }

@@ -55,6 +55,7 @@ impl Catalog {
                 | Change::Image(_)
                 | Change::Volume(_)
                 | Change::Checkpoint(_)
+                | Change::Secret(_)
                 | Change::Event(_) => {}
             }
         }

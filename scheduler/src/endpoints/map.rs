@@ -100,6 +100,7 @@ fn location_of(state: &State, object: &Change) -> Option<Location> {
         | Change::Image(_)
         | Change::Volume(_)
         | Change::Checkpoint(_)
+        | Change::Secret(_)
         | Change::Event(_) => None,
     }
 }

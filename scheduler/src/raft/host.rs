@@ -383,7 +383,7 @@ impl Host {
             parts.affected.lock().merge(AffectedNodes::all());
         }
         for applied in std::mem::take(&mut effects.applied) {
-            shared.1.push(applied.index, applied.changes);
+            shared.1.push(applied.index, applied.clock_ms, applied.changes);
             parts.affected.lock().merge(applied.affected);
         }
         self.send(std::mem::take(&mut effects.messages), &mut shared.0);

@@ -12,7 +12,8 @@ const RING_CAPACITY: usize = 100_000;
 pub struct ChangeRing {
     /// Cluster state changes up to and including this Raft log index are no longer available.
     floor: u64,
-    changes: VecDeque<(u64, Change)>,
+    /// Each change with its log index and the cluster's clock.
+    changes: VecDeque<(u64, u64, Change)>,
 }
 
 /// An API watch tried to resume from a Raft log index whose changes are no longer retained.
@@ -32,10 +33,10 @@ impl ChangeRing {
     }
 
     /// Records the cluster state changes made by the Raft log entry at `index`.
-    pub fn push(&mut self, index: u64, changes: impl IntoIterator<Item = Change>) {
-        self.changes.extend(changes.into_iter().map(|change| (index, change)));
+    pub fn push(&mut self, index: u64, clock_ms: u64, changes: impl IntoIterator<Item = Change>) {
+        self.changes.extend(changes.into_iter().map(|change| (index, clock_ms, change)));
         while self.changes.len() > RING_CAPACITY {
-            if let Some((forgotten, _)) = self.changes.pop_front() {
+            if let Some((forgotten, ..)) = self.changes.pop_front() {
                 self.floor = forgotten;
             }
         }
@@ -49,8 +50,16 @@ impl ChangeRing {
         if index < self.floor {
             return Err(Compacted { floor: self.floor });
         }
-        let from = self.changes.partition_point(|(at, _)| *at <= index);
-        Ok(self.changes.range(from..).map(|(_, change)| change).collect())
+        Ok(self.changes.range(self.count_until(index)..).map(|(.., change)| change).collect())
+    }
+
+    /// Returns the time of the last retained change up to `index`, or zero if there is none.
+    pub fn clock_ms_at(&self, index: u64) -> u64 {
+        self.changes.range(..self.count_until(index)).next_back().map_or(0, |(_, clock_ms, _)| *clock_ms)
+    }
+
+    fn count_until(&self, index: u64) -> usize {
+        self.changes.partition_point(|(at, ..)| *at <= index)
     }
 }
 
@@ -61,19 +70,20 @@ mod tests {
     #[test]
     fn returns_retained_changes_or_compacted() {
         let mut ring = ChangeRing::new(10);
-        ring.push(11, [Change::Event(1), Change::Event(2)]);
-        ring.push(12, [Change::Event(2)]);
+        ring.push(11, 500, [Change::Event(1), Change::Event(2)]);
+        ring.push(12, 700, [Change::Event(2)]);
         assert_eq!(ring.after(9), Err(Compacted { floor: 10 }));
         assert_eq!(ring.after(10).unwrap().len(), 2);
         assert_eq!(ring.after(11).unwrap(), BTreeSet::from([&Change::Event(2)]));
         assert!(ring.after(12).unwrap().is_empty());
+        assert_eq!([10, 11, 13].map(|index| ring.clock_ms_at(index)), [0, 500, 700]);
     }
 
     #[test]
     fn partially_evicted_index_is_compacted() {
         let mut ring = ChangeRing::new(0);
-        ring.push(1, [Change::Event(0), Change::Event(1)]);
-        ring.push(2, (2..=RING_CAPACITY as u64).map(Change::Event));
+        ring.push(1, 0, [Change::Event(0), Change::Event(1)]);
+        ring.push(2, 0, (2..=RING_CAPACITY as u64).map(Change::Event));
         assert_eq!(ring.after(0), Err(Compacted { floor: 1 }));
         assert_eq!(ring.after(1).unwrap().len(), RING_CAPACITY - 1);
     }

@@ -8,8 +8,8 @@
 //! are reported, so that Raft probes the peer instead of streaming to it. The transport never blocks the
 //! caller and never inspects a frame.
 
-use dray_proto::v1::RaftFrame;
-use dray_proto::v1::raft_client::RaftClient;
+use dray_proto::internal::RaftFrame;
+use dray_proto::internal::raft_service_client::RaftServiceClient;
 use scheduler_core::replica::Envelope;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -88,7 +88,8 @@ impl Link {
     /// Sends Raft messages to the peer until the gRPC stream breaks or this scheduler shuts down.
     async fn stream(&mut self, first: Envelope) {
         let (sender, receiver) = mpsc::channel(STREAM_BUFFER_LEN);
-        let mut client = RaftClient::new(self.channel.clone()).max_encoding_message_size(FRAME_BYTES_MAX);
+        let mut client =
+            RaftServiceClient::new(self.channel.clone()).max_encoding_message_size(FRAME_BYTES_MAX);
         let mut call = tokio::spawn(async move { client.send(ReceiverStream::new(receiver)).await });
         let mut next = Some(first);
         while let Some(frame) = next.take() {

@@ -5,11 +5,11 @@ use super::SessionService;
 use crate::api::error::refusal_status;
 use crate::raft::error::ReadError;
 use dray_model::{LogMismatch, LogPosition, NodeName};
-use dray_proto::status::with_reason;
+use dray_proto::status::Reason;
 use scheduler_core::{Op, Refusal};
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// How long a node agent is kept waiting while a new leader collects the Raft log positions that the other
 /// nodes have seen, to check that its log has lost no entries. Longer than the agent's retry delay, and
@@ -64,6 +64,6 @@ impl SessionService {
 
     fn refuse(&self, node: &NodeName, mismatch: LogMismatch) -> Status {
         self.cluster.record_rejection(node, Some(mismatch.to_string()));
-        with_reason(Code::FailedPrecondition, "LogMismatch", mismatch.to_string())
+        Reason::LogMismatch.status(mismatch.to_string())
     }
 }

@@ -11,7 +11,7 @@ use crate::transfers::ProgressTracker;
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
 use dray_proto::convert::{histories_to_wire, report_from_wire};
-use dray_proto::v1 as wire;
+use dray_proto::internal as wire;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use scheduler_core::apply::{drop_foreign, is_redundant};

@@ -10,7 +10,7 @@ use dray_model::event::shorten;
 use dray_model::migration::Milestone;
 use dray_model::{NodeName, VolumeDir};
 use dray_proto::convert::ValidationError;
-use dray_proto::v1 as wire;
+use dray_proto::internal as wire;
 use prost::Message as _;
 use scheduler_core::Op;
 use scheduler_core::command::NodeReport;
@@ -174,7 +174,7 @@ mod tests {
     fn milestone(milestone: wire::Milestone) -> wire::Report {
         let report = wire::MigrationReport {
             migration: "m-1".into(),
-            side: wire::Side::Target.into(),
+            side: dray_proto::v1::Side::Target.into(),
             milestone: milestone.into(),
             ..Default::default()
         };
@@ -197,7 +197,8 @@ mod tests {
 
     #[test]
     fn taken_checkpoint_is_urgent() {
-        let taken = wire::CheckpointTaken { file: Some(wire::CheckpointFile::default()), stats: None };
+        let taken =
+            wire::CheckpointTaken { file: Some(dray_proto::v1::CheckpointFile::default()), stats: None };
         let report = |update| wire::Report {
             checkpoints: vec![wire::CheckpointReport { checkpoint: "a".into(), event: Some(update) }],
             ..Default::default()

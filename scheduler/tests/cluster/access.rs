@@ -1,36 +1,99 @@
 //! Tests of authentication, authorization and the API's transports.
 
-use crate::lab::{TestCluster, workload, workload_names};
+use crate::lab::{TEST_TIMEOUT, TestCluster, list, until, workload, workload_names};
+use dray_api::Object;
+use dray_api::route::Route;
+use dray_client::{Kind, Selection};
 use dray_proto::connect::ExpectedPeer;
+use dray_proto::status::Reason;
 use dray_proto::tls::{Credentials, Peer};
-use dray_proto::v1 as wire;
+use dray_proto::{internal, v1 as wire};
+use internal::raft_service_client::RaftServiceClient;
+use prost_reflect::DescriptorPool;
 use std::os::unix::fs::PermissionsExt;
+use tokio::time::timeout;
 use tokio_stream::StreamExt;
-use tonic::Code;
-use tonic::transport::Endpoint;
+use tonic::body::Body;
+use tonic::codegen::http::{self, StatusCode};
+use tonic::transport::{self, Channel, Endpoint};
+use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-use wire::raft_client::RaftClient;
-use wire::workloads_client::WorkloadsClient;
+use tower::ServiceExt;
+use wire::workload_service_client::WorkloadServiceClient;
+
+const GRPC: &str = "application/grpc";
+const JSON: &str = "application/json";
+
+/// Sends an HTTP/2 request without a body.
+async fn send(
+    channel: &Channel,
+    verb: &str,
+    path: &str,
+    content_type: &str,
+) -> Result<http::Response<Body>, transport::Error> {
+    let request = http::Request::builder().method(verb).uri(path).header("content-type", content_type);
+    channel.clone().oneshot(request.body(Body::empty()).unwrap()).await
+}
+
+/// Fills in the parameter of a route's path.
+fn example_path(template: &str) -> String {
+    template.split(['{', '}']).step_by(2).collect::<Vec<_>>().join("x")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_public_call_is_only_for_users() {
+    let (lab, admin) = TestCluster::start_single().await;
+    assert_eq!(send(&admin, "GET", "/v1/workloads", JSON).await.unwrap().status(), StatusCode::OK);
+    let pool = DescriptorPool::decode(dray_proto::DESCRIPTORS).unwrap();
+    let calls: Vec<_> = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
+    let routes = dray_api::route::routes(&pool);
+    assert!(calls.len() > 90, "{} calls", calls.len());
+    let callers = [
+        (lab.anonymous(1), Code::Unauthenticated, StatusCode::UNAUTHORIZED),
+        (lab.channel_as("dray://node/node-1", 1), Code::PermissionDenied, StatusCode::FORBIDDEN),
+    ];
+    for call in calls {
+        let path = format!("/{}/{}", call.parent_service().full_name(), call.name());
+        let routes: Vec<_> = routes.iter().filter(|route| route.call == call).collect();
+        assert!(!routes.is_empty(), "{path} has no REST route");
+        for (channel, code, status) in callers.clone() {
+            // A connection without a certificate is closed after a few seconds.
+            let respond = async |verb: &str, path: &str, content_type: &str| {
+                until(path, || async { send(&channel, verb, path, content_type).await.ok() }).await
+            };
+            let response = respond("POST", &path, GRPC).await;
+            assert_eq!(
+                Status::from_header_map(response.headers()).map(|got| got.code()),
+                Some(code),
+                "{path}"
+            );
+            for Route { verb, path, .. } in &routes {
+                let response = respond(verb, &example_path(path), JSON).await;
+                assert_eq!(response.status(), status, "{verb} {path}");
+            }
+        }
+    }
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn user_api_rejects_non_users() {
     let lab = TestCluster::start();
     let leader = lab.leader().await;
     for holder in ["dray://node/node-1", "dray://scheduler/2"] {
-        let mut client = WorkloadsClient::new(lab.channel_as(holder, leader));
-        let refused = client.apply(workload("redis", 1)).await.unwrap_err();
+        let mut client = WorkloadServiceClient::new(lab.channel_as(holder, leader));
+        let refused = client.apply_workload(workload("redis", 1)).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}");
     }
-    let mut nameless = WorkloadsClient::new(lab.channel_as("https://example.org", leader));
-    let refused = nameless.list(wire::ListRequest::default()).await.unwrap_err();
+    let refused = list::<wire::Workload>(lab.channel_as("https://example.org", leader)).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated);
     let stranger = TestCluster::prepare(1, 500);
     let files = stranger.certificate("dray://user/admin");
     let credentials = Credentials::load(&files).unwrap();
     let channel =
         credentials.channel_to(&lab.addresses[&leader].to_string(), ExpectedPeer::AnyScheduler).unwrap();
-    let refused = WorkloadsClient::new(channel).list(wire::ListRequest::default()).await.unwrap_err();
+    let refused = list::<wire::Workload>(channel).await.unwrap_err();
     assert!(matches!(refused.code(), Code::Unavailable | Code::Unknown), "{refused}");
     assert!(workload_names(lab.admin(leader)).await.is_empty());
 }
@@ -40,10 +103,10 @@ async fn raft_service_rejects_non_voters() {
     let lab = TestCluster::start();
     let leader = lab.leader().await;
     for holder in ["dray://node/node-1", "dray://user/admin", "dray://scheduler/9"] {
-        let mut client = RaftClient::new(lab.channel_as(holder, leader));
-        let refused = client.read_index(wire::ReadIndexRequest {}).await.unwrap_err();
+        let mut client = RaftServiceClient::new(lab.channel_as(holder, leader));
+        let refused = client.read_index(internal::ReadIndexRequest {}).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}");
-        let frame = tokio_stream::iter([wire::RaftFrame { message: vec![1].into() }]);
+        let frame = tokio_stream::iter([internal::RaftFrame { message: vec![1].into() }]);
         assert_eq!(client.send(frame).await.unwrap_err().code(), Code::PermissionDenied, "{holder}");
     }
 }
@@ -55,42 +118,71 @@ async fn unix_socket_needs_no_certificate() {
     let path = lab.unix_socket(leader);
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     let channel = Endpoint::from_shared(format!("unix:{}", path.display())).unwrap().connect().await.unwrap();
-    WorkloadsClient::new(channel.clone()).apply(workload("redis", 1)).await.unwrap();
-    let health = HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await.unwrap();
-    assert_eq!(health.into_inner().status, 1);
-    let mut raft = RaftClient::new(channel);
-    assert_eq!(raft.read_index(wire::ReadIndexRequest {}).await.unwrap_err().code(), Code::Unimplemented);
+    WorkloadServiceClient::new(channel.clone()).apply_workload(workload("redis", 1)).await.unwrap();
+    let mut raft = RaftServiceClient::new(channel);
+    assert_eq!(raft.read_index(internal::ReadIndexRequest {}).await.unwrap_err().code(), Code::Unimplemented);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_and_watches_follow_the_quorum() {
+    let mut lab = TestCluster::start();
+    let leader = lab.leader().await;
+    let (admin, anonymous) = (lab.admin(leader), lab.anonymous(leader));
+    let becomes = async |wanted: ServingStatus, ready: StatusCode| {
+        until(wanted.as_str_name(), || async {
+            let health = HealthClient::new(anonymous.clone()).check(HealthCheckRequest::default()).await;
+            let readyz = send(&anonymous, "GET", "/readyz", JSON).await.ok()?;
+            (health.ok()?.get_ref().status() == wanted && readyz.status() == ready).then_some(())
+        })
+        .await
+    };
+    becomes(ServingStatus::Serving, StatusCode::OK).await;
+    let watch = async || wire::Workload::watch(admin.clone(), Selection::default(), 0).await;
+    let mut open = watch().await.unwrap().into_inner();
+    assert_eq!(open.next().await.unwrap().unwrap().0, wire::WatchEventType::Synced);
+
+    let others: Vec<u64> = lab.ids().into_iter().filter(|id| *id != leader).collect();
+    others.iter().for_each(|id| lab.kill(*id));
+    becomes(ServingStatus::NotServing, StatusCode::SERVICE_UNAVAILABLE).await;
+    assert_eq!(send(&admin, "GET", "/healthz", JSON).await.unwrap().status(), StatusCode::OK);
+    let stale = Selection { allow_stale: true, ..Selection::default() };
+    wire::Workload::list(admin.clone(), stale, String::new()).await.unwrap();
+    let (ended, refused) = tokio::join!(timeout(TEST_TIMEOUT, open.next()), watch());
+    for status in [ended.unwrap().unwrap().unwrap_err(), refused.err().unwrap()] {
+        assert_eq!(Reason::of(&status), Some(Reason::NoLeader), "{status:?}");
+    }
+    lab.run(others[0]);
+    becomes(ServingStatus::Serving, StatusCode::OK).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_resumes_after_failover() {
     let mut lab = TestCluster::start();
     let leader = lab.leader().await;
-    let mut client = WorkloadsClient::new(lab.admin(leader));
-    client.apply(workload("a", 1)).await.unwrap();
-    let mut watch = client.watch(wire::WatchRequest::default()).await.unwrap().into_inner();
+    let mut client = WorkloadServiceClient::new(lab.admin(leader));
+    client.apply_workload(workload("a", 1)).await.unwrap();
+    let mut watch =
+        client.watch_workloads(wire::WatchWorkloadsRequest::default()).await.unwrap().into_inner();
     let mut index = 0;
     while index == 0 {
         let response = watch.next().await.unwrap().unwrap();
-        if matches!(response.object, Some(wire::watch_response::Object::Synced(true))) {
+        if response.r#type() == wire::WatchEventType::Synced {
             index = response.index;
         }
     }
-    client.apply(workload("b", 1)).await.unwrap();
+    client.apply_workload(workload("b", 1)).await.unwrap();
     lab.kill(leader);
     let follower = lab.leader().await;
-    let mut client = WorkloadsClient::new(lab.admin(follower));
-    client.apply(workload("c", 1)).await.unwrap();
-    let request = wire::WatchRequest { after_index: index, ..Default::default() };
-    let mut watch = client.watch(request).await.unwrap().into_inner();
+    let mut client = WorkloadServiceClient::new(lab.admin(follower));
+    client.apply_workload(workload("c", 1)).await.unwrap();
+    let request = wire::WatchWorkloadsRequest { after_index: index, ..Default::default() };
+    let mut watch = client.watch_workloads(request).await.unwrap().into_inner();
     let mut seen = Vec::new();
     while !seen.contains(&"c".to_owned()) {
         let response = watch.next().await.unwrap().unwrap();
         assert!(response.index >= index, "the watch index went backwards");
         index = response.index;
-        if let Some(wire::watch_response::Object::Workload(workload)) = response.object {
-            seen.push(workload.name);
-        }
+        seen.extend(response.object.map(|workload| workload.name().to_owned()));
     }
     assert!(seen.contains(&"b".to_owned()), "the watch skipped workload b: {seen:?}");
 }
@@ -102,7 +194,7 @@ async fn graceful_shutdown_transfers_leadership() {
     let follower = lab.follower().await;
     assert_eq!(lab.terminate(leader), Some(0));
     let started = std::time::Instant::now();
-    WorkloadsClient::new(lab.admin(follower)).apply(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(follower)).apply_workload(workload("redis", 1)).await.unwrap();
     println!("write succeeded {:?} after graceful shutdown", started.elapsed());
 }
 
@@ -114,7 +206,7 @@ async fn channel_verifies_server_identity() {
     let address = lab.addresses[&leader].to_string();
     let list = async |expected_peer| {
         let channel = credentials.channel_to(&address, expected_peer).unwrap();
-        WorkloadsClient::new(channel).list(wire::ListRequest::default()).await
+        list::<wire::Workload>(channel).await
     };
     list(ExpectedPeer::Exactly(Peer::Scheduler(leader))).await.unwrap();
     list(ExpectedPeer::AnyScheduler).await.unwrap();
@@ -130,12 +222,11 @@ async fn audit_events_survive_full_restart() {
     let follower = lab.follower().await;
     for (user, replicas) in [("ann", 1), ("bob", 2)] {
         let channel = lab.channel_as(&format!("dray://user/{user}"), follower);
-        WorkloadsClient::new(channel).apply(workload("redis", replicas)).await.unwrap();
+        WorkloadServiceClient::new(channel).apply_workload(workload("redis", replicas)).await.unwrap();
     }
     lab.ids().into_iter().for_each(|id| lab.kill(id));
     lab.ids().into_iter().for_each(|id| lab.run(id));
-    let mut client = wire::cluster_client::ClusterClient::new(lab.admin(lab.leader().await));
-    let events = client.list_events(wire::ListRequest::default()).await.unwrap().into_inner().events;
+    let events = list::<wire::Event>(lab.admin(lab.leader().await)).await.unwrap();
     let events = events.iter().filter(|event| !event.by.is_empty());
     let audit_trail: Vec<_> = events.map(|event| format!("{} by {}", event.reason, event.by)).collect();
     assert_eq!(audit_trail, ["Created by ann", "Updated by bob"]);

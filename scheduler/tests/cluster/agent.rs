@@ -2,7 +2,11 @@
 
 use crate::lab::{TEST_TIMEOUT, TestCluster};
 use dray_model::assignment::{Assignment, AssignmentDiff};
-use dray_proto::v1 as wire;
+use dray_proto::{internal, v1 as wire};
+use internal::agent_message::Message as ToScheduler;
+use internal::raft_service_client::RaftServiceClient;
+use internal::scheduler_message::Message as FromScheduler;
+use internal::session_service_client::SessionServiceClient;
 use scheduler_core::codec::encode_command;
 use scheduler_core::{Command, Op};
 use std::net::Ipv4Addr;
@@ -10,16 +14,12 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
-use wire::agent_message::Message as ToScheduler;
-use wire::agent_session_client::AgentSessionClient;
-use wire::raft_client::RaftClient;
-use wire::scheduler_message::Message as FromScheduler;
 
 /// A fake agent with an open session. Runs no containers.
 pub(crate) struct FakeAgent {
-    outgoing: mpsc::Sender<wire::AgentMessage>,
-    incoming: Streaming<wire::SchedulerMessage>,
-    pub(crate) welcome: wire::Welcome,
+    outgoing: mpsc::Sender<internal::AgentMessage>,
+    incoming: Streaming<internal::SchedulerMessage>,
+    pub(crate) welcome: internal::Welcome,
     pub(crate) assignment: Assignment,
 }
 
@@ -29,20 +29,20 @@ pub(crate) fn underlay(node: u8) -> Ipv4Addr {
 }
 
 /// Builds the `Hello` message of node `name`. The name must end in the node's number.
-pub(crate) fn hello(name: &str) -> wire::Hello {
+pub(crate) fn hello(name: &str) -> internal::Hello {
     let number = name.rsplit('-').next().and_then(|number| number.parse().ok());
-    wire::Hello {
+    internal::Hello {
         name: name.into(),
         boot_id: "boot".into(),
-        capacity: Some(wire::Quantities {
-            cpu_millis: Some(4_000),
-            memory_bytes: Some(4 << 30),
-            pids: Some(10_000),
-            disk_bytes: None,
+        capacity: Some(wire::ResourceAmounts {
+            cpu_millis: 4_000,
+            memory_bytes: 4 << 30,
+            pids: 10_000,
+            disk_bytes: 0,
         }),
         peer_address: format!("127.0.1.{}:7100", number.unwrap_or_default()),
         underlay_ip: underlay(number.unwrap_or_default()).to_string(),
-        capabilities: Some(wire::Capabilities { criu: "4.2.1".into(), ..Default::default() }),
+        capabilities: Some(wire::NodeCapabilities { criu: "4.2.1".into(), ..Default::default() }),
         protocol: dray_proto::version::AGENT_PROTOCOL,
         oldest_protocol: dray_proto::version::AGENT_PROTOCOL,
         ..Default::default()
@@ -55,11 +55,11 @@ impl FakeAgent {
         lab: &TestCluster,
         scheduler: u64,
         holder: &str,
-        hello: wire::Hello,
+        hello: internal::Hello,
     ) -> Result<FakeAgent, Status> {
         let (outgoing, outgoing_rx) = mpsc::channel(16);
-        outgoing.send(wire::AgentMessage { message: Some(ToScheduler::Hello(hello)) }).await.unwrap();
-        let mut client = AgentSessionClient::new(lab.channel_as(holder, scheduler));
+        outgoing.send(internal::AgentMessage { message: Some(ToScheduler::Hello(hello)) }).await.unwrap();
+        let mut client = SessionServiceClient::new(lab.channel_as(holder, scheduler));
         let incoming = client.attach(ReceiverStream::new(outgoing_rx)).await?.into_inner();
         let mut agent =
             FakeAgent { outgoing, incoming, welcome: Default::default(), assignment: Default::default() };
@@ -80,7 +80,7 @@ impl FakeAgent {
     }
 
     /// Attaches a node to the leader with a custom `hello`.
-    pub(crate) async fn attach_with(lab: &TestCluster, hello: wire::Hello) -> FakeAgent {
+    pub(crate) async fn attach_with(lab: &TestCluster, hello: internal::Hello) -> FakeAgent {
         let (leader, name) = (lab.leader().await, hello.name.clone());
         let holder = format!("dray://node/{name}");
         let agent = FakeAgent::attach_as(lab, leader, &holder, hello).await.unwrap();
@@ -90,7 +90,7 @@ impl FakeAgent {
 
     pub(crate) async fn send(&self, message: ToScheduler) {
         // A closed session is reported by the next receive.
-        let _ = self.outgoing.send(wire::AgentMessage { message: Some(message) }).await;
+        let _ = self.outgoing.send(internal::AgentMessage { message: Some(message) }).await;
     }
 
     /// Receives the next message from the scheduler.
@@ -113,7 +113,7 @@ impl FakeAgent {
     /// Sends a heartbeat and waits for its acknowledgement.
     pub(crate) async fn heartbeat(&mut self, sequence: u64) -> Result<(), Status> {
         let generation = self.assignment.generation;
-        self.send(ToScheduler::Heartbeat(wire::Heartbeat { sequence, generation })).await;
+        self.send(ToScheduler::Heartbeat(internal::Heartbeat { sequence, generation })).await;
         loop {
             match self.next().await? {
                 FromScheduler::HeartbeatAck(ack) if ack.sequence >= sequence => return Ok(()),
@@ -130,14 +130,14 @@ impl FakeAgent {
 
     /// Reports all assigned tasks as running.
     pub(crate) async fn report_running(&self) {
-        let tasks = self.assignment.tasks.values().map(|task| wire::TaskReport {
+        let tasks = self.assignment.tasks.values().map(|task| internal::TaskReport {
             task: task.task.to_string(),
             epoch: task.epoch.0,
             phase: wire::TaskPhase::Running.into(),
             since_ms: 1,
             ..Default::default()
         });
-        let report = wire::Report { tasks: tasks.collect(), ..Default::default() };
+        let report = internal::Report { tasks: tasks.collect(), ..Default::default() };
         self.send(ToScheduler::Report(report)).await;
     }
 }
@@ -148,6 +148,6 @@ async fn import_image(lab: &TestCluster, leader: u64, node: &str) {
     let op =
         Op::ImportImage { node: node.parse().unwrap(), reference: "redis:7".into(), digest, size_bytes: 1 };
     let command = encode_command(&Command::new(0, op)).unwrap().into();
-    let mut raft = RaftClient::new(lab.channel_as("dray://scheduler/1", leader));
-    raft.propose(wire::ProposeRequest { command }).await.unwrap();
+    let mut raft = RaftServiceClient::new(lab.channel_as("dray://scheduler/1", leader));
+    raft.propose(internal::ProposeRequest { command }).await.unwrap();
 }

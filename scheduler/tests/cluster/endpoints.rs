@@ -5,8 +5,10 @@ use crate::lab::{TEST_TIMEOUT, TestCluster, workload};
 use crate::migrations::{report, request, with_two_nodes};
 use dray_model::DesiredState;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
-use dray_proto::v1 as wire;
+use dray_proto::{internal, v1 as wire};
 use futures::future::join_all;
+use internal::agent_message::Message;
+use internal::endpoint_service_client::EndpointServiceClient;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Instant;
@@ -14,10 +16,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
-use wire::agent_message::Message;
-use wire::endpoints_client::EndpointsClient;
-use wire::migrations_client::MigrationsClient;
-use wire::workloads_client::WorkloadsClient;
+use wire::migration_service_client::MigrationServiceClient;
+use wire::workload_service_client::WorkloadServiceClient;
 
 /// An address that no task or node has in these tests.
 const FREE: Ipv4Addr = Ipv4Addr::new(10, 88, 200, 1);
@@ -25,8 +25,8 @@ const FREE: Ipv4Addr = Ipv4Addr::new(10, 88, 200, 1);
 /// A fake node that subscribes to endpoint locations.
 struct Subscriber {
     /// Dropping this sender closes the stream.
-    _requests: mpsc::Sender<wire::EndpointSubscriptionRequest>,
-    responses: Streaming<wire::EndpointUpdateResponse>,
+    _requests: mpsc::Sender<internal::EndpointSubscriptionRequest>,
+    responses: Streaming<internal::EndpointUpdateResponse>,
     nodes: BTreeMap<Ipv4Addr, Option<Ipv4Addr>>,
 }
 
@@ -39,7 +39,7 @@ impl Subscriber {
     ) -> Result<Subscriber, Status> {
         let (ask, asked) = mpsc::channel(4);
         ask.send(request.into()).await.unwrap();
-        let mut client = EndpointsClient::new(lab.channel_as(holder, scheduler));
+        let mut client = EndpointServiceClient::new(lab.channel_as(holder, scheduler));
         let responses = client.watch(ReceiverStream::new(asked)).await?.into_inner();
         Ok(Subscriber { _requests: ask, responses, nodes: BTreeMap::new() })
     }
@@ -74,11 +74,11 @@ async fn all_schedulers_publish_location_on_commit() {
         follower.until(FREE, None).await;
         followers.push(follower);
     }
-    MigrationsClient::new(lab.admin(lab.leader().await)).create(request()).await.unwrap();
+    MigrationServiceClient::new(lab.admin(lab.leader().await)).create_migration(request()).await.unwrap();
     target.until(|assignment| assignment.migrations.len() == 1).await;
-    report(&target, wire::Side::Target, wire::Milestone::Prepared).await;
+    report(&target, wire::Side::Target, internal::Milestone::Prepared).await;
     let restored = Instant::now();
-    report(&target, wire::Side::Target, wire::Milestone::Restored).await;
+    report(&target, wire::Side::Target, internal::Milestone::Restored).await;
     // The target learns of the commit through its session.
     let commit = async {
         target.until(|assignment| assignment.tasks.len() == 1).await;
@@ -104,29 +104,29 @@ async fn subscription_tracks_address_through_task_lifecycle() {
         Subscriber::connect(&lab, follower, "dray://node/node-9", follow([task, node])).await.unwrap();
     follower.until(node, Some(underlay(1))).await;
     follower.until(task, None).await;
-    let mut workloads = WorkloadsClient::new(lab.admin(lab.leader().await));
-    workloads.apply(workload("redis", 1)).await.unwrap();
+    let mut workloads = WorkloadServiceClient::new(lab.admin(lab.leader().await));
+    workloads.apply_workload(workload("redis", 1)).await.unwrap();
     follower.until(task, Some(underlay(1))).await;
 
     drop(agent);
-    let moved = wire::Hello { underlay_ip: underlay(5).to_string(), ..hello("node-1") };
+    let moved = internal::Hello { underlay_ip: underlay(5).to_string(), ..hello("node-1") };
     let mut agent = FakeAgent::attach_with(&lab, moved).await;
     follower.until(node, Some(underlay(5))).await;
     follower.until(task, Some(underlay(5))).await;
 
     workloads
-        .delete(wire::DeleteWorkloadRequest { name: "redis".into(), ..Default::default() })
+        .delete_workload(wire::DeleteWorkloadRequest { name: "redis".into(), ..Default::default() })
         .await
         .unwrap();
     agent.until(|assignment| assignment.tasks.values().all(|task| task.desired == DesiredState::Stop)).await;
-    let stopped = wire::TaskReport {
+    let stopped = internal::TaskReport {
         task: "redis-0".into(),
         epoch: 1,
         phase: wire::TaskPhase::Stopped.into(),
         since_ms: 1,
         ..Default::default()
     };
-    agent.send(Message::Report(wire::Report { tasks: vec![stopped], ..Default::default() })).await;
+    agent.send(Message::Report(internal::Report { tasks: vec![stopped], ..Default::default() })).await;
     follower.until(task, None).await;
 }
 

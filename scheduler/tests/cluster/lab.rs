@@ -1,7 +1,10 @@
 //! A test cluster of three real scheduler processes on loopback, with its own CA.
 
+use dray_api::Object;
+use dray_client::{Kind, Selection};
+use dray_proto::authority::SECRETS_KEY_FILE;
 use dray_proto::connect::ExpectedPeer;
-use dray_proto::tls::{CertificateFiles, Credentials};
+use dray_proto::tls::{CertificateFiles, Credentials, SERVER_NAME};
 use dray_proto::v1 as wire;
 use dray_scheduler::config::Timing;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
@@ -12,9 +15,9 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use tonic::transport::Channel;
-use wire::cluster_client::ClusterClient;
-use wire::workloads_client::WorkloadsClient;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig};
+use tonic::{Response, Status};
+use wire::cluster_service_client::ClusterServiceClient;
 
 /// Timeout for anything that a test waits for.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,6 +34,15 @@ impl TestCluster {
     /// Starts a cluster of three voters that take snapshots often.
     pub(crate) fn start() -> TestCluster {
         TestCluster::prepare(3, 500).started()
+    }
+
+    /// Starts a single scheduler with a key for secrets, and returns the channel of the user `admin`.
+    pub(crate) async fn start_single() -> (TestCluster, Channel) {
+        let lab = TestCluster::prepare(1, 500);
+        fs::write(lab.path(SECRETS_KEY_FILE), [b'a'; 64]).unwrap();
+        let lab = lab.started();
+        let admin = lab.admin(lab.leader().await);
+        (lab, admin)
     }
 
     /// Starts a cluster of three voters with the default snapshot interval.
@@ -65,9 +77,11 @@ impl TestCluster {
     }
 
     /// Sends a bootstrap request to scheduler `id`.
-    pub(crate) async fn bootstrap(&self, id: u64) -> Result<wire::BootstrapResponse, tonic::Status> {
-        let answer = ClusterClient::new(self.admin(id)).bootstrap(wire::BootstrapRequest::default()).await;
-        answer.map(tonic::Response::into_inner)
+    pub(crate) async fn bootstrap(&self, id: u64) -> Result<wire::BootstrapClusterResponse, Status> {
+        let answer = ClusterServiceClient::new(self.admin(id))
+            .bootstrap_cluster(wire::BootstrapClusterRequest::default())
+            .await;
+        answer.map(Response::into_inner)
     }
 
     pub(crate) fn ids(&self) -> Vec<u64> {
@@ -133,6 +147,14 @@ impl TestCluster {
         self.channel_as("dray://user/admin", id)
     }
 
+    /// Returns a channel to scheduler `id` that presents no certificate.
+    pub(crate) fn anonymous(&self, id: u64) -> Channel {
+        let ca = Certificate::from_pem(fs::read(self.path("ca.pem")).unwrap());
+        let tls = ClientTlsConfig::new().ca_certificate(ca).domain_name(SERVER_NAME);
+        let endpoint = Channel::from_shared(format!("https://{}", self.addresses[&id])).unwrap();
+        endpoint.tls_config(tls).unwrap().connect_lazy()
+    }
+
     /// Starts a scheduler's process.
     pub(crate) fn run(&mut self, id: u64) {
         let log = File::options().create(true).append(true).open(self.path(&format!("{id}.log"))).unwrap();
@@ -181,7 +203,8 @@ impl TestCluster {
     pub(crate) async fn leader(&self) -> u64 {
         until("a leader", || async {
             for id in self.processes.keys() {
-                let answer = ClusterClient::new(self.admin(*id)).status(wire::StatusRequest {}).await;
+                let answer =
+                    ClusterServiceClient::new(self.admin(*id)).get_cluster(wire::GetClusterRequest {}).await;
                 let Ok(answer) = answer else { continue };
                 let schedulers = answer.into_inner().schedulers;
                 let leader = schedulers.iter().find(|s| s.leader && s.reachable).map(|s| s.id);
@@ -235,20 +258,36 @@ pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut poll
 
 /// Builds an apply request for a minimal Redis workload.
 pub(crate) fn workload(name: &str, replicas: u32) -> wire::ApplyWorkloadRequest {
-    let container =
-        wire::Container { name: "main".into(), image: "redis:7".into(), ..wire::Container::default() };
-    let template = wire::Template { containers: vec![container], ..wire::Template::default() };
-    let spec = wire::WorkloadSpec {
-        kind: wire::WorkloadKind::Service.into(),
-        replicas,
-        template: Some(template),
-        ..wire::WorkloadSpec::default()
-    };
-    wire::ApplyWorkloadRequest { name: name.into(), spec: Some(spec), ..Default::default() }
+    let container = wire::Container { name: "main".into(), image: "redis:7".into(), ..Default::default() };
+    let template = wire::Template { containers: vec![container], ..Default::default() };
+    let spec =
+        wire::WorkloadSpec { replicas: Some(replicas), template: Some(template), ..Default::default() };
+    let workload = wire::Workload { spec: Some(spec), ..wire::Workload::named(name) };
+    wire::ApplyWorkloadRequest { workload: Some(workload), ..Default::default() }
+}
+
+/// Like [`workload`], without tasks and with one label.
+pub(crate) fn labeled(name: &str, key: &str, value: &str) -> wire::ApplyWorkloadRequest {
+    let mut request = workload(name, 0);
+    request.workload.as_mut().unwrap().metadata_mut().labels.insert(key.into(), value.into());
+    request
+}
+
+/// Fetches an object from one scheduler, without retries.
+pub(crate) async fn get<T: Kind>(channel: Channel, name: &str) -> Result<T, Status> {
+    T::get(channel, name.into()).await.map(Response::into_inner)
+}
+
+/// Fetches the first page of a list from one scheduler, without retries.
+pub(crate) async fn list<T: Kind>(channel: Channel) -> Result<Vec<T>, Status> {
+    Ok(T::list(channel, Selection::default(), String::new()).await?.into_inner().0)
+}
+
+pub(crate) fn names(objects: &[impl Object]) -> Vec<String> {
+    objects.iter().map(|object| object.name().into()).collect()
 }
 
 /// Lists the names of all workloads through `channel`.
 pub(crate) async fn workload_names(channel: Channel) -> Vec<String> {
-    let list = WorkloadsClient::new(channel).list(wire::ListRequest::default()).await.unwrap();
-    list.into_inner().workloads.into_iter().map(|workload| workload.name).collect()
+    names(&list::<wire::Workload>(channel).await.unwrap())
 }

@@ -1,28 +1,26 @@
 //! Tests that unauthenticated clients and malicious nodes can't exhaust a scheduler's resources.
 
 use crate::agent::FakeAgent;
-use crate::lab::{TEST_TIMEOUT, TestCluster, until, workload};
+use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, until, workload};
 use dray_proto::accept::HANDSHAKES_PER_ADDRESS;
-use dray_proto::v1 as wire;
+use dray_proto::{internal, v1 as wire};
 use futures::FutureExt;
+use internal::agent_message::Message::Report;
+use internal::raft_service_client::RaftServiceClient;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code;
-use wire::agent_message::Message::Report;
-use wire::images_client::ImagesClient;
-use wire::raft_client::RaftClient;
-use wire::tasks_client::TasksClient;
-use wire::workloads_client::WorkloadsClient;
+use wire::workload_service_client::WorkloadServiceClient;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_proposal_from_node_is_rejected_unread() {
     let lab = TestCluster::start();
     let leader = lab.leader().await;
     let before = lab.peak_memory_kib(leader);
-    let mut client = RaftClient::new(lab.channel_as("dray://node/node-1", leader));
+    let mut client = RaftServiceClient::new(lab.channel_as("dray://node/node-1", leader));
     let refused =
-        client.propose(wire::ProposeRequest { command: vec![1; 64 << 20].into() }).await.unwrap_err();
+        client.propose(internal::ProposeRequest { command: vec![1; 64 << 20].into() }).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     // The HTTP/2 flow control window lets a client send 8 MiB before the server reads anything.
     let grown = lab.peak_memory_kib(leader).saturating_sub(before);
@@ -54,35 +52,33 @@ async fn node_reports_cannot_bloat_state() {
     let lab = TestCluster::start();
     let admin = lab.admin(lab.leader().await);
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
-    WorkloadsClient::new(admin.clone()).apply(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(admin.clone()).apply_workload(workload("redis", 1)).await.unwrap();
     agent.heartbeat(1).await.unwrap();
     agent.until(|assignment| !assignment.tasks.is_empty()).await;
-    let task = wire::TaskReport {
+    let task = internal::TaskReport {
         task: "redis-0".into(),
         epoch: 1,
         phase: wire::TaskPhase::Failed.into(),
         message: format!("first{}last", "ü".repeat(1 << 19)),
         ..Default::default()
     };
-    let image = |nth| wire::ImageReport {
+    let image = |nth| internal::ImageReport {
         reference: format!("postgres:{nth}"),
         digest: "sha256:a".into(),
         ..Default::default()
     };
     agent
-        .send(Report(wire::Report {
+        .send(Report(internal::Report {
             tasks: vec![task],
             images: (0..10_000).map(image).collect(),
             ..Default::default()
         }))
         .await;
     let message = until("the report", || async {
-        let task =
-            TasksClient::new(admin.clone()).get(wire::GetRequest { name: "redis-0".into() }).await.ok()?;
-        Some(task.into_inner().message).filter(|message| message.starts_with("first"))
+        let task = get::<wire::Task>(admin.clone(), "redis-0").await.ok()?;
+        Some(task.message).filter(|message| message.starts_with("first"))
     })
     .await;
     assert!(message.len() <= 4096 && message.ends_with("last"), "{} bytes", message.len());
-    let images = ImagesClient::new(admin).list(wire::ListRequest::default()).await.unwrap();
-    assert_eq!(images.into_inner().images.len(), 1);
+    assert_eq!(list::<wire::Image>(admin).await.unwrap().len(), 1);
 }

@@ -4,6 +4,7 @@
 
 mod access;
 mod agent;
+mod api;
 mod endpoints;
 mod lab;
 mod limits;
@@ -15,35 +16,30 @@ mod secrets;
 mod sessions;
 mod speed;
 
-use dray_proto::status::details;
+use dray_proto::status::{Reason, violations};
 use dray_proto::v1 as wire;
-use lab::{TestCluster, workload, workload_names};
+use lab::{TestCluster, get, list, workload, workload_names};
 use tonic::Code;
-use wire::nodes_client::NodesClient;
-use wire::workloads_client::WorkloadsClient;
+use wire::workload_service_client::WorkloadServiceClient;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn write_via_follower_survives_leader_crash() {
     let mut lab = TestCluster::start();
     let follower = lab.follower().await;
-    let mut client = WorkloadsClient::new(lab.admin(follower));
-    let applied = client.apply(workload("redis", 2)).await.unwrap().into_inner();
+    let mut client = WorkloadServiceClient::new(lab.admin(follower));
+    let applied = client.apply_workload(workload("redis", 2)).await.unwrap().into_inner();
     assert_eq!(applied.change(), wire::Change::Created);
-    let again = client.apply(workload("redis", 2)).await.unwrap().into_inner();
+    let again = client.apply_workload(workload("redis", 2)).await.unwrap().into_inner();
     assert_eq!(again.change(), wire::Change::Unchanged);
 
     let leader = lab.leader().await;
     lab.kill(leader);
     let started = std::time::Instant::now();
-    client.apply(workload("nginx", 1)).await.unwrap();
+    client.apply_workload(workload("nginx", 1)).await.unwrap();
     println!("next write succeeded {:?} after the leader was killed", started.elapsed());
     assert_eq!(workload_names(lab.admin(follower)).await, ["nginx", "redis"]);
     lab.run(leader);
-    lab::until("the old leader", || async {
-        let mut client = NodesClient::new(lab.admin(leader));
-        client.list(wire::ListRequest::default()).await.ok()
-    })
-    .await;
+    lab::until("the old leader", || async { list::<wire::Node>(lab.admin(leader)).await.ok() }).await;
     assert_eq!(workload_names(lab.admin(leader)).await, ["nginx", "redis"]);
 }
 
@@ -51,10 +47,10 @@ async fn write_via_follower_survives_leader_crash() {
 async fn acknowledged_writes_survive_full_crash() {
     let mut lab = TestCluster::start();
     let leader = lab.leader().await;
-    let mut client = WorkloadsClient::new(lab.admin(leader));
+    let mut client = WorkloadServiceClient::new(lab.admin(leader));
     let mut expected = Vec::new();
     for n in 0..20 {
-        client.apply(workload(&format!("w{n:02}"), 1)).await.unwrap();
+        client.apply_workload(workload(&format!("w{n:02}"), 1)).await.unwrap();
         expected.push(format!("w{n:02}"));
     }
     for id in lab.ids() {
@@ -71,15 +67,13 @@ async fn acknowledged_writes_survive_full_crash() {
 async fn invalid_and_dry_run_requests_change_nothing() {
     let lab = TestCluster::start();
     let leader = lab.leader().await;
-    let mut client = WorkloadsClient::new(lab.admin(leader));
-    let mut bad = workload("redis", 1);
-    bad.spec.as_mut().unwrap().replicas = 1_000_000;
-    let refused = client.apply(bad).await.unwrap_err();
+    let mut client = WorkloadServiceClient::new(lab.admin(leader));
+    let refused = client.apply_workload(workload("redis", 1_000_000)).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
-    assert_eq!(details(&refused).violations[0].field, "spec.replicas");
+    assert_eq!(violations(&refused)[0].field, "spec.replicas");
     let dry_run = wire::ApplyWorkloadRequest { validate_only: true, ..workload("redis", 1) };
-    let dry_run = client.apply(dry_run).await.unwrap().into_inner();
+    let dry_run = client.apply_workload(dry_run).await.unwrap().into_inner();
     assert_eq!(dry_run.change(), wire::Change::Created);
-    let unknown = client.get(wire::GetRequest { name: "redis".into() }).await.unwrap_err();
-    assert_eq!((unknown.code(), details(&unknown).reason.as_str()), (Code::NotFound, "UnknownWorkload"));
+    let unknown = get::<wire::Workload>(lab.admin(leader), "redis").await.unwrap_err();
+    assert_eq!((unknown.code(), Reason::of(&unknown)), (Code::NotFound, Some(Reason::NotFound)));
 }

@@ -1,17 +1,17 @@
 //! Tests of the migration API: preflight blockers, progress and completion.
 
 use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, until, workload};
+use crate::lab::{TestCluster, get, list, until, workload};
 use crate::relays::FakePeer;
-use dray_proto::v1 as wire;
+use dray_proto::time::{WireTime, from_ms};
+use dray_proto::{internal, v1 as wire};
+use internal::agent_message::Message;
 use std::net::TcpListener;
 use std::time::Duration;
 use tonic::transport::Channel;
 use wire::MigrationPhase::{Committed, PreCopy, Prepared, Requested, Reserved, Restored};
-use wire::agent_message::Message;
-use wire::migrations_client::MigrationsClient;
-use wire::tasks_client::TasksClient;
-use wire::workloads_client::WorkloadsClient;
+use wire::migration_service_client::MigrationServiceClient;
+use wire::workload_service_client::WorkloadServiceClient;
 
 /// Starts a cluster with two nodes that support dirty page tracking, and a task running on the first.
 pub(crate) async fn with_two_nodes() -> (TestCluster, FakeAgent, FakeAgent) {
@@ -21,23 +21,23 @@ pub(crate) async fn with_two_nodes() -> (TestCluster, FakeAgent, FakeAgent) {
 }
 
 /// Like `with_two_nodes`, with a custom `Hello` for the source node.
-async fn with_source(lab: TestCluster, source: wire::Hello) -> (TestCluster, FakeAgent, FakeAgent) {
-    let able = |hello: wire::Hello| {
+async fn with_source(lab: TestCluster, source: internal::Hello) -> (TestCluster, FakeAgent, FakeAgent) {
+    let able = |hello: internal::Hello| {
         let engines = vec![wire::TrackingEngine::WriteProtect.into()];
-        let capabilities = wire::Capabilities { engines, ..hello.capabilities.clone().unwrap_or_default() };
-        wire::Hello { capabilities: Some(capabilities), ..hello }
+        let capabilities =
+            wire::NodeCapabilities { engines, ..hello.capabilities.clone().unwrap_or_default() };
+        internal::Hello { capabilities: Some(capabilities), ..hello }
     };
     let mut source = FakeAgent::attach_with(&lab, able(source)).await;
     let leader = lab.leader().await;
-    WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("redis", 1)).await.unwrap();
     // A node without a heartbeat for 400 ms gets no tasks.
     source.heartbeat(0).await.unwrap();
     source.until(|assignment| assignment.tasks.len() == 1).await;
     source.heartbeat(1).await.unwrap();
     source.report_running().await;
     until("a running task", || async {
-        let get = wire::GetRequest { name: "redis-0".into() };
-        let task = TasksClient::new(lab.admin(leader)).get(get).await.ok()?.into_inner();
+        let task = get::<wire::Task>(lab.admin(leader), "redis-0").await.ok()?;
         (task.phase() == wire::TaskPhase::Running).then_some(())
     })
     .await;
@@ -46,60 +46,65 @@ async fn with_source(lab: TestCluster, source: wire::Hello) -> (TestCluster, Fak
 }
 
 pub(crate) fn request() -> wire::CreateMigrationRequest {
-    let policy = wire::MigrationPolicy { downtime_budget_ms: 70, ..Default::default() };
-    wire::CreateMigrationRequest { task: "redis-0".into(), policy: Some(policy), ..Default::default() }
+    let wire::PreflightMigrationRequest { task, policy, .. } = preflight();
+    wire::CreateMigrationRequest { task, policy, ..Default::default() }
 }
 
-pub(crate) async fn report(agent: &FakeAgent, side: wire::Side, milestone: wire::Milestone) {
-    let report = wire::MigrationReport {
+fn preflight() -> wire::PreflightMigrationRequest {
+    let policy = wire::MigrationPolicy { downtime_budget: from_ms(70), ..Default::default() };
+    wire::PreflightMigrationRequest { task: "redis-0".into(), policy: Some(policy), ..Default::default() }
+}
+
+pub(crate) async fn report(agent: &FakeAgent, side: wire::Side, milestone: internal::Milestone) {
+    let report = internal::MigrationReport {
         migration: "m-1".into(),
         side: side.into(),
         milestone: milestone.into(),
         ..Default::default()
     };
-    agent.send(Message::Report(wire::Report { migrations: vec![report], ..Default::default() })).await;
+    agent.send(Message::Report(internal::Report { migrations: vec![report], ..Default::default() })).await;
 }
 
 async fn progress(agent: &FakeAgent, round: u32) {
     let progress = wire::TransferStatus { round, remaining_bytes: 4096, ..Default::default() };
-    let migrations = vec![wire::MigrationProgress { migration: "m-1".into(), progress: Some(progress) }];
-    agent.send(Message::Progress(wire::TransferProgress { migrations })).await;
+    let migrations = vec![internal::MigrationProgress { migration: "m-1".into(), progress: Some(progress) }];
+    agent.send(Message::Progress(internal::TransferProgress { migrations })).await;
 }
 
 async fn migration(channel: Channel) -> wire::Migration {
-    MigrationsClient::new(channel).get(wire::GetRequest { name: "m-1".into() }).await.unwrap().into_inner()
+    get(channel, "m-1").await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn preflight_combines_scheduler_and_source_findings() {
     let (lab, _source, _target) = with_two_nodes().await;
-    let mut client = MigrationsClient::new(lab.admin(lab.follower().await));
-    let answer = client.preflight(request()).await.unwrap().into_inner();
+    let mut client = MigrationServiceClient::new(lab.admin(lab.follower().await));
+    let answer = client.preflight_migration(preflight()).await.unwrap().into_inner();
     let params = answer.params.unwrap();
     assert_eq!((answer.source.as_str(), answer.target.as_str()), ("node-1", "node-2"));
-    assert_eq!((params.engine(), params.downtime_budget_ms), (wire::TrackingEngine::WriteProtect, 70));
+    assert_eq!((params.engine(), params.downtime_budget.ms()), (wire::TrackingEngine::WriteProtect, 70));
     assert_eq!(answer.findings[0].message, "a debugger is attached");
     assert_eq!(answer.estimate.unwrap().memory_bytes, 4096);
-    let blocked = wire::CreateMigrationRequest { target: "node-1".into(), ..request() };
-    let answer = client.preflight(blocked).await.unwrap().into_inner();
-    assert_eq!(answer.findings[0].severity(), wire::preflight_finding::Severity::Blocker);
+    let blocked = wire::PreflightMigrationRequest { target: "node-1".into(), ..preflight() };
+    let answer = client.preflight_migration(blocked).await.unwrap().into_inner();
+    assert_eq!(answer.findings[0].severity(), wire::Severity::Blocker);
     assert_eq!(answer.findings[0].message, "task redis-0 is already on node-1");
-    let unknown = wire::CreateMigrationRequest { task: "redis-9".into(), ..request() };
-    assert_eq!(client.preflight(unknown).await.unwrap_err().code(), tonic::Code::NotFound);
-    let list = client.list(wire::ListRequest::default()).await.unwrap().into_inner();
-    assert!(list.migrations.is_empty(), "a preflight must not create a migration");
+    let unknown = wire::PreflightMigrationRequest { task: "redis-9".into(), ..preflight() };
+    assert_eq!(client.preflight_migration(unknown).await.unwrap_err().code(), tonic::Code::NotFound);
+    let migrations = list::<wire::Migration>(lab.admin(lab.leader().await)).await.unwrap();
+    assert!(migrations.is_empty(), "a preflight must not create a migration");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_source_is_a_blocker() {
     let lab = TestCluster::start();
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let source = wire::Hello { peer_address: closed.to_string(), ..hello("node-1") };
+    let source = internal::Hello { peer_address: closed.to_string(), ..hello("node-1") };
     let (lab, _source, _target) = with_source(lab, source).await;
-    let mut client = MigrationsClient::new(lab.admin(lab.leader().await));
-    let answer = client.preflight(request()).await.unwrap().into_inner();
+    let mut client = MigrationServiceClient::new(lab.admin(lab.leader().await));
+    let answer = client.preflight_migration(preflight()).await.unwrap().into_inner();
     let [finding] = answer.findings.as_slice() else { panic!("{:?}", answer.findings) };
-    assert_eq!(finding.severity(), wire::preflight_finding::Severity::Blocker);
+    assert_eq!(finding.severity(), wire::Severity::Blocker);
     let expected_prefix = "node-1 failed to inspect the task, so a migration cannot start: ";
     assert!(finding.message.starts_with(expected_prefix) && answer.estimate.is_none(), "{finding:?}");
 }
@@ -108,13 +113,14 @@ async fn unreachable_source_is_a_blocker() {
 async fn progress_is_visible_on_all_schedulers_until_commit() {
     let (lab, mut source, mut target) = with_two_nodes().await;
     let follower = lab.follower().await;
-    let mut client = MigrationsClient::new(lab.admin(follower));
-    client.create(request()).await.unwrap();
-    let mut watch = client.watch(wire::WatchRequest::default()).await.unwrap().into_inner();
+    let mut client = MigrationServiceClient::new(lab.admin(follower));
+    client.create_migration(request()).await.unwrap();
+    let mut watch =
+        client.watch_migrations(wire::WatchMigrationsRequest::default()).await.unwrap().into_inner();
     target.until(|assignment| assignment.migrations.len() == 1).await;
-    report(&target, wire::Side::Target, wire::Milestone::Prepared).await;
+    report(&target, wire::Side::Target, internal::Milestone::Prepared).await;
     source.until(|a| a.migrations.values().any(|m| m.phase == dray_model::MigrationPhase::Prepared)).await;
-    report(&source, wire::Side::Source, wire::Milestone::PreCopy).await;
+    report(&source, wire::Side::Source, internal::Milestone::PreCopy).await;
     // Progress reported before the transfer has started is discarded.
     until("the transfer", || async {
         (migration(lab.admin(follower)).await.phase() == PreCopy).then_some(())
@@ -127,7 +133,7 @@ async fn progress_is_visible_on_all_schedulers_until_commit() {
         let seen = async {
             loop {
                 let response = watch.message().await.unwrap().unwrap();
-                if let Some(wire::watch_response::Object::Migration(m)) = response.object
+                if let Some(m) = response.object
                     && m.progress.is_some_and(|progress| progress.round == round)
                 {
                     return;
@@ -145,7 +151,7 @@ async fn progress_is_visible_on_all_schedulers_until_commit() {
         })
         .await;
     }
-    report(&target, wire::Side::Target, wire::Milestone::Restored).await;
+    report(&target, wire::Side::Target, internal::Milestone::Restored).await;
     until("the commit", || async {
         let now = migration(lab.admin(follower)).await;
         (now.phase() == Committed && now.progress.is_none()).then_some(())

@@ -3,13 +3,13 @@
 
 use crate::agent::{FakeAgent, hello};
 use crate::lab::{TestCluster, until, workload, workload_names};
-use dray_proto::status::details;
-use dray_proto::v1 as wire;
+use dray_proto::status::Reason;
+use dray_proto::{internal, v1 as wire};
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
-use wire::cluster_client::ClusterClient;
-use wire::workloads_client::WorkloadsClient;
+use wire::cluster_service_client::ClusterServiceClient;
+use wire::workload_service_client::WorkloadServiceClient;
 
 fn wipe(dir: &Path) {
     fs::remove_dir_all(dir).unwrap();
@@ -25,11 +25,16 @@ fn copy(from: &Path, to: &Path) {
 }
 
 async fn apply(lab: &TestCluster, name: &str) {
-    WorkloadsClient::new(lab.admin(lab.leader().await)).apply(workload(name, 0)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(lab.leader().await))
+        .apply_workload(workload(name, 0))
+        .await
+        .unwrap();
 }
 
-async fn status(lab: &TestCluster, id: u64) -> wire::StatusResponse {
-    let ask = || async { ClusterClient::new(lab.admin(id)).status(wire::StatusRequest {}).await.ok() };
+async fn status(lab: &TestCluster, id: u64) -> wire::Cluster {
+    let ask = || async {
+        ClusterServiceClient::new(lab.admin(id)).get_cluster(wire::GetClusterRequest {}).await.ok()
+    };
     until("a status", ask).await.into_inner()
 }
 
@@ -51,13 +56,14 @@ async fn wiped_scheduler_cannot_vote_or_bootstrap() {
     // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(status(&lab, 1).await.schedulers.iter().all(|one| !one.leader));
-    let refused = WorkloadsClient::new(lab.admin(2)).apply(workload("other", 0)).await.unwrap_err();
-    assert_eq!(details(&refused).reason, "Uninitialized");
+    let refused =
+        WorkloadServiceClient::new(lab.admin(2)).apply_workload(workload("other", 0)).await.unwrap_err();
+    assert_eq!(Reason::of(&refused), Some(Reason::NotBootstrapped));
 
     lab.run(3);
     let leader = lab.leader().await;
     assert_eq!(workload_names(lab.admin(leader)).await, ["acknowledged"]);
-    assert_eq!(details(&lab.bootstrap(2).await.unwrap_err()).reason, "ClusterExists");
+    assert_eq!(Reason::of(&lab.bootstrap(2).await.unwrap_err()), Some(Reason::BootstrapRefused));
 
     // Follow the recovery procedure in docs/recovery.md.
     [2, 4 - leader, leader].into_iter().for_each(|id| lab.kill(id));
@@ -85,7 +91,7 @@ async fn follower_with_stale_disk_is_quarantined() {
     copy(&lab.data_dir(follower), &lab.path("old"));
     for name in ["a", "b"] {
         // The follower responds only once it has the entry, and by then it has acknowledged the previous one.
-        WorkloadsClient::new(lab.admin(follower)).apply(workload(name, 0)).await.unwrap();
+        WorkloadServiceClient::new(lab.admin(follower)).apply_workload(workload(name, 0)).await.unwrap();
     }
     lab.kill(follower);
     copy(&lab.path("old"), &lab.data_dir(follower));
@@ -104,23 +110,27 @@ async fn node_ahead_of_log_holds_cluster_once_per_term() {
     let leader = lab.leader().await;
     let position = FakeAgent::attach(&lab, "node-1").await.welcome.position.unwrap();
     let claim = async |node: &str, seen| {
-        let hello = wire::Hello { seen: Some(seen), ..hello(node) };
+        let hello = internal::Hello { seen: Some(seen), ..hello(node) };
         FakeAgent::attach_as(&lab, leader, &format!("dray://node/{node}"), hello).await.err().unwrap()
     };
-    let ahead = wire::LogPosition { index: position.index + 1_000, ..position };
-    let foreign = claim("node-3", wire::LogPosition { cluster: 7, ..position }).await;
+    let ahead = internal::LogPosition { index: position.index + 1_000, ..position };
+    let foreign = claim("node-3", internal::LogPosition { cluster: 7, ..position }).await;
     assert!(foreign.message().contains("the node belongs to cluster 0000000000000007"), "{foreign}");
     claim("node-1", ahead).await;
     assert_eq!(status(&lab, leader).await.hold, None, "neither claim should put the cluster on hold");
 
     claim("node-2", ahead).await;
     assert_eq!(status(&lab, leader).await.hold.unwrap().nodes, [("node-2".into(), ahead.index)].into());
-    let refused = WorkloadsClient::new(lab.admin(leader)).apply(workload("a", 0)).await.unwrap_err();
-    assert_eq!(details(&refused).reason, "ClusterOnHold");
-    assert_eq!(details(&claim("node-1", position).await).reason, "ClusterOnHold");
+    let refused =
+        WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("a", 0)).await.unwrap_err();
+    assert_eq!(Reason::of(&refused), Some(Reason::ClusterOnHold));
+    assert_eq!(Reason::of(&claim("node-1", position).await), Some(Reason::ClusterOnHold));
 
-    ClusterClient::new(lab.admin(leader)).resume(wire::ResumeRequest::default()).await.unwrap();
-    claim("node-2", wire::LogPosition { generation: 2, ..ahead }).await;
-    let hello = wire::Hello { seen: Some(ahead), ..hello("node-2") };
+    ClusterServiceClient::new(lab.admin(leader))
+        .resume_cluster(wire::ResumeClusterRequest::default())
+        .await
+        .unwrap();
+    claim("node-2", internal::LogPosition { generation: 2, ..ahead }).await;
+    let hello = internal::Hello { seen: Some(ahead), ..hello("node-2") };
     assert_eq!(FakeAgent::attach_with(&lab, hello).await.welcome.position.unwrap().generation, 2);
 }

@@ -1,24 +1,22 @@
 //! Tests of lagging followers, log compaction and corruption, and watches across a compaction.
 
-use crate::lab::{TestCluster, until, workload};
-use dray_proto::status::details;
+use crate::lab::{TestCluster, get, labeled, until, workload};
+use dray_api::Object;
+use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use tokio_stream::StreamExt;
 use tonic::Code;
 use tonic::transport::Channel;
-use wire::cluster_client::ClusterClient;
-use wire::workloads_client::WorkloadsClient;
+use wire::cluster_service_client::ClusterServiceClient;
+use wire::workload_service_client::WorkloadServiceClient;
 
 /// Writes more log entries than are retained behind a snapshot.
 async fn write_many_entries(channel: Channel) {
     let writers = (0..32).map(|writer| {
-        let mut client = WorkloadsClient::new(channel.clone());
+        let mut client = WorkloadServiceClient::new(channel.clone());
         tokio::spawn(async move {
             for n in 0..100 {
-                let name = format!("w{writer}");
-                let mut request = workload(&name, 0);
-                request.labels.insert("n".into(), n.to_string());
-                client.apply(request).await.unwrap();
+                client.apply_workload(labeled(&format!("w{writer}"), "n", &n.to_string())).await.unwrap();
             }
         })
     });
@@ -28,7 +26,8 @@ async fn write_many_entries(channel: Channel) {
 }
 
 async fn applied(lab: &TestCluster, at: u64, id: u64) -> u64 {
-    let status = ClusterClient::new(lab.admin(at)).status(wire::StatusRequest {}).await.unwrap();
+    let status =
+        ClusterServiceClient::new(lab.admin(at)).get_cluster(wire::GetClusterRequest {}).await.unwrap();
     status.into_inner().schedulers.iter().find(|scheduler| scheduler.id == id).unwrap().applied
 }
 
@@ -51,23 +50,23 @@ async fn lagging_follower_catches_up_from_snapshot() {
         (behind >= ahead).then_some(())
     })
     .await;
-    let mut client = WorkloadsClient::new(lab.admin(late));
-    let last = client.get(wire::GetRequest { name: "w31".into() }).await.unwrap().into_inner();
-    assert_eq!(last.labels["n"], "99");
+    let mut client = WorkloadServiceClient::new(lab.admin(late));
+    let last = get::<wire::Workload>(lab.admin(late), "w31").await.unwrap();
+    assert_eq!(last.metadata().labels["n"], "99");
     // After a snapshot, the follower has the state but not the changes that led to it.
-    let request = wire::WatchRequest { after_index: 2, ..Default::default() };
-    let mut watch = client.watch(request).await.unwrap().into_inner();
+    let request = wire::WatchWorkloadsRequest { after_index: 2, ..Default::default() };
+    let mut watch = client.watch_workloads(request).await.unwrap().into_inner();
     let compacted = watch.next().await.unwrap().unwrap_err();
-    assert_eq!((compacted.code(), details(&compacted).reason.as_str()), (Code::OutOfRange, "Compacted"));
+    assert_eq!((compacted.code(), Reason::of(&compacted)), (Code::OutOfRange, Some(Reason::Compacted)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_log_is_rejected_with_reason() {
     let mut lab = TestCluster::start();
     let leader = lab.leader().await;
-    let mut client = WorkloadsClient::new(lab.admin(leader));
+    let mut client = WorkloadServiceClient::new(lab.admin(leader));
     for n in 0..5 {
-        client.apply(workload(&format!("w{n}"), 0)).await.unwrap();
+        client.apply_workload(workload(&format!("w{n}"), 0)).await.unwrap();
     }
     lab.kill(leader);
     let path = lab.data_dir(leader).join("raft.log");

@@ -1,10 +1,13 @@
 //! Tests of the RPCs that a scheduler relays to node agents.
 
 use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, until, workload};
-use dray_proto::status::details;
+use crate::lab::{TestCluster, get, list, until, workload};
+use dray_api::Object;
+use dray_proto::status::{Reason, violations};
+use dray_proto::time::from_ms;
 use dray_proto::tls::Credentials;
-use dray_proto::v1 as wire;
+use dray_proto::{internal, v1 as wire};
+use internal::peer_service_server::{PeerService, PeerServiceServer};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,19 +17,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status, Streaming};
-use wire::checkpoints_client::CheckpointsClient;
+use wire::checkpoint_service_client::CheckpointServiceClient;
+use wire::container_service_client::ContainerServiceClient;
 use wire::exec_request::Message as Input;
 use wire::exec_response::Message as Output;
-use wire::images_client::ImagesClient;
+use wire::image_service_client::ImageServiceClient;
 use wire::import_checkpoint_request::Message as CheckpointMessage;
 use wire::import_image_request::Message as ImageMessage;
-use wire::peer_server::{Peer, PeerServer};
-use wire::tasks_client::TasksClient;
-use wire::workloads_client::WorkloadsClient;
+use wire::workload_service_client::WorkloadServiceClient;
 
 type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// A fake agent `Peer` service that counts its open streams.
+/// A fake agent `PeerService` that counts its open streams.
 #[derive(Clone, Default)]
 pub(crate) struct FakePeer {
     open: Arc<AtomicUsize>,
@@ -46,14 +48,14 @@ impl FakePeer {
     }
 
     /// Starts serving as node `name`, and returns a `Hello` that advertises the server's address.
-    pub(crate) async fn serve(&self, lab: &TestCluster, name: &str) -> wire::Hello {
+    pub(crate) async fn serve(&self, lab: &TestCluster, name: &str) -> internal::Hello {
         let credentials = Credentials::load(&lab.certificate(&format!("dray://node/{name}"))).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer_address = listener.local_addr().unwrap().to_string();
         let mut server = Server::builder();
-        let served = server.add_service(PeerServer::new(self.clone()));
+        let served = server.add_service(PeerServiceServer::new(self.clone()));
         tokio::spawn(served.serve_with_incoming(credentials.incoming(listener).unwrap()));
-        wire::Hello { peer_address, ..hello(name) }
+        internal::Hello { peer_address, ..hello(name) }
     }
 }
 
@@ -68,109 +70,112 @@ fn not_implemented<T>() -> Result<T, Status> {
 }
 
 #[tonic::async_trait]
-impl Peer for FakePeer {
-    type MigrateStream = Boxed<wire::MigrateResponse>;
-    type MigrateMemoryStream = Boxed<wire::MigrateResponse>;
-    type PagesStream = Boxed<wire::PagesResponse>;
-    type FetchCheckpointStream = Boxed<wire::CheckpointChunk>;
-    type ExportCheckpointStream = Boxed<wire::CheckpointChunk>;
-    type ReplicateVolumeStream = Boxed<wire::ReplicateVolumeResponse>;
-    type ExportVolumeStream = Boxed<wire::VolumeChunk>;
+impl PeerService for FakePeer {
+    type MigrateStream = Boxed<internal::MigrateResponse>;
+    type MigrateMemoryStream = Boxed<internal::MigrateResponse>;
+    type PagesStream = Boxed<internal::PagesResponse>;
+    type FetchCheckpointStream = Boxed<wire::Chunk>;
+    type ExportCheckpointStream = Boxed<wire::Chunk>;
+    type ReplicateVolumeStream = Boxed<internal::ReplicateVolumeResponse>;
+    type ExportVolumeStream = Boxed<wire::Chunk>;
     type LogsStream = Boxed<wire::LogsResponse>;
     type ExecStream = Boxed<wire::ExecResponse>;
     type ForwardStream = Boxed<wire::ForwardResponse>;
 
     async fn preflight(
         &self,
-        _: Request<wire::PreflightRequest>,
-    ) -> Result<Response<wire::PreflightResponse>, Status> {
+        _: Request<internal::PreflightRequest>,
+    ) -> Result<Response<internal::PreflightResponse>, Status> {
         let blocker = wire::PreflightFinding {
-            severity: wire::preflight_finding::Severity::Blocker.into(),
+            severity: wire::Severity::Blocker.into(),
             check: "Traced".into(),
             message: "a debugger is attached".into(),
         };
         let estimate = wire::MigrationEstimate { memory_bytes: 4096, ..Default::default() };
-        Ok(Response::new(wire::PreflightResponse { findings: vec![blocker], estimate: Some(estimate) }))
+        Ok(Response::new(internal::PreflightResponse { findings: vec![blocker], estimate: Some(estimate) }))
     }
 
-    async fn offer(&self, _: Request<wire::OfferRequest>) -> Result<Response<wire::OfferResponse>, Status> {
+    async fn offer(
+        &self,
+        _: Request<internal::OfferRequest>,
+    ) -> Result<Response<internal::OfferResponse>, Status> {
         not_implemented()
     }
 
     async fn migrate(
         &self,
-        _: Request<Streaming<wire::MigrateRequest>>,
+        _: Request<Streaming<internal::MigrateRequest>>,
     ) -> Result<Response<Self::MigrateStream>, Status> {
         not_implemented()
     }
 
     async fn migrate_memory(
         &self,
-        _: Request<Streaming<wire::MigrateRequest>>,
+        _: Request<Streaming<internal::MigrateRequest>>,
     ) -> Result<Response<Self::MigrateMemoryStream>, Status> {
         not_implemented()
     }
 
     async fn pages(
         &self,
-        _: Request<Streaming<wire::PagesRequest>>,
+        _: Request<Streaming<internal::PagesRequest>>,
     ) -> Result<Response<Self::PagesStream>, Status> {
         not_implemented()
     }
 
     async fn replicate_volume(
         &self,
-        _: Request<Streaming<wire::ReplicateVolumeRequest>>,
+        _: Request<Streaming<internal::ReplicateVolumeRequest>>,
     ) -> Result<Response<Self::ReplicateVolumeStream>, Status> {
         not_implemented()
     }
 
     async fn export_volume(
         &self,
-        _: Request<wire::ExportVolumeRequest>,
+        _: Request<internal::ReadVolumesRequest>,
     ) -> Result<Response<Self::ExportVolumeStream>, Status> {
         not_implemented()
     }
 
     async fn measure_volumes(
         &self,
-        _: Request<wire::MeasureVolumesRequest>,
-    ) -> Result<Response<wire::MeasureVolumesResponse>, Status> {
+        _: Request<internal::MeasureVolumesRequest>,
+    ) -> Result<Response<internal::MeasureVolumesResponse>, Status> {
         not_implemented()
     }
 
     async fn import_volume(
         &self,
-        _: Request<Streaming<wire::StoreVolumeRequest>>,
-    ) -> Result<Response<wire::StoreVolumeResponse>, Status> {
+        _: Request<Streaming<internal::StoreVolumeRequest>>,
+    ) -> Result<Response<internal::StoreVolumeResponse>, Status> {
         not_implemented()
     }
 
     async fn connections(
         &self,
-        _: Request<wire::ConnectionsRequest>,
-    ) -> Result<Response<wire::ConnectionsResponse>, Status> {
+        _: Request<internal::ConnectionsRequest>,
+    ) -> Result<Response<wire::ListConnectionsResponse>, Status> {
         not_implemented()
     }
 
     async fn listening_ports(
         &self,
-        _: Request<wire::ListeningPortsRequest>,
-    ) -> Result<Response<wire::ListeningPortsResponse>, Status> {
+        _: Request<internal::ListeningPortsRequest>,
+    ) -> Result<Response<internal::ListeningPortsResponse>, Status> {
         not_implemented()
     }
 
     async fn check_container(
         &self,
-        _: Request<wire::CheckContainerRequest>,
-    ) -> Result<Response<wire::CheckContainerResponse>, Status> {
+        _: Request<internal::CheckContainerRequest>,
+    ) -> Result<Response<internal::CheckContainerResponse>, Status> {
         not_implemented()
     }
 
     async fn contact(
         &self,
-        _: Request<wire::ContactRequest>,
-    ) -> Result<Response<wire::ContactResponse>, Status> {
+        _: Request<internal::ContactRequest>,
+    ) -> Result<Response<internal::ContactResponse>, Status> {
         not_implemented()
     }
 
@@ -178,7 +183,7 @@ impl Peer for FakePeer {
     async fn import_image(
         &self,
         request: Request<Streaming<wire::ImportImageRequest>>,
-    ) -> Result<Response<wire::ImportImageResponse>, Status> {
+    ) -> Result<Response<internal::StoredImages>, Status> {
         let mut parts = request.into_inner();
         let mut size = 0;
         while let Some(part) = parts.message().await? {
@@ -187,14 +192,13 @@ impl Peer for FakePeer {
             }
         }
         let digest = format!("sha256:{}", "1".repeat(64));
-        let image =
-            wire::Image { reference: format!("size:{size}"), digest, size_bytes: 7, ..Default::default() };
-        Ok(Response::new(wire::ImportImageResponse { images: vec![image] }))
+        let image = internal::StoredImage { reference: format!("size:{size}"), digest, size_bytes: 7 };
+        Ok(Response::new(internal::StoredImages { images: vec![image] }))
     }
 
     async fn fetch_checkpoint(
         &self,
-        _: Request<wire::FetchCheckpointRequest>,
+        _: Request<internal::FetchCheckpointRequest>,
     ) -> Result<Response<Self::FetchCheckpointStream>, Status> {
         not_implemented()
     }
@@ -202,10 +206,10 @@ impl Peer for FakePeer {
     /// Returns the requested name and digest as two chunks.
     async fn export_checkpoint(
         &self,
-        request: Request<wire::FetchCheckpointRequest>,
+        request: Request<internal::FetchCheckpointRequest>,
     ) -> Result<Response<Self::ExportCheckpointStream>, Status> {
-        let wire::FetchCheckpointRequest { name, digest } = request.into_inner();
-        let pieces = [name, digest].map(|text| Ok(wire::CheckpointChunk { data: text.into_bytes().into() }));
+        let internal::FetchCheckpointRequest { name, digest } = request.into_inner();
+        let pieces = [name, digest].map(|text| Ok(wire::Chunk { data: text.into_bytes().into() }));
         Ok(Response::new(Box::pin(tokio_stream::iter(pieces))))
     }
 
@@ -213,7 +217,7 @@ impl Peer for FakePeer {
     async fn import_checkpoint(
         &self,
         request: Request<Streaming<wire::ImportCheckpointRequest>>,
-    ) -> Result<Response<wire::ImportCheckpointResponse>, Status> {
+    ) -> Result<Response<internal::StoredCheckpoint>, Status> {
         let mut pieces = request.into_inner();
         let mut size_bytes = 0;
         while let Some(piece) = pieces.message().await? {
@@ -221,16 +225,11 @@ impl Peer for FakePeer {
                 size_bytes += chunk.len() as u64;
             }
         }
-        let subject = wire::CheckpointSubject {
-            task: "redis-0".into(),
-            spec: workload("redis", 1).spec,
-            revision: 1,
-            ip: "10.88.0.9".into(),
-            ..Default::default()
-        };
-        let file = wire::CheckpointFile { digest: "sha256:c".into(), size_bytes, at_ms: 1 };
-        Ok(Response::new(wire::ImportCheckpointResponse {
-            subject: Some(subject),
+        let spec = dray_api::manifest::check_workload(workload("redis", 1).workload.unwrap()).unwrap().spec;
+        let subject = serde_json::json!({ "task": "redis-0", "labels": {}, "spec": spec, "revision": 1, "ip": "10.88.0.9" });
+        let file = wire::CheckpointFile { digest: "sha256:c".into(), size_bytes, at: from_ms(1) };
+        Ok(Response::new(internal::StoredCheckpoint {
+            subject: subject.to_string().into_bytes().into(),
             file: Some(file),
             ..Default::default()
         }))
@@ -283,7 +282,7 @@ async fn with_task() -> (TestCluster, FakePeer, FakeAgent) {
     let peer = FakePeer::default();
     let mut agent = FakeAgent::attach_with(&lab, peer.serve(&lab, "node-1").await).await;
     let leader = lab.leader().await;
-    WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("redis", 1)).await.unwrap();
     // A node without a heartbeat for half a second gets no tasks.
     agent.heartbeat(1).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 1).await;
@@ -298,7 +297,7 @@ fn start(task: &str) -> wire::ExecRequest {
 #[tokio::test(flavor = "multi_thread")]
 async fn exec_is_bidirectional_and_closes_with_either_side() {
     let (lab, peer, _agent) = with_task().await;
-    let mut client = TasksClient::new(lab.admin(lab.follower().await));
+    let mut client = ContainerServiceClient::new(lab.admin(lab.follower().await));
     let (input, messages) = mpsc::channel(4);
     input.send(start("redis-0")).await.unwrap();
     let mut output = client.exec(ReceiverStream::new(messages)).await.unwrap().into_inner();
@@ -321,7 +320,7 @@ async fn exec_is_bidirectional_and_closes_with_either_side() {
 #[tokio::test(flavor = "multi_thread")]
 async fn logs_stream_closes_when_client_disconnects() {
     let (lab, peer, _agent) = with_task().await;
-    let mut client = TasksClient::new(lab.admin(lab.follower().await));
+    let mut client = ContainerServiceClient::new(lab.admin(lab.follower().await));
     let request = wire::LogsRequest { task: "redis-0".into(), follow: true, ..Default::default() };
     let mut logs = client.logs(request).await.unwrap().into_inner();
     assert_eq!(logs.message().await.unwrap().unwrap().lines[0].text, "hello");
@@ -330,78 +329,80 @@ async fn logs_stream_closes_when_client_disconnects() {
     until("the agent's side to end", || async { (peer.count() == 0).then_some(()) }).await;
     let unknown = wire::LogsRequest { task: "redis-9".into(), ..Default::default() };
     let refused = client.logs(unknown).await.unwrap_err();
-    assert_eq!((refused.code(), details(&refused).reason.as_str()), (Code::NotFound, "UnknownTask"));
+    assert_eq!((refused.code(), Reason::of(&refused)), (Code::NotFound, Some(Reason::NotFound)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn imported_image_is_listed_immediately() {
     let (lab, _peer, _agent) = with_task().await;
-    let mut client = ImagesClient::new(lab.admin(lab.follower().await));
+    let channel = lab.admin(lab.follower().await);
+    let mut client = ImageServiceClient::new(channel.clone());
     let chunk = || wire::ImportImageRequest { message: Some(ImageMessage::Chunk(vec![1; 1 << 20].into())) };
-    let start = wire::ImportImageRequest { message: Some(ImageMessage::Start(wire::ImportStart::default())) };
+    let start =
+        wire::ImportImageRequest { message: Some(ImageMessage::Start(wire::ImportImageStart::default())) };
     let archive = tokio_stream::iter([start, chunk(), chunk(), chunk()]);
-    let image = client.import(archive).await.unwrap().into_inner().images.remove(0);
-    assert_eq!(
-        (image.reference.as_str(), image.nodes.as_slice()),
-        ("size:3145728", &["node-1".to_owned()][..])
-    );
-    let list = client.list(wire::ListRequest::default()).await.unwrap().into_inner().images;
-    assert!(list.iter().any(|known| known.reference == image.reference));
-    let delete =
-        |reference: &str| wire::DeleteImageRequest { reference: reference.into(), ..Default::default() };
-    assert_eq!(client.delete(delete(&image.reference)).await.unwrap().into_inner(), image);
-    let unknown = client.delete(delete("none:1")).await.unwrap_err();
-    assert_eq!((unknown.code(), details(&unknown).reason.as_str()), (Code::NotFound, "UnknownImage"));
-    let used = client.delete(delete("redis:7")).await.unwrap_err();
-    assert_eq!((used.code(), details(&used).reason.as_str()), (Code::FailedPrecondition, "ImageInUse"));
-    let refused = client.import(tokio_stream::iter([chunk()])).await.unwrap_err();
-    assert_eq!(details(&refused).violations[0].field, "start");
+    let image = client.import_image(archive).await.unwrap().into_inner().items.remove(0);
+    assert_eq!((image.name(), image.nodes.as_slice()), ("size:3145728", &["node-1".to_owned()][..]));
+    assert!(list::<wire::Image>(channel).await.unwrap().iter().any(|known| known.name() == image.name()));
+    let delete = |name: &str| wire::DeleteImageRequest { name: name.into(), ..Default::default() };
+    assert_eq!(client.delete_image(delete(image.name())).await.unwrap().into_inner(), image);
+    let unknown = client.delete_image(delete("none:1")).await.unwrap_err();
+    assert_eq!((unknown.code(), Reason::of(&unknown)), (Code::NotFound, Some(Reason::NotFound)));
+    let used = client.delete_image(delete("redis:7")).await.unwrap_err();
+    assert_eq!((used.code(), Reason::of(&used)), (Code::FailedPrecondition, Some(Reason::InUse)));
+    let refused = client.import_image(tokio_stream::iter([chunk()])).await.unwrap_err();
+    assert_eq!(violations(&refused)[0].field, "start");
 }
 
-fn named(name: &str) -> wire::GetRequest {
-    wire::GetRequest { name: name.into() }
+fn named(name: &str) -> wire::ExportCheckpointRequest {
+    wire::ExportCheckpointRequest { name: name.into() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpoint_import_and_export_are_relayed() {
     let (lab, _peer, _agent) = with_task().await;
-    let mut client = CheckpointsClient::new(lab.admin(lab.follower().await));
+    let channel = lab.admin(lab.follower().await);
+    let mut client = CheckpointServiceClient::new(channel.clone());
     let piece = |message| wire::ImportCheckpointRequest { message: Some(message) };
     let chunk = || piece(CheckpointMessage::Chunk(vec![1; 1 << 20].into()));
-    let file =
-        |name: &str| tokio_stream::iter([piece(CheckpointMessage::Name(name.into())), chunk(), chunk()]);
-    let imported = client.import(file("before")).await.unwrap().into_inner();
-    assert_eq!((imported.name.as_str(), imported.phase()), ("before", wire::CheckpointPhase::Ready));
+    let file = |name: &str| {
+        tokio_stream::iter([
+            piece(CheckpointMessage::Start(wire::ImportCheckpointStart { name: name.into() })),
+            chunk(),
+            chunk(),
+        ])
+    };
+    let imported = client.import_checkpoint(file("before")).await.unwrap().into_inner();
+    assert_eq!((imported.name(), imported.phase()), ("before", wire::CheckpointPhase::Ready));
     assert_eq!(imported.file.unwrap().size_bytes, 2 << 20);
-    assert_eq!(client.get(named("before")).await.unwrap().into_inner().holders, ["node-1"]);
+    assert_eq!(get::<wire::Checkpoint>(channel, "before").await.unwrap().holders, ["node-1"]);
 
-    let mut chunks = client.export(named("before")).await.unwrap().into_inner();
+    let mut chunks = client.export_checkpoint(named("before")).await.unwrap().into_inner();
     let mut received = Vec::new();
     while let Some(chunk) = chunks.message().await.unwrap() {
         received.extend_from_slice(&chunk.data);
     }
     assert_eq!(received, b"beforesha256:c");
 
-    let reason = |status: &Status| details(status).reason;
-    let again = client.import(file("before")).await.unwrap_err();
-    assert_eq!(reason(&again), "CheckpointExists");
-    let unknown = client.export(named("after")).await.err().unwrap();
-    assert_eq!((unknown.code(), reason(&unknown).as_str()), (Code::NotFound, "UnknownCheckpoint"));
-    let nameless = client.import(tokio_stream::iter([chunk()])).await.unwrap_err();
-    assert_eq!(details(&nameless).violations[0].field, "name");
+    let again = client.import_checkpoint(file("before")).await.unwrap_err();
+    assert_eq!(Reason::of(&again), Some(Reason::AlreadyExists));
+    let unknown = client.export_checkpoint(named("after")).await.err().unwrap();
+    assert_eq!((unknown.code(), Reason::of(&unknown)), (Code::NotFound, Some(Reason::NotFound)));
+    let nameless = client.import_checkpoint(tokio_stream::iter([chunk()])).await.unwrap_err();
+    assert_eq!(violations(&nameless)[0].field, "start");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn import_rejects_unrequested_image_name() {
     let (lab, _peer, _agent) = with_task().await;
-    let mut client = ImagesClient::new(lab.admin(lab.leader().await));
+    let mut client = ImageServiceClient::new(lab.admin(lab.leader().await));
     for start in [
-        wire::ImportStart { reference: "shop:1".into(), ..Default::default() },
-        wire::ImportStart { names: vec!["shop:1".into()], ..Default::default() },
+        wire::ImportImageStart { name: "shop:1".into(), ..Default::default() },
+        wire::ImportImageStart { names: vec!["shop:1".into()], ..Default::default() },
     ] {
         let archive =
             tokio_stream::iter([wire::ImportImageRequest { message: Some(ImageMessage::Start(start)) }]);
-        let refused = client.import(archive).await.unwrap_err();
+        let refused = client.import_image(archive).await.unwrap_err();
         assert!(refused.message().contains("unexpected image name \"size:0\""), "{refused}");
     }
 }

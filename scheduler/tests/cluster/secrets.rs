@@ -1,19 +1,23 @@
 //! Tests of access control for secret values, and of encryption at rest.
 
 use crate::lab::TestCluster;
+use dray_api::Object;
 use dray_proto::authority::SECRETS_KEY_FILE;
-use dray_proto::v1 as wire;
+use dray_proto::{internal, v1 as wire};
+use internal::node_secret_service_client::NodeSecretServiceClient;
 use std::fs;
 use tonic::{Code, Status};
-use wire::node_secrets_client::NodeSecretsClient;
-use wire::secrets_client::SecretsClient;
+use wire::secret_service_client::SecretServiceClient;
 
-const KIND: i32 = wire::SecretKind::Secret as i32;
+/// Builds a request that sets the key `password` of the secret `db`.
+pub(crate) fn password(value: &str) -> wire::PutSecretRequest {
+    let secret =
+        wire::Secret { data: [("password".into(), value.into())].into(), ..wire::Secret::named("db") };
+    wire::PutSecretRequest { secret: Some(secret), ..Default::default() }
+}
 
 async fn put(lab: &TestCluster, value: &str) -> Result<(), Status> {
-    let entries = [("password".into(), value.to_owned().into())].into();
-    let request = wire::PutSecretRequest { kind: KIND, name: "db".into(), entries, ..Default::default() };
-    SecretsClient::new(lab.admin(lab.leader().await)).put(request).await.map(drop)
+    SecretServiceClient::new(lab.admin(lab.leader().await)).put_secret(password(value)).await.map(drop)
 }
 
 /// Retries storing a secret until the result satisfies `is_expected_warning`.
@@ -36,14 +40,20 @@ async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
     for number in 0..150 {
         put(&lab, &format!("hunter2-{number}")).await.unwrap();
     }
-    let source = || wire::SecretSource { kind: KIND, reference: "db/password".into(), pin: None };
+    let reveal = || wire::RevealSecretRequest { name: "db".into(), key: "password".into() };
+    let source = || internal::SecretSource {
+        kind: internal::SecretKind::Secret.into(),
+        reference: "db/password".into(),
+        pin: None,
+    };
     for id in lab.ids() {
-        let shown = SecretsClient::new(lab.admin(id)).reveal(source()).await.unwrap().into_inner();
-        assert_eq!(shown.entries["password"], "hunter2-149");
+        let shown =
+            SecretServiceClient::new(lab.admin(id)).reveal_secret(reveal()).await.unwrap().into_inner();
+        assert_eq!(shown.values["password"], "hunter2-149");
         let node = lab.channel_as("dray://node/node-1", id);
         let refused = [
-            SecretsClient::new(node.clone()).reveal(source()).await,
-            NodeSecretsClient::new(node).fetch(source()).await,
+            SecretServiceClient::new(node.clone()).reveal_secret(reveal()).await.map(drop),
+            NodeSecretServiceClient::new(node).fetch(source()).await.map(drop),
         ];
         assert_eq!(refused.map(|answer| answer.unwrap_err().code()), [Code::PermissionDenied; 2]);
     }

@@ -1,20 +1,18 @@
 //! Tests of agent sessions, heartbeats and leases.
 
 use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, until, workload};
-use dray_proto::status::{details, leader_hint};
-use dray_proto::v1 as wire;
+use crate::lab::{TestCluster, get, until, workload};
+use dray_proto::status::{Reason, leader_hint};
+use dray_proto::{internal, v1 as wire};
+use internal::agent_message::Message;
 use std::time::Duration;
 use tonic::{Code, Status};
-use wire::agent_message::Message;
-use wire::cluster_client::ClusterClient;
-use wire::nodes_client::NodesClient;
-use wire::tasks_client::TasksClient;
-use wire::workloads_client::WorkloadsClient;
+use wire::cluster_service_client::ClusterServiceClient;
+use wire::workload_service_client::WorkloadServiceClient;
 
 async fn task(lab: &TestCluster, id: &str) -> wire::Task {
     let leader = lab.leader().await;
-    TasksClient::new(lab.admin(leader)).get(wire::GetRequest { name: id.into() }).await.unwrap().into_inner()
+    get(lab.admin(leader), id).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -24,7 +22,7 @@ async fn task_is_scheduled_and_reported_running() {
     assert_eq!(agent.welcome.cluster_cidr, "10.88.0.0/16");
     assert_eq!(agent.welcome.lease_ms, 1_000);
     let follower = lab.follower().await;
-    WorkloadsClient::new(lab.admin(follower)).apply(workload("redis", 2)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(follower)).apply_workload(workload("redis", 2)).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 2).await;
     agent.heartbeat(1).await.unwrap();
     agent.report_running().await;
@@ -33,8 +31,7 @@ async fn task_is_scheduled_and_reported_running() {
         (task.phase() == wire::TaskPhase::Running && task.node == "node-1").then_some(())
     })
     .await;
-    let node = NodesClient::new(lab.admin(follower)).get(wire::GetRequest { name: "node-1".into() }).await;
-    assert_eq!(node.unwrap().into_inner().tasks, 2);
+    assert_eq!(get::<wire::Node>(lab.admin(follower), "node-1").await.unwrap().tasks, 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,7 +39,7 @@ async fn lost_node_tasks_are_rescheduled() {
     let lab = TestCluster::start();
     let mut agents = [FakeAgent::attach(&lab, "node-1").await, FakeAgent::attach(&lab, "node-2").await];
     let leader = lab.leader().await;
-    WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("redis", 1)).await.unwrap();
     let first = until("the task to be scheduled", || async {
         Some(task(&lab, "redis-0").await.node).filter(|n| !n.is_empty())
     });
@@ -86,7 +83,7 @@ async fn attach_requires_leader_and_matching_certificate() {
             .expect("the attach should be rejected")
     };
     let refused = attach(follower, "dray://node/node-1", "node-1").await;
-    assert_eq!(details(&refused).reason, "NotLeader");
+    assert_eq!(Reason::of(&refused), Some(Reason::NotLeader));
     assert_eq!(leader_hint(&refused), Some(lab.addresses[&leader].to_string().as_str()));
     for holder in ["dray://node/node-2", "dray://user/admin", "dray://scheduler/1"] {
         assert_eq!(attach(leader, holder, "node-1").await.code(), Code::PermissionDenied, "{holder}");
@@ -98,7 +95,7 @@ async fn agent_reattaches_after_failover() {
     let mut lab = TestCluster::start();
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     let leader = lab.leader().await;
-    WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("redis", 1)).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 1).await;
     agent.report_running().await;
     lab.kill(leader);
@@ -119,16 +116,19 @@ async fn paused_leader_does_not_extend_leases() {
     let mut others = lab.ids();
     others.retain(|id| *id != sleeper);
     until("another leader", || async {
-        let status = ClusterClient::new(lab.admin(others[0])).status(wire::StatusRequest {}).await.ok()?;
+        let status = ClusterServiceClient::new(lab.admin(others[0]))
+            .get_cluster(wire::GetClusterRequest {})
+            .await
+            .ok()?;
         status.into_inner().schedulers.iter().any(|s| s.leader && s.id != sleeper).then_some(())
     })
     .await;
     // The old leader receives this heartbeat when it resumes, while it still believes that it is the leader.
-    agent.send(Message::Heartbeat(wire::Heartbeat { sequence: 2, generation: 0 })).await;
+    agent.send(Message::Heartbeat(internal::Heartbeat { sequence: 2, generation: 0 })).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     lab.signal(sleeper, "CONT");
     let refused = agent.heartbeat(2).await.unwrap_err();
-    assert_eq!(details(&refused).reason, "NotLeader", "{refused:?}");
+    assert_eq!(Reason::of(&refused), Some(Reason::NotLeader), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,10 +139,10 @@ async fn leader_without_quorum_acknowledges_nothing() {
     let followers: Vec<u64> = lab.ids().into_iter().filter(|id| *id != leader).collect();
     followers.iter().for_each(|id| lab.signal(*id, "STOP"));
     let refused = agent.heartbeat(1).await.unwrap_err();
-    assert_eq!(details(&refused).reason, "NotLeader", "the leader should step down: {refused:?}");
-    let mut client = WorkloadsClient::new(lab.admin(leader));
-    let refused = client.apply(workload("redis", 0)).await.unwrap_err();
+    assert_eq!(Reason::of(&refused), Some(Reason::NotLeader), "the leader should step down: {refused:?}");
+    let mut client = WorkloadServiceClient::new(lab.admin(leader));
+    let refused = client.apply_workload(workload("redis", 0)).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
     followers.iter().for_each(|id| lab.signal(*id, "CONT"));
-    until("a quorum", || async { client.clone().apply(workload("redis", 0)).await.ok() }).await;
+    until("a quorum", || async { client.clone().apply_workload(workload("redis", 0)).await.ok() }).await;
 }

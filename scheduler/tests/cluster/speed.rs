@@ -2,18 +2,17 @@
 //! `cargo test --release -p dray-scheduler --test cluster speed -- --ignored --nocapture`.
 
 use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, until, workload};
-use dray_proto::v1 as wire;
+use crate::lab::{TestCluster, list, until, workload};
+use dray_proto::{internal, v1 as wire};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
-use wire::nodes_client::NodesClient;
-use wire::workloads_client::WorkloadsClient;
+use wire::workload_service_client::WorkloadServiceClient;
 
 fn scale(name: &str, replicas: u32) -> wire::ScaleWorkloadRequest {
-    wire::ScaleWorkloadRequest { name: name.into(), replicas, ..Default::default() }
+    wire::ScaleWorkloadRequest { name: name.into(), replicas: Some(replicas), ..Default::default() }
 }
 
 /// Formats the p50, p99 and maximum of the durations.
@@ -43,11 +42,11 @@ fn raw_syncs(directory: &Path) -> [String; 2] {
 
 /// Performs `count` sequential writes and returns their latencies.
 async fn sequential_writes(channel: Channel, count: u32) -> Vec<Duration> {
-    let mut client = WorkloadsClient::new(channel);
+    let mut client = WorkloadServiceClient::new(channel);
     let mut took = Vec::new();
     for n in 0..count {
         let started = Instant::now();
-        client.scale(scale("w", n % 2)).await.unwrap();
+        client.scale_workload(scale("w", n % 2)).await.unwrap();
         took.push(started.elapsed());
     }
     took
@@ -58,8 +57,8 @@ async fn sequential_writes(channel: Channel, count: u32) -> Vec<Duration> {
 async fn commit_latency_and_throughput() {
     let lab = TestCluster::start_for_benchmark();
     let leader = lab.leader().await;
-    let mut client = WorkloadsClient::new(lab.admin(leader));
-    client.apply(workload("w", 0)).await.unwrap();
+    let mut client = WorkloadServiceClient::new(lab.admin(leader));
+    client.apply_workload(workload("w", 0)).await.unwrap();
     let [overwriting, growing] = raw_syncs(&lab.data_dir(leader));
     println!("raw 512 byte write + fdatasync, overwriting: {overwriting}");
     println!("raw 512 byte write + fdatasync, growing:     {growing}");
@@ -90,19 +89,14 @@ async fn commit_latency_and_throughput() {
 
 /// Attaches a node with practically unlimited capacity.
 async fn large_node(lab: &TestCluster, name: &str) -> FakeAgent {
-    let capacity = wire::Quantities {
-        cpu_millis: Some(1 << 40),
-        memory_bytes: Some(1 << 60),
-        pids: Some(1 << 40),
-        disk_bytes: None,
-    };
-    FakeAgent::attach_with(lab, wire::Hello { capacity: Some(capacity), ..hello(name) }).await
+    let capacity =
+        wire::ResourceAmounts { cpu_millis: 1 << 40, memory_bytes: 1 << 60, pids: 1 << 40, disk_bytes: 0 };
+    FakeAgent::attach_with(lab, internal::Hello { capacity: Some(capacity), ..hello(name) }).await
 }
 
 /// Returns the number of tasks that are scheduled on a node.
 async fn placed(channel: Channel) -> Option<u32> {
-    let list = NodesClient::new(channel).list(wire::ListRequest::default()).await.ok()?;
-    Some(list.into_inner().nodes.iter().map(|node| node.tasks).sum())
+    Some(list::<wire::Node>(channel).await.ok()?.iter().map(|node| node.tasks).sum())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,7 +112,10 @@ async fn scheduling_throughput() {
         let started = Instant::now();
         let name = format!("w{replicas}");
         let before = placed(lab.admin(leader)).await.unwrap();
-        WorkloadsClient::new(lab.admin(leader)).apply(workload(&name, replicas)).await.unwrap();
+        WorkloadServiceClient::new(lab.admin(leader))
+            .apply_workload(workload(&name, replicas))
+            .await
+            .unwrap();
         let all = || async { (placed(lab.admin(leader)).await? == before + replicas).then_some(()) };
         until("every task to be placed", all).await;
         let took = started.elapsed();
@@ -135,23 +132,23 @@ async fn failover_time() {
     let mut lab = TestCluster::start_for_benchmark();
     let _agent = large_node(&lab, "node-1").await;
     let leader = lab.leader().await;
-    WorkloadsClient::new(lab.admin(leader)).apply(workload("w", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("w", 1)).await.unwrap();
     let mut took = Vec::new();
     for replicas in 2..22 {
         let leader = lab.leader().await;
         let other = lab.follower().await;
-        let (mut client, channel) = (WorkloadsClient::new(lab.admin(other)), lab.admin(other));
+        let (mut client, channel) = (WorkloadServiceClient::new(lab.admin(other)), lab.admin(other));
         lab.kill(leader);
         let started = Instant::now();
         until("the next leader", || {
             let mut client = client.clone();
-            async move { client.scale(scale("w", replicas)).await.ok() }
+            async move { client.scale_workload(scale("w", replicas)).await.ok() }
         })
         .await;
         until("a task to be placed", || async { (placed(channel.clone()).await? == replicas).then_some(()) })
             .await;
         took.push(started.elapsed());
-        client.scale(scale("w", replicas)).await.unwrap();
+        client.scale_workload(scale("w", replicas)).await.unwrap();
         lab.run(leader);
         until("the old leader to be back", || async { placed(lab.admin(leader)).await }).await;
     }

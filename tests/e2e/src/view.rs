@@ -1,6 +1,8 @@
 //! Types for the parts of `clusterctl -o json` output that the tests read.
 
-use serde::Deserialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use std::time::{Duration, SystemTime};
 
 /// A list of objects of one kind.
 #[derive(Debug, Clone, Deserialize)]
@@ -13,6 +15,7 @@ pub struct List<T> {
 #[serde(rename_all = "camelCase")]
 pub struct Task {
     /// The task's name, such as `redis-0`.
+    #[serde(rename = "metadata", deserialize_with = "name")]
     pub name: String,
     /// Name of the workload that the task belongs to.
     pub workload: String,
@@ -59,6 +62,7 @@ pub struct Exit {
 #[serde(rename_all = "camelCase")]
 pub struct Node {
     /// The node's name, such as `node-1`.
+    #[serde(rename = "metadata", deserialize_with = "name")]
     pub name: String,
     /// The node's liveness, such as `ready` or `lost`.
     pub liveness: String,
@@ -73,6 +77,7 @@ pub struct Node {
 #[serde(rename_all = "camelCase")]
 pub struct Migration {
     /// The migration's name, such as `m-3`.
+    #[serde(rename = "metadata", deserialize_with = "name")]
     pub name: String,
     /// Name of the migrated task.
     pub task: String,
@@ -98,6 +103,7 @@ pub struct Migration {
     /// Memory size of the task's processes.
     pub memory_bytes: u64,
     /// Freeze time: from the freeze on the source to the resume on the target.
+    #[serde(rename = "freeze", default, deserialize_with = "micros")]
     pub freeze_us: u64,
     /// The pre-copy rounds, which transferred memory while the task was running.
     #[serde(default)]
@@ -126,6 +132,7 @@ impl Migration {
 #[serde(rename_all = "camelCase")]
 pub struct Checkpoint {
     /// The user-chosen name, or a generated one such as `redis-0-1`.
+    #[serde(rename = "metadata", deserialize_with = "name")]
     pub name: String,
     /// The current phase: `taking`, `ready` or `failed`.
     pub phase: String,
@@ -146,6 +153,7 @@ pub struct Checkpoint {
 #[serde(rename_all = "camelCase")]
 pub struct Volume {
     /// The volume's name, such as `db-0/data`.
+    #[serde(rename = "metadata", deserialize_with = "name")]
     pub name: String,
     /// The node that stores the volume.
     pub node: String,
@@ -193,7 +201,7 @@ pub struct PreCopyRound {
     /// Bytes that the task had dirtied again by the end of the round.
     pub dirty_bytes: u64,
     /// Duration of the round.
-    #[serde(rename = "durationUs")]
+    #[serde(rename = "duration", default, deserialize_with = "micros")]
     pub took_us: u64,
 }
 
@@ -213,11 +221,11 @@ pub struct MigrationStep {
     pub side: String,
     /// The step's name, such as `dump` or `restore`.
     pub name: String,
-    /// Start time, as an RFC 3339 timestamp with microseconds.
-    #[serde(rename = "startedAt")]
-    pub began_at: String,
+    /// When the step started, on its node's clock.
+    #[serde(deserialize_with = "time")]
+    pub started_at: SystemTime,
     /// Duration of the step.
-    #[serde(rename = "durationUs")]
+    #[serde(rename = "duration", default, deserialize_with = "micros")]
     pub took_us: u64,
 }
 
@@ -230,4 +238,26 @@ pub struct Event {
     pub reason: String,
     /// A human-readable description.
     pub message: String,
+}
+
+/// Reads the name from an object's `metadata`.
+fn name<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    #[derive(Deserialize)]
+    struct Metadata {
+        name: String,
+    }
+    Ok(Metadata::deserialize(from)?.name)
+}
+
+/// Reads a duration such as `0.0787s`, in microseconds.
+fn micros<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    let text = String::deserialize(from)?;
+    let seconds = text.strip_suffix('s').and_then(|seconds| seconds.parse().ok());
+    let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let micros = duration.and_then(|duration| duration.as_micros().try_into().ok());
+    micros.ok_or_else(|| D::Error::custom(format!("invalid duration {text:?}")))
+}
+
+fn time<'de, D: Deserializer<'de>>(from: D) -> Result<SystemTime, D::Error> {
+    humantime::parse_rfc3339(&String::deserialize(from)?).map_err(D::Error::custom)
 }

@@ -5,8 +5,8 @@
 use crate::{parts, scratch};
 use anyhow::Result;
 use dray_node_agent::checkpoint::{CheckpointChain, CheckpointWriter};
-use dray_proto::v1::migrate_request::Message;
-use dray_proto::v1::{
+use dray_proto::internal::migrate_request::Message;
+use dray_proto::internal::{
     BlockRun, CheckpointEntry, CheckpointIndex, MigrateChunk, MigratePages, MigrateRequest,
 };
 use prost::Message as _;

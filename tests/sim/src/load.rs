@@ -99,8 +99,7 @@ impl ClusterModel {
         let spec =
             serde_json::from_value(json!({"kind": "service", "replicas": replicas, "template": template}));
         let spec = Box::new(spec.expect("a valid spec"));
-        self.apply(Op::ApplyWorkload { name: name.clone(), labels: BTreeMap::new(), spec, etag: None })
-            .map(|_| name)
+        self.apply(Op::ApplyWorkload { name: name.clone(), labels: BTreeMap::new(), spec }).map(|_| name)
     }
 
     /// Creates a task and starts it on the given node.

@@ -150,7 +150,7 @@ impl User {
     fn apply_baseline(&mut self, fabric: &mut Fabric) {
         if self.quiet {
             for name in ["copy", JOB] {
-                self.submit(Op::DeleteWorkload { name: workload(name), etag: None, volumes: false }, fabric);
+                self.submit(Op::DeleteWorkload { name: workload(name), volumes: false }, fabric);
             }
         } else {
             self.submit(job(self.version), fabric);
@@ -172,16 +172,14 @@ impl User {
             1 => Op::Uncordon { node },
             2 => {
                 let replicas = u32::try_from(fabric.rng.range(0..5)).unwrap_or(1);
-                Op::ScaleWorkload { name: workload("web"), replicas, etag: None }
+                Op::ScaleWorkload { name: workload("web"), replicas }
             }
             3 => {
                 self.version += 1;
                 let loss = fabric.rng.pick(&["restart", "restore"]).unwrap_or("restart");
                 apply("web", 3, self.version, loss)
             }
-            4 if fabric.rng.chance(300) => {
-                Op::DeleteWorkload { name: workload("web"), etag: None, volumes: false }
-            }
+            4 if fabric.rng.chance(300) => Op::DeleteWorkload { name: workload("web"), volumes: false },
             6 | 7 => {
                 let replicas = u32::from(fabric.rng.chance(750));
                 apply("db", replicas, 0, if fabric.rng.chance(700) { "restart" } else { "wait" })
@@ -199,8 +197,8 @@ impl User {
             18 if fabric.rng.chance(500) => {
                 Op::PauseUpdate { name: workload("web"), paused: fabric.rng.chance(500) }
             }
-            19 if fabric.rng.chance(200) => Op::RestartWorkload { name: workload(JOB), etag: None },
-            18 => Op::UndoWorkload { name: workload("web"), to: None, etag: None },
+            19 if fabric.rng.chance(200) => Op::RestartWorkload { name: workload(JOB) },
+            18 => Op::UndoWorkload { name: workload("web"), to: None },
             _ => {
                 let target = Some(node).filter(|_| fabric.rng.chance(700));
                 random_migration(fabric, target)
@@ -239,7 +237,7 @@ impl User {
         let mut labels = Labels::new();
         labels.insert("count".into(), count.to_string());
         let name = workload("counter");
-        let op = Op::ApplyWorkload { name, labels, spec: Box::new(spec(0, 0, "restart")), etag: None };
+        let op = Op::ApplyWorkload { name, labels, spec: Box::new(spec(0, 0, "restart")) };
         let command = Command { now_ms: 0, request_id: Some(format!("counter-{count}")), op, by: None };
         let number = self.send_request(Some(command), fabric);
         self.writing = Some((number, fabric.now_ms));
@@ -361,7 +359,7 @@ fn apply(name: &str, replicas: u32, version: u64, loss: &str) -> Op {
         let volume = serde_json::json!([volume("data"), volume("wal")]);
         spec.template.containers[0].volumes = serde_json::from_value(volume).expect("valid volumes");
     }
-    Op::ApplyWorkload { name: workload(name), labels: Labels::new(), spec, etag: None }
+    Op::ApplyWorkload { name: workload(name), labels: Labels::new(), spec }
 }
 
 /// Name of the job workload, whose containers exit successfully on their own.
@@ -378,7 +376,7 @@ fn job(version: u64) -> Op {
     spec.job =
         Some(JobPolicy { completions: 3, parallelism: 2, active_deadline: None, ttl_after_finished: None });
     let spec = Box::new(spec.with_defaults());
-    Op::ApplyWorkload { name: workload(JOB), labels: Labels::new(), spec, etag: None }
+    Op::ApplyWorkload { name: workload(JOB), labels: Labels::new(), spec }
 }
 
 /// Builds a service spec. With the `restore` node loss policy, it also takes periodic checkpoints.

@@ -230,10 +230,10 @@ fn health(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
             return Ok(());
         }
     };
-    to.set(
-        "healthcheck",
-        command.map_or_else(|| Ok(check.with_text("none")), |command| probe(check, command))?,
-    );
+    match command {
+        Some(command) => to.set("healthcheck", probe(check, command)?),
+        None => to.set("healthcheck.disable", check.with_plain(true)),
+    }
     Ok(())
 }
 

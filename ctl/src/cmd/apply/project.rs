@@ -1,18 +1,18 @@
 //! The Compose-specific steps of `apply`, `diff` and `delete`: image builds, `depends_on` ordering, and
 //! checks that objects belong to the project.
 
-use crate::client::Client;
 use crate::cmd::image::build::{BuildOptions, build};
-use crate::cmd::request_id;
-use crate::manifest::{ManifestProblem, ManifestProblems, Manifests, SecretDocument};
+use crate::cmd::restart;
+use crate::manifest::{ManifestProblem, ManifestProblems, Manifests};
 use crate::object::{self, ObjectKind};
 use crate::output::Printer;
 use crate::wait::{WaitGoal, wait_until_ready, wait_until_started};
 use anyhow::Context;
+use dray_api::Object;
+use dray_client::{Client, Selection};
 use dray_compose::{DependencyCondition, PROJECT_LABEL, Project};
-use dray_model::image::{PullPolicy, normalized, pinned};
-use dray_proto::v1::workloads_client::WorkloadsClient;
-use dray_proto::v1::{ApplyWorkloadResponse, Image, RestartWorkloadRequest, Workload};
+use dray_model::image::{normalized, pinned};
+use dray_proto::v1::{ApplyWorkloadResponse, Image, PullPolicy, Workload};
 use std::collections::BTreeSet;
 use std::io::Write;
 
@@ -38,19 +38,18 @@ pub(crate) async fn prepare(
     check_owner(client, manifests, out).await?;
     project.warnings.iter().for_each(|note| out.warning(note));
     let mut done = BTreeSet::new();
-    for wanted in project.builds.iter().filter(|wanted| done.insert(&wanted.image)) {
+    for wanted in project.builds.clone().iter().filter(|wanted| done.insert(wanted.image.clone())) {
         let image =
             ensure_image(client, wanted, policy, out).await.with_context(|| wanted.location.to_string())?;
-        let containers = manifests
-            .workloads
-            .iter_mut()
-            .flat_map(|document| &mut document.manifest.spec.0.template.containers);
+        let templates =
+            manifests.workloads_mut().filter_map(|workload| workload.spec.as_mut()?.template.as_mut());
+        let containers = templates.flat_map(|one| one.init_containers.iter_mut().chain(&mut one.containers));
         for container in containers.filter(|container| container.image == wanted.image) {
             match &image {
                 // Pin the digest in the template, so that a new build triggers a rolling update.
-                Some(image) => container.image = pinned(&image.reference, &image.digest),
+                Some(image) => container.image = pinned(image.name(), &image.digest),
                 // A dry run accepts a missing image only if the pull policy allows pulling it.
-                None => container.image_pull_policy = PullPolicy::IfNotPresent,
+                None => container.set_image_pull_policy(PullPolicy::IfNotPresent),
             }
         }
     }
@@ -65,16 +64,18 @@ pub(crate) async fn check_owner(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let Some(project) = &manifests.project else { return Ok(()) };
-    check_secrets(client, project, &manifests.secrets).await?;
+    check_secrets(client, project, manifests).await?;
     let mut problems = Vec::new();
-    for existing in object::list_as::<Workload>(client, "").await? {
-        let (name, is_own) = (&existing.name, existing.labels.get(PROJECT_LABEL) == Some(&project.name));
+    for existing in client.list::<Workload>(&Selection::default()).await? {
+        let (name, labels) = (&existing.metadata().name, &existing.metadata().labels);
+        let is_own = labels.get(PROJECT_LABEL) == Some(&project.name);
+        let is_deleting = existing.status.as_ref().is_some_and(|status| status.deleting);
         match project.workload(name) {
             Some(wanted) if !is_own => problems.push(ManifestProblem::in_compose(
                 wanted.manifest.origin(""),
                 &format!("workload/{name} already exists and does not belong to this project; choose another name with --project-name"),
             )),
-            None if is_own && !existing.deleting && !project.inactive.contains(name) => out.warning(format_args!(
+            None if is_own && !is_deleting && !project.inactive.contains(name) => out.warning(format_args!(
                 "found orphaned workload/{name}, which is no longer in this project's files; run `clusterctl delete {name}` to remove it"
             )),
             Some(_) | None => {}
@@ -83,8 +84,8 @@ pub(crate) async fn check_owner(
     if problems.is_empty() { Ok(()) } else { Err(ManifestProblems(problems).into()) }
 }
 
-async fn check_secrets(client: &Client, project: &Project, secrets: &[SecretDocument]) -> anyhow::Result<()> {
-    for SecretDocument { id, .. } in secrets {
+async fn check_secrets(client: &Client, project: &Project, manifests: &Manifests) -> anyhow::Result<()> {
+    for id in manifests.secrets() {
         let existing = match object::get(client, ObjectKind::of_secret(id.kind), &id.name).await {
             Err(error) if error.code() == Some(tonic::Code::NotFound) => continue,
             existing => existing?,
@@ -101,13 +102,12 @@ async fn check_secrets(client: &Client, project: &Project, secrets: &[SecretDocu
 pub(crate) async fn wait_for_dependencies(
     client: &Client,
     workload: &dray_compose::Workload,
-    applied: &[ApplyWorkloadResponse],
+    applied: &[&Workload],
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let name = workload.manifest.name();
     for need in &workload.depends_on {
-        let mut others = applied.iter().filter_map(|response| response.workload.as_ref());
-        let Some(other) = others.find(|other| other.name == need.workload) else { continue };
+        let Some(other) = applied.iter().find(|other| other.name() == need.workload) else { continue };
         let met = match need.condition {
             DependencyCondition::Started => {
                 wait_until_started(client, WaitGoal::for_workload(other), out).await
@@ -123,7 +123,7 @@ pub(crate) async fn wait_for_dependencies(
             met => met.with_context(|| {
                 format!(
                     "workload/{name} and the remaining workloads were not applied: failed waiting for dependency {}",
-                    other.name
+other.name()
                 )
             })?,
         }
@@ -139,12 +139,10 @@ pub(crate) async fn retry_failed(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let Some(job) = &mut response.workload else { return Ok(()) };
-    if job.runs.iter().any(|run| run.number == job.revision && !run.failure.is_empty()) {
-        let request =
-            RestartWorkloadRequest { name: job.name.clone(), request_id: request_id(), ..Default::default() };
-        *job =
-            client.call(async |channel| WorkloadsClient::new(channel).restart(request.clone()).await).await?;
-        out.note(format_args!("rerunning workload/{} because its last run failed", job.name));
+    let Some(status) = &job.status else { return Ok(()) };
+    if status.runs.iter().any(|run| run.number == status.revision && run.failure.is_some()) {
+        *job = restart::send(client, job, false).await?;
+        out.note(format_args!("rerunning workload/{} because its last run failed", job.name()));
     }
     Ok(())
 }
@@ -152,7 +150,7 @@ pub(crate) async fn retry_failed(
 /// Whether a scheduler's warning can be hidden because it is normal for a Compose project: a network policy
 /// (`allowFrom`) names a workload that doesn't exist yet, since it is applied later.
 pub(crate) fn is_expected_warning(warning: &str, response: &ApplyWorkloadResponse) -> bool {
-    response.workload.as_ref().is_some_and(|workload| workload.labels.contains_key(PROJECT_LABEL))
+    response.workload.as_ref().is_some_and(|workload| workload.metadata().labels.contains_key(PROJECT_LABEL))
         && warning.starts_with("allowFrom: workload ")
 }
 
@@ -165,7 +163,7 @@ async fn ensure_image(
     out: &mut Printer,
 ) -> anyhow::Result<Option<Image>> {
     let name = normalized(&wanted.image);
-    let known = object::list_as::<Image>(client, "").await?.into_iter().find(|image| image.reference == name);
+    let known = client.find::<Image>(&name).await?;
     if known.is_some() && policy != BuildPolicy::Always && !wanted.always {
         return Ok(known);
     }

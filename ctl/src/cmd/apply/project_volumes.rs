@@ -11,13 +11,15 @@
 //!
 //! Every step is derived from the cluster state, so the next `apply` completes an interrupted one.
 
-use crate::client::Client;
 use crate::cmd::{delete, volume};
-use crate::manifest::WorkloadDocument;
+use crate::manifest::Manifests;
 use crate::object::{self, ObjectKind, ObjectSelection};
 use crate::output::Printer;
 use crate::wait::with_timeout;
 use anyhow::{Context, bail};
+use dray_api::Object;
+use dray_api::manifest::{CheckedWorkload, check_workload};
+use dray_client::Client;
 use dray_model::VolumeId;
 use dray_proto::v1::Volume;
 use std::collections::BTreeSet;
@@ -39,14 +41,14 @@ pub(super) struct VolumeHandover {
 pub(super) async fn plan(
     client: &Client,
     project: &str,
-    documents: &[WorkloadDocument],
+    manifests: &Manifests,
     out: &mut Printer,
 ) -> anyhow::Result<Vec<VolumeHandover>> {
-    let wanted: Vec<Mounts<'_>> = documents
+    let workloads = manifests.workloads().cloned().map(check_workload).collect::<Result<Vec<_>, _>>()?;
+    let wanted: Vec<Mounts<'_>> = workloads
         .iter()
-        .map(|document| {
-            let names = document.manifest.spec.0.template.volumes().map(|volume| volume.name.as_str());
-            (document.manifest.metadata.name.as_str(), names.collect())
+        .map(|one| {
+            (one.name.as_str(), one.spec.template.volumes().map(|volume| volume.name.as_str()).collect())
         })
         .collect();
     let existing = volume::list(client).await?;
@@ -56,12 +58,12 @@ pub(super) async fn plan(
             "volume/{from} will be reassigned to {to}; both workloads will be stopped first"
         ));
     }
-    for WorkloadDocument { manifest, .. } in documents {
-        for wanted in manifest.spec.0.template.volumes() {
-            let name = format!("{}-0/{}", manifest.metadata.name, wanted.name);
-            let is_there = existing.iter().any(|one| one.name == name)
+    for CheckedWorkload { name: workload, spec, .. } in &workloads {
+        for wanted in spec.template.volumes() {
+            let name = format!("{workload}-0/{}", wanted.name);
+            let is_there = existing.iter().any(|one| one.name() == name)
                 || handovers.iter().any(|one| one.to.to_string() == name);
-            if !is_there && manifest.spec.0.replicas > 0 {
+            if !is_there && spec.replicas > 0 {
                 out.note(format_args!(
                     "volume/{name} will be created empty (size {}); existing Docker volume data is not imported",
                     wanted.size
@@ -78,7 +80,7 @@ fn plan_handovers(
     existing: &[Volume],
 ) -> anyhow::Result<Vec<VolumeHandover>> {
     let all: Vec<(VolumeId, &Volume)> =
-        existing.iter().filter_map(|one| Some((one.name.parse().ok()?, one))).collect();
+        existing.iter().filter_map(|one| Some((one.name().parse().ok()?, one))).collect();
     let is_mounted = |id: &VolumeId| {
         wanted.iter().any(|(workload, names)| {
             id.task.workload.as_str() == *workload && names.contains(&id.name.as_str())
@@ -155,7 +157,7 @@ async fn hand_over(
 ) -> anyhow::Result<()> {
     let from = from.to_string();
     // Query the location again: moving an earlier volume also moves the rest of its consistency group.
-    if volume::list(client).await?.iter().any(|volume| volume.name == from && volume.node != *node) {
+    if volume::list(client).await?.iter().any(|volume| volume.name() == from && volume.node != *node) {
         volume::move_to(&from, node, client, out).await?;
     }
     volume::attach(&from, &to.to_string(), false, client, out).await
@@ -170,7 +172,7 @@ mod tests {
         let volume = |text: &&str| {
             let (name, node) = text.trim_end_matches('!').split_once('@').unwrap();
             let project = if text.ends_with('!') { "other" } else { "shop" };
-            Volume { name: name.into(), node: node.into(), project: project.into(), ..Default::default() }
+            Volume { node: node.into(), project: project.into(), ..Volume::named(name) }
         };
         let wanted: Vec<Mounts<'_>> =
             wanted.iter().map(|(workload, names)| (*workload, names.to_vec())).collect();

@@ -1,17 +1,18 @@
 //! `checkpoint create`: checkpoints a task and waits until the checkpoint is ready.
 
 use super::show;
-use crate::client::Client;
-use crate::cmd::{EXIT_INTERRUPTED, request_id};
-use crate::object::{Object, ObjectKind, bare_name, checkpoint_stats};
+use crate::cmd::EXIT_INTERRUPTED;
+use crate::object::{ObjectKind, bare_name, checkpoint_stats};
 use crate::output::migration::reason;
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
-use crate::watch::{Watch, WatchEvent};
 use anyhow::Context;
-use dray_proto::v1::checkpoints_client::CheckpointsClient;
+use dray_api::Object as _;
+use dray_client::{Client, request_id};
+use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use dray_proto::v1::{Checkpoint, CheckpointPhase, CreateCheckpointRequest};
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
@@ -61,7 +62,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     if args.dry_run || !args.wait.is_enabled() {
         let how = if args.dry_run { "can be created" } else { "started" };
         if args.output.is_human_readable() {
-            let (name, task, node) = (&started.name, task(&started), &started.node);
+            let (name, task, node) = (started.name(), task(&started), &started.node);
             // The name in a dry-run response isn't the one that a real checkpoint would get.
             let what = if args.dry_run { "a checkpoint".into() } else { format!("checkpoint/{name}") };
             out.line(format_args!("{what} {how}: {task} on {node}"))?;
@@ -82,7 +83,8 @@ async fn start(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
         request_id: request_id(),
         validate_only: args.dry_run,
     };
-    let create = async |channel| CheckpointsClient::new(channel).create(request.clone()).await;
+    let create =
+        async |channel| CheckpointServiceClient::new(channel).create_checkpoint(request.clone()).await;
     Ok(client.call(create).await?)
 }
 
@@ -92,7 +94,7 @@ async fn follow(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let name = &started.name;
+    let name = started.name();
     let what = format!("waiting for checkpoint/{name} (still in progress)");
     let over = with_timeout(client, &what, out, async |out| wait_until_finished(client, started, out).await);
     let Some(ended) = unless_interrupted(over).await? else {
@@ -116,31 +118,23 @@ async fn wait_until_finished(
     started: &Checkpoint,
     out: &mut Printer,
 ) -> anyhow::Result<Checkpoint> {
-    let mut watch = Watch::open(client, ObjectKind::Checkpoint, "").await?;
     let mut waiting = Spinner::new(out);
-    let (mut seen, gone) = (false, || anyhow::anyhow!("checkpoint/{} was deleted", started.name));
-    loop {
-        match watch.next().await.context("failed to watch the checkpoint")? {
-            WatchEvent::Updated(Object::Checkpoint(checkpoint)) if checkpoint.name == started.name => {
-                seen = true;
-                match progress_message(&checkpoint) {
-                    Some(text) => waiting.set_message(out, text),
-                    None => return Ok(checkpoint),
-                }
-            }
-            WatchEvent::Removed(object) if object.name() == started.name => return Err(gone()),
-            WatchEvent::Synced if !seen => return Err(gone()),
-            WatchEvent::Restarted => seen = false,
-            WatchEvent::Updated(_) | WatchEvent::Removed(_) | WatchEvent::Synced => {}
-        }
-    }
+    let finished = client.wait(started.name(), |current: Option<&Checkpoint>| {
+        let Some(text) = current.and_then(progress_message) else {
+            return ControlFlow::Break(current.cloned());
+        };
+        waiting.set_message(out, text);
+        ControlFlow::Continue(())
+    });
+    let finished = finished.await.context("failed to watch the checkpoint")?;
+    finished.with_context(|| format!("checkpoint/{} was deleted", started.name()))
 }
 
 /// Returns a progress message for the checkpoint, or `None` once it is ready or has failed.
 fn progress_message(checkpoint: &Checkpoint) -> Option<String> {
     match checkpoint.phase() {
         CheckpointPhase::Taking | CheckpointPhase::Unspecified => {
-            let (name, node) = (&checkpoint.name, &checkpoint.node);
+            let (name, node) = (checkpoint.name(), &checkpoint.node);
             Some(format!("{node} is creating checkpoint/{name} of {}", task(checkpoint)))
         }
         CheckpointPhase::Ready | CheckpointPhase::Failed => None,
@@ -148,8 +142,8 @@ fn progress_message(checkpoint: &Checkpoint) -> Option<String> {
 }
 
 fn summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
-    let Checkpoint { name, node, failure, .. } = checkpoint;
-    let task = task(checkpoint);
+    let Checkpoint { node, failure, .. } = checkpoint;
+    let (name, task) = (checkpoint.name(), task(checkpoint));
     if checkpoint.phase() == CheckpointPhase::Failed {
         out.warning(format_args!("checkpoint/{name} of {task} failed: {}", reason(failure)));
         if failure.lines().nth(1).is_some() {

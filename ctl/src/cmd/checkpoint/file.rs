@@ -1,7 +1,6 @@
 //! `checkpoint export` and `checkpoint import`: transfer checkpoints to and from local files.
 
 use super::show;
-use crate::client::{Client, RetryPolicy};
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::error::UsageError;
 use crate::output::progress::TransferProgress;
@@ -11,10 +10,12 @@ use crate::stream::container::next;
 use crate::stream::{download, upload};
 use crate::wait::unless_interrupted;
 use anyhow::Context;
+use dray_api::Object as _;
+use dray_client::{Client, RetryPolicy};
 use dray_model::ids::is_label;
-use dray_proto::v1::checkpoints_client::CheckpointsClient;
+use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use dray_proto::v1::import_checkpoint_request::Message;
-use dray_proto::v1::{CheckpointChunk, GetRequest, ImportCheckpointRequest};
+use dray_proto::v1::{Chunk, ExportCheckpointRequest, ImportCheckpointRequest, ImportCheckpointStart};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::path::{Path, PathBuf};
@@ -37,9 +38,12 @@ pub(super) async fn export(
     let path =
         path.map_or_else(|| PathBuf::from(format!("{name}.{CHECKPOINT_EXTENSION}")), Path::to_path_buf);
     anyhow::ensure!(!path.is_dir(), "{} is a directory; specify a file", path.display());
-    let request = || GetRequest { name: name.to_owned() };
+    let request = || ExportCheckpointRequest { name: name.to_owned() };
     let open = async |channel| {
-        CheckpointsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).export(request()).await
+        CheckpointServiceClient::new(channel)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .export_checkpoint(request())
+            .await
     };
     // No timeout: the node may have to assemble the file first.
     let chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
@@ -52,11 +56,7 @@ pub(super) async fn export(
 }
 
 /// Writes a downloaded checkpoint to a file, and returns its size in bytes.
-async fn receive(
-    mut chunks: Streaming<CheckpointChunk>,
-    to: &mut File,
-    out: &Printer,
-) -> anyhow::Result<u64> {
+async fn receive(mut chunks: Streaming<Chunk>, to: &mut File, out: &Printer) -> anyhow::Result<u64> {
     let mut progress = TransferProgress::new(out);
     while let Some(chunk) = next(&mut chunks).await? {
         to.write_all(&chunk.data).await.context("failed to write the checkpoint file")?;
@@ -77,9 +77,10 @@ pub(super) async fn import(
 ) -> anyhow::Result<()> {
     let name = name.map_or_else(|| name_from_path(path), |name| Ok(name.to_owned()))?;
     let import = async |channel, chunks: BoxStream<'static, _>| {
-        let messages = tokio_stream::once(Message::Name(name.clone())).chain(chunks.map(Message::Chunk));
+        let start = Message::Start(ImportCheckpointStart { name: name.clone() });
+        let messages = tokio_stream::once(start).chain(chunks.map(Message::Chunk));
         let requests = messages.map(|message| ImportCheckpointRequest { message: Some(message) });
-        CheckpointsClient::new(channel).import(requests).await
+        CheckpointServiceClient::new(channel).import_checkpoint(requests).await
     };
     let checkpoint = upload::send(client, (path, upload::checked_size(path)?), import, out).await?;
     if !format.is_human_readable() {
@@ -87,7 +88,7 @@ pub(super) async fn import(
     }
     let size = bytes(checkpoint.file.as_ref().map_or(0, |file| file.size_bytes));
     let task = checkpoint.subject.as_ref().map(|subject| subject.task.as_str()).unwrap_or_default();
-    Ok(out.line(format_args!("checkpoint/{} imported: task {task}, {size}", checkpoint.name))?)
+    Ok(out.line(format_args!("checkpoint/{} imported: task {task}, {size}", checkpoint.name()))?)
 }
 
 /// Derives a checkpoint name from a file name: `redis-0-57` for `redis-0-57.ckpt`.

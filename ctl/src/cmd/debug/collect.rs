@@ -8,21 +8,20 @@ use super::redact::Redactor;
 use super::report::BundleSummary;
 use super::select::{MAX_DESCRIBED_PER_KIND, MAX_TASK_LOGS, objects_to_describe, tasks_to_log};
 use super::tail;
-use crate::client::Client;
 use crate::cmd::cluster::status;
 use crate::cmd::describe::latest_related;
 use crate::cmd::version;
 use crate::connection::Connection;
-use crate::error::CallError;
 use crate::object::{self, Object, ObjectKind};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::render;
 use crate::render::status::StatusView;
 use anyhow::{Context, Result};
+use dray_client::{CallError, Client};
 use dray_linux::clock::unix_ms;
 use dray_local::Cluster;
-use dray_proto::v1::StatusResponse;
+use dray_proto::v1 as wire;
 use serde::Serialize;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -69,7 +68,7 @@ struct Clients {
 
 fn clients(connection: &Connection) -> Result<Clients> {
     let request_timeout = connection.timeout.unwrap_or(DEFAULT_REQUEST_TIMEOUT);
-    let with = |timeout| Client::new(&Connection { timeout: Some(timeout), ..connection.clone() });
+    let with = |timeout| Connection { timeout: Some(timeout), ..connection.clone() }.client();
     Ok(Clients {
         normal: with(request_timeout)?,
         short_timeout: with(request_timeout.min(SHORT_REQUEST_TIMEOUT))?,
@@ -169,7 +168,7 @@ impl<'a> BundleCollector<'a> {
         objects.for_each(|object| self.secrets.redact_object(object));
     }
 
-    fn add_status(&mut self, status: Option<&StatusResponse>) -> Result<()> {
+    fn add_status(&mut self, status: Option<&wire::Cluster>) -> Result<()> {
         let Some(status) = status else { return Ok(()) };
         let view = json(&StatusView::of(status, self.list(ObjectKind::Node), self.list(ObjectKind::Task)))?;
         self.add("status.json", &view)

@@ -2,10 +2,12 @@
 
 use super::collect::{BundleCollector, file_name, is_unresponsive};
 use super::tail::LogTail;
-use crate::client::Client;
 use crate::cmd::logs::read;
 use crate::output::text::rfc3339;
 use anyhow::Result;
+use dray_api::Object as _;
+use dray_client::Client;
+use dray_proto::time::WireTime;
 use dray_proto::v1::{LogLine, LogsRequest, Stream, Task};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -42,7 +44,7 @@ pub(super) async fn collect(to: &mut BundleCollector<'_>, client: &Client, tasks
         }
         if silent.contains(&task.node) {
             to.record_missing(
-                format_args!("logs/{}.log", task.id),
+                format_args!("logs/{}.log", task.name()),
                 format_args!("skipped because {} did not respond to an earlier request", task.node),
             );
             continue;
@@ -69,14 +71,14 @@ fn logs_of(task: &Task) -> impl Iterator<Item = LogSource<'_>> {
 async fn collect_one(to: &mut BundleCollector<'_>, client: &Client, wanted: &LogSource<'_>) -> Result<bool> {
     let LogSource { task, container, previous } = *wanted;
     let whose = if container.is_empty() {
-        file_name(&task.id)
+        file_name(task.name())
     } else {
-        format!("{}.{}", file_name(&task.id), file_name(container))
+        format!("{}.{}", file_name(task.name()), file_name(container))
     };
     let name = format!("logs/{whose}{}.log", if previous { ".previous" } else { "" });
-    to.show_progress(format_args!("reading the log of {}", task.id));
+    to.show_progress(format_args!("reading the log of {}", task.name()));
     let request = LogsRequest {
-        task: task.id.clone(),
+        task: task.name().into(),
         container: container.into(),
         tail_lines: Some(MAX_LOG_LINES),
         previous,
@@ -117,5 +119,5 @@ fn format_line(line: &LogLine) -> Vec<u8> {
         Stream::Stderr => "stderr",
         Stream::Stdout | Stream::Unspecified => "stdout",
     };
-    [format!("{} {stream} ", rfc3339(line.at_ms)).as_bytes(), &line.text].concat()
+    [format!("{} {stream} ", rfc3339(line.at.ms())).as_bytes(), &line.text].concat()
 }

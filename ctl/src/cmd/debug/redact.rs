@@ -76,7 +76,26 @@ impl Redactor {
         let clean = |text: &mut String| *text = self.redact_text(text);
         redact_spec_env(object.spec_mut()).into_iter().for_each(clean);
         object.texts_mut().into_iter().for_each(clean);
+        status_texts(object).into_iter().for_each(clean);
     }
+}
+
+/// Returns the messages of an object's conditions, and a workload's failures. Both quote other texts, such as
+/// a container's last log lines.
+fn status_texts(object: &mut Object) -> Vec<&mut String> {
+    let (conditions, failures) = match object {
+        Object::Workload(wire::Workload { status: Some(status), .. }) => {
+            let rollouts = status.revisions.iter_mut().flat_map(|revision| &mut revision.failure);
+            let runs = status.runs.iter_mut().flat_map(|run| &mut run.failure);
+            (&mut status.conditions, rollouts.chain(runs).collect())
+        }
+        Object::Task(wire::Task { conditions, .. })
+        | Object::Migration(wire::Migration { conditions, .. })
+        | Object::Checkpoint(wire::Checkpoint { conditions, .. }) => (conditions, Vec::new()),
+        _ => return Vec::new(),
+    };
+    let failures = failures.into_iter().flat_map(|failure| [&mut failure.reason, &mut failure.last_logs]);
+    conditions.iter_mut().map(|condition| &mut condition.message).chain(failures).collect()
 }
 
 /// Redacts a container's environment values, and returns its command and arguments for further redaction.
@@ -91,14 +110,17 @@ fn redact_container_env(container: &mut wire::Container) -> impl Iterator<Item =
 /// Redacts all environment values in a spec, and returns its commands and arguments for further redaction.
 fn redact_spec_env(spec: Option<&mut wire::WorkloadSpec>) -> Vec<&mut String> {
     let template = spec.and_then(|spec| spec.template.as_mut());
-    let containers = template.into_iter().flat_map(|template| &mut template.containers);
+    let containers = template
+        .into_iter()
+        .flat_map(|template| template.init_containers.iter_mut().chain(&mut template.containers));
     containers.flat_map(redact_container_env).collect()
 }
 
 /// The values of the environment variables in an object's spec.
 fn values(object: &Object) -> impl Iterator<Item = &str> {
     let template = object.spec().and_then(|spec| spec.template.as_ref());
-    let containers = template.into_iter().flat_map(|template| &template.containers);
+    let containers =
+        template.into_iter().flat_map(|template| template.init_containers.iter().chain(&template.containers));
     containers.flat_map(|container| &container.env).map(|variable| variable.value.as_str())
 }
 
@@ -123,13 +145,13 @@ mod tests {
         let env = env.iter().map(|(name, value)| wire::EnvVar {
             name: (*name).into(),
             value: (*value).into(),
-            source: None,
+            ..Default::default()
         });
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
         let container = wire::Container { env: env.collect(), args, ..Default::default() };
         let template = wire::Template { containers: vec![container], ..Default::default() };
         let spec = wire::WorkloadSpec { template: Some(template), ..Default::default() };
-        Object::Workload(wire::Workload { name: name.into(), spec: Some(spec), ..Default::default() })
+        Object::Workload(wire::Workload { spec: Some(spec), ..dray_api::Object::named(name) })
     }
 
     #[test]
@@ -171,11 +193,25 @@ mod tests {
     }
 
     #[test]
+    fn redacts_init_containers() {
+        let mut object = workload("web", &[("TOKEN", "hunter2")], &["--token=hunter2"]);
+        let template = object.spec_mut().unwrap().template.as_mut().unwrap();
+        template.init_containers = std::mem::take(&mut template.containers);
+        Redactor::from_objects([object.clone()].iter()).redact_object(&mut object);
+        assert!(!format!("{object:?}").contains("hunter2"));
+    }
+
+    #[test]
     fn redacts_object_messages() {
         let secrets = Redactor::from_objects([workload("web", &[("TOKEN", "hunter2")], &[])].iter());
         let text = || "it said hunter2".to_owned();
+        let conditions = vec![wire::Condition { message: text(), ..Default::default() }];
+        let failure = Some(wire::TaskFailure { last_logs: text(), ..Default::default() });
+        let revisions = vec![wire::Revision { failure, ..Default::default() }];
+        let status = wire::WorkloadStatus { conditions: conditions.clone(), revisions, ..Default::default() };
         let objects = [
-            Object::Task(wire::Task { message: text(), ..Default::default() }),
+            Object::Workload(wire::Workload { status: Some(status), ..Default::default() }),
+            Object::Task(wire::Task { message: text(), conditions, ..Default::default() }),
             Object::Migration(wire::Migration { failure: text(), ..Default::default() }),
             Object::Event(wire::Event { message: text(), ..Default::default() }),
         ];

@@ -39,14 +39,20 @@ fn take_top<T>(mut ranked: Vec<(DebugPriority, T)>, limit: usize) -> (Vec<T>, us
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_proto::v1::{Exit, Migration, MigrationPhase, TaskPhase};
+    use dray_api::Object as _;
+    use dray_proto::v1::{Exit, Metadata, Migration, MigrationPhase, TaskPhase};
+
+    fn named(name: &str) -> Option<Metadata> {
+        Some(Metadata { name: name.into(), ..Default::default() })
+    }
 
     fn task(id: &str, phase: TaskPhase, code: i32) -> Object {
         let last_exit = Some(Exit { code, ..Default::default() });
         Object::Task(Task {
-            id: id.into(),
+            metadata: named(id),
             node: "n".into(),
             phase: phase.into(),
+            ready: phase == TaskPhase::Running,
             last_exit,
             ..Default::default()
         })
@@ -64,17 +70,17 @@ mod tests {
             task("done", TaskPhase::Exited, 0),
             task("broken", TaskPhase::Exited, 1),
             task("waits", TaskPhase::Pending, 0),
-            task("loops", TaskPhase::Backoff, 1),
+            task("loops", TaskPhase::BackOff, 1),
         ];
         assert_eq!(names(&objects_to_describe(&tasks)), "loops broken waits runs");
-        let logs: Vec<&str> = tasks_to_log(&tasks).0.iter().map(|task| task.id.as_str()).collect();
+        let logs: Vec<&str> = tasks_to_log(&tasks).0.iter().map(|task| task.name()).collect();
         assert_eq!(logs, ["broken", "loops", "waits", "runs", "stopped", "done"]);
     }
 
     #[test]
     fn describes_failed_and_active_migrations_newest_first() {
         let migration = |name: &str, phase: MigrationPhase| {
-            Object::Migration(Migration { name: name.into(), phase: phase.into(), ..Default::default() })
+            Object::Migration(Migration { metadata: named(name), phase: phase.into(), ..Default::default() })
         };
         let all = [
             migration("m-1", MigrationPhase::Aborted),

@@ -3,6 +3,7 @@
 use crate::error::{UsageError, bail_usage};
 use crate::object::{Object, ObjectKind, ObjectSelection};
 use dray_model::ids::TaskId;
+use dray_proto::time::WireTime;
 use dray_proto::v1::Event;
 use std::time::Duration;
 
@@ -44,7 +45,7 @@ impl ObjectFilter {
         match object {
             Object::Task(task) => self.node.as_ref().is_none_or(|node| *node == task.node),
             Object::Event(event) => {
-                let age = Duration::from_millis(now_ms.saturating_sub(event.at_ms));
+                let age = Duration::from_millis(now_ms.saturating_sub(event.at.ms()));
                 self.since.is_none_or(|since| age <= since)
                     && self.by.as_ref().is_none_or(|by| *by == event.by)
                     && (self.objects.is_empty() || self.objects.iter().any(|object| is_about(event, object)))

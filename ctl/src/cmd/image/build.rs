@@ -3,10 +3,10 @@
 //! Intermediate archives are unlinked temporary files, so Ctrl-C leaves nothing behind.
 
 use super::inspect::ImageDetails;
-use crate::client::Client;
-use crate::object::{self, ObjectKind};
 use crate::output::{Format, Printer};
 use anyhow::{Context, ensure};
+use dray_api::Object as _;
+use dray_client::{Client, Selection};
 use dray_model::image::normalized;
 use dray_proto::v1::Image;
 use std::collections::BTreeSet;
@@ -158,7 +158,7 @@ async fn export_base_images(
 ) -> anyhow::Result<Vec<BaseImage>> {
     let text =
         std::fs::read(dockerfile).with_context(|| format!("failed to read {}", dockerfile.display()))?;
-    let known = object::list(client, ObjectKind::Image, "").await?;
+    let known = client.list::<Image>(&Selection::default()).await?;
     let mut bases = Vec::new();
     for name in base_names(&String::from_utf8_lossy(&text)) {
         if known.iter().any(|image| image.name() == normalized(name)) {

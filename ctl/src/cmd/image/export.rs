@@ -1,6 +1,5 @@
 //! `image export`: writes an image as an OCI archive.
 
-use crate::client::Client;
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::error::bail_usage;
 use crate::output::Printer;
@@ -10,8 +9,9 @@ use crate::stream::container::next;
 use crate::stream::download;
 use crate::wait::unless_interrupted;
 use anyhow::Context;
-use dray_proto::v1::GetRequest;
-use dray_proto::v1::images_client::ImagesClient;
+use dray_client::Client;
+use dray_proto::v1::ExportImageRequest;
+use dray_proto::v1::image_service_client::ImageServiceClient;
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -66,7 +66,9 @@ pub(super) async fn write(
     mut to: impl Write,
     out: &Printer,
 ) -> anyhow::Result<u64> {
-    let open = async |channel| ImagesClient::new(channel).export(GetRequest { name: reference.into() }).await;
+    let open = async |channel| {
+        ImageServiceClient::new(channel).export_image(ExportImageRequest { name: reference.into() }).await
+    };
     let mut chunks = client.call(open).await?;
     let mut progress = TransferProgress::new(out);
     while let Some(chunk) = next(&mut chunks).await? {

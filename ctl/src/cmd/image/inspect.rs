@@ -1,11 +1,12 @@
 //! `image inspect` and `image history`: print an image's OCI manifest and configuration.
 
-use crate::client::{Client, RESPONSE_BYTES_MAX};
 use crate::output::describe::fields;
 use crate::output::text::bytes;
 use crate::output::{Format, Printer};
-use dray_proto::v1::images_client::ImagesClient;
-use dray_proto::v1::{GetRequest, Image};
+use dray_api::Object as _;
+use dray_client::{Client, RESPONSE_BYTES_MAX};
+use dray_proto::v1::image_service_client::ImageServiceClient;
+use dray_proto::v1::{Image, InspectImageRequest};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -45,7 +46,7 @@ pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Printer) -> 
     let documents = ImageDetails::get(client, &args.reference).await?;
     let ImageDetails { image, manifest, configuration } = &documents;
     let all = json!({
-        "reference": image.reference,
+        "reference": image.name(),
         "digest": image.digest,
         "sizeBytes": image.size_bytes,
         "nodes": image.nodes,
@@ -54,7 +55,7 @@ pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Printer) -> 
     });
     match args.output {
         Format::Data(encoding) => out.data(encoding, &all),
-        Format::Name => Ok(out.line(format_args!("image/{}", image.reference))?),
+        Format::Name => Ok(out.line(format_args!("image/{}", image.name()))?),
         Format::Table | Format::Wide => Ok(out.bytes(documents.describe().as_bytes())?),
     }
 }
@@ -90,14 +91,14 @@ impl ImageDetails {
     /// Fetches a container image's OCI manifest and configuration from a node that has the image.
     pub(super) async fn get(client: &Client, reference: &str) -> anyhow::Result<ImageDetails> {
         let ask = async |channel| {
-            let mut images = ImagesClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-            images.inspect(GetRequest { name: reference.into() }).await
+            let mut images = ImageServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            images.inspect_image(InspectImageRequest { name: reference.into() }).await
         };
         let response = client.call(ask).await?;
         Ok(ImageDetails {
             image: response.image.unwrap_or_default(),
-            manifest: serde_json::from_slice(&response.manifest)?,
-            configuration: serde_json::from_slice(&response.configuration)?,
+            manifest: serde_json::from_str(&response.manifest)?,
+            configuration: serde_json::from_str(&response.configuration)?,
         })
     }
 
@@ -132,7 +133,7 @@ impl ImageDetails {
             map.as_object().into_iter().flatten().map(|(key, _)| key.as_str()).collect::<Vec<_>>().join(", ")
         };
         fields(&[
-            ("Reference", image.reference.clone()),
+            ("Reference", image.name().into()),
             ("Digest", image.digest.clone()),
             ("Size", bytes(image.size_bytes)),
             ("Layers", items(&self.manifest["layers"]).len().to_string()),

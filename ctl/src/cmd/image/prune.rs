@@ -1,12 +1,13 @@
 //! `image prune`: deletes unused images.
 
-use crate::client::Client;
-use crate::cmd::{dry_suffix, request_id};
+use crate::cmd::dry_suffix;
 use crate::error::bail_usage;
-use crate::object::{self, ObjectKind};
 use crate::output::Printer;
-use dray_proto::v1::DeleteImageRequest;
-use dray_proto::v1::images_client::ImagesClient;
+use dray_api::Object as _;
+use dray_client::{Client, Selection, request_id};
+use dray_proto::status::Reason;
+use dray_proto::v1::image_service_client::ImageServiceClient;
+use dray_proto::v1::{DeleteImageRequest, Image};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,14 +35,22 @@ pub(super) struct Args {
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let validate_only = args.dry_run || !args.force;
     let mut found = false;
-    let images = object::list(client, ObjectKind::Image, "").await?;
+    let images = client.list::<Image>(&Selection::default()).await?;
     // Images referenced by digest are garbage-collected automatically.
-    for reference in images.iter().map(|image| image.name()).filter(|name| !name.contains('@')) {
-        let request = DeleteImageRequest { reference, request_id: request_id(), validate_only };
-        match client.call(async |channel| ImagesClient::new(channel).delete(request.clone()).await).await {
-            Err(error) if error.has_reason("ImageInUse") => {}
+    for name in images.iter().map(Image::name).filter(|name| !name.contains('@')) {
+        let request = DeleteImageRequest {
+            name: name.into(),
+            request_id: request_id(),
+            validate_only,
+            ..Default::default()
+        };
+        match client
+            .call(async |channel| ImageServiceClient::new(channel).delete_image(request.clone()).await)
+            .await
+        {
+            Err(error) if error.has_reason(Reason::InUse) => {}
             deleted => {
-                out.line(format_args!("image/{} deleted{}", deleted?.reference, dry_suffix(validate_only)))?;
+                out.line(format_args!("image/{} deleted{}", deleted?.name(), dry_suffix(validate_only)))?;
                 found = true;
             }
         }

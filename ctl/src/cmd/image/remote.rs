@@ -1,24 +1,17 @@
 //! `image pull`, `push` and `search`, and the implicit pulls of `apply`, `run` and `restart`. The registry is
 //! contacted by a node, not by the client.
 
+use super::progress::ProgressLine;
 use super::{build, report};
-use crate::client::{Client, RetryPolicy};
-use crate::error::CallError;
-use crate::output::escape::printable;
-use crate::output::progress::Spinner;
-use crate::output::text::bytes;
 use crate::output::{Format, Printer};
 use anyhow::Context;
-use dray_model::image::{PullPolicy, is_host};
+use dray_api::json::Json;
+use dray_client::{CallError, Client, RetryPolicy};
+use dray_model::image::is_host;
 use dray_proto::v1::image_event::Event;
-use dray_proto::v1::registries_client::RegistriesClient;
-use dray_proto::v1::{CopyImageRequest, Image, ImageEvent, ImageProgress, PullRequest, SearchRequest};
-use serde_json::json;
-use std::time::{Duration, Instant};
+use dray_proto::v1::image_service_client::ImageServiceClient;
+use dray_proto::v1::{Image, ImageEvent, PullImageRequest, PushImageRequest, SearchImagesRequest};
 use tonic::Streaming;
-
-/// Interval between the progress lines of an image pull or push when the output isn't a terminal.
-const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 const PULL_EXAMPLES: &str = "\
 Examples:
@@ -99,40 +92,13 @@ pub(super) struct SearchArgs {
     output: Format,
 }
 
-/// Pulls a container's image into the cluster if its pull policy requires it.
-pub(crate) async fn ensure_image(
-    client: &Client,
-    image: &str,
-    policy: PullPolicy,
-    out: &mut Printer,
-) -> anyhow::Result<()> {
-    let if_missing = match policy {
-        PullPolicy::Never => return Ok(()),
-        PullPolicy::IfNotPresent => true,
-        PullPolicy::Always => false,
-    };
-    let request = PullRequest { reference: image.into(), if_missing, ..PullRequest::default() };
-    let Err(error) = pull_one(client, &request, out).await else { return Ok(()) };
-    match error.downcast_ref::<CallError>() {
-        Some(refusal) if refusal.has_reason("NoNodeYet") => {
-            out.warning(format_args!(
-                "skipped the pull because the cluster has no nodes yet; run `clusterctl image pull {image}` after a node joins"
-            ));
-        }
-        // Drop the context: an unreachable scheduler has nothing to do with the image.
-        Some(CallError::Unreachable { .. }) => return Err(error.downcast::<CallError>()?.into()),
-        Some(CallError::Refused(_)) | None => return Err(error),
-    }
-    Ok(())
-}
-
 /// Runs `clusterctl image pull`.
 pub(super) async fn pull(args: &PullArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let mut images = Vec::new();
     for reference in &args.references {
         let (platform, node) =
             (args.platform.clone().unwrap_or_default(), args.node.clone().unwrap_or_default());
-        let request = PullRequest { reference: reference.clone(), if_missing: false, platform, node };
+        let request = PullImageRequest { name: reference.clone(), if_missing: false, platform, node };
         images.push(pull_one(client, &request, out).await?);
     }
     report(out, images, "pulled", args.output)
@@ -146,11 +112,12 @@ pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Printer) ->
         let image = build::send_local(client, &args.source, target, out).await?;
         return report(out, vec![image], "pushed to the cluster", args.output);
     }
-    let request = CopyImageRequest { source: args.source.clone(), target: target.clone() };
+    let request = PushImageRequest { name: args.source.clone(), target: target.clone() };
     let what = format!("pushing {} from the cluster to {target}", args.source);
     let pushing = async |out: &mut Printer| {
-        let events =
-            client.call(async |channel| RegistriesClient::new(channel).push(request.clone()).await).await?;
+        let events = client
+            .call(async |channel| ImageServiceClient::new(channel).push_image(request.clone()).await)
+            .await?;
         follow(events, &what, out).await
     };
     let image =
@@ -160,49 +127,40 @@ pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Printer) ->
 
 /// Runs `clusterctl image search`.
 pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
-    let request = SearchRequest { term: args.term.clone(), tags: args.tags };
-    let ask = async |channel| RegistriesClient::new(channel).search(request.clone()).await;
-    let found = client.call_with(RetryPolicy::FailFast, None, ask).await?.results;
-    let items: Vec<_> =
-        found.iter().map(|one| json!({ "name": one.name, "description": one.description })).collect();
+    let request = SearchImagesRequest { term: args.term.clone(), tags: args.tags };
+    let ask = async |channel| ImageServiceClient::new(channel).search_images(request.clone()).await;
+    let response = client.call_with(RetryPolicy::FailFast, None, ask).await?;
+    let found = &response.items;
     match args.output {
-        Format::Data(encoding) => out.data(encoding, &json!({ "items": items }))?,
+        Format::Data(encoding) => out.data(encoding, &Json::of(&response))?,
         Format::Name => found.iter().try_for_each(|one| out.line(one.name.escape_debug()))?,
         Format::Table | Format::Wide if found.is_empty() => out.note("No results found."),
-        Format::Table | Format::Wide => {
-            out.table(&["NAME", "DESCRIPTION"], found.into_iter().map(|one| vec![one.name, one.description]))?
-        }
+        Format::Table | Format::Wide => out.table(
+            &["NAME", "DESCRIPTION"],
+            found.iter().map(|one| vec![one.name.clone(), one.description.clone()]),
+        )?,
     }
     Ok(())
 }
 
-async fn pull_one(client: &Client, request: &PullRequest, out: &mut Printer) -> anyhow::Result<Image> {
-    let what = format!("pulling {}", request.reference);
+async fn pull_one(client: &Client, request: &PullImageRequest, out: &mut Printer) -> anyhow::Result<Image> {
+    let what = format!("pulling {}", request.name);
     let events =
-        client.call(async |channel| RegistriesClient::new(channel).pull(request.clone()).await).await;
+        client.call(async |channel| ImageServiceClient::new(channel).pull_image(request.clone()).await).await;
     let pulling = async |out: &mut Printer| follow(events?, &what, out).await;
     crate::wait::with_timeout(client, "waiting for the pull", out, pulling).await.context(what)
 }
 
 /// Shows the progress of a pull or push until it completes. `what` prefixes each progress line.
 async fn follow(mut events: Streaming<ImageEvent>, what: &str, out: &mut Printer) -> anyhow::Result<Image> {
-    let mut line = Spinner::new(out);
-    let mut next_line = Instant::now();
+    let mut line = ProgressLine::new(out);
     loop {
         let next = events.message().await.map_err(CallError::from)?;
         match next.context("the scheduler closed the stream unexpectedly; try again")?.event {
             Some(Event::Done(image)) => return Ok(image),
-            Some(Event::Note(note)) => line.print_above(out, &format!("{what}: {}", printable(&note, ""))),
-            Some(Event::Progress(ImageProgress { total_bytes: 0, .. })) => {
-                line.set_message(out, format!("{what}: contacting the registry"))
-            }
-            Some(Event::Progress(ImageProgress { done_bytes, total_bytes }))
-                if out.is_live() || done_bytes == total_bytes || Instant::now() >= next_line =>
-            {
-                line.set_message(out, format!("{what}: {} of {}", bytes(done_bytes), bytes(total_bytes)));
-                next_line = Instant::now() + PROGRESS_LINE_INTERVAL;
-            }
-            Some(Event::Progress(_)) | None => {}
+            Some(Event::Note(note)) => line.note(what, &note, out),
+            Some(Event::Progress(progress)) => line.update(what, progress, out),
+            None => {}
         }
     }
 }

@@ -1,13 +1,11 @@
 //! `local ports`: forwards the published ports of a local cluster to the host's `localhost`.
 
-use crate::client::Client;
-use crate::connection::Connection;
-use crate::object::{Object, ObjectKind};
-use crate::watch::{Watch, WatchEvent};
 use anyhow::{Context as _, Result, bail};
 use container_network::NetNs;
+use dray_api::Object as _;
+use dray_client::{Client, Selection, WatchEvent};
 use dray_local::{Cluster, Member, sockets};
-use dray_proto::v1::Protocol;
+use dray_proto::v1::{Protocol, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -50,11 +48,10 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let mut open = BTreeMap::new();
     loop {
         // There is no scheduler socket yet while the cluster is starting.
-        if let Some(socket) = sockets(&layout.dir).into_iter().next() {
-            let connection = Connection { socket: Some(socket), ..Connection::default() };
-            if let Err(error) = follow(&Client::new(&connection)?, &dialer, &mut open).await {
-                eprintln!("failed to watch workloads for published ports: {error:#}");
-            }
+        if let Some(socket) = sockets(&layout.dir).into_iter().next()
+            && let Err(error) = follow(&Client::with_sockets(&[socket])?, &dialer, &mut open).await
+        {
+            eprintln!("failed to watch workloads for published ports: {error:#}");
         }
         tokio::time::sleep(WATCH_RETRY_INTERVAL).await;
     }
@@ -66,12 +63,12 @@ async fn follow(
     dialer: &Arc<NodeDialer>,
     open: &mut BTreeMap<u16, JoinHandle<()>>,
 ) -> Result<()> {
-    let mut workloads = Watch::open(client, ObjectKind::Workload, "").await?;
+    let mut workloads = client.watch::<Workload>(Selection::default()).await?;
     let mut published: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
     loop {
         match workloads.next().await? {
-            WatchEvent::Updated(object) => drop(published.insert(object.name(), ports(&object))),
-            WatchEvent::Removed(object) => drop(published.remove(&object.name())),
+            WatchEvent::Updated(workload) => drop(published.insert(workload.name().into(), ports(&workload))),
+            WatchEvent::Removed(workload) => drop(published.remove(workload.name())),
             WatchEvent::Restarted => published.clear(),
             WatchEvent::Synced => {}
         }
@@ -90,13 +87,12 @@ async fn follow(
 }
 
 /// The TCP ports that a workload publishes.
-fn ports(object: &Object) -> BTreeSet<u16> {
-    let Object::Workload(workload) = object else { return BTreeSet::new() };
+fn ports(workload: &Workload) -> BTreeSet<u16> {
     let template = workload.spec.as_ref().and_then(|spec| spec.template.as_ref());
     let ports =
         template.iter().flat_map(|template| &template.containers).flat_map(|container| &container.ports);
-    let published = ports.filter(|port| port.protocol() != Protocol::Udp && port.publish > 0);
-    published.filter_map(|port| u16::try_from(port.publish).ok()).collect()
+    let published = ports.filter(|port| port.protocol() != Protocol::Udp);
+    published.filter_map(|port| u16::try_from(port.publish?).ok()).filter(|port| *port > 0).collect()
 }
 
 async fn serve(port: u16, dialer: Arc<NodeDialer>) {

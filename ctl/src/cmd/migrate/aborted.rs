@@ -1,10 +1,11 @@
 //! Reports the state of a task after an aborted migration. The Raft log records the abort immediately, but
 //! only the source node can thaw the task, which may take minutes.
 
-use crate::client::Client;
-use crate::object::{self, is_running, task_status};
+use crate::object::{is_running, task_status};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
+use dray_client::Client;
+use dray_proto::time::WireTime;
 use dray_proto::v1::{Migration, Task, TransferPhase};
 use std::time::Duration;
 
@@ -22,9 +23,9 @@ pub(super) async fn wait_until_released(
         task.transfer_phase() != TransferPhase::Unspecified
             && task.epoch == migration.epoch
             && task.migration.is_empty()
-            && !task.silent
+            && !task.node_silent
     };
-    while object::find::<Task>(client, &migration.task).await?.is_some_and(is_held) {
+    while client.find::<Task>(&migration.task).await?.is_some_and(is_held) {
         waiting.set_message(
             out,
             format!("{}: waiting for {} to resume the task", migration.task, migration.source),
@@ -36,12 +37,12 @@ pub(super) async fn wait_until_released(
 
 /// Describes a task's state after its migration was aborted, such as `is still running on node-1`.
 pub(super) async fn describe_task_state(client: &Client, migration: &Migration) -> anyhow::Result<String> {
-    let Some(task) = object::find::<Task>(client, &migration.task).await? else {
+    let Some(task) = client.find::<Task>(&migration.task).await? else {
         return Ok("was deleted".into());
     };
-    let began_ms = migration.history.first().map_or(0, |time| time.at_ms);
+    let began_ms = migration.history.first().map_or(0, |time| time.at.ms());
     let is_same_run =
-        task.epoch == migration.epoch && task.last_exit.is_none_or(|exit| exit.at_ms < began_ms);
+        task.epoch == migration.epoch && task.last_exit.is_none_or(|exit| exit.at.ms() < began_ms);
     Ok(match (is_running(&task), is_same_run) {
         (true, true) => format!("is still running on {}", task.node),
         (true, false) => format!("is running on {}, but has since been restarted or migrated", task.node),

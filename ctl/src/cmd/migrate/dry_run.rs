@@ -1,15 +1,18 @@
 //! `migrate --dry-run`: reports migration blockers and the estimated cost of a migration.
 
-use super::start::{create_group, request};
+use super::start::create_group;
 use super::{Args, with_flag_names};
-use crate::client::Client;
 use crate::output::migration::format_params;
 use crate::output::text::{bytes, count, manifest_duration, micros};
 use crate::output::{Format, Printer, enum_name};
-use crate::render::view;
-use dray_proto::v1::migrations_client::MigrationsClient;
-use dray_proto::v1::preflight_finding::Severity;
-use dray_proto::v1::{MigrationEstimate, MigrationParams, PreflightMigrationResponse, TrackingEngine};
+use dray_api::json::Json;
+use dray_client::Client;
+use dray_proto::time::WireTime;
+use dray_proto::v1::migration_service_client::MigrationServiceClient;
+use dray_proto::v1::{
+    MigrationEstimate, MigrationParams, PreflightMigrationRequest, PreflightMigrationResponse, Severity,
+    TrackingEngine,
+};
 use std::process::ExitCode;
 
 /// Checks whether each task can be migrated and, with `--group`, whether they can be migrated together.
@@ -23,21 +26,30 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let mut responses = Vec::new();
     for task in tasks {
-        let request = request(args, task, target);
-        let ask = async |channel| MigrationsClient::new(channel).preflight(request.clone()).await;
-        responses.push((task.as_str(), client.call(ask).await.map_err(with_flag_names)?));
+        let request = PreflightMigrationRequest {
+            task: task.clone(),
+            target: target.into(),
+            policy: Some(args.params.policy()),
+        };
+        let ask =
+            async |channel| MigrationServiceClient::new(channel).preflight_migration(request.clone()).await;
+        responses.push(client.call(ask).await.map_err(with_flag_names)?);
     }
-    let blocked = responses.iter().any(|(_, response)| is_blocked(response));
+    let blocked = responses.iter().any(is_blocked);
     if args.group && !blocked {
         // Each task can migrate individually, but only the scheduler knows whether they can as a group.
         create_group(args, tasks, target, client).await?;
     }
-    let views: Vec<_> = responses.iter().map(|(task, response)| view::preflight(task, response)).collect();
-    match (args.output, views.as_slice()) {
-        (Format::Data(encoding), [view]) => out.data(encoding, view)?,
-        (Format::Data(encoding), views) => out.data(encoding, &views)?,
-        (Format::Table | Format::Wide | Format::Name, _) => {
-            responses.iter().try_for_each(|(task, response)| show(out, task, response))?;
+    match args.output {
+        Format::Data(encoding) => {
+            let views: Vec<_> = responses.iter().map(|response| encoding.adapt(Json::of(response))).collect();
+            match &views[..] {
+                [view] => out.data(encoding, view)?,
+                views => out.data(encoding, &views)?,
+            }
+        }
+        Format::Table | Format::Wide | Format::Name => {
+            responses.iter().try_for_each(|response| show(out, response))?
         }
     }
     Ok(if blocked { ExitCode::FAILURE } else { ExitCode::SUCCESS })
@@ -47,10 +59,10 @@ fn is_blocked(response: &PreflightMigrationResponse) -> bool {
     response.findings.iter().any(|finding| finding.severity() == Severity::Blocker)
 }
 
-fn show(out: &mut Printer, task: &str, response: &PreflightMigrationResponse) -> anyhow::Result<()> {
+fn show(out: &mut Printer, response: &PreflightMigrationResponse) -> anyhow::Result<()> {
     let to = if response.target.is_empty() { String::new() } else { format!(" to {}", response.target) };
     let could = if is_blocked(response) { "cannot be migrated" } else { "can be migrated" };
-    out.line(format_args!("{task} {could} from {}{to} (dry run)", response.source))?;
+    out.line(format_args!("{} {could} from {}{to} (dry run)", response.task, response.source))?;
     if let Some(agreed) = &response.params {
         out.line(format_args!("  {}", format_params(agreed)))?;
     }
@@ -76,17 +88,17 @@ fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> 
         bytes(estimate.memory_bytes),
         bytes(estimate.files_bytes)
     )];
-    if estimate.bandwidth_bytes_per_s > 0 {
-        let dirty = match estimate.dirty_bytes_per_s {
+    if estimate.bandwidth_bytes_per_second > 0 {
+        let dirty = match estimate.dirty_bytes_per_second {
             0 => String::new(),
             rate => format!("; dirty rate {}/s", bytes(rate)),
         };
-        lines.push(format!("bandwidth: about {}/s{dirty}", bytes(estimate.bandwidth_bytes_per_s)));
+        lines.push(format!("bandwidth: about {}/s{dirty}", bytes(estimate.bandwidth_bytes_per_second)));
     }
-    if estimate.precopy_us > 0 {
-        lines.push(format!("pre-copy: about {}", micros(estimate.precopy_us)));
+    if estimate.precopy.us() > 0 {
+        lines.push(format!("pre-copy: about {}", micros(estimate.precopy.us())));
     }
-    if estimate.freeze_us > 0 {
+    if estimate.freeze.us() > 0 {
         lines.push(format_freeze_estimate(estimate, params));
     }
     lines
@@ -96,8 +108,8 @@ fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> 
 /// stop-and-copy; otherwise it is a lower bound, because the freeze time also depends on how fast the task
 /// dirties memory.
 fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams) -> String {
-    let (took, budget) = (micros(estimate.freeze_us), manifest_duration(params.downtime_budget_ms));
-    let fits = estimate.freeze_us <= params.downtime_budget_ms.saturating_mul(1000);
+    let (took, budget) = (micros(estimate.freeze.us()), manifest_duration(params.downtime_budget.ms()));
+    let fits = estimate.freeze.us() <= params.downtime_budget.us();
     match (params.engine() == TrackingEngine::None, fits) {
         (true, true) => format!("freeze time: about {took}, within the {budget} budget"),
         (true, false) => format!("freeze time: about {took}, exceeds the {budget} budget"),
@@ -112,13 +124,20 @@ fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams
 #[cfg(test)]
 mod tests {
     use super::*;
+    use dray_proto::time::{from_ms, from_us};
 
     #[track_caller]
     fn check(engine: TrackingEngine, freeze_us: u64, expected: &str) {
-        let agreed =
-            MigrationParams { engine: engine.into(), downtime_budget_ms: 100, ..MigrationParams::default() };
+        let agreed = MigrationParams {
+            engine: engine.into(),
+            downtime_budget: from_ms(100),
+            ..MigrationParams::default()
+        };
         assert_eq!(
-            format_freeze_estimate(&MigrationEstimate { freeze_us, ..MigrationEstimate::default() }, &agreed),
+            format_freeze_estimate(
+                &MigrationEstimate { freeze: from_us(freeze_us), ..MigrationEstimate::default() },
+                &agreed
+            ),
             expected
         );
     }

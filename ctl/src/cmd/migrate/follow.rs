@@ -1,16 +1,15 @@
 //! Shows the progress of migrations until they finish.
 
 use super::{aborted, format_route};
-use crate::client::Client;
-use crate::error::CallError;
-use crate::object::{Object, ObjectKind};
 use crate::output::migration::{is_finished, migration_stats, phases, reason, rounds, steps};
 use crate::output::progress::MigrationDisplay;
 use crate::output::text::micros;
 use crate::output::{Format, Printer};
 use crate::wait::{unless_interrupted, with_timeout};
-use crate::watch::{Watch, WatchEvent};
 use anyhow::Context;
+use dray_api::Object as _;
+use dray_client::{CallError, Client, Selection, WatchEvent};
+use dray_proto::time::WireTime;
 use dray_proto::v1::{Migration, MigrationPhase};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -26,7 +25,7 @@ pub(in crate::cmd) async fn wait_until_finished(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<Option<Vec<Migration>>> {
-    let names: Vec<&str> = started.iter().map(|migration| migration.name.as_str()).collect();
+    let names: Vec<&str> = started.iter().map(Migration::name).collect();
     let what = format!("waiting for migration/{} (still in progress)", names.join(", "));
     let over = with_timeout(client, &what, out, async |out| {
         let ended = watch_progress(client, &names, out).await?;
@@ -38,7 +37,7 @@ pub(in crate::cmd) async fn wait_until_finished(
     let ended = unless_interrupted(over).await?;
     if ended.is_none() {
         for migration in started {
-            let name = &migration.name;
+            let name = migration.name();
             out.note(format_args!(
                 "migration/{name} is still in progress: {}; run `clusterctl cancel {name}` to cancel it, \
                  or `clusterctl describe migration {name}` to see its progress",
@@ -74,7 +73,7 @@ async fn watch_progress(
     names: &[&str],
     out: &mut Printer,
 ) -> anyhow::Result<Vec<Migration>> {
-    let mut watch = Watch::open(client, ObjectKind::Migration, "").await?;
+    let mut watch = client.watch::<Migration>(Selection::any_of("name", names)).await?;
     let mut phases = MigrationDisplay::new(out, names.len() > 1);
     let mut last: BTreeMap<String, Migration> = BTreeMap::new();
     loop {
@@ -85,16 +84,16 @@ async fn watch_progress(
             Err(_) => continue,
         };
         match change {
-            WatchEvent::Updated(Object::Migration(migration)) if names.contains(&migration.name.as_str()) => {
+            WatchEvent::Updated(migration) => {
                 phases.update(out, &migration);
-                last.insert(migration.name.clone(), migration);
+                last.insert(migration.name().into(), migration);
                 if all(names, &last, is_cleaned_or_aborted) {
                     break;
                 }
             }
-            WatchEvent::Removed(object) if names.contains(&object.name().as_str()) => break,
+            WatchEvent::Removed(_) => break,
             WatchEvent::Synced if last.is_empty() => break,
-            WatchEvent::Updated(_) | WatchEvent::Removed(_) | WatchEvent::Synced | WatchEvent::Restarted => {}
+            WatchEvent::Synced | WatchEvent::Restarted => {}
         }
     }
     let missing = |name| CallError::from(Status::not_found(format!("migration {name} not found")));
@@ -125,7 +124,8 @@ async fn summary(
             }
         }
     }
-    let Migration { name, task, source, target, failure, .. } = migration;
+    let Migration { task, source, target, failure, .. } = migration;
+    let name = migration.name();
     match migration.phase() {
         MigrationPhase::Aborted => {
             out.warning(format_args!("migration/{name} was aborted: {}", reason(failure)));
@@ -145,7 +145,7 @@ async fn summary(
         }
         _ => {}
     }
-    let frozen = match migration.freeze_us {
+    let frozen = match migration.freeze.us() {
         0 => String::new(),
         freeze_us => format!(" (frozen for {})", micros(freeze_us)),
     };

@@ -1,11 +1,10 @@
 //! Starts live migrations, either individually or as a group in which all tasks migrate or none does.
 
 use super::{Args, with_flag_names};
-use crate::client::Client;
-use crate::cmd::request_id;
-use crate::error::CallError;
 use crate::output::Printer;
-use dray_proto::v1::migrations_client::MigrationsClient;
+use dray_api::Object as _;
+use dray_client::{CallError, Client, request_id};
+use dray_proto::v1::migration_service_client::MigrationServiceClient;
 use dray_proto::v1::{CreateMigrationGroupRequest, CreateMigrationRequest, Migration};
 
 /// The migrations that were started, and the tasks whose migration request was rejected.
@@ -57,7 +56,7 @@ impl StartedMigrations {
             out.warning(format_args!("cannot migrate {task}: {why}"));
         }
         let names: Vec<String> =
-            self.migrations.iter().map(|migration| format!("migration/{}", migration.name)).collect();
+            self.migrations.iter().map(|migration| format!("migration/{}", migration.name())).collect();
         match (self.refused.is_empty(), names.is_empty()) {
             (true, _) => {}
             (false, true) => out.note("no migrations were started"),
@@ -71,20 +70,15 @@ impl StartedMigrations {
     }
 }
 
-/// Builds the request that migrates one task or, with `--dry-run`, checks whether it can migrate.
-pub(super) fn request(args: &Args, task: &str, target: &str) -> CreateMigrationRequest {
-    CreateMigrationRequest {
+async fn create(args: &Args, task: &str, target: &str, client: &Client) -> Result<Migration, CallError> {
+    let request = CreateMigrationRequest {
         task: task.to_owned(),
         target: target.to_owned(),
         request_id: request_id(),
         validate_only: args.dry_run,
         policy: Some(args.params.policy()),
-    }
-}
-
-async fn create(args: &Args, task: &str, target: &str, client: &Client) -> Result<Migration, CallError> {
-    let request = request(args, task, target);
-    let create = async |channel| MigrationsClient::new(channel).create(request.clone()).await;
+    };
+    let create = async |channel| MigrationServiceClient::new(channel).create_migration(request.clone()).await;
     client.call(create).await.map_err(with_flag_names)
 }
 
@@ -102,6 +96,7 @@ pub(super) async fn create_group(
         validate_only: args.dry_run,
         policy: Some(args.params.policy()),
     };
-    let create = async |channel| MigrationsClient::new(channel).create_group(request.clone()).await;
-    Ok(client.call(create).await.map_err(with_flag_names)?.migrations)
+    let create =
+        async |channel| MigrationServiceClient::new(channel).create_migration_group(request.clone()).await;
+    Ok(client.call(create).await.map_err(with_flag_names)?.items)
 }

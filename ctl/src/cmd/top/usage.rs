@@ -1,13 +1,15 @@
 //! `clusterctl top nodes` and `top tasks`: show used and reserved CPU and memory, from the same metrics that
 //! the scheduler uses for load balancing.
 
-use crate::client::{Client, RESPONSE_BYTES_MAX};
 use crate::object::{self, ObjectKind};
 use crate::output::text::{bytes, cpu_cores, share};
 use crate::output::{Printer, table};
 use crate::stream::container::ReportFormat;
-use dray_proto::v1::balancer_client::BalancerClient;
-use dray_proto::v1::{ListTaskUsageRequest, MeasuredTask, Node, Quantities};
+use dray_api::Object as _;
+use dray_api::json::Json;
+use dray_client::{Client, RESPONSE_BYTES_MAX, Selection};
+use dray_proto::v1::balancer_service_client::BalancerServiceClient;
+use dray_proto::v1::{ListTaskUsageRequest, ListTaskUsageResponse, MeasuredTask, Node, ResourceAmounts};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 
@@ -31,8 +33,8 @@ pub(super) async fn nodes(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let all: Vec<Node> = match name {
-        Some(name) => vec![object::get_as(client, name).await?],
-        None => object::list_as(client, "").await?,
+        Some(name) => vec![client.get(name).await?],
+        None => client.list(&Selection::default()).await?,
     };
     match output {
         ReportFormat::Table => Ok(out.table(&NODE_COLUMNS, all.iter().map(node_row))?),
@@ -56,7 +58,7 @@ pub(super) async fn tasks(
             out.note("no task metrics available yet; they appear a few seconds after a task starts")
         }
         ReportFormat::Table => out.bytes(task_table(&all).as_bytes())?,
-        ReportFormat::Json => out.json(&json!({ "items": all.iter().map(task_view).collect::<Vec<_>>() }))?,
+        ReportFormat::Json => out.json(&Json::of(&ListTaskUsageResponse { items: all }))?,
     }
     Ok(())
 }
@@ -70,12 +72,12 @@ pub(crate) async fn fetch_task_usage(
 ) -> anyhow::Result<Vec<MeasuredTask>> {
     let request = ListTaskUsageRequest { workload: workload.into(), node: node.into() };
     let list = async |channel| {
-        BalancerClient::new(channel)
+        BalancerServiceClient::new(channel)
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
             .list_task_usage(request.clone())
             .await
     };
-    let mut all = client.call(list).await?.tasks;
+    let mut all = client.call(list).await?.items;
     all.sort_by_key(|task| Reverse(task.usage.unwrap_or_default().cpu_millis));
     Ok(all)
 }
@@ -85,16 +87,16 @@ pub(crate) fn task_table(tasks: &[MeasuredTask]) -> String {
     let row = |task: &MeasuredTask| {
         let (usage, reserved) = (task.usage.unwrap_or_default(), task.reserved.unwrap_or_default());
         let limited = if usage.at_limit { " (at limit)" } else { "" };
-        let recommended = |requests: Quantities| {
-            format!("cpu: {}m, memory: {}Mi", requests.cpu_millis(), requests.memory_bytes() >> 20)
+        let recommended = |requests: ResourceAmounts| {
+            format!("cpu: {}m, memory: {}Mi", requests.cpu_millis, requests.memory_bytes >> 20)
         };
         vec![
             task.task.clone(),
             task.node.clone(),
             format!("{}{limited}", cpu_cores(usage.cpu_millis)),
-            cpu_cores(reserved.cpu_millis()),
+            cpu_cores(reserved.cpu_millis),
             bytes(usage.working_set_bytes),
-            bytes(reserved.memory_bytes()),
+            bytes(reserved.memory_bytes),
             usage.cpu_pressure_permille.map_or("-".into(), |permille| format!("{}%", permille / 10)),
             task.recommended.map_or("-".into(), recommended),
         ]
@@ -104,32 +106,19 @@ pub(crate) fn task_table(tasks: &[MeasuredTask]) -> String {
 
 fn node_row(node: &Node) -> Vec<String> {
     let capacity = node.capacity.unwrap_or_default();
-    let cells = |of: fn(&Quantities) -> u64, text| {
-        [node.measured, node.used]
+    let cells = |of: fn(&ResourceAmounts) -> u64, text| {
+        [node.used, node.reserved]
             .map(|part| part.map_or("-".into(), |part| share(of(&part), of(&capacity), text)))
     };
     [
-        &[node.name.clone()][..],
-        &cells(Quantities::cpu_millis, cpu_cores),
-        &cells(Quantities::memory_bytes, bytes),
+        &[node.name().to_owned()][..],
+        &cells(|amounts| amounts.cpu_millis, cpu_cores),
+        &cells(|amounts| amounts.memory_bytes, bytes),
     ]
     .concat()
 }
 
-fn amounts(amounts: Option<Quantities>) -> Option<Value> {
-    amounts.map(|amounts| json!({ "cpuMillis": amounts.cpu_millis(), "memoryBytes": amounts.memory_bytes() }))
-}
-
 fn node_view(node: &Node) -> Value {
-    json!({ "node": node.name, "used": amounts(node.measured), "reserved": amounts(node.used), "capacity": amounts(node.capacity) })
-}
-
-fn task_view(task: &MeasuredTask) -> Value {
-    let usage = task.usage.unwrap_or_default();
-    json!({
-        "task": task.task, "node": task.node,
-        "used": { "cpuMillis": usage.cpu_millis, "memoryBytes": usage.working_set_bytes },
-        "reserved": amounts(task.reserved), "recommended": amounts(task.recommended), "atLimit": usage.at_limit,
-        "cpuPressurePermille": usage.cpu_pressure_permille, "memoryPressurePermille": usage.memory_pressure_permille,
-    })
+    let amounts = |amounts: Option<ResourceAmounts>| amounts.as_ref().map(Json::of);
+    json!({ "node": node.name(), "used": amounts(node.used), "reserved": amounts(node.reserved), "capacity": amounts(node.capacity) })
 }

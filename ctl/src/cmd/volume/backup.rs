@@ -6,11 +6,12 @@
 use super::file::{print_imported, receive, send};
 use super::list;
 use super::snapshots::{BackupGroup, ResticSnapshot, RetentionPolicy, select_backup};
-use crate::client::Client;
 use crate::error::{UsageError, bail_usage};
 use crate::output::Printer;
 use crate::output::text::bytes;
 use anyhow::{Context, bail, ensure};
+use dray_api::Object as _;
+use dray_client::Client;
 use dray_linux::clock::unix_ms;
 use std::io::ErrorKind;
 use std::process::{ExitCode, Stdio};
@@ -149,7 +150,7 @@ async fn save_due(
             continue;
         }
         let names: Vec<String> =
-            group.volumes.iter().map(|volume| format!("volume/{}", volume.name)).collect();
+            group.volumes.iter().map(|volume| format!("volume/{}", volume.name())).collect();
         let names = names.join(", ");
         match save(group, args, client, out).await {
             Ok(size) => {

@@ -1,6 +1,5 @@
 //! `volume export` and `volume import`: stream volumes to and from files, stdout or stdin.
 
-use crate::client::{Client, RetryPolicy};
 use crate::output::Printer;
 use crate::output::progress::TransferProgress;
 use crate::output::text::bytes;
@@ -8,9 +7,11 @@ use crate::stream::container::next;
 use crate::stream::download;
 use crate::wait::unless_interrupted;
 use anyhow::{Context, ensure};
+use dray_api::Object as _;
+use dray_client::{Client, RetryPolicy};
 use dray_proto::v1::import_volume_request::Message;
-use dray_proto::v1::volumes_client::VolumesClient;
-use dray_proto::v1::{GetRequest, ImportVolumeRequest, Volume};
+use dray_proto::v1::volume_service_client::VolumeServiceClient;
+use dray_proto::v1::{ExportVolumeRequest, ImportVolumeRequest, ImportVolumeStart, Volume};
 use futures::stream::{self, Stream};
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
@@ -64,9 +65,9 @@ pub(super) async fn import(
 /// Prints the names of the imported volumes, and how to attach them if the requested name was unavailable.
 pub(super) fn print_imported(requested: &str, volumes: &[Volume], out: &mut Printer) -> anyhow::Result<()> {
     for volume in volumes {
-        out.line(format_args!("volume/{} created on {}", volume.name, volume.node))?;
+        out.line(format_args!("volume/{} created on {}", volume.name(), volume.node))?;
     }
-    let renamed = volumes.first().map(|volume| volume.name.as_str()).filter(|name| *name != requested);
+    let renamed = volumes.first().map(Volume::name).filter(|name| *name != requested);
     if let Some((name, (wanted, _))) = renamed.and_then(|name| Some((name, name.split_once('.')?))) {
         let others = if volumes.len() > 1 { " (this attaches all the imported volumes)" } else { "" };
         out.note(format_args!(
@@ -83,7 +84,9 @@ pub(super) async fn receive(
     to: &mut (impl AsyncWrite + Unpin),
     out: &Printer,
 ) -> anyhow::Result<u64> {
-    let open = async |channel| VolumesClient::new(channel).export(GetRequest { name: name.to_owned() }).await;
+    let open = async |channel| {
+        VolumeServiceClient::new(channel).export_volume(ExportVolumeRequest { name: name.to_owned() }).await
+    };
     let mut chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
     let mut progress = TransferProgress::new(out);
     while let Some(chunk) = next(&mut chunks).await.with_context(|| format!("failed to export {name}"))? {
@@ -106,10 +109,10 @@ where
 {
     let from: TakeOnce<R> = Arc::new(Mutex::new(Some(from)));
     let send = async |channel| {
-        VolumesClient::new(channel).import(messages(name.to_owned(), Arc::clone(&from))).await
+        VolumeServiceClient::new(channel).import_volume(messages(name.to_owned(), Arc::clone(&from))).await
     };
     let sent = client.call_with(RetryPolicy::FailFast, None, send).await;
-    Ok(sent.with_context(|| format!("failed to import {name}"))?.volumes)
+    Ok(sent.with_context(|| format!("failed to import {name}"))?.items)
 }
 
 /// Builds the gRPC request stream that imports a volume: the name, followed by the data. A read error
@@ -129,5 +132,5 @@ where
             Some((request(Message::Chunk(piece.into())), Some(reader)))
         }
     });
-    stream::StreamExt::chain(stream::iter([request(Message::Name(name))]), content)
+    stream::StreamExt::chain(stream::iter([request(Message::Start(ImportVolumeStart { name }))]), content)
 }

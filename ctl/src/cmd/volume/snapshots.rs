@@ -4,6 +4,7 @@
 
 use crate::error::UsageError;
 use crate::output::text::rfc3339;
+use dray_api::Object as _;
 use dray_proto::v1::Volume;
 use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
@@ -53,8 +54,8 @@ impl BackupGroup {
         let mut groups: BTreeMap<&str, Vec<Volume>> = BTreeMap::new();
         for volume in all {
             let task =
-                volume.name.split_once('/').filter(|(_, name)| !name.contains('.')).map(|(task, _)| task);
-            groups.entry(task.unwrap_or(&volume.name)).or_default().push(volume.clone());
+                volume.name().split_once('/').filter(|(_, name)| !name.contains('.')).map(|(task, _)| task);
+            groups.entry(task.unwrap_or(volume.name())).or_default().push(volume.clone());
         }
         let groups = groups.into_iter().map(|(name, volumes)| BackupGroup { name: name.into(), volumes });
         let is_wanted = |group: &BackupGroup| match names {
@@ -79,13 +80,13 @@ impl BackupGroup {
     }
 
     fn has(&self, name: &str) -> bool {
-        self.name == name || self.volumes.iter().any(|volume| volume.name == name)
+        self.name == name || self.volumes.iter().any(|volume| volume.name() == name)
     }
 
     /// Returns the restic tags that identify the backups of these volumes.
     pub(super) fn tags(&self) -> Vec<String> {
-        let made: Vec<String> = self.volumes.iter().map(|volume| volume.created_ms.to_string()).collect();
-        let volumes = self.volumes.iter().map(|volume| tag_for(&volume.name));
+        let made: Vec<String> = self.volumes.iter().map(|volume| volume.created_ms().to_string()).collect();
+        let volumes = self.volumes.iter().map(|volume| tag_for(volume.name()));
         let task = (!self.name.contains('/')).then(|| tag_for(&self.name));
         volumes.chain(task).chain([format!("{LINEAGE_TAG}{}", made.join("+"))]).collect()
     }
@@ -206,7 +207,9 @@ mod tests {
     const HOUR_MS: u64 = 3_600_000;
 
     fn volume(name: &str, created_ms: u64) -> Volume {
-        Volume { name: name.into(), created_ms, ..Default::default() }
+        let mut volume = Volume::named(name);
+        volume.metadata_mut().created_at = dray_proto::time::from_ms(created_ms);
+        volume
     }
 
     fn group(created_ms: u64) -> BackupGroup {

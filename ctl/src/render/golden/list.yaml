@@ -8,6 +8,8 @@ items:
     labels:
       app: redis
       tier: cache
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   spec:
     type: service
     replicas: 3
@@ -15,6 +17,7 @@ items:
       containers:
       - name: main
         image: redis:7
+        imagePullPolicy: ifNotPresent
         args:
         - --port
         - "6379"
@@ -23,7 +26,6 @@ items:
           protocol: tcp
           publish: 7000
         resources:
-          requests: {}
           limits:
             cpu: 1500m
             memory: 64Mi
@@ -37,6 +39,7 @@ items:
       downtimeBudget: 100ms
       timeout: 10m
       onTimeout: cancel
+      verify: state
       automatic: true
     update:
       order: stopFirst
@@ -47,23 +50,30 @@ items:
     egress: all
     sessionAffinity: none
   status:
+    conditions: []
+    revision: 2
+    wanted: 3
     running: 2
     ready: 1
     updated: 1
-    wanted: 3
-    revision: 2
-    update: to revision 2 from revision 1
-    address: "10.89.0.2"
-    etag: "17"
+    succeeded: 0
+    serviceIp: "10.89.0.2"
     deleting: false
-    createdAt: "2023-11-14T22:13:20.000Z"
+    rollout:
+      from: 1
+      paused: false
+    revisions: []
+    runs: []
 - apiVersion: dray/v1
   kind: Task
-  name: redis-0
+  metadata:
+    name: redis-0
+    labels:
+      app: redis
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   workload: redis
   slot: 0
-  labels:
-    app: redis
   image: redis:7
   revision: 2
   epoch: 3
@@ -73,17 +83,25 @@ items:
   desired: run
   phase: running
   ready: true
-  restarts: 0
-  migration: m-3
-  createdAt: "2023-11-14T22:13:20.000Z"
+  conditions: []
   since: "2023-11-14T22:13:21.234Z"
+  restarts: 0
+  containers: []
+  pauseRequested: false
+  paused: false
+  pinned: false
+  nodeSilent: false
+  migration: m-3
 - apiVersion: dray/v1
   kind: Task
-  name: redis-1
+  metadata:
+    name: redis-1
+    labels:
+      app: redis
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   workload: redis
   slot: 0
-  labels:
-    app: redis
   image: redis:7
   revision: 2
   epoch: 3
@@ -92,17 +110,25 @@ items:
   desired: run
   phase: pending
   ready: false
+  conditions: []
   message: "0 of 3 nodes fit: 2 lack memory, 1 is cordoned"
-  restarts: 0
-  createdAt: "2023-11-14T22:13:20.000Z"
   since: "2023-11-14T22:13:21.234Z"
+  restarts: 0
+  containers: []
+  pauseRequested: false
+  paused: false
+  pinned: false
+  nodeSilent: false
 - apiVersion: dray/v1
   kind: Task
-  name: redis-2
+  metadata:
+    name: redis-2
+    labels:
+      app: redis
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   workload: redis
   slot: 0
-  labels:
-    app: redis
   image: redis:7
   revision: 2
   epoch: 3
@@ -112,21 +138,30 @@ items:
   desired: run
   phase: backOff
   ready: false
+  conditions: []
+  since: "2023-11-14T22:13:21.234Z"
   restarts: 4
   lastExit:
     code: 137
     signal: 9
     oomKilled: true
+    nodeOom: false
     at: "2023-11-14T22:23:15.000Z"
-  createdAt: "2023-11-14T22:13:20.000Z"
-  since: "2023-11-14T22:13:21.234Z"
+  containers: []
+  pauseRequested: false
+  paused: false
+  pinned: false
+  nodeSilent: false
 - apiVersion: dray/v1
   kind: Task
-  name: redis-3
+  metadata:
+    name: redis-3
+    labels:
+      app: redis
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   workload: redis
   slot: 0
-  labels:
-    app: redis
   image: redis:7
   revision: 2
   epoch: 3
@@ -136,19 +171,33 @@ items:
   desired: run
   phase: running
   ready: false
+  conditions: []
   message: "readiness: HTTP 503 from :8080/healthz"
-  restarts: 0
-  createdAt: "2023-11-14T22:13:20.000Z"
   since: "2023-11-14T22:13:21.234Z"
+  restarts: 0
+  containers: []
+  pauseRequested: false
+  paused: false
+  pinned: false
+  nodeSilent: false
 - apiVersion: dray/v1
   kind: Node
-  name: node-1
-  labels:
-    zone: a
+  metadata:
+    name: node-1
+    labels:
+      zone: a
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   liveness: ready
+  since: "2023-11-14T22:13:20.000Z"
+  conditions: []
+  silent: false
   cordoned: true
   draining: false
   deleting: false
+  diskPressure: false
+  taints: []
+  tasks: 1
   capacity:
     cpuMillis: 2000
     memoryBytes: 4294967296
@@ -159,7 +208,7 @@ items:
     memoryBytes: 67108864
     pids: 100
     diskBytes: 21474836480
-  tasks: 1
+  countedReserved: {}
   peerAddress: 10.77.0.11:7100
   underlayIp: "10.77.0.11"
   overlayIp: "10.88.0.2"
@@ -169,24 +218,34 @@ items:
     cgroup: hybrid
     agentVersion: "0.1.0"
     cpus: 2
-  registeredAt: "2023-11-14T22:13:20.000Z"
-  since: "2023-11-14T22:13:20.000Z"
+    engines: []
+    cpuFeatures: []
+    cpuXsaveBytes: 0
+    hostPaths: {}
+    firewall: false
+    mtu: 0
+    counted: {}
 - apiVersion: dray/v1
   kind: Migration
-  name: m-3
+  metadata:
+    name: m-3
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   task: redis-0
   source: node-1
   target: node-2
   epoch: 3
   phase: cleaned
+  conditions: []
   reason: user
   params:
     mode: auto
     engine: writeProtect
-    downtimeBudgetMs: 100
-    timeoutMs: 600000
+    downtimeBudget: 100ms
+    timeout: 10m
     onTimeout: cancel
     bandwidthBytesPerSecond: 209715200
+    verify: state
   forced: false
   history:
   - phase: requested
@@ -213,24 +272,24 @@ items:
   - number: 1
     sentBytes: 268435456
     dirtyBytes: 14680064
-    durationUs: 1700000
+    duration: 1s 700ms
   - number: 2
     sentBytes: 14680064
     dirtyBytes: 900000
-    durationUs: 110000
+    duration: 110ms
   steps:
   - side: target
     name: prepare
     startedAt: "2023-11-14T22:13:20.000500Z"
-    durationUs: 39200
+    duration: 39ms 200us
   - side: source
     name: dump
-    startedAt: "2023-11-14T22:13:20.052000Z"
-    durationUs: 31400
+    startedAt: "2023-11-14T22:13:20.052Z"
+    duration: 31ms 400us
   - side: target
     name: restore
-    startedAt: "2023-11-14T22:13:20.085000Z"
-    durationUs: 42700
+    startedAt: "2023-11-14T22:13:20.085Z"
+    duration: 42ms 700us
   bytes: 270000000
   sent:
     memory: 268000000
@@ -238,26 +297,31 @@ items:
     checkpoint: 800000
   frozenBytes: 1700000
   memoryBytes: 268435456
-  freezeUs: 78700
+  freeze: 78ms 700us
   throttlePercent: 0
   deadline: "2023-11-14T22:14:20.000Z"
 - apiVersion: dray/v1
   kind: Migration
-  name: m-4
+  metadata:
+    name: m-4
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   task: redis-0
   source: node-1
   target: node-2
   epoch: 3
   phase: aborted
+  conditions: []
   reason: user
   failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \e[1m this"
   params:
     mode: auto
     engine: writeProtect
-    downtimeBudgetMs: 100
-    timeoutMs: 600000
+    downtimeBudget: 100ms
+    timeout: 10m
     onTimeout: cancel
     bandwidthBytesPerSecond: 209715200
+    verify: state
   forced: false
   history:
   - phase: requested
@@ -267,32 +331,32 @@ items:
   rounds: []
   steps: []
   bytes: 0
-  sent:
-    memory: 0
-    files: 0
-    checkpoint: 0
   frozenBytes: 0
   memoryBytes: 0
-  freezeUs: 0
   throttlePercent: 0
   deadline: "2023-11-14T22:14:20.000Z"
 - apiVersion: dray/v1
   kind: Migration
-  name: m-5
+  metadata:
+    name: m-5
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   group: g-5
   task: redis-0
   source: node-1
   target: node-2
   epoch: 3
   phase: preCopy
+  conditions: []
   reason: user
   params:
     mode: auto
     engine: writeProtect
-    downtimeBudgetMs: 100
-    timeoutMs: 600000
+    downtimeBudget: 100ms
+    timeout: 10m
     onTimeout: cancel
     bandwidthBytesPerSecond: 209715200
+    verify: state
   forced: false
   progress:
     round: 2
@@ -303,9 +367,9 @@ items:
     remainingBytes: 14680064
     dirtyBytesPerSecond: 41943040
     bandwidthBytesPerSecond: 115343360
-    estimatedFreezeUs: 187000
-    estimatedMemoryUs: 27000
-    estimatedFilesUs: 110000
+    estimatedFreeze: 187ms
+    estimatedMemory: 27ms
+    estimatedFiles: 110ms
     throttlePercent: 20
   history:
   - phase: requested
@@ -319,27 +383,26 @@ items:
   rounds: []
   steps: []
   bytes: 0
-  sent:
-    memory: 0
-    files: 0
-    checkpoint: 0
   frozenBytes: 0
   memoryBytes: 0
-  freezeUs: 0
   throttlePercent: 0
   deadline: "2023-11-14T22:14:20.000Z"
 - apiVersion: dray/v1
   kind: Checkpoint
-  name: redis-0-57
+  metadata:
+    name: redis-0-57
+    labels:
+      app: redis
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   phase: ready
+  conditions: []
   reason: policy
   node: node-1
   epoch: 3
   leaveRunning: true
   subject:
     task: redis-0
-    labels:
-      app: redis
     revision: 2
     ip: "10.88.0.9"
     imageDigest: sha256:c06eaf4928b28e34715532e54b80ab512e21152c81f1c2b1e4a3c0d01fb6555c
@@ -351,6 +414,7 @@ items:
         containers:
         - name: main
           image: redis:7
+          imagePullPolicy: ifNotPresent
           args:
           - --port
           - "6379"
@@ -359,7 +423,6 @@ items:
             protocol: tcp
             publish: 7000
           resources:
-            requests: {}
             limits:
               cpu: 1500m
               memory: 64Mi
@@ -373,6 +436,7 @@ items:
         downtimeBudget: 100ms
         timeout: 10m
         onTimeout: cancel
+        verify: state
         automatic: true
       update:
         order: stopFirst
@@ -389,16 +453,21 @@ items:
   stats:
     memoryBytes: 268435456
     contentBytes: 41943040
-    freezeUs: 48300
-    durationUs: 2310000
+    freeze: 48ms 300us
+    duration: 2s 310ms
   holders:
   - node-1
   - node-3
-  createdAt: "2023-11-14T22:13:20.000Z"
 - apiVersion: dray/v1
   kind: Checkpoint
-  name: redis-0-60
+  metadata:
+    name: redis-0-60
+    labels:
+      app: redis
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   phase: failed
+  conditions: []
   failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \e[1m this"
   reason: user
   node: node-1
@@ -406,8 +475,6 @@ items:
   leaveRunning: false
   subject:
     task: redis-0
-    labels:
-      app: redis
     revision: 2
     ip: "10.88.0.9"
     imageDigest: sha256:c06eaf4928b28e34715532e54b80ab512e21152c81f1c2b1e4a3c0d01fb6555c
@@ -419,6 +486,7 @@ items:
         containers:
         - name: main
           image: redis:7
+          imagePullPolicy: ifNotPresent
           args:
           - --port
           - "6379"
@@ -427,7 +495,6 @@ items:
             protocol: tcp
             publish: 7000
           resources:
-            requests: {}
             limits:
               cpu: 1500m
               memory: 64Mi
@@ -441,6 +508,7 @@ items:
         downtimeBudget: 100ms
         timeout: 10m
         onTimeout: cancel
+        verify: state
         automatic: true
       update:
         order: stopFirst
@@ -451,19 +519,22 @@ items:
       egress: all
       sessionAffinity: none
   holders: []
-  createdAt: "2023-11-14T22:13:20.000Z"
 - apiVersion: dray/v1
   kind: Checkpoint
-  name: before
+  metadata:
+    name: before
+    labels:
+      app: redis
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   phase: ready
+  conditions: []
   reason: policy
   node: node-1
   epoch: 3
   leaveRunning: true
   subject:
     task: redis-0
-    labels:
-      app: redis
     revision: 2
     ip: "10.88.0.9"
     imageDigest: sha256:c06eaf4928b28e34715532e54b80ab512e21152c81f1c2b1e4a3c0d01fb6555c
@@ -475,6 +546,7 @@ items:
         containers:
         - name: main
           image: redis:7
+          imagePullPolicy: ifNotPresent
           args:
           - --port
           - "6379"
@@ -483,7 +555,6 @@ items:
             protocol: tcp
             publish: 7000
           resources:
-            requests: {}
             limits:
               cpu: 1500m
               memory: 64Mi
@@ -497,6 +568,7 @@ items:
         downtimeBudget: 100ms
         timeout: 10m
         onTimeout: cancel
+        verify: state
         automatic: true
       update:
         order: stopFirst
@@ -513,33 +585,37 @@ items:
   stats:
     memoryBytes: 268435456
     contentBytes: 41943040
-    freezeUs: 48300
-    durationUs: 2310000
+    freeze: 48ms 300us
+    duration: 2s 310ms
   holders: []
-  createdAt: "2023-11-14T22:13:20.000Z"
 - apiVersion: dray/v1
   kind: Image
-  reference: redis:7
+  metadata:
+    name: redis:7
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   digest: sha256:c06eaf4928b28e34715532e54b80ab512e21152c81f1c2b1e4a3c0d01fb6555c
   sizeBytes: 8500000
   nodes:
   - node-1
   - node-2
-  importedAt: "2023-11-14T22:13:20.000Z"
 - apiVersion: dray/v1
   kind: Volume
-  name: db-0/data
+  metadata:
+    name: db-0/data
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   node: node-2
   sizeBytes: 10737418240
+  reservedBytes: 10737418240
   task: db-0
-  createdAt: "2023-11-14T22:13:20.000Z"
   directory: db-0.data.1700000000000@m-7
   replica:
     node: node-3
     at: "2023-11-14T22:22:38.000Z"
     directory: db-0.data.1700000000000@c-90
+    inSync: false
   replicationError: "failed to replicate to node-3: No space left on device"
-  reservedBytes: 10737418240
   usage:
     sizeBytes: 4294967296
     usedBytes: 1073741824
@@ -548,16 +624,23 @@ items:
     freeInodes: 0
 - apiVersion: dray/v1
   kind: Volume
-  name: db-0/data.1
+  metadata:
+    name: db-0/data.1
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   node: node-1
   sizeBytes: 10737418240
-  createdAt: "2023-11-14T22:13:20.000Z"
-  directory: db-0.data.1690000000000@1
   reservedBytes: 10737418240
+  directory: db-0.data.1690000000000@1
 - apiVersion: dray/v1
   kind: Event
+  metadata:
+    name: "42"
+    etag: "17"
+    createdAt: "2023-11-14T22:13:20.000Z"
   index: 42
   at: "2023-11-14T22:22:50.000Z"
+  count: 1
   level: warning
   object: migration/m-3
   reason: Aborted
@@ -565,4 +648,3 @@ items:
     redis-0 stays on node-1:
     CRIU failed
   by: ann
-  count: 1

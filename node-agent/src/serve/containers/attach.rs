@@ -27,7 +27,7 @@ pub(super) async fn attach(
     let Some(Message::Start(wanted)) = requests.message().await?.and_then(|request| request.message) else {
         return Err(Status::invalid_argument("the first message must specify the container"));
     };
-    let chosen = SelectedContainer::find(agent, &wanted)?;
+    let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
     let container = chosen.running(agent).await?;
     let ends = blocking(move || container.attach().context("failed to attach to the container"));
     let ends = ends.await.map_err(rpc::internal)?;

@@ -13,29 +13,29 @@ use crate::serve::selected::SelectedContainer;
 use anyhow::{Context as _, Result};
 use container_archive::{ChangeKind, WritableLayer};
 use container_image::{CommitOptions, ImageReference};
-use dray_proto::v1::file_change::Kind;
-use dray_proto::v1::{CommitRequest, ContainerRef, FileChange, Image};
+use dray_proto::internal::StoredImage;
+use dray_proto::v1::{CommitRequest, DiffRequest, DiffResponse, FileChange};
 use std::fs::File;
 use std::io::{BufWriter, Seek};
 use std::time::SystemTime;
 use tonic::Status;
 
-pub(super) async fn diff(agent: &AgentService, wanted: &ContainerRef) -> Result<Vec<FileChange>, Status> {
-    let changes =
-        read(agent, &SelectedContainer::find(agent, wanted)?, |_, written| Ok(written.changes()?)).await?;
+pub(super) async fn diff(agent: &AgentService, wanted: &DiffRequest) -> Result<Vec<DiffResponse>, Status> {
+    let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
+    let changes = read(agent, &chosen, |_, written| Ok(written.changes()?)).await?;
     let changes = changes.into_iter().map(|(path, change)| {
         let kind = match change {
-            ChangeKind::Added => Kind::Added,
-            ChangeKind::Changed => Kind::Changed,
-            ChangeKind::Deleted => Kind::Deleted,
+            ChangeKind::Added => FileChange::Added,
+            ChangeKind::Changed => FileChange::Changed,
+            ChangeKind::Deleted => FileChange::Deleted,
         };
-        FileChange { kind: kind.into(), path: path.to_string_lossy().into_owned() }
+        DiffResponse { change: kind.into(), path: path.to_string_lossy().into_owned() }
     });
     Ok(changes.collect())
 }
 
-pub(super) async fn commit(agent: &AgentService, request: CommitRequest) -> Result<Image, Status> {
-    let chosen = SelectedContainer::find(agent, &request.container.unwrap_or_default())?;
+pub(super) async fn commit(agent: &AgentService, request: CommitRequest) -> Result<StoredImage, Status> {
+    let chosen = SelectedContainer::find(agent, &request.task, &request.container)?;
     let commit = CommitOptions {
         reference: new_name(&request.reference)?,
         created: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
@@ -53,7 +53,7 @@ pub(super) async fn commit(agent: &AgentService, request: CommitRequest) -> Resu
     });
     let made = made.await.map_err(rpc::internal)?;
     images::refresh(&agent.images).await;
-    Ok(describe(&agent.machine, &made))
+    Ok(describe(&made))
 }
 
 fn new_name(text: &str) -> Result<ImageReference, Status> {

@@ -11,8 +11,9 @@ use container_runtime::CopyRequest;
 use dray_model::MigrationPhase;
 use dray_model::assignment::Assignment;
 use dray_proto::v1::copy_in_request::Message;
-use dray_proto::v1::copy_response::Message as ResponseMessage;
-use dray_proto::v1::{ContainerRef, CopyDone, CopyInRequest, CopyInStart, CopyOutRequest, CopyResponse};
+use dray_proto::v1::copy_out_response::Message as ResponseMessage;
+use dray_proto::v1::{CopyDone, CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse};
+use std::process::Output;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc;
@@ -29,56 +30,78 @@ const CHUNK_BYTES: usize = 64 << 10;
 const MIGRATING_MESSAGE: &str =
     "is being migrated or removed; retry the copy once it is running on its new node";
 
-type Upload = Streaming<CopyInRequest>;
-
 pub(super) async fn copy_out(
     agent: &AgentService,
     request: CopyOutRequest,
-) -> Result<ResponseStream<CopyResponse>, Status> {
-    let CopyOutRequest { container, path, follow_link } = request;
-    start_copy(agent, &container.unwrap_or_default(), CopyRequest::Out { path, follow_link }, None).await
+) -> Result<ResponseStream<CopyOutResponse>, Status> {
+    let CopyOutRequest { task, container, path, follow_link } = request;
+    let chosen = SelectedContainer::find(agent, &task, &container)?;
+    let mut helper = start_helper(agent, &chosen, CopyRequest::Out { path, follow_link }).await?;
+    let stdout = helper.stdout.take().ok_or_else(|| Status::internal("copy helper has no stdout pipe"))?;
+    let (responses, receiver) = mpsc::channel(8);
+    let agent = agent.clone();
+    tokio::spawn(async move {
+        let copy = async { Ok(tokio::try_join!(pump(stdout, &responses), helper.wait_with_output())?.1) };
+        let warnings = tokio::select! {
+            // Cancel-safe: the client has disconnected.
+            () = responses.closed() => return,
+            warnings = finish(&agent, &chosen, copy) => warnings,
+        };
+        let done = |warnings| CopyOutResponse { message: Some(ResponseMessage::Done(CopyDone { warnings })) };
+        // Ignore a send failure: the client has disconnected.
+        let _ = responses.send(warnings.map(done)).await;
+    });
+    Ok(receiver.into())
 }
 
 pub(super) async fn copy_in(
     agent: &AgentService,
-    mut upload: Upload,
-) -> Result<ResponseStream<CopyResponse>, Status> {
+    mut upload: Streaming<CopyInRequest>,
+) -> Result<CopyInResponse, Status> {
     let first = upload.message().await?.and_then(|request| request.message);
-    let Some(Message::Start(CopyInStart { container, path, name, owners })) = first else {
+    let Some(Message::Start(CopyInStart { task, container, path, name, owners })) = first else {
         return Err(Status::invalid_argument("the first message must specify the destination"));
     };
-    let request = CopyRequest::In { path: path.into(), name, owners };
-    start_copy(agent, &container.unwrap_or_default(), request, Some(upload)).await
+    let chosen = SelectedContainer::find(agent, &task, &container)?;
+    let mut helper =
+        start_helper(agent, &chosen, CopyRequest::In { path: path.into(), name, owners }).await?;
+    let stdin = helper.stdin.take().ok_or_else(|| Status::internal("copy helper has no stdin pipe"))?;
+    let _feeding = AbortOnDropHandle::new(tokio::spawn(feed(upload, stdin)));
+    Ok(CopyInResponse { warnings: finish(agent, &chosen, helper.wait_with_output()).await? })
 }
 
-async fn start_copy(
+async fn start_helper(
     agent: &AgentService,
-    wanted: &ContainerRef,
+    chosen: &SelectedContainer,
     request: CopyRequest,
-    upload: Option<Upload>,
-) -> Result<ResponseStream<CopyResponse>, Status> {
-    let chosen = SelectedContainer::find(agent, wanted)?;
+) -> Result<Child, Status> {
     let state = chosen.started(agent).await?;
-    if is_migrating_or_gone(&chosen, &agent.node.assignment()) {
+    if is_migrating_or_gone(chosen, &agent.node.assignment()) {
         return Err(chosen.precondition_error(MIGRATING_MESSAGE));
     }
-    let helper = Command::from(agent.machine.runtime.copy_command(&state, request)?).spawn()?;
-    let (responses, receiver) = mpsc::channel(8);
+    Ok(Command::from(agent.machine.runtime.copy_command(&state, request)?).spawn()?)
+}
+
+/// Waits for the helper's exit, and returns its warnings. Fails as soon as the task starts migrating.
+async fn finish(
+    agent: &AgentService,
+    chosen: &SelectedContainer,
+    exit: impl Future<Output = std::io::Result<Output>>,
+) -> Result<Vec<String>, Status> {
     let mut assignment = agent.node.watch_assignment();
-    tokio::spawn(async move {
-        let done = tokio::select! {
-            // Dropping `drive_helper` closes the helper's pipes, so the helper removes its incomplete file and
-            // exits.
-            biased;
-            _ = assignment.wait_for(|now| is_migrating_or_gone(&chosen, now)) => Err(chosen.precondition_error(MIGRATING_MESSAGE)),
-            () = responses.closed() => return,
-            done = drive_helper(helper, upload, &responses) => done,
-        };
-        let last = done.map(|done| CopyResponse { message: Some(ResponseMessage::Done(done)) });
-        // Ignore a send failure: the client has disconnected.
-        let _ = responses.send(last).await;
-    });
-    Ok(receiver.into())
+    let ended = tokio::select! {
+        // Cancel-safe: once its pipes are closed, the helper removes its incomplete file and exits.
+        biased;
+        _ = assignment.wait_for(|now| is_migrating_or_gone(chosen, now)) => {
+            return Err(chosen.precondition_error(MIGRATING_MESSAGE));
+        }
+        ended = exit => ended?,
+    };
+    match String::from_utf8_lossy(&ended.stderr).trim() {
+        warnings if ended.status.success() => Ok(warnings.lines().map(Into::into).collect()),
+        "" => Err(Status::internal(format!("copy helper failed with {}", ended.status))),
+        reason => Err(Status::failed_precondition(reason)),
+    }
 }
 
 fn is_migrating_or_gone(chosen: &SelectedContainer, assignment: &Assignment) -> bool {
@@ -87,38 +110,17 @@ fn is_migrating_or_gone(chosen: &SelectedContainer, assignment: &Assignment) -> 
     chosen.has_left(assignment) || undecided.any(|migration| migration.task.task == chosen.task.task)
 }
 
-/// Streams a tar archive between the client and the helper process that copies a container's files, until the
-/// helper exits.
-async fn drive_helper(
-    mut helper: Child,
-    upload: Option<Upload>,
-    responses: &ResponseSender<CopyResponse>,
-) -> Result<CopyDone, Status> {
-    let feeding = upload.zip(helper.stdin.take()).map(|(upload, stdin)| tokio::spawn(feed(upload, stdin)));
-    let _feeding = feeding.map(AbortOnDropHandle::new);
-    let stdout = helper.stdout.take().ok_or_else(|| Status::internal("copy helper has no stdout pipe"))?;
-    let ((), ended) = tokio::try_join!(pump(stdout, responses), helper.wait_with_output())?;
-    let stderr = String::from_utf8_lossy(&ended.stderr);
-    match stderr.trim() {
-        warnings if ended.status.success() => {
-            Ok(CopyDone { warnings: warnings.lines().map(Into::into).collect() })
-        }
-        "" => Err(Status::internal(format!("copy helper failed with {}", ended.status))),
-        reason => Err(Status::failed_precondition(reason)),
-    }
-}
-
-async fn feed(mut upload: Upload, mut stdin: ChildStdin) -> std::io::Result<()> {
+async fn feed(mut upload: Streaming<CopyInRequest>, mut stdin: ChildStdin) -> std::io::Result<()> {
     while let Ok(Some(CopyInRequest { message: Some(Message::Chunk(bytes)) })) = upload.message().await {
         stdin.write_all(&bytes).await?;
     }
     Ok(())
 }
 
-async fn pump(stdout: ChildStdout, responses: &ResponseSender<CopyResponse>) -> std::io::Result<()> {
+async fn pump(stdout: ChildStdout, responses: &ResponseSender<CopyOutResponse>) -> std::io::Result<()> {
     let mut chunks = ReaderStream::with_capacity(stdout, CHUNK_BYTES);
     while let Some(chunk) = chunks.try_next().await? {
-        let sent = responses.send(Ok(CopyResponse { message: Some(ResponseMessage::Chunk(chunk)) })).await;
+        let sent = responses.send(Ok(CopyOutResponse { message: Some(ResponseMessage::Chunk(chunk)) })).await;
         sent.map_err(|_| std::io::ErrorKind::BrokenPipe)?;
     }
     Ok(())

@@ -7,22 +7,25 @@ use crate::serve::selected::SelectedContainer;
 use anyhow::Result;
 use container_runtime::ProcessInfo;
 use dray_linux::clock::boot_ms;
-use dray_proto::v1::{ContainerProcess, ContainerRef, ContainerStats, StatsResponse, TopResponse};
+use dray_proto::time::{duration, from_ms};
+use dray_proto::v1::{ContainerProcess, ContainerStats, StatsResponse, TopRequest, TopResponse};
+use std::time::Duration;
 use tonic::Status;
 
-pub(super) async fn top(agent: &AgentService, wanted: &ContainerRef) -> Result<TopResponse, Status> {
-    let chosen = SelectedContainer::find(agent, wanted)?;
+pub(super) async fn top(agent: &AgentService, wanted: &TopRequest) -> Result<TopResponse, Status> {
+    let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
     chosen.running(agent).await?;
     let listed = agent.machine.blocking(move |machine| {
         let all = machine.cgroups.instance(&chosen.name).processes()?;
         Ok(all.into_iter().map(process).collect())
     });
-    Ok(TopResponse { processes: listed.await.map_err(rpc::internal)? })
+    Ok(TopResponse { items: listed.await.map_err(rpc::internal)? })
 }
 
 fn process(facts: ProcessInfo) -> ContainerProcess {
     let ProcessInfo { pid, parent, uid, state, threads, cpu_ms, resident_bytes, command } = facts;
-    ContainerProcess { pid, parent, uid, state: state.into(), threads, cpu_ms, resident_bytes, command }
+    let cpu_time = duration(Duration::from_millis(cpu_ms));
+    ContainerProcess { pid, parent, uid, state: state.into(), threads, cpu_time, resident_bytes, command }
 }
 
 /// Reads the usage counters of all running containers of the given tasks. Tasks not on this node are skipped.
@@ -31,14 +34,13 @@ pub(super) async fn stats(agent: &AgentService, tasks: &[String]) -> Result<Stat
     let mut all = Vec::new();
     for task in tasks.iter().filter_map(|task| assignment.tasks.get(&task.parse().ok()?)) {
         for container in &task.template.containers {
-            let wanted = ContainerRef { task: task.task.to_string(), container: container.name.clone() };
-            all.extend(SelectedContainer::find(agent, &wanted));
+            all.extend(SelectedContainer::find(agent, &task.task.to_string(), &container.name));
         }
     }
     let read = agent.machine.blocking(move |machine| {
         all.iter().filter_map(|chosen| counters(machine, chosen).transpose()).collect()
     });
-    Ok(StatsResponse { containers: read.await.map_err(rpc::internal)?, warnings: Vec::new() })
+    Ok(StatsResponse { items: read.await.map_err(rpc::internal)?, warnings: Vec::new() })
 }
 
 /// Reads one container's usage counters. Returns `None` if the container has no processes.
@@ -50,13 +52,14 @@ fn counters(machine: &Machine, chosen: &SelectedContainer) -> Result<Option<Cont
     let (usage, at_ms) = (cgroup.usage()?, boot_ms());
     let io = usage.io.or_else(|| cgroup.process_io());
     let (received_bytes, sent_bytes) = cgroup.network_bytes().unzip();
+    let counter = |us| duration(Duration::from_micros(us));
     Ok(Some(ContainerStats {
         task: chosen.task.task.to_string(),
         container: chosen.spec.name.clone(),
         node: machine.config.name.to_string(),
-        at_ms,
-        cpu_us: usage.cpu_us,
-        throttled_us: usage.throttled_us,
+        node_uptime: from_ms(at_ms),
+        cpu_time: counter(usage.cpu_us),
+        throttled_time: counter(usage.throttled_us),
         memory_bytes: usage.working_set_bytes,
         memory_limit_bytes: chosen.spec.resources.limits.memory.map(|limit| limit.0),
         pids: usage.pids,
@@ -64,8 +67,8 @@ fn counters(machine: &Machine, chosen: &SelectedContainer) -> Result<Option<Cont
         written_bytes: io.map(|io| io.written_bytes),
         received_bytes,
         sent_bytes,
-        cpu_pressure_us: usage.pressure.map(|pressure| pressure.cpu_us),
-        memory_pressure_us: usage.pressure.map(|pressure| pressure.memory_us),
-        io_pressure_us: usage.pressure.map(|pressure| pressure.io_us),
+        cpu_pressure: usage.pressure.and_then(|pressure| counter(pressure.cpu_us)),
+        memory_pressure: usage.pressure.and_then(|pressure| counter(pressure.memory_us)),
+        io_pressure: usage.pressure.and_then(|pressure| counter(pressure.io_us)),
     }))
 }

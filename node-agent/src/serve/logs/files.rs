@@ -4,6 +4,7 @@ use crate::files::PathContext as _;
 use anyhow::Result;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use container_runtime::log_files;
+use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1::{LogCursor, LogLine, Stream};
 use serde::Deserialize;
 use std::fs::File;
@@ -37,7 +38,7 @@ impl From<LogRecord> for LogLine {
             text.push(b'\n');
         }
         let at_ms = at.map_or(0, |at| u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
-        LogLine { at_ms, stream: stream.into(), text: text.into() }
+        LogLine { at: from_ms(at_ms), stream: stream.into(), text: text.into() }
     }
 }
 
@@ -138,7 +139,7 @@ impl LogFile {
             let record = serde_json::from_slice::<LogRecord>(&self.partial);
             self.partial.clear();
             if let Ok(line) = record.map(LogLine::from) {
-                return Ok(Some((LogCursor { position, at_ms: line.at_ms }, line)));
+                return Ok(Some((LogCursor { position, at_ms: line.at.ms() }, line)));
             }
         }
     }

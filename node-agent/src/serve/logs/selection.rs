@@ -2,6 +2,7 @@
 //! all. Does no I/O.
 
 use super::files::LogEntry;
+use dray_proto::time::WireTime;
 use dray_proto::v1::Stream;
 use std::collections::VecDeque;
 
@@ -60,7 +61,7 @@ impl LogFilter {
         let number = open.unwrap_or(self.next);
         *open = (!line.text.ends_with(b"\n")).then_some(number);
         self.next = self.next.max(number + 1);
-        if line.at_ms < self.since_ms {
+        if line.at.ms() < self.since_ms {
             self.first = self.first.max(number + 1);
         }
         number
@@ -70,13 +71,14 @@ impl LogFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use dray_proto::time::from_ms;
     use dray_proto::v1::{LogCursor, LogLine};
 
     #[test]
     fn split_lines_are_selected_whole() {
         let piece = |(text, at_ms): (&'static str, u64)| {
             let stream = if text == "E\n" { Stream::Stderr } else { Stream::Stdout };
-            (LogCursor::default(), LogLine { at_ms, stream: stream.into(), text: text.into() })
+            (LogCursor::default(), LogLine { at: from_ms(at_ms), stream: stream.into(), text: text.into() })
         };
         for (since_ms, tail, expected) in [
             (0, Some(1), "cd"),

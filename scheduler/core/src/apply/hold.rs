@@ -18,6 +18,9 @@ const IDS_PER_GENERATION: u64 = 1_000_000;
 /// Refuses all changes while the cluster is on hold because its Raft log has lost entries. Users can still
 /// inspect tasks and export their data.
 pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
+    if let Op::IfMatch { op, .. } = op {
+        return check_allows(state, op);
+    }
     let is_harmless = matches!(
         op,
         Op::HoldCluster { .. }

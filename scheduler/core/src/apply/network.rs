@@ -62,7 +62,7 @@ pub(super) fn unknown_peers_warning(
 ) -> Option<String> {
     let allowed = spec.allow_from.iter().flatten();
     let unknown = allowed.filter(|allowed| {
-        *allowed != name && allowed.as_str() != NetworkPolicy::NODES && state.workload(allowed).is_none()
+        *allowed != name && allowed.as_str() != NetworkPolicy::NODES && !state.expects_workload(allowed)
     });
     let unknown: Vec<&str> = unknown.map(WorkloadName::as_str).collect();
     (!unknown.is_empty()).then(|| format!("allowFrom: workload {} does not exist yet", unknown.join(", ")))

@@ -194,7 +194,8 @@ fn propagate_change(
         if state.repin(name, |template| difference.repinned(template, OnChange::Update)) {
             effects.push(format!("workload/{name} receives the updated files without a restart"));
         }
-        if deferred.contains(name) {
+        // A workload that is about to be applied gets one revision for both changes.
+        if deferred.contains(name) || state.is_upcoming(name) {
             continue;
         }
         let ours = workload.spec.template.sources().filter(|source| source.id == *difference.id);

@@ -136,8 +136,8 @@ pub(super) fn fail(state: &mut State, name: &WorkloadName, revision: u64, failur
 }
 
 /// Rolls back to revision `to` at a user's request. Defaults to the latest earlier revision that didn't fail.
-pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>, etag: Option<&str>) -> OpResult {
-    let old = editable(state, name, etag)?;
+pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> OpResult {
+    let old = editable(state, name)?;
     let present = old.revisions.get(&old.revision).map(|known| known.origin);
     let to = match (to, present) {
         (Some(to), _) => to,
@@ -176,7 +176,7 @@ fn roll_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template
 
 /// Pauses or resumes a rolling update.
 pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -> OpResult {
-    let old = editable(state, name, None)?;
+    let old = editable(state, name)?;
     let rollout = old.rollout.ok_or_else(|| Refusal::NoUpdate { name: name.clone() })?;
     if rollout.paused == paused {
         return Ok(unchanged());

@@ -28,15 +28,13 @@ pub(super) fn apply(
     name: &WorkloadName,
     labels: &Labels,
     spec: &WorkloadSpec,
-    etag: Option<&str>,
 ) -> OpResult {
     check_fields(name, labels, spec)?;
     let spec = &with_autoscaled_replicas(spec, state.workload(name));
-    // Recreating a deleted workload can't overwrite anything, so ignore the etag.
     if state.workload(name).is_none() {
         return create(state, name, labels, spec);
     }
-    let old = editable(state, name, etag)?;
+    let old = editable(state, name)?;
     check_same_kind(&old.spec, spec)?;
     if old.spec.template != spec.template {
         // Only checked for a changed template: after a rollback, the current one may request less than the
@@ -61,8 +59,8 @@ fn with_autoscaled_replicas(spec: &WorkloadSpec, old: Option<&Workload>) -> Work
     WorkloadSpec { replicas: scaled.unwrap_or(spec.replicas), ..spec.clone() }
 }
 
-pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32, etag: Option<&str>) -> OpResult {
-    let old = editable(state, name, etag)?;
+pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32) -> OpResult {
+    let old = editable(state, name)?;
     check_scales(&old)?;
     if old.spec.replicas == replicas {
         return Ok(unchanged());
@@ -75,8 +73,8 @@ pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32, etag:
 
 /// Starts a rolling restart: creates a new workload revision with the same template, which makes the planner
 /// replace all tasks.
-pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>) -> OpResult {
-    let old = editable(state, name, etag)?;
+pub(super) fn restart(state: &mut State, name: &WorkloadName) -> OpResult {
+    let old = editable(state, name)?;
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     put_next(state, &old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Restart);
     state.info(name, "Restarting", format!("revision: {revision}"));
@@ -85,9 +83,8 @@ pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>
 
 /// Marks a workload for deletion, which stops its tasks. Unless `volumes` is set, its volumes are kept for a
 /// future workload of the same name.
-pub(super) fn delete(state: &mut State, name: &WorkloadName, etag: Option<&str>, volumes: bool) -> OpResult {
+pub(super) fn delete(state: &mut State, name: &WorkloadName, volumes: bool) -> OpResult {
     let old = state.require_workload(name)?.clone();
-    check_etag(&old, etag)?;
     let discards_volumes = old.discards_volumes || volumes;
     if old.deleting && old.discards_volumes == discards_volumes {
         return Ok(unchanged());
@@ -398,16 +395,10 @@ fn check_fields(name: &WorkloadName, labels: &Labels, spec: &WorkloadSpec) -> Re
     Refusal::check_violations(violations(name.as_str(), labels, spec))
 }
 
-/// Returns a copy of a workload that a user may change: its etag matches, and it isn't being deleted.
-pub(super) fn editable(state: &State, name: &WorkloadName, etag: Option<&str>) -> Result<Workload, Refusal> {
+/// Returns a copy of a workload that a user may change, because it isn't being deleted.
+pub(super) fn editable(state: &State, name: &WorkloadName) -> Result<Workload, Refusal> {
     let workload = state.require_workload(name)?;
-    check_etag(workload, etag)?;
     if workload.deleting { Err(Refusal::BeingDeleted { name: name.clone() }) } else { Ok(workload.clone()) }
-}
-
-fn check_etag(Workload { name, etag, .. }: &Workload, given: Option<&str>) -> Result<(), Refusal> {
-    let Some(given) = given.filter(|given| given != etag) else { return Ok(()) };
-    Err(Refusal::EtagMismatch { name: name.clone(), given: given.into(), current: etag.clone() })
 }
 
 /// Refuses a task template that couldn't run on any node. In a cluster without nodes, the checks for

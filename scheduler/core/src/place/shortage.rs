@@ -72,7 +72,10 @@ pub(crate) fn rule_warnings(state: &State, name: &WorkloadName, spec: &WorkloadS
     }
     for other in affinity.with.union(&affinity.away_from).filter(|other| *other != name) {
         let Some(theirs) = state.workload(other).map(|other| &other.spec.template.affinity) else {
-            warnings.push(format!("affinity: workload {other} not found; the rule applies once it exists"));
+            if !state.expects_workload(other) {
+                warnings
+                    .push(format!("affinity: workload {other} not found; the rule applies once it exists"));
+            }
             continue;
         };
         let mut pairs = [(affinity, other, theirs, name), (theirs, name, affinity, other)].into_iter();

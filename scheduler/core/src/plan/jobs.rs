@@ -3,6 +3,7 @@
 
 use super::Plan;
 use crate::command::Op;
+use crate::outcome::Change;
 use crate::state::State;
 use dray_model::ids::TaskId;
 use dray_model::job::{ConcurrencyPolicy, CronPolicy, JobRun};
@@ -85,9 +86,10 @@ fn plan_deletion(workload: &Workload, ended_ms: u64, now_ms: u64, plan: &mut Pla
         return;
     };
     if Duration::from_millis(now_ms.saturating_sub(ended_ms)) >= ttl_after_finished {
-        let (name, etag) = (workload.name.clone(), Some(workload.etag.clone()));
+        let (object, etag) = (Change::Workload(workload.name.clone()), workload.etag.clone());
+        let op = Box::new(Op::DeleteWorkload { name: workload.name.clone(), volumes: false });
         let reason = format!("the job finished {} ago", humantime::format_duration(ttl_after_finished));
-        plan.push(Op::DeleteWorkload { name, etag, volumes: false }, reason);
+        plan.push(Op::IfMatch { object, etag, op }, reason);
     }
 }
 

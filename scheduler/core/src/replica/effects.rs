@@ -130,6 +130,8 @@ pub struct ReadResponse {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AppliedEntry {
     pub index: u64,
+    /// The cluster's clock after the entry.
+    pub clock_ms: u64,
     /// The API objects (workloads, tasks and so on) that the Raft log entry wrote or removed.
     pub changes: Vec<Change>,
     /// The nodes whose assignments (what each must run and know) the Raft log entry may have changed.

@@ -1,8 +1,8 @@
 //! IP address allocation from the cluster's CIDR range.
 
 use dray_model::address::ClusterCidr;
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 /// Offset of the gateway's IP address within the cluster's CIDR range. Every node's bridge has this address,
@@ -15,16 +15,16 @@ pub struct AddressPool {
     cidr: ClusterCidr,
     /// Offset within the CIDR range at which the search for a free IP address starts.
     next: u32,
-    taken: BTreeSet<u32>,
+    taken: OrdSet<u32>,
     /// Addresses of deleted nodes or workloads, by name. If the name is recreated, it gets its old address
     /// back, unless the range was exhausted in the meantime.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    left: BTreeMap<String, Ipv4Addr>,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    left: OrdMap<String, Ipv4Addr>,
 }
 
 impl AddressPool {
     pub(super) fn new(cidr: ClusterCidr) -> AddressPool {
-        AddressPool { cidr, next: GATEWAY + 1, taken: BTreeSet::from([GATEWAY]), left: BTreeMap::new() }
+        AddressPool { cidr, next: GATEWAY + 1, taken: OrdSet::unit(GATEWAY), left: OrdMap::new() }
     }
 
     pub fn cidr(&self) -> ClusterCidr {
@@ -40,10 +40,15 @@ impl AddressPool {
     pub(crate) fn allocate(&mut self) -> Option<Ipv4Addr> {
         let hosts = self.cidr.hosts();
         let free = (self.next..=hosts).chain(1..self.next).find(|index| !self.taken.contains(index));
-        let Some(index) = free else { return self.left.pop_first().map(|(_, ip)| ip) };
+        let Some(index) = free else { return self.take_retained() };
         self.taken.insert(index);
         self.next = if index == hosts { 1 } else { index + 1 };
         self.cidr.host(index)
+    }
+
+    fn take_retained(&mut self) -> Option<Ipv4Addr> {
+        let (name, _) = self.left.get_min()?.clone();
+        self.left.remove(&name)
     }
 
     /// Allocates an address for a node or workload, reusing the one that its name had before, if any.
@@ -66,6 +71,7 @@ impl AddressPool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
 
     #[test]
     fn allocates_round_robin_without_duplicates() {

@@ -3,7 +3,7 @@
 //! Schedulers running different releases may word the same message differently. That must not count as
 //! divergence, because no decision depends on the text.
 
-use super::{EventLog, StateTables};
+use super::{EventLog, StateTables, edit_all};
 
 impl StateTables {
     /// Returns the cluster state without events, human-readable messages and cached replies, leaving only the
@@ -12,10 +12,10 @@ impl StateTables {
         let mut tables = self;
         tables.events = EventLog::default();
         tables.requests.clear_replies();
-        tables.tasks.values_mut().for_each(|task| task.observed.message.clear());
-        let migrations = tables.migrations.records.values_mut().map(|migration| &mut migration.failure);
-        let checkpoints = tables.checkpoints.values_mut().map(|checkpoint| &mut checkpoint.failure);
-        migrations.chain(checkpoints).flatten().for_each(String::clear);
+        edit_all(&mut tables.tasks, |task| task.observed.message.clear());
+        let clear = |failure: &mut Option<String>| failure.iter_mut().for_each(String::clear);
+        edit_all(&mut tables.migrations.records, |migration| clear(&mut migration.failure));
+        edit_all(&mut tables.checkpoints, |checkpoint| clear(&mut checkpoint.failure));
         tables
     }
 }

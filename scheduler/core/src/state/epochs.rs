@@ -6,10 +6,11 @@
 //! elsewhere depends on the policy that *that node* received: under a policy without a lease, the node never
 //! freezes the task and may still be running it.
 
+use super::edit_all;
 use dray_model::ids::{Epoch, TaskId};
 use dray_model::spec::NodeLossPolicy;
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// The terms under which a node was given a task: the task's fencing epoch (fencing token) and its node loss
 /// policy.
@@ -25,7 +26,7 @@ pub struct EpochGrant {
 /// The fencing epochs and node loss policies of all tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochGrants {
-    tasks: BTreeMap<TaskId, EpochGrant>,
+    tasks: OrdMap<TaskId, EpochGrant>,
     /// The highest fencing epoch of any deleted task. New tasks start above it, so that a reused task name
     /// never repeats an epoch.
     floor: Epoch,
@@ -72,8 +73,8 @@ impl EpochGrants {
     }
 
     pub(super) fn skip_below(&mut self, floor: u64) {
-        let all = self.tasks.values_mut().map(|grant| &mut grant.highest).chain([&mut self.floor]);
-        all.for_each(|epoch| epoch.0 = epoch.0.max(floor));
+        edit_all(&mut self.tasks, |grant| grant.highest = grant.highest.max(Epoch(floor)));
+        self.floor = self.floor.max(Epoch(floor));
     }
 
     pub(super) fn retire(&mut self, task: &TaskId) {

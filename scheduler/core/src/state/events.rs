@@ -7,8 +7,8 @@
 use dray_model::VolumeId;
 use dray_model::event::{Event, shorten};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Number of events retained per object.
@@ -63,9 +63,9 @@ impl EventObject for String {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredEvents", into = "StoredEvents")]
 pub struct EventLog {
-    kept: BTreeMap<u64, Arc<Event>>,
+    kept: OrdMap<u64, Arc<Event>>,
     /// For each retention limit, the sequence numbers of the events that count against it.
-    buckets: BTreeMap<RetentionBucket, BTreeSet<u64>>,
+    buckets: OrdMap<RetentionBucket, OrdSet<u64>>,
 }
 
 /// Identifies a set of events that share a retention limit.
@@ -78,7 +78,7 @@ struct RetentionBucket {
 }
 
 /// The event log as stored in a Raft snapshot: events keyed by sequence number.
-type StoredEvents = BTreeMap<u64, Arc<Event>>;
+type StoredEvents = OrdMap<u64, Arc<Event>>;
 
 impl EventLog {
     /// Iterates over the events, oldest first.
@@ -86,9 +86,9 @@ impl EventLog {
         self.kept.values().map(Arc::as_ref)
     }
 
-    /// Returns the positions (sequence numbers) of all retained cluster events.
-    pub fn positions(&self) -> impl Iterator<Item = u64> {
-        self.kept.keys().copied()
+    /// Returns the retained events by position (sequence number).
+    pub fn records(&self) -> &OrdMap<u64, Arc<Event>> {
+        &self.kept
     }
 
     /// Returns the cluster event with this position (sequence number), if it is still retained.
@@ -99,7 +99,7 @@ impl EventLog {
     /// Adds a cluster event and returns its position (sequence number).
     pub(super) fn push(&mut self, mut event: Event) -> u64 {
         shorten(&mut event.message, MESSAGE_BYTES_MAX);
-        let position = self.kept.last_key_value().map_or(0, |(last, _)| last + 1);
+        let position = self.kept.get_max().map_or(0, |(last, _)| last + 1);
         let [object, kind] = buckets_of(&event);
         if let Some(earlier) = self.repeated_by(&event, &object).and_then(|at| self.remove(at)) {
             event.first_ms = if earlier.repeats == 0 { earlier.at_ms } else { earlier.first_ms };
@@ -129,14 +129,14 @@ impl EventLog {
     /// by a user or by the system.
     fn last_of(&self, object: &str) -> Option<u64> {
         let last = |by_users| {
-            self.buckets.get(&RetentionBucket { name: object.to_owned(), by_users })?.last().copied()
+            self.buckets.get(&RetentionBucket { name: object.to_owned(), by_users })?.get_max().copied()
         };
         last(true).max(last(false))
     }
 
     fn trim(&mut self, bucket: &RetentionBucket, limit: usize) {
         while let Some(&oldest) =
-            self.buckets.get(bucket).filter(|all| all.len() > limit).and_then(BTreeSet::first)
+            self.buckets.get(bucket).filter(|all| all.len() > limit).and_then(OrdSet::get_min)
         {
             self.remove(oldest);
         }
@@ -152,7 +152,11 @@ impl EventLog {
     fn remove(&mut self, position: u64) -> Option<Arc<Event>> {
         let event = self.kept.remove(&position)?;
         for bucket in buckets_of(&event) {
-            if self.buckets.get_mut(&bucket).is_some_and(|all| all.remove(&position) && all.is_empty()) {
+            if self
+                .buckets
+                .get_mut(&bucket)
+                .is_some_and(|all| all.remove(&position).is_some() && all.is_empty())
+            {
                 self.buckets.remove(&bucket);
             }
         }

@@ -10,7 +10,8 @@ use crate::hash::digest;
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::image::Image;
 use dray_model::{Checkpoint, CheckpointPhase, Node};
-use std::collections::{BTreeMap, BTreeSet};
+use imbl::OrdMap;
+use std::collections::BTreeSet;
 
 /// Number of nodes that store each container image, if the cluster has that many.
 pub const IMAGE_COPIES: usize = 3;
@@ -20,8 +21,8 @@ pub const CHECKPOINT_COPIES: usize = 2;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct KeeperIndex {
-    images: BTreeMap<String, Vec<NodeName>>,
-    checkpoints: BTreeMap<CheckpointName, Vec<NodeName>>,
+    images: OrdMap<String, Vec<NodeName>>,
+    checkpoints: OrdMap<CheckpointName, Vec<NodeName>>,
 }
 
 impl KeeperIndex {
@@ -64,25 +65,32 @@ impl KeeperIndex {
     pub(super) fn update_node(&mut self, tables: &StateTables, name: &NodeName) -> BTreeSet<NodeName> {
         let ready = tables.nodes.get(name).is_some_and(Node::is_ready);
         let mut affected = BTreeSet::new();
-        for (reference, keepers) in &mut self.images {
+        for (reference, before) in &self.images.clone() {
             let Some(image) = tables.images.get(reference) else { continue };
-            let before = keepers.clone();
+            let mut keepers = before.clone();
             match ready {
-                true => insert_ranked(keepers, IMAGE_COPIES, name, |node| weight(&image.digest, node)),
-                false if keepers.contains(name) => *keepers = image_keepers(&tables.nodes, image),
+                true => insert_ranked(&mut keepers, IMAGE_COPIES, name, |node| weight(&image.digest, node)),
+                false if keepers.contains(name) => keepers = image_keepers(&tables.nodes, image),
                 false => {}
             }
             let changed = before.iter().filter(|node| !keepers.contains(node));
             affected.extend(changed.chain(keepers.iter().filter(|node| !before.contains(node))).cloned());
+            if keepers != *before {
+                self.images.insert(reference.clone(), keepers);
+            }
         }
-        for (reference, keepers) in &mut self.checkpoints {
+        for (reference, before) in &self.checkpoints.clone() {
             let Some(checkpoint) = tables.checkpoints.get(reference) else { continue };
+            let mut keepers = before.clone();
             match ready {
                 true if is_shared(checkpoint) => {
-                    insert_ranked(keepers, CHECKPOINT_COPIES, name, |node| rank(checkpoint, node));
+                    insert_ranked(&mut keepers, CHECKPOINT_COPIES, name, |node| rank(checkpoint, node));
                 }
-                false if keepers.contains(name) => *keepers = checkpoint_keepers(&tables.nodes, checkpoint),
+                false if keepers.contains(name) => keepers = checkpoint_keepers(&tables.nodes, checkpoint),
                 true | false => {}
+            }
+            if keepers != *before {
+                self.checkpoints.insert(reference.clone(), keepers);
             }
         }
         affected
@@ -105,7 +113,7 @@ fn insert_ranked<R: Ord>(
 
 /// Returns the `copies` top-ranked ready nodes.
 fn top_ranked<R: Ord>(
-    nodes: &BTreeMap<NodeName, Node>,
+    nodes: &OrdMap<NodeName, Node>,
     copies: usize,
     rank: impl Fn(&NodeName) -> R,
 ) -> Vec<NodeName> {
@@ -119,7 +127,7 @@ fn weight(object: &str, node: &NodeName) -> u64 {
     digest(format!("{object} {node}").as_bytes())
 }
 
-fn image_keepers(nodes: &BTreeMap<NodeName, Node>, image: &Image) -> Vec<NodeName> {
+fn image_keepers(nodes: &OrdMap<NodeName, Node>, image: &Image) -> Vec<NodeName> {
     top_ranked(nodes, IMAGE_COPIES, |node| weight(&image.digest, node))
 }
 
@@ -133,7 +141,7 @@ fn is_shared(checkpoint: &Checkpoint) -> bool {
     checkpoint.phase == CheckpointPhase::Ready && !checkpoint.deleted
 }
 
-fn checkpoint_keepers(nodes: &BTreeMap<NodeName, Node>, checkpoint: &Checkpoint) -> Vec<NodeName> {
+fn checkpoint_keepers(nodes: &OrdMap<NodeName, Node>, checkpoint: &Checkpoint) -> Vec<NodeName> {
     match checkpoint.phase {
         CheckpointPhase::Taking => vec![checkpoint.node.clone()],
         CheckpointPhase::Ready if is_shared(checkpoint) => {

@@ -2,8 +2,9 @@
 
 use dray_model::Migration;
 use dray_model::ids::MigrationId;
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 /// Number of finished migrations retained.
 pub const FINISHED_MIGRATIONS_KEPT: usize = 200;
@@ -13,7 +14,7 @@ pub const FINISHED_MIGRATIONS_KEPT: usize = 200;
 pub struct Migrations {
     /// Total number of migrations ever created.
     pub(super) count: u64,
-    pub(super) records: BTreeMap<MigrationId, Migration>,
+    pub(super) records: OrdMap<MigrationId, Migration>,
     /// Finished migrations, in order of completion.
     finished: VecDeque<MigrationId>,
     /// Committed migrations whose source cleaned up before the target resumed the task. They finish when the

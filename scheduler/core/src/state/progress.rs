@@ -8,12 +8,13 @@
 use super::StateTables;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::{Task, TaskPhase, Workload};
+use imbl::{OrdMap, OrdSet};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ReconcileIndex {
-    counts: BTreeMap<WorkloadName, TaskCounts>,
-    unsettled: BTreeSet<WorkloadName>,
+    counts: OrdMap<WorkloadName, TaskCounts>,
+    unsettled: OrdSet<WorkloadName>,
 }
 
 /// How many of one workload's tasks are in their desired state, and how many are at each revision.
@@ -31,7 +32,7 @@ impl ReconcileIndex {
     }
 
     /// Returns the workloads that may need reconciliation.
-    pub(super) fn unsettled(&self) -> &BTreeSet<WorkloadName> {
+    pub(super) fn unsettled(&self) -> &OrdSet<WorkloadName> {
         &self.unsettled
     }
 
@@ -92,10 +93,11 @@ impl ReconcileIndex {
         if tasks == 0 {
             self.counts.remove(name);
         }
-        match settled {
-            true => self.unsettled.remove(name),
-            false if self.unsettled.contains(name) => false,
-            false => self.unsettled.insert(name.clone()),
+        // Only a real change is written, because any write copies the tree nodes that a clone shares.
+        match (settled, self.unsettled.contains(name)) {
+            (true, true) => self.unsettled.remove(name),
+            (false, false) => self.unsettled.insert(name.clone()),
+            (true, false) | (false, true) => None,
         };
     }
 }

@@ -1,10 +1,11 @@
 //! Request deduplication: caches the replies to recent requests, so that a retried request isn't applied
 //! twice.
 
+use super::edit_all;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
+use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
 
 /// Number of replies cached for deduplicating retried API requests. At 100 writes per second, this covers
 /// more than a minute.
@@ -14,8 +15,8 @@ pub const REQUESTS_KEPT: usize = 8192;
 /// requests aren't cached: they changed nothing and are safe to retry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplyCache {
-    order: VecDeque<String>,
-    replies: BTreeMap<String, CachedReply>,
+    order: Vector<String>,
+    replies: OrdMap<String, CachedReply>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +38,7 @@ impl ReplyCache {
 
     /// Clears the cached replies, but keeps which requests succeeded.
     pub(super) fn clear_replies(&mut self) {
-        self.replies.values_mut().for_each(|known| known.reply = Reply::Done);
+        edit_all(&mut self.replies, |known| known.reply = Reply::Done);
     }
 
     pub(crate) fn remember(&mut self, id: &str, digest: u64, reply: Reply) {

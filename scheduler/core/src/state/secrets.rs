@@ -1,16 +1,23 @@
 //! The cluster's secrets: storage, which objects use them, and retention of previous values.
 
 use super::State;
+use crate::outcome::Change;
 use dray_model::ids::{NodeName, WorkloadName};
-use dray_model::secret::{SealedValue, SealedValues, Secret, SecretId, SecretRef};
+use dray_model::secret::{SealedValues, Secret, SecretId, SecretRef};
 use dray_model::spec::Template;
 use dray_model::{Task, TaskPhase, Workload};
+use imbl::OrdMap;
 use std::sync::Arc;
 
 impl State {
     /// Returns the secrets of all kinds.
     pub fn secrets(&self) -> impl Iterator<Item = &Secret> {
         self.tables.secrets.values()
+    }
+
+    /// Returns the secrets of all kinds, keyed by `KIND/NAME`.
+    pub fn secret_table(&self) -> &OrdMap<String, Secret> {
+        &self.tables.secrets
     }
 
     pub fn secret(&self, id: &SecretId) -> Option<&Secret> {
@@ -47,16 +54,6 @@ impl State {
             .any(|source| (&source.id, &source.key) == (&wanted.id, &wanted.key))
     }
 
-    /// Creates a placeholder secret with the given keys. Use only for a dry run, on a copy of the cluster
-    /// state.
-    pub fn assume_secret(&mut self, id: &SecretId, keys: &[String]) {
-        let present = |key| Some(self.secret(id)?.values.get(key)?.fingerprint);
-        let value =
-            |key| SealedValue { fingerprint: present(key).unwrap_or_default(), ..SealedValue::default() };
-        let values = keys.iter().map(|key| (key.clone(), value(key))).collect();
-        self.put_secret(id, "", values);
-    }
-
     /// Sets a secret's values. Previous values are kept until [`State::prune_previous_values`].
     pub(crate) fn put_secret(&mut self, id: &SecretId, project: &str, values: SealedValues) {
         let mut secret = Secret {
@@ -72,10 +69,12 @@ impl State {
             secret.previous = std::iter::once(old.values).chain(old.previous).collect();
         }
         self.tables.secrets.insert(id.to_string(), secret);
+        self.changes.push(Change::Secret(id.clone()));
     }
 
     pub(crate) fn remove_secret(&mut self, id: &SecretId) {
         self.tables.secrets.remove(&id.to_string());
+        self.changes.push(Change::Secret(id.clone()));
     }
 
     /// Removes those previous values of a secret that no workload, revision or checkpoint refers to anymore.
@@ -89,7 +88,9 @@ impl State {
         let meant: Vec<&SealedValues> =
             sources.filter(|source| source.id == *id).filter_map(|source| secret.version(source)).collect();
         let former = secret.previous.iter().filter(|values| meant.contains(values)).cloned().collect();
-        self.tables.secrets.entry(id.to_string()).and_modify(|secret| secret.previous = former);
+        if let Some(secret) = self.tables.secrets.get_mut(&id.to_string()) {
+            secret.previous = former;
+        }
     }
 
     /// Updates which versions of secret values all revisions of a workload are pinned to, without restarting

@@ -8,6 +8,7 @@ use dray_model::resources::{Quantities, ResourceAmounts};
 use dray_model::spec::{Container, Template};
 use dray_model::{Migration, Task, TaskPhase, Volume};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The resources that tasks reserve on a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -125,7 +126,7 @@ impl NodeAllocation {
 }
 
 #[expect(clippy::disallowed_types, reason = "the map is never iterated, and placement looks up every node")]
-type ByNode = std::collections::HashMap<NodeName, NodeAllocation>;
+type ByNode = imbl::HashMap<NodeName, Arc<NodeAllocation>>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct AllocationIndex {
@@ -162,12 +163,16 @@ impl AllocationIndex {
     }
 
     pub(super) fn of_node(&self, node: &NodeName) -> &NodeAllocation {
-        self.nodes.get(node).unwrap_or(&self.empty)
+        self.nodes.get(node).map_or(&self.empty, Arc::as_ref)
+    }
+
+    fn of_node_mut(&mut self, node: &NodeName) -> &mut NodeAllocation {
+        Arc::make_mut(self.nodes.entry(node.clone()).or_default())
     }
 
     pub(super) fn count_task(&mut self, tables: &StateTables, task: &Task) {
         let Some(node) = &task.node else { return };
-        let entry = self.nodes.entry(node.clone()).or_default();
+        let entry = self.of_node_mut(node);
         entry.tasks.insert(task.id.clone());
         if !has_stopped(task) {
             entry.add(ResourceClaim::of(tables, task));
@@ -176,6 +181,7 @@ impl AllocationIndex {
 
     pub(super) fn drop_task(&mut self, tables: &StateTables, task: &Task) {
         let Some(entry) = task.node.as_ref().and_then(|node| self.nodes.get_mut(node)) else { return };
+        let entry = Arc::make_mut(entry);
         entry.tasks.remove(&task.id);
         if !has_stopped(task) {
             entry.remove(ResourceClaim::of(tables, task));
@@ -187,14 +193,14 @@ impl AllocationIndex {
         if migration.is_undecided()
             && let Some(claim) = ResourceClaim::on_target(tables, &migration.task)
         {
-            self.nodes.entry(migration.target.clone()).or_default().add(claim);
+            self.of_node_mut(&migration.target).add(claim);
         }
     }
 
     pub(super) fn drop_migration(&mut self, tables: &StateTables, migration: &Migration) {
         if migration.is_undecided()
             && let Some(claim) = ResourceClaim::on_target(tables, &migration.task)
-            && let Some(entry) = self.nodes.get_mut(&migration.target)
+            && let Some(entry) = self.nodes.get_mut(&migration.target).map(Arc::make_mut)
         {
             entry.remove(claim);
             self.remove_if_empty(Some(&migration.target));
@@ -205,14 +211,14 @@ impl AllocationIndex {
     /// reserved size, regardless of actual usage.
     pub(super) fn count_volume(&mut self, volume: &Volume) {
         for node in holders(volume) {
-            let entry = self.nodes.entry(node.clone()).or_default();
+            let entry = self.of_node_mut(node);
             entry.reserved.amounts = entry.reserved.amounts.plus(disk(volume.reserved_bytes));
         }
     }
 
     pub(super) fn drop_volume(&mut self, volume: &Volume) {
         for node in holders(volume) {
-            if let Some(entry) = self.nodes.get_mut(node) {
+            if let Some(entry) = self.nodes.get_mut(node).map(Arc::make_mut) {
                 entry.reserved.amounts = entry.reserved.amounts.minus(disk(volume.reserved_bytes));
             }
             self.remove_if_empty(Some(node));
@@ -223,7 +229,7 @@ impl AllocationIndex {
     /// cluster states compare equal.
     fn remove_if_empty(&mut self, node: Option<&NodeName>) {
         if let Some(node) = node
-            && self.nodes.get(node) == Some(&self.empty)
+            && *self.of_node(node) == self.empty
         {
             self.nodes.remove(node);
         }

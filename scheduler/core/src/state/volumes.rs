@@ -3,20 +3,21 @@
 use super::StateTables;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{Volume, VolumeDir, VolumeId};
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The records of all volumes, and of the volume directories that nodes have yet to remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volumes {
-    pub(super) records: BTreeMap<VolumeId, Volume>,
+    pub(super) records: OrdMap<VolumeId, Volume>,
     /// Volume directories that each node must remove. A node never removes a volume for any other reason.
-    pub(super) discarded: BTreeMap<NodeName, BTreeSet<VolumeDir>>,
+    pub(super) discarded: OrdMap<NodeName, BTreeSet<VolumeDir>>,
 }
 
 impl Volumes {
     /// Returns all volumes, keyed by ID.
-    pub fn records(&self) -> &BTreeMap<VolumeId, Volume> {
+    pub fn records(&self) -> &OrdMap<VolumeId, Volume> {
         &self.records
     }
 

@@ -13,6 +13,7 @@ use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadNam
 use dray_model::image::Image;
 use dray_model::spec::Template;
 use dray_model::{Checkpoint, Migration, Node, Task, TaskPhase, Volume, VolumeDir, VolumeId, Workload};
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -25,6 +26,11 @@ impl State {
     /// Returns the user whose command is being applied.
     pub(crate) fn user(&self) -> Option<&str> {
         self.user.as_deref()
+    }
+
+    /// Sets the workloads that the transaction in progress applies; see [`State::expects_workload`].
+    pub(crate) fn set_upcoming(&mut self, workloads: BTreeSet<WorkloadName>) {
+        self.upcoming = workloads;
     }
 
     pub(crate) fn begin(&mut self, index: u64, now_ms: u64) {
@@ -304,10 +310,16 @@ impl State {
     /// Creates or updates a container image's record. Task templates that refer to the image without a digest
     /// are pinned to its digest.
     pub(crate) fn put_image(&mut self, image: Image) {
-        let revisions = self.tables.templates.values_mut().flat_map(|revisions| revisions.values_mut());
-        for template in revisions.filter(|template| template.images().any(|name| name == image.reference)) {
-            let containers = Arc::make_mut(template).containers.iter_mut();
-            containers.filter(|one| one.image == image.reference).for_each(|one| one.image = image.pinned());
+        for (name, revisions) in &self.tables.templates.clone() {
+            let uses = |template: &Template| template.images().any(|used| used == image.reference);
+            for (revision, template) in revisions.iter().filter(|(_, template)| uses(template)) {
+                let mut template = Template::clone(template);
+                let containers = template.containers.iter_mut();
+                containers
+                    .filter(|one| one.image == image.reference)
+                    .for_each(|one| one.image = image.pinned());
+                self.keep_template(name, *revision, template.into());
+            }
         }
         let reference = image.reference.clone();
         self.tables.images.insert(reference.clone(), image);

@@ -479,14 +479,11 @@ impl World {
                 name: workload(*w),
                 labels: Labels::new(),
                 spec: Box::new(spec(*w, *replicas, *memory_mib, *never, *wait)),
-                etag: None,
             },
             Input::Scale { workload: w, replicas } => {
-                Op::ScaleWorkload { name: workload(*w), replicas: *replicas, etag: None }
+                Op::ScaleWorkload { name: workload(*w), replicas: *replicas }
             }
-            Input::Delete { workload: w } => {
-                Op::DeleteWorkload { name: workload(*w), etag: None, volumes: false }
-            }
+            Input::Delete { workload: w } => Op::DeleteWorkload { name: workload(*w), volumes: false },
             Input::Cordon { node: n, drain: true } => Op::Drain { node: node(*n) },
             Input::Cordon { node: n, drain: false } => Op::Cordon { node: node(*n) },
             Input::Uncordon { node: n } => Op::Uncordon { node: node(*n) },

@@ -19,7 +19,7 @@ use scheduler_core::apply::apply_noop;
 use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint, NodeReport};
 use scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain};
 use scheduler_core::plan::PlannerConfig;
-use scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
+use scheduler_core::{Change, Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -91,6 +91,8 @@ impl Bench {
     ///                                    [at-once= min-ready= failing=rollback|pause]
     /// secret NAME KEY:NUMBER,.. [mode=Merge|Create], unsecret NAME, pins, fetches NODE NAME/KEY [apply NAME file=NAME/KEY live=NAME/KEY]
     /// manifest NAME JSON                 applies a spec given in the Raft log's JSON format
+    /// transaction COMMAND; COMMAND; ..   applies all of the commands or none
+    /// conditions KIND/NAME               prints an object's conditions
     /// undo NAME [REVISION], pause|resume NAME
     /// cordon|uncordon|drain|lose NAME    [session=]
     /// migrate TASK,.. [NODE] [mode= timeout= timely=cancel|force], abort MIGRATION WHY
@@ -125,7 +127,8 @@ impl Bench {
             "checkpoints" => self.state.checkpoints().values().map(show::checkpoint).collect(),
             "volumes" => self.state.volumes().records().values().map(show::volume).collect(),
             "services" => self.state.workloads().values().map(show::service).collect(),
-            "secret" | "unsecret" => show::result(&self.apply(None, secrets::op(&args))),
+            "transaction" => self.transaction(command.trim_start_matches("transaction ")),
+            "conditions" => show::conditions(&self.state, args.at(1), self.now_ms),
             "pins" => secrets::pins(&self.state),
             "fetches" => {
                 vec![self.state.may_fetch(&name(args.at(1)), &secrets::source(args.at(2))).to_string()]
@@ -166,24 +169,34 @@ impl Bench {
     }
 
     fn op(&mut self, args: &ScriptArgs<'_>) -> Op {
-        let etag = args.key("etag").map(Into::into);
+        let op = self.unconditional_op(args);
+        let Some(etag) = args.key("etag") else { return op };
+        let object = Change::Workload(args.at(1).parse().unwrap());
+        Op::IfMatch { object, etag: etag.into(), op: Box::new(op) }
+    }
+
+    fn transaction(&mut self, steps: &str) -> Vec<String> {
+        let steps = steps.split("; ").map(|step| self.op(&ScriptArgs::parse(step))).collect();
+        show::result(&self.apply(None, Op::Transaction { steps }))
+    }
+
+    fn unconditional_op(&mut self, args: &ScriptArgs<'_>) -> Op {
         match args.at(0) {
+            "secret" | "unsecret" => secrets::op(args),
             "node" => self.register(args),
             "apply" => Op::ApplyWorkload {
                 name: args.at(1).parse().unwrap(),
                 labels: args.labels("labels"),
                 spec: Box::new(spec(args)),
-                etag,
             },
             "manifest" => manifest(args),
             "scale" => {
                 let replicas = args.at(2).parse().unwrap();
-                Op::ScaleWorkload { name: args.at(1).parse().unwrap(), replicas, etag }
+                Op::ScaleWorkload { name: args.at(1).parse().unwrap(), replicas }
             }
-            "restart" => Op::RestartWorkload { name: args.at(1).parse().unwrap(), etag },
+            "restart" => Op::RestartWorkload { name: args.at(1).parse().unwrap() },
             "delete" => Op::DeleteWorkload {
                 name: args.at(1).parse().unwrap(),
-                etag,
                 volumes: args.key("volumes").is_some(),
             },
             "unvolume" => Op::DeleteVolume { id: args.at(1).parse().unwrap() },
@@ -192,7 +205,6 @@ impl Bench {
             "undo" => Op::UndoWorkload {
                 name: args.at(1).parse().unwrap(),
                 to: args.positional.get(2).map(|number| number.parse().unwrap()),
-                etag,
             },
             "pause" | "resume" => {
                 Op::PauseUpdate { name: args.at(1).parse().unwrap(), paused: args.at(0) == "pause" }
@@ -531,7 +543,7 @@ fn node_info(number: u8, args: &ScriptArgs<'_>) -> NodeInfo {
 
 fn manifest(args: &ScriptArgs<'_>) -> Op {
     let spec = serde_json::from_str(&args.rest(2)).unwrap();
-    Op::ApplyWorkload { name: args.at(1).parse().unwrap(), labels: Labels::new(), spec, etag: None }
+    Op::ApplyWorkload { name: args.at(1).parse().unwrap(), labels: Labels::new(), spec }
 }
 
 /// Builds the volume specs. The first volume is named `data`; the others are named after their mount paths.

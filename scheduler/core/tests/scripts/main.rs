@@ -104,7 +104,9 @@ scripts!(
     jobs,
     schedules,
     daemons,
-    interrupting
+    interrupting,
+    transactions,
+    conditions
 );
 
 /// Creates a one-node cluster running a workload that has a checkpoint policy.

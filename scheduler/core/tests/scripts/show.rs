@@ -4,6 +4,7 @@ use dray_model::assignment::{
     Assignment, CheckpointAction, CheckpointAssignment, ImageAssignment, MigrationAssignment, TaskAssignment,
     VolumeAction,
 };
+use dray_model::condition::Condition;
 use dray_model::job::JobRun;
 use dray_model::migration::{FreezeTrigger, TrackingEngine};
 use dray_model::update::Revision;
@@ -11,10 +12,16 @@ use dray_model::{Checkpoint, MemoryBytes, Migration, Task, Volume, Workload};
 use scheduler_core::command::CheckpointRequest;
 use scheduler_core::place::waiting::reason;
 use scheduler_core::plan::PlanStep;
-use scheduler_core::{BlockedTask, Op, Refusal, Reply, State};
+use scheduler_core::{BlockedTask, Op, Refusal, Reply, State, conditions};
 
 pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {
     match result {
+        Err(Refusal::Transaction { refusals }) => {
+            refusals.iter().map(|(step, refusal)| format!("step {step} refused: {refusal}")).collect()
+        }
+        Ok(Reply::Transaction { replies }) => {
+            replies.iter().flat_map(|reply| self::result(&Ok(reply.clone()))).collect()
+        }
         Err(refusal) => vec![format!("refused: {refusal}")],
         Ok(Reply::Done | Reply::Batch { .. }) => vec![],
         Ok(Reply::Session { session }) => vec![format!("session {session}")],
@@ -29,6 +36,25 @@ pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {
         Ok(Reply::Checkpoint { name }) => vec![name.to_string()],
         Ok(Reply::Task { task }) => vec![task.to_string()],
     }
+}
+
+/// Formats the conditions of an object that is named like `task/web-0`.
+pub(crate) fn conditions(state: &State, object: &str, now_ms: u64) -> Vec<String> {
+    let all = match object.split_once('/').unwrap() {
+        ("workload", name) => {
+            conditions::of_workload(state, state.workload(&name.parse().unwrap()).unwrap(), now_ms)
+        }
+        ("task", id) => conditions::of_task(state.task(&id.parse().unwrap()).unwrap()),
+        ("node", name) => conditions::of_node(state, state.node(&name.parse().unwrap()).unwrap()),
+        ("migration", id) => conditions::of_migration(state.migration(id.parse().unwrap()).unwrap()),
+        ("checkpoint", name) => conditions::of_checkpoint(state.checkpoint(&name.parse().unwrap()).unwrap()),
+        _ => panic!("{object} has no conditions"),
+    };
+    let line = |Condition { kind, status, failed, reason, message }| {
+        let failed = if failed { " failed" } else { "" };
+        format!("{kind}={status}{failed} ({reason}) {message}").trim_end().to_owned()
+    };
+    all.into_iter().map(line).collect()
 }
 
 pub(crate) fn event(event: &dray_model::event::Event) -> String {
@@ -47,6 +73,7 @@ pub(crate) fn step(step: &PlanStep) -> String {
 
 pub(crate) fn op(op: &Op) -> String {
     match op {
+        Op::IfMatch { op, .. } => self::op(op),
         Op::CreateTask { workload, slot } => format!("create {workload}-{slot}"),
         Op::Place { task, node } => format!("place {task} on {node}"),
         Op::StopTask { task } => format!("stop {task}"),

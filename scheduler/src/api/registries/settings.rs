@@ -4,10 +4,11 @@
 use dray_model::image::{DEFAULT_REGISTRY, is_host, registry_name};
 use dray_model::secret::SecretEntries;
 use dray_proto::convert::ValidationError;
-use dray_proto::v1::{Registry, Repository};
+use dray_proto::internal::Repository;
+use dray_proto::v1::RegistrySettings;
 
 /// Encodes container registry settings as a secret's key-value entries, omitting empty settings.
-pub(super) fn entries(registry: &Registry) -> SecretEntries {
+pub(super) fn entries(registry: &RegistrySettings) -> SecretEntries {
     let mirrors = registry.mirrors.join(" ");
     let all = [
         ("username", registry.username.as_str()),
@@ -25,10 +26,10 @@ pub(super) fn entries(registry: &Registry) -> SecretEntries {
 }
 
 /// Decodes container registry settings from a secret's key-value entries.
-pub(super) fn from_entries(host: &str, entries: &SecretEntries) -> Registry {
+pub(super) fn from_entries(host: &str, entries: &SecretEntries) -> RegistrySettings {
     let text =
         |key| entries.get(key).map(|value| String::from_utf8_lossy(value).into_owned()).unwrap_or_default();
-    Registry {
+    RegistrySettings {
         host: host.into(),
         username: text("username"),
         password: text("password"),
@@ -41,20 +42,20 @@ pub(super) fn from_entries(host: &str, entries: &SecretEntries) -> Registry {
 }
 
 /// Returns `own` with every empty setting filled in from `other`.
-pub(super) fn merged(own: &Registry, other: &Registry) -> Registry {
+pub(super) fn merged(own: &RegistrySettings, other: &RegistrySettings) -> RegistrySettings {
     from_entries(&own.host, &entries(other).into_iter().chain(entries(own)).collect())
 }
 
 /// Returns those settings of the pseudo-registry `default` that apply to every container registry. Excludes
 /// credentials, which must never be sent to another host.
-pub(super) fn shared_defaults(default: Registry) -> Registry {
-    let Registry { host, authorities_pem, proxy, keys_pem, .. } = default;
-    Registry { host, authorities_pem, proxy, keys_pem, ..Registry::default() }
+pub(super) fn shared_defaults(default: RegistrySettings) -> RegistrySettings {
+    let RegistrySettings { host, authorities_pem, proxy, keys_pem, .. } = default;
+    RegistrySettings { host, authorities_pem, proxy, keys_pem, ..RegistrySettings::default() }
 }
 
 /// Validates container registry settings. Certificates and keys are validated later, by the node that
 /// contacts the registry.
-pub(super) fn check(registry: &Registry) -> Result<(), ValidationError> {
+pub(super) fn check(registry: &RegistrySettings) -> Result<(), ValidationError> {
     let reject = |field, problem| Err(ValidationError::field(field, problem));
     if registry.host == DEFAULT_REGISTRY {
         let why = "`default` supports only a proxy, CA certificates and keys; specify a registry for other settings";
@@ -84,16 +85,16 @@ pub(super) fn mirrored(mirror: &str, name: &str) -> (String, String) {
 }
 
 /// Returns the host and repository name for each mirror of a repository's registry.
-pub(super) fn mirrors(repository: &Repository) -> Vec<(String, String)> {
+pub(in crate::api) fn mirrors(repository: &Repository) -> Vec<(String, String)> {
     let mirrors = repository.registry.iter().flat_map(|registry| &registry.mirrors);
     mirrors.map(|mirror| mirrored(mirror, &repository.name)).collect()
 }
 
 /// Removes the password and masks the credentials in the proxy URL, for display to users.
-pub(super) fn redacted(registry: Registry) -> Registry {
+pub(super) fn redacted(registry: RegistrySettings) -> RegistrySettings {
     let proxy =
         registry.proxy.rsplit_once('@').map_or(registry.proxy.clone(), |(_, host)| format!("***@{host}"));
-    Registry { password: String::new(), proxy, ..registry }
+    RegistrySettings { password: String::new(), proxy, ..registry }
 }
 
 #[cfg(test)]
@@ -102,7 +103,7 @@ mod tests {
 
     #[test]
     fn credentials_do_not_leak() {
-        let full = Registry {
+        let full = RegistrySettings {
             host: "a.example".into(),
             username: "alice".into(),
             password: "hunter2".into(),
@@ -113,9 +114,11 @@ mod tests {
             keys_pem: "key".into(),
         };
         assert!(check(&full).is_ok() && from_entries("a.example", &entries(&full)) == full);
-        assert!(check(&Registry { host: DEFAULT_REGISTRY.into(), ..full.clone() }).is_err());
-        assert!(check(&Registry { mirrors: vec!["https://m.example".into()], ..full.clone() }).is_err());
-        let other = merged(&Registry::default(), &shared_defaults(full.clone()));
+        assert!(check(&RegistrySettings { host: DEFAULT_REGISTRY.into(), ..full.clone() }).is_err());
+        assert!(
+            check(&RegistrySettings { mirrors: vec!["https://m.example".into()], ..full.clone() }).is_err()
+        );
+        let other = merged(&RegistrySettings::default(), &shared_defaults(full.clone()));
         assert_eq!(entries(&other).into_keys().collect::<Vec<_>>(), ["authorities.pem", "keys.pem", "proxy"]);
         assert!(!format!("{full:?}").contains("hunter"));
         assert!(

@@ -2,6 +2,7 @@
 //! run in parallel. Each test finishes with an audit (every task runs exactly once, and nothing else runs)
 //! and a check for resources leaked on the host.
 
+mod api;
 mod balancing;
 mod blockers;
 mod bundle;

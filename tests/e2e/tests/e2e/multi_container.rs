@@ -45,13 +45,13 @@ fn source_and_target(cluster: &Cluster, task: &str) -> Result<(String, String)> 
     Ok((here, other))
 }
 
-/// Waits until `get task` shows the expected name, state and last exit code for each container.
+/// Waits until `get task` shows the expected `[name, running, last exit code]` for each container.
 fn wait_for_containers(cluster: &Cluster, task: &str, expected: &Value) -> Result<()> {
     wait::until_ok(&format!("the containers of {task}"), WAIT_TIMEOUT, || {
         let task: Value = serde_json::from_str(&cluster.ctl(&["get", "task", task, "-o", "json"])?)?;
         let containers = task["containers"].as_array().into_iter().flatten();
         let shown: Value =
-            containers.map(|one| json!([one["name"], one["state"], one["lastExit"]["code"]])).collect();
+            containers.map(|one| json!([one["name"], one["running"], one["lastExit"]["code"]])).collect();
         ensure!(shown == *expected, "{task}");
         Ok(())
     })
@@ -112,7 +112,7 @@ fn nginx_and_sidecar_migrate_together_under_load() -> Result<()> {
         wait_for_containers(
             cluster,
             "site-0",
-            &json!([["setup", "exited", 0], ["nginx", "running", null], ["writer", "running", null]]),
+            &json!([["setup", false, 0], ["nginx", true, null], ["writer", true, null]]),
         )?;
         ensure!(cluster.ctl(&["logs", "site-0", "-c", "setup"])? == "the first page is there\n");
         ensure!(cluster.ctl(&["describe", "task", "site-0"])?.contains("setup (init)"));
@@ -156,8 +156,7 @@ fn shared_pid_namespace_and_full_connection_migrate() -> Result<()> {
             script("once", "echo done", json!({})),
         ];
         apply(cluster, "pair", "never", json!({"shareProcessNamespace": true, "containers": containers}))?;
-        let running =
-            json!([["sender", "running", null], ["reader", "running", null], ["once", "exited", 0]]);
+        let running = json!([["sender", true, null], ["reader", true, null], ["once", false, 0]]);
         wait_for_containers(cluster, "pair-0", &running)?;
         wait_for_log_progress(cluster, "pair-0", "reader")?;
         let processes = exec(cluster, "pair-0", "sender", "pidof nc")?;
@@ -232,7 +231,7 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
         wait_for_containers(
             cluster,
             "duo-0",
-            &json!([["setup", "exited", 0], ["main", "running", null], ["side", "running", 5]]),
+            &json!([["setup", false, 0], ["main", true, null], ["side", true, 5]]),
         )?;
         ensure!(cluster.ctl(&["logs", "duo-0", "-c", "side", "--previous"])? == "bye\n");
 

@@ -14,7 +14,7 @@ pub(crate) struct StepDurations {
 impl StepDurations {
     pub(crate) fn add(&mut self, migration: &Migration) {
         let mut steps: Vec<_> = migration.steps.iter().collect();
-        steps.sort_by(|one, other| one.began_at.cmp(&other.began_at));
+        steps.sort_by_key(|step| step.started_at);
         for step in steps {
             let name = format!("{} {}", step.side, step.name);
             if !self.order.contains(&name) {

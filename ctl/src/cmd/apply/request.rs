@@ -1,0 +1,127 @@
+//! Sends `Apply` requests, shows their image pulls, and traces their errors back to the manifests.
+
+use crate::cmd::image::progress::ProgressLine;
+use crate::manifest::{Manifest, ManifestProblem, ManifestProblems};
+use crate::output::Printer;
+use crate::wait::with_timeout;
+use anyhow::Context;
+use dray_api::manifest::Definition;
+use dray_client::{CallError, Client, RESPONSE_BYTES_MAX, request_id};
+use dray_model::validate::Violation;
+use dray_proto::status::{Reason, root_cause, violations};
+use dray_proto::v1::apply_result::Result as Applied;
+use dray_proto::v1::apply_service_client::ApplyServiceClient;
+use dray_proto::v1::{ApplyRequest, ApplyResponse, Document, PullProgress};
+use tonic::transport::Channel;
+use tonic::{Response, Status, Streaming};
+
+/// How often a request is sent if its scheduler or the leader fails during a pull.
+const APPLY_ATTEMPTS: u32 = 3;
+
+/// The first message of a response, and the rest.
+type Opened = (Option<ApplyResponse>, Streaming<ApplyResponse>);
+
+/// Applies manifests as one change. `options` has the other fields of the request.
+///
+/// # Errors
+/// Fails with [`ManifestProblems`] if the cluster refuses a manifest.
+pub(super) async fn apply_manifests(
+    client: &Client,
+    manifests: &[Manifest],
+    options: ApplyRequest,
+    out: &mut Printer,
+) -> anyhow::Result<Vec<Applied>> {
+    let definitions = manifests.iter().map(|manifest| manifest.document.definition.clone());
+    send(client, definitions, options, out).await.map_err(|error| match error.downcast_ref() {
+        Some(CallError::Refused(status)) => problems(manifests, status).map_or(error, anyhow::Error::from),
+        Some(CallError::Unreachable { .. }) | None => error,
+    })
+}
+
+/// Applies objects as one change, and returns their results in the same order.
+pub(crate) async fn send(
+    client: &Client,
+    definitions: impl IntoIterator<Item = Definition>,
+    options: ApplyRequest,
+    out: &mut Printer,
+) -> anyhow::Result<Vec<Applied>> {
+    let documents = definitions.into_iter().map(|object| Document { object: Some(object) }).collect();
+    let request = ApplyRequest { documents, progress: true, request_id: request_id(), ..options };
+    let mut attempt = 1;
+    loop {
+        let opened = client.call(|channel| open(channel, request.clone())).await?;
+        match with_timeout(client, "waiting for the pull", out, async |out| follow(opened, out).await).await {
+            Err(error) if attempt < APPLY_ATTEMPTS && is_interrupted(&error) => attempt += 1,
+            result => return result,
+        }
+    }
+}
+
+/// Also reads the first message, so that the client fails over if a scheduler fails before any pull.
+async fn open(channel: Channel, request: ApplyRequest) -> Result<Response<Opened>, Status> {
+    let mut service = ApplyServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let mut responses = service.apply(request).await?.into_inner();
+    Ok(Response::new((responses.message().await?, responses)))
+}
+
+async fn follow((mut next, mut responses): Opened, out: &mut Printer) -> anyhow::Result<Vec<Applied>> {
+    let mut line = ProgressLine::new(out);
+    loop {
+        let response = next.context("the scheduler closed the stream unexpectedly; try again")?;
+        let Some(PullProgress { image, progress, note }) = response.pull else {
+            return Ok(response.results.into_iter().filter_map(|one| one.result).collect());
+        };
+        match progress {
+            Some(progress) => line.update(&format!("pulling {image}"), progress, out),
+            None => line.note(&format!("pulling {image}"), &note, out),
+        }
+        next = responses.message().await.map_err(CallError::from)?;
+    }
+}
+
+/// Whether a request failed because of a scheduler, and not because of a registry or a manifest.
+fn is_interrupted(error: &anyhow::Error) -> bool {
+    let Some(CallError::Refused(status)) = error.downcast_ref() else { return false };
+    root_cause(status).is_some()
+        || matches!(Reason::of(status), Some(Reason::NoLeader | Reason::NotLeader | Reason::OutcomeUnknown))
+}
+
+/// Converts the error of a refused request into errors in its manifests. Returns `None` if the error isn't caused
+/// by a manifest.
+fn problems(manifests: &[Manifest], status: &Status) -> Option<ManifestProblems> {
+    let locate = |violation: &Violation| {
+        let (index, field) = split_field(&violation.field)?;
+        let manifest = manifests.get(index)?;
+        let is_stale = Reason::of(status) == Some(Reason::EtagMismatch) && field == "metadata.etag";
+        Some(if is_stale { stale(manifest) } else { manifest.problem(field, &violation.problem) })
+    };
+    let found: Vec<_> = violations(status).iter().map(locate).collect::<Option<_>>()?;
+    (!found.is_empty()).then_some(ManifestProblems(found))
+}
+
+/// Splits `documents[N].PATH` into `N` and `PATH`.
+fn split_field(field: &str) -> Option<(usize, &str)> {
+    let (index, path) = field.strip_prefix("documents[")?.split_once(']')?;
+    Some((index.parse().ok()?, path.trim_start_matches('.')))
+}
+
+fn stale(manifest: &Manifest) -> ManifestProblem {
+    let (kind, name) = (manifest.kind(), manifest.name());
+    let text = format!(
+        "{kind}/{name} has been modified since this manifest was read; run `clusterctl diff` to see the \
+         changes, or remove `metadata.etag` to apply it anyway"
+    );
+    manifest.problem("metadata.etag", &text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn splits_document_index_from_field() {
+        assert_eq!(split_field("documents[12].spec.ports[0]"), Some((12, "spec.ports[0]")));
+        assert_eq!(split_field("documents[0]"), Some((0, "")));
+        assert_eq!(split_field("project"), None);
+    }
+}

@@ -1,0 +1,97 @@
+//! Waits for a task that is being restored from a checkpoint.
+
+use super::WatchCache;
+use crate::object::status_message;
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use anyhow::Context;
+use dray_client::{Client, Selection};
+use dray_model::update::UpdatePolicy;
+use dray_proto::v1::{Task, TaskPhase};
+use std::time::{Duration, Instant};
+
+/// How long a restore may keep failing. The cause may be transient.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time between checks of the deadlines when no watch event arrives.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Waits until a task that is being restored from a checkpoint is running.
+pub(crate) async fn wait_until_restored(client: &Client, id: &str, out: &mut Printer) -> anyhow::Result<()> {
+    let mut tasks = WatchCache::<Task>::open(client, Selection::any_of("name", [id])).await?;
+    let mut waiting = Spinner::new(out);
+    let (started, mut first_failure) = (Instant::now(), None::<Instant>);
+    let node = loop {
+        let task = tasks.objects.get(id).with_context(|| format!("task/{id} was deleted"))?;
+        let Some(progress) = restore_progress(task) else { break &task.node };
+        waiting.set_message(out, progress);
+        if task.phase() == TaskPhase::Failed {
+            first_failure.get_or_insert_with(Instant::now);
+        }
+        let failing = first_failure.map(|since| since.elapsed()).unwrap_or_default();
+        if let Some(why) = restore_failure(task, started.elapsed(), failing) {
+            anyhow::bail!(why);
+        }
+        tokio::time::timeout(POLL_INTERVAL, tasks.changed()).await.unwrap_or(Ok(()))?;
+    };
+    drop(waiting);
+    out.note(format_args!("task/{id} is running on {node}"));
+    Ok(())
+}
+
+/// Returns the reason to stop waiting for a restore. `failing` is the time since the first failed attempt.
+fn restore_failure(task: &Task, waited: Duration, failing: Duration) -> Option<String> {
+    let is_stuck = match task.phase() {
+        TaskPhase::Exited => task.restore.is_empty(),
+        TaskPhase::Failed => failing >= START_TIMEOUT,
+        TaskPhase::Pending => waited >= UpdatePolicy::default().progress_deadline,
+        _ => false,
+    };
+    restore_progress(task).filter(|_| is_stuck)
+}
+
+/// Returns a progress message for a task that is being restored, or `None` once it is running.
+fn restore_progress(task: &Task) -> Option<String> {
+    // The `restore` field holds the checkpoint name until the restored task has run.
+    (task.phase() != TaskPhase::Running || !task.restore.is_empty()).then(|| status_message(task))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_api::Object;
+
+    fn task(phase: TaskPhase) -> Task {
+        let message = if phase == TaskPhase::Running { "" } else { "insufficient capacity" };
+        Task { phase: phase.into(), message: message.into(), ..Task::named("redis-0") }
+    }
+
+    #[test]
+    fn restore_completes_when_restored_task_runs() {
+        let task = |phase: TaskPhase, restore: &str| {
+            restore_progress(&Task { restore: restore.into(), ..task(phase) })
+        };
+        assert_eq!(task(TaskPhase::Running, ""), None);
+        assert!(
+            task(TaskPhase::Running, "before").is_some(),
+            "the running instance has not been replaced yet"
+        );
+        let expected = "task/redis-0 is Pending,restoring(before): insufficient capacity";
+        assert_eq!(task(TaskPhase::Pending, "before").as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn restore_that_keeps_failing_ends_the_wait() {
+        let restoring = |phase| Task { restore: "before".into(), ..task(phase) };
+        let (short, long) = (Duration::ZERO, Duration::from_secs(3600));
+        for (task, time, ends) in [
+            (restoring(TaskPhase::Failed), short, false),
+            (restoring(TaskPhase::Failed), long, true),
+            (restoring(TaskPhase::Pending), long, true),
+            (restoring(TaskPhase::Preparing), long, false),
+            (restoring(TaskPhase::Exited), long, false),
+            (task(TaskPhase::Exited), short, true),
+        ] {
+            assert_eq!(restore_failure(&task, time, time).is_some(), ends, "{task:?}");
+        }
+    }
+}

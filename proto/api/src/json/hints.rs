@@ -1,0 +1,229 @@
+//! What to write instead of a field or value that a user knows from Kubernetes, Compose or an earlier Dray.
+
+/// Hints for unsupported manifest fields. Each row has a manifest section, field names (separated by spaces),
+/// and what to write instead.
+///
+/// A section is the key of the enclosing mapping. All containers are `container`, and all probes are `probe`.
+#[rustfmt::skip]
+const FIELDS: &[(&str, &str, &str)] = &[
+    ("", "stringData", "use `data` for text, and `binaryData` for base64"),
+    ("", "type", "remove it, and rename a Kubernetes Secret's base64 `data` to `binaryData`: here, `data` is plain text"),
+    ("", "immutable", UNSUPPORTED),
+    ("", "volumes", VOLUMES),
+    ("", "name labels", "move it into `metadata`"),
+    ("", "replicas template update", "move it into `spec`"),
+    ("metadata", "namespace", "remove it: Dray has no namespaces"),
+    ("metadata", "annotations", "use `labels`"),
+
+    ("spec", "kind", "use `type`"),
+    ("spec", "selector serviceName revisionHistoryLimit podManagementPolicy", "remove it: a workload manages its own tasks, DNS name and revisions"),
+    ("spec", "strategy updateStrategy rollingUpdate update_config", "use `update: { parallelism: 1, order: stopFirst }`; without volumes, `order: startFirst` surges"),
+    ("spec", "minReadySeconds", "use `update: { minReady: 10s }`"),
+    ("spec", "progressDeadlineSeconds", "use `update: { progressDeadline: 10m }`"),
+    ("spec", "mayBeMissing maxUnavailable minAvailable", "use `disruptionBudget: { maxUnavailable: 1 }`"),
+    ("spec", "hosts extra_hosts", "use `hostAliases: { NAME: ADDRESS }`"),
+    ("spec", "affinity", "use `sessionAffinity: clientIP` for connections, or `template.affinity` for placement"),
+    ("spec", "containers initContainers nodeSelector tolerations", "move it into `spec.template`"),
+    ("spec", CONTAINER_FIELDS, "move it into a container: `template: { containers: [{ image: nginx }] }`"),
+    ("spec", "volumes volumeClaimTemplates storage", VOLUMES),
+    ("spec", "instances count scale", "use `replicas`"),
+    ("spec", "priorityClassName", "use `priority: NUMBER`"),
+    ("spec", "completions parallelism", "move it into `job`, with `type: job`"),
+    ("spec", "activeDeadlineSeconds", "use `job: { activeDeadline: 1h }`"),
+    ("spec", "ttlSecondsAfterFinished", "use `job: { ttlAfterFinished: 1h }`"),
+    ("spec", "backoffLimit", "use `template: { restart: { retries: N } }`"),
+    ("spec", "schedule concurrencyPolicy timeZone", "move it into `cron`, with `type: cron`"),
+    ("spec", "startingDeadlineSeconds", "use `cron: { startingDeadline: 1h }`"),
+    ("spec", "suspend", "use `cron: { suspended: true }`"),
+    ("spec", "successfulJobsHistoryLimit failedJobsHistoryLimit", UNSUPPORTED),
+    ("cron", "successfulJobsHistoryLimit failedJobsHistoryLimit", UNSUPPORTED),
+    ("cron", "suspend", "use `suspended`"),
+    ("spec", "restart restartPolicy", RESTART),
+    ("spec", "jobTemplate", "use `job` and `template`, directly under `spec`"),
+    ("disruptionBudget", "minAvailable", "use `maxUnavailable`"),
+    ("update", "atOnce", "use `parallelism`"),
+    ("update", "deadline progressDeadlineSeconds", "use `progressDeadline`, with a unit such as `10m`"),
+    ("update", "maxSurge", "use `order: startFirst` and `parallelism`"),
+    ("update", "maxUnavailable", "use `order: stopFirst` and `parallelism`"),
+    ("update", "type strategy rollingUpdate", "use `order: stopFirst` and `parallelism`; without volumes, `order: startFirst` surges. Every update is a rolling update"),
+    ("update", "monitor minReadySeconds", "use `minReady`, with a unit such as `10s`"),
+    ("update", "delay", "use `minReady: 10s`: the next task is replaced once the last one has been ready for that long"),
+    ("update", "failure_action failureAction", "use `onFailure: rollback` or `pause`"),
+    ("checkpoint", "every", "use `interval`"),
+    ("job", "deadline activeDeadlineSeconds", "use `activeDeadline`, with a unit such as `1h`"),
+    ("job", "keepFor ttlSecondsAfterFinished", "use `ttlAfterFinished`, with a unit such as `1h`"),
+    ("job", "backoffLimit", "use `template: { restart: { retries: N } }`"),
+    ("cron", "ifRunning", "use `concurrencyPolicy: forbid` or `replace`"),
+    ("cron", "startWithin startingDeadlineSeconds", "use `startingDeadline`, with a unit such as `1h`"),
+
+    ("template", "spec", "move its fields directly under `template`"),
+    ("template", "metadata", "remove it: tasks get the workload's `metadata.labels`"),
+    ("template", "volumes storage", VOLUMES),
+    ("template", CONTAINER_FIELDS, "move it into a container: `containers: [{ image: nginx }]`"),
+    ("template", "stopGrace terminationGracePeriodSeconds", "use `terminationGracePeriod`, with a unit such as `30s`"),
+    ("template", "shareProcesses", "use `shareProcessNamespace`"),
+    ("template", "restartPolicy", RESTART),
+    ("template", "topologySpreadConstraints", "use `topologySpread: [{ key: zone }]`"),
+    ("template", "nodeName", "label the node, and use `nodeSelector`"),
+    ("template", "hostAliases", "use `spec.hostAliases: { NAME: ADDRESS }`"),
+    ("template", "imagePullSecrets", "remove it, and run `clusterctl registry login`"),
+    ("template", "hostNetwork", "not supported; publish ports instead: `ports: [{ port: 80, publish: 8080 }]`"),
+    ("template", "serviceAccountName automountServiceAccountToken dnsPolicy", UNSUPPORTED),
+    ("affinity", "nodeAffinity", "use `nodes: [{ require: \"zone in (a,b)\" }]`"),
+    ("affinity", "podAffinity", "use `with: [WORKLOAD]`"),
+    ("affinity", "podAntiAffinity", "use `awayFrom: [WORKLOAD]`"),
+
+    ("container", "health", "use `healthcheck`, or `readinessProbe` if a failure must not restart the container"),
+    ("container", "live", "use `livenessProbe`"),
+    ("container", "startupProbe", "use `startPeriod: 1m` in `healthcheck` or `livenessProbe`"),
+    ("container", "awaited", "use `dependsOn: [NAME]` in the container that waits"),
+    ("container", "pullPolicy pull_policy", "use `imagePullPolicy`"),
+    ("container", "limits", "use `resources.limits` for CPU and memory, or `ulimits.nofile`, `shmSize` and `ioLimits`"),
+    ("container", "security cap_add cap_drop read_only", "use `securityContext: { readOnlyRootFilesystem: true, capabilities: { add: [], drop: [] } }`"),
+    ("container", "volumeMounts mounts storage", "use `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `files` for secrets and configs"),
+    ("container", "environment", "use `env: [{ name: A, value: b }, { name: C, secret: NAME/KEY }]`"),
+    ("container", "entrypoint", "use a list: `command: [sh, -c]`; Docker's command is `args: [...]`"),
+    ("container", "port containerPort expose", "use `ports: [{ port: 80 }]`"),
+    ("container", "restart", RESTART),
+    ("container", "restartPolicy", "list a sidecar in `containers`, after the main container; `template.restart` applies to all"),
+    ("container", "env_file envFrom", "list each variable: `env: [{ name: A, secret: NAME/KEY }]`, or `config: NAME/KEY`"),
+    ("container", "deploy", "use `spec.replicas`, `spec.update` and the container's `resources`"),
+    ("container", "cpu memory mem_limit cpus", "use `resources: { limits: { memory: 256Mi, cpu: 500m } }`"),
+    ("container", "stop_grace_period", "use `terminationGracePeriod` in `template`"),
+    ("container", "extra_hosts", "use `spec.hostAliases: { NAME: ADDRESS }`"),
+    ("container", "container_name", "use `name`"),
+    ("container", "networks", "remove it: all tasks share one network, and `spec.allowFrom` restricts access"),
+    ("container", "logging terminationMessagePath terminationMessagePolicy", UNSUPPORTED),
+    ("container", "depends_on", "use `dependsOn: [NAME]` for sidecars; for other services, apply the Compose file itself"),
+    ("container", "lifecycle", "hooks are not supported; use `initContainers`, `stopSignal` and `terminationGracePeriod`"),
+    ("securityContext", "readOnlyRoot", "use `readOnlyRootFilesystem`"),
+    ("securityContext", "addCapabilities", "use `capabilities: { add: [NAME] }`"),
+    ("securityContext", "dropCapabilities", "use `capabilities: { drop: [NAME] }`"),
+    ("securityContext", "runAsUser runAsGroup runAsNonRoot", "use the container's `user: \"UID:GID\"`"),
+    ("securityContext", "allowPrivilegeEscalation", "use `noNewPrivileges: true`"),
+    ("securityContext", "fsGroup", "not supported; set a volume's owner with `fromImage: true` or in an init container"),
+    ("securityContext", "seccompProfile", "remove it: every container has Dray's seccomp profile"),
+    ("securityContext", "privileged", "privileged containers are not supported; use `capabilities.add`"),
+    ("env", "valueFrom", "use `secret: NAME/KEY` or `config: NAME/KEY`; there is no `fieldRef`, but HOSTNAME is the task's name"),
+    ("ports", "containerPort targetPort target", "use `port` for the container's port, and `publish` for a port on the nodes"),
+    ("ports", "hostPort nodePort published", "use `publish`"),
+    ("volumes", "type", "remove it; for other kinds of mounts, use the container's `tmpfs` or `hostPaths`"),
+    ("volumes", "copies", "use `replicas`"),
+    ("volumes", "copyEvery", "use `replicationInterval`"),
+    ("volumes", "persistentVolumeClaim storage", "use `size: 1Gi`; every task gets a persistent volume of its own"),
+    ("volumes", "storageClassName accessModes", "remove it: every task gets a volume of its own on its node's disk, and `replicas: 2` replicates it"),
+    ("volumes", "source target path", "use `name` and `mountPath`; every task gets a volume of its own, which other tasks can't mount"),
+    ("volumes", "emptyDir", "use the container's `tmpfs: [{ mountPath: /tmp }]`; volumes can be shared by containers, but are persistent"),
+    ("volumes", "subPath", "not supported; use one volume per directory"),
+    ("volumes", "hostPath", "use the container's `hostPaths: [{ path: /srv, mountPath: /srv }]`"),
+    ("volumes", "configMap secret", "use the container's `files: [{ path: /etc/app, config: NAME }]`, or `secret: NAME`"),
+
+    ("probe", "httpGet", "use `http`"),
+    ("probe", "tcpSocket", "use `tcp`"),
+    ("probe", "test command", "use `exec: { command: [sh, -c, 'pg_isready || exit 1'] }`, without `CMD` or `CMD-SHELL`"),
+    ("probe", "every period periodSeconds intervalSeconds", "use `interval`, with a unit such as `10s`"),
+    ("probe", "timeoutSeconds", "use `timeout`, with a unit such as `2s`"),
+    ("probe", "failures retries", "use `failureThreshold`"),
+    ("probe", "starting start_period", "use `startPeriod`, with a unit such as `1m`"),
+    ("probe", "initialDelaySeconds", "use `startPeriod: 1m`: probing starts at once, but failures don't count for that long"),
+    ("probe", "successThreshold", "remove it: one success is enough"),
+    ("http", "httpHeaders", "use `headers: { NAME: VALUE }`"),
+];
+
+/// The fields of a container that users also try on the workload or its template.
+const CONTAINER_FIELDS: &str = "image command args env ports resources user workingDir files tmpfs securityContext healthcheck readinessProbe livenessProbe";
+
+const UNSUPPORTED: &str = "remove it: Dray has no such setting";
+const RESTART: &str = "use `restart: { mode: MODE }` in `template`, where MODE is always, onFailure or never";
+const VOLUMES: &str = "declare each volume in the container that mounts it: `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`";
+
+/// Hints for unsupported manifest values. Each row has a field, values (separated by spaces), and what to
+/// write instead.
+#[rustfmt::skip]
+const VALUES: &[(&str, &str, &str)] = &[
+    ("kind", "Deployment StatefulSet ReplicaSet Pod", "use `apiVersion: dray/v1` and `kind: Workload`"),
+    ("kind", "DaemonSet", "use `apiVersion: dray/v1` and `kind: Workload`, with `spec.type: daemon`"),
+    ("kind", "Job", "use `apiVersion: dray/v1` and `kind: Workload`, with `spec.type: job`"),
+    ("kind", "CronJob", "use `apiVersion: dray/v1` and `kind: Workload`, with `spec.type: cron`"),
+    ("kind", "ConfigMap", "use `apiVersion: dray/v1` and `kind: Config`"),
+    ("kind", "Service Ingress", "remove this document: every workload has a service IP and a DNS name, and `publish` exposes a port"),
+    ("kind", "PersistentVolumeClaim PersistentVolume", VOLUMES),
+    ("kind", "HorizontalPodAutoscaler", "use the workload's `spec.autoscaling`"),
+    ("kind", "PodDisruptionBudget", "use the workload's `spec.disruptionBudget`"),
+    ("kind", "NetworkPolicy", "use the workload's `spec.allowFrom` and `spec.egress`"),
+    ("imagePullPolicy", "ifMissing missing", "use `ifNotPresent`"),
+    ("concurrencyPolicy", "skip", "use `forbid`"),
+    ("concurrencyPolicy", "allow", "runs can't overlap; use `forbid` or `replace`"),
+    ("mode", "unless-stopped", "use `always`"),
+];
+
+/// Correct examples of the manifest fields whose syntax differs from Kubernetes or Compose.
+const EXAMPLES: &[&str] = &[
+    "command: [sh, -c, 'echo hello']",
+    "env: [{ name: TZ, value: UTC }]",
+    "ports: [{ port: 80, publish: 8080 }]",
+    "volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `hostPaths: [{ path: /srv, mountPath: /srv }]",
+    "tmpfs: [{ mountPath: /tmp }]",
+    "restart: { mode: always }",
+    "hostAliases: { db: 192.0.2.1 }",
+    "tolerations: [gpu]",
+    "dependsOn: [proxy]",
+    "containers: [{ image: nginx }]",
+    "args: [--verbose]",
+    "http: { path: /healthz, port: 80 }",
+    "tcp: { port: 5432 }",
+    "exec: { command: [pg_isready] }",
+    "grpc: { port: 50051 }",
+    "healthcheck: { tcp: { port: 8080 } }`, or `healthcheck: { disable: true }",
+];
+
+/// Returns what to write instead of an unsupported manifest field. `path` is like
+/// `spec.template.containers[0].volumeMounts`.
+pub(super) fn for_field(path: &str) -> Option<String> {
+    // The fields of a Kubernetes pod spec get the advice for where they belong.
+    let path = path.replace("jobTemplate.spec.", "").replace("template.spec.", "template.");
+    let mut keys = keys_innermost_first(&path);
+    let name = keys.next()?;
+    let section = match keys.next().unwrap_or_default() {
+        "containers" | "initContainers" => "container",
+        "healthcheck" | "readinessProbe" | "livenessProbe" => "probe",
+        section => section,
+    };
+    // Compose has no containers, so its users write their fields further out.
+    let is_outside = section == "spec" || (section == "template" && name != "restart");
+    let misplaced = || {
+        let advice = lookup(FIELDS, "container", name).filter(|_| is_outside)?;
+        Some(format!("{advice}; a container's fields go in `spec.template.containers`"))
+    };
+    lookup(FIELDS, section, name).map(String::from).or_else(misplaced)
+}
+
+/// Returns what to write instead of a value that the manifest field at `path` doesn't accept.
+pub(super) fn for_value(path: &str, value: &str) -> Option<&'static str> {
+    lookup(VALUES, keys_innermost_first(path).next()?, value)
+}
+
+/// Returns what to add to the error about a wrong `apiVersion` or `kind` of an object of this kind.
+pub(super) fn for_header(kind: &str) -> &'static str {
+    match kind {
+        "Secret" | "Config" => {
+            "; unlike in Kubernetes, `data` is plain text, and base64 goes into `binaryData`"
+        }
+        _ => "",
+    }
+}
+
+/// Returns an example of the correct syntax for the manifest field at `path`.
+pub(super) fn example(path: &str) -> Option<&'static str> {
+    let name = keys_innermost_first(path).next()?;
+    EXAMPLES.iter().copied().find(|example| example.split(':').next() == Some(name))
+}
+
+fn keys_innermost_first(path: &str) -> impl Iterator<Item = &str> {
+    path.rsplit('.').filter_map(|key| key.split('[').next())
+}
+
+fn lookup(table: &[(&str, &str, &'static str)], section: &str, name: &str) -> Option<&'static str> {
+    let has_name = |names: &str| names.split(' ').any(|known| known.eq_ignore_ascii_case(name));
+    table.iter().find(|row| row.0 == section && has_name(row.1)).map(|row| row.2)
+}

@@ -1,0 +1,32 @@
+//! The forms in which users see Dray's API. All of them derive from `proto/dray/v1`, so they can't disagree.
+//!
+//! ```text
+//! YAML, JSON, query string -> tree -> json::read -> message -> spec::read -> model
+//!                      JSON, YAML <- json::Json <- message <- spec::write <- model
+//! ```
+//!
+//! - [`manifest`] parses and validates manifests.
+//! - [`object`] has what all kinds of objects share, and [`wait`] evaluates their conditions.
+//! - [`route`] maps HTTP requests to calls.
+//! - The tests of `schema` generate the OpenAPI file, the JSON Schema and the reference.
+//!
+//! This crate does no I/O.
+
+#![forbid(unsafe_code)]
+
+mod descriptor;
+pub mod json;
+pub mod manifest;
+pub mod object;
+pub mod route;
+#[cfg(test)]
+mod schema;
+pub mod size;
+pub mod spec;
+pub mod tree;
+pub mod wait;
+
+pub use object::Object;
+
+/// The `apiVersion` of every object.
+pub const API_VERSION: &str = "dray/v1";

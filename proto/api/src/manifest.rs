@@ -1,0 +1,195 @@
+//! Parses and validates manifests, for `clusterctl` and for the schedulers alike.
+
+use crate::json::{self, unknown_value};
+use crate::tree::{self, Node, Position, Problem};
+use crate::{Object, descriptor, spec};
+use dray_model::image::normalized;
+use dray_model::secret::{SecretEntries, SecretId, SecretKind};
+use dray_model::spec::{Labels, WorkloadSpec};
+use dray_model::validate::{Violation, schedule_violations, secret_violations, violations};
+use dray_proto::convert::ValidationError;
+use dray_proto::v1 as wire;
+use std::collections::BTreeMap;
+
+pub use wire::document::Object as Definition;
+
+/// Maximum size of a text with manifests, in bytes.
+pub const TEXT_BYTES_MAX: usize = 4 << 20;
+
+/// Maximum number of documents that are applied together.
+pub const DOCUMENTS_MAX: usize = 1000;
+
+const KINDS: [&str; 3] = ["Workload", "Secret", "Config"];
+
+/// One valid document of a manifest file.
+#[derive(Clone)]
+pub struct Document {
+    pub definition: Definition,
+    tree: Node,
+}
+
+/// A validated workload, with its defaults filled in.
+#[derive(Debug, Clone, PartialEq)]
+pub struct CheckedWorkload {
+    pub name: dray_model::WorkloadName,
+    pub labels: Labels,
+    pub spec: WorkloadSpec,
+}
+
+/// A validated secret or config. Not `Debug`, so that its values can't reach a log.
+pub struct CheckedSecret {
+    pub id: SecretId,
+    pub entries: SecretEntries,
+}
+
+/// A validated definition of an object.
+pub enum Checked {
+    Workload(Box<CheckedWorkload>),
+    Secret(CheckedSecret),
+}
+
+/// Parses and validates the non-empty YAML or JSON documents of a text, in order. A syntax error is the only item.
+pub fn parse(text: &str) -> Vec<Result<Document, Vec<Problem>>> {
+    // Some editors start a file with a byte order mark.
+    match tree::parse(text.strip_prefix('\u{feff}').unwrap_or(text)) {
+        Ok(trees) if trees.len() > DOCUMENTS_MAX => {
+            let text = format!("more than {DOCUMENTS_MAX} documents; apply them in several parts");
+            vec![Err(vec![Problem { position: trees[DOCUMENTS_MAX].position, field: String::new(), text }])]
+        }
+        Ok(trees) => trees.into_iter().map(document).collect(),
+        Err(problem) => vec![Err(vec![problem])],
+    }
+}
+
+impl Document {
+    /// Returns where a field is written, or else its nearest parent.
+    pub fn position_of(&self, field: &str) -> Position {
+        self.tree.position_of(field)
+    }
+}
+
+fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
+    let mut problems = check_header(&mut tree);
+    let definition = match tree.get("kind").and_then(Node::text).map(str::to_ascii_lowercase).as_deref() {
+        Some("secret") => read(&tree).map(Definition::Secret),
+        Some("config") => read(&tree).map(Definition::Config),
+        // A document of another kind is most likely a workload from Kubernetes, whose fields have hints.
+        _ => read(&tree).map(Definition::Workload),
+    };
+    let definition = match definition {
+        Ok(definition) if problems.is_empty() => definition,
+        read => {
+            problems.extend(read.err().unwrap_or_default());
+            return Err(problems);
+        }
+    };
+    let locate =
+        |Violation { field, problem }| Problem { position: tree.position_of(&field), field, text: problem };
+    check(definition.clone())
+        .map_err(|invalid| invalid.violations.into_iter().map(locate).collect::<Vec<_>>())?;
+    Ok(Document { definition, tree })
+}
+
+/// Checks that a document has an `apiVersion` and a known `kind`. Removes an unknown one, so that it is reported once.
+fn check_header(tree: &mut Node) -> Vec<Problem> {
+    let position = tree.position;
+    let tree::Value::Map(entries) = &mut tree.value else { return Vec::new() };
+    let missing =
+        ["apiVersion", "kind"].into_iter().filter(|key| entries.iter().all(|(name, _)| name != key));
+    let mut problems: Vec<Problem> = missing
+        .map(|key| Problem { position, field: key.into(), text: "missing required field".into() })
+        .collect();
+    let is_known = |node: &Node| {
+        KINDS.iter().any(|kind| node.text().is_some_and(|text| text.eq_ignore_ascii_case(kind)))
+    };
+    for (field, node) in entries.extract_if(.., |(key, node)| key == "kind" && !is_known(node)).take(1) {
+        let text = unknown_value(&field, node.text().unwrap_or_default(), &KINDS);
+        problems.push(Problem { position: node.position, field, text });
+    }
+    problems
+}
+
+fn read<M: prost::Name + Default>(tree: &Node) -> Result<M, Vec<Problem>> {
+    Ok(json::read(tree, &descriptor::of::<M>())?
+        .transcode_to()
+        .expect("a message matches its own descriptor"))
+}
+
+/// Returns the kind and metadata of a definition, as in `("workload", ..)`.
+pub fn identify(definition: &Definition) -> (&'static str, &wire::Metadata) {
+    match definition {
+        Definition::Workload(workload) => ("workload", workload.metadata()),
+        Definition::Secret(secret) => ("secret", secret.metadata()),
+        Definition::Config(config) => ("config", config.metadata()),
+    }
+}
+
+/// Validates the definition of an object, as far as that needs no cluster.
+///
+/// # Errors
+/// Returns a violation for each invalid field.
+pub fn check(definition: Definition) -> Result<Checked, ValidationError> {
+    match definition {
+        Definition::Workload(workload) => {
+            check_workload(workload).map(|workload| Checked::Workload(workload.into()))
+        }
+        Definition::Secret(wire::Secret { metadata, data, binary_data, .. }) => {
+            check_secret(SecretKind::Secret, metadata, data, binary_data).map(Checked::Secret)
+        }
+        Definition::Config(wire::Config { metadata, data, binary_data, .. }) => {
+            check_secret(SecretKind::Config, metadata, data, binary_data).map(Checked::Secret)
+        }
+    }
+}
+
+/// Validates a workload, normalizes its image references, and fills in its defaults.
+///
+/// # Errors
+/// Returns a violation for each invalid field.
+pub fn check_workload(workload: wire::Workload) -> Result<CheckedWorkload, ValidationError> {
+    let wire::Metadata { name, labels, .. } = workload.metadata.unwrap_or_default();
+    let mut spec = spec::read(workload.spec.ok_or_else(|| ValidationError::field("spec", "is required"))?)?;
+    for container in spec.template.containers.iter_mut().filter(|container| container.name.is_empty()) {
+        container.name.clone_from(&name);
+    }
+    let violations = [violations(&name, &labels, &spec), schedule_violations(&spec)].concat();
+    if !violations.is_empty() {
+        return Err(ValidationError { violations });
+    }
+    for container in &mut spec.template.containers {
+        container.image = normalized(&container.image);
+    }
+    let name = name.parse().map_err(|error| ValidationError::field("metadata.name", format!("{error}")))?;
+    Ok(CheckedWorkload { name, labels, spec: spec.with_defaults() })
+}
+
+fn check_secret(
+    kind: SecretKind,
+    metadata: Option<wire::Metadata>,
+    text: BTreeMap<String, String>,
+    binary: BTreeMap<String, impl Into<Vec<u8>>>,
+) -> Result<CheckedSecret, ValidationError> {
+    let wire::Metadata { name, labels, .. } = metadata.unwrap_or_default();
+    if !labels.is_empty() {
+        return Err(ValidationError::field(
+            "metadata.labels",
+            format!("a {kind} can't have labels; remove them"),
+        ));
+    }
+    let mut entries: SecretEntries = text.into_iter().map(|(key, value)| (key, value.into())).collect();
+    for (key, value) in binary {
+        if entries.insert(key.clone(), value.into()).is_some() {
+            return Err(ValidationError::field(format!("binaryData.{key}"), "key is also set in `data`"));
+        }
+    }
+    let id = SecretId { kind, name };
+    let violations = secret_violations(&id, &entries);
+    if violations.is_empty() {
+        Ok(CheckedSecret { id, entries })
+    } else {
+        Err(ValidationError { violations })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,72 @@
+//! What all kinds of objects have in common.
+
+use dray_proto::time::WireTime;
+use dray_proto::v1 as wire;
+use std::collections::BTreeMap;
+
+static NO_METADATA: wire::Metadata =
+    wire::Metadata { name: String::new(), labels: BTreeMap::new(), etag: String::new(), created_at: None };
+
+/// An object of the API, which can be fetched, listed and watched.
+pub trait Object: prost::Name + Clone + Default + PartialEq + 'static {
+    fn metadata(&self) -> &wire::Metadata;
+
+    fn metadata_mut(&mut self) -> &mut wire::Metadata;
+
+    /// The object's conditions. Empty if its kind has none.
+    fn conditions(&self) -> &[wire::Condition];
+
+    fn name(&self) -> &str {
+        &self.metadata().name
+    }
+
+    /// When the object was created, in Unix milliseconds.
+    fn created_ms(&self) -> u64 {
+        self.metadata().created_at.ms()
+    }
+
+    fn condition(&self, kind: &str) -> Option<&wire::Condition> {
+        self.conditions().iter().find(|condition| condition.r#type.eq_ignore_ascii_case(kind))
+    }
+
+    /// Creates an object that has nothing but a name.
+    fn named(name: impl Into<String>) -> Self {
+        let mut object = Self::default();
+        object.metadata_mut().name = name.into();
+        object
+    }
+}
+
+macro_rules! objects {
+    ($($kind:ident $(|$this:ident| $conditions:expr)?),+) => {$(
+        impl Object for wire::$kind {
+            fn metadata(&self) -> &wire::Metadata {
+                self.metadata.as_ref().unwrap_or(&NO_METADATA)
+            }
+
+            fn metadata_mut(&mut self) -> &mut wire::Metadata {
+                self.metadata.get_or_insert_default()
+            }
+
+            fn conditions(&self) -> &[wire::Condition] {
+                objects!(@ self $($this $conditions)?)
+            }
+        }
+    )+};
+    (@ $self:ident) => { &[] };
+    (@ $self:ident $this:ident $conditions:expr) => {{ let $this = $self; $conditions }};
+}
+
+objects!(
+    Workload | workload | workload.status.as_ref().map_or(&[], |status| &status.conditions),
+    Task | task | &task.conditions,
+    Node | node | &node.conditions,
+    Migration | migration | &migration.conditions,
+    Checkpoint | checkpoint | &checkpoint.conditions,
+    Volume,
+    Image,
+    Secret,
+    Config,
+    Registry,
+    Event
+);

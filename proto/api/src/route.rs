@@ -1,0 +1,263 @@
+//! The REST routes, which the `(http)` and `(body)` options define, and the messages that HTTP requests stand for.
+//!
+//! A request's fields come from the path, the query string and the body. In the query string, a nested field is
+//! `size.rows=24`, a map's entry is `labels.KEY=VALUE`, a list repeats its name, and `follow` means `follow=true`.
+
+mod request;
+
+pub use request::read_message;
+
+use crate::descriptor::{self, DURATION, POOL, TIMESTAMP, body_of};
+use prost_reflect::bytes::Bytes;
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor,
+    ReflectMessage, Value,
+};
+use std::sync::LazyLock;
+
+/// The field that holds the first message of a client's stream.
+const START: &str = "start";
+
+static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| routes(&POOL));
+
+/// One way to make a call over HTTP.
+#[derive(Debug, Clone)]
+pub struct Route {
+    /// The HTTP method, such as `GET`.
+    pub verb: String,
+    /// The path's template, such as `/v1/images/{name*}:pull`.
+    pub path: String,
+    pub call: MethodDescriptor,
+    /// The message that the path, the query string and the body fill: the request, or its `start` if the client streams.
+    pub message: MessageDescriptor,
+    pub parameter: Option<Parameter>,
+    pub input: Input,
+    pub output: Output,
+}
+
+/// The variable part of a path.
+#[derive(Debug, Clone)]
+pub struct Parameter {
+    /// The field's path in JSON, such as `workload.metadata.name`.
+    pub field: String,
+    /// Whether the value may have several segments.
+    pub has_slashes: bool,
+}
+
+/// What the body of a request is.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Input {
+    /// No body is expected.
+    Query,
+    /// An optional JSON object with any fields of [`Route::message`].
+    Fields,
+    /// This field of [`Route::message`], as JSON or YAML.
+    Message(FieldDescriptor),
+    /// This string field of [`Route::message`], verbatim.
+    Text(FieldDescriptor),
+    /// Any number of bytes, which are sent in this field of the messages after `start`.
+    Upload(FieldDescriptor),
+    /// The connection becomes a WebSocket, which carries the messages after `start`.
+    WebSocket,
+}
+
+/// What the body of a successful response is, unless the request's `Accept` header asks for another form.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Output {
+    /// One message as JSON.
+    Json,
+    /// One message per line, as `application/x-ndjson`.
+    Lines,
+    /// The [`content`] of all messages.
+    Download,
+    /// The messages of a WebSocket.
+    WebSocket,
+}
+
+/// Why no route serves a request.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Mismatch {
+    Path,
+    /// The path has only these methods.
+    Verb(Vec<&'static str>),
+}
+
+/// Returns the routes of all calls, ordered by service.
+pub fn routes(pool: &DescriptorPool) -> Vec<Route> {
+    let of_call = |call: MethodDescriptor| {
+        descriptor::routes_of(&call).into_iter().map(move |option| Route::new(&option, call.clone()))
+    };
+    descriptor::calls(pool).into_iter().flat_map(of_call).collect()
+}
+
+/// Returns the route of a request, and its parameter's value, which is still percent-encoded.
+///
+/// A custom method wins over a name that ends like one, so the image `app:export` is written `app%3Aexport`.
+pub fn find<'p>(verb: &str, path: &'p str) -> Result<(&'static Route, &'p str), Mismatch> {
+    let mut found: Vec<_> = ROUTES.iter().filter_map(|route| Some((route, route.capture(path)?))).collect();
+    let shortest = found.iter().map(|(_, value)| value.len()).min().ok_or(Mismatch::Path)?;
+    found.retain(|(_, value)| value.len() == shortest);
+    let served = found.iter().copied().find(|(route, _)| route.verb == verb);
+    served.ok_or_else(|| Mismatch::Verb(found.iter().map(|(route, _)| route.verb.as_str()).collect()))
+}
+
+/// Returns the bytes in a message's `(body)` field, or `None` if it is another kind of message.
+pub fn content(message: &DynamicMessage) -> Option<Bytes> {
+    let field = body_of(&message.descriptor())?;
+    match message.get_field(&field).as_ref() {
+        _ if field.supports_presence() && !message.has_field(&field) => None,
+        Value::Bytes(bytes) => Some(bytes.clone()),
+        Value::List(items) => {
+            Some(items.iter().filter_map(|item| content(item.as_message()?)).flatten().collect())
+        }
+        _ => None,
+    }
+}
+
+impl Route {
+    fn new(option: &str, call: MethodDescriptor) -> Route {
+        let (verb, path) = option.split_once(' ').unwrap_or_default();
+        let start = call.input().get_field_by_name(START).filter(|_| call.is_client_streaming());
+        let message = start.and_then(|start| nested(&start)).unwrap_or_else(|| call.input());
+        let parameter = split(path).map(|(_, name, _)| Parameter {
+            field: json_path(&message, name.trim_end_matches('*')),
+            has_slashes: name.ends_with('*'),
+        });
+        let input = match body_of(&call.input()) {
+            _ if call.is_client_streaming() && verb == "GET" => Input::WebSocket,
+            Some(field) if call.is_client_streaming() => Input::Upload(field),
+            Some(field) if field.kind() == Kind::String => Input::Text(field),
+            Some(field) => Input::Message(field),
+            None if matches!(verb, "GET" | "DELETE") => Input::Query,
+            None => Input::Fields,
+        };
+        let output = match (call.is_client_streaming(), call.is_server_streaming()) {
+            _ if input == Input::WebSocket => Output::WebSocket,
+            (_, false) => Output::Json,
+            (false, true) if body_of(&call.output()).is_some() => Output::Download,
+            // The output of a command alone wouldn't say whether it has failed.
+            (_, true) => Output::Lines,
+        };
+        Route { verb: verb.into(), path: path.into(), call, message, parameter, input, output }
+    }
+
+    /// Returns the fields that the query string can set, with their names there, such as `after.position`.
+    pub fn query_fields(&self) -> Vec<(String, FieldDescriptor)> {
+        let fields = self.message.fields().filter(|field| Some(field) != self.body_field());
+        let is_in_path =
+            |name: &str| self.parameter.as_ref().is_some_and(|parameter| parameter.field == name);
+        fields.flat_map(leaves).filter(|(name, _)| !is_in_path(name)).collect()
+    }
+
+    /// Whether the responses have [`content`].
+    pub fn has_content(&self) -> bool {
+        body_of(&self.call.output()).is_some()
+    }
+
+    /// Whether the [`content`] of the responses is lines of text.
+    pub fn has_text(&self) -> bool {
+        body_of(&self.call.output()).is_some_and(|field| field.is_list())
+    }
+
+    /// Returns the message of a client's stream that carries these bytes.
+    pub fn chunk(&self, bytes: Bytes) -> DynamicMessage {
+        let mut message = DynamicMessage::new(self.call.input());
+        if let Some(field) = body_of(&self.call.input()) {
+            message.set_field(&field, Value::Bytes(bytes));
+        }
+        message
+    }
+
+    /// Converts the path of a field that a handler has refused to its spelling over REST.
+    pub fn json_path(&self, path: &str) -> String {
+        let within_start = path.strip_prefix("start.").filter(|_| self.call.is_client_streaming());
+        json_path(&self.message, within_start.unwrap_or(path))
+    }
+
+    fn body_field(&self) -> Option<&FieldDescriptor> {
+        if let Input::Message(field) | Input::Text(field) = &self.input { Some(field) } else { None }
+    }
+
+    /// Returns the parameter's value if a path matches the template. It is empty if there is no parameter.
+    fn capture<'p>(&self, path: &'p str) -> Option<&'p str> {
+        let Some((prefix, name, suffix)) = split(&self.path) else {
+            return (self.path == path).then_some("");
+        };
+        let value = path.strip_prefix(prefix)?.strip_suffix(suffix)?;
+        (!value.is_empty() && (name.ends_with('*') || !value.contains('/'))).then_some(value)
+    }
+}
+
+/// Splits a template into what is before, inside and after its braces.
+fn split(template: &str) -> Option<(&str, &str, &str)> {
+    let (prefix, rest) = template.split_once('{')?;
+    rest.split_once('}').map(|(name, suffix)| (prefix, name, suffix))
+}
+
+/// Returns a field's type if its values are JSON objects with named fields.
+fn nested(field: &FieldDescriptor) -> Option<MessageDescriptor> {
+    field
+        .kind()
+        .as_message()
+        .filter(|of| !field.is_map() && !matches!(of.full_name(), DURATION | TIMESTAMP))
+        .cloned()
+}
+
+fn leaves(field: FieldDescriptor) -> Vec<(String, FieldDescriptor)> {
+    let name = field.json_name().to_owned();
+    match nested(&field) {
+        None => vec![(name, field)],
+        Some(_) if field.is_list() => Vec::new(),
+        Some(of) => {
+            of.fields().flat_map(leaves).map(|(rest, leaf)| (format!("{name}.{rest}"), leaf)).collect()
+        }
+    }
+}
+
+/// Converts the field names in a path to camelCase. The keys of maps stay as they are.
+fn json_path(of: &MessageDescriptor, path: &str) -> String {
+    let (name, rest) = path.split_at(path.find(['.', '[']).unwrap_or(path.len()));
+    let Some(field) = of.get_field_by_name(name).or_else(|| of.get_field_by_json_name(name)) else {
+        return path.into();
+    };
+    match (nested(&field), rest.split_once('.')) {
+        (Some(of), Some((index, rest))) => format!("{}{index}.{}", field.json_name(), json_path(&of, rest)),
+        _ => format!("{}{rest}", field.json_name()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_call_has_a_route_that_finds_it() {
+        for call in descriptor::calls(&POOL) {
+            assert!(ROUTES.iter().any(|route| route.call == call), "{} has no route", call.name());
+        }
+        for route in ROUTES.iter() {
+            let path = split(&route.path).map_or(route.path.clone(), |(a, _, b)| format!("{a}x{b}"));
+            assert_eq!(find(&route.verb, &path).unwrap().0.call, route.call);
+            let fields: Vec<_> = route.message.fields().flat_map(leaves).map(|(name, _)| name).collect();
+            assert!(route.parameter.iter().all(|parameter| fields.contains(&parameter.field)), "{path}");
+        }
+    }
+
+    #[test]
+    fn paths_match() {
+        let check = |verb, path| find(verb, path).map(|(route, value)| (route.call.name(), value));
+        assert_eq!(check("GET", "/v1/images/a/b:1.2"), Ok(("GetImage", "a/b:1.2")));
+        assert_eq!(check("GET", "/v1/images/a/b:1.2:export"), Ok(("ExportImage", "a/b:1.2")));
+        assert_eq!(check("GET", "/v1/images/b%3Aexport"), Ok(("GetImage", "b%3Aexport")));
+        assert_eq!(check("GET", "/v1/tasks/db-0:migrate"), Err(Mismatch::Verb(vec!["POST"])));
+        assert_eq!(check("GET", "/v1/tasks/a/b"), Err(Mismatch::Path));
+        assert_eq!(check("GET", "/v1/tasks/"), Err(Mismatch::Path));
+    }
+
+    #[test]
+    fn field_names_become_camel_case_but_keys_do_not() {
+        let check = |verb, path, field| find(verb, path).unwrap().0.json_path(field);
+        assert_eq!(check("PUT", "/v1/secrets/x", "secret.binary_data.a_b"), "secret.binaryData.a_b");
+        assert_eq!(check("GET", "/v1/tasks/x:exec", "start.working_dir"), "workingDir");
+    }
+}

@@ -1,0 +1,148 @@
+//! Merges the path, the query string and the body of an HTTP request into one tree, and reads the message from it.
+
+use super::{Input, Route, START, nested};
+use crate::json;
+use crate::tree::{self, Node, Problem, Value as Tree};
+use dray_model::validate::Violation;
+use dray_proto::convert::ValidationError;
+use percent_encoding::percent_decode_str;
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
+
+/// Maximum number of parameters in a query string.
+const PARAMETERS_MAX: usize = 1000;
+
+impl Route {
+    /// Builds the call's first or only message. `parameter` and `query` are percent-encoded.
+    ///
+    /// # Errors
+    /// Names the fields that are unknown, missing, of the wrong type, or set to two different values.
+    pub fn request(
+        &self,
+        parameter: &str,
+        query: &str,
+        body: &str,
+    ) -> Result<DynamicMessage, ValidationError> {
+        let mut root = self.body_tree(body)?;
+        if let Some(super::Parameter { field, .. }) = &self.parameter {
+            set(&mut root, &self.message, field, &decode(field, parameter)?)?;
+        }
+        for (i, pair) in query.replace('+', " ").split('&').filter(|pair| !pair.is_empty()).enumerate() {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let (name, value) = (decode(name, name)?, decode(name, value)?);
+            if i == PARAMETERS_MAX {
+                return Err(ValidationError::field(&name, "the query string has too many parameters"));
+            }
+            if self.body_field().is_some_and(|field| name.split('.').next() == Some(field.json_name())) {
+                return Err(ValidationError::field(&name, "must be in the body, not in the query string"));
+            }
+            set(&mut root, &self.message, &name, &value)?;
+        }
+        let message = json::read(&root, &self.message).map_err(violations)?;
+        if !self.call.is_client_streaming() {
+            return Ok(message);
+        }
+        let mut first = DynamicMessage::new(self.call.input());
+        first.set_field_by_name(START, Value::Message(message));
+        Ok(first)
+    }
+
+    fn body_tree(&self, body: &str) -> Result<Node, ValidationError> {
+        let (field, node) = match &self.input {
+            Input::Text(field) => (field, Some(Node::new(Tree::Scalar(body.into())))),
+            Input::Message(field) => (field, parse(body)?),
+            Input::Query | Input::Fields | Input::Upload(_) | Input::WebSocket => {
+                return Ok(parse(body)?.unwrap_or_else(empty));
+            }
+        };
+        let node =
+            node.ok_or_else(|| ValidationError::field(field.json_name(), "the request's body is empty"))?;
+        Ok(Node::new(Tree::Map(vec![(field.json_name().into(), node)])))
+    }
+}
+
+/// Reads a whole message from JSON, such as a text message of a WebSocket.
+///
+/// # Errors
+/// Fails on a syntax error, and names the fields that are unknown, missing or of the wrong type.
+pub fn read_message(text: &str, of: &MessageDescriptor) -> Result<DynamicMessage, ValidationError> {
+    json::read(&parse(text)?.unwrap_or_default(), of).map_err(violations)
+}
+
+/// Parses at most one document, which must be a mapping.
+fn parse(text: &str) -> Result<Option<Node>, ValidationError> {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let mut documents = tree::parse(text).map_err(|problem| violations(vec![problem]))?;
+    match documents.as_slice() {
+        [] | [Node { value: Tree::Map(_), .. }] => Ok(documents.pop()),
+        _ => Err(ValidationError::field("body", "expected one JSON object")),
+    }
+}
+
+/// Sets a field such as `size.rows`, or appends to it if it is a list. Unknown fields are left to [`json::read`].
+fn set(root: &mut Node, of: &MessageDescriptor, name: &str, text: &str) -> Result<(), ValidationError> {
+    let (keys, field) = resolve(of, name);
+    let is_list = field.as_ref().is_some_and(FieldDescriptor::is_list);
+    let is_flag = text.is_empty() && field.is_some_and(|field| field.kind() == Kind::Bool);
+    let value = Node::new(Tree::Scalar(if is_flag { "true" } else { text }.into()));
+    let Some(node) = keys.into_iter().try_fold(root, entry) else {
+        return Err(ValidationError::field(name, "is inside a value that isn't a mapping"));
+    };
+    match &mut node.value {
+        Tree::Missing | Tree::Null if is_list => node.value = Tree::List(vec![value]),
+        Tree::Missing | Tree::Null => *node = value,
+        Tree::List(items) => items.push(value),
+        Tree::Scalar(other) if Some(other.as_str()) == value.text() => {}
+        Tree::Scalar(_) | Tree::Map(_) => {
+            return Err(ValidationError::field(
+                name,
+                "has two different values in the path, the query string or the body",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Splits a name into the keys that lead to its value, and returns the field there. A map's keys may contain dots.
+fn resolve<'n>(of: &MessageDescriptor, name: &'n str) -> (Vec<&'n str>, Option<FieldDescriptor>) {
+    let Some((first, rest)) = name.split_once('.') else {
+        return (vec![name], of.get_field_by_json_name(name));
+    };
+    let (mut keys, field) = match of.get_field_by_json_name(first).as_ref().and_then(nested) {
+        Some(of) => resolve(&of, rest),
+        None => (vec![rest], None),
+    };
+    keys.insert(0, first);
+    (keys, field)
+}
+
+/// Returns a mapping's entry, which is created if necessary.
+fn entry<'n>(node: &'n mut Node, key: &str) -> Option<&'n mut Node> {
+    if matches!(node.value, Tree::Missing | Tree::Null) {
+        *node = empty();
+    }
+    let Tree::Map(entries) = &mut node.value else { return None };
+    let index = entries.iter().position(|(name, _)| name == key).unwrap_or(entries.len());
+    if index == entries.len() {
+        entries.push((key.into(), Node::default()));
+    }
+    Some(&mut entries[index].1)
+}
+
+fn empty() -> Node {
+    Node::new(Tree::Map(Vec::new()))
+}
+
+fn decode(field: &str, encoded: &str) -> Result<String, ValidationError> {
+    percent_decode_str(encoded)
+        .decode_utf8()
+        .map(String::from)
+        .map_err(|_| ValidationError::field(field, "must be UTF-8"))
+}
+
+fn violations(problems: Vec<Problem>) -> ValidationError {
+    let violation = |Problem { position, field, text }| Violation {
+        field: if field.is_empty() { "body".into() } else { field },
+        problem: if position.line == 0 { text } else { format!("{text} (line {})", position.line) },
+    };
+    ValidationError { violations: problems.into_iter().map(violation).collect() }
+}

@@ -1,0 +1,132 @@
+//! Renders the API reference in Markdown.
+
+use super::comment::{Commented, POOL, with_json_names};
+use super::openapi::path;
+use super::types::describe_enum;
+use crate::descriptor::{self, DURATION, STRING_LIST, TIMESTAMP, is_required};
+use crate::route::{self, Input, Output, Route};
+use dray_proto::status::Reason;
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor, ServiceDescriptor};
+use std::collections::BTreeMap;
+
+const INTRODUCTION: &str = "# API reference
+
+<!-- Generated from proto/dray/v1: UPDATE_DOCS=1 cargo test -p dray-api schema -->
+
+[The API](api.md) is the guide. Fields and enum values have their JSON names here. In gRPC, the package is `dray.v1`, `pageSize` is
+`page_size`, and the task phase `backOff` is `TASK_PHASE_BACK_OFF`.
+";
+
+pub(super) fn page() -> String {
+    let routes = route::routes(&POOL);
+    let mut services: Vec<_> = POOL.services().collect();
+    services.sort_by_key(|service| service.name().to_owned());
+    let contents: String = services
+        .iter()
+        .map(|service| format!("- {}: {}\n", link(service.name()), service.comment()))
+        .collect();
+    let calls: String = services.iter().map(|of| service(of, &routes)).collect();
+    format!(
+        "{INTRODUCTION}\n{contents}- [Types](#types)\n- [Error reasons](#error-reasons)\n{calls}{}{}",
+        types(),
+        reasons()
+    )
+}
+
+fn service(service: &ServiceDescriptor, routes: &[Route]) -> String {
+    let calls: String = service.methods().map(|of| call(&of, routes)).collect();
+    format!("\n## {}\n\n{}\n{calls}", service.name(), service.comment())
+}
+
+fn call(call: &MethodDescriptor, routes: &[Route]) -> String {
+    let routes: String = routes.iter().filter(|route| route.call == *call).map(route).collect();
+    let stream = |is_streaming| if is_streaming { "a stream of " } else { "" };
+    let returns =
+        format!("- Returns {}{}.\n", stream(call.is_server_streaming()), link(call.output().name()));
+    let request = if call.is_client_streaming() {
+        format!("- Takes a stream of {}.\n{returns}", link(call.input().name()))
+    } else {
+        returns + &fields(&call.input())
+    };
+    format!("\n### {}\n\n{}\n\n{routes}{request}", call.name(), call.comment())
+}
+
+fn route(route: &Route) -> String {
+    let input = match &route.input {
+        Input::Query | Input::Fields => String::new(),
+        Input::Message(field) | Input::Text(field) | Input::Upload(field) => {
+            format!(", with `{}` as the body", field.json_name())
+        }
+        Input::WebSocket => ", as a WebSocket".into(),
+    };
+    let output = if route.output == Output::Download { ", as a download" } else { "" };
+    format!("- `{} {}`{input}{output}\n", route.verb, path(route))
+}
+
+/// Lists the messages and enums by name, without the requests that are shown with their calls.
+fn types() -> String {
+    let calls = descriptor::calls(&POOL);
+    let is_shown =
+        |of: &MessageDescriptor| calls.iter().any(|call| call.input() == *of && !call.is_client_streaming());
+    let has_section =
+        |of: &MessageDescriptor| !is_shown(of) && !of.is_map_entry() && of.full_name() != STRING_LIST;
+    let messages = POOL.all_messages().filter(|of| of.package_name() == "dray.v1" && has_section(of));
+    let messages = messages.map(|of| (of.name().to_owned(), format!("{}\n{}", of.comment(), fields(&of))));
+    let enums = POOL.all_enums().filter(|of| of.package_name() == "dray.v1");
+    let sections: BTreeMap<_, _> =
+        messages.chain(enums.map(|of| (of.name().to_owned(), describe_enum(&of) + "\n"))).collect();
+    sections.iter().fold("\n## Types\n".into(), |page, (name, text)| format!("{page}\n### {name}\n\n{text}"))
+}
+
+fn fields(of: &MessageDescriptor) -> String {
+    let rows: String = of.fields().map(|of| field(&of)).collect();
+    if rows.is_empty() {
+        rows
+    } else {
+        format!("\n| Field | Type | Description |\n| --- | --- | --- |\n{rows}")
+    }
+}
+
+fn field(field: &FieldDescriptor) -> String {
+    let kind = match field.kind() {
+        Kind::Message(entry) if field.is_map() => {
+            format!("map of {}", type_name(&entry.map_entry_value_field().kind()))
+        }
+        kind if field.is_list() => format!("list of {}", type_name(&kind)),
+        kind => type_name(&kind),
+    };
+    let note = match field.containing_oneof().filter(|oneof| oneof.fields().len() > 1) {
+        Some(_) => ", one of",
+        None if is_required(field) => ", required",
+        None => "",
+    };
+    format!("| `{}` | {kind}{note} | {} |\n", field.json_name(), field.comment().replace('|', "\\|"))
+}
+
+fn type_name(kind: &Kind) -> String {
+    match kind {
+        Kind::Message(of) => match of.full_name() {
+            DURATION => "duration".into(),
+            TIMESTAMP => "time".into(),
+            STRING_LIST => "list of string".into(),
+            _ => link(of.name()),
+        },
+        Kind::Enum(of) => link(of.name()),
+        scalar => format!("{scalar:?}").to_ascii_lowercase(),
+    }
+}
+
+fn reasons() -> String {
+    let row = |reason: &Reason| {
+        format!("| `{}` | `{:?}` | {} |\n", reason.name(), reason.code(), with_json_names(reason.meaning()))
+    };
+    let rows: String = Reason::ALL.iter().map(row).collect();
+    format!(
+        "\n## Error reasons\n\nA reason's name, code and meaning never change. [Errors](api.md#errors) has the HTTP status of each code.\n\n\
+        | Reason | gRPC code | Meaning |\n| --- | --- | --- |\n{rows}"
+    )
+}
+
+fn link(heading: &str) -> String {
+    format!("[{heading}](#{})", heading.to_ascii_lowercase())
+}

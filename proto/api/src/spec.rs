@@ -1,0 +1,162 @@
+//! Converts between the model's workload spec and the API's, which is the manifest's.
+//!
+//! Most structs have the same fields in both. `structs!` lists those fields once, with their defaults, for both
+//! directions; the compiler reports a field that is missing from the list.
+
+mod field;
+mod irregular;
+#[cfg(test)]
+mod tests;
+
+use dray_model::job::{CronPolicy, JobPolicy};
+use dray_model::placement::{Affinity, Autoscaling, NodeAffinity, TopologySpread};
+use dray_model::resources::Quantities;
+use dray_model::sandbox::{Capabilities, IoLimits, SecurityContext, Tmpfs, Ulimits};
+use dray_model::spec::{
+    CheckpointPolicy, Container, HostPath, MigrationOverrides, MigrationPolicy, Port, Resources,
+    RestartPolicy, VolumeMount, WorkloadKind, WorkloadSpec,
+};
+use dray_model::update::UpdatePolicy;
+use dray_proto::convert::ValidationError;
+use dray_proto::v1 as wire;
+use field::{Message, Path, structs};
+
+/// Converts a spec to the model, and fills in its defaults. Doesn't check the ranges of its values.
+///
+/// # Errors
+/// Returns a violation for each value that can't be converted.
+pub fn read(spec: wire::WorkloadSpec) -> Result<WorkloadSpec, ValidationError> {
+    Path::run("spec", |at| WorkloadSpec::read(spec, at))
+}
+
+/// Converts a spec to the API's form. Its references to secrets lose their pins.
+pub fn write(spec: WorkloadSpec) -> wire::WorkloadSpec {
+    spec.write()
+}
+
+/// Converts the fields that are set in a request's migration `policy` to overrides.
+///
+/// # Errors
+/// Returns a violation for each value that can't be converted.
+pub fn read_overrides(policy: wire::MigrationPolicy) -> Result<MigrationOverrides, ValidationError> {
+    Path::run("policy", |at| {
+        Some(MigrationOverrides {
+            mode: at.read("mode", policy.mode),
+            downtime_budget: at.read("downtime_budget", policy.downtime_budget),
+            timeout: at.read("timeout", policy.timeout),
+            on_timeout: at.read("on_timeout", policy.on_timeout),
+            bandwidth: at.read("bandwidth", policy.bandwidth),
+            verify: at.read("verify", policy.verify),
+        })
+    })
+}
+
+structs! {
+    WorkloadSpec {
+        kind as r#type = WorkloadKind::Service,
+        replicas = 1,
+        template!,
+        migration,
+        on_node_loss,
+        checkpoint,
+        update,
+        max_unavailable as disruption_budget,
+        job,
+        cron,
+        allow_from,
+        egress,
+        session_affinity,
+        unready_fallback,
+        host_aliases,
+        priority,
+        autoscaling,
+    }
+    Autoscaling {
+        min_replicas = 1,
+        max_replicas,
+        target_cpu!,
+        scale_down_delay = Autoscaling::default_scale_down_delay(),
+    }
+    JobPolicy { completions = 1, parallelism = 1, active_deadline, ttl_after_finished, }
+    CronPolicy {
+        schedule,
+        time_zone = CronPolicy::default_time_zone(),
+        concurrency_policy,
+        starting_deadline = CronPolicy::default_starting_deadline(),
+        suspended,
+    }
+    UpdatePolicy {
+        order,
+        parallelism = UpdatePolicy::default().parallelism,
+        min_ready = UpdatePolicy::default().min_ready,
+        progress_deadline = UpdatePolicy::default().progress_deadline,
+        on_failure,
+    }
+    CheckpointPolicy { interval!, keep = CheckpointPolicy::default_keep(), }
+    MigrationPolicy {
+        mode,
+        downtime_budget = MigrationPolicy::default().downtime_budget,
+        timeout = MigrationPolicy::default().timeout,
+        on_timeout,
+        bandwidth,
+        verify,
+        automatic = true,
+    }
+    RestartPolicy {
+        mode,
+        backoff = RestartPolicy::default().backoff,
+        backoff_max = RestartPolicy::default().backoff_max,
+        retries,
+    }
+    Affinity { nodes, with, away_from, }
+    NodeAffinity { require, prefer, }
+    TopologySpread { key, strict, }
+    Container {
+        name,
+        image,
+        image_pull_policy,
+        command,
+        args,
+        env,
+        ports,
+        working_dir,
+        user,
+        resources,
+        volumes,
+        host_paths,
+        healthcheck,
+        readiness_probe,
+        liveness_probe,
+        init,
+        depends_on,
+        stdin,
+        tty,
+        ulimits,
+        shm_size,
+        io_limits,
+        tmpfs,
+        security_context,
+        files,
+        ; is_init
+    }
+    Port { name, port, protocol, publish, }
+    Resources { requests, limits, }
+    Quantities { cpu, memory, pids, }
+    VolumeMount {
+        name,
+        mount_path,
+        size = VolumeMount::default_size(),
+        replicas = VolumeMount::default_replicas(),
+        replication_interval = VolumeMount::default_replication_interval(),
+        max_lag,
+        reserve,
+        from_image,
+        read_only,
+    }
+    HostPath { path, mount_path, read_only, }
+    Tmpfs { mount_path, size, }
+    Ulimits { nofile, }
+    IoLimits { read_bps, write_bps, read_iops, write_iops, }
+    SecurityContext { no_new_privileges, read_only_root_filesystem, capabilities, }
+    Capabilities { add, drop, }
+}

@@ -1,0 +1,111 @@
+//! Decides from an object whether to keep waiting. The schedulers' `Wait` calls and `clusterctl` decide alike.
+
+use crate::Object;
+use dray_proto::v1 as wire;
+
+/// The condition that a workload, task, node or checkpoint is usually awaited for.
+pub const READY: &str = "Ready";
+
+/// The reason of a workload's `Ready` condition while all tasks are ready, but haven't been for long.
+pub const STABILIZING: &str = "Stabilizing";
+
+/// Whether a wait is over. Each variant has a message for people.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    Met(String),
+    Pending(String),
+    /// The condition won't become true unless somebody intervenes.
+    Failed(String),
+}
+
+impl From<&wire::Condition> for Verdict {
+    fn from(condition: &wire::Condition) -> Verdict {
+        let message = condition.message.clone();
+        match (condition.status, condition.failed) {
+            (true, _) => Verdict::Met(message),
+            (false, false) => Verdict::Pending(message),
+            (false, true) => Verdict::Failed(message),
+        }
+    }
+}
+
+/// Returns the workload's latest revision that isn't an automatic rollback.
+pub fn last_release(workload: &wire::Workload) -> u64 {
+    let Some(status) = &workload.status else { return 0 };
+    let applied = status.revisions.iter().rfind(|known| known.origin() != wire::RevisionOrigin::Rollback);
+    applied.map_or(status.revision, |known| known.number)
+}
+
+/// Decides whether one revision of a workload is ready. Unlike the condition `Ready`, this fails once another
+/// revision has replaced it.
+pub fn release(workload: &wire::Workload, revision: u64) -> Verdict {
+    let (Some(status), Some(ready)) = (&workload.status, workload.condition(READY)) else {
+        return Verdict::Pending("has no status yet".into());
+    };
+    let current = status.revision;
+    if current <= revision {
+        return if current == revision {
+            ready.into()
+        } else {
+            Verdict::Pending(format!("waiting for revision {revision}"))
+        };
+    }
+    let run = status.runs.iter().find(|run| run.number == revision && run.ended_at.is_some());
+    let failure = status
+        .revisions
+        .iter()
+        .find(|known| known.number == revision)
+        .and_then(|known| known.failure.as_ref());
+    match (run.map(|run| &run.failure), failure) {
+        (Some(None), _) => Verdict::Met(format!("run {revision} succeeded")),
+        (Some(Some(failure)), _) => Verdict::Failed(format!("run {revision} failed\n{}", describe(failure))),
+        (None, Some(failure)) => Verdict::Failed(format!(
+            "revision {revision} failed; replaced by revision {current}\n{}",
+            describe(failure)
+        )),
+        (None, None) => Verdict::Failed(format!(
+            "revision {revision} was superseded by revision {current} during its rollout"
+        )),
+    }
+}
+
+/// Formats a task's failure, with its last log lines below.
+pub fn describe(failure: &wire::TaskFailure) -> String {
+    let lines: String = failure.last_logs.lines().map(|line| format!("\n  | {line}")).collect();
+    format!("task/{}: {}{lines}", failure.task, failure.reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use wire::RevisionOrigin::{Apply, Rollback};
+
+    #[test]
+    fn rolled_back_release_is_a_failure() {
+        let failure =
+            wire::TaskFailure { task: "web-0".into(), reason: "exited".into(), last_logs: "oops".into() };
+        let revision = |number, origin: wire::RevisionOrigin, failure| wire::Revision {
+            number,
+            origin: origin.into(),
+            failure,
+            ..Default::default()
+        };
+        let status = wire::WorkloadStatus {
+            revision: 3,
+            revisions: vec![
+                revision(1, Apply, None),
+                revision(2, Apply, Some(failure)),
+                revision(3, Rollback, None),
+            ],
+            conditions: vec![wire::Condition { r#type: READY.into(), status: true, ..Default::default() }],
+            ..Default::default()
+        };
+        let workload = wire::Workload { status: Some(status), ..Default::default() };
+        assert_eq!(last_release(&workload), 2);
+        let failed = "revision 2 failed; replaced by revision 3\ntask/web-0: exited\n  | oops";
+        assert_eq!(release(&workload, 2), Verdict::Failed(failed.into()));
+        assert!(matches!(release(&workload, 1), Verdict::Failed(why) if why.contains("superseded")));
+        assert!(matches!(release(&workload, 3), Verdict::Met(_)));
+        assert!(matches!(release(&workload, 4), Verdict::Pending(_)));
+    }
+}

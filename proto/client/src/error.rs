@@ -1,0 +1,88 @@
+//! Errors of API requests, formatted for users.
+
+use dray_proto::status::{Reason, violations};
+use tonic::{Code, Status};
+
+/// The error of a failed API request.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    /// No scheduler responded.
+    #[error(
+        "unable to connect to any scheduler; tried:{}\n\
+        if the schedulers are running, they may have lost quorum: see `clusterctl cluster status`\n\
+        check that the cluster is running (`clusterctl local status`), or specify another scheduler with --server HOST:PORT or --socket PATH",
+        .tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect::<String>()
+    )]
+    Unreachable {
+        /// The address of each scheduler tried, and its error.
+        tried: Vec<(String, String)>,
+    },
+    /// The cluster rejected the request.
+    #[error("{}", describe(.0))]
+    Refused(Box<Status>),
+}
+
+impl CallError {
+    /// Returns the gRPC code of the cluster's response, if there was one.
+    pub fn code(&self) -> Option<Code> {
+        match self {
+            CallError::Unreachable { .. } => None,
+            CallError::Refused(status) => Some(status.code()),
+        }
+    }
+
+    /// Whether the cluster rejected the request with this reason.
+    pub fn has_reason(&self, reason: Reason) -> bool {
+        matches!(self, CallError::Refused(status) if Reason::of(status) == Some(reason))
+    }
+}
+
+impl From<Status> for CallError {
+    fn from(status: Status) -> CallError {
+        CallError::Refused(Box::new(status))
+    }
+}
+
+/// Formats a gRPC error status from the cluster for users.
+fn describe(status: &Status) -> String {
+    let problem = match violations(status).as_slice() {
+        [] if status.message().is_empty() => status.code().description().to_owned(),
+        [] => status.message().to_owned(),
+        [only] => only.to_string(),
+        several => {
+            let lines: String = several.iter().map(|v| format!("\n  {}: {}", v.field, v.problem)).collect();
+            format!("the request is invalid:{lines}")
+        }
+    };
+    let hint = match status.code() {
+        Code::Unauthenticated => {
+            "use a user certificate signed by this cluster's CA (--cert-dir, or --cert and --key)"
+        }
+        Code::Unimplemented => {
+            "the scheduler is older than clusterctl and does not support this request; see `clusterctl version`"
+        }
+        _ => return problem,
+    };
+    format!("{problem}\nhint: {hint}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dray_model::validate::Violation;
+    use dray_proto::convert::ValidationError;
+
+    #[test]
+    fn formats_refusals() {
+        let violation = |field: &str| Violation { field: field.into(), problem: "is bad".into() };
+        let two = ValidationError { violations: vec![violation("a"), violation("b[0]")] };
+        for (status, text) in [
+            (Reason::NotFound.status("there is no task x-0"), "there is no task x-0"),
+            (Status::new(Code::Aborted, "changed"), "changed"),
+            (ValidationError::field("task", "is bad").into(), "task: is bad"),
+            (two.into(), "the request is invalid:\n  a: is bad\n  b[0]: is bad"),
+        ] {
+            assert_eq!(CallError::from(status).to_string(), text);
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The conditions of a node.
+
+use super::READY;
+use crate::outcome::BlockedTask;
+use crate::place::{ClusterSnapshot, DrainPlan, plan_drain};
+use crate::state::State;
+use dray_model::{Condition, Migration, Node};
+
+const DRAINED: &str = "Drained";
+
+/// Number of blocked tasks that the message of a failed drain names.
+const BLOCKED_TASKS_NAMED: usize = 5;
+
+/// Returns a node's conditions: `Ready` and `Drained`. For a draining node, this simulates the whole drain.
+pub fn of_node(state: &State, node: &Node) -> Vec<Condition> {
+    vec![ready(node), drained(state, node)]
+}
+
+fn ready(node: &Node) -> Condition {
+    match (node.is_ready(), node.silent) {
+        (false, _) => Condition::unmet(READY, "Lost", "the node is lost"),
+        (true, true) => Condition::unmet(READY, "Silent", "the node is missing heartbeats"),
+        (true, false) => Condition::met(READY, "Heartbeating", ""),
+    }
+}
+
+fn drained(state: &State, node: &Node) -> Condition {
+    let name = &node.name;
+    if !node.draining {
+        return Condition::failed(DRAINED, "NotDraining", "the node is not being drained");
+    }
+    if !node.is_ready() {
+        return Condition::failed(DRAINED, "Lost", "the node was lost while it was being drained");
+    }
+    let is_active = |m: &&Migration| !m.is_finished() && (m.source == *name || m.target == *name);
+    let DrainPlan { leaving, blocked } = plan_drain(ClusterSnapshot::new(state), name);
+    let left = format!("{} left to migrate from {name}", leaving.len());
+    match state.migrations().values().find(is_active) {
+        Some(Migration { id, task, target, .. }) => {
+            Condition::unmet(DRAINED, "Draining", format!("{left}; migrating {task} to {target} ({id})"))
+        }
+        None if !leaving.is_empty() => Condition::unmet(DRAINED, "Draining", left),
+        None if !blocked.is_empty() => {
+            Condition::failed(DRAINED, "Blocked", describe_blocked(node, &blocked))
+        }
+        None => Condition::met(DRAINED, "Empty", "no tasks are left to migrate"),
+    }
+}
+
+/// Formats the first few tasks that can't leave a node, one per line.
+fn describe_blocked(node: &Node, blocked: &[BlockedTask]) -> String {
+    let line =
+        |BlockedTask { task, reason }: &BlockedTask| format!("{task} is still on {}: {reason}", node.name);
+    let mut lines: Vec<String> = blocked.iter().take(BLOCKED_TASKS_NAMED).map(line).collect();
+    if blocked.len() > lines.len() {
+        lines.push(format!("and {} more", blocked.len() - lines.len()));
+    }
+    lines.join("\n")
+}

@@ -1,0 +1,67 @@
+//! The conditions of a task.
+
+use super::READY;
+use dray_model::{Condition, Task, TaskPhase};
+
+const EXITED: &str = "Exited";
+
+/// Returns a task's conditions: `Ready` and `Exited`. The messages don't say why a pending task has no node;
+/// see [`crate::place::waiting`].
+pub fn of_task(task: &Task) -> Vec<Condition> {
+    vec![ready(task), exited(task)]
+}
+
+/// Whether a task is ready, and isn't about to be stopped by a checkpoint or replaced by a restored one.
+pub(super) fn is_ready(task: &Task) -> bool {
+    task.observed.is_ready() && task.restore.is_none() && task.suspended.is_none()
+}
+
+/// Returns the failed `Ready` condition of a task that a checkpoint has stopped.
+pub(super) fn suspension(task: &Task) -> Option<Condition> {
+    let name = task.suspended.as_ref()?;
+    let message =
+        format!("was stopped by checkpoint/{name}; to resume it, run `clusterctl checkpoint restore {name}`");
+    Some(Condition::failed(READY, "Suspended", message))
+}
+
+/// Returns the failed `Ready` condition of a task that has exited permanently.
+pub(super) fn final_exit(task: &Task) -> Option<Condition> {
+    let code = task.observed.last_exit.map_or(0, |exit| exit.code);
+    (task.observed.phase == TaskPhase::Exited && task.restore.is_none()).then(|| {
+        Condition::failed(READY, "Exited", format!("exited with code {code} and will not be restarted"))
+    })
+}
+
+/// Returns a task's status as one CamelCase word.
+pub(super) fn status(task: &Task) -> &'static str {
+    match task.observed.phase {
+        TaskPhase::Pending => "Pending",
+        TaskPhase::Preparing => "Preparing",
+        TaskPhase::Running if task.observed.paused => "Paused",
+        TaskPhase::Running if task.observed.unready => "Unready",
+        TaskPhase::Running => "Running",
+        TaskPhase::BackOff => "Backoff",
+        TaskPhase::Stopping => "Stopping",
+        TaskPhase::Exited => "Exited",
+        TaskPhase::Failed => "Failed",
+        TaskPhase::Stopped => "Stopped",
+        TaskPhase::Unknown => "Unknown",
+    }
+}
+
+fn ready(task: &Task) -> Condition {
+    if is_ready(task) {
+        return Condition::met(READY, status(task), "");
+    }
+    let reason = if task.restore.is_some() { "Restoring" } else { status(task) };
+    let failure = suspension(task).or_else(|| final_exit(task));
+    failure.unwrap_or_else(|| Condition::unmet(READY, reason, &task.observed.message))
+}
+
+fn exited(task: &Task) -> Condition {
+    if !matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::BackOff | TaskPhase::Stopped) {
+        return Condition::unmet(EXITED, status(task), "");
+    }
+    let message = task.observed.last_exit.map(|exit| format!("exited with code {}", exit.code));
+    Condition::met(EXITED, status(task), message.unwrap_or_default())
+}

@@ -1,0 +1,416 @@
+//! `ApplyService`: validates documents, pulls their images, and writes them as one transaction. The calls that
+//! write a single workload, secret or config take the same path.
+
+use super::error::{invalid, parse_field, refusal_status};
+use super::images::assume_pulled;
+use super::kind::if_match;
+use super::stream::{ResponseStream, Sender, produce};
+use super::{Api, WriteOptions, dry_run};
+use crate::cluster::RpcResult;
+use crate::raft::error::ProposeError;
+use dray_api::manifest::{
+    self, Checked, CheckedSecret, CheckedWorkload, DOCUMENTS_MAX, Definition, Document, identify,
+};
+use dray_api::tree::Problem;
+use dray_model::WorkloadName;
+use dray_model::secret::{PutMode, SecretKind};
+use dray_model::validate::Violation;
+use dray_proto::convert::ValidationError;
+use dray_proto::status::{Reason, violations};
+use dray_proto::v1 as wire;
+use futures::future::join_all;
+use scheduler_core::command::SecretWrite;
+use scheduler_core::{Op, Refusal, Reply, State, WorkloadChange};
+use std::collections::BTreeSet;
+use tonic::{Code, Request, Status};
+use wire::apply_result::Result as Applied;
+use wire::apply_service_server::ApplyService;
+
+/// Maximum number of deferred workloads, and size of a project's name. Both are stored with each secret.
+const DEFERRED_MAX: usize = 256;
+const PROJECT_BYTES_MAX: usize = 128;
+
+/// What a request asks for, besides its documents.
+#[derive(Default)]
+pub(super) struct ApplyOptions {
+    pub(super) write: WriteOptions,
+    /// What happens to a secret or config that exists. By default, it is replaced.
+    pub(super) mode: Option<PutMode>,
+    /// Pull images even for a dry run.
+    pub(super) pull: bool,
+    pub(super) project: String,
+    pub(super) deferred: BTreeSet<WorkloadName>,
+}
+
+/// Where a request's documents came from, which decides how an error names their fields.
+enum Origin {
+    Text(Vec<Document>),
+    Messages,
+    Single,
+}
+
+/// A valid document, and the etag that its object must have.
+struct Item {
+    object: Checked,
+    etag: String,
+}
+
+/// An error, and the position of the document that caused it.
+type DocumentError = (usize, Status);
+
+#[tonic::async_trait]
+impl ApplyService for Api {
+    type ApplyStream = ResponseStream<wire::ApplyResponse>;
+
+    async fn apply(&self, request: Request<wire::ApplyRequest>) -> RpcResult<Self::ApplyStream> {
+        let request = request.into_inner();
+        if request.deferred_workloads.len() > DEFERRED_MAX {
+            return Err(invalid("deferred_workloads", format!("must have at most {DEFERRED_MAX} names")));
+        }
+        if request.project.len() > PROJECT_BYTES_MAX {
+            return Err(invalid("project", format!("must be at most {PROJECT_BYTES_MAX} bytes")));
+        }
+        let (items, origin) =
+            check_aside(move || read_documents(&request.manifests, request.documents)).await?;
+        let deferred = request.deferred_workloads.iter().map(|name| parse_field(name, "deferred_workloads"));
+        let options = ApplyOptions {
+            write: WriteOptions { request_id: request.request_id, validate_only: request.validate_only },
+            mode: None,
+            pull: request.pull,
+            project: request.project,
+            deferred: deferred.collect::<Result<_, _>>()?,
+        };
+        // Fail before the stream starts, so that a client tries another scheduler.
+        self.cluster.read_barrier().await?;
+        let (api, progress) = (self.clone(), request.progress);
+        Ok(produce(move |out| async move {
+            let results = api.apply_all(&items, &origin, options, progress.then_some(&out)).await?;
+            let results =
+                results.into_iter().map(|result| wire::ApplyResult { result: Some(result) }).collect();
+            out.send(wire::ApplyResponse { pull: None, results }).await
+        }))
+    }
+}
+
+impl Api {
+    pub(super) async fn apply_one(
+        &self,
+        definition: Definition,
+        options: ApplyOptions,
+    ) -> Result<Applied, Status> {
+        let (items, origin) = check_aside(|| Ok((vec![definition], Origin::Single))).await?;
+        let mut results = self.apply_all(&items, &origin, options, None).await?;
+        results.pop().ok_or_else(|| Status::internal("the document has no result"))
+    }
+
+    async fn apply_all(
+        &self,
+        items: &[Item],
+        origin: &Origin,
+        options: ApplyOptions,
+        progress: Option<&Sender<wire::ApplyResponse>>,
+    ) -> Result<Vec<Applied>, Status> {
+        let mut warnings = vec![Vec::new(); items.len()];
+        if !options.write.validate_only || options.pull {
+            self.pull_images(items, progress, &mut warnings)
+                .await
+                .map_err(|error| origin.error(vec![error]))?;
+        }
+        self.check_on_nodes(items, &mut warnings).await.map_err(|errors| origin.error(errors))?;
+        // Secrets come first, because workloads refer to them.
+        let mut order: Vec<usize> = (0..items.len()).collect();
+        order.sort_by_key(|i| items[*i].workload().is_some());
+        if items.iter().any(|item| item.workload().is_none()) {
+            self.check_keys().await?;
+        }
+        let steps = order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
+        let op = Op::Transaction { steps };
+        let written = if options.write.validate_only {
+            let mut state = self.snapshot().await?;
+            for (i, workload) in workloads(items) {
+                warnings[i].extend(assume_pulled(&mut state, &workload.spec.template));
+            }
+            dry_run(state, op)
+        } else {
+            self.write(op, options.write).await
+        };
+        let (state, reply) = written.map_err(|error| origin.write_error(error, &order))?;
+        let Reply::Transaction { replies } = reply else {
+            return Err(Status::internal("the transaction has no replies"));
+        };
+        let mut replies: Vec<_> = order.into_iter().zip(replies).collect();
+        replies.sort_by_key(|(i, _)| *i);
+        replies
+            .into_iter()
+            .zip(warnings)
+            .map(|((i, reply), warnings)| self.result(&state, &items[i], reply, warnings))
+            .collect()
+    }
+
+    /// Pulls the image of every container according to its pull policy, each only once.
+    async fn pull_images(
+        &self,
+        items: &[Item],
+        progress: Option<&Sender<wire::ApplyResponse>>,
+        warnings: &mut [Vec<String>],
+    ) -> Result<(), DocumentError> {
+        let mut done = Vec::new();
+        for (i, CheckedWorkload { spec, .. }) in workloads(items) {
+            for (position, container) in spec.template.containers.iter().enumerate() {
+                let wanted @ (image, _) = (&container.image, container.image_pull_policy);
+                if done.contains(&wanted) {
+                    continue;
+                }
+                let field = || format!("{}.image", spec.template.container_path(position));
+                let pulled = self.ensure_image(container, progress).await;
+                warnings[i].extend(pulled.map_err(|status| (i, pull_error(status, &field(), image)))?);
+                done.push(wanted);
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the nodes whether the new containers can start, and whether their published ports are free.
+    async fn check_on_nodes(
+        &self,
+        items: &[Item],
+        warnings: &mut [Vec<String>],
+    ) -> Result<(), Vec<DocumentError>> {
+        let checks: Vec<_> = workloads(items).map(|(i, workload)| self.check_workload(i, workload)).collect();
+        let mut errors = Vec::new();
+        for (i, checked) in join_all(checks).await {
+            match checked {
+                Ok(found) => warnings[i].extend(found),
+                Err(status) => errors.push((i, status)),
+            }
+        }
+        if errors.is_empty() { Ok(()) } else { Err(errors) }
+    }
+
+    async fn check_workload(
+        &self,
+        i: usize,
+        workload: &CheckedWorkload,
+    ) -> (usize, Result<Vec<String>, Status>) {
+        let (name, template) = (&workload.name, &workload.spec.template);
+        let checked =
+            tokio::try_join!(self.check_startable(name, template), self.check_ports(name, template));
+        (i, checked.map(|(images, ports)| images.into_iter().chain(ports).collect()))
+    }
+
+    /// Returns the operation that writes one document.
+    fn step(&self, Item { object, etag }: &Item, options: &ApplyOptions) -> Result<Op, Status> {
+        Ok(match object {
+            Checked::Workload(workload) => {
+                let CheckedWorkload { name, labels, spec } = CheckedWorkload::clone(workload);
+                if_match::<wire::Workload>(
+                    &workload.name,
+                    etag,
+                    Op::ApplyWorkload { name, labels, spec: spec.into() },
+                )
+            }
+            Checked::Secret(CheckedSecret { id, entries }) => {
+                let op = Op::PutSecret(SecretWrite {
+                    id: id.clone(),
+                    values: self.cluster.vault().seal(id, entries)?,
+                    mode: options.mode.unwrap_or(PutMode::Replace),
+                    deferred: options.deferred.clone(),
+                    project: options.project.clone(),
+                });
+                match id.kind {
+                    SecretKind::Config => if_match::<wire::Config>(&id.to_string(), etag, op),
+                    _ => if_match::<wire::Secret>(&id.to_string(), etag, op),
+                }
+            }
+        })
+    }
+
+    fn result(
+        &self,
+        state: &State,
+        item: &Item,
+        reply: Reply,
+        found: Vec<String>,
+    ) -> Result<Applied, Status> {
+        Ok(match (&item.object, reply) {
+            (Checked::Workload(workload), Reply::Workload { change, previous, warnings }) => {
+                Applied::Workload(wire::ApplyWorkloadResponse {
+                    workload: Some(self.written(state, &workload.name)?),
+                    change: render_change(change),
+                    previous: previous.map(|spec| dray_api::spec::write(*spec)),
+                    warnings: [warnings, found].concat(),
+                })
+            }
+            (Checked::Secret(CheckedSecret { id, .. }), Reply::Secret { change, effects }) => {
+                let (key, change) = (id.to_string(), render_change(change));
+                match id.kind {
+                    SecretKind::Config => Applied::Config(wire::PutConfigResponse {
+                        config: Some(self.written(state, &key)?),
+                        change,
+                        effects,
+                    }),
+                    _ => Applied::Secret(wire::PutSecretResponse {
+                        secret: Some(self.written(state, &key)?),
+                        change,
+                        effects,
+                    }),
+                }
+            }
+            _ => return Err(Status::internal("a document has the reply of another kind")),
+        })
+    }
+}
+
+impl Item {
+    fn workload(&self) -> Option<&CheckedWorkload> {
+        if let Checked::Workload(workload) = &self.object { Some(workload) } else { None }
+    }
+}
+
+fn workloads(items: &[Item]) -> impl Iterator<Item = (usize, &CheckedWorkload)> {
+    items.iter().enumerate().filter_map(|(i, item)| Some((i, item.workload()?)))
+}
+
+impl Origin {
+    /// Combines the errors of documents into one that names their fields. An error that isn't about a document,
+    /// such as a lost leader, is returned as it is.
+    fn error(&self, mut errors: Vec<DocumentError>) -> Status {
+        let other =
+            errors.iter().position(|(_, status)| matches!(self, Origin::Single) || is_about_cluster(status));
+        if let Some(other) = other {
+            return errors.swap_remove(other).1;
+        }
+        let mut all = Vec::new();
+        for (i, status) in &errors {
+            all.extend(violations_of(status).into_iter().map(|violation| self.locate(*i, violation)));
+        }
+        let reason =
+            errors.first().and_then(|(_, status)| Reason::of(status)).unwrap_or(Reason::InvalidField);
+        reason.with_violations(&ValidationError { violations: all })
+    }
+
+    /// Converts the error of a transaction whose steps write the documents at the positions in `order`.
+    fn write_error(&self, error: ProposeError, order: &[usize]) -> Status {
+        let ProposeError::Refused(refusal) = error else { return error.into() };
+        let Refusal::Transaction { refusals } = *refusal else { return refusal_status(*refusal) };
+        self.error(
+            refusals.into_iter().map(|(step, refusal)| (order[step], refusal_status(refusal))).collect(),
+        )
+    }
+
+    fn locate(&self, i: usize, Violation { field, problem }: Violation) -> Violation {
+        match self {
+            Origin::Text(documents) => {
+                in_text(i, Problem { position: documents[i].position_of(&field), field, text: problem })
+            }
+            Origin::Messages | Origin::Single => {
+                Violation { field: format!("documents[{i}].{field}"), problem }
+            }
+        }
+    }
+}
+
+fn in_text(i: usize, Problem { position, field, text }: Problem) -> Violation {
+    let dot = if field.is_empty() { "" } else { "." };
+    Violation {
+        field: format!("manifests[{i}]{dot}{field}"),
+        problem: format!("line {}: {text}", position.line),
+    }
+}
+
+/// Returns the fields of a document that an error is about.
+fn violations_of(status: &Status) -> Vec<Violation> {
+    let field = match (violations(status), Reason::of(status)) {
+        (named, _) if !named.is_empty() => return named,
+        (_, Some(Reason::EtagMismatch)) => "metadata.etag",
+        (_, Some(Reason::TooLarge)) => "spec.template.containers[0].resources",
+        _ => "metadata.name",
+    };
+    vec![Violation { field: field.into(), problem: status.message().into() }]
+}
+
+/// Whether an error is about the schedulers, whatever the documents say.
+fn is_about_cluster(status: &Status) -> bool {
+    use Reason::{ClusterOnHold, NoLeader, NotBootstrapped, OutcomeUnknown, Overloaded, SecretsKey};
+    matches!(
+        Reason::of(status),
+        Some(NoLeader | OutcomeUnknown | NotBootstrapped | Overloaded | ClusterOnHold | SecretsKey)
+    )
+}
+
+/// Blames a failed pull on the container's image, unless the schedulers are at fault.
+fn pull_error(status: Status, field: &str, image: &str) -> Status {
+    if is_about_cluster(&status) {
+        return status;
+    }
+    let reason = Reason::of(&status).filter(|reason| reason.code() != Code::Unavailable);
+    let violation = ValidationError::field(field, format!("pulling {image}: {}", status.message()));
+    reason.unwrap_or(Reason::ImageRefused).with_violations(&violation)
+}
+
+/// Reads and validates documents on a blocking thread, because megabytes of them would stall other requests.
+async fn check_aside(
+    read: impl FnOnce() -> Result<(Vec<Definition>, Origin), Status> + Send + 'static,
+) -> Result<(Vec<Item>, Origin), Status> {
+    let checked = tokio::task::spawn_blocking(|| {
+        let (definitions, origin) = read()?;
+        Ok((check(definitions).map_err(|errors| origin.error(errors))?, origin))
+    });
+    checked.await.map_err(|_| Status::internal("failed to validate the documents"))?
+}
+
+/// Returns a request's documents, which are either text or messages.
+fn read_documents(text: &str, messages: Vec<wire::Document>) -> Result<(Vec<Definition>, Origin), Status> {
+    if !text.is_empty() && !messages.is_empty() {
+        return Err(invalid("documents", "must be empty if `manifests` is set"));
+    }
+    let (definitions, origin): (Vec<_>, _) = if messages.is_empty() {
+        let documents = parse_text(text)?;
+        (documents.iter().map(|document| document.definition.clone()).collect(), Origin::Text(documents))
+    } else {
+        let object = |(i, document): (usize, wire::Document)| {
+            document.object.ok_or_else(|| invalid(&format!("documents[{i}]"), "is empty"))
+        };
+        (messages.into_iter().enumerate().map(object).collect::<Result<_, _>>()?, Origin::Messages)
+    };
+    if !(1..=DOCUMENTS_MAX).contains(&definitions.len()) {
+        return Err(invalid("manifests", format!("must have from 1 to {DOCUMENTS_MAX} documents")));
+    }
+    Ok((definitions, origin))
+}
+
+fn parse_text(text: &str) -> Result<Vec<Document>, ValidationError> {
+    let (mut documents, mut violations) = (Vec::new(), Vec::new());
+    for (i, parsed) in manifest::parse(text).into_iter().enumerate() {
+        match parsed {
+            Ok(document) => documents.push(document),
+            Err(problems) => violations.extend(problems.into_iter().map(|problem| in_text(i, problem))),
+        }
+    }
+    if violations.is_empty() { Ok(documents) } else { Err(ValidationError { violations }) }
+}
+
+/// Validates documents, as far as that needs no cluster.
+fn check(definitions: Vec<Definition>) -> Result<Vec<Item>, Vec<DocumentError>> {
+    let (mut items, mut errors, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for (i, definition) in definitions.into_iter().enumerate() {
+        let (kind, wire::Metadata { name, etag, .. }) = identify(&definition);
+        let (object, etag) = (format!("{kind}/{name}"), etag.clone());
+        match manifest::check(definition) {
+            Ok(_) if !seen.insert(object.clone()) => {
+                errors.push((i, invalid("metadata.name", format!("{object} is defined twice"))))
+            }
+            Ok(object) => items.push(Item { object, etag }),
+            Err(invalid) => errors.push((i, invalid.into())),
+        }
+    }
+    if errors.is_empty() { Ok(items) } else { Err(errors) }
+}
+
+fn render_change(change: WorkloadChange) -> i32 {
+    match change {
+        WorkloadChange::Created => wire::Change::Created.into(),
+        WorkloadChange::Updated => wire::Change::Updated.into(),
+        WorkloadChange::Unchanged => wire::Change::Unchanged.into(),
+    }
+}

@@ -1,0 +1,451 @@
+//! What every kind of object supports: get, list and wait, and writes that return the object.
+//!
+//! A kind implements [`Kind`] in its own file, and gets its read calls from [`reads!`]. Objects are rendered
+//! from a snapshot of the state, so a reader never holds the lock that Raft needs.
+
+use super::error::{invalid, parse_field};
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use dray_api::Object;
+use dray_api::wait::Verdict;
+use dray_model::Condition;
+use dray_model::selector::{Labels, Selector};
+use dray_proto::status::Reason;
+use dray_proto::time::{WireTime, from_ms};
+use dray_proto::v1 as wire;
+use imbl::OrdMap;
+use scheduler_core::hash::digest;
+use scheduler_core::place::waiting::PendingReasons;
+use scheduler_core::{Change, Op, State};
+use std::collections::BTreeSet;
+use std::fmt::{Debug, Display};
+use std::marker::PhantomData;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::str::FromStr;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tonic::{Response, Status};
+
+const PAGE_SIZE_DEFAULT: u32 = 500;
+const PAGE_SIZE_MAX: u32 = 5000;
+/// A page ends once it has this size, so that it fits the 4 MiB that gRPC clients accept by default.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+const SELECTOR_KEYS_MAX: usize = 32;
+/// Enough to name all workloads of one `Apply`.
+const SELECTOR_VALUES_MAX: usize = dray_api::manifest::DOCUMENTS_MAX;
+const SELECTOR_BYTES_MAX: usize = 128 << 10;
+const WAIT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
+/// How often an object is rendered again if it can change without a log entry.
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The pseudo-condition of an object that doesn't exist.
+const DELETED: &str = "Deleted";
+
+pub(super) static NO_LABELS: Labels = Labels::new();
+
+/// A field that a filter can select by: its name, and how to read it.
+pub(super) type Field<K> = (&'static str, fn(&<K as Kind>::Record) -> String);
+
+/// A kind of object, implemented by its API message.
+pub(super) trait Kind: Object + Send + Sync {
+    type Id: Ord + Clone + Display + FromStr<Err: Display> + Send + Sync + 'static;
+    /// The object as it is stored in the cluster state.
+    type Record: Sync + 'static;
+
+    /// The fields that a filter can select by, besides `name`.
+    const FIELDS: &[Field<Self>] = &[];
+
+    /// Whether objects never change, and expire without a change. A watch then remembers nothing about them.
+    const IS_APPEND_ONLY: bool = false;
+
+    fn table(state: &State) -> &OrdMap<Self::Id, Self::Record>;
+
+    /// Returns the change that the state machine reports for the object, which also identifies its etag.
+    fn change(id: &Self::Id) -> Change;
+
+    /// Returns the objects whose message may differ after `changes`.
+    fn affected(state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<Self::Id>;
+
+    /// Converts a record to its message. The caller adds the name, labels and etag.
+    fn render<'a>(view: &mut View<'a>, record: &'a Self::Record) -> Self;
+
+    fn not_found(id: Self::Id) -> Status;
+
+    fn id(name: &str) -> Result<Self::Id, Status> {
+        parse_field(name, "name")
+    }
+
+    fn name_of(id: &Self::Id) -> String {
+        id.to_string()
+    }
+
+    /// Whether a record of the table is an object of this kind.
+    fn is_shown(_: &Self::Record) -> bool {
+        true
+    }
+
+    fn labels<'a>(_: &'a State, _: &'a Self::Record) -> &'a Labels {
+        &NO_LABELS
+    }
+
+    /// Whether the object's message can change after the given time without being [`Kind::affected`].
+    fn is_volatile(_: &State, _: &Self::Record, _since_ms: u64) -> bool {
+        false
+    }
+
+    /// Adds what only nodes or the leader know. Watches don't.
+    fn enrich(_: &Api, _: &mut [Self]) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+}
+
+/// Renders objects from one snapshot of the cluster state.
+pub(super) struct View<'a> {
+    pub(super) api: &'a Api,
+    pub(super) state: &'a State,
+    pub(super) now_ms: u64,
+    pub(super) reasons: PendingReasons<'a>,
+}
+
+impl<'a> View<'a> {
+    pub(super) fn new(api: &'a Api, state: &'a State) -> View<'a> {
+        View { api, state, now_ms: api.cluster.handle().now_ms(state), reasons: PendingReasons::new(state) }
+    }
+
+    pub(super) fn find<K: Kind>(&mut self, id: &K::Id) -> Option<K> {
+        let record = K::table(self.state).get(id).filter(|record| K::is_shown(record))?;
+        Some(self.render(id, record))
+    }
+
+    pub(super) fn render<K: Kind>(&mut self, id: &K::Id, record: &'a K::Record) -> K {
+        let mut object = K::render(self, record);
+        let metadata = object.metadata_mut();
+        metadata.name = K::name_of(id);
+        metadata.labels.clone_from(K::labels(self.state, record));
+        metadata.etag = self.state.etag(&K::change(id)).unwrap_or_default();
+        object
+    }
+}
+
+/// The objects that a list or a watch is restricted to.
+pub(super) struct Selection<K> {
+    labels: Selector,
+    filter: Selector,
+    kind: PhantomData<K>,
+}
+
+impl<K: Kind> Selection<K> {
+    pub(super) fn parse(labels: &str, filter: &str) -> Result<Selection<K>, Status> {
+        let (labels, filter) = (parse_selector(labels, "label_selector")?, parse_selector(filter, "filter")?);
+        let known: Vec<&str> = ["name"].into_iter().chain(K::FIELDS.iter().map(|(name, _)| *name)).collect();
+        if let Some(unknown) = filter.keys().find(|key| !known.contains(key)) {
+            return Err(invalid(
+                "filter",
+                format!("unknown field {unknown:?}; the fields are {}", known.join(", ")),
+            ));
+        }
+        Ok(Selection { labels, filter, kind: PhantomData })
+    }
+
+    pub(super) fn selects(&self, state: &State, id: &K::Id, record: &K::Record) -> bool {
+        let field = |key: &str| {
+            let read = K::FIELDS.iter().find(|(name, _)| *name == key);
+            Some(read.map_or_else(|| K::name_of(id), |(_, read)| read(record)))
+                .filter(|value| !value.is_empty())
+        };
+        K::is_shown(record) && self.filter.selects_by(field) && self.labels.selects(K::labels(state, record))
+    }
+
+    /// Whether an object of this name could be selected.
+    pub(super) fn admits_name(&self, id: &K::Id) -> bool {
+        self.filter.admits("name", &K::name_of(id))
+    }
+
+    /// Iterates over the selected records, starting after the given one.
+    pub(super) fn records<'a>(
+        &self,
+        state: &'a State,
+        after: Option<K::Id>,
+    ) -> impl Iterator<Item = (&'a K::Id, &'a K::Record)> {
+        let all = K::table(state).range((after.map_or(Unbounded, Excluded), Unbounded));
+        all.filter(|(id, record)| self.selects(state, id, record))
+    }
+
+    /// Returns the token of the page after `last`. Its checksum ties it to this kind and selection.
+    fn token(&self, last: &str) -> String {
+        let checksum = digest(format!("{}\0{}\0{}\0{last}", K::NAME, self.labels, self.filter).as_bytes());
+        BASE64.encode([&checksum.to_le_bytes(), last.as_bytes()].concat())
+    }
+
+    /// Returns the last object of the page before the one with this token.
+    fn parse_token(&self, token: &str) -> Result<Option<K::Id>, Status> {
+        if token.is_empty() {
+            return Ok(None);
+        }
+        let last =
+            BASE64.decode(token).ok().and_then(|bytes| String::from_utf8(bytes.get(8..)?.to_vec()).ok());
+        let id = last.filter(|last| self.token(last) == token).and_then(|last| last.parse().ok());
+        id.map(Some).ok_or_else(|| invalid("page_token", "is not a token of this list with these selectors"))
+    }
+}
+
+/// Parses a selector that is small enough to be matched against every object.
+fn parse_selector(text: &str, field: &str) -> Result<Selector, Status> {
+    let is_short = text.len() <= SELECTOR_BYTES_MAX && text.matches(',').count() < SELECTOR_VALUES_MAX;
+    let selector = is_short.then(|| parse_field::<Selector>(text, field)).transpose()?;
+    selector.filter(|selector| selector.keys().count() <= SELECTOR_KEYS_MAX).ok_or_else(|| {
+        invalid(
+            field,
+            format!(
+                "must have at most {SELECTOR_KEYS_MAX} requirements and {SELECTOR_VALUES_MAX} short values"
+            ),
+        )
+    })
+}
+
+/// One page of a list, the next page's token, and the log index at which the page was read.
+type Page<K> = (Vec<K>, String, u64);
+
+impl Api {
+    pub(super) fn find<K: Kind>(&self, state: &State, id: &K::Id) -> Option<K> {
+        View::new(self, state).find(id)
+    }
+
+    pub(super) async fn get<K: Kind>(&self, name: &str) -> RpcResult<K> {
+        let id = K::id(name)?;
+        let found = self.find(&self.snapshot().await?, &id);
+        let mut found = found.ok_or_else(|| K::not_found(id))?;
+        K::enrich(self, std::slice::from_mut(&mut found)).await;
+        Ok(Response::new(found))
+    }
+
+    pub(super) async fn list<K: Kind>(
+        &self,
+        selection: Selection<K>,
+        (size, token): (u32, &str),
+        allow_stale: bool,
+    ) -> Result<Page<K>, Status> {
+        let after = selection.parse_token(token)?;
+        let size = if size == 0 { PAGE_SIZE_DEFAULT } else { size.min(PAGE_SIZE_MAX) };
+        let state = if allow_stale { self.stale_snapshot() } else { self.snapshot().await? };
+        let (mut items, mut bytes, mut next) = (Vec::<K>::new(), 0, String::new());
+        let (mut view, mut last) = (View::new(self, &state), None);
+        for (id, record) in selection.records(&state, after) {
+            if items.len() >= size as usize || bytes >= PAGE_BYTES_MAX {
+                next = last.map(|last: &K::Id| selection.token(&last.to_string())).unwrap_or_default();
+                break;
+            }
+            let object: K = view.render(id, record);
+            (bytes, last) = (bytes + object.encoded_len(), Some(id));
+            items.push(object);
+        }
+        if !allow_stale {
+            K::enrich(self, &mut items).await;
+        }
+        Ok((items, next, state.applied()))
+    }
+
+    /// Waits until `judge` finds an object's condition met or failed.
+    pub(super) async fn wait<K: Kind>(
+        &self,
+        name: &str,
+        condition: &str,
+        timeout: Option<prost_types::Duration>,
+        judge: impl Fn(&K, &wire::Condition) -> Verdict,
+    ) -> RpcResult<K> {
+        let (id, started) = (K::id(name)?, Instant::now());
+        let timeout = timeout.map_or(WAIT_TIMEOUT_DEFAULT, |_| Duration::from_millis(timeout.ms()));
+        let is_deletion = condition.eq_ignore_ascii_case(DELETED);
+        self.cluster.read_barrier().await?;
+        loop {
+            let Some(object) = self.find::<K>(&self.stale_snapshot(), &id) else {
+                return if is_deletion { Ok(Response::new(K::named(name))) } else { Err(K::not_found(id)) };
+            };
+            let verdict = match object.condition(condition) {
+                Some(found) => judge(&object, found),
+                None if is_deletion => Verdict::Pending("it still exists".into()),
+                None => return Err(unknown_condition(&object, condition)),
+            };
+            let subject = K::change(&id);
+            match verdict {
+                Verdict::Met(_) => return Ok(Response::new(object)),
+                Verdict::Failed(why) => {
+                    return Err(Reason::ConditionFailed.status(format!("{subject}: {why}")));
+                }
+                Verdict::Pending(why) if started.elapsed() >= timeout => {
+                    let message = format!("timed out waiting for {subject} to be {condition}: {why}");
+                    return Err(Reason::WaitTimeout.status(message));
+                }
+                Verdict::Pending(_) => sleep(RECHECK_INTERVAL).await,
+            }
+            self.require_leader().await?;
+        }
+    }
+
+    /// Writes to one object, provided that it has `etag` if that is set. Returns the object afterwards.
+    pub(super) async fn update<K: Kind>(
+        &self,
+        name: &str,
+        etag: &str,
+        options: WriteOptions,
+        op: impl FnOnce(K::Id) -> Op,
+    ) -> RpcResult<K> {
+        let id = K::id(name)?;
+        let (state, _) = self.write(if_match::<K>(&id, etag, op(id.clone())), options).await?;
+        self.written(&state, &id).map(Response::new)
+    }
+
+    /// Like [`Api::update`], for a write that may remove the object. Then returns it as it was before.
+    pub(super) async fn delete<K: Kind>(
+        &self,
+        name: &str,
+        etag: &str,
+        options: WriteOptions,
+        op: impl FnOnce(K::Id) -> Op,
+    ) -> RpcResult<K> {
+        let id = K::id(name)?;
+        let before = self.find(&self.snapshot().await?, &id);
+        let (state, _) = self.write(if_match::<K>(&id, etag, op(id.clone())), options).await?;
+        // On a retried request, the object is already deleted.
+        Ok(Response::new(self.find(&state, &id).or(before).unwrap_or_else(|| K::named(name))))
+    }
+
+    /// Returns an object that was just written.
+    pub(super) fn written<K: Kind>(&self, state: &State, id: &K::Id) -> Result<K, Status> {
+        let gone = || format!("the request succeeded, but {} was deleted right afterwards", K::change(id));
+        self.find(state, id).ok_or_else(|| Reason::Conflict.status(gone()))
+    }
+}
+
+/// Makes an operation conditional on an object's etag, unless `etag` is empty.
+pub(super) fn if_match<K: Kind>(id: &K::Id, etag: &str, op: Op) -> Op {
+    if etag.is_empty() {
+        op
+    } else {
+        Op::IfMatch { object: K::change(id), etag: etag.into(), op: Box::new(op) }
+    }
+}
+
+fn unknown_condition(object: &impl Object, condition: &str) -> Status {
+    let known: Vec<&str> =
+        object.conditions().iter().map(|known| known.r#type.as_str()).chain([DELETED]).collect();
+    invalid("condition", format!("unknown condition {condition:?}; the conditions are {}", known.join(", ")))
+}
+
+/// Returns the metadata that [`Kind::render`] sets.
+pub(super) fn created(at_ms: u64) -> Option<wire::Metadata> {
+    Some(wire::Metadata { created_at: from_ms(at_ms), ..Default::default() })
+}
+
+pub(super) fn render_conditions(conditions: Vec<Condition>) -> Vec<wire::Condition> {
+    let render = |Condition { kind, status, failed, reason, message }| wire::Condition {
+        r#type: kind.into(),
+        status,
+        failed,
+        reason: reason.into(),
+        message,
+    };
+    conditions.into_iter().map(render).collect()
+}
+
+/// Returns an optional name, or the empty string.
+pub(super) fn text(name: Option<&impl Display>) -> String {
+    name.map(ToString::to_string).unwrap_or_default()
+}
+
+/// Returns the value of a protobuf enum as JSON spells it, such as `backOff`.
+pub(super) fn spelled(value: impl Debug) -> String {
+    let name = format!("{value:?}");
+    name[..1].to_ascii_lowercase() + &name[1..]
+}
+
+/// Implements [`Kind::affected`] for a kind that depends on no other object.
+macro_rules! own_changes {
+    ($variant:ident) => {
+        fn affected(
+            _: &State,
+            changes: &std::collections::BTreeSet<&Change>,
+        ) -> std::collections::BTreeSet<Self::Id> {
+            changes
+                .iter()
+                .filter_map(
+                    |change| if let Change::$variant(id) = change { Some(id.to_owned()) } else { None },
+                )
+                .collect()
+        }
+    };
+}
+pub(super) use own_changes;
+
+/// Defines the calls that read a kind, inside the `impl` of its gRPC service. `async_trait` can't see into a
+/// macro, so they are written in the form that it expands to.
+macro_rules! reads {
+    (
+        $get:ident($Get:ident) -> $kind:ident,
+        $list:ident($List:ident) -> $Page:ident,
+        $watch:ident($Watch:ident) -> $Message:ident in $Stream:ident
+        $(, $wait:ident($Wait:ident) = $default:literal)?
+    ) => {
+        type $Stream = $crate::api::stream::ResponseStream<wire::$Message>;
+
+        reads!(@ $get($Get) -> wire::$kind, async |api: &Api, request: wire::$Get| api.get(&request.name).await);
+
+        reads!(@ $list($List) -> wire::$Page, async |api: &Api, request: wire::$List| {
+            let selection = $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?;
+            let page = api.list(selection, (request.page_size, &request.page_token), request.allow_stale);
+            let (items, next_page_token, index) = page.await?;
+            Ok(tonic::Response::new(wire::$Page { items, next_page_token, index }))
+        });
+
+        reads!(@ $watch($Watch) -> Self::$Stream, async |api: &Api, request: wire::$Watch| {
+            let selection = $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?;
+            let message = |event: wire::WatchEventType, object, index| wire::$Message { r#type: event.into(), object, index };
+            api.watch(selection, request.after_index, message).await
+        });
+
+        $(reads!(@ $wait($Wait) -> wire::$kind, async |api: &Api, request: wire::$Wait| {
+            let condition = if request.condition.is_empty() { $default } else { &request.condition };
+            api.wait(&request.name, condition, request.timeout, |_, condition| condition.into()).await
+        });)?
+    };
+    (@ $call:ident($Request:ident) -> $Response:ty, async |$api:ident: &Api, $request:ident: $type:ty| $body:expr) => {
+        fn $call<'api: 'call, 'call>(
+            &'api self,
+            request: tonic::Request<$type>,
+        ) -> futures::future::BoxFuture<'call, $crate::cluster::RpcResult<$Response>>
+        where
+            Self: 'call,
+        {
+            let ($api, $request) = (self, request.into_inner());
+            Box::pin(async move { $body })
+        }
+    };
+}
+pub(super) use reads;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_token_is_tied_to_its_list() {
+        let tasks = |filter| Selection::<wire::Task>::parse("", filter).unwrap();
+        let token = tasks("node=a").token("db-7");
+        assert_eq!(tasks("node=a").parse_token(&token).unwrap(), Some("db-7".parse().unwrap()));
+        assert!(tasks("node=b").parse_token(&token).is_err());
+        assert!(Selection::<wire::Volume>::parse("", "node=a").unwrap().parse_token(&token).is_err());
+        for forged in ["x", "AAAA", &token[1..], &format!("{token}A")] {
+            assert!(tasks("node=a").parse_token(forged).is_err(), "{forged}");
+        }
+    }
+
+    #[test]
+    fn unknown_filter_field_lists_the_known_ones() {
+        let error = Selection::<wire::Task>::parse("", "host=a").map(drop).unwrap_err();
+        assert_eq!(
+            error.message(),
+            "filter: unknown field \"host\"; the fields are name, workload, node, phase"
+        );
+    }
+}

@@ -1,0 +1,45 @@
+//! Refuses a request that would take too much memory to decode.
+
+use super::REQUEST_BYTES_MAX;
+use super::error::invalid;
+use axum::body::to_bytes;
+use axum::extract::Request;
+use axum::response::Response;
+use dray_api::size::nested_messages;
+use dray_proto::tls::Peer;
+use dray_proto::v1::{ApplyRequest, ApplyWorkloadRequest};
+use tonic::Status;
+
+/// Maximum number of messages inside one request. Each takes up to a kilobyte.
+const MESSAGES_MAX: usize = 50_000;
+/// Size of the header that gRPC puts before a message: a flag and the message's length.
+const HEADER_BYTES: usize = 5;
+
+/// Checks the calls whose requests have lists of messages. Those of other callers than users are refused unread later.
+pub async fn check_request(request: Request) -> Result<Request, Response> {
+    let count = match request.uri().path() {
+        _ if !matches!(request.extensions().get(), Some(Peer::User(_))) => return Ok(request),
+        "/dray.v1.ApplyService/Apply" => nested_messages::<ApplyRequest>,
+        "/dray.v1.WorkloadService/ApplyWorkload" => nested_messages::<ApplyWorkloadRequest>,
+        _ => return Ok(request),
+    };
+    let (head, body) = request.into_parts();
+    let too_large = |_| {
+        Status::out_of_range(format!("the request is incomplete or exceeds {} MiB", REQUEST_BYTES_MAX >> 20))
+    };
+    let bytes = to_bytes(body, HEADER_BYTES + REQUEST_BYTES_MAX)
+        .await
+        .map_err(too_large)
+        .map_err(Status::into_http)?;
+    let problem = match only_message(&bytes).and_then(count) {
+        Some(..=MESSAGES_MAX) => return Ok(Request::from_parts(head, bytes.into())),
+        Some(_) => format!("has more than {MESSAGES_MAX} parts; apply fewer objects at once"),
+        None => "must be one valid, uncompressed message".into(),
+    };
+    Err(invalid("request", problem).into_http())
+}
+
+fn only_message(body: &[u8]) -> Option<&[u8]> {
+    let ([flag, length @ ..], message) = body.split_first_chunk::<HEADER_BYTES>()?;
+    (*flag == 0 && u32::from_be_bytes(*length) as usize == message.len()).then_some(message)
+}

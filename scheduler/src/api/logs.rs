@@ -1,0 +1,85 @@
+//! Streams a container's log from its node, and follows it across restarts and migrations.
+
+use super::Api;
+use super::error::{parse_field, relayed};
+use super::stream::{ResponseStream, Sender, produce};
+use crate::cluster::RpcResult;
+use dray_model::{NodeName, TaskId, TaskPhase};
+use dray_proto::status::root_cause;
+use dray_proto::v1::{LogsRequest, LogsResponse};
+use std::time::Duration;
+use tonic::{Code, Status, Streaming};
+
+/// Delay before looking for a followed log again, after its stream has ended.
+const REOPEN_DELAY: Duration = Duration::from_millis(200);
+
+/// A node, and the log that it streams.
+type OpenLog = (NodeName, Streaming<LogsResponse>);
+
+impl Api {
+    pub(super) async fn stream_logs(
+        &self,
+        mut request: LogsRequest,
+    ) -> RpcResult<ResponseStream<LogsResponse>> {
+        // A previous container writes no more lines.
+        request.follow &= !request.previous;
+        let (api, task) = (self.clone(), parse_field(&request.task, "task")?);
+        let first = self.open_log(&request).await?;
+        Ok(produce(move |out| async move { api.follow_log(&task, request, first, out).await }))
+    }
+
+    async fn open_log(&self, request: &LogsRequest) -> Result<OpenLog, Status> {
+        let agent = self.connect_to_task(&request.task).await?;
+        let lines = agent.unwrap_response(agent.peer().logs(request.clone()).await)?;
+        Ok((agent.node, lines))
+    }
+
+    async fn follow_log(
+        &self,
+        task: &TaskId,
+        mut request: LogsRequest,
+        first: OpenLog,
+        out: Sender<LogsResponse>,
+    ) -> Result<(), Status> {
+        copy(first, &mut request, &out).await?;
+        while request.follow {
+            // Decided before the last read, so that it gets everything that the task wrote.
+            let phase = self.snapshot().await?.task(task).map(|task| task.observed.phase);
+            request.follow = !matches!(phase, None | Some(TaskPhase::Exited | TaskPhase::Stopped));
+            if request.follow {
+                tokio::time::sleep(REOPEN_DELAY).await;
+            }
+            // The log is unavailable while the task is between nodes.
+            if let Ok(log) = self.open_log(&request).await {
+                copy(log, &mut request, &out).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Copies a log until its stream ends, and updates `request` to resume after it. Losing the node isn't an error
+/// while following.
+async fn copy(
+    (node, mut lines): OpenLog,
+    request: &mut LogsRequest,
+    out: &Sender<LogsResponse>,
+) -> Result<(), Status> {
+    loop {
+        match lines.message().await {
+            Ok(Some(response)) => {
+                (request.after, request.tail_lines, request.since) =
+                    (response.read.or(request.after), None, None);
+                out.send(response).await?;
+            }
+            Ok(None) => return Ok(()),
+            Err(status)
+                if request.follow
+                    && (status.code() == Code::Unavailable || root_cause(&status).is_some()) =>
+            {
+                return Ok(());
+            }
+            Err(status) => return Err(relayed(&status, node.as_str())),
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Pulls, pushes and searches. One node contacts the registry and receives the credentials with that request. If
+//! the node can't connect, the next node tries. A pulled image is recorded in the Raft log once the node has all of
+//! it. Other nodes then fetch it like an imported image.
+
+mod failover;
+
+use super::Api;
+use super::error::{parse_field, refusal_status};
+use super::images::{ImageAgent, receivers};
+use super::registries::mirrors;
+use super::stream::{ResponseStream, Sender};
+use crate::cluster::RpcResult;
+use crate::prepull::ImagePuller;
+use dray_model::ids::NodeName;
+use dray_model::image::{Image, PullPolicy, normalized, repository, split_host};
+use dray_model::spec::Container;
+use dray_proto::internal::node_image_event::Event as NodeEvent;
+use dray_proto::status::Reason;
+use dray_proto::{internal, v1 as wire};
+use failover::Client;
+use futures::{TryFutureExt, TryStreamExt, stream};
+use scheduler_core::State;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tonic::Status;
+use wire::image_event::Event;
+
+/// Maximum number of other nodes to ask for a container image layer before falling back to the registry.
+const LAYER_PEERS_MAX: usize = 8;
+
+impl Api {
+    pub(super) async fn pull(
+        &self,
+        request: wire::PullImageRequest,
+    ) -> Result<ResponseStream<wire::ImageEvent>, Status> {
+        let reference = normalized(&request.name);
+        let known =
+            self.read(|state| self.find::<wire::Image>(state, &state.image(&reference)?.reference)).await?;
+        // A reference by digest is immutable, so it needs no second pull.
+        if let Some(image) = known.filter(|_| request.if_missing || reference.contains('@')) {
+            return Ok(Box::pin(stream::iter([Ok(done(image))])));
+        }
+        let agents = self.candidates(&request.node).await?;
+        let repositories = self.sources(&reference).await?;
+        let pull = internal::NodePullRequest {
+            reference: reference.clone(),
+            platform: request.platform,
+            repositories,
+            peers: Vec::new(),
+        };
+        let peers_of_each = |state: &State| -> BTreeMap<_, _> {
+            agents.iter().map(|(node, _)| (node.clone(), peers(state, node, &reference))).collect()
+        };
+        let peers = self.read(peers_of_each).await?;
+        let progress = failover::progress(agents, move |node, mut agent| {
+            let pull = internal::NodePullRequest {
+                peers: peers.get(node).cloned().unwrap_or_default(),
+                ..pull.clone()
+            };
+            async move { agent.pull(pull).await }
+        });
+        let api = self.clone();
+        Ok(Box::pin(
+            progress
+                .and_then(move |(node, event)| api.clone().announce_if_done(node, reference.clone(), event)),
+        ))
+    }
+
+    /// Pulls a container's image if its pull policy says so. Returns a warning if that has to wait for a node.
+    pub(super) async fn ensure_image(
+        &self,
+        container: &Container,
+        progress: Option<&Sender<wire::ApplyResponse>>,
+    ) -> Result<Option<String>, Status> {
+        let (image, policy) = (&container.image, container.image_pull_policy);
+        if policy == PullPolicy::Never {
+            return Ok(None);
+        }
+        let request = wire::PullImageRequest {
+            name: image.clone(),
+            if_missing: policy != PullPolicy::Always,
+            ..Default::default()
+        };
+        let mut events = match self.pull(request).await {
+            Err(status) if Reason::of(&status) == Some(Reason::NoNodes) => {
+                return Ok(Some(format!(
+                    "skipped the pull because the cluster has no nodes yet; run `clusterctl image pull {image}` after a node joins"
+                )));
+            }
+            events => events?,
+        };
+        while let Some(wire::ImageEvent { event }) = events.try_next().await? {
+            let mut pull = wire::PullProgress { image: image.clone(), ..Default::default() };
+            match event {
+                Some(Event::Progress(bytes)) => pull.progress = Some(bytes),
+                Some(Event::Note(note)) => pull.note = note,
+                Some(Event::Done(_)) => return Ok(None),
+                None => continue,
+            }
+            if let Some(out) = progress {
+                out.send(wire::ApplyResponse { pull: Some(pull), results: Vec::new() }).await?;
+            }
+        }
+        Err(Reason::ImageRefused.status("the node ended the pull without an image; try again"))
+    }
+
+    pub(super) async fn push(
+        &self,
+        request: wire::PushImageRequest,
+    ) -> Result<ResponseStream<wire::ImageEvent>, Status> {
+        let wire::PushImageRequest { name, target } = request;
+        let (image, agents) = self.holders(&name).await?;
+        let target = if target.is_empty() { name } else { target };
+        let repository = Some(self.repository(repository(&target)).await?);
+        let push = internal::NodePushRequest { digest: image.digest, reference: target, repository };
+        let progress = failover::progress(agents, move |_, mut agent| {
+            let push = push.clone();
+            async move { agent.push(push).await }
+        });
+        Ok(Box::pin(progress.map_ok(|(_, event)| render_event(event))))
+    }
+
+    pub(super) async fn search(
+        &self,
+        request: wire::SearchImagesRequest,
+    ) -> RpcResult<wire::SearchImagesResponse> {
+        let wire::SearchImagesRequest { term, tags } = request;
+        let repository =
+            Some(self.repository(if tags { repository(&term) } else { split_host(&term) }).await?);
+        let search = |mut agent: Client| {
+            let order = internal::NodeSearchRequest { repository: repository.clone(), tags };
+            async move { agent.search(order).await }
+        };
+        failover::first_response(self.candidates("").await?, search).await
+    }
+
+    /// Has a node validate a registry's settings, and log in if they include a password.
+    pub(super) async fn check_registry(
+        &self,
+        settings: wire::RegistrySettings,
+    ) -> RpcResult<wire::LoginRegistryResponse> {
+        let check = |mut agent: Client| {
+            let settings = settings.clone();
+            async move { agent.check(settings).await }
+        };
+        failover::first_response(self.candidates("").await?, check).await
+    }
+
+    /// Returns a callback that lets the scheduler pull container images like `clusterctl image pull`.
+    pub fn puller(self) -> ImagePuller {
+        Arc::new(move |reference| {
+            let api = self.clone();
+            let pulling = async move {
+                let request = wire::PullImageRequest { name: reference, ..Default::default() };
+                api.pull(request).await?.try_for_each(async |_| Ok(())).await
+            };
+            Box::pin(pulling.map_err(|status: Status| status.message().to_owned()))
+        })
+    }
+
+    async fn announce_if_done(
+        self,
+        node: NodeName,
+        reference: String,
+        event: internal::NodeImageEvent,
+    ) -> Result<wire::ImageEvent, Status> {
+        let Some(NodeEvent::Done(image)) = event.event else { return Ok(render_event(event)) };
+        self.announce_as(&reference, node, image).await.map(done)
+    }
+
+    /// Returns gRPC clients for the nodes that may contact a container registry: the named node, or a few
+    /// ready nodes if `name` is empty.
+    async fn candidates(&self, name: &str) -> Result<Vec<ImageAgent>, Status> {
+        self.read(|state| self.image_agents(candidate_nodes(state, name)?)).await?
+    }
+
+    /// Returns the repositories to pull a container image from: first the mirrors, each with its own
+    /// credentials, then the image's registry.
+    async fn sources(&self, reference: &str) -> Result<Vec<internal::Repository>, Status> {
+        let own = self.repository(repository(reference)).await?;
+        let mut sources = Vec::new();
+        for mirror in mirrors(&own) {
+            sources.push(self.repository(mirror).await?);
+        }
+        sources.push(own);
+        Ok(sources)
+    }
+}
+
+fn candidate_nodes<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_model::Node>, Status> {
+    if name.is_empty() {
+        let reason = if state.nodes().is_empty() { Reason::NoNodes } else { Reason::NoReadyNode };
+        let none = || reason.status("no node is ready to contact the registry; start a node agent");
+        return Some(receivers(state)).filter(|ready| !ready.is_empty()).ok_or_else(none);
+    }
+    Ok(vec![state.require_node(&parse_field(name, "node")?).map_err(refusal_status)?])
+}
+
+/// Returns the addresses of a few nodes from which the node `puller` may fetch image layers: together they
+/// hold the container images that it lacks. Prefers other versions of the same image, which share most
+/// layers, then the newest images.
+fn peers(state: &State, puller: &NodeName, reference: &str) -> Vec<String> {
+    let wanted = repository(reference);
+    let mut images: Vec<&Image> =
+        state.images().values().filter(|image| !image.holders.contains(puller)).collect();
+    images.sort_by_cached_key(|image| (repository(&image.reference) != wanted, Reverse(image.imported_ms)));
+    let mut peers: Vec<&dray_model::Node> = Vec::new();
+    for image in images {
+        if peers.len() < LAYER_PEERS_MAX && !peers.iter().any(|peer| image.holders.contains(&peer.name)) {
+            let mut holders = image.holders.iter().filter_map(|name| state.node(name));
+            peers.extend(holders.find(|node| node.is_ready()));
+        }
+    }
+    peers.iter().map(|peer| peer.info.peer_address.to_string()).collect()
+}
+
+fn render_event(event: internal::NodeImageEvent) -> wire::ImageEvent {
+    let event = event.event.map(|event| match event {
+        NodeEvent::Progress(bytes) => Event::Progress(bytes),
+        NodeEvent::Note(note) => Event::Note(note),
+        NodeEvent::Done(image) => Event::Done(super::images::unrecorded(image)),
+    });
+    wire::ImageEvent { event }
+}
+
+fn done(image: wire::Image) -> wire::ImageEvent {
+    wire::ImageEvent { event: Some(Event::Done(image)) }
+}

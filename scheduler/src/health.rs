@@ -1,0 +1,50 @@
+//! Whether this scheduler can serve the API, as the gRPC health service and `/readyz` report it.
+
+use crate::cluster::Cluster;
+use axum::Router;
+use axum::http::StatusCode;
+use axum::routing::get;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
+/// Returns why this scheduler can't serve reads and writes now, or `None` if it can. A scheduler forgets its leader
+/// one election timeout after it has lost contact with a quorum.
+pub fn problem(cluster: &Cluster) -> Option<&'static str> {
+    let raft = cluster.handle();
+    if raft.cluster_id().is_none() {
+        return Some("the cluster has not been bootstrapped");
+    }
+    if raft.status().leader.is_none() {
+        return Some("this scheduler knows no leader");
+    }
+    raft.view(|state| state.identity().hold().is_some()).then_some("the cluster is on hold")
+}
+
+/// Returns the routes `/healthz`, which says that the process runs, and `/readyz`.
+pub fn router(cluster: Cluster) -> Router {
+    let ready = move || {
+        let unready =
+            problem(&cluster).map(|problem| (StatusCode::SERVICE_UNAVAILABLE, format!("{problem}\n")));
+        std::future::ready(unready.unwrap_or_else(|| (StatusCode::OK, "ok\n".into())))
+    };
+    Router::new().route("/healthz", get(async || "ok\n")).route("/readyz", get(ready))
+}
+
+/// Keeps the health service's status up to date.
+pub async fn report(cluster: Cluster, reporter: HealthReporter) {
+    let (mut status, mut applied) =
+        (cluster.handle().subscribe_status(), cluster.handle().subscribe_applied());
+    let mut reported = None;
+    loop {
+        let now =
+            if problem(&cluster).is_none() { ServingStatus::Serving } else { ServingStatus::NotServing };
+        if reported.replace(now) != Some(now) {
+            reporter.set_service_status("", now).await;
+        }
+        // Cancel safe: both arms only wait. The senders live as long as `cluster`.
+        let _ = tokio::select! {
+            changed = status.changed() => changed,
+            changed = applied.changed() => changed,
+        };
+    }
+}
