@@ -9,7 +9,9 @@ TOOLS := $(CURDIR)/target/tools
 # A Python environment with the clients that test the API.
 API_TOOLS := $(TOOLS)/api
 export PATH := $(PATH):$(TOOLS)/bin:$(API_TOOLS)/bin
-INSTALL_BUF := command -v buf >/dev/null || { python3 -m venv $(API_TOOLS) && $(API_TOOLS)/bin/pip install --quiet buf-bin==1.75.0; }
+INSTALL_VENV := test -x $(API_TOOLS)/bin/pip || python3 -m venv $(API_TOOLS) \
+	|| { deploy/host/install-tools.sh python3-venv && python3 -m venv $(API_TOOLS); }
+INSTALL_BUF := command -v buf >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet buf-bin==1.75.0; }
 DENY := $(firstword $(shell command -v cargo-deny) $(TOOLS)/bin/cargo-deny)
 
 # Where the traces for `make replay` are. They are not part of the repository.
@@ -29,11 +31,12 @@ setup: ## prepare this machine: packages, a CRIU that works here (deploy/setup-h
 
 api-tools: ## install the clients that test the API: curl, buf, grpcurl and clients/python
 	deploy/host/install-tools.sh curl jq
-	test -x $(API_TOOLS)/bin/pip || python3 -m venv $(API_TOOLS)
+	$(INSTALL_VENV)
 	$(INSTALL_BUF)
 	command -v grpcurl >/dev/null \
 		|| { micromamba create --quiet --yes --prefix $(TOOLS)/grpcurl --channel conda-forge grpcurl && ln -sf ../../grpcurl/bin/grpcurl $(API_TOOLS)/bin; } \
-		|| GOBIN=$(API_TOOLS)/bin go install github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3
+		|| GOBIN=$(API_TOOLS)/bin go install github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3 \
+		|| { echo 'install grpcurl, micromamba or Go 1.21 or newer, and try again' >&2; exit 1; }
 	$(API_TOOLS)/bin/pip install --quiet ./clients/python
 
 images: setup ## build the example images in target/images
