@@ -36,13 +36,19 @@ where
 {
     let (queue, responses) = mpsc::channel(QUEUE_LEN);
     let producing = producer(Sender(queue.clone()));
-    tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         tokio::select! {
             ended = producing => if let Err(status) = ended { drop(queue.send(Err(status)).await) },
             () = queue.closed() => {}
         }
     });
-    Response::new(Box::pin(ReceiverStream::new(responses)))
+    // A producer that has panicked or was dropped at shutdown must not look as if it had finished.
+    let interrupted = stream::once(task).filter_map(|ended| {
+        std::future::ready(
+            ended.err().map(|_| Err(Status::unavailable("the scheduler has interrupted the stream"))),
+        )
+    });
+    Response::new(Box::pin(ReceiverStream::new(responses).chain(interrupted)))
 }
 
 /// Holds the error that terminated a client's request stream.
@@ -85,4 +91,22 @@ pub(super) fn relay<T: Send + 'static>(
     from: String,
 ) -> ResponseStream<T> {
     Box::pin(responses.map(move |response| response.map_err(|status| relayed(&status, &from))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn stream_ends_cleanly_only_if_its_producer_has_finished() {
+        for panics in [false, true] {
+            let responses = produce(|out| async move {
+                out.send(1).await?;
+                assert!(!panics);
+                Ok(())
+            });
+            let all: Vec<_> = responses.into_inner().map(|response| response.ok()).collect().await;
+            assert_eq!(all, if panics { vec![Some(1), None] } else { vec![Some(1)] });
+        }
+    }
 }
