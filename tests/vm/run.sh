@@ -23,6 +23,7 @@ build_tests() {
     $test -p container-checkpoint --lib --test='[!f]*' --test=files
     $test -p 'checkpoint-*' -p dray-linux --lib
     $test -p dray-e2e --test=e2e
+    cargo build --locked --message-format=json -p dray-load
 }
 
 tests/vm/image/build.sh

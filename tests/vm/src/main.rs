@@ -106,6 +106,7 @@ fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String]) -> 
         let wanted = only.is_empty() || only.iter().any(|word| step.name.contains(word));
         match number < tier.setup_steps() || wanted {
             true if run_step(&mut lab, step) => passed += 1,
+            true if number < tier.setup_steps() => anyhow::bail!("the other steps depend on this one"),
             true => failed += 1,
             false => {}
         }

@@ -108,7 +108,7 @@ fn test_commands(lab: &VmTestEnv, binary: &str) -> Result<Vec<String>> {
 }
 
 fn migrates_with_soft_dirty(lab: &mut VmTestEnv) -> Result<String> {
-    let output = end_to_end(lab, "engine::")?;
+    let output = end_to_end(lab, "DRAY_FULL_TESTS=1", "engine::")?;
     let moves: Vec<&str> =
         output.lines().filter_map(|line| Some(&line[line.find("engine softDirty: ")?..])).collect();
     ensure!(moves.len() == 2, "expected two migrations with soft-dirty tracking:\n{output}");
@@ -116,19 +116,19 @@ fn migrates_with_soft_dirty(lab: &mut VmTestEnv) -> Result<String> {
 }
 
 fn encrypts_and_filters(lab: &mut VmTestEnv) -> Result<String> {
-    let output = end_to_end(lab, "encryption:: network::a_policy")?;
+    let output = end_to_end(lab, "", "encryption:: network::a_policy")?;
     ensure!(output.contains("encrypted by the kernel"), "kernel WireGuard was not used:\n{output}");
     Ok(String::new())
 }
 
 fn limits_io(lab: &mut VmTestEnv) -> Result<String> {
-    let output = end_to_end(lab, "io_limits::")?;
+    let output = end_to_end(lab, "", "io_limits::")?;
     ensure!(output.contains("1 passed"), "the I/O limits test didn't run:\n{output}");
     Ok(String::new())
 }
 
 /// Runs end-to-end tests with all daemons in one VM, and returns their output.
-fn end_to_end(lab: &VmTestEnv, tests: &str) -> Result<String> {
+fn end_to_end(lab: &VmTestEnv, variables: &str, tests: &str) -> Result<String> {
     let guest = lab.cluster.guest(1)?;
     let test = lab
         .tests
@@ -138,7 +138,7 @@ fn end_to_end(lab: &VmTestEnv, tests: &str) -> Result<String> {
     mirror_build_layout(&guest, test, &lab.repository)?;
     // Write to a file, because leftover processes of a test would keep a pipe open.
     let script = format!(
-        "timeout {} {} {tests} --nocapture --test-threads 1 >/tmp/said 2>&1; code=$?; cat /tmp/said; exit $code",
+        "{variables} timeout {} {} {tests} --nocapture --test-threads 1 >/tmp/said 2>&1; code=$?; cat /tmp/said; exit $code",
         E2E_TIMEOUT.as_secs(),
         test.path.display()
     );
