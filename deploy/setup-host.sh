@@ -5,11 +5,11 @@ set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 readonly here
 
-# Runtime: networking and the firewall, the probes, and tools to download and unpack CRIU from a newer Debian release.
+# Runtime: networking and the firewall, the probes, backups, and tools to download and unpack CRIU from a newer Debian release.
 readonly running_packages=(
     iproute2 busybox-static perl-base
     ca-certificates debian-archive-keyring xz-utils zstd util-linux
-    nftables tini
+    nftables tini restic
 )
 # Build: Rust's linker, C dependencies and protobuf. passt connects local clusters to the host; the tests use WireGuard.
 readonly building_packages=(gcc libc6-dev protobuf-compiler git passt wireguard-tools wireguard-go)

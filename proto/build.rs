@@ -1,5 +1,7 @@
 //! Compiles the `.proto` files without protoc.
 
+use heck::ToSnakeCase;
+use prost_types::FileDescriptorSet;
 use std::path::PathBuf;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -15,6 +17,7 @@ fn main() -> Result<()> {
         std::fs::write(out.join(name), compiler.encode_file_descriptor_set())?;
     }
     let all = protox::compile(public.iter().chain(&internal), ["."])?;
+    std::fs::write(out.join("kinds.rs"), kinds_macro(&all))?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
     tonic_prost_build::configure()
@@ -28,6 +31,35 @@ fn main() -> Result<()> {
         ])
         .compile_fds_with_config(all, config)?;
     Ok(())
+}
+
+/// Generates the macro `for_each_kind!`. A kind is a message `K` whose `KService` has a `Watch` call.
+fn kinds_macro(all: &FileDescriptorSet) -> String {
+    let public = || all.file.iter().filter(|file| file.package() == "dray.v1");
+    let has_conditions = |name: &str| {
+        let mut messages = public().flat_map(|file| &file.message_type);
+        messages.any(|one| one.name() == name && one.field.iter().any(|field| field.name() == "conditions"))
+    };
+    let kinds = public().flat_map(|file| &file.service).filter_map(|service| {
+        let kind = service.name().strip_suffix("Service")?;
+        let plural = service.method.iter().find_map(|call| call.name().strip_prefix("Watch"))?;
+        let place = match (has_conditions(kind), has_conditions(&format!("{kind}Status"))) {
+            (true, _) => "object",
+            (false, true) => "status",
+            (false, false) => "none",
+        };
+        let (one, many) = (kind.to_snake_case(), plural.to_snake_case());
+        Some(format!(
+            "$define!({kind}, {place}, {one}_service_client::{kind}ServiceClient, get_{one}(Get{kind}Request), \
+             list_{many}(List{plural}Request), watch_{many}(Watch{plural}Request));"
+        ))
+    });
+    format!(
+        "/// Calls the macro `$define` for each kind of object, with its message, where it has conditions (`object`, \
+         `status` or `none`), its client, and its calls to get, list and watch.\n\
+         #[macro_export] macro_rules! for_each_kind {{ ($define:ident) => {{ {} }}; }}",
+        kinds.collect::<String>()
+    )
 }
 
 fn files_in(dir: &str) -> Result<Vec<PathBuf>> {

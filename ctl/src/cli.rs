@@ -2,15 +2,16 @@
 
 pub(crate) mod complete;
 mod help;
+mod names;
 #[cfg(test)]
 mod reference;
 
 use crate::cmd::context;
 use crate::cmd::{
     apply, attach, balancer, checkpoint, cluster, commit, completion, convert, cordon, cp, debug, delete,
-    describe, diff, drain, edit, exec, explain, get, image, label, local, logs, migrate, pause, port_forward,
-    proxy, rebalance, registry, restart, rollout, run, scale, secret, stats, taint, top, version, volume,
-    wait, why,
+    describe, diff, drain, edit, exec, explain, get, image, label, local, logs, migrate, namespace, pause,
+    port_forward, proxy, rebalance, registry, restart, rollout, run, scale, secret, stats, taint, top,
+    version, volume, wait, why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
@@ -29,6 +30,10 @@ Examples:
 
   # List tasks and the nodes they run on
   clusterctl get tasks
+
+  # List the tasks of one namespace, or of all
+  clusterctl get tasks -n shop
+  clusterctl get tasks -A
 
   # Live-migrate a task to another node
   clusterctl migrate redis-0 --to node-2
@@ -156,6 +161,9 @@ pub(crate) enum Command {
     Secret(secret::Args),
     /// Manage configs (settings and small files)
     Config(secret::Args),
+    /// Manage namespaces and their quotas
+    #[command(visible_alias = "ns")]
+    Namespace(namespace::Args),
     /// Show cluster status, bootstrap a cluster, and issue certificates
     Cluster(cluster::Args),
     /// Save connections to clusters under names, and switch between them
@@ -183,47 +191,54 @@ pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode>
         Command::Local(_) => cli.connection,
         _ => crate::context::resolve(cli.connection)?,
     };
-    match cli.command {
+    // The namespace is known only now, because it may come from the context.
+    dispatch(names::parse_in(connection.namespace(), std::env::args_os())?, connection, out).await
+}
+
+async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let (client, namespace) = (|| connection.client(), connection.namespace());
+    match command {
         Command::Apply(args) => apply::run(&args, connection, out).await,
         Command::Diff(args) => diff::run(&args, connection, out).await,
-        Command::Convert(args) => convert::run(&args, out),
+        Command::Convert(args) => convert::run(&args, connection, out),
         Command::Explain(_) => explain::run(out),
-        Command::Get(args) => get::run(&args, &connection.client()?, out).await,
-        Command::Describe(args) => describe::run(&args, &connection.client()?, out).await,
+        Command::Get(args) => get::run(&args, &client()?, namespace, out).await,
+        Command::Describe(args) => describe::run(&args, &client()?, namespace, out).await,
         Command::Delete(args) => delete::run(&args, connection, out).await,
-        Command::Scale(args) => scale::run(&args, &connection.client()?, out).await,
-        Command::Restart(args) => restart::run(&args, &connection.client()?, out).await,
-        Command::Rollout(args) => rollout::run(&args, &connection.client()?, out).await,
-        Command::Run(args) => run::run(&args, &connection.client()?, out).await,
-        Command::Logs(args) => logs::run(&args, &connection.client()?, out).await,
-        Command::Exec(args) => exec::run(&args, &connection.client()?, out).await,
-        Command::Attach(args) => attach::run(&args, &connection.client()?, out).await,
-        Command::Cp(args) => cp::run(&args, &connection.client()?, out).await,
-        Command::Top(args) => top::run(&args, &connection.client()?, out).await,
-        Command::Stats(args) => stats::run(&args, &connection.client()?, out).await,
-        Command::Wait(args) => wait::run(&args, &connection.client()?, out).await,
-        Command::Commit(args) => commit::run(&args, &connection.client()?, out).await,
-        Command::Pause(args) => pause::run(&args, true, &connection.client()?, out).await,
-        Command::Unpause(args) => pause::run(&args, false, &connection.client()?, out).await,
+        Command::Scale(args) => scale::run(&args, &client()?, namespace, out).await,
+        Command::Restart(args) => restart::run(&args, &client()?, namespace, out).await,
+        Command::Rollout(args) => rollout::run(&args, &client()?, namespace, out).await,
+        Command::Run(args) => run::run(&args, &client()?, namespace, out).await,
+        Command::Logs(args) => logs::run(&args, &client()?, namespace, out).await,
+        Command::Exec(args) => exec::run(&args, &client()?, out).await,
+        Command::Attach(args) => attach::run(&args, &client()?, out).await,
+        Command::Cp(args) => cp::run(&args, &client()?, namespace, out).await,
+        Command::Top(args) => top::run(&args, &client()?, namespace, out).await,
+        Command::Stats(args) => stats::run(&args, &client()?, namespace, out).await,
+        Command::Wait(args) => wait::run(&args, &client()?, out).await,
+        Command::Commit(args) => commit::run(&args, &client()?, out).await,
+        Command::Pause(args) => pause::run(&args, true, &client()?, out).await,
+        Command::Unpause(args) => pause::run(&args, false, &client()?, out).await,
         Command::Edit(args) => edit::run(&args, connection, out).await,
-        Command::PortForward(args) => port_forward::run(&args, connection.client()?, out).await,
-        Command::Proxy(args) => proxy::run(&args, connection.client()?, out).await,
-        Command::Migrate(args) => migrate::run(&args, &connection.client()?, out).await,
-        Command::Cancel(args) => migrate::cancel(&args, &connection.client()?, out).await,
-        Command::Checkpoint(args) => checkpoint::run(&args, &connection.client()?, out).await,
-        Command::Label(args) => label::run(&args, &connection.client()?, out).await,
-        Command::Cordon(args) => cordon::cordon(&args, &connection.client()?, out).await,
-        Command::Uncordon(args) => cordon::uncordon(&args, &connection.client()?, out).await,
-        Command::Drain(args) => drain::run(&args, &connection.client()?, out).await,
-        Command::Rebalance(args) => rebalance::run(&args, &connection.client()?, out).await,
-        Command::Balancer(args) => balancer::run(&args, &connection.client()?, out).await,
-        Command::Why(args) => why::run(&args, &connection.client()?, out).await,
-        Command::Taint(args) => taint::run(&args, &connection.client()?, out).await,
-        Command::Image(args) => image::run(&args, &connection.client()?, out).await,
-        Command::Registry(args) => registry::run(&args, &connection.client()?, out).await,
-        Command::Volume(args) => volume::run(&args, &connection.client()?, out).await,
-        Command::Secret(args) => secret::run(Secret, &args, &connection.client()?, out).await,
-        Command::Config(args) => secret::run(Config, &args, &connection.client()?, out).await,
+        Command::PortForward(args) => port_forward::run(&args, client()?, out).await,
+        Command::Proxy(args) => proxy::run(&args, client()?, namespace, out).await,
+        Command::Migrate(args) => migrate::run(&args, &client()?, namespace, out).await,
+        Command::Cancel(args) => migrate::cancel(&args, &client()?, out).await,
+        Command::Checkpoint(args) => checkpoint::run(&args, &client()?, namespace, out).await,
+        Command::Label(args) => label::run(&args, &client()?, out).await,
+        Command::Cordon(args) => cordon::cordon(&args, &client()?, out).await,
+        Command::Uncordon(args) => cordon::uncordon(&args, &client()?, out).await,
+        Command::Drain(args) => drain::run(&args, &client()?, out).await,
+        Command::Rebalance(args) => rebalance::run(&args, &client()?, out).await,
+        Command::Balancer(args) => balancer::run(&args, &client()?, out).await,
+        Command::Why(args) => why::run(&args, &client()?, namespace, out).await,
+        Command::Taint(args) => taint::run(&args, &client()?, out).await,
+        Command::Image(args) => image::run(&args, &client()?, out).await,
+        Command::Registry(args) => registry::run(&args, &client()?, out).await,
+        Command::Volume(args) => volume::run(&args, &client()?, namespace, out).await,
+        Command::Secret(args) => secret::run(Secret, &args, &client()?, namespace, out).await,
+        Command::Config(args) => secret::run(Config, &args, &client()?, namespace, out).await,
+        Command::Namespace(args) => namespace::run(&args, &client()?, out).await,
         Command::Cluster(args) => cluster::run(&args, connection, out).await,
         Command::Context(args) => context::run(&args, connection, out),
         Command::Debug(args) => debug::run(&args, connection, out).await,
@@ -278,7 +293,7 @@ mod tests {
         "run -v /srv/photos:/photos:ro -w /photos -u 999:999 --entrypoint ls busybox:1 -l",
         "volume export db-0/data -o x",
         "volume import db-0/data -i x",
-        "volume backup db-0/data db-1/data -r /x --every 6h --keep 7",
+        "volume backup db-0/data db-1/data -r /x --keep 7",
         "volume backup --all --repo s3:http://x/y",
         "volume restore db-0/data -r /x --snapshot 4f2c --as test-0/data",
         "run -it --rm --name x -e A=b -m 64Mi --cpus 500m busybox:1 sh -c ls",
@@ -333,6 +348,10 @@ mod tests {
         "checkpoint export before -o b.ckpt",
         "checkpoint import b.ckpt --name before",
         "get cp -w",
+        "namespace create shop --cpu 8 --memory 16Gi",
+        "ns set shop --disk none",
+        "-n shop get tasks",
+        "get tasks -A",
         "cluster status",
         "cluster init --dir d",
         "cluster certificate --scheduler 1 --address 192.0.2.1",
@@ -392,6 +411,8 @@ mod tests {
             "diff box-0 -f a.yaml",
             "wait box-0 --for ever",
             "frobnicate",
+            "get tasks -n Shop",
+            "namespace set shop --cpu many",
             "debug",
             "cluster certificate",
             "cluster certificate --node node-1 --user alice",

@@ -26,6 +26,7 @@ pub(crate) mod label;
 pub(crate) mod local;
 pub(crate) mod logs;
 pub(crate) mod migrate;
+pub(crate) mod namespace;
 pub(crate) mod pause;
 pub(crate) mod port_forward;
 pub(crate) mod proxy;
@@ -46,16 +47,30 @@ pub(crate) mod why;
 
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};
-use crate::output::{Format, PrintOptions};
+use crate::output::{Format, PrintOptions, Scope};
 use dray_client::request_id;
 use dray_linux::clock::unix_ms;
 
 /// The exit code after Ctrl-C: 128 + SIGINT, by shell convention.
 const EXIT_INTERRUPTED: u8 = 130;
 
+/// The flag of every command that lists or selects the objects of a namespace.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+struct ScopeFlag {
+    /// Include all namespaces, not only the current one
+    #[arg(short = 'A', long)]
+    all_namespaces: bool,
+}
+
+impl ScopeFlag {
+    fn or(self, namespace: &str) -> Scope<'_> {
+        if self.all_namespaces { Scope::All } else { Scope::One(namespace) }
+    }
+}
+
 /// Returns the output style for `format`, with ages relative to the current time.
-fn style(format: Format) -> PrintOptions {
-    PrintOptions { format, headers: true, now_ms: unix_ms() }
+fn style(format: Format) -> PrintOptions<'static> {
+    PrintOptions { format, headers: true, now_ms: unix_ms(), scope: Scope::FULL_NAMES }
 }
 
 /// Returns the suffix that marks `--dry-run` output.
@@ -65,9 +80,9 @@ fn dry_suffix(dry_run: bool) -> &'static str {
 
 /// Parses workload names from command-line arguments. `verb` is the past participle, such as "scaled", for
 /// the error message if an argument names another kind of object.
-fn workloads(args: &[String], verb: &str) -> anyhow::Result<Vec<String>> {
+fn workloads(args: &[String], namespace: &str, verb: &str) -> anyhow::Result<Vec<String>> {
     let ObjectSelection { kind, names } =
-        ObjectSelection::parse_with_default_kind(ObjectKind::Workload, args)?;
+        ObjectSelection::parse_with_default_kind(ObjectKind::Workload, args, namespace)?;
     if kind != ObjectKind::Workload {
         bail_usage!("only workloads can be {verb}, not objects of kind {}", kind.singular());
     }

@@ -1,9 +1,12 @@
 //! Finds the schedulers to connect to, and the certificates to use. `context::resolve` has already filled in
 //! the flags from the environment and the current context.
 
+use crate::error::{UsageError, bail_usage};
 use clap::Args;
 use dray_client::Client;
 use dray_local::{DEFAULT_DIR, sockets};
+use dray_model::ids::is_label;
+use dray_model::namespace;
 use dray_proto::tls;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,6 +21,13 @@ pub(crate) struct Connection {
     /// Name of the context to use, instead of the current one (see `clusterctl context`) [env: DRAY_CONTEXT]
     #[arg(long, global = true, value_name = "CONTEXT")]
     pub(crate) context: Option<String>,
+    /// Namespace of the names and lists in this command (default: the context's, or `default`) [env:
+    /// DRAY_NAMESPACE]
+    #[arg(short, long, global = true, value_name = "NAMESPACE", value_parser = parse_namespace)]
+    pub(crate) namespace: Option<String>,
+    /// The namespace of the environment or the context. Unlike `--namespace`, a manifest may override it.
+    #[arg(skip)]
+    pub(crate) default_namespace: Option<String>,
     /// Scheduler address; can be repeated [env: DRAY_SERVER, comma-separated]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub(crate) server: Vec<String>,
@@ -90,6 +100,11 @@ pub(crate) struct HostEnv<'a> {
 }
 
 impl Connection {
+    /// Returns the namespace that names on the command line are relative to.
+    pub(crate) fn namespace(&self) -> &str {
+        self.namespace.as_deref().or(self.default_namespace.as_deref()).unwrap_or(namespace::DEFAULT)
+    }
+
     pub(crate) fn has_address(&self) -> bool {
         self.socket.is_some() || !self.server.is_empty()
     }
@@ -155,6 +170,13 @@ impl Connection {
         };
         Ok(Endpoints::Servers { servers: self.server.clone(), files })
     }
+}
+
+pub(crate) fn parse_namespace(text: &str) -> Result<String, UsageError> {
+    if !is_label(text) {
+        bail_usage!("invalid namespace {text:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
+    }
+    Ok(text.to_owned())
 }
 
 /// Reads an environment variable, treating an empty value as unset.

@@ -1,6 +1,6 @@
 //! Named connections to clusters, saved in `~/.config/dray/config.yaml`.
 
-use crate::connection::{Connection, variable};
+use crate::connection::{Connection, parse_namespace, variable};
 use crate::output::yaml;
 use anyhow::{Context as _, Result};
 use dray_linux::file::replace_file;
@@ -31,6 +31,8 @@ pub(crate) struct ClusterContext {
     pub(crate) cert_dir: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) socket: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) namespace: Option<String>,
 }
 
 /// Fills in unset connection flags from the environment or the selected context.
@@ -65,6 +67,9 @@ pub(crate) fn resolve_with(
     let env_dir = variable("DRAY_CERT_DIR").filter(|_| uses_tls).map(PathBuf::from);
     let cert_dir = if flags.context.is_some() { saved_dir.or(env_dir) } else { env_dir.or(saved_dir) };
     flags.cert_dir = flags.cert_dir.or(cert_dir);
+    let (saved, env) = (context.namespace, variable("DRAY_NAMESPACE"));
+    let namespace = if flags.context.is_some() { saved.or(env) } else { env.or(saved) };
+    flags.default_namespace = namespace.as_deref().map(parse_namespace).transpose()?;
     Ok(flags)
 }
 
@@ -134,6 +139,25 @@ mod tests {
             let variable = |asked: &str| (asked == name).then(|| value.to_owned());
             let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?));
             assert_eq!(resolved.ok().map(|flags| flags.server.concat()).as_deref(), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn namespace_comes_from_the_flag_the_variable_or_the_context() {
+        let file = "{currentContext: prod, contexts: {prod: {socket: /p, namespace: saved}}}";
+        for (flag, context, env, expected) in [
+            (None, None, None, Some("saved")),
+            (None, None, Some("env"), Some("env")),
+            (None, Some("prod"), Some("env"), Some("saved")),
+            (None, Some(DEFAULT), None, Some("default")),
+            (Some("flag"), Some("prod"), Some("env"), Some("flag")),
+            (None, None, Some("a,b"), None),
+        ] {
+            let (namespace, context) = (flag.map(String::from), context.map(String::from));
+            let flags = Connection { namespace, context, ..Default::default() };
+            let variable = |name: &str| env.filter(|_| name == "DRAY_NAMESPACE").map(String::from);
+            let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).ok();
+            assert_eq!(resolved.as_ref().map(Connection::namespace), expected);
         }
     }
 

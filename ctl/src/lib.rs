@@ -42,6 +42,6 @@ pub fn run() -> ExitCode {
 
 /// Reads and validates manifests and Compose files as `apply -f` does, without a cluster. The fuzz targets call this.
 pub fn validate_files(files: &[String]) -> anyhow::Result<()> {
-    let loaded = manifest::load(files, &manifest::ComposeArgs::default());
+    let loaded = manifest::load(files, &manifest::ComposeArgs::default(), &connection::Connection::default());
     loaded.map(drop).map_err(|problems| anyhow::anyhow!("{problems}"))
 }

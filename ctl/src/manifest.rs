@@ -10,7 +10,8 @@ mod source;
 pub(crate) use compose::ComposeArgs;
 pub(crate) use problem::{ManifestProblem, ManifestProblems};
 
-use dray_api::manifest::{Definition, Document, identify, parse};
+use crate::connection::Connection;
+use dray_api::manifest::{Definition, Document, identify, parse, qualify};
 use dray_api::tree::Problem;
 use dray_model::secret::{SecretId, SecretKind};
 use dray_proto::v1::Workload;
@@ -27,14 +28,20 @@ pub(crate) struct Manifest {
 /// All manifests passed to one `clusterctl` command with `-f`.
 #[derive(Default)]
 pub(crate) struct Manifests {
-    /// The secrets and configs, followed by the workloads. Both are in the order in which they were read.
+    /// The secrets, configs and other objects, followed by the workloads. Both are in the order in which they were read.
     pub(crate) all: Vec<Manifest>,
     /// The Docker Compose project that manifests were generated from, if any.
     pub(crate) project: Option<dray_compose::Project>,
+    /// The project's Namespace. It isn't in `all`, so that it never replaces or deletes an existing one.
+    project_namespace: Option<Manifest>,
 }
 
-/// Reads and validates all manifests and Compose files passed with `-f`.
-pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests, ManifestProblems> {
+/// Reads and validates all manifests and Compose files passed with `-f`, and gives the objects their full names.
+pub(crate) fn load(
+    files: &[String],
+    compose: &ComposeArgs,
+    connection: &Connection,
+) -> Result<Manifests, ManifestProblems> {
     let (sources, mut problems) = source::read(files);
     let mut manifests = Manifests::default();
     let (compose_files, sources): (Vec<_>, Vec<_>) =
@@ -42,7 +49,8 @@ pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests,
     for source in sources {
         problems.extend(manifests.add(&Arc::new(source)));
     }
-    problems.extend(manifests.add_project(compose_files, compose));
+    problems.extend(manifests.add_project(compose_files, compose, connection.namespace.as_deref()));
+    problems.extend(manifests.all.iter_mut().flat_map(|manifest| manifest.qualify(connection)));
     problems.extend(duplicates(&manifests.all));
     if manifests.all.is_empty() && problems.is_empty() {
         let names: Vec<&str> = files.iter().map(|name| source::display_name(name)).collect();
@@ -58,12 +66,26 @@ impl Manifest {
     }
 
     /// Returns the object's kind in the singular, such as `workload`.
-    pub(crate) fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> String {
         identify(&self.document.definition).0
     }
 
     pub(crate) fn workload(&self) -> Option<&Workload> {
         if let Definition::Workload(workload) = &self.document.definition { Some(workload) } else { None }
+    }
+
+    /// Gives the object its full name. Its own namespace overrides the context's, but must agree with `-n`.
+    fn qualify(&mut self, connection: &Connection) -> Vec<ManifestProblem> {
+        let metadata = identify(&self.document.definition).1;
+        let has_own = !metadata.namespace.is_empty() || metadata.name.contains('.');
+        let namespace = if has_own { connection.namespace.as_deref() } else { Some(connection.namespace()) };
+        let violations =
+            qualify(&mut self.document.definition, namespace).err().map(|error| error.violations);
+        violations
+            .iter()
+            .flatten()
+            .map(|violation| self.problem(&violation.field, &violation.problem))
+            .collect()
     }
 
     /// Builds an error that points at `field`, or at its nearest parent if the manifest omits the field.
@@ -80,7 +102,7 @@ impl Manifests {
     pub(crate) fn workloads_mut(&mut self) -> impl Iterator<Item = &mut Workload> {
         self.all.iter_mut().filter_map(|manifest| match &mut manifest.document.definition {
             Definition::Workload(workload) => Some(workload),
-            Definition::Secret(_) | Definition::Config(_) => None,
+            _ => None,
         })
     }
 
@@ -90,7 +112,7 @@ impl Manifests {
             let kind = match manifest.document.definition {
                 Definition::Secret(_) => SecretKind::Secret,
                 Definition::Config(_) => SecretKind::Config,
-                Definition::Workload(_) => return None,
+                _ => return None,
             };
             Some(SecretId { kind, name: manifest.name().into() })
         })

@@ -17,10 +17,12 @@ macro_rules! deletion {
     };
 }
 
+mod backup_schedule;
 mod checkpoint;
 mod event;
 mod image;
 mod migration;
+mod namespace;
 mod node;
 mod secret;
 mod target;
@@ -34,8 +36,10 @@ pub(crate) use target::{ObjectSelection, bare_name, bare_names, known_kinds};
 pub(crate) use task::{is_running, status as task_status, status_message, tasks_of};
 pub(crate) use workload::{is_job, runs, status as workload_status};
 
+use crate::output::Scope;
 use dray_api::json::Json;
 use dray_client::{CallError, Client, Selection, Watch, WatchEvent};
+use dray_model::namespace::{DEFAULT, qualify};
 use dray_proto::v1 as wire;
 use serde::{Serialize, Serializer};
 use std::ops::{Deref, DerefMut};
@@ -65,6 +69,17 @@ pub(crate) struct KindInfo {
     pub(crate) max_listed: usize,
     /// Deletes an object and returns its name. `None` if users can't delete objects of this kind.
     pub(crate) delete: Option<Call<Deletion, String>>,
+}
+
+/// How the objects of a kind relate to namespaces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Namespacing {
+    /// They belong to the whole cluster, like nodes.
+    None,
+    /// They are in a namespace, which is part of their full name.
+    InName,
+    /// They are numbered across the cluster, but listed in the namespace of their subject, like migrations.
+    OfSubject,
 }
 
 /// A request to delete an API object, such as a workload or node.
@@ -104,6 +119,13 @@ pub(crate) trait ApiObject {
     fn info() -> KindInfo
     where
         Self: Sized;
+
+    fn namespacing() -> Namespacing
+    where
+        Self: Sized,
+    {
+        Namespacing::InName
+    }
 
     /// The API object's row in the table that `clusterctl get` prints.
     fn cells(&self, now_ms: u64) -> Cells;
@@ -165,6 +187,10 @@ macro_rules! kinds {
             pub(crate) fn info(self) -> KindInfo {
                 match self { $(ObjectKind::$kind => <wire::$kind>::info()),+ }
             }
+
+            pub(crate) fn namespacing(self) -> Namespacing {
+                match self { $(ObjectKind::$kind => <wire::$kind>::namespacing()),+ }
+            }
         }
 
         impl Object {
@@ -189,7 +215,7 @@ macro_rules! kinds {
         })+
 
         /// Lists the selected API objects of a kind.
-        async fn select(client: &Client, kind: ObjectKind, selection: &Selection) -> Result<Vec<Object>, CallError> {
+        pub(crate) async fn select(client: &Client, kind: ObjectKind, selection: &Selection) -> Result<Vec<Object>, CallError> {
             match kind {
                 $(ObjectKind::$kind => Ok(client.list(selection).await?.into_iter().map(Object::$kind).collect())),+
             }
@@ -234,7 +260,20 @@ macro_rules! kinds {
     };
 }
 
-kinds![Workload, Task, Node, Migration, Checkpoint, Image, Volume, Secret, Config, Event];
+kinds![
+    Workload,
+    Task,
+    Node,
+    Migration,
+    Checkpoint,
+    Image,
+    Volume,
+    BackupSchedule,
+    Secret,
+    Config,
+    Namespace,
+    Event
+];
 
 fn erase_kind<T: Into<Object>>(event: WatchEvent<T>) -> WatchEvent<Object> {
     match event {
@@ -245,7 +284,7 @@ fn erase_kind<T: Into<Object>>(event: WatchEvent<T>) -> WatchEvent<Object> {
     }
 }
 
-/// Lists the API objects of a kind that match a label selector.
+/// Lists the API objects of a kind that match a label selector, in all namespaces.
 pub(crate) async fn list(
     client: &Client,
     kind: ObjectKind,
@@ -269,6 +308,20 @@ impl Object {
     pub(crate) fn name(&self) -> String {
         self.metadata().name.clone()
     }
+
+    /// The object's name as a table of `scope` shows it.
+    pub(crate) fn name_in(&self, scope: Scope<'_>) -> String {
+        if self.kind().namespacing() == Namespacing::InName { scope.spell(&self.name()) } else { self.name() }
+    }
+
+    /// The namespace of an object of a namespaced kind. Empty for an event about the whole cluster.
+    pub(crate) fn namespace(&self) -> &str {
+        match (self, self.metadata().namespace.as_str()) {
+            (Object::Event(event), "") if event::is_cluster_wide(event) => "",
+            (_, "") => DEFAULT,
+            (_, own) => own,
+        }
+    }
 }
 
 impl Serialize for Object {
@@ -278,6 +331,21 @@ impl Serialize for Object {
 }
 
 impl ObjectKind {
+    /// Returns the full name of an object of this kind, given its name relative to `namespace`.
+    pub(crate) fn qualify(self, name: &str, namespace: &str) -> String {
+        if self.namespacing() == Namespacing::InName { qualify(name, namespace) } else { name.to_owned() }
+    }
+
+    /// Selects the objects of this kind in `scope` that match a label selector.
+    pub(crate) fn selection(self, labels: &str, scope: Scope<'_>) -> Selection {
+        match scope {
+            Scope::One(namespace) if self.namespacing() != Namespacing::None => {
+                Selection::labels(labels).in_namespace(namespace)
+            }
+            Scope::One(_) | Scope::All => Selection::labels(labels),
+        }
+    }
+
     /// The kind's name in the singular, as in `task/redis-0`.
     pub(crate) fn singular(self) -> &'static str {
         self.info().names[0]

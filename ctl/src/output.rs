@@ -10,12 +10,14 @@ mod format;
 mod jsonpath;
 pub(crate) mod migration;
 pub(crate) mod progress;
+mod scope;
 pub(crate) mod table;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod text;
 
 pub(crate) use format::{Encoding, Format};
+pub(crate) use scope::Scope;
 
 use crate::error::UsageError;
 use dray_api::json::Json;
@@ -191,12 +193,13 @@ impl Printer {
 
 /// Options for printing API objects.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PrintOptions {
+pub(crate) struct PrintOptions<'a> {
     pub(crate) format: Format,
     /// Whether to print table headers.
     pub(crate) headers: bool,
     /// The current time in Unix milliseconds, used to compute the AGE column.
     pub(crate) now_ms: u64,
+    pub(crate) scope: Scope<'a>,
 }
 
 /// Serializes a value as YAML with a trailing newline.

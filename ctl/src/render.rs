@@ -6,11 +6,14 @@ pub(crate) mod status;
 mod tests;
 pub(crate) mod view;
 
-use crate::object::{Object, ObjectKind};
+use crate::object::{Namespacing, Object, ObjectKind};
 use crate::output::describe::section;
 use crate::output::enum_name::title;
 use crate::output::table::plain;
-use crate::output::{Format, PrintOptions, Printer};
+use crate::output::{Format, PrintOptions, Printer, Scope};
+
+/// The columns, besides NAME, whose cells are full names or `KIND/NAME`, separated by commas.
+const NAME_COLUMNS: [&str; 4] = ["WORKLOAD", "TASK", "USED BY", "BASE"];
 
 impl Printer {
     /// Prints API objects in the given format. If `single` is set, JSON and YAML print a lone object without
@@ -18,7 +21,7 @@ impl Printer {
     pub(crate) fn objects(
         &mut self,
         objects: &[Object],
-        style: PrintOptions,
+        style: PrintOptions<'_>,
         single: bool,
     ) -> anyhow::Result<()> {
         match (style.format, objects) {
@@ -41,11 +44,11 @@ impl Printer {
 }
 
 /// Renders a table of API objects of one kind, or an empty string if there are none.
-pub(crate) fn table(objects: &[Object], style: PrintOptions) -> String {
+pub(crate) fn table(objects: &[Object], style: PrintOptions<'_>) -> String {
     let Some(first) = objects.first() else { return String::new() };
     let wide = style.format == Format::Wide;
-    let mut heading = heading(first.kind(), wide);
-    let mut rows: Vec<_> = objects.iter().map(|object| row(object, wide, style.now_ms)).collect();
+    let mut heading = heading(first.kind(), style);
+    let mut rows: Vec<_> = objects.iter().map(|object| row(object, style)).collect();
     let remarks: Vec<_> = objects.iter().map(|object| object.remark(style.now_ms)).collect();
     if !wide && remarks.iter().any(|remark| !remark.is_empty()) {
         heading.push("MESSAGE");
@@ -55,17 +58,32 @@ pub(crate) fn table(objects: &[Object], style: PrintOptions) -> String {
 }
 
 /// Returns the column headers for an object kind.
-pub(crate) fn heading(kind: ObjectKind, wide: bool) -> Vec<&'static str> {
+pub(crate) fn heading(kind: ObjectKind, style: PrintOptions<'_>) -> Vec<&'static str> {
     let info = kind.info();
-    let more = if wide { info.wide_columns } else { &[] };
-    [info.columns, more].concat()
+    let first = style.scope.column().filter(|_| kind.namespacing() != Namespacing::None);
+    let more = if style.format == Format::Wide { info.wide_columns } else { &[] };
+    [first.as_slice(), info.columns, more].concat()
 }
 
 /// Returns an API object's table cells, with `-` for empty ones.
-pub(crate) fn row(object: &Object, wide: bool, now_ms: u64) -> Vec<String> {
-    let (mut cells, more) = object.cells(now_ms);
-    if wide {
+pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
+    let (mut cells, more) = object.cells(style.now_ms);
+    if style.format == Format::Wide {
         cells.extend(more);
+    }
+    if object.kind().namespacing() != Namespacing::None {
+        cells.splice(..0, style.scope.column().map(|_| object.namespace().to_owned()));
+        let spell = |item: &str| match item.split_once('/') {
+            Some((kind, name)) => format!("{kind}/{}", style.scope.spell(name)),
+            None => style.scope.spell(item),
+        };
+        for (title, cell) in heading(object.kind(), style).into_iter().zip(&mut cells) {
+            if title == "NAME" {
+                *cell = object.name_in(style.scope);
+            } else if NAME_COLUMNS.contains(&title) && !cell.is_empty() {
+                *cell = cell.split(',').map(spell).collect::<Vec<_>>().join(",");
+            }
+        }
     }
     cells.iter_mut().filter(|cell| cell.is_empty()).for_each(|cell| cell.push('-'));
     cells
@@ -79,7 +97,7 @@ pub(crate) fn describe(
 ) -> anyhow::Result<String> {
     let mut text = object.describe(now_ms)?;
     for (kind, objects) in parts.iter().filter(|(_, objects)| !objects.is_empty()) {
-        let style = PrintOptions { format: Format::Table, headers: true, now_ms };
+        let style = PrintOptions { format: Format::Table, headers: true, now_ms, scope: Scope::FULL_NAMES };
         text.push_str(&section(&title(kind.plural()), &table(objects, style)));
     }
     Ok(text)

@@ -4,6 +4,7 @@
 
 mod bundle;
 mod fake;
+mod namespaces;
 mod waiting;
 
 use dray_api::Object;
@@ -503,7 +504,7 @@ fn delete_continues_past_errors_and_reports_them() {
     assert_eq!((code, out.as_str()), (1, "workload/a deleted\nworkload/c deleted\n"));
     assert_eq!(err, "error: there is no workload b\n");
     let (code, _, err) = schedulers.run("delete task a-0");
-    let why = "error: cannot delete objects of kind task; supported kinds: workloads, nodes, checkpoints, images, volumes, secrets, configs\n";
+    let why = "error: cannot delete objects of kind task; supported kinds: workloads, nodes, checkpoints, images, volumes, backupschedules, secrets, configs, namespaces\n";
     assert_eq!((code, err.as_str()), (2, why));
 }
 

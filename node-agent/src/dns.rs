@@ -5,7 +5,7 @@
 //! upstream resolvers.
 //!
 //! ```text
-//! container --query--> answer: shop, shop-0, tasks.shop, _http._tcp.shop, 17.0.88.10.in-addr.arpa
+//! container --query--> answer: shop, shop-0, db.blog, tasks.shop, _http._tcp.shop, 17.0.88.10.in-addr.arpa
 //!                         '--any other name--> forward: the servers in the node's /etc/resolv.conf
 //! ```
 
@@ -17,6 +17,7 @@ use crate::handle::NodeHandle;
 use crate::machine::Machine;
 use answer::{Answer, ClusterRanges, answer, answer_alias};
 use anyhow::{Context as _, Result, anyhow};
+use dray_model::namespace;
 use dray_model::spec::Egress;
 use forward::Forwarder;
 use hickory_proto::op::{Metadata, ResponseCode};
@@ -95,35 +96,33 @@ impl RequestHandler for DnsHandler {
 }
 
 impl DnsHandler {
-    /// Whether the client is a task whose network policy denies all egress.
-    fn is_egress_denied(&self, client: IpAddr) -> bool {
-        let assignment = self.node.assignment();
-        let mut tasks = assignment.tasks.values();
-        tasks.any(|task| task.ip == client && task.network.egress == Egress::None)
-    }
-
-    /// Resolves a name from the `hostAliases` of the querying task, if they contain it.
-    fn resolve_host_alias(&self, client: IpAddr, name: &str, kind: RecordType) -> Option<Answer> {
-        let assignment = self.node.assignment();
-        let task = assignment.tasks.values().find(|task| task.ip == client)?;
-        let meaning = task.network.host_aliases.get(name.trim_end_matches('.'))?;
-        Some(answer_alias(&self.catalog.current(), task.ip, meaning, kind))
+    /// Resolves a name as the querying task sees it.
+    fn resolve(&self, client: IpAddr, name: &str, kind: RecordType) -> Answer {
+        let (assignment, catalog) = (self.node.assignment(), self.catalog.current());
+        // A task that has just migrated here may ask before its node has seen the commit.
+        let Some(task) = assignment.owned_and_incoming().find(|task| task.ip == client) else {
+            return answer(&catalog, &self.ranges, namespace::DEFAULT, name, kind);
+        };
+        let own = task.task.namespace();
+        if let Some(target) = task.network.host_aliases.get(name.trim_end_matches('.')) {
+            return answer_alias(&catalog, (task.ip, own), target, kind);
+        }
+        match answer(&catalog, &self.ranges, own, name, kind) {
+            // Don't forward: a queried name could be used to exfiltrate data.
+            Answer::Forward if task.network.egress == Egress::None => Answer::NxDomain,
+            answer => answer,
+        }
     }
 
     async fn look_up(&self, request: &Request) -> (ResponseCode, Vec<Record>) {
         let Ok(asked) = request.request_info() else { return (ResponseCode::FormErr, Vec::new()) };
         let (name, kind) = (asked.query.name(), asked.query.query_type());
-        let own = self.resolve_host_alias(request.src().ip(), &name.to_ascii(), kind);
-        match own.unwrap_or_else(|| answer(&self.catalog.current(), &self.ranges, &name.to_string(), kind)) {
+        match self.resolve(request.src().ip(), &name.to_ascii(), kind) {
             Answer::Records(records) => {
                 let record = |(ttl, data)| Record::from_rdata(name.into(), ttl, data);
                 (ResponseCode::NoError, records.into_iter().map(record).collect())
             }
             Answer::NxDomain => (ResponseCode::NXDomain, Vec::new()),
-            // Don't forward: a queried name could be used to exfiltrate data.
-            Answer::Forward if self.is_egress_denied(request.src().ip()) => {
-                (ResponseCode::NXDomain, Vec::new())
-            }
             Answer::Forward => self.forwarder.forward(request.src().ip(), name.into(), kind).await,
         }
     }

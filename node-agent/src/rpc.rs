@@ -9,6 +9,7 @@ use dray_proto::internal::peer_service_client::PeerServiceClient;
 use dray_proto::tls::Peer;
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -58,7 +59,9 @@ pub(crate) fn stream_from_thread<T: Send + 'static>(
 ) -> ResponseStream<T> {
     let (responses, stream) = mpsc::channel(4);
     tokio::task::spawn_blocking(move || {
-        if let Err(error) = work(&responses) {
+        // After a panic, the stream would otherwise end as if it were complete.
+        let result = catch_unwind(AssertUnwindSafe(|| work(&responses)));
+        if let Err(error) = result.unwrap_or_else(|_| Err(anyhow!("the agent has panicked; see its log"))) {
             let _ = responses.blocking_send(Err(to_status(error)));
         }
     });
@@ -88,5 +91,17 @@ impl<M> Write for ChunkWriter<'_, M> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::StreamExt as _;
+
+    #[tokio::test]
+    async fn panic_does_not_end_a_stream_as_if_complete() {
+        let mut stream = stream_from_thread::<()>(internal, |_| panic!("a defect"));
+        assert!(matches!(stream.next().await, Some(Err(_))));
     }
 }

@@ -25,6 +25,8 @@ pub mod version;
 pub use generated::internal::v1 as internal;
 pub use generated::v1;
 
+include!(concat!(env!("OUT_DIR"), "/kinds.rs"));
+
 /// The encoded file descriptors of the public API, without comments.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors"));
 /// The encoded file descriptors of the public API with their comments, for gRPC reflection and the schemas.

@@ -7,6 +7,7 @@
 mod agents;
 mod apply;
 mod audit;
+mod backup_schedules;
 mod balancer;
 mod checkpoints;
 mod cluster;
@@ -20,7 +21,9 @@ mod kind;
 pub mod limits;
 mod logs;
 mod migrations;
+mod namespaces;
 mod nodes;
+mod objects;
 mod ports;
 mod preflight;
 mod pulls;
@@ -39,11 +42,10 @@ use crate::raft::error::ProposeError;
 use crate::transfers::ProgressTracker;
 use audit::PerUser;
 use dray_linux::clock::unix_ms;
-use dray_model::validate::Violation;
 use dray_proto::internal::node_secret_service_server::NodeSecretServiceServer;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
-use scheduler_core::{Command, Op, Refusal, Reply, State};
+use scheduler_core::{Command, Op, Reply, State};
 use tonic::Status;
 use tonic::service::RoutesBuilder;
 use tonic::service::interceptor::InterceptedService;
@@ -82,6 +84,7 @@ impl Api {
         }
         add!(
             apply_service_server::ApplyServiceServer,
+            backup_schedule_service_server::BackupScheduleServiceServer,
             balancer_service_server::BalancerServiceServer,
             checkpoint_service_server::CheckpointServiceServer,
             cluster_service_server::ClusterServiceServer,
@@ -90,6 +93,7 @@ impl Api {
             event_service_server::EventServiceServer,
             image_service_server::ImageServiceServer,
             migration_service_server::MigrationServiceServer,
+            namespace_service_server::NamespaceServiceServer,
             node_service_server::NodeServiceServer,
             registry_service_server::RegistryServiceServer,
             secret_service_server::SecretServiceServer,
@@ -128,14 +132,13 @@ impl Api {
 
     /// Proposes `op` to Raft, and returns the resulting state and the reply. With `validate_only`, applies it to a
     /// snapshot instead.
-    async fn write(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), ProposeError> {
-        if options.request_id.len() > REQUEST_ID_BYTES_MAX {
-            let (field, problem) =
-                ("request_id".into(), format!("must be at most {REQUEST_ID_BYTES_MAX} bytes"));
-            return Err(ProposeError::Refused(
-                Refusal::Invalid { violations: vec![Violation { field, problem }] }.into(),
-            ));
-        }
+    async fn write(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), Status> {
+        options.check()?;
+        Ok(self.write_checked(op, options).await?)
+    }
+
+    /// Like [`Api::write`], for a caller that has checked the options and inspects a refusal.
+    async fn write_checked(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), ProposeError> {
         if options.validate_only {
             return dry_run(self.cluster.read_barrier().await.map(|()| self.stale_snapshot())?, op);
         }
@@ -161,6 +164,16 @@ struct WriteOptions {
 }
 
 impl WriteOptions {
+    fn check(&self) -> Result<(), Status> {
+        if self.request_id.len() > REQUEST_ID_BYTES_MAX {
+            return Err(error::invalid(
+                "request_id",
+                format!("must be at most {REQUEST_ID_BYTES_MAX} bytes"),
+            ));
+        }
+        Ok(())
+    }
+
     /// Returns the options of a request that has no ID, because repeating it does no harm.
     fn idempotent(validate_only: bool) -> WriteOptions {
         WriteOptions { request_id: String::new(), validate_only }

@@ -2,6 +2,7 @@
 
 use crate::agents::AgentChannels;
 use crate::api::Api;
+use crate::backups::Backups;
 use crate::cluster::{Cluster, Voter};
 use crate::config::Config;
 use crate::endpoints::EndpointsService;
@@ -61,7 +62,8 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let transfers = ProgressTracker::default();
     let endpoints = EndpointsService::new(cluster.clone());
     let agents = AgentChannels::new(credentials.clone());
-    let pull = Api::new(cluster.clone(), credentials.clone(), transfers.clone()).puller();
+    let api = Api::new(cluster.clone(), credentials.clone(), transfers.clone());
+    let pull = api.clone().puller();
     let services = Services {
         cluster: cluster.clone(),
         sessions: sessions.clone(),
@@ -80,6 +82,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.spawn(sessions.clone().observe_leaders(cluster.clone()));
     background.spawn(endpoints.run());
     background.spawn(health::report(cluster.clone(), services.health.clone()));
+    background.spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
     let planning = config.planning();
     background.spawn(Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run());
     tracing::info!(id = config.id, listen = %config.listen, "serving");

@@ -32,6 +32,8 @@ pub struct Config {
     pub timing: Timing,
     /// Limits on concurrent migrations.
     pub migrations: MigrationLimits,
+    /// The directories in which backup schedules may have local repositories.
+    pub backup_dirs: Vec<PathBuf>,
     /// The highest cluster version (version of the rules that all schedulers follow) that this scheduler
     /// accepts. As long as one scheduler keeps the cluster version from being raised, all can still be rolled
     /// back to the previous release.
@@ -158,6 +160,8 @@ struct ConfigFile {
     timing: Timing,
     #[serde(default)]
     migrations: MigrationLimits,
+    #[serde(default)]
+    backup_dirs: Vec<PathBuf>,
     cluster_version_max: Option<u32>,
 }
 
@@ -197,6 +201,11 @@ impl Config {
             },
             timing: file.timing,
             migrations: file.migrations,
+            backup_dirs: file
+                .backup_dirs
+                .into_iter()
+                .map(|dir| absolute("backup_dirs", dir))
+                .collect::<Result<_, _>>()?,
             cluster_version_max: max_cluster_version(file.cluster_version_max)?,
         };
         config.timing.check()?;
@@ -301,6 +310,7 @@ mod tests {
             ("node-3 = 1", "node-3 = 0", "migrations.nodes.node-3"),
             ("per_link = 3", "per_link = 0", "migrations.per_link"),
             ("node-3 = 1", "Node = 1", "not a valid name"),
+            ("id = 2", "id = 2\nbackup_dirs = [\"b\"]", "backup_dirs"),
             ("id = 2", "", "id"),
         ] {
             let error = check(&GOOD.replace(from, to)).unwrap_err();

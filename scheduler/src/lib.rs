@@ -15,6 +15,7 @@
 //! server            the TCP and Unix socket listeners
 //! session           agent sessions: status reports in, assignments out
 //! endpoints         streams endpoint locations and the catalog to nodes
+//! backups           runs the backups of backup schedules on the leader
 //! api               the user API: workloads, tasks, nodes, migrations, checkpoints, images
 //! schedulers        RPCs between schedulers
 //! bootstrap         initializes a new cluster
@@ -42,6 +43,7 @@ pub mod agents;
 pub mod api;
 pub mod app;
 pub mod auth;
+pub mod backups;
 pub mod bootstrap;
 pub mod cluster;
 pub mod config;

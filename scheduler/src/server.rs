@@ -2,6 +2,7 @@
 //! serve gRPC and REST. A client without a certificate gets only the health checks.
 
 mod connections;
+mod drain;
 
 use crate::api::{Api, SHORT_REQUEST_BYTES_MAX, limits};
 use crate::auth::{denied, nodes_only};

@@ -90,7 +90,11 @@ fn acknowledged_entries_survive_crashes() {
     let directory = tempfile::tempdir().unwrap();
     let random = RandomState::new();
     let mut acknowledged = 0;
-    for n in 0..CRASHES {
+    // On a busy machine, most writers are killed before they have written anything.
+    for n in 0..20 * CRASHES {
+        if n >= CRASHES && acknowledged > CRASHES {
+            break;
+        }
         let after = Duration::from_millis(10) + Duration::from_micros(random.hash_one(n) % 60_000);
         acknowledged = crash(directory.path(), after).max(acknowledged);
         let (_, next) = check(directory.path());

@@ -8,7 +8,7 @@ import uuid
 import grpc
 from google.protobuf.duration_pb2 import Duration
 
-from . import connection, v1
+from . import connection, namespaces, v1
 from .errors import Error
 
 RETRY_DELAY_SECONDS = 0.25
@@ -18,7 +18,7 @@ _FILES = [module.DESCRIPTOR for name, module in vars(v1).items() if name.endswit
 _METHODS = {m.name: m for file in _FILES for service in file.services_by_name.values() for m in service.methods}
 
 
-def connect(context=None, *, servers=None, cert_dir=None, socket=None, retry_seconds=30):
+def connect(context=None, *, servers=None, cert_dir=None, socket=None, namespace=None, retry_seconds=30):
     """Returns a client. Without arguments, it uses the cluster that `clusterctl` would use.
 
     Args:
@@ -26,16 +26,18 @@ def connect(context=None, *, servers=None, cert_dir=None, socket=None, retry_sec
         servers: The schedulers' addresses, each as `HOST:PORT`.
         cert_dir: A directory with `ca.pem`, `cert.pem` and `key.pem`.
         socket: The path of a scheduler's Unix socket.
+        namespace: The namespace that names are relative to, that lists are restricted to, and that manifests are
+            applied in. Without it, names are full names, and lists cover all namespaces.
         retry_seconds: How long to retry while no scheduler can serve a call.
     """
-    return Client(connection.find(context, servers, cert_dir, socket), retry_seconds)
+    return Client(connection.find(context, servers, cert_dir, socket), retry_seconds, namespace)
 
 
 class Client:
     """A client for one cluster. A `kind` is singular, such as `task`. All methods raise `dray.Error`."""
 
-    def __init__(self, schedulers, retry_seconds):
-        self._schedulers, self._retry_seconds = schedulers, retry_seconds
+    def __init__(self, schedulers, retry_seconds, namespace=None):
+        self._schedulers, self._retry_seconds, self._namespace = schedulers, retry_seconds, namespace
         self._channels, self._current = {}, 0
 
     def __enter__(self):
@@ -53,12 +55,12 @@ class Client:
 
         A write gets a request ID, so that it is applied only once even if it is retried.
         """
-        request = _request(method, fields)
+        request = self._request(method, fields)
         return self._retry(lambda: self._stub(method)(request))
 
     def apply(self, manifests, **fields):
         """Applies YAML or JSON documents as one change, and returns a result for each. Doesn't wait for tasks."""
-        request = _request("Apply", {"manifests": manifests, **fields})
+        request = self._request("Apply", {"manifests": manifests, **fields})
         results = self._retry(lambda: list(self._stub("Apply")(request)))[-1].results
         return [getattr(result, result.WhichOneof("result")) for result in results]
 
@@ -83,7 +85,7 @@ class Client:
         The error's reason is `CONDITION_FAILED` if waiting is futile, and `WAIT_TIMEOUT` after `timeout` seconds.
         """
         method, deadline = f"Wait{kind.title()}", time.monotonic() + timeout
-        request = _request(method, {"name": name, "condition": condition, **fields})
+        request = self._request(method, {"name": name, "condition": condition, **fields})
 
         def attempt():
             left_ms = max(1, int((deadline - time.monotonic()) * 1000))
@@ -98,7 +100,7 @@ class Client:
         If it can't resume, it yields all objects again, a `DELETED` for each one that is gone, and `SYNCED`.
         """
         method = f"Watch{_plural(kind)}"
-        request, known, unconfirmed = _request(method, fields), set(), set()
+        request, known, unconfirmed = self._request(method, fields), set(), set()
 
         def attempt():
             if not request.after_index:
@@ -128,7 +130,7 @@ class Client:
 
     def logs(self, task, **fields):
         """Yields the `LogLine`s of a container. With `follow=True`, continues until the task has ended."""
-        request = _request("Logs", {"task": task, **fields})
+        request = self._request("Logs", {"task": task, **fields})
         for response in self._resume(lambda: self._stub("Logs")(request)):
             if response.HasField("read"):
                 request.after.CopyFrom(response.read)
@@ -143,6 +145,7 @@ class Client:
         # This selects a scheduler that responds.
         self.get("task", task)
         start = v1.ExecStart(task=task, command=command, stdin=input is not None, **fields)
+        namespaces.restrict(start, "ContainerService", self._namespace)
         stdout, stderr = bytearray(), bytearray()
         try:
             for response in self._stub("Exec")(_exec_requests(start, input)):
@@ -168,6 +171,11 @@ class Client:
 
     def uncordon(self, node):
         return self.call("UncordonNode", name=node)
+
+    def _request(self, method, fields):
+        request = _new_request(method, fields)
+        namespaces.restrict(request, _METHODS[method].containing_service.name, self._namespace)
+        return request
 
     def _stub(self, method):
         current = self._current
@@ -236,7 +244,7 @@ class _Retries(contextlib.AbstractContextManager):
         return True
 
 
-def _request(method, fields):
+def _new_request(method, fields):
     if method not in _METHODS:
         raise ValueError(f"the API has no call {method}")
     request = getattr(v1, _METHODS[method].input_type.name)(**fields)

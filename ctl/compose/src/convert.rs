@@ -34,6 +34,7 @@ struct Context<'a> {
     merged: &'a MergedProject,
     report: &'a mut Diagnostics,
     objects: BTreeMap<(DataKind, String), Node>,
+    external: Vec<Manifest>,
     builds: Vec<ImageBuild>,
 }
 
@@ -41,7 +42,8 @@ struct Context<'a> {
 type ConvertStep = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
 
 pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Project {
-    let mut cx = Context { merged, report, objects: BTreeMap::new(), builds: Vec::new() };
+    let mut cx =
+        Context { merged, report, objects: BTreeMap::new(), external: Vec::new(), builds: Vec::new() };
     let converted = workloads(&mut cx);
     let (workloads, inactive) = cx.report.keep(converted).unwrap_or_default();
     let of = |wanted| {
@@ -52,10 +54,16 @@ pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Proje
             .collect()
     };
     let (secrets, configs) = (of(DataKind::Secret), of(DataKind::Config));
+    let origin = merged.root.find("name").unwrap_or(&merged.root);
+    let mut namespace = origin.with_keys(&[("apiVersion", "dray/v1"), ("kind", "Namespace")]);
+    namespace.set("metadata.name", origin.with_text(&merged.name));
+    namespace.set("metadata.labels", origin.with_keys(&[(PROJECT_LABEL, &merged.name)]));
     Project {
-        name: sanitize_name(&merged.name),
+        name: merged.name.clone(),
+        namespace: Manifest(namespace),
         secrets,
         configs,
+        external: cx.external,
         workloads,
         inactive,
         builds: cx.builds,
@@ -67,7 +75,7 @@ pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Proje
 fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     keys::check_project(&cx.merged.root, cx.report)?;
     let services = services::all(cx)?;
-    let groups = groups::all(cx, &services)?;
+    let groups = groups::all(&services)?;
     let (mut workloads, mut inactive) = (Vec::new(), Vec::new());
     for group in &groups {
         match group.main() {
@@ -125,7 +133,7 @@ fn manifest(
     main: &Service<'_>,
     groups: &[ServiceGroup<'_>],
 ) -> Manifest {
-    let mut manifest = document(main.node, "Workload", &group.name);
+    let mut manifest = document(main.node, "Workload", &group.name, &cx.merged.name);
     let mut spec = cx.run(deploy::STEPS, main);
     let connected = network::connect(cx, group, groups, &mut spec);
     cx.report.keep(connected);
@@ -142,8 +150,7 @@ fn manifest(
         merge(&mut spec, extra.clone());
     }
     group.check(main, &spec, cx.report);
-    *manifest.slot_at("metadata.labels").slot(PROJECT_LABEL) =
-        main.node.with_text(sanitize_name(&cx.merged.name));
+    *manifest.slot_at("metadata.labels").slot(PROJECT_LABEL) = main.node.with_text(&cx.merged.name);
     manifest.set("spec", spec);
     Manifest(manifest)
 }
@@ -164,9 +171,9 @@ fn add_containers(spec: &mut Node, group: &ServiceGroup<'_>, containers: Vec<(&S
     others.into_iter().for_each(|(_, container)| spec.push("template.containers", container));
 }
 
-fn document(origin: &Node, kind: &str, name: &str) -> Node {
+fn document(origin: &Node, kind: &str, name: &str, namespace: &str) -> Node {
     let mut document = origin.with_keys(&[("apiVersion", "dray/v1"), ("kind", kind)]);
-    document.set("metadata.name", origin.with_text(name));
+    document.set("metadata", origin.with_keys(&[("name", name), ("namespace", namespace)]));
     document
 }
 
@@ -179,11 +186,6 @@ impl<'a> Context<'a> {
             self.report.keep(done);
         }
         fields
-    }
-
-    /// Returns the cluster-wide name of a Compose project's resource: `PROJECT-NAME`, sanitized.
-    fn qualified_name(&self, own: &str) -> String {
-        sanitize_name(&format!("{}-{own}", self.merged.name))
     }
 
     /// Looks up the top-level definition of a volume, network, secret or config in the Compose file.

@@ -25,7 +25,7 @@ use report::Diagnostics;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// The label that identifies a workload's Compose project.
+/// The label that marks the workloads and the namespace that a Compose project created.
 pub const PROJECT_LABEL: &str = "compose";
 
 /// Environment variables, by name.
@@ -48,12 +48,16 @@ pub struct ComposeOptions {
 /// A converted Compose project: the manifests to apply and the images to build.
 #[derive(Debug)]
 pub struct Project {
-    /// The Compose project's name, which prefixes the names of all its workloads, secrets and configs.
+    /// The name of the Compose project and of its namespace. All other names are relative to it.
     pub name: String,
+    /// The Namespace that holds all other objects.
+    pub namespace: Manifest,
     /// The Secrets that the workloads use.
     pub secrets: Vec<Manifest>,
     /// The Configs that the workloads use.
     pub configs: Vec<Manifest>,
+    /// The `external` Secrets and Configs, which must exist in the namespace. They have only a kind and a name.
+    pub external: Vec<Manifest>,
     /// The workloads, in dependency order.
     pub workloads: Vec<Workload>,
     /// Names of the workloads that belong only to inactive Compose profiles.
@@ -126,7 +130,7 @@ impl Project {
         self.workloads.iter().find(|workload| workload.manifest.name() == name)
     }
 
-    /// Returns all manifests except Secrets, in apply order.
+    /// Returns the Configs and workloads, in apply order.
     pub fn public_manifests(&self) -> impl Iterator<Item = &Manifest> {
         self.configs.iter().chain(self.workloads.iter().map(|workload| &workload.manifest))
     }
@@ -136,6 +140,11 @@ impl Manifest {
     /// Returns the manifest's `metadata.name`.
     pub fn name(&self) -> &str {
         self.0.find("metadata.name").and_then(|name| name.text().ok()).unwrap_or_default()
+    }
+
+    /// Returns the manifest's `kind`.
+    pub fn kind(&self) -> &str {
+        self.0.text_at("kind").unwrap_or_default().unwrap_or_default()
     }
 
     /// Returns the Compose file location that a manifest field, such as `spec.template.containers[0].image`,

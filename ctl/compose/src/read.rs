@@ -28,6 +28,7 @@ const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 pub(crate) struct MergedProject {
     /// The Compose project's directory, with symlinks resolved.
     pub(crate) dir: PathBuf,
+    /// The project's name, spelled as a namespace: `My_App` is `my-app`.
     pub(crate) name: String,
     pub(crate) root: Node,
     pub(crate) variables: Variables,
@@ -87,7 +88,7 @@ pub(crate) fn project(
     let root = Reader { variables: &variables, report, includes: 0 }.merged(&documents)?;
     Ok(MergedProject {
         dir: dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf()),
-        name,
+        name: name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-").trim_matches('-').into(),
         root,
         variables,
         profiles,

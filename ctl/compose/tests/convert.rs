@@ -3,7 +3,7 @@
 
 #![cfg(test)]
 
-use dray_compose::{ComposeOptions, Project, convert, is_compose};
+use dray_compose::{ComposeOptions, Manifest, Project, convert, is_compose};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -42,9 +42,9 @@ fn converts_container_keys() {
         (
             "environment: {A: 010, B: , DB_PASS: x}",
             "/env",
-            json!([{"name": "A", "value": "010"}, {"name": "DB_PASS", "secret": "p-a-env/DB_PASS"}]),
+            json!([{"name": "A", "value": "010"}, {"name": "DB_PASS", "secret": "a-env/DB_PASS"}]),
         ),
-        ("environment: ['URL=db://me:pw@db']", "/env/0/secret", json!("p-a-env/URL")),
+        ("environment: ['URL=db://me:pw@db']", "/env/0/secret", json!("a-env/URL")),
         (
             "ports: ['127.0.0.1:1:2', '[::1]:3:4', 5]",
             "/ports",
@@ -68,8 +68,8 @@ fn converts_container_keys() {
         ("init: true", "/init", json!(true)),
         ("healthcheck: {test: [NONE]}", "/healthcheck", json!({"disable": true})),
         ("healthcheck: {test: x, interval: 1s, timeout: 1m30s}", "/healthcheck/interval", json!("1m 30s")),
-        ("volumes: ['./conf:/c/']", "/files", json!([{"path": "/c", "config": "p-a-c", "mode": "0444"}])),
-        ("volumes: ['./key:/k']", "/files/0/secret", json!("p-a-k/file")),
+        ("volumes: ['./conf:/c/']", "/files", json!([{"path": "/c", "config": "a-c", "mode": "0444"}])),
+        ("volumes: ['./key:/k']", "/files/0/secret", json!("a-k/file")),
         (
             "volumes: ['./My_Data:/d']",
             "/volumes",
@@ -97,9 +97,43 @@ fn converts_workload_keys() {
         ),
         ("network_mode: none", "/allowFrom", json!([])),
         ("\nnetworks: {default: {internal: true}}", "/egress", json!("none")),
-        ("x-dray: {allowFrom: [b]}", "/allowFrom", json!(["p-a", "b"])),
+        ("x-dray: {allowFrom: [b]}", "/allowFrom", json!(["a", "b"])),
     ] {
         assert_eq!(spec(&project(&[&service(keys)]).unwrap()).pointer(field), Some(&wanted), "{keys}");
+    }
+}
+
+#[test]
+fn a_project_is_a_namespace() {
+    let keys = "environment: {PASS: x}\n    secrets: [My_Key]\n  b: {build: ., secrets: [My_Key]}";
+    let project = project(&[&(service(keys) + "secrets: {My_Key: {external: true}}")]).unwrap();
+    let metadata = |manifest: &Manifest| json!(manifest)["metadata"].take();
+    assert_eq!(metadata(&project.namespace), json!({"name": "p", "labels": {"compose": "p"}}));
+    assert_eq!(
+        metadata(&project.workloads[0].manifest),
+        json!({"name": "a", "namespace": "p", "labels": {"compose": "p"}})
+    );
+    assert_eq!(metadata(&project.secrets[0]), json!({"name": "a-env", "namespace": "p"}));
+    let external: Vec<_> = project.external.iter().map(|one| (one.kind(), one.name())).collect();
+    assert_eq!(external, [("Secret", "my-key")]);
+    assert_eq!(project.builds[0].image, "p-b:latest");
+}
+
+#[test]
+fn aliases_cover_only_what_dns_cannot_resolve() {
+    for (keys, wanted) in [
+        ("links: [b]\n  b: {image: i}\n  C: {image: i}", json!({"a": "a"})),
+        ("\n  My_Db: {image: i}", json!({"a": "a", "my_db": "my-db"})),
+        ("\n  node: {image: i}", json!({"a": "a", "node": "node-service"})),
+        ("links: ['b:c']\n  b: {image: i, container_name: d}", json!({"a": "a", "c": "b", "d": "b"})),
+        ("\n  b: {image: i}\n  c: {image: i, hostname: b}", json!({"a": "a"})),
+        ("\n  b: {image: i, network_mode: 'service:a'}\n  c: {image: i}", json!({"a": "a"})),
+        ("volumes: ['v:/v']\n  b: {image: i, volumes: ['v:/v']}", json!({"a": "a", "b": "a"})),
+        ("external_links: [m, 'db.blog:d']", json!({"a": "a", "m": "m.default", "d": "db.blog"})),
+        ("extra_hosts: ['b:192.0.2.1']\n  b: {image: i}", json!({"a": "a", "b": "192.0.2.1"})),
+    ] {
+        let project = project(&[&service(keys)]).unwrap();
+        assert_eq!(json!(project.workload("a").unwrap().manifest)["spec"]["hostAliases"], wanted, "{keys}");
     }
 }
 
@@ -134,7 +168,7 @@ fn errors_include_line_numbers() {
         ("depends_on: [aa]", 4, "did you mean \"a\"?"),
         ("extends: a", 4, "extend each other in a cycle"),
         ("\ninclude: [c.yaml]", 5, "include each other in a cycle"),
-        ("\n  A: {image: i}", 5, "the name p-a is already used"),
+        ("\n  A: {image: i}", 5, "the name a is already used"),
         ("ports: ['1:1']\n  b: {image: i, ports: ['1:2']}", 5, "port 1/tcp is already used"),
         ("networks: [n]", 4, "\"n\" is not defined"),
         ("env_file: gone", 4, "failed to read"),

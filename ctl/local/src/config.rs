@@ -56,6 +56,7 @@ fn scheduler(layout: &Layout, member: Member, choices: &ClusterSettings) -> Stri
         ("listen", quoted(member.listen())),
         ("unix_socket", path(&layout.socket(member))),
         ("cluster_cidr", quoted(CLUSTER_CIDR)),
+        ("backup_dirs", format!("[{}]", path(&layout.dir.join("backups")))),
     ]);
     let peers = entries((1..=layout.schedulers).map(|id| (id, quoted(Member::scheduler(id).listen()))));
     let (tls, timing) = (tls(layout, member), entries(choices.timing.clone()));

@@ -4,7 +4,8 @@
 use super::Cli;
 use crate::connection::Connection;
 use crate::context::{self, ClientConfig};
-use crate::object::{self, Object, ObjectKind};
+use crate::object::{self, ObjectKind};
+use crate::output::Scope;
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use clap_complete::{ArgValueCandidates, CompletionCandidate};
 use std::time::Duration;
@@ -36,6 +37,9 @@ fn add_candidates(arg: Arg) -> Arg {
         "TASK|NODE" => {
             Box::new(|| [ObjectKind::Task, ObjectKind::Node].into_iter().flat_map(names).collect())
         }
+        "TASK|WORKLOAD" => {
+            Box::new(|| [ObjectKind::Task, ObjectKind::Workload].into_iter().flat_map(names).collect())
+        }
         name if name.contains("KIND") => Box::new(kinds_or_names),
         name => match name.parse() {
             Ok(kind) => Box::new(move || names(kind)),
@@ -62,14 +66,17 @@ fn kinds_or_names() -> Vec<String> {
     }
 }
 
-/// Fetches the names of all objects of one kind for shell completion. Returns an empty list if the cluster
+/// Fetches the names of the namespace's objects of one kind for shell completion. Returns an empty list if the cluster
 /// doesn't answer.
 fn names(kind: ObjectKind) -> Vec<String> {
     let list = async {
         let typed = Cli::command().ignore_errors(true).try_get_matches_from(typed_words())?;
-        let client = context::resolve(Connection::from_arg_matches(&typed)?)?.client()?;
-        anyhow::Ok(tokio::time::timeout(COMPLETION_TIMEOUT, object::list(&client, kind, "")).await??)
+        let connection = context::resolve(Connection::from_arg_matches(&typed)?)?;
+        let (client, scope) = (connection.client()?, Scope::One(connection.namespace()));
+        let selection = kind.selection("", scope);
+        let objects =
+            tokio::time::timeout(COMPLETION_TIMEOUT, object::select(&client, kind, &selection)).await??;
+        anyhow::Ok(objects.iter().map(|object| object.name_in(scope)).collect::<Vec<_>>())
     };
-    let objects = tokio::runtime::Runtime::new().ok().and_then(|runtime| runtime.block_on(list).ok());
-    objects.unwrap_or_default().iter().map(Object::name).collect()
+    tokio::runtime::Runtime::new().ok().and_then(|runtime| runtime.block_on(list).ok()).unwrap_or_default()
 }

@@ -12,7 +12,7 @@ pub(super) const TOPICS: [(&str, &str); 7] = [
     ("Containers", "exec attach cp port-forward proxy pause unpause commit"),
     ("Live migration and load balancing", "migrate cancel drain rebalance balancer checkpoint"),
     ("Images, volumes and secrets", "image registry volume secret config"),
-    ("Nodes and clusters", "cordon uncordon label taint cluster local debug"),
+    ("Nodes and clusters", "cordon uncordon label taint namespace cluster local debug"),
     ("Settings", "context completion version"),
 ];
 
@@ -20,7 +20,10 @@ pub(super) const TOPICS: [(&str, &str); 7] = [
 const EQUIVALENTS: &[(&str, &str)] = &[
     ("ps", "`clusterctl get tasks`"),
     ("replace up compose stack", "`clusterctl apply -f FILE`"),
-    ("create", "`clusterctl apply -f FILE` or `clusterctl secret create`"),
+    (
+        "create",
+        "`clusterctl apply -f FILE`, `clusterctl namespace create NAME` or `clusterctl secret create`",
+    ),
     ("ls list", "`clusterctl get KIND`"),
     ("system", "`clusterctl image prune` or `clusterctl cluster status`"),
     ("down", "`clusterctl delete -f FILE`"),
@@ -57,10 +60,6 @@ pub(super) fn command() -> Command {
 
 /// Flags of kubectl and docker (separated by spaces), and what to do instead.
 const FLAG_HINTS: &[(&str, &str)] = &[
-    (
-        "-n --namespace -A --all-namespaces",
-        "Dray has no namespaces; select by labels with `-l`. For logs, use `--tail`",
-    ),
     (
         "--ignore-daemonsets --delete-emptydir-data",
         "leave it out: daemons stay on the node, and all data migrates",
@@ -113,7 +112,8 @@ mod tests {
     fn foreign_commands_name_their_equivalent() {
         for (line, expected) in [
             ("ps -a", "get tasks"),
-            ("get pods -A", "no namespaces"),
+            ("get pods --show-labels", "-o wide"),
+            ("create namespace shop", "namespace create NAME"),
             ("config use-context prod", "context use"),
         ] {
             let error =

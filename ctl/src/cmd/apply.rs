@@ -11,7 +11,7 @@ use super::secret::Stored;
 use super::{dry_suffix, style};
 use crate::connection::Connection;
 use crate::manifest::{self, ComposeArgs, Manifest, ManifestProblems, Manifests};
-use crate::object::Object;
+use crate::object::{self, Object};
 use crate::output::{Format, Printer, enum_name};
 use crate::render::diff;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
@@ -19,7 +19,7 @@ use dray_api::Object as _;
 use dray_client::Client;
 use dray_compose::Project;
 use dray_proto::v1::apply_result::Result as Applied;
-use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Change, Workload};
+use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Change, ObjectResult, Workload};
 use project::BuildPolicy;
 use request::apply_manifests;
 use std::process::ExitCode;
@@ -31,6 +31,9 @@ Examples:
 
   # Apply all manifests in a directory and wait up to 2 minutes
   clusterctl apply -f manifests/ --timeout 2m
+
+  # Apply a manifest in the namespace shop
+  clusterctl apply -n shop -f redis.yaml
 
   # Preview the changes
   clusterctl apply -f redis.yaml --dry-run --diff
@@ -97,7 +100,7 @@ impl Args {
 
 /// Runs `clusterctl apply`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let mut manifests = manifest::load(&args.files, &args.compose)?;
+    let mut manifests = manifest::load(&args.files, &args.compose, connection)?;
     let client = connection.client()?;
     project::prepare(&client, &mut manifests, args.build_policy(), out).await?;
     let results = match &manifests.project {
@@ -105,12 +108,18 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         None => apply(args, &client, &manifests.all, ApplyRequest::default(), out).await?,
     };
     if !args.output.is_human_readable() {
-        let objects: Vec<Object> = results.iter().filter_map(object).collect();
+        let mut objects = Vec::new();
+        for result in &results {
+            objects.extend(object(&client, result, args.dry_run).await?);
+        }
         out.objects(&objects, style(args.output), objects.len() == 1)?;
     }
     if args.wait.is_enabled() && !args.dry_run {
         let goals = results.iter().filter_map(workload).map(WaitGoal::after_apply).collect();
         wait_until_ready(&client, goals, out).await?;
+    }
+    if let Some(Project { name, .. }) = manifests.project.as_ref().filter(|_| !args.dry_run) {
+        out.note(format_args!("run `clusterctl -n {name} get tasks` to see the project's tasks"));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -133,7 +142,7 @@ pub(crate) async fn diff(
 
 /// Prints the changes that manifests would make. Returns whether there are any.
 async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Printer) -> anyhow::Result<bool> {
-    let mut manifests = manifest::load(&args.files, &args.compose)?;
+    let mut manifests = manifest::load(&args.files, &args.compose, connection)?;
     let client = connection.client()?;
     project::prepare(&client, &mut manifests, BuildPolicy::Never, out).await?;
     // Clear the etags so that a stale manifest can still be diffed.
@@ -146,6 +155,7 @@ async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Printer) ->
             Applied::Workload(response) => show_diff(response, out)?,
             Applied::Secret(response) => Stored::from(response.clone()).report(true, out)?,
             Applied::Config(response) => Stored::from(response.clone()).report(true, out)?,
+            Applied::Object(result) => report_object(result, true, out)?,
         }
     }
     Ok(!changes.is_empty())
@@ -167,12 +177,13 @@ async fn apply(
             _ if !args.output.is_human_readable() => {}
             Applied::Secret(response) => Stored::from(response.clone()).report(args.dry_run, out)?,
             Applied::Config(response) => Stored::from(response.clone()).report(args.dry_run, out)?,
+            Applied::Object(result) => report_object(result, args.dry_run, out)?,
         }
     }
     Ok(results)
 }
 
-/// Validates a Compose project and pulls its images. Then stores its secrets and configs, and applies each
+/// Validates a Compose project and pulls its images. Then stores its namespace, secrets and configs, and applies each
 /// workload once its dependencies are met.
 async fn apply_project(
     args: &Args,
@@ -193,18 +204,18 @@ async fn apply_project(
         out,
     )
     .await?;
-    let (secrets, workloads) = manifests.all.split_at(manifests.secrets().count());
+    let (others, workloads) = manifests.all.split_at(manifests.all.len() - manifests.workloads().count());
     let mut results = Vec::new();
-    if !secrets.is_empty() {
+    if !others.is_empty() {
         let deferred_workloads = workloads.iter().map(|manifest| manifest.name().into()).collect();
-        results = apply(args, client, secrets, ApplyRequest { deferred_workloads, ..options() }, out).await?;
+        results = apply(args, client, others, ApplyRequest { deferred_workloads, ..options() }, out).await?;
     }
     project_volumes::perform(client, &handovers, out).await?;
     for manifest in workloads {
-        let service = project.workload(manifest.name());
+        let service = project::service(project, manifest.name());
         if let Some(service) = service {
             let applied: Vec<&Workload> = results.iter().filter_map(workload).collect();
-            project::wait_for_dependencies(client, service, &applied, out).await?;
+            project::wait_for_dependencies(client, project, service, &applied, out).await?;
         }
         let applied = apply(args, client, std::slice::from_ref(manifest), options(), out).await;
         results.extend(applied.map_err(|error| late_error(manifest, error))?);
@@ -230,12 +241,15 @@ fn workload(result: &Applied) -> Option<&Workload> {
     if let Applied::Workload(response) = result { response.workload.as_ref() } else { None }
 }
 
-fn object(result: &Applied) -> Option<Object> {
-    match result {
+/// Returns the object that was applied. A generic result has only its name, so it is fetched, if it was stored.
+async fn object(client: &Client, result: &Applied, dry_run: bool) -> anyhow::Result<Option<Object>> {
+    Ok(match result {
         Applied::Workload(response) => response.workload.clone().map(Object::Workload),
         Applied::Secret(response) => response.secret.clone().map(Object::Secret),
         Applied::Config(response) => response.config.clone().map(Object::Config),
-    }
+        Applied::Object(_) if dry_run => None,
+        Applied::Object(result) => Some(object::get(client, result.kind.parse()?, &result.name).await?),
+    })
 }
 
 fn change(result: &Applied) -> Change {
@@ -243,7 +257,13 @@ fn change(result: &Applied) -> Change {
         Applied::Workload(response) => response.change(),
         Applied::Secret(response) => response.change(),
         Applied::Config(response) => response.change(),
+        Applied::Object(result) => result.change(),
     }
+}
+
+fn report_object(result: &ObjectResult, dry_run: bool, out: &mut Printer) -> std::io::Result<()> {
+    let (change, dry) = (enum_name::change(result.change()), dry_suffix(dry_run));
+    out.line(format_args!("{}/{} {change}{dry}", result.kind, result.name))
 }
 
 fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {

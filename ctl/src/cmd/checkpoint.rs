@@ -6,12 +6,14 @@ mod file;
 use super::delete::{self, DeleteOptions};
 use super::{dry_suffix, get, style};
 use crate::cmd::describe;
+use crate::error::UsageError;
 use crate::object::{Object, ObjectKind, ObjectSelection, bare_name, bare_names};
 use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, wait_until_restored, with_timeout};
 use clap::Subcommand;
 use dray_api::Object as _;
 use dray_client::{Client, request_id};
+use dray_model::namespace;
 use dray_proto::v1::RestoreCheckpointRequest;
 use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use std::path::PathBuf;
@@ -88,17 +90,17 @@ enum Command {
     #[command(after_help = DESCRIBE_EXAMPLES)]
     Describe {
         /// Checkpoint names
-        #[arg(required = true, value_name = "NAME")]
+        #[arg(required = true, value_name = "CHECKPOINT")]
         names: Vec<String>,
     },
     /// Restore a task from a checkpoint, or start a new workload from one
     #[command(after_help = RESTORE_EXAMPLES)]
     Restore {
         /// Checkpoint name
-        #[arg(value_name = "NAME")]
+        #[arg(value_name = "CHECKPOINT")]
         name: String,
         /// Restore into a new workload with this name, leaving the original task unchanged
-        #[arg(long = "as", value_name = "WORKLOAD", default_value = "", hide_default_value = true)]
+        #[arg(long = "as", value_name = "NAME", default_value = "", hide_default_value = true)]
         as_workload: String,
         #[command(flatten)]
         wait: WaitFlags,
@@ -110,7 +112,7 @@ enum Command {
     #[command(after_help = DELETE_EXAMPLES, visible_alias = "rm")]
     Delete {
         /// Checkpoint names
-        #[arg(required = true, value_name = "NAME")]
+        #[arg(required = true, value_name = "CHECKPOINT")]
         names: Vec<String>,
         /// Validate the request without making changes
         #[arg(long)]
@@ -120,9 +122,9 @@ enum Command {
     #[command(after_help = EXPORT_EXAMPLES)]
     Export {
         /// Checkpoint name
-        #[arg(value_name = "NAME")]
+        #[arg(value_name = "CHECKPOINT")]
         name: String,
-        /// File to write (default: NAME.ckpt)
+        /// File to write (default: CHECKPOINT.ckpt, without the namespace)
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
@@ -142,10 +144,17 @@ enum Command {
 }
 
 /// Runs a `clusterctl checkpoint` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create(args) => return create::run(args, client, out).await,
-        Command::List(listing) => return get::list(ObjectKind::Checkpoint, listing, client, out).await,
+        Command::List(listing) => {
+            return get::list(ObjectKind::Checkpoint, listing, client, namespace, out).await;
+        }
         Command::Describe { names } => {
             let names = bare_names(ObjectKind::Checkpoint, names)?;
             describe::describe_objects(client, ObjectKind::Checkpoint, &names, out).await?
@@ -168,7 +177,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             return file::export(client, &name, output.as_deref(), out).await;
         }
         Command::Import { file, name, output } => {
-            file::import(client, file, name.as_deref(), *output, out).await?;
+            file::import(client, file, name.as_deref(), namespace, *output, out).await?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -181,9 +190,10 @@ async fn restore(
     validate_only: bool,
     out: &mut Printer,
 ) -> anyhow::Result<String> {
+    let name = bare_name(ObjectKind::Checkpoint, name)?;
     let request = RestoreCheckpointRequest {
-        name: bare_name(ObjectKind::Checkpoint, name)?,
-        as_workload: bare_name(ObjectKind::Workload, as_workload)?,
+        as_workload: name_beside(&name, ObjectKind::Workload, as_workload)?,
+        name,
         request_id: request_id(),
         validate_only,
         ..Default::default()
@@ -195,6 +205,12 @@ async fn restore(
     let how = if as_workload.is_empty() { "restoring from" } else { "starting from" };
     out.line(format_args!("task/{task} {how} checkpoint/{}{dry}", request.name))?;
     Ok(task)
+}
+
+/// Resolves an optional argument relative to the namespace of the object `first`.
+fn name_beside(first: &str, kind: ObjectKind, arg: &str) -> Result<String, UsageError> {
+    let name = bare_name(kind, arg)?;
+    Ok(if name.is_empty() { name } else { kind.qualify(&name, namespace::of(first)) })
 }
 
 /// Prints a checkpoint in a machine-readable format.

@@ -8,14 +8,17 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use std::process::ExitCode;
 
+const THIS_MACHINE: &str = "this machine";
+
 const EXAMPLES: &str = "\
 Examples:
   clusterctl context create prod --server 192.0.2.1:7000,192.0.2.2:7000 --cert-dir ./admin
   clusterctl context use prod
+  clusterctl context create shop --namespace shop
   clusterctl --context default get tasks
 
-The context `default` is the cluster on this machine. Contexts are saved in $DRAY_CONFIG, or in
-~/.config/dray/config.yaml.";
+The context `default`, and any other without an address, is the cluster on this machine. Contexts
+are saved in $DRAY_CONFIG, or in ~/.config/dray/config.yaml.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -26,7 +29,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Save --server and --cert-dir, or --socket, under a name
+    /// Save --server and --cert-dir, or --socket, and --namespace under a name
     #[command(after_help = EXAMPLES)]
     Create {
         /// Name of the new context
@@ -84,16 +87,18 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
 fn from_flags(flags: &Connection) -> Result<ClusterContext> {
     let has_files = [&flags.ca, &flags.cert, &flags.key].into_iter().any(Option::is_some);
     let absolute = |path| std::path::absolute(path).map(Some);
+    let base = ClusterContext { namespace: flags.namespace.clone(), ..Default::default() };
     match (flags.server.as_slice(), &flags.cert_dir, &flags.socket) {
         ([_, ..], Some(dir), None) if !has_files => {
             ensure!(dir.join("ca.pem").exists(), "certificate directory {} has no ca.pem", dir.display());
-            Ok(ClusterContext { servers: flags.server.clone(), cert_dir: absolute(dir)?, socket: None })
+            Ok(ClusterContext { servers: flags.server.clone(), cert_dir: absolute(dir)?, ..base })
         }
-        ([], None, Some(socket)) if !has_files => {
-            Ok(ClusterContext { socket: absolute(socket)?, ..Default::default() })
-        }
+        ([], None, Some(socket)) if !has_files => Ok(ClusterContext { socket: absolute(socket)?, ..base }),
+        ([], None, None) if !has_files && base.namespace.is_some() => Ok(base),
         _ => {
-            bail_usage!("a context needs either --server and --cert-dir, or only --socket")
+            bail_usage!(
+                "a context needs either --server and --cert-dir, or only --socket, or only --namespace"
+            )
         }
     }
 }
@@ -101,18 +106,21 @@ fn from_flags(flags: &Connection) -> Result<ClusterContext> {
 fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> {
     let saved = config.contexts.iter().map(|(name, context)| {
         let socket = context.socket.as_ref().map(|path| path.display().to_string());
-        (name.as_str(), socket.unwrap_or_else(|| context.servers.join(",")))
+        let endpoint = socket.unwrap_or_else(|| context.servers.join(","));
+        let endpoint = if endpoint.is_empty() { THIS_MACHINE.into() } else { endpoint };
+        (name.as_str(), endpoint, context.namespace.clone().unwrap_or_default())
     });
-    let mut all = std::iter::once((DEFAULT, "this machine".to_owned())).chain(saved);
+    let mut all = std::iter::once((DEFAULT, THIS_MACHINE.to_owned(), String::new())).chain(saved);
     match format {
         Format::Data(encoding) => {
             out.data(encoding, &json!({ "currentContext": config.current(), "contexts": config.contexts }))?;
         }
-        Format::Name => all.try_for_each(|(name, _)| out.line(name))?,
+        Format::Name => all.try_for_each(|(name, ..)| out.line(name))?,
         Format::Table | Format::Wide => {
             let mark = |name| if name == config.current() { "*" } else { "" };
-            let rows = all.map(|(name, endpoint)| vec![mark(name).into(), name.into(), endpoint]);
-            out.table(&["CURRENT", "NAME", "ENDPOINT"], rows)?;
+            let rows = all
+                .map(|(name, endpoint, namespace)| vec![mark(name).into(), name.into(), endpoint, namespace]);
+            out.table(&["CURRENT", "NAME", "ENDPOINT", "NAMESPACE"], rows)?;
         }
     }
     Ok(())

@@ -1,5 +1,6 @@
 //! `convert`: prints the manifests that `apply` would generate from Compose files. Needs no cluster.
 
+use crate::connection::Connection;
 use crate::manifest::{self, ComposeArgs};
 use crate::output::Printer;
 use anyhow::Context;
@@ -34,12 +35,13 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl convert`.
-pub(crate) fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let project = manifest::load(&args.files, &args.compose)?.project;
+pub(crate) fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let project = manifest::load(&args.files, &args.compose, connection)?.project;
     let project = project
         .with_context(|| format!("no Compose file found in {}, only manifests", args.files.join(", ")))?;
     let secrets = project.secrets.iter().filter(|_| args.show_secrets);
-    let manifests: Vec<_> = secrets.chain(project.public_manifests()).collect();
+    let manifests: Vec<_> =
+        [&project.namespace].into_iter().chain(secrets).chain(project.public_manifests()).collect();
     if args.output == "json" {
         out.json(&serde_json::json!({ "items": manifests }))?;
     } else {

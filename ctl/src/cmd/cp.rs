@@ -12,6 +12,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use container_archive::{Destination, pack, top_name, unpack};
 use dray_client::{CallError, Client, Kind};
+use dray_model::namespace::qualify;
 use dray_proto::v1::copy_in_request::Message;
 use dray_proto::v1::copy_out_response::Message as ResponseMessage;
 use dray_proto::v1::{CopyInRequest, CopyInStart, CopyOutRequest, CopyOutResponse, Task};
@@ -70,8 +71,13 @@ pub(crate) struct Args {
 type ContainerPath = (ContainerRef, String);
 
 /// Runs `clusterctl cp`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let warnings = match (args.remote(&args.source)?, args.remote(&args.destination)?) {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let warnings = match (args.remote(&args.source, namespace)?, args.remote(&args.destination, namespace)?) {
         (Some(from), None) => download(args.clone(), from, client, out).await,
         (None, Some(to)) => unless_interrupted(upload(args.clone(), to, client, out)).await,
         _ => bail_usage!("exactly one of source and destination must be TASK:PATH"),
@@ -88,13 +94,15 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 
 impl Args {
     /// Parses `TASK:PATH`. Returns `None` for a local path.
-    fn remote(&self, text: &str) -> Result<Option<ContainerPath>, UsageError> {
+    fn remote(&self, text: &str, namespace: &str) -> Result<Option<ContainerPath>, UsageError> {
         match text.split_once(':').filter(|(task, _)| !task.is_empty() && !task.contains('/')) {
             None => Ok(None),
             Some((task, "")) => {
                 bail_usage!("missing path after the colon (for example, {task}:/tmp)")
             }
-            Some((task, path)) => Ok(Some((reference(task, self.container.as_deref())?, path.to_owned()))),
+            Some((task, path)) => {
+                Ok(Some((reference(&qualify(task, namespace), self.container.as_deref())?, path.to_owned())))
+            }
         }
     }
 

@@ -3,15 +3,15 @@
 use super::apply::project;
 use super::dry_suffix;
 use crate::connection::Connection;
-use crate::error::bail_usage;
+use crate::error::{UsageError, bail_usage};
 use crate::manifest::{self, ComposeArgs, Manifests};
 use crate::object::{self, Deletion, Object, ObjectKind, ObjectSelection};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::wait::{WaitFlags, with_timeout};
 use dray_api::Object as _;
-use dray_client::{CallError, Client, request_id};
-use dray_model::secret::SecretId;
+use dray_client::{CallError, Client, Selection, request_id};
+use dray_model::namespace::qualify;
 use dray_proto::v1::{Task, TaskPhase};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -43,6 +43,9 @@ Examples:
   # Delete a checkpoint
   clusterctl delete checkpoint redis-0-7
 
+  # Delete a namespace with its workloads, secrets and configs
+  clusterctl delete namespace shop
+
   # Remove a decommissioned node
   clusterctl delete node node-3
 
@@ -57,7 +60,7 @@ pub(crate) struct Args {
     /// Workload names, or an object kind followed by names
     #[arg(required_unless_present = "files", conflicts_with = "files", value_name = "[KIND] NAME")]
     target: Vec<String>,
-    /// Delete the workloads, secrets and configs defined in a manifest or Compose file
+    /// Delete the objects defined in a manifest or Compose file
     #[arg(short = 'f', long = "filename", value_name = "FILE")]
     files: Vec<String>,
     #[command(flatten)]
@@ -81,11 +84,12 @@ pub(crate) struct Args {
 
 /// Runs `clusterctl delete`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let manifests =
-        (!args.files.is_empty()).then(|| manifest::load(&args.files, &args.compose)).transpose()?;
-    let (target, secrets) = targets(args, manifests.as_ref())?;
+    let manifests = (!args.files.is_empty())
+        .then(|| manifest::load(&args.files, &args.compose, connection))
+        .transpose()?;
+    let Targets { first, others, namespaces } = targets(args, manifests.as_ref(), connection.namespace())?;
     let client = connection.client()?;
-    check_unambiguous(&client, &args.target).await?;
+    check_unambiguous(&client, &args.target, connection.namespace()).await?;
     if let Some(manifests) = &manifests {
         project::check_owner(&client, manifests, out).await?;
     }
@@ -97,46 +101,83 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         // A Compose project may have been only partially applied.
         ignore_not_found: args.ignore_not_found || project.is_some(),
     };
-    let (deleted, mut code) = delete_objects(&client, &target, options, out).await?;
-    for SecretId { kind, name } in secrets {
+    let (deleted, mut code) = delete_objects(&client, &first, options, out).await?;
+    for (kind, name) in others {
         // In a dry run the workloads still use their secrets, so the schedulers would reject the deletion.
-        if args.dry_run {
+        if args.dry_run && is_secret(kind) {
+            let kind = kind.singular();
             out.line(format_args!("{kind}/{name} deleted, unless another workload uses it (dry run)"))?;
             continue;
         }
-        let secret = ObjectSelection { kind: ObjectKind::of_secret(kind), names: vec![name] };
-        let (_, ended) = delete_objects(&client, &secret, options, out).await?;
+        let other = ObjectSelection { kind, names: vec![name] };
+        let (_, ended) = delete_objects(&client, &other, options, out).await?;
         if ended != ExitCode::SUCCESS {
             code = ended;
         }
     }
-    if is_deleted_asynchronously(deleted.kind) && !args.dry_run {
-        if args.wait.is_enabled() {
-            with_timeout(&client, "waiting for the deletion", out, async |out| {
-                wait_until_deleted(&client, &deleted, out).await
-            })
-            .await?;
-        }
-        let done = if !args.wait.is_enabled() { "is being deleted" } else { "deleted" };
-        for name in &deleted.names {
-            out.line(format_args!("{}/{name} {done}", deleted.kind.singular()))?;
-        }
+    if !args.dry_run {
+        report_when_deleted(&client, &deleted, args.wait, out).await?;
+    }
+    // A namespace can be deleted only once the volumes of its workloads are gone.
+    if delete_and_wait(&client, &namespaces, options, args.wait, out).await? != ExitCode::SUCCESS {
+        code = ExitCode::FAILURE;
+    }
+    if let Some(project) = project.filter(|_| !args.dry_run) {
+        project::delete_namespace(&client, &project, out).await?;
     }
     Ok(code)
 }
 
+/// Deletes objects, and waits until they are gone.
+pub(super) async fn delete_and_wait(
+    client: &Client,
+    target: &ObjectSelection,
+    options: DeleteOptions,
+    wait: WaitFlags,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let (deleted, code) = delete_objects(client, target, options, out).await?;
+    if !options.dry_run {
+        report_when_deleted(client, &deleted, wait, out).await?;
+    }
+    Ok(code)
+}
+
+/// Prints the result for objects that are deleted asynchronously, by default once they are gone.
+async fn report_when_deleted(
+    client: &Client,
+    deleted: &ObjectSelection,
+    wait: WaitFlags,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    if !is_deleted_asynchronously(deleted.kind) || deleted.names.is_empty() {
+        return Ok(());
+    }
+    if wait.is_enabled() {
+        let gone = async |out: &mut Printer| wait_until_deleted(client, deleted, out).await;
+        with_timeout(client, "waiting for the deletion", out, gone).await?;
+    }
+    let (kind, done) =
+        (deleted.kind.singular(), if wait.is_enabled() { "deleted" } else { "is being deleted" });
+    Ok(deleted.names.iter().try_for_each(|name| out.line(format_args!("{kind}/{name} {done}")))?)
+}
+
 /// Whether objects of this kind are deleted asynchronously, after the schedulers have accepted the request.
 fn is_deleted_asynchronously(kind: ObjectKind) -> bool {
-    matches!(kind, ObjectKind::Workload | ObjectKind::Node)
+    matches!(kind, ObjectKind::Workload | ObjectKind::Node | ObjectKind::Namespace)
+}
+
+fn is_secret(kind: ObjectKind) -> bool {
+    matches!(kind, ObjectKind::Secret | ObjectKind::Config)
 }
 
 /// Rejects arguments whose first word is both an object kind and a workload's name. For example, `cp` is
 /// short for `checkpoint`, so if a workload named `cp` exists, `delete cp web` could mean two workloads or
 /// one checkpoint.
-async fn check_unambiguous(client: &Client, args: &[String]) -> anyhow::Result<()> {
+async fn check_unambiguous(client: &Client, args: &[String], namespace: &str) -> anyhow::Result<()> {
     let [first, second, ..] = args else { return Ok(()) };
     let Ok(kind) = first.parse::<ObjectKind>() else { return Ok(()) };
-    match object::get(client, ObjectKind::Workload, &first.to_ascii_lowercase()).await {
+    match object::get(client, ObjectKind::Workload, &qualify(&first.to_ascii_lowercase(), namespace)).await {
         Ok(_) => {
             let choices = format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.singular());
             bail_usage!("{first:?} is ambiguous: it is both a workload and an object kind; use {choices}")
@@ -215,24 +256,38 @@ pub(super) async fn delete_quietly(
     Ok(())
 }
 
-/// Returns what `clusterctl delete` must delete, in order: first the workloads or other named objects, then
-/// the manifests' secrets and configs.
-fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(ObjectSelection, Vec<SecretId>)> {
-    if let Some(manifests) = manifests {
-        let names = manifests.workloads().map(|workload| workload.name().to_owned()).collect();
-        return Ok((ObjectSelection { kind: ObjectKind::Workload, names }, manifests.secrets().collect()));
+/// What `clusterctl delete` must delete, in order.
+struct Targets {
+    /// The objects on the command line, or the manifests' workloads.
+    first: ObjectSelection,
+    /// The manifests' other objects. Secrets and configs are last, because the others may use them.
+    others: Vec<(ObjectKind, String)>,
+    namespaces: ObjectSelection,
+}
+
+fn targets(args: &Args, manifests: Option<&Manifests>, namespace: &str) -> anyhow::Result<Targets> {
+    let defined = manifests.iter().flat_map(|manifests| &manifests.all);
+    let defined = defined.map(|manifest| Ok((manifest.kind().parse()?, manifest.name().to_owned())));
+    let mut others: Vec<(ObjectKind, String)> = defined.collect::<Result<_, UsageError>>()?;
+    others.sort_by_key(|(kind, _)| is_secret(*kind));
+    let [workloads, namespaces] = [ObjectKind::Workload, ObjectKind::Namespace].map(|kind| {
+        let names = others.extract_if(.., |(other, _)| *other == kind).map(|(_, name)| name).collect();
+        ObjectSelection { kind, names }
+    });
+    if manifests.is_some() {
+        return Ok(Targets { first: workloads, others, namespaces });
     }
     if args.compose != ComposeArgs::default() {
         bail_usage!("--project-name, --profile and --env-file require -f");
     }
-    let target = ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target)?;
+    let target = ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target, namespace)?;
     if args.force && target.kind != ObjectKind::Node {
         bail_usage!("--force applies only to nodes");
     }
     if args.volumes && target.kind != ObjectKind::Workload {
         bail_usage!("--volumes applies only to workloads");
     }
-    Ok((target, Vec::new()))
+    Ok(Targets { first: target, others, namespaces })
 }
 
 /// Returns a progress message suffix that explains what delays a deletion, such as a task on a lost node.
@@ -240,7 +295,8 @@ async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::
     if kind == ObjectKind::Node {
         return Ok("; a node is removed once its agent has stopped and it is marked lost".into());
     }
-    let tasks = object::tasks_of(client, name).await?;
+    let field = if kind == ObjectKind::Namespace { "namespace" } else { "workload" };
+    let tasks = client.list::<Task>(&Selection::any_of(field, [name])).await?;
     let lost = tasks.into_iter().find(|task| task.phase() == TaskPhase::Unknown);
     let why = |task: Task| {
         let (id, node) = (task.name(), &task.node);
@@ -261,6 +317,7 @@ pub(super) async fn wait_until_deleted(
         loop {
             match object::get(client, target.kind, name).await {
                 Ok(Object::Workload(new)) if !object::workload_status(&new).deleting => break,
+                Ok(Object::Namespace(new)) if !new.status.unwrap_or_default().deleting => break,
                 Ok(Object::Node(node)) if !node.deleting => {
                     anyhow::bail!("node/{name} has rejoined the cluster")
                 }

@@ -2,7 +2,7 @@
 
 use super::top::usage::{fetch_task_usage, task_table};
 use crate::object::{self, Object, ObjectKind, ObjectSelection};
-use crate::output::{Printer, describe};
+use crate::output::{Printer, Scope, describe};
 use crate::{connections, render};
 use dray_client::Client;
 use dray_linux::clock::unix_ms;
@@ -34,8 +34,13 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl describe`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let target = ObjectSelection::parse_named(&args.target)?;
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let target = ObjectSelection::parse_named(&args.target, namespace)?;
     describe_objects(client, target.kind, &target.names, out).await?;
     Ok(ExitCode::SUCCESS)
 }
@@ -80,7 +85,7 @@ async fn usage(client: &Client, object: &Object) -> Option<String> {
     let mut tasks = fetch_task_usage(client, workload, node).await.ok()?;
     tasks.retain(|task| kind != ObjectKind::Task || task.task == name);
     tasks.truncate(MAX_USAGE_ROWS);
-    (!tasks.is_empty()).then(|| describe::section("Usage", &task_table(&tasks)))
+    (!tasks.is_empty()).then(|| describe::section("Usage", &task_table(&tasks, Scope::FULL_NAMES)))
 }
 
 /// Fetches the objects related to `whole`, such as a workload's tasks and events.

@@ -7,6 +7,7 @@ use crate::output::{Printer, yaml};
 use crate::wait::{WaitFlags, WaitGoal, unless_interrupted, wait_until_ready};
 use anyhow::{Context, ensure};
 use dray_api::json::Json;
+use dray_model::namespace;
 use dray_proto::v1::Workload;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -36,9 +37,11 @@ pub(crate) struct Args {
 
 /// Runs `clusterctl edit`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let [name] = &workloads(&args.target, "edited")?[..] else {
+    let [name] = &workloads(&args.target, connection.namespace(), "edited")?[..] else {
         bail_usage!("only one workload can be edited at a time");
     };
+    // The name may be in another namespace than the current one, and its manifest must be applied there.
+    let connection = &Connection { namespace: Some(namespace::of(name).into()), ..connection.clone() };
     // The manifest includes the workload's etag, which lets `apply` detect concurrent changes.
     let before = yaml(&Json::of(&connection.client()?.get::<Workload>(name).await?).for_people())?;
     let path = write_temp_manifest(name, &before)?;

@@ -3,14 +3,15 @@
 mod filter;
 
 use super::cluster::client_without_quorum;
-use super::style;
+use super::{ScopeFlag, style};
 use crate::error::bail_usage;
-use crate::object::{self, Object, ObjectKind, ObjectSelection, ObjectWatch, known_kinds};
-use crate::output::{Encoding, Format, PrintOptions, Printer, table};
+use crate::object::{self, Namespacing, Object, ObjectKind, ObjectSelection, ObjectWatch, known_kinds};
+use crate::output::{Encoding, Format, PrintOptions, Printer, Scope, table};
 use crate::render;
 use crate::render::view::Change;
 use dray_client::{CallError, Client, Selection, WatchEvent};
 use dray_linux::clock::unix_ms;
+use dray_proto::v1::Namespace;
 use filter::ObjectFilter;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -21,8 +22,12 @@ const QUORUM_CHECK_DELAY: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Examples:
-  # List all tasks
+  # List tasks
   clusterctl get tasks
+
+  # List the tasks of the namespace shop, or of all namespaces
+  clusterctl get tasks -n shop
+  clusterctl get tasks -A
 
   # Filter by label and show more columns
   clusterctl get tasks -l app=redis -o wide
@@ -39,8 +44,8 @@ Examples:
   # Watch migrations
   clusterctl get migrations -w
 
-  # List the tasks on a node
-  clusterctl get tasks --node node-1
+  # List all tasks on a node
+  clusterctl get tasks -A --node node-1
 
   # List a workload's events from the last 24 hours, with the users who caused them
   clusterctl get events --for workload/redis --since 24h -o wide
@@ -76,34 +81,47 @@ pub(super) struct ListOptions {
     /// Do not print column headers
     #[arg(long)]
     no_headers: bool,
+    #[command(flatten)]
+    scope: ScopeFlag,
 }
 
 /// Runs `clusterctl get`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let scope = args.listing.scope.or(namespace);
     if args.target == ["all"] {
-        return show_all(args, client, out).await;
+        return show_all(args, client, scope, out).await;
     }
-    let mut target = ObjectSelection::parse(&args.target)?;
-    let filter = args.filter.clone().resolve_for(&mut target)?;
-    show(target, &filter, &args.listing, client, out).await
+    let mut target = ObjectSelection::parse(&args.target, namespace)?;
+    let filter = args.filter.clone().resolve_for(&mut target, namespace)?;
+    show(target, &filter, &args.listing, client, scope, out).await
 }
 
 /// Runs `get all`, which lists workloads, tasks and volumes.
-async fn show_all(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let ListOptions { output, watch, selector, no_headers } = &args.listing;
+async fn show_all(
+    args: &Args,
+    client: &Client,
+    scope: Scope<'_>,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let ListOptions { output, watch, selector, no_headers, .. } = &args.listing;
     if *watch || args.filter != ObjectFilter::default() {
         bail_usage!("`get all` can't watch or filter; name one kind, as in `get tasks -w`");
     }
     let mut lists = Vec::new();
     for kind in [ObjectKind::Workload, ObjectKind::Task, ObjectKind::Volume] {
-        lists.push(object::list(client, kind, selector).await?);
+        lists.push(object::select(client, kind, &kind.selection(selector, scope)).await?);
     }
     lists.retain(|list| !list.is_empty());
-    let style = PrintOptions { headers: !no_headers, ..style(*output) };
+    let style = PrintOptions { headers: !no_headers, scope, ..style(*output) };
     if !output.is_human_readable() {
         out.objects(&lists.concat(), style, false)?;
     } else if lists.is_empty() {
-        out.note("No workloads, tasks or volumes found.");
+        out.note(none_found(client, "workloads, tasks or volumes", scope).await);
     } else {
         out.bytes(
             lists.iter().map(|list| render::table(list, style)).collect::<Vec<_>>().join("\n").as_bytes(),
@@ -117,23 +135,37 @@ pub(super) async fn list(
     kind: ObjectKind,
     args: &ListOptions,
     client: &Client,
+    namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    show(ObjectSelection { kind, names: Vec::new() }, &ObjectFilter::default(), args, client, out).await
+    let target = ObjectSelection { kind, names: Vec::new() };
+    show(target, &ObjectFilter::default(), args, client, args.scope.or(namespace), out).await
 }
 
 /// Prints all objects of a kind, for `list` subcommands that have only `--output`, such as `image list`.
 pub(super) async fn print_all(
     client: &Client,
     kind: ObjectKind,
+    scope: Scope<'_>,
     format: Format,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let all = object::list(client, kind, "").await?;
+    let all = object::select(client, kind, &kind.selection("", scope)).await?;
     if all.is_empty() && format.is_human_readable() {
-        out.note(format_args!("No {} found.", kind.plural()));
+        out.note(none_found(client, kind.plural(), scope).await);
     }
-    out.objects(&all, style(format), false)
+    out.objects(&all, PrintOptions { scope, ..style(format) }, false)
+}
+
+/// Says that a list is empty, and whether that is because its namespace doesn't exist.
+async fn none_found(client: &Client, what: &str, scope: Scope<'_>) -> String {
+    match scope {
+        Scope::One(name) if scope != Scope::FULL_NAMES => match client.find::<Namespace>(name).await {
+            Ok(None) => format!("No {what} found: namespace {name} does not exist."),
+            Ok(Some(_)) | Err(_) => format!("No {what} found in namespace {name}."),
+        },
+        Scope::One(_) | Scope::All => format!("No {what} found."),
+    }
 }
 
 async fn show(
@@ -141,15 +173,23 @@ async fn show(
     filter: &ObjectFilter,
     args: &ListOptions,
     client: &Client,
+    scope: Scope<'_>,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     if !target.names.is_empty() && !args.selector.is_empty() {
         bail_usage!("names cannot be combined with --selector");
     }
-    let style = PrintOptions { headers: !args.no_headers, ..style(args.output) };
+    if !target.names.is_empty() && scope == Scope::All && target.kind.namespacing() == Namespacing::InName {
+        bail_usage!("names cannot be combined with --all-namespaces; use -n NAMESPACE or NAME.NAMESPACE");
+    }
+    let scope = if target.kind.namespacing() == Namespacing::None { Scope::All } else { scope };
+    let style = PrintOptions { headers: !args.no_headers, scope, ..style(args.output) };
+    // Objects that are named, or whose events are asked for, may be in any namespace.
+    let is_specific = !target.names.is_empty() || filter.names_objects();
+    let selection = target.kind.selection(&args.selector, if is_specific { Scope::All } else { scope });
     if args.watch {
         let shows = |object: &Object| is_named(&target, object) && filter.matches(object, style.now_ms);
-        let watch = ObjectWatch::open(client, target.kind, Selection::labels(&args.selector)).await?;
+        let watch = ObjectWatch::open(client, target.kind, selection).await?;
         return follow(client, watch, shows, WatchTable::new(target.kind, style), out).await;
     }
     let quorum_lost = async {
@@ -158,17 +198,20 @@ async fn show(
     };
     // Cancel-safe: both arms only read.
     let (mut objects, code) = tokio::select! {
-        objects = fetch(client, &target, &args.selector) => (objects?, ExitCode::SUCCESS),
+        objects = fetch(client, &target, &selection) => (objects?, ExitCode::SUCCESS),
         Some(scheduler) = quorum_lost => {
             out.warning("the schedulers have no quorum; showing the last known state, which may be stale");
-            let mut objects = object::last_known(&scheduler, target.kind, &args.selector).await?;
+            let stale = Selection { allow_stale: true, ..selection.clone() };
+            let mut objects = object::select(&scheduler, target.kind, &stale).await?;
             objects.retain(|object| is_named(&target, object));
             (objects, ExitCode::FAILURE)
         }
     };
     objects.retain(|object| filter.matches(object, style.now_ms));
     if objects.is_empty() && args.output.is_human_readable() {
-        out.note(format_args!("No {} found.", target.kind.plural()));
+        // Without a quorum, looking up the namespace would only time out.
+        let scope = if code == ExitCode::SUCCESS { scope } else { Scope::All };
+        out.note(none_found(client, target.kind.plural(), scope).await);
     }
     out.objects(&objects, style, target.names.len() == 1)?;
     Ok(code)
@@ -178,9 +221,13 @@ fn is_named(target: &ObjectSelection, object: &Object) -> bool {
     target.names.is_empty() || target.names.contains(&object.name())
 }
 
-async fn fetch(client: &Client, target: &ObjectSelection, selector: &str) -> anyhow::Result<Vec<Object>> {
+async fn fetch(
+    client: &Client,
+    target: &ObjectSelection,
+    selection: &Selection,
+) -> anyhow::Result<Vec<Object>> {
     if target.names.is_empty() {
-        return Ok(object::list(client, target.kind, selector).await?);
+        return Ok(object::select(client, target.kind, selection).await?);
     }
     let mut objects = Vec::new();
     for name in &target.names {
@@ -194,7 +241,7 @@ async fn follow(
     client: &Client,
     mut watch: ObjectWatch<'_>,
     shows: impl Fn(&Object) -> bool,
-    mut columns: WatchTable,
+    mut columns: WatchTable<'_>,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let style = columns.style;
@@ -260,15 +307,15 @@ async fn next(
 
 /// The table printed by `get --watch`. The objects that exist at the start are printed together, with aligned
 /// columns. Rows printed later may widen the columns, but never narrow them.
-struct WatchTable {
-    style: PrintOptions,
+struct WatchTable<'a> {
+    style: PrintOptions<'a>,
     kind: ObjectKind,
     first: Option<Vec<Object>>,
     widths: Vec<usize>,
 }
 
-impl WatchTable {
-    fn new(kind: ObjectKind, style: PrintOptions) -> WatchTable {
+impl<'a> WatchTable<'a> {
+    fn new(kind: ObjectKind, style: PrintOptions<'a>) -> WatchTable<'a> {
         WatchTable { style, kind, first: Some(Vec::new()), widths: Vec::new() }
     }
 
@@ -280,8 +327,9 @@ impl WatchTable {
             return Ok(());
         }
         let style = PrintOptions { now_ms: unix_ms(), ..self.style };
-        let mut cells = render::row(object, style.format == Format::Wide, style.now_ms);
-        if removed && let Some(name) = cells.first_mut() {
+        let mut cells = render::row(object, style);
+        let name_at = render::heading(self.kind, style).iter().position(|title| *title == "NAME");
+        if removed && let Some(name) = cells.get_mut(name_at.unwrap_or(0)) {
             name.push_str(" (removed)");
         }
         if style.format == Format::Table {
@@ -293,9 +341,8 @@ impl WatchTable {
 
     fn flush(&mut self, out: &mut Printer) -> std::io::Result<()> {
         let Some(first) = self.first.take() else { return Ok(()) };
-        let wide = self.style.format == Format::Wide;
-        let heading = render::heading(self.kind, wide);
-        let rows: Vec<_> = first.iter().map(|object| render::row(object, wide, self.style.now_ms)).collect();
+        let heading = render::heading(self.kind, self.style);
+        let rows: Vec<_> = first.iter().map(|object| render::row(object, self.style)).collect();
         let titles = heading.iter().map(|title| (*title).to_owned()).collect();
         self.widths = table::widths(&[], rows.iter().chain(std::iter::once(&titles)));
         if !first.is_empty() {

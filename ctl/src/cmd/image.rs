@@ -13,7 +13,7 @@ use super::delete::{self, DeleteOptions};
 use super::{get, style};
 use crate::object::{Object, ObjectKind, ObjectSelection};
 use crate::output::text::bytes;
-use crate::output::{Format, Printer};
+use crate::output::{Format, Printer, Scope};
 use crate::stream::upload;
 use clap::Subcommand;
 use dray_api::Object as _;
@@ -163,7 +163,9 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             let images = import(client, file, name, out).await?;
             report(out, images, "imported", *output)?;
         }
-        Command::List { output } => get::print_all(client, ObjectKind::Image, *output, out).await?,
+        Command::List { output } => {
+            get::print_all(client, ObjectKind::Image, Scope::All, *output, out).await?
+        }
         Command::Delete { references, dry_run } => {
             let images = ObjectSelection { kind: ObjectKind::Image, names: references.clone() };
             let how = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };

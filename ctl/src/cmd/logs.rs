@@ -6,10 +6,10 @@ mod lines;
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, bare_name, tasks_of};
 use crate::output::text::rfc3339;
-use crate::output::{Printer, is_terminal};
+use crate::output::{Printer, Scope, is_terminal};
 use crate::stream::container::containers;
 use dray_api::Object as _;
-use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy, Selection};
+use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy};
 use dray_model::ids::TaskId;
 use dray_proto::time::{self, WireTime};
 use dray_proto::v1::{LogLine, LogsRequest, LogsResponse, Stream, Task, Workload};
@@ -64,6 +64,8 @@ pub(crate) struct Args {
     /// Label selector: a comma-separated list of key=value, key!=value, key or !key
     #[arg(short = 'l', long, value_name = "LABELS", conflicts_with = "task")]
     selector: Option<String>,
+    #[command(flatten)]
+    scope: super::ScopeFlag,
     /// Container name, for multi-container tasks (default: the main container)
     #[arg(short, long, value_name = "NAME")]
     container: Option<String>,
@@ -92,11 +94,22 @@ impl Args {
 }
 
 /// Runs `clusterctl logs`. The container's stderr is written to stderr.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    if namespace.parse::<u64>().is_ok() {
+        out.note(format_args!("-n selects a namespace; for the last lines, use --tail {namespace}"));
+    }
     let out = RefCell::new(out);
     let tasks = match &args.task {
         Some(name) => tasks_named(client, &bare_name(ObjectKind::Task, name)?).await?,
-        None => tasks_by_selector(client, args.selector.as_deref().unwrap_or_default()).await?,
+        None => {
+            tasks_by_selector(client, args.selector.as_deref().unwrap_or_default(), args.scope.or(namespace))
+                .await?
+        }
     };
     if let ([task], Some(_)) = (&tasks[..], &args.task) {
         LogPrinter::new(args, task.clone(), client, &out).run().await?;
@@ -112,8 +125,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     Ok(if all_read.await? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn tasks_by_selector(client: &Client, selector: &str) -> anyhow::Result<Vec<String>> {
-    let tasks = client.list::<Task>(&Selection::labels(selector)).await?;
+async fn tasks_by_selector(client: &Client, selector: &str, scope: Scope<'_>) -> anyhow::Result<Vec<String>> {
+    let tasks = client.list::<Task>(&ObjectKind::Task.selection(selector, scope)).await?;
     if tasks.is_empty() {
         bail_usage!("no tasks match the selector {selector}");
     }

@@ -12,7 +12,7 @@ use crate::output::{Format, Printer};
 use crate::wait::WaitFlags;
 use clap::ValueEnum;
 use dray_api::Object as _;
-use dray_client::{CallError, Client, Selection, request_id};
+use dray_client::{CallError, Client, request_id};
 use dray_model::resources::{MemoryBytes, QuantityError};
 use dray_model::validate::{BANDWIDTH_MIN, Violation};
 use dray_proto::convert::ValidationError;
@@ -70,6 +70,8 @@ pub(crate) struct Args {
     /// key!=value, key, !key or 'key in (a,b)'
     #[arg(short = 'l', long, value_name = "LABELS", conflicts_with = "tasks")]
     selector: Option<String>,
+    #[command(flatten)]
+    scope: super::ScopeFlag,
     /// Target node (default: chosen by the scheduler)
     #[arg(long, value_name = "NODE", default_value = "", hide_default_value = true)]
     to: String,
@@ -206,9 +208,14 @@ pub(crate) struct CancelArgs {
 }
 
 /// Runs `clusterctl migrate`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let target = bare_name(ObjectKind::Node, &args.to)?;
-    let tasks = tasks(args, &target, client).await?;
+    let tasks = tasks(args, &target, client, namespace).await?;
     if tasks.is_empty() {
         out.note(format_args!("all selected tasks are already running on {target}"));
         return show(args, Vec::new(), out);
@@ -269,11 +276,12 @@ fn show(args: &Args, migrations: Vec<Migration>, out: &mut Printer) -> anyhow::R
 
 /// Returns the names of the tasks to migrate. A label selector matches only running tasks that aren't already
 /// on the target node.
-async fn tasks(args: &Args, target: &str, client: &Client) -> anyhow::Result<Vec<String>> {
+async fn tasks(args: &Args, target: &str, client: &Client, namespace: &str) -> anyhow::Result<Vec<String>> {
     let Some(selector) = &args.selector else {
         return Ok(bare_names(ObjectKind::Task, &args.tasks)?);
     };
-    let mut running = client.list::<wire::Task>(&Selection::labels(selector)).await?;
+    let selection = ObjectKind::Task.selection(selector, args.scope.or(namespace));
+    let mut running = client.list::<wire::Task>(&selection).await?;
     running.retain(|task| task.phase() == wire::TaskPhase::Running);
     if running.is_empty() {
         bail_usage!("no running tasks match the selector {selector}");

@@ -6,6 +6,7 @@ use crate::output::Printer;
 use crate::stream::forward::Tunnel;
 use anyhow::Context as _;
 use dray_client::Client;
+use dray_model::namespace;
 use std::net::IpAddr;
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -32,7 +33,7 @@ Ctrl-C to stop forwarding.";
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Task or workload name
-    #[arg(value_name = "TARGET")]
+    #[arg(value_name = "TASK|WORKLOAD")]
     target: String,
     /// Ports to forward, as PORT or LOCAL:PORT
     #[arg(required = true, value_name = "PORT")]
@@ -64,10 +65,13 @@ impl FromStr for PortMapping {
 }
 
 /// Strips the optional `task/` or `workload/` prefix from the argument of `port-forward`, returning the task
-/// or workload name.
+/// or workload name. That is a full name already.
 fn target_name(target: &str) -> anyhow::Result<String> {
-    let ObjectSelection { kind, names } =
-        ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &[target.to_owned()])?;
+    let ObjectSelection { kind, names } = ObjectSelection::parse_with_default_kind(
+        ObjectKind::Workload,
+        &[target.to_owned()],
+        namespace::DEFAULT,
+    )?;
     match (kind, names.into_iter().next()) {
         (ObjectKind::Workload | ObjectKind::Task, Some(name)) => Ok(name),
         _ => bail_usage!("invalid target {target:?}: must be a task or workload"),

@@ -4,10 +4,11 @@ use crate::output::Printer;
 use crate::stream::forward::Tunnel;
 use anyhow::{Context as _, bail};
 use dray_client::Client;
+use dray_model::namespace::qualify;
 use fast_socks5::server::Socks5ServerProtocol;
 use fast_socks5::util::target_addr::TargetAddr;
 use fast_socks5::{ReplyError, Socks5Command};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::rc::Rc;
 use tokio::net::{TcpListener, TcpStream};
@@ -36,16 +37,22 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl proxy` until Ctrl-C.
-pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
     let listener = listener.with_context(|| format!("failed to listen on port {}", args.port))?;
     out.line(format!("Proxying to tasks and workloads on socks5h://localhost:{}", args.port))?;
     let (connections, client) = (LocalSet::new(), Rc::new(client));
+    let namespace = namespace.to_owned();
     connections.spawn_local(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let client = client.clone();
+            let (client, namespace) = (client.clone(), namespace.clone());
             spawn_local(async move {
-                if let Err(error) = serve(&client, stream).await {
+                if let Err(error) = serve(&client, &namespace, stream).await {
                     eprintln!("{error:#}");
                 }
             });
@@ -55,14 +62,15 @@ pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> anyho
     Ok(ExitCode::SUCCESS)
 }
 
-async fn serve(client: &Client, stream: TcpStream) -> anyhow::Result<()> {
+async fn serve(client: &Client, namespace: &str, stream: TcpStream) -> anyhow::Result<()> {
     let (proto, command, target) = Socks5ServerProtocol::accept_no_auth(stream).await?.read_command().await?;
     if command != Socks5Command::TCPConnect {
         proto.reply_error(&ReplyError::CommandNotSupported).await?;
         bail!("unsupported SOCKS command: only TCP CONNECT is supported");
     }
     let (name, port) = match target {
-        TargetAddr::Domain(name, port) => (name.trim_end_matches('.').to_owned(), port),
+        TargetAddr::Domain(name, port) if name.parse::<IpAddr>().is_ok() => (name, port),
+        TargetAddr::Domain(name, port) => (qualify(name.trim_end_matches('.'), namespace), port),
         TargetAddr::Ip(address) => (address.ip().to_string(), address.port()),
     };
     match Tunnel::open(client, &name, port).await {

@@ -34,9 +34,14 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl restart`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let mut wanted = Vec::new();
-    for name in &workloads(&args.target, "restarted")? {
+    for name in &workloads(&args.target, namespace, "restarted")? {
         let restarted = send(client, &client.get(name).await?, args.dry_run).await?;
         wanted.push(WaitGoal::for_workload(&restarted));
         let dry = dry_suffix(args.dry_run);

@@ -1,7 +1,7 @@
 //! `rollout`: watches, pauses, resumes and rolls back the rolling update of a workload.
 
-use super::{dry_suffix, restart, workloads};
-use crate::object::{is_job, runs, workload_status};
+use super::{dry_suffix, restart};
+use crate::object::{ObjectKind, bare_name, is_job, runs, workload_status};
 use crate::output::Printer;
 use crate::output::text::age;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
@@ -106,14 +106,19 @@ struct UndoArgs {
 }
 
 /// Runs a `clusterctl rollout` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { workload } => {
             let found = find(client, workload).await?;
             wait_until_ready(client, vec![WaitGoal::last_applied(&found)], out).await?;
         }
         Command::History { workload } => history(&find(client, workload).await?, out)?,
-        Command::Restart(args) => return restart::run(args, client, out).await,
+        Command::Restart(args) => return restart::run(args, client, namespace, out).await,
         Command::Undo(args) => undo(args, client, out).await?,
         Command::Pause { workload } => set_paused(workload, true, client, out).await?,
         Command::Resume { workload } => set_paused(workload, false, client, out).await?,
@@ -121,19 +126,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     Ok(ExitCode::SUCCESS)
 }
 
-/// Parses a single workload name. `done` is the past participle, such as "paused", for the error message if
-/// the argument names another kind of object.
-fn workload_name(arg: &str, done: &str) -> anyhow::Result<String> {
-    Ok(workloads(&[arg.to_owned()], done)?.remove(0))
-}
-
 async fn find(client: &Client, arg: &str) -> anyhow::Result<Workload> {
-    Ok(client.get(&workload_name(arg, "updated")?).await?)
+    Ok(client.get(&bare_name(ObjectKind::Workload, arg)?).await?)
 }
 
 async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let request = UndoWorkloadRequest {
-        name: workload_name(&args.workload, "rolled back")?,
+        name: bare_name(ObjectKind::Workload, &args.workload)?,
         to: args.to.unwrap_or_default(),
         etag: String::new(),
         request_id: request_id(),
@@ -155,7 +154,7 @@ async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Re
 }
 
 async fn set_paused(arg: &str, paused: bool, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
-    let name = workload_name(arg, if paused { "paused" } else { "resumed" })?;
+    let name = bare_name(ObjectKind::Workload, arg)?;
     let request = PauseRolloutRequest {
         name: name.clone(),
         paused: Some(paused),

@@ -16,6 +16,8 @@ use anyhow::Context;
 use dray_api::Object;
 use dray_api::manifest::Definition;
 use dray_client::{CallError, Client, Selection, WatchEvent};
+use dray_model::ids::TaskId;
+use dray_model::namespace::{self, qualify};
 use dray_model::resources::{CpuMillis, MemoryBytes};
 use dray_proto::time::duration;
 use dray_proto::v1::apply_result::Result as Applied;
@@ -119,8 +121,13 @@ impl Args {
 }
 
 /// Runs `clusterctl run` and returns the container's exit code.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let name = args.name.clone().unwrap_or_else(|| generate_name(&args.image));
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let name = qualify(&args.name.clone().unwrap_or_else(|| generate_name(&args.image)), namespace);
     if client.get::<Workload>(&name).await.is_ok() {
         bail_usage!(
             "workload {name} already exists; choose another --name, or run `clusterctl delete {name}`"
@@ -170,7 +177,7 @@ async fn create(
 
 /// Streams the container's output until it exits, and returns its exit code.
 async fn attach(args: &Args, name: &str, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let task = format!("{name}-0");
+    let task = TaskId { workload: name.parse()?, slot: 0 }.to_string();
     if let Err(why) = wait_until_started(client, name, out).await? {
         out.warning(format_args!("failed to start the container: {why}"));
         return Ok(ExitCode::from(EXIT_CANNOT_START));
@@ -184,7 +191,7 @@ async fn attach(args: &Args, name: &str, client: &Client, out: &mut Printer) -> 
     let (follow, mut last_exit) = (logs::Args::follow(task.clone()), None);
     // Cancel-safe: the watch stores each exit status as soon as it sees it.
     tokio::select! {
-        followed = logs::run(&follow, client, out) => followed?,
+        followed = logs::run(&follow, client, namespace::of(name), out) => followed?,
         never = watch_exit(client, &task, &mut last_exit) => match never {},
     };
     let code = match client.find::<Task>(&task).await? {

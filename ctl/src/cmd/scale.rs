@@ -35,9 +35,14 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl scale`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let mut wanted = Vec::new();
-    for name in &workloads(&args.target, "scaled")? {
+    for name in &workloads(&args.target, namespace, "scaled")? {
         let request = ScaleWorkloadRequest {
             name: name.clone(),
             replicas: Some(args.replicas),

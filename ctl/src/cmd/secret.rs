@@ -4,7 +4,7 @@
 mod values;
 
 use super::delete::{self, DeleteOptions};
-use super::{dry_suffix, get, style};
+use super::{ScopeFlag, dry_suffix, get, style};
 use crate::error::bail_usage;
 use crate::object::{self, Object, ObjectSelection};
 use crate::output::{Format, Printer, enum_name};
@@ -79,6 +79,8 @@ enum Command {
         /// Output format
         #[arg(short, long, default_value = "table")]
         output: Format,
+        #[command(flatten)]
+        scope: ScopeFlag,
     },
     /// Print the raw value of one key of a secret or config
     #[command(after_help = SHOW_EXAMPLES)]
@@ -91,7 +93,7 @@ enum Command {
     #[command(visible_alias = "rm", after_help = "Examples:\n  clusterctl secret rm shop tls")]
     Delete {
         /// Secrets or configs to delete
-        #[arg(required = true, value_name = "NAME")]
+        #[arg(required = true, value_name = "SECRET|CONFIG")]
         names: Vec<String>,
     },
 }
@@ -99,6 +101,7 @@ enum Command {
 #[derive(Debug, clap::Args)]
 struct PutArgs {
     /// Name of the secret or config
+    #[arg(value_name = "SECRET|CONFIG")]
     name: String,
     #[command(flatten)]
     values: values::Args,
@@ -153,6 +156,7 @@ pub(crate) async fn run(
     kind: SecretKind,
     args: &Args,
     client: &Client,
+    namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     let listed = object::ObjectKind::of_secret(kind);
@@ -160,8 +164,10 @@ pub(crate) async fn run(
         Command::Create(put) => (put, PutMode::Create),
         Command::Set { put, replace: true } => (put, PutMode::Replace),
         Command::Set { put, replace: false } => (put, PutMode::Merge),
-        Command::List { output } => {
-            return get::print_all(client, listed, *output, out).await.map(|()| ExitCode::SUCCESS);
+        Command::List { output, scope } => {
+            return get::print_all(client, listed, scope.or(namespace), *output, out)
+                .await
+                .map(|()| ExitCode::SUCCESS);
         }
         Command::Show { reference } => return show(SecretRef::new(kind, reference), client, out).await,
         Command::Delete { names } => {
@@ -207,7 +213,9 @@ async fn put(
 async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let SecretId { kind, name } = source.id;
     let Some(key) = source.key.filter(|key| !key.is_empty()) else {
-        bail_usage!("a key is required: {name}/KEY; run `clusterctl {kind} ls` to list the keys");
+        bail_usage!(
+            "a key is required: {name}/KEY; run `clusterctl describe {kind} {name}` to list the keys"
+        );
     };
     let reveal = async |channel| {
         let (name, key) = (name.clone(), key.clone());

@@ -1,8 +1,8 @@
 //! `stats`: shows the resource usage of containers. Nodes report cumulative counters, so rates are computed
 //! from two samples.
 
-use crate::output::Printer;
 use crate::output::text::bytes;
+use crate::output::{Printer, Scope};
 use crate::stream::container::{ReportFormat, containers};
 use dray_client::Client;
 use dray_proto::time::WireTime;
@@ -52,9 +52,11 @@ A dash means that the metric is unavailable. For node usage, run `clusterctl top
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Task or workload names (default: all running tasks)
-    #[arg(value_name = "NAME")]
+    /// Task or workload names (default: the running tasks of the namespace)
+    #[arg(value_name = "TASK|WORKLOAD")]
     names: Vec<String>,
+    #[command(flatten)]
+    scope: super::ScopeFlag,
     /// Print one sample and exit
     #[arg(long)]
     no_stream: bool,
@@ -85,15 +87,22 @@ struct ContainerStatsView<'a> {
 }
 
 /// Runs `clusterctl stats`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let scope = args.scope.or(namespace);
     let request = StatsRequest { names: args.names.clone() };
     let sample = async |channel| containers(channel).stats(request.clone()).await;
     let mut before = client.call(sample).await?;
     loop {
         tokio::time::sleep(STATS_INTERVAL).await;
         let now = client.call(sample).await?;
-        let views = views(&before.items, &now.items);
-        show(args, &views, out)?;
+        let mut views = views(&before.items, &now.items);
+        views.retain(|view| !args.names.is_empty() || scope.contains(view.task));
+        show(args, &views, scope, out)?;
         now.warnings.iter().for_each(|warning| {
             out.warning(format_args!("statistics are missing for some tasks: {warning}"))
         });
@@ -104,14 +113,19 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     }
 }
 
-fn show(args: &Args, views: &[ContainerStatsView<'_>], out: &mut Printer) -> anyhow::Result<()> {
+fn show(
+    args: &Args,
+    views: &[ContainerStatsView<'_>],
+    scope: Scope<'_>,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     if args.output == ReportFormat::Json {
         return out.json_line(&BTreeMap::from([("items", views)]));
     }
     if !args.no_stream && out.is_live() && std::io::stdout().is_terminal() {
         out.bytes(CLEAR_SCREEN)?;
     }
-    Ok(out.table(&COLUMNS, views.iter().map(ContainerStatsView::row))?)
+    Ok(out.table(&[scope.column().as_slice(), &COLUMNS].concat(), views.iter().map(|view| view.row(scope)))?)
 }
 
 fn views<'a>(before: &'a [ContainerStats], now: &'a [ContainerStats]) -> Vec<ContainerStatsView<'a>> {
@@ -151,11 +165,10 @@ impl<'a> ContainerStatsView<'a> {
         }
     }
 
-    fn row(&self) -> Vec<String> {
+    fn row(&self, scope: Scope<'_>) -> Vec<String> {
         let sizes = |pair: [Option<u64>; 2]| pair.map(|size| size.map_or("-".into(), bytes)).join("/");
         let pressure = [self.cpu_pressure_percent, self.memory_pressure_percent, self.io_pressure_percent];
-        vec![
-            self.task.into(),
+        let cells = vec![
             self.container.into(),
             self.node.into(),
             self.cpu_percent.map_or("-".into(), |percent| format!("{percent:.1}%")),
@@ -164,7 +177,8 @@ impl<'a> ContainerStatsView<'a> {
             sizes([self.read_bytes, self.written_bytes]),
             self.pids.to_string(),
             pressure.map(|share| share.map_or("-".into(), |percent| format!("{percent:.0}%"))).join("/"),
-        ]
+        ];
+        [scope.cells(self.task), cells].concat()
     }
 }
 

@@ -8,6 +8,7 @@ use crate::output::text::{bytes, span};
 use crate::stream::container::{ContainerArgs, ReportFormat, containers};
 use dray_api::json::Json;
 use dray_client::Client;
+use dray_model::namespace::{qualify, short};
 use dray_proto::time::WireTime;
 use dray_proto::v1::{ContainerProcess, TopRequest};
 use std::process::ExitCode;
@@ -44,20 +45,30 @@ pub(crate) struct Args {
     container: ContainerArgs,
     /// Node name (with `top nodes`) or workload name (with `top tasks`)
     name: Option<String>,
+    #[command(flatten)]
+    scope: super::ScopeFlag,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: ReportFormat,
 }
 
 /// Runs `clusterctl top`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let (wanted, name) = (args.container.reference()?, args.name.as_deref());
-    match (wanted.task.as_str(), name) {
+    match (short(&wanted.task).as_str(), name) {
         ("nodes" | "node" | "no", _) => {
             return usage::nodes(client, name, args.output, out).await.map(|()| ExitCode::SUCCESS);
         }
         ("tasks" | "task" | "pods" | "pod", _) => {
-            return usage::tasks(client, name, args.output, out).await.map(|()| ExitCode::SUCCESS);
+            let workload = name.map(|name| qualify(name, namespace));
+            return usage::tasks(client, workload.as_deref(), args.scope.or(namespace), args.output, out)
+                .await
+                .map(|()| ExitCode::SUCCESS);
         }
         (_, Some(_)) => {
             bail_usage!("expected `top nodes [NODE]`, `top tasks [WORKLOAD]` or `top TASK`");

@@ -2,7 +2,6 @@
 
 mod backup;
 mod file;
-mod snapshots;
 
 use super::dry_suffix;
 use crate::output::Printer;
@@ -148,7 +147,12 @@ enum Command {
 }
 
 /// Runs a `clusterctl volume` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Attach { name, to, dry_run } => attach(name, to, *dry_run, client, out).await?,
         Command::Failover { task, dry_run } => failover(task, *dry_run, client, out).await?,
@@ -159,7 +163,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         Command::Import { name, file } => {
             file::import(client, name, unless_dash(file.as_deref()), out).await?
         }
-        Command::Backup(args) => return backup::backup(args, client, out).await,
+        Command::Backup(args) => return backup::backup(args, client, namespace, out).await,
         Command::Restore(args) => backup::restore(args, client, out).await?,
     }
     Ok(ExitCode::SUCCESS)

@@ -38,15 +38,21 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl why`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let subject = match ObjectSelection::parse_with_default_kind(ObjectKind::Task, &args.subject)? {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let subject = match ObjectSelection::parse_with_default_kind(ObjectKind::Task, &args.subject, namespace)?
+    {
         ObjectSelection { kind: ObjectKind::Node, names } if names.len() == 1 => {
             Subject::Node(names.concat())
         }
         ObjectSelection { kind: ObjectKind::Task, names } if names.len() == 1 => {
-            let is_node =
-                args.subject == names && object::get(client, ObjectKind::Node, &names[0]).await.is_ok();
-            if is_node { Subject::Node(names.concat()) } else { Subject::Task(names.concat()) }
+            let word = args.subject.join("/");
+            let is_node = !word.contains('/') && object::get(client, ObjectKind::Node, &word).await.is_ok();
+            if is_node { Subject::Node(word) } else { Subject::Task(names.concat()) }
         }
         ObjectSelection { .. } => {
             bail_usage!("exactly one task or node is required");

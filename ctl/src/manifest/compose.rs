@@ -2,7 +2,7 @@
 //! any other.
 
 use super::source::ManifestFile;
-use super::{ManifestProblem, Manifests};
+use super::{Manifest, ManifestProblem, Manifests};
 use dray_compose::{ComposeOptions, Project};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// Flags shared by all commands that accept Compose files.
 #[derive(Debug, Default, PartialEq, clap::Args)]
 pub(crate) struct ComposeArgs {
-    /// Project name, used as the prefix of workload names [default: the file's `name`, or its directory name]
+    /// Name of the project and its namespace [default: --namespace, the file's `name`, or its directory name]
     #[arg(short, long, value_name = "NAME", help_heading = "Compose files")]
     project_name: Option<String>,
     /// Enable the services of this profile; '*' enables all profiles
@@ -23,10 +23,12 @@ pub(crate) struct ComposeArgs {
 
 impl Manifests {
     /// Merges Compose files into one project, adds the manifests generated from it, and returns any errors.
+    /// `namespace` is the value of `--namespace`.
     pub(super) fn add_project(
         &mut self,
         files: Vec<ManifestFile>,
         args: &ComposeArgs,
+        namespace: Option<&str>,
     ) -> Vec<ManifestProblem> {
         if files.is_empty() {
             let unused = ManifestProblem::in_file(
@@ -36,7 +38,12 @@ impl Manifests {
             return if *args == ComposeArgs::default() { Vec::new() } else { vec![unused] };
         }
         let files: Vec<_> = files.into_iter().map(|file| (file.name.into(), file.text)).collect();
-        match dray_compose::convert(&files, &args.options()) {
+        match dray_compose::convert(&files, &args.options(namespace)) {
+            Ok(project) if namespace.is_some_and(|namespace| namespace != project.name) => {
+                let problem =
+                    "differs from --namespace, but a Compose project is a namespace; use only one of them";
+                vec![ManifestProblem::in_file("--project-name", problem)]
+            }
             Ok(project) => self.add_converted(project),
             Err(found) => found
                 .iter()
@@ -46,26 +53,46 @@ impl Manifests {
     }
 
     fn add_converted(&mut self, project: Project) -> Vec<ManifestProblem> {
-        let mut problems = Vec::new();
-        for manifest in project.secrets.iter().chain(project.public_manifests()) {
-            let name = manifest.origin("").file.name.clone();
-            let compose_origin = Some(manifest.clone());
-            match serde_json::to_string_pretty(manifest) {
-                Ok(text) => problems.extend(self.add(&Arc::new(ManifestFile { name, text, compose_origin }))),
-                Err(error) => problems.push(ManifestProblem::in_file(&name, &error.to_string())),
-            }
+        if !self.add_generated(&project.namespace).is_empty() {
+            let problem = format!(
+                "the project name {:?} is reserved or invalid as the name of a namespace; choose another with -p NAME",
+                project.name
+            );
+            return vec![ManifestProblem::in_compose(project.namespace.origin(""), &problem)];
         }
+        self.project_namespace = self.all.pop();
+        let manifests = project.secrets.iter().chain(project.public_manifests());
+        let problems = manifests.flat_map(|manifest| self.add_generated(manifest)).collect();
         self.project = Some(project);
         problems
+    }
+
+    fn add_generated(&mut self, manifest: &dray_compose::Manifest) -> Vec<ManifestProblem> {
+        let name = manifest.origin("").file.name.clone();
+        match serde_json::to_string_pretty(manifest) {
+            Ok(text) => {
+                self.add(&Arc::new(ManifestFile { name, text, compose_origin: Some(manifest.clone()) }))
+            }
+            Err(error) => vec![ManifestProblem::in_file(&name, &error.to_string())],
+        }
+    }
+
+    /// Adds the Compose project's namespace to the manifests to apply, unless one of them defines it.
+    pub(crate) fn include_project_namespace(&mut self) {
+        let Some(namespace) = self.project_namespace.take() else { return };
+        let is_same = |other: &Manifest| other.kind() == namespace.kind() && other.name() == namespace.name();
+        if !self.all.iter().any(is_same) {
+            self.all.insert(0, namespace);
+        }
     }
 }
 
 impl ComposeArgs {
-    fn options(&self) -> ComposeOptions {
+    fn options(&self, namespace: Option<&str>) -> ComposeOptions {
         let texts = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         ComposeOptions {
-            name: self.project_name.clone(),
+            name: self.project_name.as_deref().or(namespace).map(Into::into),
             profiles: self.profile.clone(),
             env_files: self.env_file.clone(),
             environment: texts.collect(),

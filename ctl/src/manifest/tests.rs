@@ -33,7 +33,7 @@ fn load_files(files: &[(&str, &str)], arguments: &[&str]) -> Result<Vec<Manifest
         arguments.iter().map(|name| dir.path().join(name).display().to_string()).collect();
     let shown =
         |problems: ManifestProblems| problems.to_string().replace(&format!("{}/", dir.path().display()), "");
-    load(&arguments, &Default::default()).map(|manifests| manifests.all).map_err(shown)
+    load(&arguments, &Default::default(), &Default::default()).map(|manifests| manifests.all).map_err(shown)
 }
 
 fn load_text(text: &str) -> Result<Vec<Manifest>, String> {
@@ -118,7 +118,10 @@ fn reports_empty_and_unreadable_files() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.yaml");
     std::fs::write(&path, [b'a', b'\n', b'b', 0xff]).unwrap();
-    let problem = load(&[path.display().to_string()], &Default::default()).err().unwrap().to_string();
+    let problem = load(&[path.display().to_string()], &Default::default(), &Default::default())
+        .err()
+        .unwrap()
+        .to_string();
     assert!(problem.ends_with("a.yaml:2: invalid UTF-8"), "{problem}");
 }
 
@@ -127,7 +130,10 @@ fn rejects_oversized_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.yaml");
     std::fs::File::create(&path).unwrap().set_len(100 << 30).unwrap();
-    let problem = load(&[path.display().to_string()], &Default::default()).err().unwrap().to_string();
+    let problem = load(&[path.display().to_string()], &Default::default(), &Default::default())
+        .err()
+        .unwrap()
+        .to_string();
     assert!(problem.ends_with("file exceeds the manifest size limit of 4 MiB"), "{problem}");
 }
 
@@ -146,9 +152,24 @@ fn server_side_errors_get_positions() {
 }
 
 #[test]
+fn own_namespace_overrides_the_context_but_must_agree_with_the_flag() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("a.yaml");
+    let own = GOOD.replace("name: redis\n", "name: redis\n  namespace: blog\n");
+    let namespace = "apiVersion: dray/v1\nkind: Namespace\nmetadata: {name: blog}\n";
+    std::fs::write(&path, [own.as_str(), GOOD, namespace].join("---\n")).unwrap();
+    let load_in = |connection| load(&[path.display().to_string()], &Default::default(), &connection);
+    let context = Connection { default_namespace: Some("shop".into()), ..Default::default() };
+    assert_eq!(names(&load_in(context).unwrap().all), ["blog", "redis.blog", "redis.shop"]);
+    let flag = Connection { namespace: Some("shop".into()), ..Default::default() };
+    let problem = load_in(flag).err().unwrap().to_string();
+    assert!(problem.contains("a.yaml:5:") && problem.contains("metadata.namespace"), "{problem}");
+}
+
+#[test]
 fn examples_are_valid() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
-    load(&[examples.display().to_string()], &Default::default()).unwrap();
+    load(&[examples.display().to_string()], &Default::default(), &Default::default()).unwrap();
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Display of cluster events: records of what happened to tasks, nodes and other API objects.
 
-use super::{ApiObject, Cells, KindInfo, ObjectKind};
+use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind};
 use crate::output::describe::fields;
 use crate::output::enum_name::{self, title};
 use crate::output::text::{age, rfc3339};
@@ -18,6 +18,10 @@ impl ApiObject for wire::Event {
             max_listed: 20,
             delete: None,
         }
+    }
+
+    fn namespacing() -> Namespacing {
+        Namespacing::OfSubject
     }
 
     fn cells(&self, now_ms: u64) -> Cells {
@@ -53,4 +57,10 @@ impl ApiObject for wire::Event {
     fn texts_mut(&mut self) -> Vec<&mut String> {
         vec![&mut self.message]
     }
+}
+
+/// Whether an event is about something that is in no namespace, such as a node.
+pub(super) fn is_cluster_wide(event: &wire::Event) -> bool {
+    let kind = event.object.split_once('/').and_then(|(kind, _)| kind.parse::<ObjectKind>().ok());
+    kind.is_none_or(|kind| kind.namespacing() == Namespacing::None)
 }

@@ -1,6 +1,6 @@
 //! Display of container images.
 
-use super::{ApiObject, Cells, KindInfo};
+use super::{ApiObject, Cells, KindInfo, Namespacing};
 use crate::output::describe::{fields, timestamp_with_age};
 use crate::output::text::{age, bytes};
 use dray_api::Object as _;
@@ -18,6 +18,10 @@ impl ApiObject for wire::Image {
             max_listed: usize::MAX,
             delete: deletion!(ImageServiceClient::delete_image(DeleteImageRequest)),
         }
+    }
+
+    fn namespacing() -> Namespacing {
+        Namespacing::None
     }
 
     fn cells(&self, now_ms: u64) -> Cells {

@@ -1,6 +1,6 @@
 //! Display of live migrations of tasks between nodes.
 
-use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
+use super::{ApiObject, Cells, DebugPriority, KindInfo, Namespacing, ObjectKind};
 use crate::output::describe::{failure_log, fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
 use crate::output::migration::{
@@ -36,6 +36,10 @@ impl ApiObject for wire::Migration {
             max_listed: 10,
             delete: None,
         }
+    }
+
+    fn namespacing() -> Namespacing {
+        Namespacing::OfSubject
     }
 
     fn cells(&self, now_ms: u64) -> Cells {

@@ -1,6 +1,6 @@
 //! Display of nodes: the machines that run tasks.
 
-use super::{ApiObject, Cells, KindInfo, ObjectKind};
+use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind};
 use crate::output::describe::{fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
 use crate::output::table::{pairs, plain};
@@ -29,6 +29,10 @@ impl ApiObject for wire::Node {
             max_listed: usize::MAX,
             delete: deletion!(NodeServiceClient::delete_node(DeleteNodeRequest, force)),
         }
+    }
+
+    fn namespacing() -> Namespacing {
+        Namespacing::None
     }
 
     fn cells(&self, now_ms: u64) -> Cells {

@@ -13,14 +13,13 @@ const KUBERNETES_ALIASES: [(&str, ObjectKind); 4] = [
 
 /// Kubernetes resource names that are rejected with a hint. They aren't aliases, because `delete service web`
 /// must not delete a workload.
-const KUBERNETES_HINTS: [(&str, &str); 4] = [
+const KUBERNETES_HINTS: [(&str, &str); 3] = [
     ("service services svc endpoints ep", "every workload has a service IP; see `get workloads -o wide`"),
     (
         "job jobs cronjob cronjobs cj daemonset daemonsets ds replicaset replicasets rs",
         "these are types of workloads; see `get workloads`",
     ),
     ("ingress ingresses ing", "publish a port with `publish`, or run a proxy as a workload"),
-    ("namespace namespaces ns", "group workloads by labels, and select them with `-l`"),
 ];
 
 /// Finds the row of a table whose space-separated names include `word`, ignoring case.
@@ -37,7 +36,11 @@ impl std::str::FromStr for ObjectKind {
         if let Some(advice) = lookup(&KUBERNETES_HINTS, text) {
             bail_usage!("Dray has no {text:?}: {advice}");
         }
-        let own = ObjectKind::ALL.iter().copied().find(|kind| kind.info().names.contains(&lower.as_str()));
+        // The variant's name is the `kind` of a manifest.
+        let is_named = |kind: &ObjectKind| {
+            kind.info().names.contains(&lower.as_str()) || format!("{kind:?}").eq_ignore_ascii_case(text)
+        };
+        let own = ObjectKind::ALL.iter().copied().find(is_named);
         let unknown =
             || UsageError(format!("unknown resource type {text:?}; valid types: {}", known_kinds()));
         lookup(&KUBERNETES_ALIASES, text).or(own).ok_or_else(unknown)
@@ -48,23 +51,27 @@ impl std::str::FromStr for ObjectKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ObjectSelection {
     pub(crate) kind: ObjectKind,
-    /// The names of the selected API objects. Empty selects all objects of the kind.
+    /// The full names of the selected API objects. Empty selects all objects of the kind.
     pub(crate) names: Vec<String>,
 }
 
 impl ObjectSelection {
-    /// Parses `KIND [NAME...]` or `KIND/NAME...`.
-    pub(crate) fn parse(args: &[String]) -> Result<ObjectSelection, UsageError> {
+    fn in_namespace(kind: ObjectKind, names: &[String], namespace: &str) -> ObjectSelection {
+        ObjectSelection { kind, names: names.iter().map(|name| kind.qualify(name, namespace)).collect() }
+    }
+
+    /// Parses `KIND [NAME...]` or `KIND/NAME...`, where the names are relative to `namespace`.
+    pub(crate) fn parse(args: &[String], namespace: &str) -> Result<ObjectSelection, UsageError> {
         let Some((first, rest)) = args.split_first() else {
             bail_usage!("a resource type is required, e.g. `tasks` or `task redis-0`");
         };
         let Some((kind, _)) = first.split_once('/') else {
-            return Ok(ObjectSelection { kind: first.parse()?, names: rest.to_vec() });
+            return Ok(ObjectSelection::in_namespace(first.parse()?, rest, namespace));
         };
         let kind: ObjectKind = kind.parse()?;
         let names = args.iter().map(|word| match word.split_once('/') {
             Some((other, name)) if other.parse::<ObjectKind>()? == kind && !name.is_empty() => {
-                Ok(name.to_owned())
+                Ok(kind.qualify(name, namespace))
             }
             Some(_) | None => {
                 Err(UsageError(format!("invalid argument {word:?}: expected {}/NAME", kind.singular())))
@@ -80,6 +87,7 @@ impl ObjectSelection {
     pub(crate) fn parse_with_default_kind(
         kind: ObjectKind,
         args: &[String],
+        namespace: &str,
     ) -> Result<ObjectSelection, UsageError> {
         let is_kind = |word: &String| {
             word.parse::<ObjectKind>()
@@ -90,15 +98,15 @@ impl ObjectSelection {
         let has_kind =
             args.first().is_some_and(|first| first.contains('/') || is_kind(first) || is_foreign_kind(first));
         if has_kind {
-            ObjectSelection::parse_named(args)
+            ObjectSelection::parse_named(args, namespace)
         } else {
-            Ok(ObjectSelection { kind, names: args.to_vec() })
+            Ok(ObjectSelection::in_namespace(kind, args, namespace))
         }
     }
 
     /// Like [`ObjectSelection::parse`], but requires at least one name.
-    pub(crate) fn parse_named(args: &[String]) -> Result<ObjectSelection, UsageError> {
-        let target = ObjectSelection::parse(args)?;
+    pub(crate) fn parse_named(args: &[String], namespace: &str) -> Result<ObjectSelection, UsageError> {
+        let target = ObjectSelection::parse(args, namespace)?;
         if target.names.is_empty() {
             bail_usage!("{0} name is required: `{0} NAME`", target.kind.singular());
         }
@@ -135,7 +143,9 @@ mod tests {
 
     fn parse_line(line: &str) -> Result<(ObjectKind, String), String> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        ObjectSelection::parse(&words).map(|t| (t.kind, t.names.join(","))).map_err(|e| e.to_string())
+        ObjectSelection::parse(&words, "default")
+            .map(|t| (t.kind, t.names.join(",")))
+            .map_err(|e| e.to_string())
     }
 
     #[test]
@@ -174,14 +184,34 @@ mod tests {
             ("checkpoint before", ObjectKind::Checkpoint, "before"),
         ] {
             let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-            let target = ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words).unwrap();
+            let target =
+                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words, "default").unwrap();
             assert_eq!((target.kind, target.names.join(",").as_str()), (kind, names), "{line}");
         }
         for word in ["workload", "secret", "nodes"] {
             assert!(
-                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &[word.to_owned()]).is_err(),
+                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &[word.to_owned()], "default")
+                    .is_err(),
                 "a kind without a name must be rejected"
             );
+        }
+    }
+
+    #[test]
+    fn only_names_of_namespaced_kinds_are_qualified() {
+        for (line, names) in [
+            ("db web.blog api.default", "db.shop,web.blog,api"),
+            ("workload db", "db.shop"),
+            ("volume/db-0/data.1", "db-0.shop/data.1"),
+            ("node node-1", "node-1"),
+            ("image/library/redis:7.2", "library/redis:7.2"),
+            ("migration m-3", "m-3"),
+            ("ns blog", "blog"),
+        ] {
+            let words: Vec<_> = line.split(' ').map(String::from).collect();
+            let target =
+                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words, "shop").unwrap();
+            assert_eq!(target.names.join(","), names);
         }
     }
 
@@ -196,7 +226,7 @@ mod tests {
     fn kubernetes_service_is_not_taken_for_a_workload_name() {
         let parse = |line: &str| {
             let words: Vec<_> = line.split(' ').map(String::from).collect();
-            ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words)
+            ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words, "default")
                 .map(|found| found.names.len())
                 .ok()
         };

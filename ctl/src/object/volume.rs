@@ -4,7 +4,8 @@ use super::{ApiObject, Cells, KindInfo, ObjectKind};
 use crate::output::describe::{fields, timestamp_with_age};
 use crate::output::text::{age, bytes};
 use dray_api::Object as _;
-use dray_model::MemoryBytes;
+use dray_model::ids::TaskId;
+use dray_model::{MemoryBytes, namespace};
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::volume_service_client::VolumeServiceClient;
@@ -64,7 +65,8 @@ impl ApiObject for wire::Volume {
         match kind {
             ObjectKind::Task => task == name,
             ObjectKind::Node => self.node == name,
-            ObjectKind::Workload => task.rsplit_once('-').is_some_and(|(workload, _)| workload == name),
+            ObjectKind::Workload => task.parse::<TaskId>().is_ok_and(|task| task.workload.as_str() == name),
+            ObjectKind::Namespace => namespace::of(task) == name,
             _ => false,
         }
     }

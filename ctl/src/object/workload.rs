@@ -6,7 +6,7 @@ use crate::output::table::{pairs, plain};
 use crate::output::text::{age, bytes, if_known, rfc3339, span};
 use crate::output::{enum_name, message_yaml};
 use dray_api::Object as _;
-use dray_model::{CpuMillis, MemoryBytes};
+use dray_model::{CpuMillis, MemoryBytes, namespace};
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::workload_service_client::WorkloadServiceClient;
@@ -78,6 +78,10 @@ impl ApiObject for wire::Workload {
             text.push_str(&section("Spec", &message_yaml(spec)?));
         }
         Ok(text)
+    }
+
+    fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {
+        kind == ObjectKind::Namespace && namespace::of(self.name()) == name
     }
 
     fn spec(&self) -> Option<&wire::WorkloadSpec> {

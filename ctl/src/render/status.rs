@@ -138,7 +138,7 @@ pub(crate) fn print(
     status: &Cluster,
     nodes: &[Object],
     tasks: &[Object],
-    style: PrintOptions,
+    style: PrintOptions<'_>,
 ) -> anyhow::Result<()> {
     let view = StatusView::of(status, Some(nodes), Some(tasks));
     match style.format {

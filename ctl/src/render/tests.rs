@@ -6,7 +6,7 @@ use super::*;
 use crate::object::{ObjectKind, task_status};
 use crate::output::Encoding;
 use crate::output::tests::CapturedOutput;
-use crate::output::{Format, PrintOptions};
+use crate::output::{Format, PrintOptions, Scope};
 use dray_api::manifest::{self, Definition};
 use dray_api::spec;
 use dray_proto::time::{from_ms, from_us};
@@ -31,7 +31,13 @@ fn check(name: &str, text: &str) {
 
 fn metadata(name: &str, labels: &[(&str, &str)]) -> Option<wire::Metadata> {
     let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-    Some(wire::Metadata { name: name.into(), labels, etag: "17".into(), created_at: from_ms(THEN_MS) })
+    Some(wire::Metadata {
+        name: name.into(),
+        labels,
+        etag: "17".into(),
+        created_at: from_ms(THEN_MS),
+        ..Default::default()
+    })
 }
 
 fn workload() -> wire::Workload {
@@ -398,7 +404,12 @@ fn samples() -> Vec<(ObjectKind, Vec<Object>)> {
 fn shown(objects: &[Object], format: Format, single: bool) -> String {
     let written = CapturedOutput::default();
     let mut out = Printer::to(written.clone());
-    out.objects(objects, PrintOptions { format, headers: true, now_ms: NOW_MS }, single).unwrap();
+    out.objects(
+        objects,
+        PrintOptions { format, headers: true, now_ms: NOW_MS, scope: Scope::FULL_NAMES },
+        single,
+    )
+    .unwrap();
     written.text()
 }
 
@@ -408,6 +419,38 @@ fn tables() {
         let tables = shown(&objects, Format::Table, false) + "\n" + &shown(&objects, Format::Wide, false);
         check(&format!("{}.table.txt", kind.singular()), &tables);
     }
+}
+
+#[test]
+fn tables_spell_names_for_their_scope() {
+    let metadata =
+        wire::Metadata { name: "db-0.shop/data".into(), namespace: "shop".into(), ..Default::default() };
+    let volume = wire::Volume { metadata: Some(metadata), task: "db-0.shop".into(), ..Default::default() };
+    let volume = Object::Volume(volume);
+    for (scope, start, used_by) in [
+        (Scope::FULL_NAMES, &["db-0.shop/data"][..], "db-0.shop"),
+        (Scope::One("shop"), &["db-0/data"], "db-0"),
+        (Scope::All, &["shop", "db-0/data"], "db-0"),
+    ] {
+        let style = PrintOptions { format: Format::Table, headers: true, now_ms: NOW_MS, scope };
+        let cells = row(&volume, style);
+        assert_eq!(cells[..start.len()], *start);
+        assert_eq!(cells[start.len() + 4], used_by);
+        assert_eq!(heading(ObjectKind::Volume, style).len(), cells.len());
+        assert_eq!(heading(ObjectKind::Node, style)[0], "NAME");
+    }
+}
+
+#[test]
+fn namespace_shows_requests_and_quota() {
+    let quota = wire::Quota { cpu: "2".into(), ..Default::default() };
+    let requested = wire::ResourceAmounts { cpu_millis: 500, memory_bytes: 64 << 20, ..Default::default() };
+    let namespace = Object::Namespace(wire::Namespace {
+        metadata: Some(wire::Metadata { name: "shop".into(), ..Default::default() }),
+        spec: Some(wire::NamespaceSpec { quota: Some(quota) }),
+        status: Some(wire::NamespaceStatus { workloads: 3, requested: Some(requested), deleting: false }),
+    });
+    assert_eq!(namespace.cells(NOW_MS).0[..5], ["shop", "Active", "3", "500m/2", "64Mi"]);
 }
 
 #[test]

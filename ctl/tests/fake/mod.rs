@@ -36,6 +36,8 @@ pub(crate) struct Script {
     pub(crate) workloads: Handler<wire::ListWorkloadsRequest, wire::ListWorkloadsResponse>,
     pub(crate) tasks: Handler<wire::ListTasksRequest, wire::ListTasksResponse>,
     pub(crate) migrations: Handler<wire::ListMigrationsRequest, wire::ListMigrationsResponse>,
+    /// If set, serves all RPCs instead of the handlers: it records them and fails with `NotFound`.
+    pub(crate) spy: Option<Recorder<String>>,
 }
 
 /// What a scripted watch sends.
@@ -66,6 +68,7 @@ impl Default for Script {
             workloads: Box::new(|_| unimplemented()),
             tasks: Box::new(|_| unimplemented()),
             migrations: Box::new(|_| unimplemented()),
+            spy: None,
         }
     }
 }

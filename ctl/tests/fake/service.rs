@@ -54,8 +54,27 @@ impl Service<http::Request<Body>> for Fake {
     }
 }
 
+/// The first two fields of a request that starts with texts or messages.
+#[derive(Clone, PartialEq, Message)]
+struct Leading {
+    #[prost(bytes = "vec", tag = "1")]
+    first: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    second: Vec<u8>,
+}
+
 fn route(script: Arc<Script>, call: http::Request<Body>) -> Reply {
     let method = call.uri().path().rsplit('/').next().unwrap().to_owned();
+    if let Some(spy) = script.spy.clone() {
+        return unary(call, move |Leading { first, second }| {
+            spy.add(format!(
+                "{method} {} {}",
+                String::from_utf8_lossy(&first),
+                String::from_utf8_lossy(&second)
+            ));
+            Err::<(), _>(Status::not_found("not found"))
+        });
+    }
     match method.as_str() {
         "Apply" => unary(call, move |request| (script.apply)(request)),
         "DeleteWorkload" => unary(call, move |request| (script.delete)(request)),

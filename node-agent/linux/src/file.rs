@@ -23,7 +23,7 @@ pub fn replace_file_durably(path: &Path, content: &[u8]) -> io::Result<()> {
 }
 
 fn replace(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> io::Result<()> {
-    let new = path.with_extension("new");
+    let new = path.with_added_extension("new");
     // The lock is held until the file has been renamed or removed.
     let mut file = create_locked(&new)?;
     let written = file.write_all(content).and_then(|()| finish(&file)).and_then(|()| fs::rename(&new, path));
@@ -74,7 +74,7 @@ mod tests {
     fn replaces_file_with_owner_only_mode() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("state.json");
-        fs::write(dir.path().join("state.new"), "left by a killed process").expect("write");
+        fs::write(dir.path().join("state.json.new"), "left by a killed process").expect("write");
         for (write, content) in [(replace_file as fn(&_, &_) -> _, "1"), (replace_file_durably, "2")] {
             write(&file, content.as_bytes()).expect("replace");
             assert_eq!(fs::read_to_string(&file).expect("read"), content);
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn leftover_symlink_is_not_followed() {
         let dir = tempfile::tempdir().expect("a directory");
-        let [file, new, other] = ["state.json", "state.new", "other"].map(|name| dir.path().join(name));
+        let [file, new, other] = ["state.json", "state.json.new", "other"].map(|name| dir.path().join(name));
         fs::write(&other, "untouched").expect("write");
         std::os::unix::fs::symlink(&other, new).expect("link");
         replace_file(&file, b"1").expect("replace");

@@ -14,7 +14,7 @@ pub struct InstanceId(String);
 /// The error for a string that is not a valid [`InstanceId`].
 #[derive(Debug, Error)]
 #[error(
-    "invalid instance ID {text:?}: must be 1 to 128 characters of [A-Za-z0-9._@-], not starting with a dot"
+    "invalid instance ID {text:?}: must be 1 to 224 characters of [A-Za-z0-9._@-], not starting with a dot"
 )]
 pub struct InvalidInstanceId {
     text: String,
@@ -24,11 +24,11 @@ impl InstanceId {
     /// Validates `text` as the ID of a container instance, such as `redis-0@3`.
     ///
     /// # Errors
-    /// Fails unless `text` is 1 to 128 characters of `[A-Za-z0-9._@-]` and does not start with a dot.
+    /// Fails unless `text` is 1 to 224 characters of `[A-Za-z0-9._@-]` and does not start with a dot.
     pub fn new(text: impl Into<String>) -> Result<Self, InvalidInstanceId> {
         let text = text.into();
         let plain = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
-        let valid = (1..=128).contains(&text.len()) && !text.starts_with('.') && text.chars().all(plain);
+        let valid = (1..=224).contains(&text.len()) && !text.starts_with('.') && text.chars().all(plain);
         if valid { Ok(Self(text)) } else { Err(InvalidInstanceId { text }) }
     }
 

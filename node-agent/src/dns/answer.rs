@@ -2,10 +2,12 @@
 
 use dray_model::catalog::{Catalog, Service};
 use dray_model::ids::{TaskId, WorkloadName};
+use dray_model::namespace::{qualify, relative};
 use dray_model::spec::Protocol;
 use hickory_proto::rr::rdata::{A, PTR, SRV};
 use hickory_proto::rr::{Name, RData, RecordType};
 use ipnet::Ipv4Net;
+use std::fmt::Display;
 use std::net::Ipv4Addr;
 
 /// TTL of cluster DNS records in seconds. It is short because tasks come and go, although service IPs are
@@ -31,24 +33,32 @@ pub(super) enum Answer {
 }
 
 /// Resolves a DNS query against the catalog of workloads and their tasks. `name` is fully qualified, with a
-/// trailing dot.
-pub(super) fn answer(catalog: &Catalog, ranges: &ClusterRanges, name: &str, kind: RecordType) -> Answer {
+/// trailing dot. A workload or task without a namespace is in `own`, the client's namespace.
+pub(super) fn answer(
+    catalog: &Catalog,
+    ranges: &ClusterRanges,
+    own: &str,
+    name: &str,
+    kind: RecordType,
+) -> Answer {
+    let full = |labels: &[&str]| qualify(&labels.join("."), own);
     let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
     let known = match labels.as_slice() {
         // RFC 6761: `localhost` names always resolve to the loopback address.
         [.., "localhost"] => Some(records(vec![Ipv4Addr::LOCALHOST], kind)),
-        [host] => find(catalog, host).map(|addresses| records(addresses, kind)),
-        ["tasks", workload] => {
-            service(catalog, workload).map(|service| records(service.ready().collect(), kind))
-        }
-        [port, protocol @ ("_tcp" | "_udp"), workload] => {
-            service(catalog, workload).map(|service| srv_records(workload, service, port, protocol, kind))
+        [port, protocol @ ("_tcp" | "_udp"), workload @ ..] => {
+            service(catalog, &full(workload)).map(|found| srv_records(found, own, port, protocol, kind))
         }
         [d, c, b, a, "in-addr", "arpa"] => {
             let address = format!("{a}.{b}.{c}.{d}").parse().ok();
-            address.map(|address| reverse_lookup(catalog, ranges, address, kind))
+            address.map(|address| reverse_lookup(catalog, ranges, own, address, kind))
         }
-        _ => None,
+        host => {
+            let tasks = host.strip_prefix(&["tasks"]).and_then(|workload| service(catalog, &full(workload)));
+            let addresses =
+                tasks.map(|(_, service)| service.ready().collect()).or_else(|| find(catalog, &full(host)));
+            addresses.map(|addresses| records(addresses, kind))
+        }
     };
     known.unwrap_or(Answer::Forward)
 }
@@ -59,22 +69,28 @@ pub(super) fn answer(catalog: &Catalog, ranges: &ClusterRanges, name: &str, kind
 /// Applications from Compose files bind to their own name, so an alias for the task's own workload resolves
 /// to the task itself. The result never depends on readiness, because applications cache an address for as
 /// long as they run.
-pub(super) fn answer_alias(catalog: &Catalog, client: Ipv4Addr, target: &str, kind: RecordType) -> Answer {
-    let addresses = match (target.parse(), service(catalog, target)) {
+pub(super) fn answer_alias(
+    catalog: &Catalog,
+    (client, own): (Ipv4Addr, &str),
+    target: &str,
+    kind: RecordType,
+) -> Answer {
+    let full = qualify(target, own);
+    let addresses = match (target.parse(), service(catalog, &full)) {
         (Ok(address), _) => Some(vec![address]),
-        (_, Some(own)) if own.tasks.values().any(|task| task.ip == client) => Some(vec![client]),
-        _ => find(catalog, target),
+        (_, Some((_, service))) if service.tasks.values().any(|task| task.ip == client) => Some(vec![client]),
+        _ => find(catalog, &full),
     };
     addresses.map_or(Answer::NxDomain, |addresses| records(addresses, kind))
 }
 
-fn service<'a>(catalog: &'a Catalog, name: &str) -> Option<&'a Service> {
-    catalog.services.get(&name.parse::<WorkloadName>().ok()?)
+fn service<'a>(catalog: &'a Catalog, name: &str) -> Option<(&'a WorkloadName, &'a Service)> {
+    catalog.services.get_key_value(&name.parse::<WorkloadName>().ok()?)
 }
 
 /// Resolves a workload name or task name to its IP addresses.
 fn find(catalog: &Catalog, host: &str) -> Option<Vec<Ipv4Addr>> {
-    if let Some(service) = service(catalog, host) {
+    if let Some((_, service)) = service(catalog, host) {
         // A job has no service IP, so use the IPs of its ready tasks.
         return Some(service.address.map_or_else(|| service.ready().collect(), |address| vec![address]));
     }
@@ -94,26 +110,48 @@ fn of_type(records: impl IntoIterator<Item = RData>, kind: RecordType) -> Answer
 }
 
 /// SRV records for a workload's named port, one per ready task.
-fn srv_records(workload: &str, service: &Service, name: &str, protocol: &str, kind: RecordType) -> Answer {
+fn srv_records(
+    (workload, service): (&WorkloadName, &Service),
+    own: &str,
+    name: &str,
+    protocol: &str,
+    kind: RecordType,
+) -> Answer {
     let protocol = if protocol == "_tcp" { Protocol::Tcp } else { Protocol::Udp };
     let mut ports = service.ports.iter();
     let port = ports.find(|port| name.strip_prefix('_') == Some(&port.name) && port.protocol == protocol);
     let Some(port) = port else { return Answer::NxDomain };
     let ready = service.tasks.iter().filter(|(_, task)| task.ready);
-    let targets = ready.filter_map(|(slot, _)| Name::from_ascii(format!("{workload}-{slot}.")).ok());
+    let targets = ready.filter_map(|(slot, _)| Name::from_ascii(spelled(task(workload, *slot), own)).ok());
     of_type(targets.map(|target| RData::SRV(SRV::new(0, 1, port.port, target))), kind)
+}
+
+fn task(workload: &WorkloadName, slot: u32) -> TaskId {
+    TaskId { workload: workload.clone(), slot }
+}
+
+/// Spells a full name for a client in the namespace `own`, which would take `db` for its own workload.
+fn spelled(name: impl Display, own: &str) -> String {
+    let name = name.to_string();
+    if name.contains('.') { format!("{name}.") } else { format!("{}.", relative(&name, own)) }
 }
 
 /// Reverse (PTR) lookup. Cluster addresses are never forwarded, because upstream resolvers don't know them
 /// and may be slow to fail.
-fn reverse_lookup(catalog: &Catalog, ranges: &ClusterRanges, address: Ipv4Addr, kind: RecordType) -> Answer {
+fn reverse_lookup(
+    catalog: &Catalog,
+    ranges: &ClusterRanges,
+    own: &str,
+    address: Ipv4Addr,
+    kind: RecordType,
+) -> Answer {
     if !ranges.tasks.contains(&address) && !ranges.services.contains(&address) {
         return Answer::Forward;
     }
     let name = catalog.services.iter().find_map(|(name, service)| {
         let task = service.tasks.iter().find(|(_, task)| task.ip == address);
-        let own = (service.address == Some(address)).then(|| format!("{name}."));
-        task.map(|(slot, _)| format!("{name}-{slot}.")).or(own)
+        let whole = (service.address == Some(address)).then(|| spelled(name, own));
+        task.map(|(slot, _)| spelled(self::task(name, *slot), own)).or(whole)
     });
     let Some(name) = name.and_then(|name| Name::from_ascii(name).ok()) else { return Answer::NxDomain };
     of_type([RData::PTR(PTR(name))], kind)
@@ -134,18 +172,29 @@ mod tests {
             ..Service::default()
         };
         let job = Service { tasks: [(0, member(9, true))].into(), ..Service::default() };
-        let services = [("shop", shop), ("backup", job)];
+        let services = [
+            ("shop", shop.clone()),
+            ("backup", job),
+            (
+                "shop.blog",
+                Service {
+                    address: Some(Ipv4Addr::new(10, 89, 0, 3)),
+                    tasks: [(0, member(8, true))].into(),
+                    ..shop
+                },
+            ),
+        ];
         let services = services.into_iter().map(|(name, service)| (name.parse().unwrap(), service));
         Catalog { services: services.collect(), ..Catalog::default() }
     }
 
     /// Resolves a name against the test catalog and formats the result.
-    fn query(name: &str, kind: RecordType) -> String {
+    fn query(own: &str, name: &str, kind: RecordType) -> String {
         let ranges = ClusterRanges {
             tasks: "10.88.0.0/16".parse().unwrap(),
             services: "10.89.0.0/16".parse().unwrap(),
         };
-        match answer(&catalog(), &ranges, name, kind) {
+        match answer(&catalog(), &ranges, own, name, kind) {
             Answer::Records(records) => {
                 records.iter().map(|(_, data)| data.to_string()).collect::<Vec<_>>().join(", ")
             }
@@ -156,11 +205,11 @@ mod tests {
     #[test]
     fn resolves_host_aliases() {
         let mut catalog = catalog();
-        let mut starting = service(&catalog, "shop").unwrap().clone();
+        let mut starting = service(&catalog, "shop").unwrap().1.clone();
         starting.tasks.retain(|_, task| !task.ready);
         catalog.services.insert("starting".parse().unwrap(), starting);
         let ask = |client, meaning| {
-            answer_alias(&catalog, Ipv4Addr::new(10, 88, 0, client), meaning, RecordType::A)
+            answer_alias(&catalog, (Ipv4Addr::new(10, 88, 0, client), "default"), meaning, RecordType::A)
         };
         for (client, meaning, wanted) in [
             (9, "shop", "10.89.0.2"),
@@ -198,7 +247,34 @@ mod tests {
             (".", RecordType::NS, "Forward"),
             ("shop.localhost.", RecordType::A, "127.0.0.1"),
         ] {
-            assert_eq!(query(name, kind), wanted, "{name} {kind}");
+            assert_eq!(query("default", name, kind), wanted, "{name} {kind}");
+        }
+    }
+
+    #[test]
+    fn names_are_relative_to_the_clients_namespace() {
+        for (own, name, kind, wanted) in [
+            ("blog", "shop.", RecordType::A, "10.89.0.3"),
+            ("blog", "shop-0.", RecordType::A, "10.88.0.8"),
+            ("blog", "tasks.shop.", RecordType::A, "10.88.0.8"),
+            ("blog", "backup.", RecordType::A, "Forward"),
+            ("blog", "shop.default.", RecordType::A, "10.89.0.2"),
+            ("blog", "_http._tcp.shop.", RecordType::SRV, "0 1 8080 shop-0.blog."),
+            (
+                "blog",
+                "_http._tcp.shop.default.",
+                RecordType::SRV,
+                "0 1 8080 shop-0.default., 0 1 8080 shop-2.default.",
+            ),
+            ("blog", "5.0.88.10.in-addr.arpa.", RecordType::PTR, "shop-0.default."),
+            ("default", "shop.blog.", RecordType::A, "10.89.0.3"),
+            ("default", "shop-0.blog.", RecordType::A, "10.88.0.8"),
+            ("default", "tasks.shop.blog.", RecordType::A, "10.88.0.8"),
+            ("default", "_http._tcp.shop.blog.", RecordType::SRV, "0 1 8080 shop-0.blog."),
+            ("default", "8.0.88.10.in-addr.arpa.", RecordType::PTR, "shop-0.blog."),
+            ("default", "www.shop.blog.", RecordType::A, "Forward"),
+        ] {
+            assert_eq!(query(own, name, kind), wanted, "{name} from {own}");
         }
     }
 }

@@ -132,7 +132,8 @@ impl InstanceContainer {
 /// Parses the task instance's ID (`site-0@3`) from the runtime name of one of its containers
 /// (`site-0@3.writer`).
 pub(crate) fn instance_of(name: &str) -> Option<InstanceId> {
-    name.split('.').next()?.parse().ok()
+    let (task, rest) = name.split_once('@')?;
+    format!("{task}@{}", rest.split('.').next()?).parse().ok()
 }
 
 /// All containers of a task instance, main container first.

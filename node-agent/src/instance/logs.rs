@@ -15,7 +15,8 @@ pub(crate) fn log_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
 
 /// The log directory of the previous container, from before the last restart.
 pub(crate) fn previous_log_dir(machine: &Machine, member: &InstanceContainer) -> PathBuf {
-    machine.config.data_dir.join("previous").join(format!("{}{}", member.instance.task, member.suffix()))
+    // The `@` tells the sidecar `shop` of `db-0` from the task `db-0.shop`.
+    machine.config.data_dir.join("previous").join(format!("{}@{}", member.instance.task, member.suffix()))
 }
 
 /// A task instance's existing log directories, each with the ID of the archive that transfers it in a

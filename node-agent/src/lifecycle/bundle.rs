@@ -157,7 +157,7 @@ pub(super) fn overrides(container: &Container, image: &ImageConfig, id: &Instanc
         (true, true) => Vec::new(),
         (true, false) => image.command.clone(),
     };
-    let hostname = format!("HOSTNAME={}", id.task);
+    let hostname = format!("HOSTNAME={}", id.task.short());
     let terminal = container.tty.then(|| "TERM=xterm".to_owned());
     let image_env = image.env.iter().map(|(name, value)| format!("{name}={value}"));
     let own_env = container.env.iter().map(|var| format!("{}={}", var.name, var.value));
@@ -169,7 +169,7 @@ pub(super) fn overrides(container: &Container, image: &ImageConfig, id: &Instanc
         cwd: container.working_dir.as_ref().or(image_dir).map(PathBuf::from),
         stdin: container.stdin,
         terminal: container.tty,
-        hostname: Some(id.task.to_string()),
+        hostname: Some(id.task.short()),
         ..SpecOverrides::default()
     }
 }
@@ -224,12 +224,14 @@ fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Containe
     if mounted.any(|dir| Path::new("/etc").starts_with(dir)) {
         return Vec::new();
     }
-    let name = id.task.to_string();
+    let (full, name) = (id.task.to_string(), id.task.short());
+    // The first name is the canonical one, which other namespaces can resolve too.
+    let names = if full == name { full } else { format!("{full} {name}") };
     let file =
         |path: &str, content: String| SeedFile { path: path.into(), content: SeedContent::Text(content) };
     let mut seeds = vec![
         file("/etc/hostname", format!("{name}\n")),
-        file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{ip}\t{name}\n")),
+        file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{ip}\t{names}\n")),
         // DNS is down for a second or two while the agent restarts. musl treats the timeout as the total for
         // all attempts.
         file("/etc/resolv.conf", format!("nameserver {resolver}\noptions timeout:4 attempts:4\n")),

@@ -98,7 +98,7 @@ fn rotate_log(current: &Path, previous: &Path) -> Result<()> {
         return Ok(std::fs::rename(current, previous)?);
     }
     // Rename first, so that a client following the log doesn't find the older log at the current path.
-    let aside = current.with_extension("ended");
+    let aside = current.with_added_extension("ended");
     std::fs::rename(current, &aside)?;
     Ok(renameat_with(CWD, &aside, CWD, previous, RenameFlags::EXCHANGE)?)
 }

@@ -4,7 +4,8 @@
 use container_network::{FirewallRules, MTU_MIN, PublishedPort, Service, Transport};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::{self, Catalog};
-use dray_model::spec::{Egress, NetworkPolicy, Protocol, SessionAffinity};
+use dray_model::peer::Peer;
+use dray_model::spec::{Egress, Protocol, SessionAffinity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -60,12 +61,22 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_acces
 /// The source addresses allowed to connect to a task, or `None` if unrestricted. Traffic from a published
 /// port has a node's source address, unless the task runs on the node that was dialed.
 fn allowed_sources(task: &TaskAssignment, catalog: &Catalog) -> Option<BTreeSet<Ipv4Addr>> {
-    let names = task.network.allow_from.as_ref()?;
-    let services = names.iter().filter_map(|name| catalog.services.get(name));
+    let peers = task.network.allow_from.as_ref()?;
+    let named = peers.iter().filter_map(|peer| catalog.services.get(&peer.workload(&task.task.workload)?));
+    let namespaces =
+        peers.iter().filter_map(|peer| if let Peer::Namespace(name) = peer { Some(name) } else { None });
+    let within = namespaces.flat_map(|namespace| {
+        catalog
+            .services
+            .iter()
+            .filter(move |(name, _)| name.namespace() == namespace)
+            .map(|(_, service)| service)
+    });
+    let services = named.chain(within);
     let mut admitted: BTreeSet<Ipv4Addr> =
         services.flat_map(|s| s.tasks.values()).map(|task| task.ip).collect();
     let is_published = task.template.ports().any(|port| port.publish.is_some());
-    if is_published || names.iter().any(|name| name.as_str() == NetworkPolicy::NODES) {
+    if is_published || peers.contains(&Peer::Nodes) {
         admitted.extend(catalog.nodes.values().map(|node| node.ip));
     }
     Some(admitted)

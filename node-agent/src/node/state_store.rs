@@ -148,7 +148,7 @@ mod tests {
     fn files_are_readable_only_by_root() {
         let dir = tempfile::tempdir().unwrap();
         let mode = |name| dir.path().join(name).metadata().unwrap().permissions().mode() & 0o777;
-        for name in ["assignment.json", "assignment.new"] {
+        for name in ["assignment.json", "assignment.json.new"] {
             std::fs::write(open_store(dir.path()).run_dir.join(name), "null").unwrap();
         }
         open_store(dir.path()).write(&sample_state()).unwrap();

@@ -158,7 +158,7 @@ impl Writer<'_> {
     fn write_directory(&self, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
         self.set_owner_and_mode(dir, 0o755)?;
-        let new = dir.with_extension("new");
+        let new = dir.with_added_extension("new");
         for (key, value) in
             self.content.entries.iter().filter(|(key, value)| !has_content(&dir.join(key), value))
         {

@@ -25,6 +25,12 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
+/// Returns the JSON name of a value of the enum with this full name, or an empty string if there is none.
+pub fn enum_value(of: &str, number: i32) -> String {
+    let value = descriptor::POOL.get_enum_by_name(of).and_then(|of| of.get_value(number));
+    value.as_ref().map(value_name).unwrap_or_default()
+}
+
 /// A message of the public API that serializes in Dray's dialect.
 #[derive(Debug, Clone)]
 pub struct Json {

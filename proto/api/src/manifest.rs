@@ -3,7 +3,10 @@
 use crate::json::{self, unknown_value};
 use crate::tree::{self, Node, Position, Problem};
 use crate::{Object, descriptor, spec};
+use dray_model::ids::is_label;
 use dray_model::image::normalized;
+use dray_model::namespace;
+use dray_model::object::{ObjectDefinition, ObjectSpec};
 use dray_model::secret::{SecretEntries, SecretId, SecretKind};
 use dray_model::spec::{Labels, WorkloadSpec};
 use dray_model::validate::{Violation, schedule_violations, secret_violations, violations};
@@ -19,7 +22,43 @@ pub const TEXT_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of documents that are applied together.
 pub const DOCUMENTS_MAX: usize = 1000;
 
-const KINDS: [&str; 3] = ["Workload", "Secret", "Config"];
+/// Defines what depends on the list of kinds that a manifest can have. Those after `;` are declarative objects.
+macro_rules! kinds {
+    ($($own:ident),+; $($object:ident),+) => {
+        kinds!($($own),+, $($object),+);
+
+        fn read_object(definition: Definition) -> Result<ObjectSpec, ValidationError> {
+            match definition {
+                $(Definition::$object(object) => spec::read_object(object.spec).map(ObjectSpec::$object),)+
+                _ => Err(ValidationError::field("kind", "is not a declarative object")),
+            }
+        }
+    };
+    ($($kind:ident),+) => {
+        const KINDS: &[&str] = &[$(stringify!($kind)),+];
+
+        fn read_definition(kind: &str, tree: &Node) -> Result<Definition, Vec<Problem>> {
+            $(if kind.eq_ignore_ascii_case(stringify!($kind)) {
+                return read(tree).map(Definition::$kind);
+            })+
+            // A document of another kind is most likely a workload from Kubernetes, whose fields have hints.
+            read(tree).map(Definition::Workload)
+        }
+
+        /// Returns the kind in lower case and the metadata of a definition.
+        pub fn identify(definition: &Definition) -> (String, &wire::Metadata) {
+            match definition {
+                $(Definition::$kind(object) => (stringify!($kind).to_ascii_lowercase(), object.metadata())),+
+            }
+        }
+
+        fn metadata_mut(definition: &mut Definition) -> &mut wire::Metadata {
+            match definition { $(Definition::$kind(object) => object.metadata_mut()),+ }
+        }
+    };
+}
+
+kinds!(Workload, Secret, Config; Namespace, BackupSchedule);
 
 /// One valid document of a manifest file.
 #[derive(Clone)]
@@ -46,6 +85,7 @@ pub struct CheckedSecret {
 pub enum Checked {
     Workload(Box<CheckedWorkload>),
     Secret(CheckedSecret),
+    Object(Box<ObjectDefinition>),
 }
 
 /// Parses and validates the non-empty YAML or JSON documents of a text, in order. A syntax error is the only item.
@@ -70,13 +110,7 @@ impl Document {
 
 fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
     let mut problems = check_header(&mut tree);
-    let definition = match tree.get("kind").and_then(Node::text).map(str::to_ascii_lowercase).as_deref() {
-        Some("secret") => read(&tree).map(Definition::Secret),
-        Some("config") => read(&tree).map(Definition::Config),
-        // A document of another kind is most likely a workload from Kubernetes, whose fields have hints.
-        _ => read(&tree).map(Definition::Workload),
-    };
-    let definition = match definition {
+    let definition = match read_definition(tree.get("kind").and_then(Node::text).unwrap_or_default(), &tree) {
         Ok(definition) if problems.is_empty() => definition,
         read => {
             problems.extend(read.err().unwrap_or_default());
@@ -103,7 +137,7 @@ fn check_header(tree: &mut Node) -> Vec<Problem> {
         KINDS.iter().any(|kind| node.text().is_some_and(|text| text.eq_ignore_ascii_case(kind)))
     };
     for (field, node) in entries.extract_if(.., |(key, node)| key == "kind" && !is_known(node)).take(1) {
-        let text = unknown_value(&field, node.text().unwrap_or_default(), &KINDS);
+        let text = unknown_value(&field, node.text().unwrap_or_default(), KINDS);
         problems.push(Problem { position: node.position, field, text });
     }
     problems
@@ -115,20 +149,44 @@ fn read<M: prost::Name + Default>(tree: &Node) -> Result<M, Vec<Problem>> {
         .expect("a message matches its own descriptor"))
 }
 
-/// Returns the kind and metadata of a definition, as in `("workload", ..)`.
-pub fn identify(definition: &Definition) -> (&'static str, &wire::Metadata) {
-    match definition {
-        Definition::Workload(workload) => ("workload", workload.metadata()),
-        Definition::Secret(secret) => ("secret", secret.metadata()),
-        Definition::Config(config) => ("config", config.metadata()),
+/// Puts a definition into a namespace, and gives it its full name. If `namespace` is `None`, the definition's own
+/// applies.
+///
+/// # Errors
+/// Fails if a namespace's name is invalid, or if they disagree.
+pub fn qualify(definition: &mut Definition, namespace: Option<&str>) -> Result<(), ValidationError> {
+    let is_namespace = matches!(definition, Definition::Namespace(_));
+    let wire::Metadata { name, namespace: own, .. } = metadata_mut(definition);
+    let refuse = |problem: String| Err(ValidationError::field("metadata.namespace", problem));
+    if is_namespace {
+        return if own.is_empty() {
+            Ok(())
+        } else {
+            refuse("a namespace can't be in another; remove it".into())
+        };
     }
+    let in_name = name.split_once('.').map(|(_, suffix)| suffix);
+    let named = [in_name, Some(own.as_str()).filter(|own| !own.is_empty()), namespace];
+    let first = named.into_iter().flatten().next().unwrap_or(namespace::DEFAULT).to_owned();
+    if let Some(other) = named.into_iter().flatten().find(|other| *other != first) {
+        return refuse(format!("the object is in the namespace {first:?}, but {other:?} was specified too"));
+    }
+    if !is_label(&first) {
+        let field = if in_name.is_some() { "metadata.name" } else { "metadata.namespace" };
+        let problem = format!("invalid namespace {first:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
+        return Err(ValidationError::field(field, problem));
+    }
+    *name = namespace::qualify(name, &first);
+    *own = if first == namespace::DEFAULT { String::new() } else { first };
+    Ok(())
 }
 
 /// Validates the definition of an object, as far as that needs no cluster.
 ///
 /// # Errors
 /// Returns a violation for each invalid field.
-pub fn check(definition: Definition) -> Result<Checked, ValidationError> {
+pub fn check(mut definition: Definition) -> Result<Checked, ValidationError> {
+    qualify(&mut definition, None)?;
     match definition {
         Definition::Workload(workload) => {
             check_workload(workload).map(|workload| Checked::Workload(workload.into()))
@@ -139,18 +197,27 @@ pub fn check(definition: Definition) -> Result<Checked, ValidationError> {
         Definition::Config(wire::Config { metadata, data, binary_data, .. }) => {
             check_secret(SecretKind::Config, metadata, data, binary_data).map(Checked::Secret)
         }
+        object => check_object(object).map(|object| Checked::Object(object.into())),
     }
 }
 
-/// Validates a workload, normalizes its image references, and fills in its defaults.
+fn check_object(definition: Definition) -> Result<ObjectDefinition, ValidationError> {
+    let wire::Metadata { name, labels, .. } = identify(&definition).1.clone();
+    let object = ObjectDefinition { name, labels, spec: read_object(definition)? };
+    let violations = object.violations();
+    if violations.is_empty() { Ok(object) } else { Err(ValidationError { violations }) }
+}
+
+/// Validates a workload that has its full name, normalizes its image references, and fills in its defaults.
 ///
 /// # Errors
 /// Returns a violation for each invalid field.
 pub fn check_workload(workload: wire::Workload) -> Result<CheckedWorkload, ValidationError> {
     let wire::Metadata { name, labels, .. } = workload.metadata.unwrap_or_default();
-    let mut spec = spec::read(workload.spec.ok_or_else(|| ValidationError::field("spec", "is required"))?)?;
+    let spec = spec::read(workload.spec.ok_or_else(|| ValidationError::field("spec", "is required"))?)?;
+    let mut spec = spec.in_namespace(namespace::of(&name));
     for container in spec.template.containers.iter_mut().filter(|container| container.name.is_empty()) {
-        container.name.clone_from(&name);
+        container.name = namespace::short(&name);
     }
     let violations = [violations(&name, &labels, &spec), schedule_violations(&spec)].concat();
     if !violations.is_empty() {

@@ -4,8 +4,13 @@ use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use std::collections::BTreeMap;
 
-static NO_METADATA: wire::Metadata =
-    wire::Metadata { name: String::new(), labels: BTreeMap::new(), etag: String::new(), created_at: None };
+static NO_METADATA: wire::Metadata = wire::Metadata {
+    name: String::new(),
+    namespace: String::new(),
+    labels: BTreeMap::new(),
+    etag: String::new(),
+    created_at: None,
+};
 
 /// An object of the API, which can be fetched, listed and watched.
 pub trait Object: prost::Name + Clone + Default + PartialEq + 'static {
@@ -37,8 +42,8 @@ pub trait Object: prost::Name + Clone + Default + PartialEq + 'static {
     }
 }
 
-macro_rules! objects {
-    ($($kind:ident $(|$this:ident| $conditions:expr)?),+) => {$(
+macro_rules! object {
+    ($kind:ident, $conditions:ident, $($calls:tt)+) => {
         impl Object for wire::$kind {
             fn metadata(&self) -> &wire::Metadata {
                 self.metadata.as_ref().unwrap_or(&NO_METADATA)
@@ -49,24 +54,13 @@ macro_rules! objects {
             }
 
             fn conditions(&self) -> &[wire::Condition] {
-                objects!(@ self $($this $conditions)?)
+                object!(@ self $conditions)
             }
         }
-    )+};
-    (@ $self:ident) => { &[] };
-    (@ $self:ident $this:ident $conditions:expr) => {{ let $this = $self; $conditions }};
+    };
+    (@ $self:ident none) => { &[] };
+    (@ $self:ident object) => { &$self.conditions };
+    (@ $self:ident status) => { $self.status.as_ref().map_or(&[], |status| &status.conditions) };
 }
 
-objects!(
-    Workload | workload | workload.status.as_ref().map_or(&[], |status| &status.conditions),
-    Task | task | &task.conditions,
-    Node | node | &node.conditions,
-    Migration | migration | &migration.conditions,
-    Checkpoint | checkpoint | &checkpoint.conditions,
-    Volume,
-    Image,
-    Secret,
-    Config,
-    Registry,
-    Event
-);
+dray_proto::for_each_kind!(object);

@@ -2,6 +2,9 @@
 //!
 //! A request's fields come from the path, the query string and the body. In the query string, a nested field is
 //! `size.rows=24`, a map's entry is `labels.KEY=VALUE`, a list repeats its name, and `follow` means `follow=true`.
+//!
+//! The routes of what is in a namespace may have the prefix `/v1/namespaces/NAME` instead of `/v1`. It qualifies
+//! the name in the path, restricts a list or a watch, and is the namespace of applied manifests.
 
 mod request;
 
@@ -17,6 +20,11 @@ use std::sync::LazyLock;
 
 /// The field that holds the first message of a client's stream.
 const START: &str = "start";
+
+/// The collections that are in no namespace.
+const CLUSTER_WIDE: [&str; 6] = ["balancer", "cluster", "images", "namespaces", "nodes", "registries"];
+/// The collections that can be listed by namespace, but whose names have none.
+const NUMBERED: [&str; 2] = ["events", "migrations"];
 
 static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| routes(&POOL));
 
@@ -74,6 +82,14 @@ pub enum Output {
     WebSocket,
 }
 
+/// What a request's path says besides its route. Both parts are percent-encoded.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Captures {
+    pub namespace: Option<String>,
+    /// Empty if the route has no parameter.
+    pub parameter: String,
+}
+
 /// Why no route serves a request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Mismatch {
@@ -90,10 +106,19 @@ pub fn routes(pool: &DescriptorPool) -> Vec<Route> {
     descriptor::calls(pool).into_iter().flat_map(of_call).collect()
 }
 
-/// Returns the route of a request, and its parameter's value, which is still percent-encoded.
-///
+/// Returns the route of a request, and what else its path says.
+pub fn find(verb: &str, path: &str) -> Result<(&'static Route, Captures), Mismatch> {
+    let prefix = path.strip_prefix("/v1/namespaces/").and_then(|rest| rest.split_once('/'));
+    let path = prefix.map_or_else(|| path.to_owned(), |(_, rest)| format!("/v1/{rest}"));
+    let (route, parameter) = find_unprefixed(verb, &path)?;
+    if prefix.is_some() && !route.is_namespaced() {
+        return Err(Mismatch::Path);
+    }
+    Ok((route, Captures { namespace: prefix.map(|(name, _)| name.into()), parameter: parameter.into() }))
+}
+
 /// A custom method wins over a name that ends like one, so the image `app:export` is written `app%3Aexport`.
-pub fn find<'p>(verb: &str, path: &'p str) -> Result<(&'static Route, &'p str), Mismatch> {
+fn find_unprefixed<'p>(verb: &str, path: &'p str) -> Result<(&'static Route, &'p str), Mismatch> {
     let mut found: Vec<_> = ROUTES.iter().filter_map(|route| Some((route, route.capture(path)?))).collect();
     let shortest = found.iter().map(|(_, value)| value.len()).min().ok_or(Mismatch::Path)?;
     found.retain(|(_, value)| value.len() == shortest);
@@ -174,6 +199,17 @@ impl Route {
         json_path(&self.message, within_start.unwrap_or(path))
     }
 
+    /// Whether the path may have the prefix `/v1/namespaces/NAME`.
+    fn is_namespaced(&self) -> bool {
+        let collection = self.path.split(['/', ':']).nth(2).unwrap_or_default();
+        let has = |field| self.message.get_field_by_name(field).is_some();
+        !CLUSTER_WIDE.contains(&collection)
+            && match self.parameter {
+                Some(_) => !NUMBERED.contains(&collection),
+                None => has("filter") || has("namespace"),
+            }
+    }
+
     fn body_field(&self) -> Option<&FieldDescriptor> {
         if let Input::Message(field) | Input::Text(field) = &self.input { Some(field) } else { None }
     }
@@ -245,13 +281,45 @@ mod tests {
 
     #[test]
     fn paths_match() {
-        let check = |verb, path| find(verb, path).map(|(route, value)| (route.call.name(), value));
+        let check = |verb, path| find_unprefixed(verb, path).map(|(route, value)| (route.call.name(), value));
         assert_eq!(check("GET", "/v1/images/a/b:1.2"), Ok(("GetImage", "a/b:1.2")));
         assert_eq!(check("GET", "/v1/images/a/b:1.2:export"), Ok(("ExportImage", "a/b:1.2")));
         assert_eq!(check("GET", "/v1/images/b%3Aexport"), Ok(("GetImage", "b%3Aexport")));
         assert_eq!(check("GET", "/v1/tasks/db-0:migrate"), Err(Mismatch::Verb(vec!["POST"])));
         assert_eq!(check("GET", "/v1/tasks/a/b"), Err(Mismatch::Path));
         assert_eq!(check("GET", "/v1/tasks/"), Err(Mismatch::Path));
+    }
+
+    #[test]
+    fn namespace_prefix_confines_the_request() {
+        let check = |verb, rest: &str, query, body| {
+            let (route, captures) = find(verb, &format!("/v1/namespaces/shop/{rest}")).ok()?;
+            let request = route.request(&captures, query, body).ok()?;
+            Some(serde_json::to_string(&crate::json::Json::from(request)).unwrap())
+        };
+        let (short, full) = (r#"{"metadata":{"name":"pw"}}"#, r#"{"metadata":{"name":"pw.shop"}}"#);
+        for (verb, rest, query, body, wanted) in [
+            ("GET", "workloads/db", "", "", r#""name":"db.shop""#),
+            ("DELETE", "volumes/db-0/data.1", "", "", r#""name":"db-0.shop/data.1""#),
+            ("GET", "tasks", "filter=node%3Da", "", r#""filter":"namespace=shop,node=a""#),
+            ("GET", "events:watch", "", "", r#""filter":"namespace=shop""#),
+            ("POST", "manifests:apply", "", "x", r#""namespace":"shop""#),
+            ("PUT", "secrets/pw", "", short, r#""name":"pw.shop""#),
+            ("PUT", "secrets/pw", "", full, r#""name":"pw.shop""#),
+        ] {
+            assert!(check(verb, rest, query, body).unwrap().contains(wanted), "{rest}");
+        }
+        for (verb, rest, query, body) in [
+            ("GET", "nodes", "", ""),
+            ("GET", "migrations/m-1", "", ""),
+            ("GET", "tasks:stats", "", ""),
+            ("GET", "secrets/pw.blog", "", ""),
+            ("GET", "secrets/pw%2Edefault", "", ""),
+            ("POST", "manifests:apply", "namespace=blog", "x"),
+            ("PUT", "secrets/pw", "", r#"{"metadata":{"name":"pw","namespace":"blog"}}"#),
+        ] {
+            assert_eq!(check(verb, rest, query, body), None, "{rest}");
+        }
     }
 
     #[test]

@@ -9,6 +9,8 @@ mod irregular;
 mod tests;
 
 use dray_model::job::{CronPolicy, JobPolicy};
+use dray_model::namespace::{self, NamespaceSpec, Quota};
+use dray_model::object::backup::BackupScheduleSpec;
 use dray_model::placement::{Affinity, Autoscaling, NodeAffinity, TopologySpread};
 use dray_model::resources::Quantities;
 use dray_model::sandbox::{Capabilities, IoLimits, SecurityContext, Tmpfs, Ulimits};
@@ -19,7 +21,8 @@ use dray_model::spec::{
 use dray_model::update::UpdatePolicy;
 use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
-use field::{Message, Path, structs};
+pub use field::Message;
+use field::{Path, structs};
 
 /// Converts a spec to the model, and fills in its defaults. Doesn't check the ranges of its values.
 ///
@@ -29,9 +32,17 @@ pub fn read(spec: wire::WorkloadSpec) -> Result<WorkloadSpec, ValidationError> {
     Path::run("spec", |at| WorkloadSpec::read(spec, at))
 }
 
-/// Converts a spec to the API's form. Its references to secrets lose their pins.
+/// Converts a spec to the API's form. Its references lose their pins and their namespace.
 pub fn write(spec: WorkloadSpec) -> wire::WorkloadSpec {
-    spec.write()
+    spec.in_namespace(namespace::DEFAULT).write()
+}
+
+/// Converts the spec of a declarative object to the model, and fills in its defaults.
+///
+/// # Errors
+/// Returns a violation for each value that can't be converted.
+pub fn read_object<T: Message<Wire: Default>>(spec: Option<T::Wire>) -> Result<T, ValidationError> {
+    Path::run("spec", |at| T::read(spec.unwrap_or_default(), at))
 }
 
 /// Converts the fields that are set in a request's migration `policy` to overrides.
@@ -159,4 +170,7 @@ structs! {
     IoLimits { read_bps, write_bps, read_iops, write_iops, }
     SecurityContext { no_new_privileges, read_only_root_filesystem, capabilities, }
     Capabilities { add, drop, }
+    NamespaceSpec { quota, }
+    Quota { cpu, memory, disk, }
+    BackupScheduleSpec { repository!, secret!, interval!, selector, keep_last, keep_within, create_repository, suspended, }
 }

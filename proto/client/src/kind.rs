@@ -36,6 +36,13 @@ impl Selection {
         Selection { filter: filter.into(), ..Selection::default() }
     }
 
+    /// Restricts the selection to one namespace. Only for kinds that have namespaces.
+    #[must_use]
+    pub fn in_namespace(self, namespace: &str) -> Selection {
+        let comma = if self.filter.is_empty() { "" } else { "," };
+        Selection { filter: format!("{}{comma}namespace={namespace}", self.filter), ..self }
+    }
+
     /// Selects the objects whose `field` has one of the values.
     pub fn any_of<S: AsRef<str>>(field: &str, values: impl IntoIterator<Item = S>) -> Selection {
         let values: Vec<String> = values.into_iter().map(|value| value.as_ref().to_owned()).collect();
@@ -61,16 +68,24 @@ pub trait Kind: Object {
     ) -> impl Future<Output = RpcResult<BoxStream<'static, Result<WatchMessage<Self>, Status>>>> + Send;
 }
 
-macro_rules! kinds {
-    ($($kind:ident: $module:ident::$client:ident { $get:ident($Get:ident), $list:ident($List:ident), $watch:ident($Watch:ident) })+) => {$(
+macro_rules! kind {
+    (
+        $kind:ident, $conditions:ident, $module:ident::$client:ident,
+        $get:ident($Get:ident), $list:ident($List:ident), $watch:ident($Watch:ident)
+    ) => {
         impl Kind for wire::$kind {
             async fn get(channel: Channel, name: String) -> RpcResult<Self> {
                 wire::$module::$client::new(channel).$get(wire::$Get { name }).await
             }
 
-            async fn list(channel: Channel, selection: Selection, page_token: String) -> RpcResult<(Vec<Self>, String)> {
+            async fn list(
+                channel: Channel,
+                selection: Selection,
+                page_token: String,
+            ) -> RpcResult<(Vec<Self>, String)> {
                 let Selection { labels: label_selector, filter, allow_stale } = selection;
-                let request = wire::$List { label_selector, filter, page_size: PAGE_SIZE, page_token, allow_stale };
+                let request =
+                    wire::$List { label_selector, filter, page_size: PAGE_SIZE, page_token, allow_stale };
                 let page = wire::$module::$client::new(channel).$list(request).await?;
                 Ok(page.map(|page| (page.items, page.next_page_token)))
             }
@@ -80,49 +95,16 @@ macro_rules! kinds {
                 selection: Selection,
                 after_index: u64,
             ) -> RpcResult<BoxStream<'static, Result<WatchMessage<Self>, Status>>> {
-                let request = wire::$Watch { label_selector: selection.labels, filter: selection.filter, after_index };
+                let request =
+                    wire::$Watch { label_selector: selection.labels, filter: selection.filter, after_index };
                 let messages = wire::$module::$client::new(channel).$watch(request).await?;
                 Ok(messages.map(|all| all.map_ok(|one| (one.r#type(), one.object, one.index)).boxed()))
             }
         }
-    )+};
+    };
 }
 
-kinds! {
-    Workload: workload_service_client::WorkloadServiceClient {
-        get_workload(GetWorkloadRequest), list_workloads(ListWorkloadsRequest), watch_workloads(WatchWorkloadsRequest)
-    }
-    Task: task_service_client::TaskServiceClient {
-        get_task(GetTaskRequest), list_tasks(ListTasksRequest), watch_tasks(WatchTasksRequest)
-    }
-    Node: node_service_client::NodeServiceClient {
-        get_node(GetNodeRequest), list_nodes(ListNodesRequest), watch_nodes(WatchNodesRequest)
-    }
-    Migration: migration_service_client::MigrationServiceClient {
-        get_migration(GetMigrationRequest), list_migrations(ListMigrationsRequest), watch_migrations(WatchMigrationsRequest)
-    }
-    Checkpoint: checkpoint_service_client::CheckpointServiceClient {
-        get_checkpoint(GetCheckpointRequest), list_checkpoints(ListCheckpointsRequest), watch_checkpoints(WatchCheckpointsRequest)
-    }
-    Volume: volume_service_client::VolumeServiceClient {
-        get_volume(GetVolumeRequest), list_volumes(ListVolumesRequest), watch_volumes(WatchVolumesRequest)
-    }
-    Image: image_service_client::ImageServiceClient {
-        get_image(GetImageRequest), list_images(ListImagesRequest), watch_images(WatchImagesRequest)
-    }
-    Secret: secret_service_client::SecretServiceClient {
-        get_secret(GetSecretRequest), list_secrets(ListSecretsRequest), watch_secrets(WatchSecretsRequest)
-    }
-    Config: config_service_client::ConfigServiceClient {
-        get_config(GetConfigRequest), list_configs(ListConfigsRequest), watch_configs(WatchConfigsRequest)
-    }
-    Registry: registry_service_client::RegistryServiceClient {
-        get_registry(GetRegistryRequest), list_registries(ListRegistriesRequest), watch_registries(WatchRegistriesRequest)
-    }
-    Event: event_service_client::EventServiceClient {
-        get_event(GetEventRequest), list_events(ListEventsRequest), watch_events(WatchEventsRequest)
-    }
-}
+dray_proto::for_each_kind!(kind);
 
 impl Client {
     /// Fetches an object by name.

@@ -1,5 +1,6 @@
 //! Identifier types, valid by construction.
 
+use crate::namespace;
 use crate::text::string_conversions;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -17,6 +18,12 @@ pub enum IdError {
         "{text:?} is not a valid name: must be 1 to {NAME_MAX} characters of a-z, 0-9 and '-', starting and ending with a letter or digit"
     )]
     Name { text: String },
+    /// The name is not of the form `<name>.<namespace>`.
+    #[error("{text:?} is not a valid name: expected <name> or <name>.<namespace>, each of a-z, 0-9 and '-'")]
+    FullName { text: String },
+    /// The string is not a valid entry of `allowFrom`.
+    #[error("invalid peer {text:?}: expected <workload>, <workload>.<namespace>, namespace/<name> or node")]
+    Peer { text: String },
     /// The task id is not of the form `<workload>-<slot>`.
     #[error("invalid task id {text:?}: expected <workload>-<slot>, such as redis-0")]
     Task { text: String },
@@ -47,8 +54,23 @@ pub fn is_label(text: &str) -> bool {
         && bytes[bytes.len() - 1] != b'-'
 }
 
+fn parse_label(text: &str) -> Result<Arc<str>, IdError> {
+    if is_label(text) { Ok(text.into()) } else { Err(IdError::Name { text: text.into() }) }
+}
+
+/// Parses `<name>` or `<name>.<namespace>` into a full name; see [`namespace`].
+fn parse_full_name(text: &str) -> Result<Arc<str>, IdError> {
+    match text.split_once('.') {
+        None => parse_label(text),
+        Some((short, within)) if is_label(short) && is_label(within) => {
+            Ok(namespace::moved(short, within).into())
+        }
+        Some(_) => Err(IdError::FullName { text: text.into() }),
+    }
+}
+
 macro_rules! name {
-    ($(#[$doc:meta])* $type:ident) => {
+    ($(#[$doc:meta])* $type:ident = $parse:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
@@ -63,7 +85,7 @@ macro_rules! name {
         impl FromStr for $type {
             type Err = IdError;
             fn from_str(text: &str) -> Result<Self, IdError> {
-                if is_label(text) { Ok(Self(text.into())) } else { Err(IdError::Name { text: text.into() }) }
+                $parse(text).map(Self)
             }
         }
 
@@ -78,16 +100,39 @@ macro_rules! name {
 }
 
 name! {
-    /// A workload's name; unique in the cluster.
-    WorkloadName
+    /// A workload's full name, such as `db` or `db.shop`; unique in the cluster.
+    WorkloadName = parse_full_name
 }
 name! {
     /// A node's name; unique in the cluster.
-    NodeName
+    NodeName = parse_label
 }
 name! {
-    /// A checkpoint's name; unique in the cluster.
-    CheckpointName
+    /// A checkpoint's full name; unique in the cluster.
+    CheckpointName = parse_full_name
+}
+
+impl WorkloadName {
+    pub fn namespace(&self) -> &str {
+        namespace::of(&self.0)
+    }
+
+    /// The name without its namespace.
+    pub fn short(&self) -> &str {
+        self.0.split_once('.').map_or(&self.0, |(short, _)| short)
+    }
+
+    /// The workload with the same short name in another namespace, whose name must be valid.
+    #[must_use]
+    pub fn in_namespace(&self, name: &str) -> WorkloadName {
+        WorkloadName(namespace::moved(&self.0, name).into())
+    }
+}
+
+impl CheckpointName {
+    pub fn namespace(&self) -> &str {
+        namespace::of(&self.0)
+    }
 }
 
 /// A task's fencing epoch. It is incremented whenever a node is granted the right to run the task.
@@ -109,8 +154,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// A task's id, `<workload>-<slot>`, such as `redis-0`. It is stable across migrations, restarts and
-/// revisions.
+/// A task's id, `<workload>-<slot>`, such as `redis-0`, or `redis-0.shop` in the namespace `shop`. It is stable
+/// across migrations, restarts and revisions.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TaskId {
@@ -119,22 +164,35 @@ pub struct TaskId {
     pub slot: u32,
 }
 
+impl TaskId {
+    pub fn namespace(&self) -> &str {
+        self.workload.namespace()
+    }
+
+    /// The id without its namespace, which is the task's host name.
+    pub fn short(&self) -> String {
+        format!("{}-{}", self.workload.short(), self.slot)
+    }
+}
+
 impl FromStr for TaskId {
     type Err = IdError;
     fn from_str(text: &str) -> Result<Self, IdError> {
         let bad = || IdError::Task { text: text.into() };
-        let (workload, digits) = text.rsplit_once('-').ok_or_else(bad)?;
+        let (short, suffix) = text.split_at(text.find('.').unwrap_or(text.len()));
+        let (workload, digits) = short.rsplit_once('-').ok_or_else(bad)?;
         let slot = digits.parse::<u32>().map_err(|_| bad())?;
         if slot.to_string() != digits {
             return Err(bad());
         }
-        Ok(TaskId { workload: workload.parse().map_err(|_| bad())?, slot })
+        Ok(TaskId { workload: [workload, suffix].concat().parse().map_err(|_| bad())?, slot })
     }
 }
 
 impl fmt::Display for TaskId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&format!("{}-{}", self.workload, self.slot))
+        let (short, suffix) = self.workload.as_str().split_at(self.workload.short().len());
+        f.pad(&format!("{short}-{}{suffix}", self.slot))
     }
 }
 
@@ -208,13 +266,26 @@ mod tests {
 
     #[test]
     fn ids_round_trip_and_reject_invalid() {
-        for text in ["redis-0", "a-1-22", "x-4294967295"] {
+        for text in ["redis-0", "a-1-22", "x-4294967295", "db-0.shop-1"] {
             assert_eq!(text.parse::<TaskId>().unwrap().to_string(), text);
         }
-        for text in ["redis", "redis-", "-0", "redis-01", "Redis-0", "redis-4294967296", "redis-+1"] {
+        for text in [
+            "redis",
+            "redis-",
+            "-0",
+            "redis-01",
+            "Redis-0",
+            "redis-4294967296",
+            "redis-+1",
+            "db.shop-0",
+            "db-0.",
+            "db-0.a.b",
+            "db-0.a/b",
+        ] {
             assert!(text.parse::<TaskId>().is_err(), "{text}");
         }
         assert_eq!("redis-0@7".parse::<InstanceId>().unwrap().to_string(), "redis-0@7");
+        assert_eq!("db-0.default".parse::<TaskId>(), "db-0".parse());
         assert!("m-x".parse::<MigrationId>().is_err());
     }
 

@@ -43,7 +43,7 @@ impl fmt::Display for SecretKind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SecretId {
     pub kind: SecretKind,
-    /// Unique among the secrets of the same kind.
+    /// The full name of a secret or config, or a registry's host.
     pub name: String,
 }
 

@@ -70,6 +70,15 @@ impl Selector {
         self.requirements.iter().all(|requirement| requirement.key != key || requirement.admits(Some(value)))
     }
 
+    /// Splits the selector into its requirements for `key`, and the others. Both keep the whole text.
+    pub fn partition(self, key: &str) -> (Selector, Selector) {
+        let (own, others) = self.requirements.into_iter().partition(|requirement| requirement.key == key);
+        (
+            Selector { text: self.text.clone(), requirements: own },
+            Selector { text: self.text, requirements: others },
+        )
+    }
+
     /// Returns the keys that the selector's requirements name.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
         self.requirements.iter().map(|requirement| requirement.key.as_str())

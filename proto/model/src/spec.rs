@@ -1,13 +1,14 @@
 //! What a workload runs, and how. [`crate::validate`] checks the values.
 //!
 //! The Raft log and its snapshots store these types as JSON. The field names that users write are defined in
-//! `ctl/src/manifest`.
+//! `proto/dray/v1/manifest.proto`.
 
 use crate::duration;
 use crate::health::{Health, Probe};
-use crate::ids::WorkloadName;
 use crate::image::PullPolicy;
 use crate::job::{CronPolicy, JobPolicy};
+use crate::namespace;
+use crate::peer::Peer;
 use crate::placement::{Affinity, Autoscaling, CountedResources, TopologySpread};
 use crate::resources::{MemoryBytes, Quantities};
 use crate::sandbox::{IoLimits, SecurityContext, Tmpfs, Ulimits};
@@ -51,10 +52,9 @@ pub struct WorkloadSpec {
     /// The schedule of a `cron` workload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cron: Option<CronPolicy>,
-    /// The workloads whose tasks may connect to this workload. `None` allows all. See
-    /// [`NetworkPolicy::NODES`].
+    /// Who may connect to this workload. `None` allows all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub allow_from: Option<BTreeSet<WorkloadName>>,
+    pub allow_from: Option<BTreeSet<Peer>>,
     /// Whether the tasks may connect to hosts outside the cluster.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub egress: Egress,
@@ -81,8 +81,8 @@ pub struct WorkloadSpec {
 /// A task's ingress and egress rules and host aliases. They can change while the task runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkPolicy {
-    /// The workloads whose tasks may connect. `None` allows all.
-    pub allow_from: Option<BTreeSet<WorkloadName>>,
+    /// Who may connect. `None` allows all.
+    pub allow_from: Option<BTreeSet<Peer>>,
     pub egress: Egress,
     /// Extra host names that the task can resolve. Each maps to a workload, a task or an IPv4 address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -90,9 +90,6 @@ pub struct NetworkPolicy {
 }
 
 impl NetworkPolicy {
-    /// The name in `allowFrom` that means host processes on the nodes, rather than a workload.
-    pub const NODES: &str = "node";
-
     /// Whether enforcing this policy requires a node with a firewall.
     pub fn needs_firewall(&self) -> bool {
         self.allow_from.is_some() || self.egress != Egress::All
@@ -130,6 +127,23 @@ impl WorkloadSpec {
             egress: self.egress,
             host_aliases: self.host_aliases.clone(),
         }
+    }
+
+    /// Points the spec's references to secrets, configs and affinity partners into a namespace. They can't cross
+    /// namespaces, so a manifest has their short names, and the replicated state their full names.
+    #[must_use]
+    pub fn in_namespace(mut self, name: &str) -> WorkloadSpec {
+        let Affinity { with, away_from, .. } = &mut self.template.affinity;
+        for partners in [with, away_from] {
+            *partners = partners.iter().map(|partner| partner.in_namespace(name)).collect();
+        }
+        for Container { env, files, .. } in &mut self.template.containers {
+            let variables = env.iter_mut().filter_map(|variable| variable.source.as_mut());
+            for source in variables.chain(files.iter_mut().map(|file| &mut file.source)) {
+                source.id.name = namespace::moved(&source.id.name, name);
+            }
+        }
+        self
     }
 
     /// Fills in the defaults that depend on the workload's type.

@@ -11,7 +11,8 @@ mod secrets;
 pub use kinds::schedule_violations;
 pub use secrets::{SECRET_BYTES_MAX, secret_violations};
 
-use crate::ids::is_label;
+use crate::ids::{WorkloadName, is_label};
+use crate::namespace;
 use crate::resources::{CpuMillis, MemoryBytes, Quantities, ResourceAmounts};
 use crate::selector::Labels;
 use crate::signal::signal_number;
@@ -61,7 +62,7 @@ impl Display for Violation {
 }
 
 /// Collects the violations in the fields of one object of a manifest.
-struct Violations<'a> {
+pub(crate) struct Violations<'a> {
     /// What is prepended to field names: the object's path and a dot, or nothing for the manifest's root.
     prefix: String,
     all: &'a mut Vec<Violation>,
@@ -69,28 +70,28 @@ struct Violations<'a> {
 
 impl Violations<'_> {
     /// Returns the violations that `validate` finds.
-    fn collect(prefix: &str, validate: impl FnOnce(&mut Violations<'_>)) -> Vec<Violation> {
+    pub(crate) fn collect(prefix: &str, validate: impl FnOnce(&mut Violations<'_>)) -> Vec<Violation> {
         let mut all = Vec::new();
         validate(&mut Violations { prefix: prefix.into(), all: &mut all });
         all
     }
 
     /// Returns the collector for the object in `field`.
-    fn within(&mut self, field: impl Display) -> Violations<'_> {
+    pub(crate) fn within(&mut self, field: impl Display) -> Violations<'_> {
         Violations { prefix: format!("{}{field}.", self.prefix), all: self.all }
     }
 
-    fn add(&mut self, field: impl Display, problem: impl Into<String>) {
+    pub(crate) fn add(&mut self, field: impl Display, problem: impl Into<String>) {
         self.all.push(Violation { field: format!("{}{field}", self.prefix), problem: problem.into() });
     }
 
-    fn check(&mut self, is_valid: bool, field: impl Display, problem: impl Into<String>) {
+    pub(crate) fn check(&mut self, is_valid: bool, field: impl Display, problem: impl Into<String>) {
         if !is_valid {
             self.add(field, problem);
         }
     }
 
-    fn check_name(&mut self, name: &str) {
+    pub(crate) fn check_name(&mut self, name: &str) {
         let problem = format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
         self.check(is_label(name), "name", problem);
     }
@@ -100,7 +101,7 @@ impl Violations<'_> {
         self.check(range.contains(&value), field, problem);
     }
 
-    fn check_duration(&mut self, field: &str, value: Duration, range: RangeInclusive<Duration>) {
+    pub(crate) fn check_duration(&mut self, field: &str, value: Duration, range: RangeInclusive<Duration>) {
         let [text, least, most] = [value, *range.start(), *range.end()].map(format_duration);
         self.check(range.contains(&value), field, format!("{text} is out of range: use {least} to {most}"));
     }
@@ -112,13 +113,18 @@ impl Violations<'_> {
     }
 }
 
-/// Validates a workload. Returns no violations if it may be applied.
+/// Whether `name` is a valid name for an object in a namespace.
+pub(crate) fn is_full_name(name: &str) -> bool {
+    name.parse::<WorkloadName>().is_ok_and(|parsed| parsed.as_str() == name)
+}
+
+/// Validates a workload, given its full name. Returns no violations if it may be applied.
 pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Violation> {
     Violations::collect("", |found| {
         // Task ids append a dash and up to ten digits, and must be valid host names.
         let rule =
             "must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a letter or digit";
-        let is_valid = is_label(name) && name.len() <= 52;
+        let is_valid = is_full_name(name) && namespace::short(name).len() <= 52;
         found.check(is_valid, "metadata.name", format!("invalid name {name:?}: {rule}"));
         check_labels(&mut found.within("metadata.labels"), labels);
         let problem = format!("{} exceeds the maximum of {REPLICAS_MAX}", spec.replicas);
@@ -133,6 +139,12 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
         kinds::check_kind(&mut found.within("spec"), spec);
         placement::check_placement(&mut found.within("spec"), name, spec);
         check_template(found, &spec.template);
+        let is_confined = !is_valid || spec.clone().in_namespace(namespace::of(name)) == *spec;
+        found.check(
+            is_confined,
+            "spec.template",
+            "refers to a secret, config or workload of another namespace",
+        );
     })
 }
 
@@ -141,7 +153,8 @@ fn check_hosts(found: &mut Violations<'_>, spec: &WorkloadSpec) {
     for (name, meaning) in &spec.host_aliases {
         let is_name = name.len() <= 253 && name.split('.').all(is_part) && *name == name.to_lowercase();
         found.check(is_name, name, format!("invalid host name {name:?}: use a-z, 0-9, '-', '_' and '.'"));
-        let is_known = is_label(meaning) || meaning.parse::<std::net::Ipv4Addr>().is_ok();
+        let is_known =
+            meaning.parse::<WorkloadName>().is_ok() || meaning.parse::<std::net::Ipv4Addr>().is_ok();
         found.check(is_known, name, format!("{meaning:?} must be a workload, a task or an IPv4 address"));
     }
 }
@@ -338,7 +351,7 @@ pub fn label_violations(labels: &Labels) -> Vec<Violation> {
     Violations::collect("labels.", |found| check_labels(found, labels))
 }
 
-fn check_labels(found: &mut Violations<'_>, labels: &Labels) {
+pub(crate) fn check_labels(found: &mut Violations<'_>, labels: &Labels) {
     const CHARACTERS: &str = "63 characters of a-z, A-Z, 0-9, '-', '_' and '.'";
     for (key, value) in labels {
         let problem = format!("label name must be 1 to {CHARACTERS}, after an optional prefix and '/'");
@@ -390,6 +403,17 @@ mod tests {
     #[test]
     fn minimal_spec_is_valid() {
         assert_eq!(spec(|_| ()), Ok(vec![]));
+    }
+
+    #[test]
+    fn references_stay_in_the_namespace() {
+        let variable = serde_json::json!({"name": "A", "source": {"id": {"kind": "secret", "name": "pw.shop"}, "key": "k"}});
+        for found in [
+            spec(|v| v["template"]["containers"][0]["env"] = serde_json::json!([variable])),
+            spec(|v| v["template"]["affinity"] = serde_json::json!({"awayFrom": ["db.shop"]})),
+        ] {
+            assert!(found.unwrap()[0].ends_with("of another namespace"));
+        }
     }
 
     fn volumes(all: &[(&str, &str)]) -> serde_json::Value {

@@ -68,7 +68,8 @@ impl fmt::Display for VolumeId {
 
 string_conversions!(VolumeId);
 
-/// The name of a volume's directory on a node's disk, such as `db-0.data.1766289600123@3`.
+/// The name of a volume's directory on a node's disk, such as `db-0.data.1766289600123@3`. In the namespace
+/// `shop`, it starts with `db-0_shop`.
 ///
 /// The name is unique across clusters, and across the copies of one volume: the part after `@` is the task's
 /// fencing epoch or the id of the migration that brought the copy to its node. A request to delete a
@@ -81,7 +82,8 @@ impl VolumeDir {
     /// The directory name for a new volume, from its creation time in Unix milliseconds and its task's
     /// fencing epoch.
     pub fn new(volume: &VolumeId, created_ms: u64, epoch: Epoch) -> VolumeDir {
-        VolumeDir(format!("{}.{}.{created_ms}@{epoch}", volume.task, volume.name))
+        let task = volume.task.to_string().replace('.', "_");
+        VolumeDir(format!("{task}.{}.{created_ms}@{epoch}", volume.name))
     }
 
     /// The volume's directory on the target of a migration.
@@ -111,7 +113,7 @@ impl VolumeDir {
     /// The id of the volume that this directory was created for. The volume may have been renamed since.
     pub fn first_id(&self) -> Option<VolumeId> {
         let mut parts = self.0.split('.');
-        format!("{}/{}", parts.next()?, parts.next()?).parse().ok()
+        format!("{}/{}", parts.next()?.replace('_', "."), parts.next()?).parse().ok()
     }
 
     /// Whether the directory was created by an import, and the volume has not moved since.
@@ -128,7 +130,7 @@ impl FromStr for VolumeDir {
     type Err = IdError;
     fn from_str(text: &str) -> Result<Self, IdError> {
         // It names a directory, so it must not lead out of its parent.
-        let is_fine = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'@');
+        let is_fine = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'@');
         let begins_well = text.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
         match begins_well && text.len() < 256 && text.bytes().all(is_fine) {
             true => Ok(VolumeDir(text.into())),
@@ -243,7 +245,7 @@ mod tests {
 
     #[test]
     fn volume_ids_round_trip_and_reject_invalid() {
-        for text in ["db-0/data", "db-0/data.1", "a-b-22/x"] {
+        for text in ["db-0/data", "db-0/data.1", "a-b-22/x", "db-0.shop/data.1"] {
             assert_eq!(text.parse::<VolumeId>().unwrap().to_string(), text);
         }
         for text in
@@ -260,6 +262,14 @@ mod tests {
         assert_eq!(left.to_string(), "db-0/data.2");
         assert_eq!(left.detached(3).to_string(), "db-0/data.3");
         assert_eq!((volume.is_detached(), left.is_detached()), (false, true));
+    }
+
+    #[test]
+    fn volume_dir_names_its_volume() {
+        for id in ["db-0/data", "db-0.shop/data", "db-0/shop", "db-0.data/1"] {
+            let id: VolumeId = id.parse().unwrap();
+            assert_eq!(VolumeDir::new(&id.detached(1), 17, Epoch(3)).first_id(), Some(id));
+        }
     }
 
     #[test]

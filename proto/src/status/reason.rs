@@ -59,6 +59,8 @@ reasons! {
     BeingDeleted = "BEING_DELETED", FailedPrecondition;
     /// The task would not fit on any node, even an empty one.
     TooLarge = "TOO_LARGE", FailedPrecondition;
+    /// The change would exceed a namespace's quota, or a container lacks a request that the quota requires.
+    QuotaExceeded = "QUOTA_EXCEEDED", FailedPrecondition;
     /// The workload has no revision to roll back to.
     NoSuchRevision = "NO_SUCH_REVISION", FailedPrecondition;
     /// The workload has no rolling update in progress.

@@ -18,9 +18,11 @@ mod hold;
 mod images;
 mod jobs;
 mod migrations;
+mod namespaces;
 mod network;
 mod node_removal;
 mod nodes;
+mod objects;
 mod pause;
 mod report;
 mod secrets;
@@ -34,6 +36,7 @@ mod volume_replicas;
 mod volumes;
 mod workloads;
 
+pub use namespaces::check_open as check_namespace;
 pub use unknown_volumes::plan_record_volumes;
 
 use crate::command::{Command, NodeReport, Op};
@@ -50,7 +53,7 @@ pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     state.set_user(command.by.clone());
     let result = match &command.request_id {
         Some(id) => apply_once(state, id, &command.op),
-        None => apply_op(state, &command.op),
+        None => namespaces::admit(state, &command.op, apply_op),
     };
     state.set_user(None);
     let changes = state.take_changes();
@@ -95,7 +98,7 @@ fn apply_once(state: &mut State, id: &str, op: &Op) -> OpResult {
     if let Some(reply) = state.requests_mut().look_up(id, digest)? {
         return Ok(reply.clone());
     }
-    let reply = apply_op(state, op)?;
+    let reply = namespaces::admit(state, op, apply_op)?;
     state.requests_mut().remember(id, digest, reply.clone());
     Ok(reply)
 }
@@ -123,6 +126,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::DeleteVolume { id } => volumes::delete(state, id),
         Op::AttachVolume { id, to } => volumes::attach(state, id, to),
         Op::ImportVolume { node, volumes } => volumes::import(state, node, volumes),
+        Op::DiscardImport { node, dirs } => volumes::discard_import(state, node, dirs),
         Op::ForceFailover { task } => failover::force(state, task),
         Op::MoveVolume { id, node } => failover::request_move(state, id, node),
         Op::PromoteReplica { id } => failover::promote(state, id),
@@ -130,7 +134,9 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::StartReplication { id, node } => volume_replicas::start(state, id, node),
         Op::StopReplication { id } => volume_replicas::stop(state, id),
         Op::FailOver { task } => failover::fail_over(state, task),
-        Op::RemoveWorkload { name } => workloads::remove(state, name),
+        Op::RemoveWorkload { name } => {
+            workloads::remove(state, name).inspect(|_| namespaces::finish_deletion(state, name.namespace()))
+        }
         Op::UndoWorkload { name, to } => updates::undo(state, name, *to),
         Op::PauseUpdate { name, paused } => updates::set_paused(state, name, *paused),
         Op::StartRun { workload, due_ms } => jobs::start_run(state, workload, *due_ms),
@@ -168,6 +174,9 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::DeleteImage { reference } => images::delete(state, reference),
         Op::PutSecret(request) => secrets::put(state, request),
         Op::DeleteSecret { id } => secrets::delete(state, id),
+        Op::PutObject(definition) => objects::put(state, definition),
+        Op::RecordStatus(update) => objects::record_status(state, update),
+        Op::DeleteObject { key } => objects::delete(state, key),
         Op::CreateMigration { tasks, target, overrides, reason, chosen } => {
             let selection = match (target, chosen) {
                 (Some(target), _) => TargetSelection::Node(target),

@@ -6,8 +6,10 @@ use crate::version::ClusterVersion;
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport};
 use dray_model::balancer::{BalancerMode, QuietHours};
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject};
+use dray_model::event::EventLevel;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::node::{Capabilities, LabelChanges, NodeInfo};
+use dray_model::object::{ObjectDefinition, StatusEntry};
 use dray_model::secret::{PutMode, SealedValues, SecretId};
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::update::TaskFailure;
@@ -43,6 +45,19 @@ impl Command {
     pub fn new(now_ms: u64, op: Op) -> Command {
         Command { now_ms, request_id: None, op, by: None }
     }
+}
+
+/// A change to the status of a declarative object.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatusUpdate {
+    /// The object's `KIND/NAME`.
+    pub key: String,
+    /// When the object was created, which tells it from a later one of the same name.
+    pub created_ms: u64,
+    /// The entries to set. `None` removes one.
+    pub entries: BTreeMap<String, Option<StatusEntry>>,
+    /// The level, reason and message of an event about the object.
+    pub event: Option<(EventLevel, String, String)>,
 }
 
 /// The operation of a [`Command`]. The first group of variants comes from users, the second from agents and
@@ -103,6 +118,8 @@ pub enum Op {
         /// as in `data.1`.
         volumes: Vec<ImportedVolume>,
     },
+    /// Makes a node remove the uploaded volumes of an import that was refused.
+    DiscardImport { node: NodeName, dirs: Vec<VolumeDir> },
     /// Fails a task on a lost node over to its volume replica, regardless of replication lag.
     ForceFailover { task: TaskId },
     /// Requests that a task's volumes be moved together to another node while they are not in use.
@@ -219,6 +236,15 @@ pub enum Op {
     PutSecret(SecretWrite),
     /// Deletes an unused secret.
     DeleteSecret { id: SecretId },
+    /// Creates or updates a declarative object.
+    PutObject(Box<ObjectDefinition>),
+    /// Changes the status of a declarative object.
+    RecordStatus(Box<StatusUpdate>),
+    /// Deletes a declarative object.
+    DeleteObject {
+        /// The object's `KIND/NAME`.
+        key: String,
+    },
     /// Requests a checkpoint of a task from its node.
     CreateCheckpoint(CheckpointRequest),
     /// Deletes a checkpoint, canceling it if it is in progress.

@@ -9,7 +9,7 @@ mod workload;
 
 pub use node::of_node;
 pub use task::of_task;
-pub use workload::of_workload;
+pub use workload::{has_succeeded, next_run_ms, of_workload};
 
 use dray_model::{Checkpoint, CheckpointPhase, Condition, Migration, MigrationPhase};
 

@@ -12,6 +12,7 @@
 pub mod admission;
 pub mod apply;
 pub mod assignment;
+pub mod backups;
 pub mod balance;
 pub mod checkpoints;
 pub mod clock;
@@ -26,6 +27,7 @@ mod migration_group;
 pub mod outcome;
 pub mod place;
 pub mod plan;
+pub mod quota;
 pub mod refusal;
 pub mod replica;
 pub mod replication;

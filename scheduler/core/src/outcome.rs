@@ -76,6 +76,8 @@ pub enum Reply {
         /// The effects on the workloads that use the secret, one sentence each.
         effects: Vec<String>,
     },
+    /// A declarative object was stored.
+    Object { change: WorkloadChange },
     /// A node agent's session with the leader was started.
     Session {
         /// The session number, which the agent includes in its reports.
@@ -102,7 +104,7 @@ pub enum Reply {
     Task { task: TaskId },
 }
 
-/// The effect of applying a workload or secret.
+/// The effect of applying a workload or another object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkloadChange {
     Created,
@@ -132,6 +134,8 @@ pub enum Change {
     Volume(VolumeId),
     /// A secret, config or registry.
     Secret(SecretId),
+    /// A declarative object, by `KIND/NAME`.
+    Object(String),
     /// A cluster event, by its sequence number.
     Event(u64),
 }
@@ -147,6 +151,7 @@ impl fmt::Display for Change {
             Change::Checkpoint(name) => write!(f, "checkpoint/{name}"),
             Change::Volume(id) => write!(f, "volume/{id}"),
             Change::Secret(id) => write!(f, "{id}"),
+            Change::Object(key) => f.write_str(key),
             Change::Event(position) => write!(f, "event/{position}"),
         }
     }

@@ -43,6 +43,18 @@ pub enum Refusal {
         /// The workloads and checkpoints that use the secret, separated by commas.
         users: String,
     },
+    /// No declarative object has this `KIND/NAME`.
+    #[error("{} not found", .key.replacen('/', " ", 1))]
+    UnknownObject { key: String },
+    #[error("namespace {name} not found; create it with `clusterctl namespace create {name}`")]
+    UnknownNamespace { name: String },
+    #[error("namespace {name} is being deleted; wait for the deletion to finish")]
+    NamespaceBeingDeleted { name: String },
+    /// A namespace can't be deleted while it has volumes or checkpoints.
+    #[error("namespace {name} still has data: {data}; delete its volumes and checkpoints first")]
+    NamespaceHasData { name: String, data: String },
+    #[error("quota of namespace {namespace}: {problem}")]
+    QuotaExceeded { namespace: String, problem: String },
     /// One or more fields failed validation.
     #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Invalid { violations: Vec<Violation> },

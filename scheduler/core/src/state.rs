@@ -16,6 +16,7 @@ mod identity;
 mod images;
 mod keepers;
 mod migrations;
+mod objects;
 mod progress;
 mod requests;
 mod revisions;
@@ -43,6 +44,7 @@ use dray_model::address::ClusterCidr;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
+use dray_model::object::StoredObject;
 use dray_model::resources::ResourceAmounts;
 use dray_model::secret::Secret;
 use dray_model::spec::{Template, WorkloadKind};
@@ -82,6 +84,8 @@ pub struct StateTables {
     pub(crate) service_addresses: AddressPool,
     /// Secrets of all kinds (including configs), keyed by `KIND/NAME`.
     pub(crate) secrets: OrdMap<String, Secret>,
+    /// Declarative objects of all kinds, keyed by `KIND/NAME`.
+    pub(crate) objects: OrdMap<String, StoredObject>,
     pub(crate) events: EventLog,
     pub(crate) requests: ReplyCache,
 }
@@ -128,6 +132,7 @@ impl State {
             volumes: Volumes::default(),
             service_addresses: AddressPool::new(cidr.services()),
             secrets: OrdMap::new(),
+            objects: objects::initial(),
             events: EventLog::default(),
             requests: ReplyCache::default(),
         })

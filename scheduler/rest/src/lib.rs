@@ -73,8 +73,8 @@ async fn serve(grpc: Routes, request: Request) -> Result<Response, Error> {
 async fn transcode(grpc: Routes, request: Request) -> Result<Response, Error> {
     let (head, body) = request.into_parts();
     let found = route::find(head.method.as_str(), head.uri.path());
-    let (route, parameter) = found.map_err(|mismatch| Error::mismatch(mismatch, &head.method, &head.uri))?;
-    let (first, rest) = request::read(route, parameter, &head, body).await?;
+    let (route, captures) = found.map_err(|mismatch| Error::mismatch(mismatch, &head.method, &head.uri))?;
+    let (first, rest) = request::read(route, captures, &head, body).await?;
     let form = response::Form::choose(route, &head.headers);
     let call = Call { grpc, route, head };
     if route.input == Input::WebSocket {

@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, StatusCode, Version, header};
 use bytes::Bytes;
-use dray_api::route::{Input, Route};
+use dray_api::route::{Captures, Input, Route};
 use dray_proto::convert::ValidationError;
 use dray_proto::status::Reason;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tonic::Status;
 
 /// Maximum size of a body that isn't streamed.
-const BODY_BYTES_MAX: usize = 4 << 20;
+const BODY_BYTES_MAX: usize = dray_api::manifest::TEXT_BYTES_MAX;
 /// How long all of a body that isn't streamed may take to arrive.
 const BODY_TIMEOUT: Duration = if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(30) };
 
@@ -42,7 +42,7 @@ pub(crate) fn text(headers: &HeaderMap, name: HeaderName) -> &str {
 /// Returns the call's first message, and those that follow it in an upload.
 pub(crate) async fn read(
     route: &'static Route,
-    parameter: &str,
+    path: Captures,
     head: &Parts,
     body: Body,
 ) -> Result<(DynamicMessage, Requests), Error> {
@@ -51,16 +51,16 @@ pub(crate) async fn read(
     let has_fields = route.call.is_server_streaming() && content_type == JSON;
     if matches!(route.input, Input::Upload(_)) && !has_fields {
         let rest = chunks(body, head.version).map_ok(|bytes| route.chunk(bytes));
-        return Ok((route.request(parameter, query, "")?, rest.boxed()));
+        return Ok((route.request(&path, query, "")?, rest.boxed()));
     }
     let text = read_text(body, head.version, &content_type).await?;
     let first = if text.is_empty() {
-        route.request(parameter, query, "")
+        route.request(&path, query, "")
     } else {
         // Parsing megabytes would stall the other tasks of this thread.
-        let (parameter, query) = (parameter.to_owned(), query.to_owned());
+        let query = query.to_owned();
         let parse = move || {
-            check_json(route, &content_type, &text).and_then(|()| route.request(&parameter, &query, &text))
+            check_json(route, &content_type, &text).and_then(|()| route.request(&path, &query, &text))
         };
         tokio::task::spawn_blocking(parse).await.map_err(Error::internal)?
     };

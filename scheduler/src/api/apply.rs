@@ -20,7 +20,7 @@ use dray_proto::status::{Reason, violations};
 use dray_proto::v1 as wire;
 use futures::future::join_all;
 use scheduler_core::command::SecretWrite;
-use scheduler_core::{Op, Refusal, Reply, State, WorkloadChange};
+use scheduler_core::{Change, Op, Refusal, Reply, State, WorkloadChange};
 use std::collections::BTreeSet;
 use tonic::{Code, Request, Status};
 use wire::apply_result::Result as Applied;
@@ -70,8 +70,9 @@ impl ApplyService for Api {
         if request.project.len() > PROJECT_BYTES_MAX {
             return Err(invalid("project", format!("must be at most {PROJECT_BYTES_MAX} bytes")));
         }
+        let namespace = Some(request.namespace).filter(|name| !name.is_empty());
         let (items, origin) =
-            check_aside(move || read_documents(&request.manifests, request.documents)).await?;
+            check_aside(namespace, move || read_documents(&request.manifests, request.documents)).await?;
         let deferred = request.deferred_workloads.iter().map(|name| parse_field(name, "deferred_workloads"));
         let options = ApplyOptions {
             write: WriteOptions { request_id: request.request_id, validate_only: request.validate_only },
@@ -84,7 +85,7 @@ impl ApplyService for Api {
         self.cluster.read_barrier().await?;
         let (api, progress) = (self.clone(), request.progress);
         Ok(produce(move |out| async move {
-            let results = api.apply_all(&items, &origin, options, progress.then_some(&out)).await?;
+            let (_, results) = api.apply_all(&items, &origin, options, progress.then_some(&out)).await?;
             let results =
                 results.into_iter().map(|result| wire::ApplyResult { result: Some(result) }).collect();
             out.send(wire::ApplyResponse { pull: None, results }).await
@@ -93,14 +94,15 @@ impl ApplyService for Api {
 }
 
 impl Api {
+    /// Applies one document, and returns the state afterwards and the result.
     pub(super) async fn apply_one(
         &self,
         definition: Definition,
         options: ApplyOptions,
-    ) -> Result<Applied, Status> {
-        let (items, origin) = check_aside(|| Ok((vec![definition], Origin::Single))).await?;
-        let mut results = self.apply_all(&items, &origin, options, None).await?;
-        results.pop().ok_or_else(|| Status::internal("the document has no result"))
+    ) -> Result<(State, Applied), Status> {
+        let (items, origin) = check_aside(None, || Ok((vec![definition], Origin::Single))).await?;
+        let (state, mut results) = self.apply_all(&items, &origin, options, None).await?;
+        Ok((state, results.pop().ok_or_else(|| Status::internal("the document has no result"))?))
     }
 
     async fn apply_all(
@@ -109,7 +111,8 @@ impl Api {
         origin: &Origin,
         options: ApplyOptions,
         progress: Option<&Sender<wire::ApplyResponse>>,
-    ) -> Result<Vec<Applied>, Status> {
+    ) -> Result<(State, Vec<Applied>), Status> {
+        options.write.check()?;
         let mut warnings = vec![Vec::new(); items.len()];
         if !options.write.validate_only || options.pull {
             self.pull_images(items, progress, &mut warnings)
@@ -117,10 +120,10 @@ impl Api {
                 .map_err(|error| origin.error(vec![error]))?;
         }
         self.check_on_nodes(items, &mut warnings).await.map_err(|errors| origin.error(errors))?;
-        // Secrets come first, because workloads refer to them.
+        // Secrets come first, because other objects refer to them.
         let mut order: Vec<usize> = (0..items.len()).collect();
-        order.sort_by_key(|i| items[*i].workload().is_some());
-        if items.iter().any(|item| item.workload().is_none()) {
+        order.sort_by_key(|i| !items[*i].is_secret());
+        if items.iter().any(Item::is_secret) {
             self.check_keys().await?;
         }
         let steps = order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
@@ -132,7 +135,7 @@ impl Api {
             }
             dry_run(state, op)
         } else {
-            self.write(op, options.write).await
+            self.write_checked(op, options.write).await
         };
         let (state, reply) = written.map_err(|error| origin.write_error(error, &order))?;
         let Reply::Transaction { replies } = reply else {
@@ -140,11 +143,10 @@ impl Api {
         };
         let mut replies: Vec<_> = order.into_iter().zip(replies).collect();
         replies.sort_by_key(|(i, _)| *i);
-        replies
-            .into_iter()
-            .zip(warnings)
-            .map(|((i, reply), warnings)| self.result(&state, &items[i], reply, warnings))
-            .collect()
+        let result =
+            |((i, reply), warnings): ((usize, _), _)| self.result(&state, &items[i], reply, warnings);
+        let results = replies.into_iter().zip(warnings).map(result).collect::<Result<_, _>>()?;
+        Ok((state, results))
     }
 
     /// Pulls the image of every container according to its pull policy, each only once.
@@ -200,29 +202,24 @@ impl Api {
 
     /// Returns the operation that writes one document.
     fn step(&self, Item { object, etag }: &Item, options: &ApplyOptions) -> Result<Op, Status> {
-        Ok(match object {
+        let (object, op) = match object {
             Checked::Workload(workload) => {
                 let CheckedWorkload { name, labels, spec } = CheckedWorkload::clone(workload);
-                if_match::<wire::Workload>(
-                    &workload.name,
-                    etag,
-                    Op::ApplyWorkload { name, labels, spec: spec.into() },
-                )
+                (Change::Workload(name.clone()), Op::ApplyWorkload { name, labels, spec: spec.into() })
             }
             Checked::Secret(CheckedSecret { id, entries }) => {
-                let op = Op::PutSecret(SecretWrite {
+                let write = SecretWrite {
                     id: id.clone(),
                     values: self.cluster.vault().seal(id, entries)?,
                     mode: options.mode.unwrap_or(PutMode::Replace),
                     deferred: options.deferred.clone(),
                     project: options.project.clone(),
-                });
-                match id.kind {
-                    SecretKind::Config => if_match::<wire::Config>(&id.to_string(), etag, op),
-                    _ => if_match::<wire::Secret>(&id.to_string(), etag, op),
-                }
+                };
+                (Change::Secret(id.clone()), Op::PutSecret(write))
             }
-        })
+            Checked::Object(object) => (Change::Object(object.key()), Op::PutObject(object.clone())),
+        };
+        Ok(if_match(object, etag, op))
     }
 
     fn result(
@@ -256,12 +253,21 @@ impl Api {
                     }),
                 }
             }
+            (Checked::Object(object), Reply::Object { change }) => Applied::Object(wire::ObjectResult {
+                kind: object.spec.kind().into(),
+                name: object.name.clone(),
+                change: render_change(change),
+            }),
             _ => return Err(Status::internal("a document has the reply of another kind")),
         })
     }
 }
 
 impl Item {
+    fn is_secret(&self) -> bool {
+        matches!(self.object, Checked::Secret(_))
+    }
+
     fn workload(&self) -> Option<&CheckedWorkload> {
         if let Checked::Workload(workload) = &self.object { Some(workload) } else { None }
     }
@@ -350,11 +356,12 @@ fn pull_error(status: Status, field: &str, image: &str) -> Status {
 
 /// Reads and validates documents on a blocking thread, because megabytes of them would stall other requests.
 async fn check_aside(
+    namespace: Option<String>,
     read: impl FnOnce() -> Result<(Vec<Definition>, Origin), Status> + Send + 'static,
 ) -> Result<(Vec<Item>, Origin), Status> {
-    let checked = tokio::task::spawn_blocking(|| {
+    let checked = tokio::task::spawn_blocking(move || {
         let (definitions, origin) = read()?;
-        Ok((check(definitions).map_err(|errors| origin.error(errors))?, origin))
+        Ok((check(definitions, namespace.as_deref()).map_err(|errors| origin.error(errors))?, origin))
     });
     checked.await.map_err(|_| Status::internal("failed to validate the documents"))?
 }
@@ -391,12 +398,13 @@ fn parse_text(text: &str) -> Result<Vec<Document>, ValidationError> {
 }
 
 /// Validates documents, as far as that needs no cluster.
-fn check(definitions: Vec<Definition>) -> Result<Vec<Item>, Vec<DocumentError>> {
+fn check(definitions: Vec<Definition>, namespace: Option<&str>) -> Result<Vec<Item>, Vec<DocumentError>> {
     let (mut items, mut errors, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
-    for (i, definition) in definitions.into_iter().enumerate() {
+    for (i, mut definition) in definitions.into_iter().enumerate() {
+        let qualified = manifest::qualify(&mut definition, namespace);
         let (kind, wire::Metadata { name, etag, .. }) = identify(&definition);
         let (object, etag) = (format!("{kind}/{name}"), etag.clone());
-        match manifest::check(definition) {
+        match qualified.and_then(|()| manifest::check(definition)) {
             Ok(_) if !seen.insert(object.clone()) => {
                 errors.push((i, invalid("metadata.name", format!("{object} is defined twice"))))
             }

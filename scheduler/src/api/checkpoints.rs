@@ -72,8 +72,8 @@ impl CheckpointService for Api {
             request.into_inner();
         let (name, as_workload) =
             (wire::Checkpoint::id(&name)?, parse_optional(&as_workload, "as_workload")?);
-        let op = if_match::<wire::Checkpoint>(
-            &name,
+        let op = if_match(
+            wire::Checkpoint::change(&name),
             &etag,
             Op::RestoreCheckpoint { name: name.clone(), as_workload },
         );
@@ -149,7 +149,7 @@ impl Kind for wire::Checkpoint {
     const FIELDS: &[Field<Self>] = &[
         ("task", |checkpoint| checkpoint.subject.task.to_string()),
         ("workload", |checkpoint| checkpoint.subject.task.workload.to_string()),
-        ("phase", |checkpoint| spelled(checkpoint.phase)),
+        ("phase", |checkpoint| spelled!(CheckpointPhase, checkpoint.phase)),
     ];
 
     fn table(state: &State) -> &OrdMap<CheckpointName, Checkpoint> {
@@ -219,6 +219,7 @@ fn export_source(state: &State, name: &CheckpointName) -> Result<(NodeName, Sock
 
 /// Chooses the node that receives an imported checkpoint. Fails if the name already exists.
 fn import_target(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr), Status> {
+    scheduler_core::apply::check_namespace(state, name.namespace()).map_err(refusal_status)?;
     if state.checkpoint(name).is_some() {
         return Err(refusal_status(Refusal::CheckpointExists { name: name.clone() }));
     }

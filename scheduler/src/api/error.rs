@@ -30,6 +30,8 @@ fn reason(refusal: &Refusal) -> Reason {
         | R::UnknownCheckpoint { .. }
         | R::UnknownSecret { .. }
         | R::UnknownVolume { .. }
+        | R::UnknownObject { .. }
+        | R::UnknownNamespace { .. }
         | R::UnknownImage { .. } => Reason::NotFound,
         R::SecretExists { .. } | R::CheckpointExists { .. } | R::WorkloadExists { .. } => {
             Reason::AlreadyExists
@@ -40,10 +42,12 @@ fn reason(refusal: &Refusal) -> Reason {
         | R::ImageInUse { .. }
         | R::CheckpointInUse { .. }
         | R::VolumeInUse { .. }
+        | R::NamespaceHasData { .. }
         | R::NodeReady { .. }
         | R::NodeHasTasks { .. }
         | R::NodeHasVolumes { .. } => Reason::InUse,
-        R::BeingDeleted { .. } => Reason::BeingDeleted,
+        R::BeingDeleted { .. } | R::NamespaceBeingDeleted { .. } => Reason::BeingDeleted,
+        R::QuotaExceeded { .. } => Reason::QuotaExceeded,
         R::TooLarge { .. } => Reason::TooLarge,
         R::NothingToUndo { .. } | R::AlreadyRolledBack { .. } | R::NoSuchRevision { .. } => {
             Reason::NoSuchRevision

@@ -3,6 +3,7 @@
 use super::Api;
 use super::kind::{Field, Kind, View, created, own_changes, reads, spelled};
 use dray_model::event::Event;
+use dray_model::namespace;
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
@@ -27,7 +28,7 @@ impl Kind for wire::Event {
     const FIELDS: &[Field<Self>] = &[
         ("object", |event| event.object.clone()),
         ("reason", |event| event.reason.clone()),
-        ("level", |event| spelled(event.level)),
+        ("level", |event| spelled!(EventLevel, event.level)),
         ("by", |event| event.by.clone()),
     ];
     const IS_APPEND_ONLY: bool = true;
@@ -55,6 +56,15 @@ impl Kind for wire::Event {
             reason,
             message,
             by,
+        }
+    }
+
+    fn namespace(state: &State, position: &u64) -> Option<String> {
+        match state.events().get(*position)?.object.split_once('/')? {
+            ("migration", id) => wire::Migration::namespace(state, &id.parse().ok()?),
+            ("namespace", name) => Some(name.into()),
+            ("node" | "image" | "registry" | "cluster", _) => None,
+            (_, name) => Some(namespace::of(name).into()),
         }
     }
 

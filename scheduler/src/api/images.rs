@@ -190,6 +190,8 @@ impl Api {
 }
 
 impl Kind for wire::Image {
+    const IS_NAMESPACED: bool = false;
+
     type Id = String;
     type Record = Image;
 

@@ -10,8 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use dray_api::Object;
 use dray_api::wait::Verdict;
-use dray_model::Condition;
 use dray_model::selector::{Labels, Selector};
+use dray_model::{Condition, namespace};
 use dray_proto::status::Reason;
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;
@@ -20,7 +20,7 @@ use scheduler_core::hash::digest;
 use scheduler_core::place::waiting::PendingReasons;
 use scheduler_core::{Change, Op, State};
 use std::collections::BTreeSet;
-use std::fmt::{Debug, Display};
+use std::fmt::Display;
 use std::marker::PhantomData;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::str::FromStr;
@@ -37,10 +37,13 @@ const SELECTOR_KEYS_MAX: usize = 32;
 const SELECTOR_VALUES_MAX: usize = dray_api::manifest::DOCUMENTS_MAX;
 const SELECTOR_BYTES_MAX: usize = 128 << 10;
 const WAIT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
+/// The least time between two checks of one waiter.
+const WAIT_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// How often an object is rendered again if it can change without a log entry.
 pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The pseudo-condition of an object that doesn't exist.
 const DELETED: &str = "Deleted";
+const NAMESPACE: &str = "namespace";
 
 pub(super) static NO_LABELS: Labels = Labels::new();
 
@@ -53,8 +56,11 @@ pub(super) trait Kind: Object + Send + Sync {
     /// The object as it is stored in the cluster state.
     type Record: Sync + 'static;
 
-    /// The fields that a filter can select by, besides `name`.
+    /// The fields that a filter can select by, besides `name` and `namespace`.
     const FIELDS: &[Field<Self>] = &[];
+
+    /// Whether the kind's objects are in namespaces.
+    const IS_NAMESPACED: bool = true;
 
     /// Whether objects never change, and expire without a change. A watch then remembers nothing about them.
     const IS_APPEND_ONLY: bool = false;
@@ -78,6 +84,11 @@ pub(super) trait Kind: Object + Send + Sync {
 
     fn name_of(id: &Self::Id) -> String {
         id.to_string()
+    }
+
+    /// Returns the namespace of an object of a namespaced kind, or `None` if it concerns all of them.
+    fn namespace(_: &State, id: &Self::Id) -> Option<String> {
+        Some(namespace::of(&Self::name_of(id)).into())
     }
 
     /// Whether a record of the table is an object of this kind.
@@ -122,6 +133,8 @@ impl<'a> View<'a> {
         let mut object = K::render(self, record);
         let metadata = object.metadata_mut();
         metadata.name = K::name_of(id);
+        let within = K::IS_NAMESPACED.then(|| K::namespace(self.state, id)).flatten();
+        metadata.namespace = within.filter(|name| name != namespace::DEFAULT).unwrap_or_default();
         metadata.labels.clone_from(K::labels(self.state, record));
         metadata.etag = self.state.etag(&K::change(id)).unwrap_or_default();
         object
@@ -131,6 +144,9 @@ impl<'a> View<'a> {
 /// The objects that a list or a watch is restricted to.
 pub(super) struct Selection<K> {
     labels: Selector,
+    /// The filter's requirements for `namespace`.
+    namespaces: Selector,
+    /// The filter's other requirements.
     filter: Selector,
     kind: PhantomData<K>,
 }
@@ -138,14 +154,16 @@ pub(super) struct Selection<K> {
 impl<K: Kind> Selection<K> {
     pub(super) fn parse(labels: &str, filter: &str) -> Result<Selection<K>, Status> {
         let (labels, filter) = (parse_selector(labels, "label_selector")?, parse_selector(filter, "filter")?);
-        let known: Vec<&str> = ["name"].into_iter().chain(K::FIELDS.iter().map(|(name, _)| *name)).collect();
+        let own = ["name"].into_iter().chain(K::IS_NAMESPACED.then_some(NAMESPACE));
+        let known: Vec<&str> = own.chain(K::FIELDS.iter().map(|(name, _)| *name)).collect();
         if let Some(unknown) = filter.keys().find(|key| !known.contains(key)) {
             return Err(invalid(
                 "filter",
                 format!("unknown field {unknown:?}; the fields are {}", known.join(", ")),
             ));
         }
-        Ok(Selection { labels, filter, kind: PhantomData })
+        let (namespaces, filter) = filter.partition(NAMESPACE);
+        Ok(Selection { labels, namespaces, filter, kind: PhantomData })
     }
 
     pub(super) fn selects(&self, state: &State, id: &K::Id, record: &K::Record) -> bool {
@@ -154,12 +172,20 @@ impl<K: Kind> Selection<K> {
             Some(read.map_or_else(|| K::name_of(id), |(_, read)| read(record)))
                 .filter(|value| !value.is_empty())
         };
-        K::is_shown(record) && self.filter.selects_by(field) && self.labels.selects(K::labels(state, record))
+        K::is_shown(record)
+            && self.admits_namespace(state, id)
+            && self.filter.selects_by(field)
+            && self.labels.selects(K::labels(state, record))
     }
 
     /// Whether an object of this name could be selected.
-    pub(super) fn admits_name(&self, id: &K::Id) -> bool {
-        self.filter.admits("name", &K::name_of(id))
+    pub(super) fn admits_name(&self, state: &State, id: &K::Id) -> bool {
+        self.filter.admits("name", &K::name_of(id)) && self.admits_namespace(state, id)
+    }
+
+    fn admits_namespace(&self, state: &State, id: &K::Id) -> bool {
+        self.namespaces.keys().next().is_none()
+            || K::namespace(state, id).is_none_or(|name| self.namespaces.admits(NAMESPACE, &name))
     }
 
     /// Iterates over the selected records, starting after the given one.
@@ -257,9 +283,12 @@ impl Api {
         let (id, started) = (K::id(name)?, Instant::now());
         let timeout = timeout.map_or(WAIT_TIMEOUT_DEFAULT, |_| Duration::from_millis(timeout.ms()));
         let is_deletion = condition.eq_ignore_ascii_case(DELETED);
+        let raft = self.cluster.handle();
+        let (mut applied, mut status) = (raft.subscribe_applied(), raft.subscribe_status());
         self.cluster.read_barrier().await?;
         loop {
-            let Some(object) = self.find::<K>(&self.stale_snapshot(), &id) else {
+            let checking = Instant::now();
+            let Some((object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
                 return if is_deletion { Ok(Response::new(K::named(name))) } else { Err(K::not_found(id)) };
             };
             let verdict = match object.condition(condition) {
@@ -277,10 +306,27 @@ impl Api {
                     let message = format!("timed out waiting for {subject} to be {condition}: {why}");
                     return Err(Reason::WaitTimeout.status(message));
                 }
-                Verdict::Pending(_) => sleep(RECHECK_INTERVAL).await,
+                Verdict::Pending(_) => {}
+            }
+            let left = || timeout.saturating_sub(started.elapsed());
+            // However busy the cluster is, a waiter takes at most a tenth of a CPU.
+            sleep(WAIT_PAUSE_MIN.max(10 * checking.elapsed()).min(left())).await;
+            // Cancel safe: all arms only wait. The senders live as long as `raft`.
+            tokio::select! {
+                _ = applied.changed() => {}
+                _ = status.changed() => {}
+                () = sleep(RECHECK_INTERVAL), if is_volatile => {}
+                () = sleep(left()) => {}
             }
             self.require_leader().await?;
         }
+    }
+
+    /// Returns an object from this scheduler's state, and whether it can change without a log entry.
+    fn find_with_volatility<K: Kind>(&self, id: &K::Id) -> Option<(K, bool)> {
+        let state = self.stale_snapshot();
+        let mut view = View::new(self, &state);
+        Some((view.find(id)?, K::is_volatile(&state, K::table(&state).get(id)?, view.now_ms)))
     }
 
     /// Writes to one object, provided that it has `etag` if that is set. Returns the object afterwards.
@@ -292,7 +338,7 @@ impl Api {
         op: impl FnOnce(K::Id) -> Op,
     ) -> RpcResult<K> {
         let id = K::id(name)?;
-        let (state, _) = self.write(if_match::<K>(&id, etag, op(id.clone())), options).await?;
+        let (state, _) = self.write(if_match(K::change(&id), etag, op(id.clone())), options).await?;
         self.written(&state, &id).map(Response::new)
     }
 
@@ -306,7 +352,7 @@ impl Api {
     ) -> RpcResult<K> {
         let id = K::id(name)?;
         let before = self.find(&self.snapshot().await?, &id);
-        let (state, _) = self.write(if_match::<K>(&id, etag, op(id.clone())), options).await?;
+        let (state, _) = self.write(if_match(K::change(&id), etag, op(id.clone())), options).await?;
         // On a retried request, the object is already deleted.
         Ok(Response::new(self.find(&state, &id).or(before).unwrap_or_else(|| K::named(name))))
     }
@@ -319,12 +365,8 @@ impl Api {
 }
 
 /// Makes an operation conditional on an object's etag, unless `etag` is empty.
-pub(super) fn if_match<K: Kind>(id: &K::Id, etag: &str, op: Op) -> Op {
-    if etag.is_empty() {
-        op
-    } else {
-        Op::IfMatch { object: K::change(id), etag: etag.into(), op: Box::new(op) }
-    }
+pub(super) fn if_match(object: Change, etag: &str, op: Op) -> Op {
+    if etag.is_empty() { op } else { Op::IfMatch { object, etag: etag.into(), op: Box::new(op) } }
 }
 
 fn unknown_condition(object: &impl Object, condition: &str) -> Status {
@@ -354,11 +396,13 @@ pub(super) fn text(name: Option<&impl Display>) -> String {
     name.map(ToString::to_string).unwrap_or_default()
 }
 
-/// Returns the value of a protobuf enum as JSON spells it, such as `backOff`.
-pub(super) fn spelled(value: impl Debug) -> String {
-    let name = format!("{value:?}");
-    name[..1].to_ascii_lowercase() + &name[1..]
+/// Converts a value to a protobuf enum, and returns it as JSON spells it, such as `backOff`.
+macro_rules! spelled {
+    ($enum:ident, $value:expr) => {
+        dray_api::json::enum_value(concat!("dray.v1.", stringify!($enum)), wire::$enum::from($value).into())
+    };
 }
+pub(super) use spelled;
 
 /// Implements [`Kind::affected`] for a kind that depends on no other object.
 macro_rules! own_changes {
@@ -445,7 +489,7 @@ mod tests {
         let error = Selection::<wire::Task>::parse("", "host=a").map(drop).unwrap_err();
         assert_eq!(
             error.message(),
-            "filter: unknown field \"host\"; the fields are name, workload, node, phase"
+            "filter: unknown field \"host\"; the fields are name, namespace, workload, node, phase"
         );
     }
 }

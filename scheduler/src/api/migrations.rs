@@ -156,7 +156,7 @@ impl Kind for wire::Migration {
         ("workload", |migration| migration.task.workload.to_string()),
         ("source", |migration| migration.source.to_string()),
         ("target", |migration| migration.target.to_string()),
-        ("phase", |migration| spelled(migration.phase)),
+        ("phase", |migration| spelled!(MigrationPhase, migration.phase)),
         ("group", |migration| text(migration.group.as_ref())),
     ];
 
@@ -216,6 +216,10 @@ impl Kind for wire::Migration {
             throttle_percent: m.stats.throttle_percent,
             deadline: from_ms(m.deadline_ms.unwrap_or_default()),
         }
+    }
+
+    fn namespace(state: &State, id: &MigrationId) -> Option<String> {
+        state.migration(*id).map(|migration| migration.task.namespace().into())
     }
 
     fn not_found(id: MigrationId) -> Status {

@@ -89,7 +89,7 @@ impl NodeService for Api {
     ) -> RpcResult<wire::DrainNodeResponse> {
         let wire::DrainNodeRequest { name, etag, request_id, validate_only } = request.into_inner();
         let name = wire::Node::id(&name)?;
-        let op = if_match::<wire::Node>(&name, &etag, Op::Drain { node: name.clone() });
+        let op = if_match(wire::Node::change(&name), &etag, Op::Drain { node: name.clone() });
         self.cluster.read_barrier().await?;
         let loads = usage::loads(&self.cluster).await;
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
@@ -121,11 +121,15 @@ impl NodeService for Api {
 }
 
 impl Kind for wire::Node {
+    const IS_NAMESPACED: bool = false;
+
     type Id = NodeName;
     type Record = Node;
 
-    const FIELDS: &[Field<Self>] =
-        &[("liveness", |node| spelled(node.liveness)), ("cordoned", |node| node.cordoned.to_string())];
+    const FIELDS: &[Field<Self>] = &[
+        ("liveness", |node| spelled!(Liveness, node.liveness)),
+        ("cordoned", |node| node.cordoned.to_string()),
+    ];
 
     fn table(state: &State) -> &OrdMap<NodeName, Node> {
         state.nodes()

@@ -60,6 +60,8 @@ impl RegistryService for Api {
 }
 
 impl Kind for wire::Registry {
+    const IS_NAMESPACED: bool = false;
+
     stored_as_secret!(Registry);
 
     /// The settings are missing if this scheduler has the wrong key, which every pull reports.

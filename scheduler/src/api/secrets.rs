@@ -8,6 +8,8 @@ use super::{Api, WriteOptions};
 use crate::auth;
 use crate::cluster::RpcResult;
 use dray_api::manifest::Definition;
+use dray_model::image::registry_name;
+use dray_model::namespace;
 use dray_model::secret::{PutMode, SealedValues, Secret, SecretId, SecretKind, SecretRef};
 use dray_proto::internal::node_secret_service_server::NodeSecretService;
 use dray_proto::internal::{SecretContent, SecretSource};
@@ -48,7 +50,7 @@ macro_rules! stored_as_secret {
         }
 
         fn id(name: &str) -> Result<String, Status> {
-            Ok(SecretId { kind: SecretKind::$kind, name: name.into() }.to_string())
+            Ok($crate::api::secrets::named(SecretKind::$kind, name).to_string())
         }
 
         fn name_of(key: &String) -> String {
@@ -81,7 +83,7 @@ impl SecretService for Api {
             mode: Some(mode),
             ..Default::default()
         };
-        match self.apply_one(Definition::Secret(required(secret, "secret")?), options).await? {
+        match self.apply_one(Definition::Secret(required(secret, "secret")?), options).await?.1 {
             wire::apply_result::Result::Secret(response) => Ok(Response::new(response)),
             _ => Err(Status::internal("a secret was applied as another kind")),
         }
@@ -92,7 +94,7 @@ impl SecretService for Api {
         request: Request<wire::RevealSecretRequest>,
     ) -> RpcResult<wire::SecretValues> {
         let wire::RevealSecretRequest { name, key } = request.into_inner();
-        self.reveal(SecretId { kind: SecretKind::Secret, name }, key).await
+        self.reveal(named(SecretKind::Secret, &name), key).await
     }
 
     async fn delete_secret(&self, request: Request<wire::DeleteSecretRequest>) -> RpcResult<wire::Secret> {
@@ -133,7 +135,7 @@ impl ConfigService for Api {
             mode: Some(mode),
             ..Default::default()
         };
-        match self.apply_one(Definition::Config(required(config, "config")?), options).await? {
+        match self.apply_one(Definition::Config(required(config, "config")?), options).await?.1 {
             wire::apply_result::Result::Config(response) => Ok(Response::new(response)),
             _ => Err(Status::internal("a config was applied as another kind")),
         }
@@ -144,7 +146,7 @@ impl ConfigService for Api {
         request: Request<wire::RevealConfigRequest>,
     ) -> RpcResult<wire::SecretValues> {
         let wire::RevealConfigRequest { name, key } = request.into_inner();
-        self.reveal(SecretId { kind: SecretKind::Config, name }, key).await
+        self.reveal(named(SecretKind::Config, &name), key).await
     }
 
     async fn delete_config(&self, request: Request<wire::DeleteConfigRequest>) -> RpcResult<wire::Config> {
@@ -218,6 +220,16 @@ impl Api {
     }
 }
 
+/// Returns the secret that a request names.
+pub(super) fn named(kind: SecretKind, name: &str) -> SecretId {
+    let name = if kind == SecretKind::Registry {
+        registry_name(name)
+    } else {
+        namespace::qualify(name, namespace::DEFAULT)
+    };
+    SecretId { kind, name }
+}
+
 /// Returns the secret that a key of the table stands for.
 pub(super) fn id_of(kind: SecretKind, key: &str) -> SecretId {
     SecretId { kind, name: key.split_once('/').map_or(key, |(_, name)| name).into() }
@@ -229,7 +241,10 @@ pub(super) fn affected(kind: SecretKind, state: &State, changes: &BTreeSet<&Chan
         .iter()
         .filter_map(|change| if let Change::Secret(id) = change { Some(id) } else { None })
         .collect();
-    if changes.iter().any(|change| matches!(change, Change::Workload(_) | Change::Checkpoint(_))) {
+    if changes
+        .iter()
+        .any(|change| matches!(change, Change::Workload(_) | Change::Checkpoint(_) | Change::Object(_)))
+    {
         ids.extend(state.secrets().map(|secret| &secret.id));
     }
     ids.into_iter().filter(|id| id.kind == kind).map(ToString::to_string).collect()

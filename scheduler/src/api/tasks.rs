@@ -46,7 +46,7 @@ impl Kind for wire::Task {
     const FIELDS: &[Field<Self>] = &[
         ("workload", |task| task.id.workload.to_string()),
         ("node", |task| text(task.node.as_ref())),
-        ("phase", |task| spelled(task.observed.phase)),
+        ("phase", |task| spelled!(TaskPhase, task.observed.phase)),
     ];
 
     fn table(state: &State) -> &OrdMap<TaskId, Task> {

@@ -7,12 +7,14 @@ use super::{Api, WriteOptions};
 use crate::cluster::{RpcResult, try_call};
 use dray_model::volume::VolumeReplica;
 use dray_model::{NodeName, TaskId, Volume, VolumeDir, VolumeId};
+use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::{internal, v1 as wire};
 use futures::StreamExt;
 use futures::future::join_all;
 use imbl::OrdMap;
 use internal::store_volume_request::Message as RequestMessage;
+use scheduler_core::apply::check_namespace;
 use scheduler_core::command::ImportedVolume;
 use scheduler_core::replication::VolumeGroup;
 use scheduler_core::{Change, Op, Refusal, State};
@@ -45,7 +47,8 @@ impl VolumeService for Api {
     async fn attach_volume(&self, request: Request<wire::AttachVolumeRequest>) -> RpcResult<wire::Volume> {
         let wire::AttachVolumeRequest { name, to, etag, request_id, validate_only } = request.into_inner();
         let (id, to): (_, VolumeId) = (wire::Volume::id(&name)?, parse_field(&to, "to")?);
-        let op = if_match::<wire::Volume>(&id, &etag, Op::AttachVolume { id: id.clone(), to: to.clone() });
+        let op =
+            if_match(wire::Volume::change(&id), &etag, Op::AttachVolume { id: id.clone(), to: to.clone() });
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
         self.written(&state, &to).map(Response::new)
     }
@@ -77,17 +80,7 @@ impl VolumeService for Api {
         &self,
         request: Request<wire::ExportVolumeRequest>,
     ) -> RpcResult<Self::ExportVolumeStream> {
-        let (task, id) = parse_selection(&request.into_inner().name)?;
-        let found = self.read(|state| locate_volumes(state, &task, id.as_ref())).await?;
-        let (node, address, volumes) = found.map_err(refusal_status)?;
-        for volume in &volumes {
-            self.audit_access(format!("volume/{}", volume.id), "Export", format!("from {node}")).await?;
-        }
-        let dirs = volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
-        let request = internal::ReadVolumesRequest { dirs: dirs.collect() };
-        let response = self.agents.peer_client(&node, address)?.export_volume(request).await;
-        let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        Ok(Response::new(relay(chunks, node.to_string())))
+        self.export(&request.into_inner().name, true).await.map(Response::new)
     }
 
     async fn import_volume(
@@ -100,7 +93,10 @@ impl VolumeService for Api {
             return Err(missing("start"));
         };
         let (task, id) = parse_selection(&name)?;
-        let (target, created_ms) = self.read(|state| (import_target(state, &task), state.clock_ms())).await?;
+        let state = self.snapshot().await?;
+        let (target, created_ms) = (import_target(&state, &task), state.clock_ms());
+        check_namespace(&state, task.namespace()).map_err(refusal_status)?;
+        drop(state);
         let (node, address, max_bytes) =
             target.ok_or_else(|| no_node("no node is ready to import the volume; start a node agent"))?;
         // Use the wall clock as a unique number: other imports, also on other schedulers, may start before
@@ -117,7 +113,14 @@ impl VolumeService for Api {
         let stored = broken.finish(response, &node)?.volumes;
         let volumes = stored.iter().map(imported).collect::<Result<Vec<_>, _>>()?;
         let dirs: Vec<VolumeDir> = volumes.iter().map(|volume| volume.dir.clone()).collect();
-        let (state, _) = self.write(Op::ImportVolume { node, volumes }, WriteOptions::default()).await?;
+        let written =
+            self.write(Op::ImportVolume { node: node.clone(), volumes }, WriteOptions::default()).await;
+        let reason = written.as_ref().err().and_then(Reason::of);
+        if matches!(reason, Some(Reason::QuotaExceeded | Reason::NotFound | Reason::BeingDeleted)) {
+            // If this fails too, the node reports the volumes as unknown ones.
+            let _ = self.write(Op::DiscardImport { node, dirs: dirs.clone() }, WriteOptions::default()).await;
+        }
+        let (state, _) = written?;
         let imported = state.volumes().all_of_slot(&task).filter(|volume| dirs.contains(&volume.dir));
         let items = imported.filter_map(|volume| self.find(&state, &volume.id)).collect();
         Ok(Response::new(wire::ImportVolumeResponse { items }))
@@ -125,6 +128,25 @@ impl VolumeService for Api {
 }
 
 impl Api {
+    /// Streams a snapshot of a volume, or of all volumes of a task.
+    pub(crate) async fn export(
+        &self,
+        name: &str,
+        is_audited: bool,
+    ) -> Result<ResponseStream<wire::Chunk>, Status> {
+        let (task, id) = parse_selection(name)?;
+        let found = self.read(|state| locate_volumes(state, &task, id.as_ref())).await?;
+        let (node, address, volumes) = found.map_err(refusal_status)?;
+        for volume in volumes.iter().filter(|_| is_audited) {
+            self.audit_access(format!("volume/{}", volume.id), "Export", format!("from {node}")).await?;
+        }
+        let dirs = volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
+        let request = internal::ReadVolumesRequest { dirs: dirs.collect() };
+        let response = self.agents.peer_client(&node, address)?.export_volume(request).await;
+        let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
+        Ok(relay(chunks, node.to_string()))
+    }
+
     /// Fetches volume usage from a node. Returns `None` on error or timeout, which leaves the usage blank in
     /// the volume list.
     async fn measure(

@@ -157,7 +157,9 @@ impl<K: Kind, M> Watch<K, M> {
             }
             self.volatile.remove(id);
             let Some(record) = record else {
-                if self.sent.remove(id).is_some() || (self.is_catching_up && self.selection.admits_name(id)) {
+                if self.sent.remove(id).is_some()
+                    || (self.is_catching_up && self.selection.admits_name(state, id))
+                {
                     updates.push((WatchEventType::Deleted, K::named(K::name_of(id))));
                 }
                 continue;

@@ -10,7 +10,6 @@ use dray_api::wait::{READY, last_release, release};
 use dray_model::ids::WorkloadName;
 use dray_model::image::PullPolicy;
 use dray_model::job::JobRun;
-use dray_model::schedule::Schedule;
 use dray_model::spec::Labels;
 use dray_model::update::{Revision, RevisionOrigin, TaskFailure};
 use dray_model::{Task, TaskPhase, Workload};
@@ -47,7 +46,7 @@ impl WorkloadService for Api {
         let definition = Definition::Workload(required(workload, "workload")?);
         let options =
             ApplyOptions { write: WriteOptions { request_id, validate_only }, ..Default::default() };
-        match self.apply_one(definition, options).await? {
+        match self.apply_one(definition, options).await?.1 {
             wire::apply_result::Result::Workload(response) => Ok(Response::new(response)),
             _ => Err(Status::internal("a workload was applied as another kind")),
         }
@@ -75,7 +74,7 @@ impl WorkloadService for Api {
             request.into_inner();
         let name = wire::Workload::id(&name)?;
         let op = Op::ScaleWorkload { name: name.clone(), replicas: required(replicas, "replicas")? };
-        let op = if_match::<wire::Workload>(&name, &etag, op);
+        let op = if_match(wire::Workload::change(&name), &etag, op);
         let (state, reply) = self.write(op, WriteOptions { request_id, validate_only }).await?;
         let warnings = if let Reply::Workload { warnings, .. } = reply { warnings } else { Vec::new() };
         Ok(Response::new(wire::ScaleWorkloadResponse {
@@ -124,7 +123,7 @@ impl Kind for wire::Workload {
     type Id = WorkloadName;
     type Record = Workload;
 
-    const FIELDS: &[Field<Self>] = &[("type", |workload| spelled(workload.spec.kind))];
+    const FIELDS: &[Field<Self>] = &[("type", |workload| spelled!(WorkloadType, workload.spec.kind))];
 
     fn table(state: &State) -> &OrdMap<WorkloadName, Workload> {
         state.workloads()
@@ -176,7 +175,7 @@ fn render_status(View { state, now_ms, .. }: &View<'_>, workload: &Workload) -> 
         running: count(&|task| task.observed.phase == TaskPhase::Running),
         ready: count(&|task| task.observed.is_ready()),
         updated: count(&|task| task.observed.is_ready() && task.revision == workload.revision),
-        succeeded: count(&|task| state.is_done(task) && has_succeeded(task)),
+        succeeded: count(&|task| state.is_done(task) && conditions::has_succeeded(task)),
         service_ip: text(workload.service_ip.as_ref()),
         deleting: workload.deleting,
         rollout: workload
@@ -184,7 +183,7 @@ fn render_status(View { state, now_ms, .. }: &View<'_>, workload: &Workload) -> 
             .map(|rollout| wire::Rollout { from: rollout.from.unwrap_or_default(), paused: rollout.paused }),
         revisions: workload.revisions.iter().map(render_revision).collect(),
         runs: workload.runs.iter().map(render_run).collect(),
-        next_run_at: from_ms(next_run_ms(workload)),
+        next_run_at: from_ms(conditions::next_run_ms(workload).unwrap_or_default()),
     }
 }
 
@@ -216,18 +215,6 @@ fn render_run((number, run): (&u64, &JobRun)) -> wire::JobRun {
 
 fn render_failure(TaskFailure { task, reason, last_logs }: TaskFailure) -> wire::TaskFailure {
     wire::TaskFailure { task: task.into(), reason, last_logs }
-}
-
-fn has_succeeded(task: &Task) -> bool {
-    task.observed.last_exit.is_none_or(|exit| exit.success())
-}
-
-/// Returns the Unix time in milliseconds of a cron workload's next run, or zero if none is scheduled.
-fn next_run_ms(workload: &Workload) -> u64 {
-    let cron = workload.spec.cron.as_ref().filter(|cron| !cron.suspended && !workload.deleting);
-    let schedule = cron.map(Schedule::of);
-    let next = schedule.and_then(Result::ok).and_then(|schedule| schedule.next(workload.scheduled_ms));
-    next.unwrap_or_default()
 }
 
 /// Returns a workload's labels, or no labels if the workload doesn't exist.

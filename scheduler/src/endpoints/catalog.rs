@@ -56,6 +56,7 @@ impl Catalog {
                 | Change::Volume(_)
                 | Change::Checkpoint(_)
                 | Change::Secret(_)
+                | Change::Object(_)
                 | Change::Event(_) => {}
             }
         }

@@ -101,6 +101,7 @@ fn location_of(state: &State, object: &Change) -> Option<Location> {
         | Change::Volume(_)
         | Change::Checkpoint(_)
         | Change::Secret(_)
+        | Change::Object(_)
         | Change::Event(_) => None,
     }
 }

@@ -1,5 +1,6 @@
 //! Serves HTTP/2 and HTTP/1.1 on accepted connections, and tells each request who sent it.
 
+use super::drain;
 use axum::Router;
 use dray_proto::tls::Peer;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -99,7 +100,7 @@ async fn run(
 ) {
     let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(caller.clone());
-        router.clone().oneshot(request)
+        router.clone().oneshot(drain::on_drop(request))
     });
     let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), service));
     let ended = match stop.run_until_cancelled(connection.as_mut()).await {

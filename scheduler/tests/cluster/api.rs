@@ -21,7 +21,7 @@ use wire::node_service_client::NodeServiceClient;
 use wire::secret_service_client::SecretServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 
-fn reason(result: Result<impl Debug, Status>) -> Reason {
+pub(crate) fn reason(result: Result<impl Debug, Status>) -> Reason {
     let refused = result.unwrap_err();
     Reason::of(&refused).unwrap_or_else(|| panic!("{refused:?}"))
 }
@@ -223,11 +223,12 @@ async fn small_requests_with_huge_effects_are_refused() {
     assert_eq!(invalid_field(apply(wire::ApplyRequest { project, ..Default::default() }).await), "project");
     let deferring = wire::ApplyRequest { deferred_workloads: vec!["a".into(); 257], ..Default::default() };
     assert_eq!(invalid_field(apply(deferring).await), "deferred_workloads");
-    let long_id = wire::ApplyWorkloadRequest { request_id: "r".repeat(129), ..workload("a", 0) };
-    assert_eq!(
-        invalid_field(WorkloadServiceClient::new(admin.clone()).apply_workload(long_id).await),
-        "request_id"
-    );
+    for validate_only in [false, true] {
+        let long_id =
+            wire::ApplyWorkloadRequest { request_id: "r".repeat(129), validate_only, ..workload("a", 0) };
+        let refused = WorkloadServiceClient::new(admin.clone()).apply_workload(long_id).await;
+        assert_eq!(invalid_field(refused), "request_id");
+    }
     for selection in [Selection::filter(["name"; 33].join(",")), Selection::any_of("name", ["a"; 1001])] {
         assert_eq!(invalid_field(select::<wire::Workload>(&admin, selection).await), "filter");
     }

@@ -5,12 +5,15 @@
 mod access;
 mod agent;
 mod api;
+mod calls;
+mod coverage;
 mod endpoints;
 mod lab;
 mod limits;
 mod migrations;
 mod operator_errors;
 mod recovery;
+mod registries;
 mod relays;
 mod secrets;
 mod sessions;

@@ -7,6 +7,7 @@ use dray_proto::status::{Reason, violations};
 use dray_proto::time::from_ms;
 use dray_proto::tls::Credentials;
 use dray_proto::{internal, v1 as wire};
+use internal::node_image_service_server::NodeImageServiceServer;
 use internal::peer_service_server::{PeerService, PeerServiceServer};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,12 +22,13 @@ use wire::checkpoint_service_client::CheckpointServiceClient;
 use wire::container_service_client::ContainerServiceClient;
 use wire::exec_request::Message as Input;
 use wire::exec_response::Message as Output;
+use wire::forward_request::Message as Forwarded;
 use wire::image_service_client::ImageServiceClient;
 use wire::import_checkpoint_request::Message as CheckpointMessage;
 use wire::import_image_request::Message as ImageMessage;
 use wire::workload_service_client::WorkloadServiceClient;
 
-type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// A fake agent `PeerService` that counts its open streams.
 #[derive(Clone, Default)]
@@ -54,6 +56,7 @@ impl FakePeer {
         let peer_address = listener.local_addr().unwrap().to_string();
         let mut server = Server::builder();
         let served = server.add_service(PeerServiceServer::new(self.clone()));
+        let served = served.add_service(NodeImageServiceServer::new(self.clone()));
         tokio::spawn(served.serve_with_incoming(credentials.incoming(listener).unwrap()));
         internal::Hello { peer_address, ..hello(name) }
     }
@@ -65,7 +68,7 @@ impl Drop for OpenStreamGuard {
     }
 }
 
-fn not_implemented<T>() -> Result<T, Status> {
+pub(crate) fn not_implemented<T>() -> Result<T, Status> {
     Err(Status::unimplemented("not implemented in this test"))
 }
 
@@ -144,11 +147,19 @@ impl PeerService for FakePeer {
         not_implemented()
     }
 
+    /// Returns the volume `db-0/data`.
     async fn import_volume(
         &self,
-        _: Request<Streaming<internal::StoreVolumeRequest>>,
+        request: Request<Streaming<internal::StoreVolumeRequest>>,
     ) -> Result<Response<internal::StoreVolumeResponse>, Status> {
-        not_implemented()
+        let mut parts = request.into_inner();
+        while parts.message().await?.is_some() {}
+        let volume = internal::StoredVolume {
+            name: "db-0/data".into(),
+            dir: "db-0.data.1@1".into(),
+            size_bytes: 32 << 20,
+        };
+        Ok(Response::new(internal::StoreVolumeResponse { volumes: vec![volume] }))
     }
 
     async fn connections(
@@ -247,11 +258,18 @@ impl PeerService for FakePeer {
         Ok(Response::new(Box::pin(stream)))
     }
 
+    /// Sends `TASK:PORT`, and then echoes the data.
     async fn forward(
         &self,
-        _: Request<Streaming<wire::ForwardRequest>>,
+        request: Request<Streaming<wire::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        not_implemented()
+        let echo = |request: wire::ForwardRequest| match request.message.unwrap() {
+            Forwarded::Start(start) => format!("{}:{}", start.to, start.port).into(),
+            Forwarded::Data(data) => data,
+        };
+        let echoes =
+            request.into_inner().map(move |request| Ok(wire::ForwardResponse { data: echo(request?) }));
+        Ok(Response::new(Box::pin(echoes)))
     }
 
     /// Echoes stdin to stdout, and exits with code 7 when stdin closes.
@@ -315,6 +333,20 @@ async fn exec_is_bidirectional_and_closes_with_either_side() {
     assert_eq!(peer.count(), 1);
     drop((input, output));
     until("the agent's side to end", || async { (peer.count() == 0).then_some(()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forward_resolves_an_address_and_relays_data() {
+    let (lab, _peer, _agent) = with_task().await;
+    let channel = lab.admin(lab.follower().await);
+    let to = get::<wire::Task>(channel.clone(), "redis-0").await.unwrap().ip;
+    let messages = [Forwarded::Start(wire::ForwardStart { to, port: 6379 }), Forwarded::Data("ping".into())];
+    let input = tokio_stream::iter(messages.map(|message| wire::ForwardRequest { message: Some(message) }));
+    let mut output = ContainerServiceClient::new(channel).forward(input).await.unwrap().into_inner();
+    for data in ["redis-0:6379", "ping"] {
+        assert_eq!(output.message().await.unwrap().unwrap().data, data);
+    }
+    assert_eq!(output.message().await.unwrap(), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

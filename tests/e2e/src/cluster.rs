@@ -312,7 +312,7 @@ impl Cluster {
     }
 
     fn list<T: DeserializeOwned>(&self, kind: &str) -> Result<Vec<T>> {
-        let text = self.ctl(&["get", kind, "-o", "json"])?;
+        let text = self.ctl(&["get", kind, "-A", "-o", "json"])?;
         let list: List<T> = serde_json::from_str(&text)
             .with_context(|| format!("failed to parse the list of {kind}: {text}"))?;
         Ok(list.items)

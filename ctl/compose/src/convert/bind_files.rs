@@ -3,7 +3,7 @@
 
 use super::mounts::Mount;
 use super::objects::{DataKind, OBJECT_BYTES_MAX, key_for};
-use super::{Context, Service};
+use super::{Context, Service, sanitize_name};
 use crate::node::{Node, Result, display_path, normalize_path};
 use crate::read;
 use std::os::unix::fs::PermissionsExt;
@@ -39,7 +39,7 @@ pub(super) fn convert(
     cx.warn_if_outside_project(source, node);
     let is_private = |file: &SourceFile| file.mode & 0o004 == 0 || file.path.ends_with(".env");
     let kind = if found.iter().any(is_private) { DataKind::Secret } else { DataKind::Config };
-    let name = cx.qualified_name(&format!("{}{}", service.name, mount.target));
+    let name = sanitize_name(&format!("{}{}", service.name, mount.target));
     let inner: Vec<_> = service.mounts.iter().filter(|other| other.is_nested_in(mount)).collect();
     let entry = |path: &str, from: &str, file: &SourceFile| {
         node.with_keys(&[("path", path), (kind.field(), from), ("mode", file.mode())])

@@ -71,7 +71,10 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     to.set("name", node.with_text(sanitize_name(service.name)));
     let image = match (node.find("image"), node.find("build")) {
         (Some(image), _) => image.with_text(image.text()?),
-        (None, Some(build)) => build.with_text(format!("{}:latest", cx.qualified_name(service.name))),
+        // Images have no namespace.
+        (None, Some(build)) => {
+            build.with_text(sanitize_name(&format!("{}-{}", cx.merged.name, service.name)) + ":latest")
+        }
         (None, None) => return Err(node.diagnostic("either `image` or `build` is required")),
     };
     to.set("image", image.clone());

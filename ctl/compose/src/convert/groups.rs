@@ -5,7 +5,7 @@
 //! if workload names depended on `--profile`, a volume would have to move between workloads.
 
 use super::services::{Service, topological_sort};
-use super::{Context, ports};
+use super::{ports, sanitize_name};
 use crate::node::{Node, Result};
 use crate::report::Diagnostics;
 use crate::{DependencyCondition, WorkloadDependency};
@@ -31,7 +31,7 @@ pub(super) struct ServiceGroup<'a> {
 }
 
 /// Partitions the Compose services into groups that each become one workload, returned in dependency order.
-pub(super) fn all<'a>(cx: &Context<'_>, services: &'a [Service<'a>]) -> Result<Vec<ServiceGroup<'a>>> {
+pub(super) fn all<'a>(services: &'a [Service<'a>]) -> Result<Vec<ServiceGroup<'a>>> {
     let mut sets: Vec<Vec<usize>> = Vec::new();
     for (at, service) in services.iter().enumerate() {
         let joined = sets
@@ -42,11 +42,8 @@ pub(super) fn all<'a>(cx: &Context<'_>, services: &'a [Service<'a>]) -> Result<V
     }
     let groups = sets.iter().map(|set| {
         let members: Vec<_> = set.iter().map(|at| &services[*at]).collect();
-        ServiceGroup {
-            name: cx
-                .qualified_name(primary_service(members.iter().copied()).map_or("", |service| service.name)),
-            members,
-        }
+        let primary = primary_service(members.iter().copied()).map_or("", |service| service.name);
+        ServiceGroup { name: workload_name(primary), members }
     });
     topological_sort(groups.collect(), ServiceGroup::dependency_on, |cycle| {
         let names: Vec<_> = cycle.iter().map(|group| group.names().join("+")).collect();
@@ -56,6 +53,12 @@ pub(super) fn all<'a>(cx: &Context<'_>, services: &'a [Service<'a>]) -> Result<V
             names.join(" -> ")
         )
     })
+}
+
+/// No workload can be named `node`, which means the cluster's nodes in `allowFrom`.
+fn workload_name(service: &str) -> String {
+    let name = sanitize_name(service);
+    if name == "node" { "node-service".into() } else { name }
 }
 
 fn must_share_task(service: &Service<'_>, earlier: &Service<'_>) -> bool {

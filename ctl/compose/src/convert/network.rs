@@ -1,8 +1,8 @@
 //! Converts Compose networks. A cluster has a single network, so a project's networks become ingress rules
-//! (`allowFrom`), egress rules (`egress`) and DNS aliases (`hostAliases`).
+//! (`allowFrom`), egress rules (`egress`) and, for the names that the namespace's DNS lacks, `hostAliases`.
 
 use super::{Context, Service, ServiceGroup, is_external, sanitize_name};
-use crate::node::{Node, Result};
+use crate::node::{Node, Result, Value};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -24,7 +24,7 @@ pub(super) fn connect(
         is_sealed &= definition.is_on("internal")?;
         if is_external(definition)? {
             is_open = true;
-            cx.report.warn(definition, "services on an external network accept connections from every task in the cluster; other projects reach them as PROJECT-SERVICE");
+            cx.report.warn(definition, "services on an external network accept connections from every task in the cluster; other projects reach them as SERVICE.PROJECT");
         }
     }
     let peers = add_peer_aliases(&own.iter().map(|(name, _)| *name).collect(), groups, spec)?;
@@ -41,7 +41,18 @@ pub(super) fn connect(
         links(service, groups, spec)?;
         extra_hosts(cx, service, spec)?;
     }
+    remove_redundant_aliases(spec, &group.name);
     Ok(())
+}
+
+/// Removes the aliases that only repeat a workload's name. That of the `own` workload stays: it resolves to the
+/// task instead of the service IP, and applications bind to it.
+fn remove_redundant_aliases(spec: &mut Node, own: &str) {
+    let Some(mut aliases) = spec.remove("hostAliases") else { return };
+    if let Value::Map(entries) = &mut aliases.value {
+        entries.retain(|(name, target)| name == own || !target.text().is_ok_and(|target| target == name));
+    }
+    spec.set("hostAliases", aliases);
 }
 
 /// Returns the Compose networks that a service joins, each with the service's settings for it.
@@ -54,8 +65,8 @@ fn networks<'a>(service: &Service<'a>) -> Vec<(&'a str, &'a Node)> {
     }
 }
 
-/// Adds every Compose service that is on one of the `own` networks to the spec's `hostAliases`, so that its
-/// name resolves. Returns the names of those services' workloads.
+/// Adds the names of every Compose service that is on one of the `own` networks to the spec's `hostAliases`.
+/// Returns the names of those services' workloads.
 fn add_peer_aliases<'g>(
     own: &BTreeSet<&str>,
     groups: &'g [ServiceGroup<'_>],
@@ -90,13 +101,16 @@ fn links(service: &Service<'_>, groups: &[ServiceGroup<'_>], spec: &mut Node) ->
     for link in service.node.items_at("links")?.iter().chain(service.node.items_at("external_links")?) {
         let (name, alias) = link.text()?.split_once(':').unwrap_or((link.text()?, link.text()?));
         let group = groups.iter().find(|group| group.member(name).is_some());
-        add_host(
-            spec,
-            alias,
-            link.with_text(group.map_or_else(|| sanitize_name(name), |group| group.name.clone())),
-        );
+        let target = group.map_or_else(|| external_workload(name), |group| group.name.clone());
+        add_host(spec, alias, link.with_text(target));
     }
     Ok(())
+}
+
+/// Returns the workload that an external link names. Without a namespace, it is in the default one.
+fn external_workload(name: &str) -> String {
+    let (workload, namespace) = name.split_once('.').unwrap_or((name, "default"));
+    format!("{}.{}", sanitize_name(workload), sanitize_name(namespace))
 }
 
 fn extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {

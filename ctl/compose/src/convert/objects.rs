@@ -2,6 +2,7 @@
 //! that back them.
 
 use super::{Context, Service, copy_fields, document, is_external, sanitize_name, units};
+use crate::Manifest;
 use crate::node::{Node, Result, Value};
 use crate::read::{self, dotenv};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -24,6 +25,10 @@ impl DataKind {
             DataKind::Secret => "secret",
             DataKind::Config => "config",
         }
+    }
+
+    fn manifest_kind(self) -> &'static str {
+        if self == DataKind::Secret { "Secret" } else { "Config" }
     }
 }
 
@@ -49,8 +54,9 @@ impl Context<'_> {
         bytes: Vec<u8>,
         origin: &Node,
     ) -> Result<String> {
-        let word = if kind == DataKind::Secret { "Secret" } else { "Config" };
-        let object = self.objects.entry((kind, name.into())).or_insert_with(|| document(origin, word, name));
+        let word = kind.manifest_kind();
+        let create = || document(origin, word, name, &self.merged.name);
+        let object = self.objects.entry((kind, name.into())).or_insert_with(create);
         let (section, value) = match str::from_utf8(&bytes) {
             Ok(text) if text.chars().all(|c| c == '\n' || !c.is_control()) => {
                 ("data", origin.with_text(text))
@@ -109,7 +115,11 @@ pub(super) fn secrets_and_configs(cx: &mut Context<'_>, service: &Service<'_>, t
 fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -> Result<String> {
     if is_external(definition)? {
         let name = definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
-        return Ok(format!("{}/{}", sanitize_name(name), key_for(name)));
+        let object = sanitize_name(name);
+        if !cx.external.iter().any(|known| known.kind() == kind.manifest_kind() && known.name() == object) {
+            cx.external.push(Manifest(document(definition, kind.manifest_kind(), &object, &cx.merged.name)));
+        }
+        return Ok(format!("{object}/{}", key_for(name)));
     }
     let bytes = match ["file", "environment", "content"].map(|key| definition.find(key)) {
         [Some(file), None, None] => {
@@ -129,7 +139,7 @@ fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -
                 .diagnostic("exactly one of `file`, `environment`, `content` and `external` is required"));
         }
     };
-    cx.store((kind, &cx.qualified_name(name)), &key_for(name), bytes, definition)
+    cx.store((kind, &sanitize_name(name)), &key_for(name), bytes, definition)
 }
 
 /// Converts a Compose service's `env_file` and `environment` to the container's `env`. Values that look
@@ -137,7 +147,7 @@ fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -
 pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let mut variables = from_files(cx, service)?;
     variables.extend(service.node.entries_at("environment")?.iter().cloned());
-    let secret = cx.qualified_name(&format!("{}-env", service.name));
+    let secret = sanitize_name(&format!("{}-env", service.name));
     for (name, node) in variables.iter().filter(|(_, node)| !matches!(node.value, Value::Null)) {
         let (field, value) = match node.text()? {
             value if looks_secret(name, value) => {

@@ -1,10 +1,11 @@
-//! The Compose-specific steps of `apply`, `diff` and `delete`: image builds, `depends_on` ordering, and
-//! checks that objects belong to the project.
+//! The Compose-specific steps of `apply`, `diff` and `delete`: the project's namespace, image builds,
+//! `depends_on` ordering, and checks that objects belong to the project.
 
+use crate::cmd::delete::{DeleteOptions, delete_quietly};
 use crate::cmd::image::build::{BuildOptions, build};
 use crate::cmd::restart;
 use crate::manifest::{ManifestProblem, ManifestProblems, Manifests};
-use crate::object::{self, ObjectKind};
+use crate::object::{self, Namespacing, ObjectKind, ObjectSelection};
 use crate::output::Printer;
 use crate::wait::{WaitGoal, wait_until_ready, wait_until_started};
 use anyhow::Context;
@@ -12,7 +13,8 @@ use dray_api::Object;
 use dray_client::{Client, Selection};
 use dray_compose::{DependencyCondition, PROJECT_LABEL, Project};
 use dray_model::image::{normalized, pinned};
-use dray_proto::v1::{ApplyWorkloadResponse, Image, PullPolicy, Workload};
+use dray_model::namespace;
+use dray_proto::v1::{ApplyWorkloadResponse, Image, Namespace, PullPolicy, Workload};
 use std::collections::BTreeSet;
 use std::io::Write;
 
@@ -26,8 +28,8 @@ pub(crate) enum BuildPolicy {
     Always,
 }
 
-/// Prepares to apply a Compose project: checks that no unrelated object has one of its names, prints its
-/// warnings and builds its container images. Does nothing without a Compose file.
+/// Prepares to apply a Compose project: checks it against the cluster, prints its warnings, builds its container
+/// images, and adds its namespace to the manifests if that is missing. Does nothing without a Compose file.
 pub(crate) async fn prepare(
     client: &Client,
     manifests: &mut Manifests,
@@ -35,7 +37,9 @@ pub(crate) async fn prepare(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let Some(project) = &manifests.project else { return Ok(()) };
+    let is_new = client.find::<Namespace>(&project.name).await?.is_none();
     check_owner(client, manifests, out).await?;
+    check_external(client, project, manifests, is_new).await?;
     project.warnings.iter().for_each(|note| out.warning(note));
     let mut done = BTreeSet::new();
     for wanted in project.builds.clone().iter().filter(|wanted| done.insert(wanted.image.clone())) {
@@ -53,11 +57,51 @@ pub(crate) async fn prepare(
             }
         }
     }
+    if is_new {
+        manifests.include_project_namespace();
+    }
     Ok(())
 }
 
-/// Rejects a Compose project if one of its workload, secret or config names is taken by an object outside the
-/// project. Warns about orphaned workloads, which are no longer in the project's files.
+/// Returns the Compose project's workload with the full name `name`.
+pub(crate) fn service<'a>(project: &'a Project, name: &str) -> Option<&'a dray_compose::Workload> {
+    project.workload(&namespace::relative(name, &project.name))
+}
+
+/// Rejects a Compose project if an external secret or config is neither in its namespace nor among the manifests.
+async fn check_external(
+    client: &Client,
+    project: &Project,
+    manifests: &Manifests,
+    is_new: bool,
+) -> anyhow::Result<()> {
+    let within = &project.name;
+    let first = if is_new { format!("`clusterctl namespace create {within}`, then ") } else { String::new() };
+    let mut problems = Vec::new();
+    for wanted in &project.external {
+        let (kind, name) = (wanted.kind().to_lowercase(), wanted.name());
+        let full = namespace::qualify(name, within);
+        let is_defined = manifests.all.iter().any(|one| one.kind() == kind && one.name() == full);
+        if !is_defined && find(client, kind.parse()?, &full).await?.is_none() {
+            let problem = format!(
+                "an external {kind} must be in the project's namespace, and {within} has no {name}; run \
+                 {first}`clusterctl -n {within} {kind} create {name}`"
+            );
+            problems.push(ManifestProblem::in_compose(wanted.origin(""), &problem));
+        }
+    }
+    if problems.is_empty() { Ok(()) } else { Err(ManifestProblems(problems).into()) }
+}
+
+async fn find(client: &Client, kind: ObjectKind, name: &str) -> anyhow::Result<Option<object::Object>> {
+    match object::get(client, kind, name).await {
+        Err(error) if error.code() == Some(tonic::Code::NotFound) => Ok(None),
+        found => Ok(Some(found?)),
+    }
+}
+
+/// Rejects a Compose project if one of its workload, secret or config names is taken by an object that Compose
+/// didn't create. Warns about orphaned workloads, which are no longer in the project's files.
 pub(crate) async fn check_owner(
     client: &Client,
     manifests: &Manifests,
@@ -66,16 +110,16 @@ pub(crate) async fn check_owner(
     let Some(project) = &manifests.project else { return Ok(()) };
     check_secrets(client, project, manifests).await?;
     let mut problems = Vec::new();
-    for existing in client.list::<Workload>(&Selection::default()).await? {
+    for existing in client.list::<Workload>(&Selection::default().in_namespace(&project.name)).await? {
         let (name, labels) = (&existing.metadata().name, &existing.metadata().labels);
         let is_own = labels.get(PROJECT_LABEL) == Some(&project.name);
         let is_deleting = existing.status.as_ref().is_some_and(|status| status.deleting);
-        match project.workload(name) {
+        match service(project, name) {
             Some(wanted) if !is_own => problems.push(ManifestProblem::in_compose(
                 wanted.manifest.origin(""),
                 &format!("workload/{name} already exists and does not belong to this project; choose another name with --project-name"),
             )),
-            None if is_own && !is_deleting && !project.inactive.contains(name) => out.warning(format_args!(
+            None if is_own && !is_deleting && !project.inactive.contains(&namespace::short(name)) => out.warning(format_args!(
                 "found orphaned workload/{name}, which is no longer in this project's files; run `clusterctl delete {name}` to remove it"
             )),
             Some(_) | None => {}
@@ -86,10 +130,7 @@ pub(crate) async fn check_owner(
 
 async fn check_secrets(client: &Client, project: &Project, manifests: &Manifests) -> anyhow::Result<()> {
     for id in manifests.secrets() {
-        let existing = match object::get(client, ObjectKind::of_secret(id.kind), &id.name).await {
-            Err(error) if error.code() == Some(tonic::Code::NotFound) => continue,
-            existing => existing?,
-        };
+        let Some(existing) = find(client, ObjectKind::of_secret(id.kind), &id.name).await? else { continue };
         anyhow::ensure!(
             existing.as_secret().is_some_and(|secret| secret.project == project.name),
             "{id} already exists and does not belong to this project; choose another name with --project-name"
@@ -98,16 +139,53 @@ async fn check_secrets(client: &Client, project: &Project, manifests: &Manifests
     Ok(())
 }
 
+/// Deletes the namespace of a deleted Compose project, if Compose created it and nothing is left in it.
+pub(crate) async fn delete_namespace(
+    client: &Client,
+    project: &Project,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let name = &project.name;
+    let is_own = |found: Namespace| found.metadata().labels.get(PROJECT_LABEL) == Some(name);
+    if name == namespace::DEFAULT || !client.find(name).await?.is_some_and(is_own) {
+        return Ok(());
+    }
+    if let Some(left) = find_leftover(client, name).await? {
+        out.note(format_args!("namespace/{name} is kept because it still has {left}"));
+        return Ok(());
+    }
+    let target = ObjectSelection { kind: ObjectKind::Namespace, names: vec![name.clone()] };
+    delete_quietly(client, &target, DeleteOptions { ignore_not_found: true, ..Default::default() }).await?;
+    let done = if client.find::<Namespace>(name).await?.is_some() { "is being deleted" } else { "deleted" };
+    Ok(out.line(format_args!("namespace/{name} {done}"))?)
+}
+
+/// Returns an object that deleting a namespace would take along, as `KIND/NAME`.
+async fn find_leftover(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
+    let is_content =
+        |kind: &&ObjectKind| kind.namespacing() == Namespacing::InName && kind.info().delete.is_some();
+    let is_deleting = |found: &object::Object| matches!(found, object::Object::Workload(workload) if object::workload_status(workload).deleting);
+    for kind in ObjectKind::ALL.iter().filter(is_content) {
+        let all = object::select(client, *kind, &Selection::default().in_namespace(name)).await?;
+        if let Some(left) = all.iter().find(|found| !is_deleting(found)) {
+            return Ok(Some(format!("{}/{}", kind.singular(), left.name())));
+        }
+    }
+    Ok(None)
+}
+
 /// Waits until a workload's `depends_on` conditions are met. `applied` holds the workloads applied so far.
 pub(crate) async fn wait_for_dependencies(
     client: &Client,
+    project: &Project,
     workload: &dray_compose::Workload,
     applied: &[&Workload],
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let name = workload.manifest.name();
+    let name = namespace::qualify(workload.manifest.name(), &project.name);
     for need in &workload.depends_on {
-        let Some(other) = applied.iter().find(|other| other.name() == need.workload) else { continue };
+        let awaited = namespace::qualify(&need.workload, &project.name);
+        let Some(other) = applied.iter().find(|other| other.name() == awaited) else { continue };
         let met = match need.condition {
             DependencyCondition::Started => {
                 wait_until_started(client, WaitGoal::for_workload(other), out).await

@@ -13,19 +13,19 @@
 
 use crate::cmd::{delete, volume};
 use crate::manifest::Manifests;
-use crate::object::{self, ObjectKind, ObjectSelection};
+use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::Printer;
 use crate::wait::with_timeout;
 use anyhow::{Context, bail};
 use dray_api::Object;
 use dray_api::manifest::{CheckedWorkload, check_workload};
-use dray_client::Client;
-use dray_model::VolumeId;
-use dray_proto::v1::Volume;
+use dray_client::{Client, Selection};
+use dray_model::{TaskId, VolumeId, WorkloadName};
+use dray_proto::v1::{Volume, Workload};
 use std::collections::BTreeSet;
 
 /// A workload's name and the names of the volumes it mounts.
-type Mounts<'a> = (&'a str, Vec<&'a str>);
+type Mounts<'a> = (WorkloadName, Vec<&'a str>);
 
 /// The reassignment of a volume to another workload.
 #[derive(Debug, PartialEq)]
@@ -44,14 +44,15 @@ pub(super) async fn plan(
     manifests: &Manifests,
     out: &mut Printer,
 ) -> anyhow::Result<Vec<VolumeHandover>> {
-    let workloads = manifests.workloads().cloned().map(check_workload).collect::<Result<Vec<_>, _>>()?;
+    let mut workloads = manifests.workloads().cloned().map(check_workload).collect::<Result<Vec<_>, _>>()?;
+    workloads.retain(|workload| workload.name.namespace() == project);
     let wanted: Vec<Mounts<'_>> = workloads
         .iter()
         .map(|one| {
-            (one.name.as_str(), one.spec.template.volumes().map(|volume| volume.name.as_str()).collect())
+            (one.name.clone(), one.spec.template.volumes().map(|volume| volume.name.as_str()).collect())
         })
         .collect();
-    let existing = volume::list(client).await?;
+    let existing = client.list::<Volume>(&Selection::default().in_namespace(project)).await?;
     let handovers = plan_handovers(project, &wanted, &existing)?;
     for VolumeHandover { from, to, .. } in &handovers {
         out.note(format_args!(
@@ -60,7 +61,7 @@ pub(super) async fn plan(
     }
     for CheckedWorkload { name: workload, spec, .. } in &workloads {
         for wanted in spec.template.volumes() {
-            let name = format!("{workload}-0/{}", wanted.name);
+            let name = format!("{}/{}", TaskId { workload: workload.clone(), slot: 0 }, wanted.name);
             let is_there = existing.iter().any(|one| one.name() == name)
                 || handovers.iter().any(|one| one.to.to_string() == name);
             if !is_there && spec.replicas > 0 {
@@ -82,17 +83,19 @@ fn plan_handovers(
     let all: Vec<(VolumeId, &Volume)> =
         existing.iter().filter_map(|one| Some((one.name().parse().ok()?, one))).collect();
     let is_mounted = |id: &VolumeId| {
-        wanted.iter().any(|(workload, names)| {
-            id.task.workload.as_str() == *workload && names.contains(&id.name.as_str())
-        })
+        wanted
+            .iter()
+            .any(|(workload, names)| id.task.workload == *workload && names.contains(&id.name.as_str()))
     };
+    // The namespace may also hold volumes of the user's own workloads.
     let is_stranded = |(id, volume): &&(VolumeId, &Volume)| volume.project == project && !is_mounted(id);
     let mut handovers: Vec<VolumeHandover> = Vec::new();
     for (from, volume) in all.iter().filter(is_stranded) {
         let Some((workload, _)) = wanted.iter().find(|(_, names)| names.contains(&from.name.as_str())) else {
             continue;
         };
-        let to: VolumeId = format!("{workload}-{}/{}", from.task.slot, from.name).parse()?;
+        let task = TaskId { workload: workload.clone(), slot: from.task.slot };
+        let to = VolumeId { task, name: from.name.clone() };
         if all.iter().any(|(id, _)| *id == to) {
             continue;
         }
@@ -126,11 +129,10 @@ pub(super) async fn perform(
     if involved.is_empty() {
         return Ok(());
     }
-    let workloads =
-        object::list(client, ObjectKind::Workload, "").await?.into_iter().map(|workload| workload.name());
+    let workloads = client.list::<Workload>(&Selection::any_of("name", &involved)).await?;
     let target = ObjectSelection {
         kind: ObjectKind::Workload,
-        names: workloads.filter(|name| involved.contains(name.as_str())).collect(),
+        names: workloads.iter().map(|workload| workload.name().into()).collect(),
     };
     if !target.names.is_empty() {
         delete::delete_quietly(client, &target, delete::DeleteOptions::default()).await?;
@@ -157,7 +159,7 @@ async fn hand_over(
 ) -> anyhow::Result<()> {
     let from = from.to_string();
     // Query the location again: moving an earlier volume also moves the rest of its consistency group.
-    if volume::list(client).await?.iter().any(|volume| volume.name() == from && volume.node != *node) {
+    if client.get::<Volume>(&from).await?.node != *node {
         volume::move_to(&from, node, client, out).await?;
     }
     volume::attach(&from, &to.to_string(), false, client, out).await
@@ -166,18 +168,24 @@ async fn hand_over(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use dray_model::namespace::{qualify, relative};
 
-    /// `existing` lists volumes as `VOLUME@NODE`, with a trailing `!` if they belong to another project.
+    /// `existing` lists volumes as `VOLUME@NODE`, with a trailing `!` if Compose didn't create them. All names
+    /// are relative to the namespace `shop`.
     fn check(wanted: &[(&str, &[&str])], existing: &[&str]) -> Result<Vec<String>, String> {
         let volume = |text: &&str| {
             let (name, node) = text.trim_end_matches('!').split_once('@').unwrap();
-            let project = if text.ends_with('!') { "other" } else { "shop" };
-            Volume { node: node.into(), project: project.into(), ..Volume::named(name) }
+            let project = if text.ends_with('!') { "" } else { "shop" };
+            Volume { node: node.into(), project: project.into(), ..Volume::named(&qualify(name, "shop")) }
         };
+        let full = |workload| qualify(workload, "shop").parse().unwrap();
         let wanted: Vec<Mounts<'_>> =
-            wanted.iter().map(|(workload, names)| (*workload, names.to_vec())).collect();
+            wanted.iter().map(|(workload, names)| (full(workload), names.to_vec())).collect();
         let planned = plan_handovers("shop", &wanted, &existing.iter().map(volume).collect::<Vec<_>>());
-        let show = |one: &VolumeHandover| format!("{} {}@{}", one.from, one.to, one.node);
+        let show = |one: &VolumeHandover| {
+            let [from, to] = [&one.from, &one.to].map(|id| relative(&id.to_string(), "shop"));
+            format!("{from} {to}@{}", one.node)
+        };
         planned.map(|all| all.iter().map(show).collect()).map_err(|error| error.to_string())
     }
 

@@ -75,11 +75,12 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 }
 
 async fn start(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
+    let task = bare_name(ObjectKind::Task, &args.task)?;
     let request = CreateCheckpointRequest {
-        task: bare_name(ObjectKind::Task, &args.task)?,
-        name: bare_name(ObjectKind::Checkpoint, &args.name)?,
+        name: super::name_beside(&task, ObjectKind::Checkpoint, &args.name)?,
         leave_running: args.leave_running,
-        base: bare_name(ObjectKind::Checkpoint, &args.base)?,
+        base: super::name_beside(&task, ObjectKind::Checkpoint, &args.base)?,
+        task,
         request_id: request_id(),
         validate_only: args.dry_run,
     };

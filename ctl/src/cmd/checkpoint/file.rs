@@ -13,6 +13,7 @@ use anyhow::Context;
 use dray_api::Object as _;
 use dray_client::{Client, RetryPolicy};
 use dray_model::ids::is_label;
+use dray_model::namespace::{qualify, short};
 use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use dray_proto::v1::import_checkpoint_request::Message;
 use dray_proto::v1::{Chunk, ExportCheckpointRequest, ImportCheckpointRequest, ImportCheckpointStart};
@@ -35,8 +36,8 @@ pub(super) async fn export(
     path: Option<&Path>,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let path =
-        path.map_or_else(|| PathBuf::from(format!("{name}.{CHECKPOINT_EXTENSION}")), Path::to_path_buf);
+    let path = path
+        .map_or_else(|| PathBuf::from(format!("{}.{CHECKPOINT_EXTENSION}", short(name))), Path::to_path_buf);
     anyhow::ensure!(!path.is_dir(), "{} is a directory; specify a file", path.display());
     let request = || ExportCheckpointRequest { name: name.to_owned() };
     let open = async |channel| {
@@ -72,10 +73,11 @@ pub(super) async fn import(
     client: &Client,
     path: &Path,
     name: Option<&str>,
+    namespace: &str,
     format: Format,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let name = name.map_or_else(|| name_from_path(path), |name| Ok(name.to_owned()))?;
+    let name = qualify(&name.map_or_else(|| name_from_path(path), |name| Ok(name.to_owned()))?, namespace);
     let import = async |channel, chunks: BoxStream<'static, _>| {
         let start = Message::Start(ImportCheckpointStart { name: name.clone() });
         let messages = tokio_stream::once(start).chain(chunks.map(Message::Chunk));

@@ -73,7 +73,7 @@ async fn collect_one(to: &mut BundleCollector<'_>, client: &Client, wanted: &Log
     let whose = if container.is_empty() {
         file_name(task.name())
     } else {
-        format!("{}.{}", file_name(task.name()), file_name(container))
+        format!("{}@{}", file_name(task.name()), file_name(container))
     };
     let name = format!("logs/{whose}{}.log", if previous { ".previous" } else { "" });
     to.show_progress(format_args!("reading the log of {}", task.name()));

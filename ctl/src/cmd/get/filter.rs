@@ -14,7 +14,7 @@ pub(super) struct ObjectFilter {
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Only list events for this object. For a workload, includes the events of its tasks
-    #[arg(long = "for", value_name = "KIND/NAME", value_parser = event_object)]
+    #[arg(long = "for", value_name = "KIND/NAME")]
     objects: Vec<String>,
     /// Only list events newer than a relative duration, such as 30m or 24h
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
@@ -27,18 +27,27 @@ pub(super) struct ObjectFilter {
 impl ObjectFilter {
     /// Checks that the filter flags apply to the kind of object being listed. `get events task/web-0` is
     /// shorthand for `get events --for task/web-0`, so such names are moved from `target` into the filter.
-    pub(super) fn resolve_for(mut self, target: &mut ObjectSelection) -> Result<ObjectFilter, UsageError> {
+    pub(super) fn resolve_for(
+        mut self,
+        target: &mut ObjectSelection,
+        namespace: &str,
+    ) -> Result<ObjectFilter, UsageError> {
         if self.node.is_some() && target.kind != ObjectKind::Task {
             bail_usage!("--node applies only to tasks");
         }
         if target.kind == ObjectKind::Event {
-            for name in target.names.extract_if(.., |name| name.contains('/')) {
-                self.objects.push(event_object(&name)?);
+            self.objects.extend(target.names.extract_if(.., |name| name.contains('/')));
+            for object in &mut self.objects {
+                *object = event_object(object, namespace)?;
             }
         } else if !self.objects.is_empty() || self.since.is_some() || self.by.is_some() {
             bail_usage!("--for, --since and --by apply only to events");
         }
         Ok(self)
+    }
+
+    pub(super) fn names_objects(&self) -> bool {
+        !self.objects.is_empty()
     }
 
     pub(super) fn matches(&self, object: &Object, now_ms: u64) -> bool {
@@ -62,8 +71,10 @@ fn is_about(event: &Event, object: &str) -> bool {
 }
 
 /// Normalizes an object reference to the form used in events: `t/web-0` becomes `task/web-0`.
-fn event_object(text: &str) -> Result<String, UsageError> {
-    let (kind, name) =
-        text.split_once('/').ok_or_else(|| UsageError("must be KIND/NAME, such as task/web-0".into()))?;
-    Ok(format!("{}/{name}", kind.parse::<ObjectKind>()?.singular()))
+fn event_object(text: &str, namespace: &str) -> Result<String, UsageError> {
+    let Some((kind, name)) = text.split_once('/') else {
+        bail_usage!("--for must be KIND/NAME, such as task/web-0");
+    };
+    let kind: ObjectKind = kind.parse()?;
+    Ok(format!("{}/{}", kind.singular(), kind.qualify(name, namespace)))
 }

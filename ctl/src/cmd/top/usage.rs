@@ -3,7 +3,7 @@
 
 use crate::object::{self, ObjectKind};
 use crate::output::text::{bytes, cpu_cores, share};
-use crate::output::{Printer, table};
+use crate::output::{Printer, Scope, table};
 use crate::stream::container::ReportFormat;
 use dray_api::Object as _;
 use dray_api::json::Json;
@@ -42,22 +42,24 @@ pub(super) async fn nodes(
     }
 }
 
-/// Prints the resource usage of all tasks, or of one workload's tasks, busiest first.
+/// Prints the resource usage of the tasks in `scope`, or of one workload's tasks, busiest first.
 pub(super) async fn tasks(
     client: &Client,
     workload: Option<&str>,
+    scope: Scope<'_>,
     output: ReportFormat,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     if let Some(name) = workload {
         object::get(client, ObjectKind::Workload, name).await?;
     }
-    let all = fetch_task_usage(client, workload.unwrap_or_default(), "").await?;
+    let mut all = fetch_task_usage(client, workload.unwrap_or_default(), "").await?;
+    all.retain(|task| workload.is_some() || scope.contains(&task.task));
     match output {
         ReportFormat::Table if all.is_empty() => {
             out.note("no task metrics available yet; they appear a few seconds after a task starts")
         }
-        ReportFormat::Table => out.bytes(task_table(&all).as_bytes())?,
+        ReportFormat::Table => out.bytes(task_table(&all, scope).as_bytes())?,
         ReportFormat::Json => out.json(&Json::of(&ListTaskUsageResponse { items: all }))?,
     }
     Ok(())
@@ -83,15 +85,14 @@ pub(crate) async fn fetch_task_usage(
 }
 
 /// Renders the `top tasks` table.
-pub(crate) fn task_table(tasks: &[MeasuredTask]) -> String {
+pub(crate) fn task_table(tasks: &[MeasuredTask], scope: Scope<'_>) -> String {
     let row = |task: &MeasuredTask| {
         let (usage, reserved) = (task.usage.unwrap_or_default(), task.reserved.unwrap_or_default());
         let limited = if usage.at_limit { " (at limit)" } else { "" };
         let recommended = |requests: ResourceAmounts| {
             format!("cpu: {}m, memory: {}Mi", requests.cpu_millis, requests.memory_bytes >> 20)
         };
-        vec![
-            task.task.clone(),
+        let cells = vec![
             task.node.clone(),
             format!("{}{limited}", cpu_cores(usage.cpu_millis)),
             cpu_cores(reserved.cpu_millis),
@@ -99,9 +100,10 @@ pub(crate) fn task_table(tasks: &[MeasuredTask]) -> String {
             bytes(reserved.memory_bytes),
             usage.cpu_pressure_permille.map_or("-".into(), |permille| format!("{}%", permille / 10)),
             task.recommended.map_or("-".into(), recommended),
-        ]
+        ];
+        [scope.cells(&task.task), cells].concat()
     };
-    table::plain(&TASK_COLUMNS, tasks.iter().map(row).collect())
+    table::plain(&[scope.column().as_slice(), &TASK_COLUMNS].concat(), tasks.iter().map(row).collect())
 }
 
 fn node_row(node: &Node) -> Vec<String> {

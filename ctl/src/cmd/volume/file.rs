@@ -68,7 +68,10 @@ pub(super) fn print_imported(requested: &str, volumes: &[Volume], out: &mut Prin
         out.line(format_args!("volume/{} created on {}", volume.name(), volume.node))?;
     }
     let renamed = volumes.first().map(Volume::name).filter(|name| *name != requested);
-    if let Some((name, (wanted, _))) = renamed.and_then(|name| Some((name, name.split_once('.')?))) {
+    // A dot before the slash starts the namespace, and one after it the suffix.
+    let unsuffixed =
+        renamed.and_then(|name| name.rsplit_once('.')).filter(|(wanted, _)| wanted.contains('/'));
+    if let Some((name, (wanted, _))) = renamed.zip(unsuffixed) {
         let others = if volumes.len() > 1 { " (this attaches all the imported volumes)" } else { "" };
         out.note(format_args!(
             "the name {wanted} was not available; to use the new volume, scale the workload to 0 and run `clusterctl volume attach {name} {wanted}`{others}"

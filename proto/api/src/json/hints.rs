@@ -12,7 +12,6 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("", "volumes", VOLUMES),
     ("", "name labels", "move it into `metadata`"),
     ("", "replicas template update", "move it into `spec`"),
-    ("metadata", "namespace", "remove it: Dray has no namespaces"),
     ("metadata", "annotations", "use `labels`"),
 
     ("spec", "kind", "use `type`"),

@@ -30,7 +30,7 @@ fn load_text(text: &str) -> Result<Vec<CheckedWorkload>, String> {
     for document in parse(text) {
         match document.map(|document| document.definition) {
             Ok(Definition::Workload(workload)) => workloads.push(check_workload(workload).unwrap()),
-            Ok(Definition::Secret(_) | Definition::Config(_)) => {}
+            Ok(_) => {}
             Err(problems) => lines.extend(problems.into_iter().map(line)),
         }
     }

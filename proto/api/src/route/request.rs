@@ -1,8 +1,10 @@
 //! Merges the path, the query string and the body of an HTTP request into one tree, and reads the message from it.
 
-use super::{Input, Route, START, nested};
+use super::{Captures, Input, Route, START, nested};
 use crate::json;
 use crate::tree::{self, Node, Problem, Value as Tree};
+use dray_model::ids::is_label;
+use dray_model::namespace;
 use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
 use percent_encoding::percent_decode_str;
@@ -12,20 +14,17 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Va
 const PARAMETERS_MAX: usize = 1000;
 
 impl Route {
-    /// Builds the call's first or only message. `parameter` and `query` are percent-encoded.
+    /// Builds the call's first or only message. `query` is percent-encoded.
     ///
     /// # Errors
     /// Names the fields that are unknown, missing, of the wrong type, or set to two different values.
     pub fn request(
         &self,
-        parameter: &str,
+        path: &Captures,
         query: &str,
         body: &str,
     ) -> Result<DynamicMessage, ValidationError> {
         let mut root = self.body_tree(body)?;
-        if let Some(super::Parameter { field, .. }) = &self.parameter {
-            set(&mut root, &self.message, field, &decode(field, parameter)?)?;
-        }
         for (i, pair) in query.replace('+', " ").split('&').filter(|pair| !pair.is_empty()).enumerate() {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let (name, value) = (decode(name, name)?, decode(name, value)?);
@@ -37,6 +36,14 @@ impl Route {
             }
             set(&mut root, &self.message, &name, &value)?;
         }
+        let parameter = self.parameter.as_ref().map(|super::Parameter { field, .. }| {
+            decode(field, &path.parameter).map(|value| (field.as_str(), value))
+        });
+        match (&path.namespace, parameter.transpose()?) {
+            (Some(name), parameter) => self.confine(&mut root, name, parameter)?,
+            (None, Some((field, value))) => set(&mut root, &self.message, field, &value)?,
+            (None, None) => {}
+        }
         let message = json::read(&root, &self.message).map_err(violations)?;
         if !self.call.is_client_streaming() {
             return Ok(message);
@@ -44,6 +51,42 @@ impl Route {
         let mut first = DynamicMessage::new(self.call.input());
         first.set_field_by_name(START, Value::Message(message));
         Ok(first)
+    }
+
+    /// Applies the prefix `/v1/namespaces/NAME` to a request, and sets the path's parameter.
+    fn confine(
+        &self,
+        root: &mut Node,
+        name: &str,
+        parameter: Option<(&str, String)>,
+    ) -> Result<(), ValidationError> {
+        if !is_label(name) {
+            return Err(ValidationError::field(
+                "namespace",
+                "must be 1 to 63 characters of a-z, 0-9 and '-'",
+            ));
+        }
+        let Some((field, value)) = parameter else {
+            if self.message.get_field_by_name("namespace").is_some() {
+                return set(root, &self.message, "namespace", name);
+            }
+            let own = format!("namespace={name}");
+            edit(root, "filter", |filter| if filter.is_empty() { own } else { format!("{own},{filter}") });
+            return Ok(());
+        };
+        let full = namespace::qualify(&value, name);
+        if namespace::of(&full) != name {
+            return Err(ValidationError::field(field, format!("is not in the namespace {name}")));
+        }
+        edit(
+            root,
+            field,
+            |given| if given.is_empty() { full.clone() } else { namespace::qualify(given, name) },
+        );
+        if let Some(metadata) = field.strip_suffix(".name") {
+            set(root, &self.message, &format!("{metadata}.namespace"), name)?;
+        }
+        set(root, &self.message, field, &full)
     }
 
     fn body_tree(&self, body: &str) -> Result<Node, ValidationError> {
@@ -100,6 +143,14 @@ fn set(root: &mut Node, of: &MessageDescriptor, name: &str, text: &str) -> Resul
         }
     }
     Ok(())
+}
+
+/// Replaces the text of a field. One that isn't set is empty, and one of the wrong type is left to [`json::read`].
+fn edit(root: &mut Node, name: &str, change: impl FnOnce(&str) -> String) {
+    let Some(node) = name.split('.').try_fold(root, entry) else { return };
+    if !matches!(node.value, Tree::List(_) | Tree::Map(_)) {
+        node.value = Tree::Scalar(change(node.text().unwrap_or_default()));
+    }
 }
 
 /// Splits a name into the keys that lead to its value, and returns the field there. A map's keys may contain dots.

@@ -28,7 +28,9 @@ pub(super) fn openapi() -> Value {
         "info": {
             "title": "Dray",
             "version": "v1",
-            "description": "Generated from `proto/dray/v1`. `docs/api.md` explains authentication, errors and retries.",
+            "description": "Generated from `proto/dray/v1`. `docs/api.md` explains authentication, errors and retries. \
+                Outside the default namespace, use full names such as `db.shop`, or replace the prefix `/v1` with \
+                `/v1/namespaces/shop`.",
         },
         "servers": [{ "url": "https://{scheduler}", "variables": { "scheduler": { "default": "127.0.0.1:7000" } } }],
         "security": [{ "certificate": [] }],

@@ -1,5 +1,6 @@
 //! How each type of field converts between the model and protobuf.
 
+use dray_model::peer::Peer;
 use dray_model::validate::Violation;
 use dray_model::{CpuMillis, MemoryBytes, WorkloadName, health, image, job, secret, selector, spec, update};
 use dray_proto::convert::ValidationError;
@@ -25,7 +26,7 @@ pub(super) trait Field<W>: Sized {
 }
 
 /// A model type that is a protobuf message, or an item of a repeated field.
-pub(super) trait Message: Sized {
+pub trait Message: Sized {
     type Wire;
 
     /// Returns `None` only after reporting a violation.
@@ -35,7 +36,7 @@ pub(super) trait Message: Sized {
 }
 
 /// The path of the field that is being read, and the violations so far.
-pub(super) struct Path {
+pub struct Path {
     path: String,
     violations: Vec<Violation>,
 }
@@ -84,6 +85,14 @@ impl Path {
             self.violations.push(Violation { field: self.path.clone(), problem: problem.to_string() });
         }
         None
+    }
+
+    /// Refuses a name with a namespace, where only the workload's own namespace can be meant.
+    pub(super) fn check_short(&mut self, name: &str) -> Option<()> {
+        if name.contains('.') {
+            return self.refuse("must be in the workload's own namespace: write the name without a dot");
+        }
+        Some(())
     }
 
     fn parse<T: FromStr<Err: Display>>(&mut self, text: &str) -> Option<T> {
@@ -170,7 +179,7 @@ macro_rules! lists {
 }
 lists!(Vec, BTreeSet: Ord);
 
-impl Field<Option<wire::StringList>> for BTreeSet<WorkloadName> {
+impl Field<Option<wire::StringList>> for BTreeSet<Peer> {
     fn from_field(list: Option<wire::StringList>, at: &mut Path) -> Option<Self> {
         Field::from_field(list?.values, at)
     }
@@ -237,7 +246,21 @@ macro_rules! text_items {
         }
     )+};
 }
-text_items!(String, WorkloadName);
+text_items!(String, Peer);
+
+/// An affinity partner.
+impl Message for WorkloadName {
+    type Wire = String;
+
+    fn read(text: String, at: &mut Path) -> Option<Self> {
+        at.check_short(&text)?;
+        at.parse(&text)
+    }
+
+    fn write(self) -> String {
+        self.to_string()
+    }
+}
 
 macro_rules! enums {
     ($($type:ty = $wire:ident),+) => {$(

@@ -190,12 +190,14 @@ fn owner(text: &str) -> Option<(u32, u32)> {
 
 /// Reads the fields `[secret, config]`, of which at most one may be set.
 fn read_source(fields: [String; 2], at: &mut Path) -> Option<Option<SecretRef>> {
-    match fields.each_ref().map(String::as_str) {
-        ["", ""] => Some(None),
-        [secret, ""] => Some(Some(SecretRef::new(SecretKind::Secret, secret))),
-        ["", config] => Some(Some(SecretRef::new(SecretKind::Config, config))),
-        _ => at.refuse("`secret` and `config` are mutually exclusive"),
-    }
+    let source = match fields.each_ref().map(String::as_str) {
+        ["", ""] => return Some(None),
+        [secret, ""] => SecretRef::new(SecretKind::Secret, secret),
+        ["", config] => SecretRef::new(SecretKind::Config, config),
+        _ => return at.refuse("`secret` and `config` are mutually exclusive"),
+    };
+    at.within(&source.id.kind.to_string(), |at| at.check_short(&source.id.name))?;
+    Some(Some(source))
 }
 
 fn write_source(source: &SecretRef) -> [String; 2] {

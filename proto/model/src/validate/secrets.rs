@@ -1,7 +1,6 @@
 //! Validates secrets, and containers' references to them. Error messages never contain a secret value.
 
-use super::{Violation, Violations, is_label_byte, mount_path_problem, paths_overlap};
-use crate::ids::is_label;
+use super::{Violation, Violations, is_full_name, is_label_byte, mount_path_problem, paths_overlap};
 use crate::secret::{SecretEntries, SecretId, SecretKind, SecretRef};
 use crate::spec::Container;
 use std::path::Path;
@@ -26,7 +25,7 @@ fn check_secret(found: &mut Violations<'_>, id: &SecretId, entries: &SecretEntri
     let name = &id.name;
     match id.kind {
         SecretKind::Secret | SecretKind::Config => {
-            found.check(is_label(name), "metadata.name", format!("{name:?}: {NAME_RULE}"));
+            found.check(is_full_name(name), "metadata.name", format!("{name:?}: {NAME_RULE}"));
             found.check(!entries.is_empty(), "data", "must have at least one key");
         }
         SecretKind::Registry => {
@@ -84,7 +83,7 @@ fn mount_conflict(container: &Container, index: usize) -> Option<String> {
 
 fn check_source(found: &mut Violations<'_>, field: &str, source: &SecretRef) {
     found.check(source.id.kind != SecretKind::Registry, field, "containers cannot use registry credentials");
-    found.check(is_label(&source.id.name), field, format!("{:?}: {NAME_RULE}", source.id.name));
+    found.check(is_full_name(&source.id.name), field, format!("{:?}: {NAME_RULE}", source.id.name));
     found.check(source.key.as_deref().is_none_or(is_key), field, KEY_RULE);
 }
 

@@ -3,6 +3,7 @@
 //! While a checkpoint is in progress, its task keeps its node and fencing epoch. A task stop, node loss or
 //! node reboot fails the checkpoint in the same Raft log entry, and migrations are refused.
 
+use super::namespaces::check_within;
 use super::{tasks, workloads};
 use crate::checkpoints::{after_reboot, chain, over_replicated, restorable};
 use crate::command::{CheckpointRequest, ImportedCheckpoint};
@@ -28,7 +29,10 @@ const FAILED_CHECKPOINTS_KEPT: usize = 20;
 pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult {
     let begin = check(state, &request.task, request.base.as_ref())?;
     let name = match &request.name {
-        Some(name) => check_name_unused(state, name)?,
+        Some(name) => {
+            check_within("name", name.as_str(), request.task.namespace())?;
+            check_name_unused(state, name)?
+        }
         None => generate_name(state, &request.task),
     };
     let task = state.require_task(&request.task)?;
@@ -72,9 +76,9 @@ fn generate_name(state: &State, task: &TaskId) -> CheckpointName {
     let mut number = state.applied();
     loop {
         let end = format!("-{number}");
-        let mut begin = task.to_string();
+        let mut begin = task.short();
         begin.truncate(NAME_MAX - end.len());
-        if let Ok(name) = format!("{}{end}", begin.trim_end_matches('-')).parse()
+        if let Ok(name) = format!("{}{end}.{}", begin.trim_end_matches('-'), task.namespace()).parse()
             && state.checkpoint(&name).is_none()
         {
             return name;
@@ -302,7 +306,8 @@ fn collect_garbage(state: &mut State) {
     names.iter().for_each(|name| state.remove_checkpoint(name));
 }
 
-/// Records a checkpoint file that was uploaded to a node.
+/// Records a checkpoint file that was uploaded to a node. Its task and its secrets are those in the namespace of its
+/// new name, wherever it was taken.
 pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResult {
     let ImportedCheckpoint { node, name, subject, file, stats, needs } = imported;
     state.require_node(node)?;
@@ -310,7 +315,12 @@ pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResu
     let message = format!("checkpoint of {} imported on {node}, {} bytes", subject.task, file.size_bytes);
     state.put_checkpoint(Checkpoint {
         name: name.clone(),
-        subject: CheckpointSubject { base: None, ..*subject.clone() },
+        subject: CheckpointSubject {
+            task: TaskId { workload: subject.task.workload.in_namespace(name.namespace()), ..subject.task },
+            spec: subject.spec.clone().in_namespace(name.namespace()),
+            base: None,
+            ..*subject.clone()
+        },
         phase: CheckpointPhase::Ready,
         failure: None,
         reason: CheckpointOrigin::Import,
@@ -428,6 +438,7 @@ fn restore_as(
     subject: CheckpointSubject,
     workload: &WorkloadName,
 ) -> OpResult {
+    check_within("as_workload", workload.as_str(), name.namespace())?;
     if state.workload(workload).is_some() {
         return Err(Refusal::WorkloadExists { name: workload.clone() });
     }

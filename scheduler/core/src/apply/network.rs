@@ -4,13 +4,14 @@ use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::Workload;
 use dray_model::ids::{TaskId, WorkloadName};
-use dray_model::spec::{NetworkPolicy, Protocol, WorkloadSpec};
+use dray_model::peer::Peer;
+use dray_model::spec::{Protocol, WorkloadSpec};
 use dray_model::validate::Violation;
 
 /// Refuses `node` as a workload name, because in a network policy's `allowFrom` it means the nodes' host
 /// processes.
 pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
-    if name.as_str() != NetworkPolicy::NODES {
+    if name.short() != Peer::NODES {
         return Ok(());
     }
     let problem = format!("{name} is reserved for the cluster's nodes in `allowFrom`; choose another name");
@@ -60,10 +61,8 @@ pub(super) fn unknown_peers_warning(
     name: &WorkloadName,
     spec: &WorkloadSpec,
 ) -> Option<String> {
-    let allowed = spec.allow_from.iter().flatten();
-    let unknown = allowed.filter(|allowed| {
-        *allowed != name && allowed.as_str() != NetworkPolicy::NODES && !state.expects_workload(allowed)
-    });
-    let unknown: Vec<&str> = unknown.map(WorkloadName::as_str).collect();
+    let allowed = spec.allow_from.iter().flatten().filter_map(|peer| peer.workload(name));
+    let unknown = allowed.filter(|allowed| allowed != name && !state.expects_workload(allowed));
+    let unknown: Vec<String> = unknown.map(String::from).collect();
     (!unknown.is_empty()).then(|| format!("allowFrom: workload {} does not exist yet", unknown.join(", ")))
 }

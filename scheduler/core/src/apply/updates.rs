@@ -19,7 +19,8 @@ use std::sync::Arc;
 /// Stores a new revision of a workload, after a template change or a restart, and starts its rollout.
 pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, origin: RevisionOrigin) {
     let policy = new.spec.update;
-    let surge = if policy.order == UpdateOrder::StartFirst { policy.parallelism } else { 0 };
+    let surge =
+        if policy.order == UpdateOrder::StartFirst { policy.parallelism.min(new.spec.replicas) } else { 0 };
     let rollout = rollout(state, old, origin).filter(|_| new.wanted() > 0);
     let rollout = rollout.map(|rollout| Rollout { surge, ..rollout });
     let mut new = Workload { rollout, ..new };

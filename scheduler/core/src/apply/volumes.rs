@@ -8,6 +8,7 @@
 //! ```
 
 use super::failover::{follow_task, recover_volumes};
+use super::namespaces::check_within;
 use super::volume_expansion::expanded;
 use super::volume_replicas::{discard_replicas, open_for_writing};
 use crate::command::ImportedVolume;
@@ -232,10 +233,22 @@ pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVol
     Ok(Reply::Done)
 }
 
+/// Discards the directories of a refused import, except any that have become volumes after all.
+pub(super) fn discard_import(state: &mut State, node: &NodeName, dirs: &[VolumeDir]) -> OpResult {
+    state.require_node(node)?;
+    for dir in dirs.iter().filter(|dir| dir.is_imported()) {
+        if state.volumes().on_node(node).all(|known| known.dir != *dir) {
+            state.discard_volume(node, dir.clone());
+        }
+    }
+    Ok(Reply::Done)
+}
+
 /// Attaches a volume, such as a detached one, to a task by renaming it to `to`. It swaps names with the
 /// task's current volume. Volumes that were detached together are attached together, unless the user attaches
 /// one of them under a different name.
 pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResult {
+    check_within("to", &to.to_string(), id.task.namespace())?;
     let group = existing_group(state, id)?;
     let is_whole = id.is_detached() && id.base_name() == to.name;
     let target = |volume: &Volume| match is_whole {

@@ -159,16 +159,21 @@ fn describe_failure(TaskFailure { task, reason, last_logs }: &TaskFailure) -> St
     format!("\ntask/{task}: {reason}{quoted}")
 }
 
+/// Returns the Unix time in milliseconds of a cron workload's next run, if one is scheduled.
+pub fn next_run_ms(workload: &Workload) -> Option<u64> {
+    let cron = workload.spec.cron.as_ref().filter(|cron| !cron.suspended && !workload.deleting)?;
+    Schedule::of(cron).ok()?.next(workload.scheduled_ms)
+}
+
 fn describe_next_run(workload: &Workload) -> String {
-    let cron = workload.spec.cron.as_ref().filter(|cron| !cron.suspended);
-    let next_ms = cron.and_then(|cron| Schedule::of(cron).ok()?.next(workload.scheduled_ms));
-    let Some(next_ms) = next_ms else { return "no run is due".into() };
+    let Some(next_ms) = next_run_ms(workload) else { return "no run is due".into() };
     format!(
         "next run starts at {}",
         humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(next_ms))
     )
 }
 
-fn has_succeeded(task: &Task) -> bool {
+/// Whether a task that has ended did so without an error.
+pub fn has_succeeded(task: &Task) -> bool {
     task.observed.last_exit.is_none_or(|exit| exit.success())
 }

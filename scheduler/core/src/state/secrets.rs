@@ -24,7 +24,7 @@ impl State {
         self.tables.secrets.get(&id.to_string())
     }
 
-    /// Returns the workloads and checkpoints that use a secret, formatted like `workload/shop`. Workloads
+    /// Returns the workloads, checkpoints and other objects that use a secret, formatted like `workload/shop`. Workloads
     /// that are being deleted don't count.
     pub fn users_of_secret(&self, id: &SecretId) -> Vec<String> {
         let uses = |template: &Template| template.sources().any(|source| source.id == *id);
@@ -39,7 +39,10 @@ impl State {
         let checkpoints =
             self.checkpoints().values().filter(|checkpoint| uses(&checkpoint.subject.spec.template));
         let workloads = workloads.map(|workload| format!("workload/{}", workload.name));
-        workloads.chain(checkpoints.map(|checkpoint| format!("checkpoint/{}", checkpoint.name))).collect()
+        let checkpoints = checkpoints.map(|checkpoint| format!("checkpoint/{}", checkpoint.name));
+        let objects =
+            self.objects().iter().filter(|(_, object)| object.definition.secret().as_ref() == Some(id));
+        workloads.chain(checkpoints).chain(objects.map(|(key, _)| key.clone())).collect()
     }
 
     /// Whether a node may fetch a secret value: a task that runs on the node or is migrating to it must

@@ -10,7 +10,9 @@ use dray_model::assignment::{
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::NodeName;
 use dray_model::migration::{MigrationStats, Milestone, Side, TrackingEngine};
+use dray_model::namespace::{NamespaceSpec, Quota};
 use dray_model::node::{Capabilities, NodeInfo};
+use dray_model::object::{ObjectDefinition, ObjectSpec};
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::Exit;
@@ -92,6 +94,7 @@ impl Bench {
     /// secret NAME KEY:NUMBER,.. [mode=Merge|Create], unsecret NAME, pins, fetches NODE NAME/KEY [apply NAME file=NAME/KEY live=NAME/KEY]
     /// manifest NAME JSON                 applies a spec given in the Raft log's JSON format
     /// transaction COMMAND; COMMAND; ..   applies all of the commands or none
+    /// namespace NAME [cpu= memory= disk=], unnamespace NAME, objects
     /// conditions KIND/NAME               prints an object's conditions
     /// undo NAME [REVISION], pause|resume NAME
     /// cordon|uncordon|drain|lose NAME    [session=]
@@ -129,6 +132,9 @@ impl Bench {
             "services" => self.state.workloads().values().map(show::service).collect(),
             "transaction" => self.transaction(command.trim_start_matches("transaction ")),
             "conditions" => show::conditions(&self.state, args.at(1), self.now_ms),
+            "objects" => {
+                self.state.objects().keys().chain(self.state.secret_table().keys()).cloned().collect()
+            }
             "pins" => secrets::pins(&self.state),
             "fetches" => {
                 vec![self.state.may_fetch(&name(args.at(1)), &secrets::source(args.at(2))).to_string()]
@@ -264,6 +270,8 @@ impl Bench {
             "failover" => Op::ForceFailover { task: args.at(1).parse().unwrap() },
             "relocate" => Op::MoveVolume { id: args.at(1).parse().unwrap(), node: name(args.at(2)) },
             "bring" => self.bring(args),
+            "namespace" => namespace(args),
+            "unnamespace" => Op::DeleteObject { key: format!("namespace/{}", args.at(1)) },
             "enter" => Op::RecordEvent {
                 object: format!("task/{}", args.at(1)),
                 reason: "Exec".into(),
@@ -539,6 +547,17 @@ fn node_info(number: u8, args: &ScriptArgs<'_>) -> NodeInfo {
             ..Capabilities::default()
         },
     }
+}
+
+fn namespace(args: &ScriptArgs<'_>) -> Op {
+    let bytes = |key| args.key(key).map(|text| text.parse().unwrap());
+    let quota = Quota {
+        cpu: args.key("cpu").map(|text| text.parse().unwrap()),
+        memory: bytes("memory"),
+        disk: bytes("disk"),
+    };
+    let spec = ObjectSpec::Namespace(NamespaceSpec { quota });
+    Op::PutObject(Box::new(ObjectDefinition { name: args.at(1).into(), labels: Labels::new(), spec }))
 }
 
 fn manifest(args: &ScriptArgs<'_>) -> Op {

@@ -106,6 +106,8 @@ scripts!(
     daemons,
     interrupting,
     transactions,
+    namespaces,
+    quotas,
     conditions
 );
 

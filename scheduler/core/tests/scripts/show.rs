@@ -33,6 +33,7 @@ pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {
         Ok(Reply::Secret { change, effects }) => {
             [vec![format!("{change:?}").to_lowercase()], effects.clone()].concat()
         }
+        Ok(Reply::Object { change }) => vec![format!("{change:?}").to_lowercase()],
         Ok(Reply::Checkpoint { name }) => vec![name.to_string()],
         Ok(Reply::Task { task }) => vec![task.to_string()],
     }
@@ -74,7 +75,7 @@ pub(crate) fn step(step: &PlanStep) -> String {
 pub(crate) fn op(op: &Op) -> String {
     match op {
         Op::IfMatch { op, .. } => self::op(op),
-        Op::CreateTask { workload, slot } => format!("create {workload}-{slot}"),
+        Op::CreateTask { workload, slot } => format!("create {}", dray_model::TaskId { workload: workload.clone(), slot: *slot }),
         Op::Place { task, node } => format!("place {task} on {node}"),
         Op::StopTask { task } => format!("stop {task}"),
         Op::RemoveTask { task } => format!("remove {task}"),

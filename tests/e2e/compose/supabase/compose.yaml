@@ -3,7 +3,7 @@ include: [auth/compose.yaml]
 services:
   kong:
     image: app:1
-    environment: { NAME: kong, CALLS: "http://auth http://mail http://gitea-db" }
+    environment: { NAME: kong, CALLS: "http://auth http://mail http://db.gitea" }
     external_links: ["mailer:mail"]
     networks: [default, shared]
     ports: ["28120:80"]

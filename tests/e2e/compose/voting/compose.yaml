@@ -2,7 +2,7 @@
 services:
   front:
     image: app:1
-    environment: { NAME: front, CALLS: "http://vote redis://redis redis://voting-redis" }
+    environment: { NAME: front, CALLS: "http://vote redis://redis redis://redis.voting" }
     ports: ["28102:80"]
     networks: [front-tier]
   vote:

@@ -2,7 +2,7 @@
 //! files are in `tests/e2e/compose`.
 
 use crate::TWO_NODES;
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use dray_e2e::cluster::{Cluster, repository, with_cluster};
 use dray_e2e::{short_or_full, wait};
 use std::path::Path;
@@ -62,11 +62,13 @@ fn projects_deploy_and_connect() -> Result<()> {
             user.wait_for_response(port, answer).context(name)?;
         }
         ensure!(user.http_get(28199).is_err(), "a port published on localhost is reachable from the network");
-        ensure!(!user.run("get workloads -o yaml")?.contains("quill"), "a workload exposes its password");
+        ensure!(!user.run("get workloads -A -o yaml")?.contains("quill"), "a workload exposes its password");
         check_project_lifecycle(user)?;
         check_convert(user)?;
         check_invalid_files(cluster)?;
         check_failed_dependency(cluster)?;
+        check_isolation(cluster)?;
+        check_namespace_lifecycle(user)?;
         // The README's example.
         std::fs::write(scratch.path().join("port"), "PORT=28121")?;
         user.run(&format!(
@@ -88,12 +90,12 @@ fn check_project_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
     user.wait_for_response(28103, "flask-2(PONG)")?;
     user.run("apply -f airflow/compose.yaml --profile debug --wait")?;
     user.wait_for_response(28110, "flower(scheduler scheduler)")?;
-    user.run("migrate wordpress-wordpress-0 --wait")?;
+    user.run("migrate wordpress-0.wordpress --wait")?;
     user.wait_for_response(28101, "wordpress(PostgreSQL quill)")?;
     for name in ["django", "nextcloud", "tailscale", "wordpress"] {
         user.run(&format!("delete -f {name} --volumes --wait"))?;
     }
-    for kind in ["workloads", "secrets"] {
+    for kind in ["workloads -A", "secrets -A", "namespaces"] {
         ensure!(
             !user.run(&format!("get {kind}"))?.contains("wordpress"),
             "{kind} of a deleted project remain"
@@ -106,24 +108,38 @@ fn check_project_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
 fn check_convert(user: &ComposeUser<'_>) -> Result<()> {
     ensure!(!user.run("convert -f authelia")?.contains("cookie"), "convert exposes a secret");
     let manifests = user.run("convert -f authelia --show-secrets")?;
+    let documents: Vec<_> = manifests.splitn(3, "---\n").collect();
+    let ["", namespace, others] = documents[..] else { bail!("too few documents: {manifests}") };
+    ensure!(namespace.contains("kind: Namespace"), "{namespace}");
+    // This project's namespace was created by hand, and so lacks the label.
+    user.cluster.ctl_with_stdin(&["diff", "-f", "-"], others.as_bytes())?;
+    let manifests = user.run("convert -f immich")?;
     user.cluster.ctl_with_stdin(&["diff", "-f", "-"], manifests.as_bytes()).map(drop)
 }
 
 /// Checks that both client-side and server-side errors cite the Compose file's line, and that nothing is
 /// applied.
 fn check_invalid_files(cluster: &Cluster) -> Result<()> {
+    cluster.ctl(&["-n", "photos", "run", "-d", "--name", "own", "app:1"])?;
     for (service, wanted) in [
         ("b: {image: 'app:1', portz: []}", "services.b.portz: unknown key"),
         ("b: {image: 'app:1', mem_limit: 1k}", "services.b.mem_limit: "),
         ("b: {image: 'app:1', ports: ['28102:80']}", "services.b.ports[0]: "),
-        ("server: {image: 'app:1'}", "does not belong to this project"),
+        ("own: {image: 'app:1'}", "does not belong to this project"),
+        ("b: {image: 'app:1', secrets: [s]}", "must be in the project's namespace"),
     ] {
-        let file = format!("services:\n  a: {{image: 'app:1'}}\n  {service}");
-        let stderr = cluster
-            .ctl_refused(&["apply", "--no-wait", "-f", "-", "-p", "photos-immich"], file.as_bytes())?;
+        let secrets = "secrets: {s: {external: true}}";
+        let file = format!("{{services: {{\n  a: {{image: 'app:1'}},\n  {service}}}, {secrets}}}");
+        let stderr =
+            cluster.ctl_refused(&["apply", "--no-wait", "-f", "-", "-p", "photos"], file.as_bytes())?;
         ensure!(stderr.contains("stdin:3:") && stderr.contains(wanted), "{stderr}");
     }
-    cluster.ctl_refused(&["get", "workload", "photos-immich-a"], b"").map(drop)
+    for (flags, wanted) in [("-p com", "choose another with -p"), ("-p a -n b", "differs from --namespace")] {
+        let arguments: Vec<_> = ["convert", "-f", "-"].into_iter().chain(flags.split(' ')).collect();
+        let stderr = cluster.ctl_refused(&arguments, b"services: {a: {image: 'app:1'}}")?;
+        ensure!(stderr.contains(wanted), "{stderr}");
+    }
+    cluster.ctl_refused(&["get", "workload", "a.photos"], b"").map(drop)
 }
 
 /// Checks that a service doesn't start if a job it depends on fails, and that the next `apply` retries the
@@ -135,11 +151,56 @@ services:
   web: {image: 'app:1', depends_on: {setup: {condition: service_completed_successfully}}}";
     let stderr = cluster.ctl_refused(&["apply", "-f", "-"], file)?;
     ensure!(
-        stderr.contains("failed waiting for dependency twice-setup") && cluster.task("twice-web-0").is_err(),
+        stderr.contains("failed waiting for dependency setup.twice") && cluster.task("web-0.twice").is_err(),
         "{stderr}"
     );
     cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], file)?;
     cluster.ctl_with_stdin(&["delete", "-f", "-", "--volumes", "--wait"], file).map(drop)
+}
+
+/// Checks that two projects with the same service names each reach their own services, and not the other's.
+fn check_isolation(cluster: &Cluster) -> Result<()> {
+    let file = b"services:
+  db: {image: 'app:1', environment: {NAME: $COMPOSE_PROJECT_NAME}}
+  web: {image: 'app:1', environment: {NAME: web, CALLS: 'http://db http://db.left http://db.right'}}";
+    cluster.ctl_with_stdin(&["apply", "-f", "-", "-p", "left", "--wait"], file)?;
+    cluster.ctl_with_stdin(&["apply", "-f", "-", "-n", "right", "--wait"], file)?;
+    for (task, wanted) in [("web-0.left", "web(left left -)"), ("web-0.right", "web(right - right)")] {
+        wait::until_ok(wanted, WAIT_TIMEOUT, || {
+            let answer = cluster.ctl(&["exec", task, "--", "wget", "-qO-", "http://127.0.0.1"])?;
+            ensure!(answer.trim() == wanted, "{task} responded with {answer:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Checks that a project creates its namespace, but never changes it or deletes what the user put there.
+fn check_namespace_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
+    let path = user.scratch.join("kept.yaml");
+    std::fs::write(
+        &path,
+        "{name: kept, services: {a: {image: 'app:1', stop_signal: SIGKILL, volumes: ['v:/v']}}, volumes: {v: {}}}",
+    )?;
+    let run = |verb: &str| user.run(&format!("{verb} -f {}", path.display()));
+    let exists = || user.run("get namespace kept").is_ok();
+    ensure!(run("apply --dry-run")?.contains("namespace/kept created") && !exists());
+    run("apply --wait")?;
+    user.run("-n kept secret create own --from-literal a=b")?;
+    run("delete --volumes --wait")?;
+    user.run("-n kept delete secret own").context("the user's secret was deleted")?;
+    run("apply --wait")?;
+    run("delete --wait")?;
+    ensure!(exists(), "the namespace of a volume was deleted");
+    user.run("delete volume a-0.kept/v")?;
+    run("delete --wait")?;
+    ensure!(!exists(), "an empty namespace remains");
+
+    user.run("namespace create kept --disk 77Gi")?;
+    run("apply --wait")?;
+    run("delete --volumes --wait")?;
+    ensure!(user.run("get namespace kept -o yaml")?.contains("77Gi"), "the user's quota was overwritten");
+    Ok(())
 }
 
 /// Runs `clusterctl` in the projects' directory, with buildah's image storage in `scratch`.
@@ -157,7 +218,8 @@ impl ComposeUser<'_> {
         std::fs::write(self.scratch.join("storage.conf"), storage)?;
         ["busybox", "redis", "postgres"].into_iter().try_for_each(|image| self.cluster.import(image))?;
         self.run("image build -t app:1 app")?;
-        self.run("secret create smtp-login --from-literal smtp_login=postman")?;
+        self.run("namespace create authelia")?;
+        self.run("-n authelia secret create smtp-login --from-literal smtp_login=postman")?;
         self.run("run -d --name mailer -e NAME=mailer app:1").map(drop)
     }
 

@@ -3,6 +3,7 @@
 //! and a check for resources leaked on the host.
 
 mod api;
+mod backup_schedules;
 mod balancing;
 mod blockers;
 mod bundle;
@@ -24,6 +25,7 @@ mod lifecycle;
 mod logs;
 mod migration;
 mod multi_container;
+mod namespaces;
 mod network;
 mod operations;
 mod output;

@@ -188,11 +188,12 @@ fn secret_change_rolls_out_and_bad_value_rolls_back() -> Result<()> {
             Ok(cluster.events()?.into_iter().find(|event| event.reason == "RolledBack"))
         })?;
         wait_for_output(cluster, own, "PASSWORD=second")?;
-        cluster.ctl(&["secret", "create", "p-s-env", "--from-literal", "a=b"])?;
+        cluster.apply("{apiVersion: dray/v1, kind: Namespace, metadata: {name: p}}")?;
+        cluster.ctl(&["-n", "p", "secret", "create", "s-env", "--from-literal", "a=b"])?;
         let project = b"{name: p, services: {s: {image: 'busybox:1', environment: {PASSWORD: x}}}}";
         for verb in ["apply", "delete"] {
             let refused = cluster.ctl_refused(&[verb, "-f", "-"], project)?;
-            ensure!(refused.contains("secret/p-s-env already exists and does not belong"), "{refused}");
+            ensure!(refused.contains("secret/s-env.p already exists and does not belong"), "{refused}");
         }
         ensure!(cluster.ctl(&["secret", "show", "db/password"])? == format!("{SECRET_PREFIX}bad"));
         Ok(())

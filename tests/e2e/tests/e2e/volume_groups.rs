@@ -2,12 +2,13 @@
 //! either complete or reported as incomplete.
 
 use crate::TWO_NODES;
+use crate::backup_schedules::{schedule, secret, wait_for_condition};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::FullDisk;
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -145,16 +146,16 @@ fn compose_volume_follows_its_service() -> Result<()> {
             "only the first apply should report the new volumes"
         );
         ensure!(
-            cluster.wait_running("shop-db-0")?.node != cluster.wait_running("shop-app-0")?.node,
+            cluster.wait_running("db-0.shop")?.node != cluster.wait_running("app-0.shop")?.node,
             "both services run on the same node"
         );
-        cluster.ctl(&["exec", "shop-app-0", "--", "sh", "-c", "echo photo >/up/file"])?;
+        cluster.ctl(&["exec", "app-0.shop", "--", "sh", "-c", "echo photo >/up/file"])?;
 
         apply(&[apart[0], apart[1], ("backup", "'rows:/b/rows:ro', 'up:/b/up:ro'")])?;
-        wait_for_output(cluster, "exec shop-db-0 -c app -- cat /up/file", "photo")?;
+        wait_for_output(cluster, "exec db-0.shop -c app -- cat /up/file", "photo")?;
         ensure!(cluster.tasks()?.len() == 1, "app runs twice");
         apply(&[apart[0], ("web", "'up:/up'")])?;
-        wait_for_output(cluster, "exec shop-web-0 -- cat /up/file", "photo")?;
+        wait_for_output(cluster, "exec web-0.shop -- cat /up/file", "photo")?;
         ensure!(cluster.volumes()?.len() == 2, "{:?}", cluster.volumes()?);
         Ok(())
     })
@@ -219,7 +220,7 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&counter(""))?;
         let before = count(cluster)?;
-        let (repo, log) = (cluster.dir().join("backups"), cluster.dir().join("backup.log"));
+        let repo = cluster.dir().join("backups/all");
         let volume = |arguments: &str| -> Result<Command> {
             let mut command =
                 cluster.command(&format!("volume {arguments}").split(' ').collect::<Vec<_>>())?;
@@ -227,22 +228,16 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
             command.env("XDG_CACHE_HOME", cluster.dir().join("cache"));
             Ok(command)
         };
-        let logged = |text: &str| {
-            wait::until(text, WAIT_TIMEOUT, || {
-                Ok(std::fs::read_to_string(&log)?.contains(text).then_some(()))
-            })
-        };
 
+        cluster.kill("node-1")?;
+        cluster.apply(&secret("default", "secret"))?;
+        cluster.apply(&schedule("default", &repo, "interval: 10s, keepWithin: 1h"))?;
+        wait_for_condition(cluster, "default", "Failed", "failed to export")?;
         cluster.kill("scheduler-1")?;
-        let file = std::fs::File::create(&log)?;
-        let mut service = volume("backup --all --init --every 10s --keep-within 1h")?;
-        let mut service = service.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
-        let saved = logged("will retry")
-            .and_then(|()| cluster.ctl(&["local", "start", "scheduler-1"]))
-            .and_then(|_| logged("volume/db-0/wal backed up"));
-        service.kill()?;
-        service.wait()?;
-        saved?;
+        cluster.ctl(&["local", "start", "scheduler-1"])?;
+        cluster.ctl(&["local", "start", "node-1"])?;
+        wait_for_condition(cluster, "default", "BackedUp", "")?;
+        cluster.ctl(&["delete", "backupschedule", "all"])?;
 
         // Replace the volumes with empty ones, and back those up too.
         cluster.ctl(&["delete", "db", "--volumes", "--wait"])?;

@@ -271,6 +271,10 @@ fn backup_restores_deleted_file() -> Result<()> {
             .expect_err("a backup without a repository must fail")
             .to_string();
         ensure!(refused.contains("use --init to create it"), "{refused}");
+        let refused = restic("secret", &["backup", "--all", "--every", "6h"])
+            .expect_err("--every must be refused")
+            .to_string();
+        ensure!(refused.contains("BackupSchedule"), "{refused}");
         restic("secret", &["backup", "db-0/data", "--init"])?;
         let size = || {
             Ok::<_, anyhow::Error>(std::process::Command::new("du").arg("-sk").arg(&repo).output()?.stdout)

@@ -1,10 +1,13 @@
-//! Baseline for scheduler writes: a three-member etcd cluster on this machine. As with the schedulers, a
+//! Baseline for the schedulers: a three-member etcd cluster on this machine. As with the schedulers, a
 //! write is durable on two members before it is acknowledged.
 
 use crate::report::BaselineSamples;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::wait;
-use std::net::TcpListener;
+use dray_proto::authority::{Authority, CertificateSubject};
+use dray_proto::tls::Peer;
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -13,10 +16,12 @@ const WRITES: usize = 15;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A three-member etcd cluster and its data. Dropping it kills the members.
-struct EtcdCluster {
+pub(crate) struct EtcdCluster {
     dir: tempfile::TempDir,
     processes: Vec<Child>,
-    endpoints: String,
+    /// The members' client URLs.
+    endpoints: Vec<String>,
+    has_tls: bool,
 }
 
 /// etcd's write latency and throughput. Empty if etcd can't run on this machine.
@@ -47,10 +52,7 @@ impl EtcdWrites {
 }
 
 fn measure() -> Result<EtcdWrites> {
-    let members = EtcdCluster::start()?;
-    wait::until("etcd to elect a leader", ELECTION_TIMEOUT, || {
-        members.ctl(&["put", "probe", "0"]).map(Some)
-    })?;
+    let members = EtcdCluster::start(false)?;
     let put = |number: usize| {
         let started = Instant::now();
         members.ctl(&["put", "probe", &number.to_string()])?;
@@ -66,17 +68,39 @@ fn measure() -> Result<EtcdWrites> {
 }
 
 impl EtcdCluster {
-    fn start() -> Result<EtcdCluster> {
+    /// Starts a cluster that uses mutual TLS for clients and between members, as the schedulers do.
+    pub(crate) fn start_with_tls() -> Result<EtcdCluster> {
+        EtcdCluster::start(true)
+    }
+
+    /// Returns the directory of the one certificate that members and clients use. It names a scheduler, so that
+    /// Dray's connector accepts it.
+    pub(crate) fn certificates(&self) -> PathBuf {
+        self.dir.path().join("tls")
+    }
+
+    /// Returns each member's `HOST:PORT` for clients.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.endpoints.iter().filter_map(|url| Some(url.split_once("://")?.1.into())).collect()
+    }
+
+    fn start(has_tls: bool) -> Result<EtcdCluster> {
+        let scheme = if has_tls { "https" } else { "http" };
         let dir = tempfile::tempdir()?;
         let free: Vec<TcpListener> =
             (0..6).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-        let address = |listener: &TcpListener| Ok(format!("http://{}", listener.local_addr()?));
+        let address = |listener: &TcpListener| Ok(format!("{scheme}://{}", listener.local_addr()?));
         let addresses: Vec<String> = free.iter().map(address).collect::<Result<_>>()?;
         drop(free);
         let (peers, clients) = addresses.split_at(3);
         let all: Vec<String> =
             peers.iter().enumerate().map(|(number, peer)| format!("m{number}={peer}")).collect();
-        let mut members = EtcdCluster { processes: Vec::new(), endpoints: clients.join(","), dir };
+        let mut members = EtcdCluster { processes: Vec::new(), endpoints: clients.to_vec(), dir, has_tls };
+        if has_tls {
+            let holder =
+                CertificateSubject { peer: Peer::Scheduler(1), addresses: vec![Ipv4Addr::LOCALHOST.into()] };
+            Authority::ensure(&members.dir.path().join("ca"))?.issue(&holder, &members.certificates())?;
+        }
         for (number, (peer, client)) in peers.iter().zip(clients).enumerate() {
             let name = format!("m{number}");
             let mut command = Command::new("etcd");
@@ -84,15 +108,32 @@ impl EtcdCluster {
             command.arg("--data-dir").arg(members.dir.path().join(&name));
             command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
             command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
+            command.args(members.tls_flags(["--trusted-ca-file", "--cert-file", "--key-file"]));
+            command.args(members.tls_flags([
+                "--peer-trusted-ca-file",
+                "--peer-cert-file",
+                "--peer-key-file",
+            ]));
+            if has_tls {
+                command.args(["--client-cert-auth", "--peer-client-cert-auth"]);
+            }
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
             members.processes.push(command.spawn().context("failed to start etcd")?);
         }
+        wait::until_ok("etcd to elect a leader", ELECTION_TIMEOUT, || members.ctl(&["endpoint", "health"]))?;
         Ok(members)
+    }
+
+    /// Returns the flags for the CA, the certificate and the key with their values, if the cluster uses TLS.
+    fn tls_flags(&self, flags: [&str; 3]) -> Vec<String> {
+        let files = flags.into_iter().zip(["ca.pem", "cert.pem", "key.pem"]).filter(|_| self.has_tls);
+        files.map(|(flag, file)| format!("{flag}={}", self.certificates().join(file).display())).collect()
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("etcdctl");
-        command.env("ETCDCTL_API", "3").args(["--endpoints", &self.endpoints]).args(arguments);
+        command.env("ETCDCTL_API", "3").args(["--endpoints", &self.endpoints.join(",")]);
+        command.args(self.tls_flags(["--cacert", "--cert", "--key"])).args(arguments);
         command
     }
 

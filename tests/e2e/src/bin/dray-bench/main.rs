@@ -6,6 +6,7 @@
 //! plus the longest gaps in CRIU's logs from one extra migration (saved in `target/bench/criu`), or memory
 //! usage.
 
+mod api;
 mod baselines;
 mod containers;
 mod copies;
@@ -44,7 +45,7 @@ struct Arguments {
     #[arg(long, default_value_t = 180)]
     budget: u64,
     /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or tracked,
-    /// resets, containers, replicas, copies, network, pulls, scale or peers
+    /// resets, containers, replicas, copies, network, pulls, scale, api or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// Number of containers to run sequentially
@@ -109,6 +110,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     if plan.includes("scale") {
         let etcd = etcd::EtcdWrites::measure();
         arguments.hollow.iter().try_for_each(|nodes| scale::measure(*nodes, &etcd, &mut report))?;
+    }
+    if plan.includes("api") {
+        api::measure(&mut report)?;
     }
     if plan.includes("containers") {
         containers::measure(arguments.containers, &mut report)?;

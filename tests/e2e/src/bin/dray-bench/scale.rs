@@ -6,13 +6,14 @@ use crate::etcd::EtcdWrites;
 use crate::report::{BenchReport, median, millis};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::built_binary;
+use dray_local::Layout;
 use serde_json::{Value, json};
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const TASKS_PER_NODE: u32 = 10;
+pub(crate) const TASKS_PER_NODE: u32 = 10;
 /// Number of workloads that the tasks are spread over.
 const WORKLOADS: u32 = 10;
 /// Number of single-replica scale-ups to time.
@@ -34,10 +35,7 @@ pub(crate) fn measure(nodes: u32, etcd: &EtcdWrites, report: &mut BenchReport) -
 
     let total = nodes * TASKS_PER_NODE;
     let started = Instant::now();
-    let manifests = (0..WORKLOADS).map(|number| workload(&format!("w{number}"), total / WORKLOADS));
-    cluster.apply(&manifests.collect::<Vec<_>>())?;
-    let running = |workload: &Value| workload["status"]["running"].as_u64().unwrap_or_default();
-    wait_for("all tasks", || Ok(count(&cluster.get("workloads")?, running) >= u64::from(total)))?;
+    cluster.run_tasks(total)?;
     let rate = f64::from(total) / started.elapsed().as_secs_f64();
     report.add_compared(&format!("scale.assigned_per_s.{nodes}"), "1/s", rate, &[etcd.throughput()]);
 
@@ -67,6 +65,18 @@ impl HollowCluster {
         cluster.ctl(&["cordon", "node-1"])?;
         wait_for("all nodes", || Ok(count(&cluster.get("nodes")?, |_| 1) > u64::from(nodes)))?;
         Ok(cluster)
+    }
+
+    /// Creates `total` tasks, and waits until they run.
+    pub(crate) fn run_tasks(&self, total: u32) -> Result<()> {
+        let manifests = (0..WORKLOADS).map(|number| workload(&format!("w{number}"), total / WORKLOADS));
+        self.apply(&manifests.collect::<Vec<_>>())?;
+        let running = |workload: &Value| workload["status"]["running"].as_u64().unwrap_or_default();
+        wait_for("all tasks", || Ok(count(&self.get("workloads")?, running) >= u64::from(total)))
+    }
+
+    pub(crate) fn layout(&self) -> Result<Layout> {
+        Ok(Layout { dir: self.dir.path().join("cluster").canonicalize()?, schedulers: 3, nodes: 1 })
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -155,8 +165,17 @@ fn wait_for(what: &str, is_there: impl Fn() -> Result<bool>) -> Result<()> {
 
 /// Returns the peak resident set size of a process, in MiB.
 pub(crate) fn memory_mib(pid: u64) -> Result<f64> {
+    status_mib(pid, "VmHWM:")
+}
+
+/// Returns the current resident set size of a process, in MiB.
+pub(crate) fn resident_mib(pid: u64) -> Result<f64> {
+    status_mib(pid, "VmRSS:")
+}
+
+fn status_mib(pid: u64, field: &str) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let kib =
-        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse().ok());
-    kib.map(|kib: f64| kib / 1024.0).context("VmHWM not found in the process status")
+        status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse().ok());
+    kib.map(|kib: f64| kib / 1024.0).with_context(|| format!("{field} not found in the process status"))
 }

@@ -1,11 +1,7 @@
-//! Backup policy: which volumes are backed up together, when the next backup is due, which backups have
-//! expired, and which one to restore. Everything is derived from the restic repository's snapshot list, so
-//! `volume backup` needs no state across restarts.
+//! Backup policy: which volumes are backed up together, whether a backup is due, which backups have
+//! expired, and which one to restore. Everything is derived from the restic repository's snapshot list.
 
-use crate::error::UsageError;
-use crate::output::text::rfc3339;
-use dray_api::Object as _;
-use dray_proto::v1::Volume;
+use crate::error::BackupError;
 use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,109 +11,127 @@ const TASK_TAG: &str = "task=";
 /// Prefix of the restic tag that holds the creation times of the backed-up volumes. The times distinguish
 /// them from other volumes of the same name, including in other clusters.
 const LINEAGE_TAG: &str = "made=";
+const OWNER_TAG: &str = "owner=";
+
+/// The creation times of volumes in Unix milliseconds, by full name.
+pub type Volumes = BTreeMap<String, u64>;
 
 /// Volumes that are backed up together as one restic snapshot: all volumes of a task, or a single volume that
 /// isn't attached to a task, such as `db-0/data.1`.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct BackupGroup {
+pub struct BackupGroup {
     /// The name by which these volumes are requested from the cluster: their task's name, or the volume's own
     /// if it isn't attached to a task.
-    pub(super) name: String,
-    pub(super) volumes: Vec<Volume>,
+    pub name: String,
+    pub volumes: Volumes,
+    /// The cluster and the schedule that take these backups, or `None` for a user. Retention sees only the owner's.
+    pub owner: Option<String>,
 }
 
 /// A backup, as listed by `restic snapshots --json`.
 #[derive(Debug, Clone, Deserialize)]
-pub(super) struct ResticSnapshot {
-    pub(super) id: String,
-    pub(super) short_id: String,
+pub struct ResticSnapshot {
+    pub id: String,
+    pub short_id: String,
     #[serde(rename = "time", deserialize_with = "unix_ms")]
-    pub(super) time_ms: u64,
-    pub(super) paths: Vec<String>,
+    pub time_ms: u64,
+    pub paths: Vec<String>,
     #[serde(default)]
     tags: Vec<String>,
 }
 
-/// Retention rules for volume backups (`--keep` and `--keep-within`). A backup is kept if either rule
-/// matches, or if no rule is set.
+/// Retention rules for volume backups. A backup is kept if either rule matches, or if no rule is set.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RetentionPolicy {
-    pub(super) last: Option<u32>,
-    pub(super) within: Option<Duration>,
+pub struct RetentionPolicy {
+    pub last: Option<u32>,
+    pub within: Option<Duration>,
+}
+
+impl RetentionPolicy {
+    pub(crate) fn keeps_all(self) -> bool {
+        self.last.is_none() && self.within.is_none()
+    }
 }
 
 impl BackupGroup {
     /// Groups volumes into the sets that are backed up together, and returns the sets that match the given
-    /// volume or task names, plus an error for each unknown name. With no names, returns the volumes of all
-    /// tasks.
-    pub(super) fn select(all: &[Volume], names: &[String]) -> (Vec<BackupGroup>, Vec<UsageError>) {
-        let mut groups: BTreeMap<&str, Vec<Volume>> = BTreeMap::new();
-        for volume in all {
-            let task =
-                volume.name().split_once('/').filter(|(_, name)| !name.contains('.')).map(|(task, _)| task);
-            groups.entry(task.unwrap_or(volume.name())).or_default().push(volume.clone());
+    /// volume or task names. With no names, returns the volumes of all tasks.
+    ///
+    /// # Errors
+    /// Fails if a name is unknown.
+    pub fn select(all: &Volumes, names: &[String]) -> Result<Vec<BackupGroup>, BackupError> {
+        let mut groups: BTreeMap<&str, Volumes> = BTreeMap::new();
+        for (volume, created_ms) in all {
+            let task = volume.split_once('/').filter(|(_, name)| !name.contains('.')).map(|(task, _)| task);
+            groups.entry(task.unwrap_or(volume)).or_default().insert(volume.clone(), *created_ms);
         }
-        let groups = groups.into_iter().map(|(name, volumes)| BackupGroup { name: name.into(), volumes });
+        let groups =
+            groups.into_iter().map(|(name, volumes)| BackupGroup { name: name.into(), volumes, owner: None });
         let is_wanted = |group: &BackupGroup| match names {
             [] => !group.name.contains('/'),
             names => names.iter().any(|name| group.has(name)),
         };
         let groups: Vec<_> = groups.filter(is_wanted).collect();
-        let unknown = names.iter().filter(|name| !groups.iter().any(|group| group.has(name)));
-        let unknown = unknown
-            .map(|name| {
-                UsageError(format!("volume {name} not found; run `clusterctl get volumes` to list volumes"))
-            })
-            .collect();
-        (groups, unknown)
+        match names.iter().find(|name| !groups.iter().any(|group| group.has(name))) {
+            Some(name) => Err(BackupError::Usage(format!(
+                "volume {name} not found; run `clusterctl get volumes` to list volumes"
+            ))),
+            None => Ok(groups),
+        }
     }
 
-    /// Whether the name of this set of volumes to back up still refers to the same volumes in the cluster's
-    /// current list, `all`.
-    pub(super) fn is_unchanged_in(&self, all: &[Volume]) -> bool {
-        let (groups, _) = BackupGroup::select(all, std::slice::from_ref(&self.name));
-        groups.iter().any(|group| group.tags() == self.tags())
+    /// Whether the group's name still refers to the same volumes in the cluster's current list, `all`.
+    pub(crate) fn is_unchanged_in(&self, all: &Volumes) -> bool {
+        let groups = BackupGroup::select(all, std::slice::from_ref(&self.name));
+        groups.iter().flatten().any(|group| group.volumes == self.volumes)
     }
 
     fn has(&self, name: &str) -> bool {
-        self.name == name || self.volumes.iter().any(|volume| volume.name() == name)
+        self.name == name || self.volumes.contains_key(name)
     }
 
     /// Returns the restic tags that identify the backups of these volumes.
-    pub(super) fn tags(&self) -> Vec<String> {
-        let made: Vec<String> = self.volumes.iter().map(|volume| volume.created_ms().to_string()).collect();
-        let volumes = self.volumes.iter().map(|volume| tag_for(volume.name()));
+    pub(crate) fn tags(&self) -> Vec<String> {
+        let made: Vec<String> = self.volumes.values().map(u64::to_string).collect();
+        let volumes = self.volumes.keys().map(|volume| tag_for(volume));
         let task = (!self.name.contains('/')).then(|| tag_for(&self.name));
-        volumes.chain(task).chain([format!("{LINEAGE_TAG}{}", made.join("+"))]).collect()
+        let owner = self.owner.as_ref().map(|owner| format!("{OWNER_TAG}{owner}"));
+        volumes.chain(task).chain(owner).chain([format!("{LINEAGE_TAG}{}", made.join("+"))]).collect()
     }
 
-    /// Returns the backups of these volumes, newest first, excluding those of earlier volumes with the same
+    /// Returns the owner's backups of these volumes, newest first, excluding those of earlier volumes with the same
     /// names.
     fn history<'a>(&self, snapshots: &'a [ResticSnapshot]) -> Vec<&'a ResticSnapshot> {
         let tags = self.tags();
-        let mut own: Vec<_> =
-            snapshots.iter().filter(|one| tags.iter().all(|tag| one.tags.contains(tag))).collect();
+        let is_own = |one: &&ResticSnapshot| {
+            one.tag(OWNER_TAG) == self.owner.as_deref() && tags.iter().all(|tag| one.tags.contains(tag))
+        };
+        let mut own: Vec<_> = snapshots.iter().filter(is_own).collect();
         own.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.time_ms));
         own
     }
 
-    /// Returns the time until the next backup, or zero if one is due. Ignores backups dated in the future by
+    /// Returns the time of the latest backup, unless the next one is due. Ignores backups dated in the future by
     /// clock skew.
-    pub(super) fn due_in(&self, snapshots: &[ResticSnapshot], every: Duration, now_ms: u64) -> Duration {
-        let age_ms =
-            self.history(snapshots).into_iter().find_map(|snapshot| now_ms.checked_sub(snapshot.time_ms));
-        age_ms.map_or(Duration::ZERO, |age_ms| every.saturating_sub(Duration::from_millis(age_ms)))
+    pub fn latest_within(
+        &self,
+        snapshots: &[ResticSnapshot],
+        interval: Duration,
+        now_ms: u64,
+    ) -> Option<u64> {
+        let mut times = self.history(snapshots).into_iter().map(|snapshot| snapshot.time_ms);
+        times.find(|ms| *ms <= now_ms).filter(|ms| Duration::from_millis(now_ms - ms) < interval)
     }
 
     /// Returns the backups that the retention policy allows deleting. The newest is always kept. A backup
-    /// dated in the future never expires and doesn't count toward `--keep`.
-    pub(super) fn expired<'a>(
+    /// dated in the future never expires and doesn't count toward `last`.
+    pub(crate) fn expired<'a>(
         &self,
         snapshots: &'a [ResticSnapshot],
         keep: RetentionPolicy,
         now_ms: u64,
     ) -> Vec<&'a ResticSnapshot> {
-        if keep.last.is_none() && keep.within.is_none() {
+        if keep.keeps_all() {
             return Vec::new();
         }
         let is_old = |snapshot: &&ResticSnapshot| {
@@ -132,16 +146,20 @@ impl BackupGroup {
 
 impl ResticSnapshot {
     /// Returns the names of the volumes in this restic snapshot.
-    pub(super) fn volumes(&self) -> Vec<&str> {
+    pub fn volumes(&self) -> Vec<&str> {
         self.tags.iter().filter_map(|tag| tag.strip_prefix(VOLUME_TAG)).collect()
     }
 
+    fn tag(&self, prefix: &str) -> Option<&str> {
+        self.tags.iter().find_map(|tag| tag.strip_prefix(prefix))
+    }
+
     fn lineage(&self) -> &str {
-        self.tags.iter().find_map(|tag| tag.strip_prefix(LINEAGE_TAG)).unwrap_or_default()
+        self.tag(LINEAGE_TAG).unwrap_or_default()
     }
 
     /// Formats this restic snapshot's ID, time and volumes for display.
-    pub(super) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let created = self.lineage().split('+').filter_map(|ms| ms.parse().ok()).max().map(rfc3339);
         let (volumes, created) = (self.volumes().join(", "), created.unwrap_or_default());
         format!("{} of {}: {volumes} (created {created})", self.short_id, rfc3339(self.time_ms))
@@ -153,12 +171,12 @@ impl ResticSnapshot {
 /// Fails with a list of candidates if several volumes have had the name: after a node is lost, the latest
 /// backup may be of the empty volume that replaced the lost one. A future-dated backup also makes the choice
 /// ambiguous.
-pub(super) fn select_backup<'a>(
+pub fn select_backup<'a>(
     name: &str,
     id: Option<&str>,
     snapshots: &'a [ResticSnapshot],
     now_ms: u64,
-) -> Result<&'a ResticSnapshot, UsageError> {
+) -> Result<&'a ResticSnapshot, BackupError> {
     let tag = tag_for(name);
     let mut found: Vec<_> = snapshots.iter().filter(|snapshot| snapshot.tags.contains(&tag)).collect();
     found.retain(|snapshot| id.is_none_or(|id| snapshot.id.starts_with(id)));
@@ -171,7 +189,7 @@ pub(super) fn select_backup<'a>(
     match latest.into_values().collect::<Vec<_>>()[..] {
         [] => {
             let id = id.map(|id| format!(" {id}")).unwrap_or_default();
-            Err(UsageError(format!("no backup{id} of {name} found in this repository")))
+            Err(BackupError::Usage(format!("no backup{id} of {name} found in this repository")))
         }
         [only] => Ok(only),
         ref several => {
@@ -182,7 +200,7 @@ pub(super) fn select_backup<'a>(
             } else {
                 "volumes have had this name, or a backup is dated in the future"
             };
-            Err(UsageError(format!(
+            Err(BackupError::Usage(format!(
                 "cannot select a backup of {name}: multiple {why}. Use --snapshot to choose one of:\n{}",
                 list.join("\n")
             )))
@@ -192,6 +210,11 @@ pub(super) fn select_backup<'a>(
 
 fn tag_for(name: &str) -> String {
     format!("{}{name}", if name.contains('/') { VOLUME_TAG } else { TASK_TAG })
+}
+
+fn rfc3339(ms: u64) -> String {
+    let time = chrono::DateTime::from_timestamp_millis(ms.cast_signed()).unwrap_or_default();
+    time.to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
 }
 
 fn unix_ms<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
@@ -206,17 +229,9 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    fn volume(name: &str, created_ms: u64) -> Volume {
-        let mut volume = Volume::named(name);
-        volume.metadata_mut().created_at = dray_proto::time::from_ms(created_ms);
-        volume
-    }
-
     fn group(created_ms: u64) -> BackupGroup {
-        BackupGroup {
-            name: "db-0".into(),
-            volumes: vec![volume("db-0/data", created_ms), volume("db-0/wal", created_ms)],
-        }
+        let volumes = ["db-0/data", "db-0/wal"].map(|name| (name.into(), created_ms)).into();
+        BackupGroup { name: "db-0".into(), volumes, owner: None }
     }
 
     fn snapshot(id: &str, created_ms: u64, hour: u64) -> ResticSnapshot {
@@ -235,27 +250,48 @@ mod tests {
 
     #[test]
     fn groups_volumes_by_task() {
-        let all = ["db-0/data", "db-0/data.1", "db-0/wal", "web-0/files"].map(|name| volume(name, 1));
+        let all =
+            ["db-0/data", "db-0/data.1", "db-0/wal", "db-0.shop/data", "db-0.shop/data.1", "web-0/files"];
+        let all = all.map(|name| (name.into(), 1)).into();
         let select = |names: &[&str]| {
-            let (groups, unknown) =
+            let groups =
                 BackupGroup::select(&all, &names.iter().map(|name| (*name).into()).collect::<Vec<_>>());
             let groups: Vec<_> =
-                groups.iter().map(|group| format!("{}:{}", group.name, group.volumes.len())).collect();
-            (groups.join(" "), unknown.len())
+                groups.ok()?.iter().map(|group| format!("{}:{}", group.name, group.volumes.len())).collect();
+            Some(groups.join(" "))
         };
-        assert_eq!(select(&[]), ("db-0:2 web-0:1".into(), 0));
-        assert_eq!(select(&["db-0/wal", "db-0"]), ("db-0:2".into(), 0));
-        assert_eq!(select(&["db-0/data.1", "db-1/data"]), ("db-0/data.1:1".into(), 1));
+        assert_eq!(select(&[]).unwrap(), "db-0:2 db-0.shop:1 web-0:1");
+        assert_eq!(select(&["db-0/wal", "db-0"]).unwrap(), "db-0:2");
+        assert_eq!(select(&["db-0/data.1", "db-0.shop/data"]).unwrap(), "db-0.shop:1 db-0/data.1:1");
+        assert_eq!(select(&["db-0/data.1", "db-1/data"]), None);
     }
 
     #[test]
     fn due_time_follows_latest_past_backup() {
         let snapshots = [snapshot("a", 1, 10), snapshot("b", 1, 16), snapshot("future", 1, 900)];
-        let due_in = |created_ms, hour| group(created_ms).due_in(&snapshots, hours(6), hour * HOUR_MS);
+        let latest = |created_ms, hour| group(created_ms).latest_within(&snapshots, hours(6), hour * HOUR_MS);
         assert_eq!(
-            [due_in(1, 17), due_in(1, 22), due_in(1, 99), due_in(2, 17)],
-            [hours(5), hours(0), hours(0), hours(0)]
+            [latest(1, 17), latest(1, 22), latest(1, 99), latest(2, 17)],
+            [Some(16 * HOUR_MS), None, None, None]
         );
+    }
+
+    #[test]
+    fn retention_deletes_only_the_owners_backups() {
+        let owners = [None, Some("c1/hourly"), Some("c1/hourly.shop"), Some("c1/daily"), Some("c2/hourly")];
+        let groups = owners.map(|owner| BackupGroup { owner: owner.map(Into::into), ..group(1) });
+        let taken = |group: &BackupGroup| {
+            [1, 2].map(|hour| ResticSnapshot { tags: group.tags(), ..snapshot("a", 1, hour) })
+        };
+        let snapshots: Vec<_> = groups.iter().flat_map(taken).collect();
+        for group in groups {
+            let expired =
+                group.expired(&snapshots, RetentionPolicy { last: Some(1), within: None }, 9 * HOUR_MS);
+            assert_eq!(
+                expired.iter().map(|one| (one.time_ms, &one.tags)).collect::<Vec<_>>(),
+                [(HOUR_MS, &group.tags())]
+            );
+        }
     }
 
     #[test]
@@ -300,7 +336,7 @@ mod tests {
         let chosen = |name, id, count: usize| {
             select_backup(name, id, &snapshots[..count], 10 * HOUR_MS)
                 .map(|one| one.id.as_str())
-                .map_err(|e| e.0)
+                .map_err(|e| e.to_string())
         };
         assert_eq!(
             [chosen("db-0/data", None, 2), chosen("db-0", None, 2), chosen("db-0", Some("a"), 3)],

@@ -1,0 +1,142 @@
+//! `namespace`: creates namespaces and sets their quotas.
+
+use super::{delete, dry_suffix, get};
+use crate::connection::parse_namespace;
+use crate::error::bail_usage;
+use crate::object::{ObjectKind, ObjectSelection};
+use crate::output::{Format, Printer, Scope};
+use crate::wait::WaitFlags;
+use anyhow::ensure;
+use dray_api::Object as _;
+use dray_client::{Client, request_id};
+use dray_model::{CpuMillis, MemoryBytes};
+use dray_proto::v1::namespace_service_client::NamespaceServiceClient;
+use dray_proto::v1::{Namespace, PutNamespaceRequest};
+use std::process::ExitCode;
+use std::str::FromStr;
+
+const EXAMPLES: &str = "\
+Examples:
+  # Create a namespace with a quota, and deploy into it
+  clusterctl namespace create shop --cpu 8 --memory 16Gi
+  clusterctl apply -n shop -f redis.yaml
+
+  # Raise one limit and lift another
+  clusterctl namespace set shop --memory 32Gi --cpu none
+
+  # Show what each namespace requests, and its quota
+  clusterctl namespace list
+
+  # Delete a namespace and everything in it
+  clusterctl namespace delete shop
+
+A namespace that has volumes or checkpoints can't be deleted. See docs/namespaces.md.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Create a namespace
+    #[command(after_help = EXAMPLES)]
+    Create(PutArgs),
+    /// Change a namespace's quota. Lowering it stops no task
+    #[command(after_help = EXAMPLES)]
+    Set(PutArgs),
+    /// List the namespaces with their requests and quotas
+    #[command(visible_alias = "ls", after_help = EXAMPLES)]
+    List {
+        /// Output format
+        #[arg(short, long, default_value = "table")]
+        output: Format,
+    },
+    /// Delete namespaces with their workloads, secrets and configs
+    #[command(visible_alias = "rm", after_help = EXAMPLES)]
+    Delete {
+        /// Namespaces to delete
+        #[arg(required = true, value_name = "NAMESPACE")]
+        names: Vec<String>,
+        #[command(flatten)]
+        wait: WaitFlags,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct PutArgs {
+    /// Name of the namespace
+    #[arg(value_name = "NAMESPACE", value_parser = parse_namespace)]
+    name: String,
+    /// Limit on the sum of CPU requests, such as 8 or 500m, or `none`
+    #[arg(long, value_name = "QUANTITY", value_parser = parse_limit::<CpuMillis>)]
+    cpu: Option<String>,
+    /// Limit on the sum of memory requests, such as 16Gi, or `none`
+    #[arg(long, value_name = "QUANTITY", value_parser = parse_limit::<MemoryBytes>)]
+    memory: Option<String>,
+    /// Limit on the sum of volume sizes, such as 1Ti, or `none`
+    #[arg(long, value_name = "QUANTITY", value_parser = parse_limit::<MemoryBytes>)]
+    disk: Option<String>,
+    /// Validate the request without making changes
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Runs a `clusterctl namespace` subcommand.
+pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let kind = ObjectKind::Namespace;
+    match &args.command {
+        Command::Create(args @ PutArgs { name, .. }) => {
+            ensure!(
+                client.find::<Namespace>(name).await?.is_none(),
+                "namespace/{name} already exists; change its quota with `clusterctl namespace set {name}`"
+            );
+            put(args, Namespace::named(name), "created", client, out).await?;
+        }
+        Command::Set(PutArgs { cpu: None, memory: None, disk: None, .. }) => {
+            bail_usage!("nothing to set; specify --cpu, --memory or --disk");
+        }
+        // The etag of the fetched namespace guards against a concurrent change.
+        Command::Set(args) => put(args, client.get(&args.name).await?, "configured", client, out).await?,
+        Command::List { output } => get::print_all(client, kind, Scope::All, *output, out).await?,
+        Command::Delete { names, wait } => {
+            let target = ObjectSelection { kind, names: names.clone() };
+            return delete::delete_and_wait(client, &target, Default::default(), *wait, out).await;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Writes `namespace` with the limits that the flags set.
+async fn put(
+    args: &PutArgs,
+    mut namespace: Namespace,
+    done: &str,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let quota = namespace.spec.get_or_insert_default().quota.get_or_insert_default();
+    for (limit, flag) in
+        [(&mut quota.cpu, &args.cpu), (&mut quota.memory, &args.memory), (&mut quota.disk, &args.disk)]
+    {
+        if let Some(value) = flag {
+            limit.clone_from(value);
+        }
+    }
+    let request = PutNamespaceRequest {
+        namespace: Some(namespace),
+        request_id: request_id(),
+        validate_only: args.dry_run,
+    };
+    client
+        .call(async |channel| NamespaceServiceClient::new(channel).put_namespace(request.clone()).await)
+        .await?;
+    Ok(out.line(format_args!("namespace/{} {done}{}", args.name, dry_suffix(args.dry_run)))?)
+}
+
+/// Validates a quantity. `none` becomes the empty string, which the API takes for unlimited.
+fn parse_limit<T: FromStr>(text: &str) -> Result<String, T::Err> {
+    if text == "none" { Ok(String::new()) } else { text.parse::<T>().map(|_| text.to_owned()) }
+}

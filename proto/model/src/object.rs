@@ -1,0 +1,125 @@
+//! Declarative objects: the kinds that are a name, labels and a spec. The replicated state stores all of them in
+//! one table, so a new kind needs no command, change or etag of its own.
+
+pub mod backup;
+
+use crate::namespace::{self, NamespaceSpec};
+use crate::secret::{SecretId, SecretKind};
+use crate::selector::Labels;
+use crate::validate::{Violation, Violations, check_labels, is_full_name};
+use backup::{BackupResult, BackupScheduleSpec};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A workload `example` in a namespace `com` would take over that domain for all tasks.
+const RESERVED_NAMESPACES: [&str; 6] = ["arpa", "com", "io", "localhost", "net", "org"];
+
+/// The spec of a declarative object, by kind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ObjectSpec {
+    Namespace(NamespaceSpec),
+    BackupSchedule(BackupScheduleSpec),
+}
+
+/// One entry of a declarative object's status, by kind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StatusEntry {
+    /// Keyed by task.
+    Backup(BackupResult),
+}
+
+impl ObjectSpec {
+    pub const NAMESPACE: &str = "namespace";
+    pub const BACKUP_SCHEDULE: &str = "backupschedule";
+
+    /// The kind's name in keys, events and messages.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            ObjectSpec::Namespace(_) => ObjectSpec::NAMESPACE,
+            ObjectSpec::BackupSchedule(_) => ObjectSpec::BACKUP_SCHEDULE,
+        }
+    }
+
+    pub fn as_namespace(&self) -> Option<NamespaceSpec> {
+        if let ObjectSpec::Namespace(spec) = self { Some(*spec) } else { None }
+    }
+
+    pub fn as_backup_schedule(&self) -> Option<&BackupScheduleSpec> {
+        if let ObjectSpec::BackupSchedule(spec) = self { Some(spec) } else { None }
+    }
+}
+
+/// A declarative object as a user defines it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectDefinition {
+    /// The object's full name.
+    pub name: String,
+    pub labels: Labels,
+    pub spec: ObjectSpec,
+}
+
+impl ObjectDefinition {
+    /// Validates the object. Returns no violations if it may be stored.
+    pub fn violations(&self) -> Vec<Violation> {
+        let name = &self.name;
+        Violations::collect("", |found| {
+            check_labels(&mut found.within("metadata.labels"), &self.labels);
+            match &self.spec {
+                ObjectSpec::Namespace(_) => return check_namespace(&mut found.within("metadata"), name),
+                ObjectSpec::BackupSchedule(spec) => spec.check(&mut found.within("spec")),
+            }
+            let problem = format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
+            found.check(is_full_name(name), "metadata.name", problem);
+        })
+    }
+
+    /// The secret in the field `spec.secret`, which must exist as long as the object does.
+    pub fn secret(&self) -> Option<SecretId> {
+        let short = match &self.spec {
+            ObjectSpec::Namespace(_) => return None,
+            ObjectSpec::BackupSchedule(spec) => &spec.secret,
+        };
+        Some(SecretId { kind: SecretKind::Secret, name: namespace::moved(short, self.namespace()) })
+    }
+
+    pub fn key(&self) -> String {
+        key(self.spec.kind(), &self.name)
+    }
+
+    /// The namespace that the object is in. A namespace is in itself.
+    pub fn namespace(&self) -> &str {
+        if self.spec.kind() == ObjectSpec::NAMESPACE { &self.name } else { namespace::of(&self.name) }
+    }
+}
+
+fn check_namespace(found: &mut Violations<'_>, name: &str) {
+    found.check_name(name);
+    let problem = format!(
+        "{name:?} is a top-level domain, which the namespace's DNS names would hide; choose another name"
+    );
+    found.check(!RESERVED_NAMESPACES.contains(&name), "name", problem);
+}
+
+/// A declarative object as it is stored in the replicated state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredObject {
+    pub definition: ObjectDefinition,
+    /// When the object was created, in Unix milliseconds.
+    pub created_ms: u64,
+    /// Whether the object has been deleted, and is only waiting for what it contains.
+    pub deleting: bool,
+    /// What the kind's controller has recorded. Not part of the etag.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub status: BTreeMap<String, StatusEntry>,
+}
+
+impl StoredObject {
+    pub fn new(definition: ObjectDefinition, created_ms: u64) -> StoredObject {
+        StoredObject { definition, created_ms, deleting: false, status: BTreeMap::new() }
+    }
+}
+
+/// Returns an object's key in the table: `KIND/NAME`.
+pub fn key(kind: &str, name: &str) -> String {
+    format!("{kind}/{name}")
+}

@@ -1,0 +1,116 @@
+//! Decides what a backup schedule may give to restic. Its author must not be able to run a program or open a file
+//! on the scheduler's machine, or to use that machine's cloud credentials.
+
+use crate::error::BackupError;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+pub(crate) type Environment = BTreeMap<String, String>;
+
+/// The variables that a secret may set. None of them names a file or a command.
+const ALLOWED: &str = "RESTIC_PASSWORD RESTIC_REST_USERNAME RESTIC_REST_PASSWORD \
+    AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN AWS_DEFAULT_REGION B2_ACCOUNT_ID B2_ACCOUNT_KEY \
+    AZURE_ACCOUNT_NAME AZURE_ACCOUNT_KEY AZURE_ACCOUNT_SAS OS_AUTH_URL OS_REGION_NAME OS_USERNAME OS_PASSWORD \
+    OS_USER_DOMAIN_NAME OS_PROJECT_NAME OS_PROJECT_DOMAIN_NAME OS_APPLICATION_CREDENTIAL_ID \
+    OS_APPLICATION_CREDENTIAL_SECRET";
+
+/// A repository's prefix, and the variables of which it needs one. Without its keys, restic would look for the
+/// machine's.
+const REQUIRED: [(&str, &[&str]); 4] = [
+    ("", &["RESTIC_PASSWORD"]),
+    ("s3:", &["AWS_ACCESS_KEY_ID"]),
+    ("s3:", &["AWS_SECRET_ACCESS_KEY"]),
+    ("azure:", &["AZURE_ACCOUNT_KEY", "AZURE_ACCOUNT_SAS"]),
+];
+
+/// Converts a secret to restic's environment.
+pub(crate) fn from_secret(
+    location: &str,
+    secret: BTreeMap<String, Vec<u8>>,
+) -> Result<Environment, BackupError> {
+    let variable = |(key, value): (String, Vec<u8>)| {
+        if !ALLOWED.split(' ').any(|allowed| allowed == key) {
+            return Err(format!(
+                "the secret's key {key} is not allowed for backups; remove it (see docs/data.md)"
+            ));
+        }
+        let text = String::from_utf8(value).map_err(|_| format!("the secret's key {key} must be text"))?;
+        // restic ignores the line break at the end of a password file, too.
+        Ok((key, text.trim().to_owned()))
+    };
+    let variables =
+        secret.into_iter().map(variable).collect::<Result<Environment, _>>().map_err(BackupError::Usage)?;
+    let is_set = |key: &&str| variables.get(*key).is_some_and(|value| !value.is_empty());
+    match REQUIRED.iter().find(|(prefix, keys)| location.starts_with(prefix) && !keys.iter().any(is_set)) {
+        Some((_, keys)) => Err(BackupError::Usage(format!("the secret needs the key {}", keys.join(" or ")))),
+        None => Ok(variables),
+    }
+}
+
+/// Refuses a local repository unless it is directly in one of `dirs`, so that it can't be inside another repository.
+pub(crate) fn check_directory(location: &str, dirs: &[PathBuf]) -> Result<(), BackupError> {
+    let path = Path::new(location);
+    let is_allowed = path.file_name().is_some() && dirs.iter().any(|dir| path.parent() == Some(dir));
+    if is_allowed || !path.is_absolute() {
+        return Ok(());
+    }
+    Err(BackupError::Usage(format!(
+        "{location} is not directly in one of the scheduler's backup_dirs {dirs:?}; change the repository or scheduler.toml"
+    )))
+}
+
+/// Removes a secret's values from restic's output. A value of a few characters would match by chance.
+pub(crate) fn redact(text: &str, secret: &Environment) -> String {
+    let mut values: Vec<&String> = secret.values().filter(|value| value.len() > 3).collect();
+    values.sort_by_key(|value| std::cmp::Reverse(value.len()));
+    values.into_iter().fold(text.to_owned(), |text, value| text.replace(value, "***"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn environment(location: &str, keys: &[&str]) -> Result<Environment, BackupError> {
+        from_secret(location, keys.iter().map(|key| ((*key).to_owned(), b"hunter2\n".to_vec())).collect())
+    }
+
+    #[test]
+    fn secret_names_no_file_or_command() {
+        for key in [
+            "RESTIC_PASSWORD_COMMAND",
+            "RESTIC_REPOSITORY",
+            "AWS_SHARED_CREDENTIALS_FILE",
+            "LD_PRELOAD",
+            "PATH",
+            "",
+        ] {
+            assert!(environment("/b/a", &["RESTIC_PASSWORD", key]).is_err(), "{key}");
+        }
+        let fine = environment("/b/a", &["RESTIC_PASSWORD"]).unwrap();
+        assert_eq!(redact("bad key hunter2.", &fine), "bad key ***.");
+    }
+
+    #[test]
+    fn credentials_of_the_machine_are_never_used() {
+        let keys = ["RESTIC_PASSWORD", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
+        assert_eq!(
+            [0, 1, 2, 3].map(|n| environment("s3:host/b", &keys[..n]).is_ok()),
+            [false, false, false, true]
+        );
+        assert!(environment("azure:c:/", &keys).is_err());
+    }
+
+    #[test]
+    fn local_repository_is_directly_in_an_allowed_directory() {
+        let dirs = [PathBuf::from("/mnt/backup")];
+        for fine in ["/mnt/backup/shop", "/mnt/backup/shop/", "s3:host/bucket"] {
+            assert_eq!(check_directory(fine, &dirs), Ok(()));
+        }
+        for refused in
+            ["/", "/mnt/backup", "/mnt/backup/.", "/mnt/backup/..", "/mnt/backup2/a", "/mnt/backup/shop/keys"]
+        {
+            assert!(check_directory(refused, &dirs).is_err(), "{refused}");
+        }
+        assert!(check_directory("/mnt/backup/shop", &[]).is_err());
+    }
+}

@@ -1,0 +1,301 @@
+//! Runs restic. Dropping any future or value of this module kills its process.
+
+use crate::environment::{self, Environment};
+use crate::error::BackupError;
+use crate::snapshots::{BackupGroup, ResticSnapshot, RetentionPolicy, Volumes};
+use dray_linux::clock::unix_ms;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::Stdio;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::task::JoinHandle;
+
+/// The restic host name that distinguishes Dray's backups from others in the repository.
+const HOST: &str = "dray";
+/// The exit code of `setpriv` and `choom` if they can't find the program.
+const NOT_FOUND: i32 = 127;
+/// How much of restic's output, and of its error output, is read.
+const OUTPUT_BYTES_MAX: u64 = 64 << 20;
+const ERROR_BYTES_MAX: u64 = 1 << 20;
+/// Bounds the memory that a parsed list of snapshots takes.
+const JSON_VALUES_MAX: usize = 2 << 20;
+/// Limits a confined restic's memory, which a repository's key file or index could otherwise exhaust.
+const MEMORY_LIMIT: &str = "--data=4294967296";
+/// The variables that a confined restic inherits.
+const INHERITED: [&str; 6] = ["PATH", "TMPDIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE"];
+
+type Result<T> = std::result::Result<T, BackupError>;
+
+/// A restic repository. Not `Debug`, so that its credentials can't reach a log.
+pub struct Repository {
+    location: String,
+    /// The environment of a confined restic.
+    secret: Option<Environment>,
+}
+
+/// A running restic.
+pub struct Restic {
+    child: Child,
+    errors: JoinHandle<String>,
+}
+
+/// A backup that is being written. Nothing is stored without [`Upload::commit`].
+pub struct Upload<'a> {
+    // Dropped before `input`: at the end of its input, restic would store the partial volume.
+    restic: Restic,
+    /// Takes the output of `volume export`.
+    pub input: ChildStdin,
+    group: &'a BackupGroup,
+}
+
+impl Repository {
+    /// A repository of the user who runs this process. restic inherits the environment.
+    pub fn new(location: &str) -> Repository {
+        Repository { location: location.into(), secret: None }
+    }
+
+    /// The repository of a valid backup schedule. restic gets the secret as its environment, has no cache, and is the
+    /// first to lose when CPU or memory is short.
+    ///
+    /// # Errors
+    /// Fails if the secret has the wrong keys, or if the repository is a directory outside `dirs`.
+    pub fn confined(
+        location: &str,
+        secret: BTreeMap<String, Vec<u8>>,
+        dirs: &[PathBuf],
+    ) -> Result<Repository> {
+        environment::check_directory(location, dirs)?;
+        Ok(Repository {
+            location: location.into(),
+            secret: Some(environment::from_secret(location, secret)?),
+        })
+    }
+
+    /// The location without the credentials of a URL such as `rest:https://user:password@host/`.
+    pub fn name(&self) -> String {
+        let Some((scheme, rest)) = self.location.split_once("://") else { return self.location.clone() };
+        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        format!("{scheme}://{}{path}", host.rsplit('@').next().unwrap_or(host))
+    }
+
+    /// Removes stale locks, or creates the repository. Returns whether it did the latter.
+    ///
+    /// # Errors
+    /// A missing repository is an error without `may_create`: it may be on a disk that isn't mounted.
+    pub async fn open(&self, may_create: bool) -> Result<bool> {
+        match self.run(&["unlock"]).await {
+            Ok(_) => Ok(false),
+            Err(BackupError::Failed(why)) => match missing_because(&why) {
+                Some(_) if may_create => self.run(&["init"]).await.map(|_| true),
+                Some(cause) => Err(BackupError::NoRepository { name: self.name(), cause: cause.into() }),
+                None => Err(BackupError::Failed(why)),
+            },
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Lists all of Dray's backups.
+    pub async fn snapshots(&self) -> Result<Vec<ResticSnapshot>> {
+        // Without a lock, a restore works also if the cluster died while it was deleting expired backups.
+        let listed = self.run(&["snapshots", "--no-lock", "--json", "--host", HOST]).await?;
+        if listed.iter().filter(|byte| **byte == b',').count() > JSON_VALUES_MAX {
+            return Err(failed("list the backups", "the repository has too many snapshots or tags"));
+        }
+        let snapshots: Option<Vec<ResticSnapshot>> = serde_json::from_slice(&listed)
+            .map_err(|error| failed("parse the output of `restic snapshots`", error))?;
+        Ok(snapshots.unwrap_or_default())
+    }
+
+    /// Starts a backup.
+    pub fn upload<'a>(&self, group: &'a BackupGroup) -> Result<Upload<'a>> {
+        let (file, tags) = (format!("{}.volumes", group.name.replace('/', "_")), group.tags().join(","));
+        let arguments = ["backup", "--stdin", "--stdin-filename", &file, "--host", HOST, "--tag", &tags];
+        let mut restic = self.start(&arguments, Stdio::piped(), Stdio::null())?;
+        let input = restic.child.stdin.take().ok_or_else(|| failed("start restic", "it has no stdin"))?;
+        Ok(Upload { restic, input, group })
+    }
+
+    /// Starts reading a backup, in the format of `volume export`.
+    pub fn download(&self, snapshot: &ResticSnapshot) -> Result<(Restic, ChildStdout)> {
+        let file = snapshot.paths.first().ok_or_else(|| failed("read the backup", "it contains no file"))?;
+        self.read(&["dump", "--no-lock", &snapshot.id, file])
+    }
+
+    /// Deletes those backups of a group that `keep` doesn't retain.
+    pub async fn forget_expired(&self, group: &BackupGroup, keep: RetentionPolicy) -> Result<()> {
+        let snapshots = if keep.keeps_all() { Vec::new() } else { self.snapshots().await? };
+        let expired = group.expired(&snapshots, keep, unix_ms());
+        if !expired.is_empty() {
+            let ids = expired.iter().map(|snapshot| snapshot.id.as_str());
+            self.run(&["forget", "--prune"].into_iter().chain(ids).collect::<Vec<_>>()).await?;
+        }
+        Ok(())
+    }
+
+    async fn run(&self, arguments: &[&str]) -> Result<Vec<u8>> {
+        let (restic, output) = self.read(arguments)?;
+        let output = read_up_to(output, OUTPUT_BYTES_MAX).await;
+        restic.wait().await.map(|()| output)
+    }
+
+    fn read(&self, arguments: &[&str]) -> Result<(Restic, ChildStdout)> {
+        let mut restic = self.start(arguments, Stdio::null(), Stdio::piped())?;
+        let output = restic.child.stdout.take().ok_or_else(|| failed("start restic", "it has no stdout"))?;
+        Ok((restic, output))
+    }
+
+    /// Starts a restic that is killed when this process dies, so that it stores no partial volume. The kernel sends
+    /// that signal when the calling *thread* ends, so this must not run on one of Tokio's blocking threads.
+    fn start(&self, arguments: &[&str], stdin: Stdio, stdout: Stdio) -> Result<Restic> {
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig", "KILL"]);
+        if let Some(secret) = &self.secret {
+            let inherited = INHERITED.iter().filter_map(|key| Some((key, std::env::var_os(key)?)));
+            command.env_clear().envs(inherited).envs(secret).env("GOMAXPROCS", "2");
+            command.args([
+                "prlimit",
+                MEMORY_LIMIT,
+                "nice",
+                "-n",
+                "10",
+                "choom",
+                "-n",
+                "1000",
+                "--",
+                "restic",
+                "--no-cache",
+            ]);
+        } else {
+            command.arg("restic");
+        }
+        // The location may contain a password, and arguments are visible to all users.
+        command.arg("--quiet").args(arguments).env("RESTIC_REPOSITORY", &self.location);
+        command.stdin(stdin).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut child = command.spawn().map_err(|error| failed("start setpriv, from util-linux", error))?;
+        let stderr = child.stderr.take().ok_or_else(|| failed("start restic", "it has no stderr"))?;
+        let secret = self.secret.clone().unwrap_or_default();
+        let errors = tokio::spawn(async move {
+            environment::redact(
+                String::from_utf8_lossy(&read_up_to(stderr, ERROR_BYTES_MAX).await).trim(),
+                &secret,
+            )
+        });
+        Ok(Restic { child, errors })
+    }
+}
+
+impl Restic {
+    /// Waits for restic to exit.
+    ///
+    /// # Errors
+    /// Returns its error output if it failed.
+    pub async fn wait(mut self) -> Result<()> {
+        let status = self.child.wait().await.map_err(|error| failed("wait for restic", error))?;
+        match status.code() {
+            Some(0) => Ok(()),
+            Some(NOT_FOUND) => Err(BackupError::Usage(
+                "restic not found; run `apt install restic`, or see https://restic.net".into(),
+            )),
+            _ => {
+                let errors = self.errors.await.ok().filter(|errors| !errors.is_empty());
+                Err(BackupError::Failed(format!("restic: {}", errors.unwrap_or_else(|| status.to_string()))))
+            }
+        }
+    }
+}
+
+impl Upload<'_> {
+    /// Stores the backup. Volumes are exported by name, so this checks that the name still means the same ones among
+    /// the `current` volumes.
+    pub async fn commit(self, current: &Volumes) -> Result<()> {
+        if !self.group.is_unchanged_in(current) {
+            let message = format!("the volumes of {} were replaced during the backup", self.group.name);
+            return Err(BackupError::Failed(message));
+        }
+        drop(self.input);
+        self.restic.wait().await
+    }
+
+    /// Gives up after `error`, and returns the better explanation: restic's own, if it has stopped reading.
+    pub async fn abort(mut self, error: String) -> BackupError {
+        let _ = self.restic.child.start_kill();
+        let has_exited = self.restic.child.wait().await.is_ok_and(|status| status.code().is_some());
+        self.restic.wait().await.err().filter(|_| has_exited).unwrap_or(BackupError::Failed(error))
+    }
+}
+
+/// Returns the cause in restic's error output, if it shows that the repository doesn't exist. restic asks the same
+/// question about a server that is merely failing, and `init` would then overwrite the repository's key.
+fn missing_because(errors: &str) -> Option<&str> {
+    let (cause, _) = errors.split_once("Is there a repository")?;
+    let is_certain = ["does not exist", "no such file", "NotFound"].iter().any(|text| cause.contains(text));
+    is_certain.then(|| cause.trim())
+}
+
+/// Reads a pipe, and closes it. A restic that writes more gets `SIGPIPE`.
+async fn read_up_to(pipe: impl AsyncRead + Unpin, limit: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let _ = pipe.take(limit).read_to_end(&mut bytes).await;
+    bytes
+}
+
+fn failed(action: &str, cause: impl std::fmt::Display) -> BackupError {
+    BackupError::Failed(format!("failed to {action}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncWriteExt;
+
+    #[tokio::test]
+    async fn only_a_committed_upload_is_stored() {
+        let dir = tempfile::tempdir().unwrap();
+        let secret = [("RESTIC_PASSWORD".into(), b"hunter2".to_vec())].into();
+        let location = format!("{}/repository", dir.path().display());
+        let repository = Repository::confined(&location, secret, &[dir.path().into()]).unwrap();
+        assert_eq!(repository.open(true).await, Ok(true));
+        let group =
+            BackupGroup { name: "db-0".into(), volumes: [("db-0/data".into(), 1)].into(), owner: None };
+        let written = async || {
+            let mut upload = repository.upload(&group).unwrap();
+            // More than a pipe holds, so restic has started reading.
+            upload.input.write_all(&vec![1; 1 << 20]).await.unwrap();
+            upload
+        };
+        drop(written().await);
+        assert_eq!(written().await.abort("cut".into()).await, BackupError::Failed("cut".into()));
+        assert!(written().await.commit(&[("db-0/data".into(), 2)].into()).await.is_err());
+        written().await.commit(&group.volumes).await.unwrap();
+        assert_eq!(repository.snapshots().await.unwrap().len(), 1);
+    }
+
+    #[test]
+    fn failing_server_is_not_a_missing_repository() {
+        for (cause, is_missing) in [
+            ("stat /x/config: no such file or directory", true),
+            ("Stat: The specified key does not exist.", true),
+            ("Stat: 503 Service Unavailable", false),
+            ("Stat: Access Denied.", false),
+            ("dial tcp: lookup s3: no such host", false),
+        ] {
+            let errors = format!(
+                "Fatal: unable to open config file: {cause}\nIs there a repository at the following location?"
+            );
+            assert_eq!(missing_because(&errors).is_some(), is_missing, "{cause}");
+        }
+    }
+
+    #[test]
+    fn strips_credentials_from_repository_url() {
+        for (repo, shown) in [
+            ("rest:https://user:secret@host:8000/a@b/", "rest:https://host:8000/a@b/"),
+            ("rest:https://user:secret@host", "rest:https://host"),
+            ("s3:https://host/dray", "s3:https://host/dray"),
+            ("/mnt/backup", "/mnt/backup"),
+        ] {
+            assert_eq!(Repository::new(repo).name(), shown);
+        }
+    }
+}

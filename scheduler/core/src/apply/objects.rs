@@ -1,0 +1,59 @@
+//! Stores and deletes declarative objects.
+
+use super::namespaces;
+use crate::command::StatusUpdate;
+use crate::outcome::{OpResult, Reply, WorkloadChange};
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::event::EventLevel;
+use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject};
+use dray_model::secret::SecretId;
+
+pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult {
+    Refusal::check_violations(definition.violations())?;
+    if let Some(SecretId { name, .. }) = definition.secret().filter(|id| state.secret(id).is_none()) {
+        let problem = format!("secret {name} not found; create it with `clusterctl secret create {name}`");
+        return Err(Refusal::invalid("spec.secret", problem));
+    }
+    let (key, definition) = (definition.key(), definition.clone());
+    let (change, object) = match state.objects().get(&key) {
+        None => (WorkloadChange::Created, StoredObject::new(definition, state.clock_ms())),
+        Some(old) if old.definition == definition => {
+            return Ok(Reply::Object { change: WorkloadChange::Unchanged });
+        }
+        Some(old) => (WorkloadChange::Updated, StoredObject { definition, ..old.clone() }),
+    };
+    state.put_object(object);
+    state.info(&key, &format!("{change:?}"), format!("{key} was applied"));
+    Ok(Reply::Object { change })
+}
+
+pub(super) fn record_status(state: &mut State, update: &StatusUpdate) -> OpResult {
+    let StatusUpdate { key, created_ms, entries, event } = update;
+    let object = state.objects().get(key).filter(|object| object.created_ms == *created_ms);
+    let mut object = object.cloned().ok_or_else(|| Refusal::UnknownObject { key: key.clone() })?;
+    for (name, entry) in entries {
+        match entry {
+            Some(entry) => object.status.insert(name.clone(), entry.clone()),
+            None => object.status.remove(name),
+        };
+    }
+    state.put_object(object);
+    match event {
+        Some((EventLevel::Info, reason, message)) => state.info(key, reason, message),
+        Some((EventLevel::Warning, reason, message)) => state.warn(key, reason, message),
+        None => {}
+    }
+    Ok(Reply::Done)
+}
+
+pub(super) fn delete(state: &mut State, key: &String) -> OpResult {
+    let object =
+        state.objects().get(key).cloned().ok_or_else(|| Refusal::UnknownObject { key: key.clone() })?;
+    if object.definition.spec.kind() == ObjectSpec::NAMESPACE {
+        return namespaces::delete(state, object);
+    }
+    state.remove_object(key);
+    state.info(key, "Deleted", format!("{key} was removed"));
+    Ok(Reply::Done)
+}

@@ -1,0 +1,289 @@
+//! Decides which backups are due, and how a backup schedule is doing. The leader runs the backups.
+
+use crate::command::{Op, StatusUpdate};
+use crate::hash::digest_of;
+use crate::state::State;
+use dray_model::event::EventLevel;
+use dray_model::object::backup::{BackupResult, BackupScheduleSpec};
+use dray_model::object::{StatusEntry, StoredObject};
+use dray_model::secret::SecretId;
+use dray_model::selector::Labels;
+use dray_model::{Condition, TaskId, namespace};
+use std::collections::BTreeMap;
+
+const READY: &str = "Ready";
+/// A failed backup is retried after this time, or after its interval if that is shorter.
+const RETRY_MS: u64 = 5 * 60_000;
+/// A backup is overdue once it is late by its interval, but by at least a minute and at most an hour.
+const GRACE_MS: (u64, u64) = (60_000, 3_600_000);
+const RUNNING_MAX: usize = 4;
+/// Leaves room for others while a namespace's repositories hang.
+const RUNNING_PER_NAMESPACE_MAX: usize = 2;
+
+/// The recurring backup of one task's volumes by one schedule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backup {
+    /// The schedule's `KIND/NAME`.
+    pub schedule: String,
+    pub spec: BackupScheduleSpec,
+    pub secret: SecretId,
+    pub task: TaskId,
+    /// The volumes' creation times, by name.
+    pub volumes: BTreeMap<String, u64>,
+    /// A digest of the fields above and of the secret's values.
+    pub inputs: u64,
+    pub last: BackupResult,
+    /// Whether a missing repository is created. One that has had backups isn't, because its loss must be noticed.
+    pub may_create: bool,
+    /// The sum of the volumes' sizes.
+    pub size_bytes: u64,
+}
+
+impl Backup {
+    fn interval_ms(&self) -> u64 {
+        u64::try_from(self.spec.interval.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// When to look at the repository next. After a change of the inputs, or of the clock, that is at once.
+    fn due_ms(&self, now_ms: u64) -> u64 {
+        let last = &self.last;
+        match last.error {
+            _ if last.inputs != self.inputs || last.attempt_ms > now_ms => 0,
+            Some(_) => last.attempt_ms + self.interval_ms().min(RETRY_MS),
+            None => last.success_ms + self.interval_ms(),
+        }
+    }
+
+    /// The number of latest backups to keep. With `keepWithin`, it is what that time normally holds, so that neither
+    /// an outage nor a jump of the clock expires them all.
+    pub fn keep_last(&self) -> Option<u32> {
+        let usual =
+            self.spec.keep_within.map(|within| within.as_millis() / self.spec.interval.as_millis().max(1));
+        self.spec.keep_last.max(usual.map(|count| u32::try_from(count).unwrap_or(u32::MAX).max(1)))
+    }
+
+    fn is_overdue(&self, now_ms: u64) -> bool {
+        let interval_ms = self.interval_ms();
+        self.last.success_ms > 0
+            && now_ms > self.last.success_ms + interval_ms + interval_ms.clamp(GRACE_MS.0, GRACE_MS.1)
+    }
+}
+
+/// Returns a backup for each task whose volumes an object selects. Empty unless it is a backup schedule.
+pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
+    let definition = &object.definition;
+    let (Some(spec), Some(secret)) = (definition.spec.as_backup_schedule(), definition.secret()) else {
+        return Vec::new();
+    };
+    let mut tasks: BTreeMap<&TaskId, BTreeMap<String, u64>> = BTreeMap::new();
+    let none = Labels::new();
+    for volume in state.volumes_in(definition.namespace()).filter(|volume| !volume.id.is_detached()) {
+        let labels = state.workload(&volume.id.task.workload).map_or(&none, |workload| &workload.labels);
+        if spec.selector.selects(labels) {
+            tasks.entry(&volume.id.task).or_default().insert(volume.id.to_string(), volume.created_ms);
+        }
+    }
+    let values = state.secret(&secret).map(|secret| &secret.values);
+    let common = digest_of(&(&definition.name, object.created_ms, spec, values));
+    let has_existed =
+        object.status.values().any(|StatusEntry::Backup(last)| last.repository == spec.repository);
+    let backup = |(task, volumes): (&TaskId, BTreeMap<String, u64>)| Backup {
+        schedule: definition.key(),
+        spec: spec.clone(),
+        secret: secret.clone(),
+        task: task.clone(),
+        may_create: spec.create_repository && !has_existed,
+        size_bytes: state
+            .volumes()
+            .of_slot(task)
+            .map(|volume| volume.size_bytes)
+            .fold(0, u64::saturating_add),
+        inputs: digest_of(&(common, &volumes)),
+        volumes,
+        last: object
+            .status
+            .get(&task.to_string())
+            .map(|StatusEntry::Backup(last)| last.clone())
+            .unwrap_or_default(),
+    };
+    tasks.into_iter().map(backup).collect()
+}
+
+/// Returns the backups that may run. A cluster on hold runs none, because its state may be outdated.
+pub fn active(state: &State) -> Vec<Backup> {
+    let all = state.objects().values().flat_map(|object| of_schedule(state, object));
+    all.filter(|backup| !backup.spec.suspended && state.identity().hold().is_none()).collect()
+}
+
+/// Chooses the backups to start, the longest waiting first. A repository serves one at a time, because deleting
+/// expired backups locks it.
+pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -> Vec<&'a Backup> {
+    let mut due: Vec<&Backup> = active.iter().filter(|backup| backup.due_ms(now_ms) <= now_ms).collect();
+    due.sort_by_key(|backup| backup.last.attempt_ms);
+    let mut busy = running.to_vec();
+    for backup in due {
+        let neighbors = busy.iter().filter(|other| other.task.namespace() == backup.task.namespace()).count();
+        let is_locked = busy.iter().any(|other| other.spec.repository == backup.spec.repository);
+        if busy.len() < RUNNING_MAX && neighbors < RUNNING_PER_NAMESPACE_MAX && !is_locked {
+            busy.push(backup);
+        }
+    }
+    busy.split_off(running.len())
+}
+
+/// Returns the operation that records an attempt, and forgets the tasks that are no longer selected. Only the first
+/// of several failures is an event.
+pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op> {
+    let (object, task) = (state.objects().get(&backup.schedule)?, backup.task.to_string());
+    let selected = of_schedule(state, object);
+    selected.iter().find(|current| current.inputs == backup.inputs)?;
+    let mut entries: BTreeMap<_, _> = object.status.keys().map(|task| (task.clone(), None)).collect();
+    for current in selected {
+        entries.remove(&current.task.to_string());
+    }
+    let event = match (&backup.last.error, &result.error) {
+        (Some(_), Some(_)) if backup.last.inputs == backup.inputs => None,
+        (_, Some(error)) => Some((EventLevel::Warning, "BackupFailed".into(), format!("{task}: {error}"))),
+        (Some(_), None) => {
+            Some((EventLevel::Info, "BackupRecovered".into(), format!("{task} is backed up again")))
+        }
+        (None, None) => None,
+    };
+    entries.insert(task, Some(StatusEntry::Backup(result)));
+    let update = StatusUpdate { key: backup.schedule.clone(), created_ms: object.created_ms, entries, event };
+    Some(Op::RecordStatus(update.into()))
+}
+
+/// Returns a schedule's condition: `Ready` if all of its backups are recent, and none has failed.
+pub fn condition(spec: &BackupScheduleSpec, backups: &[Backup], now_ms: u64) -> Condition {
+    let name = |backup: &Backup| namespace::short(&backup.task.to_string());
+    let failed = backups.iter().filter(|one| one.last.inputs == one.inputs);
+    let mut failed = failed.filter_map(|one| Some((one, one.last.error.as_ref()?)));
+    if spec.suspended {
+        Condition::unmet(READY, "Suspended", "no backups are taken while `suspended` is set")
+    } else if backups.is_empty() {
+        Condition::unmet(READY, "NoVolumes", "matches no volume")
+    } else if let Some((backup, error)) = failed.next() {
+        Condition::unmet(READY, "Failed", format!("{}: {error}", name(backup)))
+    } else if let Some(backup) = backups.iter().find(|one| one.is_overdue(now_ms)) {
+        Condition::unmet(READY, "Overdue", format!("the backup of {} is overdue", name(backup)))
+    } else if let Some(backup) = backups.iter().find(|one| one.last.inputs != one.inputs) {
+        Condition::unmet(READY, "Pending", format!("waiting for a backup of {}", name(backup)))
+    } else {
+        Condition::met(READY, "BackedUp", "all selected volumes have a recent backup")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::SecretWrite;
+    use crate::testing::{cluster, run};
+    use crate::{Change, Refusal};
+    use dray_model::object::{ObjectDefinition, ObjectSpec};
+    use dray_model::secret::{PutMode, SecretKind};
+    use std::time::Duration;
+
+    const MINUTE: u64 = 60_000;
+
+    /// An hourly backup that succeeded at minute 100.
+    fn backup(task: &str, repository: &str) -> Backup {
+        Backup {
+            schedule: "backupschedule/hourly".into(),
+            spec: BackupScheduleSpec {
+                repository: repository.into(),
+                secret: "key".into(),
+                interval: Duration::from_hours(1),
+                ..Default::default()
+            },
+            secret: SecretId { kind: SecretKind::Secret, name: "key".into() },
+            task: task.parse().unwrap(),
+            volumes: BTreeMap::new(),
+            may_create: false,
+            size_bytes: 0,
+            inputs: 1,
+            last: BackupResult {
+                inputs: 1,
+                attempt_ms: 101 * MINUTE,
+                success_ms: 100 * MINUTE,
+                ..Default::default()
+            },
+        }
+    }
+
+    #[test]
+    fn due_time_and_condition_follow_the_last_attempt() {
+        let fine = backup("db-0", "/a");
+        let failed =
+            Backup { last: BackupResult { error: Some("no".into()), ..fine.last.clone() }, ..fine.clone() };
+        let changed = Backup { inputs: 2, ..failed.clone() };
+        for (backup, minute, is_due, reason) in [
+            (&fine, 159, false, "BackedUp"),
+            (&fine, 160, true, "BackedUp"),
+            (&fine, 221, true, "Overdue"),
+            (&fine, 50, true, "BackedUp"),
+            (&failed, 105, false, "Failed"),
+            (&failed, 106, true, "Failed"),
+            (&changed, 102, true, "Pending"),
+        ] {
+            let (all, now_ms) = (std::slice::from_ref(backup), minute * MINUTE);
+            let found = (!to_start(all, &[], now_ms).is_empty(), condition(&fine.spec, all, now_ms).reason);
+            assert_eq!(found, (is_due, reason), "minute {minute}");
+        }
+        assert_eq!(condition(&fine.spec, &[], 0).reason, "NoVolumes");
+    }
+
+    #[test]
+    fn time_alone_never_expires_all_backups() {
+        for (last, hours, wanted) in
+            [(None, None, None), (None, Some(24), Some(24)), (Some(30), Some(24), Some(30))]
+        {
+            let mut hourly = backup("db-0", "/a");
+            (hourly.spec.keep_last, hourly.spec.keep_within) = (last, hours.map(Duration::from_hours));
+            assert_eq!(hourly.keep_last(), wanted);
+        }
+    }
+
+    #[test]
+    fn hung_repositories_leave_room_for_others() {
+        let all = [
+            ("a-0", "/a"),
+            ("a-1", "/a"),
+            ("b-0", "/b"),
+            ("c-0", "/c"),
+            ("d-0.x", "/d"),
+            ("e-0.y", "/e"),
+            ("f-0.z", "/f"),
+        ];
+        let all = all.map(|(task, repository)| backup(task, repository));
+        let started = to_start(&all, &[&all[0]], 999 * MINUTE);
+        assert_eq!(
+            started.iter().map(|one| one.task.to_string()).collect::<Vec<_>>(),
+            ["b-0", "d-0.x", "e-0.y"]
+        );
+    }
+
+    #[test]
+    fn schedule_holds_its_secret_and_status_keeps_its_etag() {
+        let (mut state, Backup { schedule: key, spec, secret: id, last, .. }) =
+            (cluster(1), backup("db-0", "/a"));
+        let spec = ObjectSpec::BackupSchedule(spec);
+        let put =
+            Op::PutObject(ObjectDefinition { name: "hourly".into(), labels: Labels::new(), spec }.into());
+        assert!(matches!(run(&mut state, put.clone()), Err(Refusal::Invalid { .. })));
+        let (values, deferred, project) = Default::default();
+        let write = SecretWrite { id: id.clone(), values, mode: PutMode::Create, deferred, project };
+        run(&mut state, Op::PutSecret(write)).unwrap();
+        run(&mut state, put).unwrap();
+        assert!(matches!(run(&mut state, Op::DeleteSecret { id }), Err(Refusal::SecretInUse { .. })));
+
+        let (etag, created_ms) = (state.etag(&Change::Object(key.clone())), state.objects()[&key].created_ms);
+        let status = |created_ms| {
+            let entries = [("db-0".into(), Some(StatusEntry::Backup(last.clone())))].into();
+            Op::RecordStatus(StatusUpdate { key: key.clone(), created_ms, entries, event: None }.into())
+        };
+        assert!(run(&mut state, status(created_ms - 1)).is_err());
+        run(&mut state, status(created_ms)).unwrap();
+        assert_eq!((state.objects()[&key].status.len(), state.etag(&Change::Object(key.clone()))), (1, etag));
+    }
+}

@@ -1,0 +1,68 @@
+//! `NamespaceService`.
+
+use super::error::required;
+use super::kind::{Kind, View, created, reads};
+use super::objects::stored_as_object;
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
+use dray_api::manifest::Definition;
+use dray_api::spec::Message as _;
+use dray_model::object::{ObjectSpec, StoredObject, key};
+use dray_proto::v1 as wire;
+use scheduler_core::{Change, Op, State, quota};
+use std::collections::BTreeSet;
+use tonic::Request;
+use wire::namespace_service_server::NamespaceService;
+
+#[tonic::async_trait]
+impl NamespaceService for Api {
+    reads! {
+        get_namespace(GetNamespaceRequest) -> Namespace,
+        list_namespaces(ListNamespacesRequest) -> ListNamespacesResponse,
+        watch_namespaces(WatchNamespacesRequest) -> WatchNamespacesResponse in WatchNamespacesStream
+    }
+
+    async fn put_namespace(&self, request: Request<wire::PutNamespaceRequest>) -> RpcResult<wire::Namespace> {
+        let wire::PutNamespaceRequest { namespace, request_id, validate_only } = request.into_inner();
+        let definition = Definition::Namespace(required(namespace, "namespace")?);
+        self.put_object(definition, WriteOptions { request_id, validate_only }).await
+    }
+
+    async fn delete_namespace(
+        &self,
+        request: Request<wire::DeleteNamespaceRequest>,
+    ) -> RpcResult<wire::Namespace> {
+        let wire::DeleteNamespaceRequest { name, etag, request_id, validate_only } = request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |key| Op::DeleteObject { key })
+            .await
+    }
+}
+
+impl Kind for wire::Namespace {
+    const IS_NAMESPACED: bool = false;
+
+    stored_as_object!(ObjectSpec::NAMESPACE);
+
+    fn affected(_: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
+        let touched = changes.iter().filter_map(|change| match change {
+            Change::Object(key) => key.strip_prefix("namespace/"),
+            Change::Workload(name) => Some(name.namespace()),
+            Change::Volume(id) => Some(id.task.namespace()),
+            _ => None,
+        });
+        touched.map(|name| key(ObjectSpec::NAMESPACE, name)).collect()
+    }
+
+    fn render(View { state, .. }: &mut View<'_>, object: &StoredObject) -> wire::Namespace {
+        let name = &object.definition.name;
+        wire::Namespace {
+            metadata: created(object.created_ms),
+            spec: object.definition.spec.as_namespace().map(|spec| spec.write()),
+            status: Some(wire::NamespaceStatus {
+                workloads: u32::try_from(state.workloads_in(name).count()).unwrap_or(u32::MAX),
+                requested: Some(quota::requested(state, name).into()),
+                deleting: object.deleting,
+            }),
+        }
+    }
+}
