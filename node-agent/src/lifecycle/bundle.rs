@@ -157,7 +157,7 @@ pub(super) fn overrides(container: &Container, image: &ImageConfig, id: &Instanc
         (true, true) => Vec::new(),
         (true, false) => image.command.clone(),
     };
-    let hostname = format!("HOSTNAME={}", id.task.short());
+    let hostname = format!("HOSTNAME={}", host_name(container, id));
     let terminal = container.tty.then(|| "TERM=xterm".to_owned());
     let image_env = image.env.iter().map(|(name, value)| format!("{name}={value}"));
     let own_env = container.env.iter().map(|var| format!("{}={}", var.name, var.value));
@@ -169,9 +169,13 @@ pub(super) fn overrides(container: &Container, image: &ImageConfig, id: &Instanc
         cwd: container.working_dir.as_ref().or(image_dir).map(PathBuf::from),
         stdin: container.stdin,
         terminal: container.tty,
-        hostname: Some(id.task.short()),
+        hostname: Some(host_name(container, id)),
         ..SpecOverrides::default()
     }
+}
+
+fn host_name(container: &Container, id: &InstanceId) -> String {
+    container.hostname.clone().unwrap_or_else(|| id.task.short())
 }
 
 /// Ranks containers for the OOM killer like Kubernetes' QoS classes: those without a memory request are
@@ -224,9 +228,11 @@ fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Containe
     if mounted.any(|dir| Path::new("/etc").starts_with(dir)) {
         return Vec::new();
     }
-    let (full, name) = (id.task.to_string(), id.task.short());
-    // The first name is the canonical one, which other namespaces can resolve too.
-    let names = if full == name { full } else { format!("{full} {name}") };
+    // The first name is the canonical one. By default, it is one that other namespaces can resolve too.
+    let mut names: Vec<String> =
+        container.hostname.iter().cloned().chain([id.task.to_string(), id.task.short()]).collect();
+    names.dedup();
+    let (name, names) = (host_name(container, id), names.join(" "));
     let file =
         |path: &str, content: String| SeedFile { path: path.into(), content: SeedContent::Text(content) };
     let mut seeds = vec![

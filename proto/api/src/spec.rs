@@ -131,6 +131,7 @@ structs! {
         env,
         ports,
         working_dir,
+        hostname,
         user,
         resources,
         volumes,

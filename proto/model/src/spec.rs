@@ -308,6 +308,9 @@ pub struct Container {
     /// Overrides the image's working directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_dir: Option<String>,
+    /// Replaces the task's name as the container's host name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<String>,
     /// The user to run as: `uid`, `uid:gid` or a user name defined in the container image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,

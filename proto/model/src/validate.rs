@@ -222,6 +222,15 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
         let is_absolute = dir.starts_with('/') && !dir.contains('\0');
         found.check(is_absolute, "workingDir", format!("{dir:?} is not an absolute path"));
     }
+    if let Some(name) = &container.hostname {
+        let is_valid = name.len() <= 63
+            && name.split('.').all(|part| !part.is_empty() && part.bytes().all(is_label_byte));
+        found.check(
+            is_valid,
+            "hostname",
+            format!("invalid host name {name:?}: use up to 63 letters, digits, '-', '_' and '.'"),
+        );
+    }
     check_resources(&mut found.within("resources"), container);
     for (i, volume) in container.volumes.iter().enumerate() {
         check_volume(&mut found.within(format!("volumes[{i}]")), volume, &container.volumes[..i]);
@@ -461,6 +470,10 @@ mod tests {
             ("spec.template.containers", Box::new(|v| v["template"]["containers"] = serde_json::json!([]))),
             ("spec.template.containers[0].image", Box::new(move |v| container(v, "image", "".into()))),
             ("spec.template.containers[0].name", Box::new(move |v| container(v, "name", "A".into()))),
+            (
+                "spec.template.containers[0].hostname",
+                Box::new(move |v| container(v, "hostname", "a\nb".into())),
+            ),
             (
                 "spec.template.containers[0].resources.limits.memory",
                 Box::new(move |v| container(v, "resources", serde_json::json!({"limits": {"memory": "0"}}))),

@@ -81,6 +81,7 @@ fn container() -> spec::Container {
             publish: Some(5353),
         }],
         working_dir: Some("/data".into()),
+        hostname: Some("mail.example.com".into()),
         user: Some("999:999".into()),
         resources: spec::Resources { requests: amounts(5), limits: amounts(6) },
         volumes: vec![spec::VolumeMount {

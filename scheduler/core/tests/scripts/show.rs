@@ -75,7 +75,9 @@ pub(crate) fn step(step: &PlanStep) -> String {
 pub(crate) fn op(op: &Op) -> String {
     match op {
         Op::IfMatch { op, .. } => self::op(op),
-        Op::CreateTask { workload, slot } => format!("create {}", dray_model::TaskId { workload: workload.clone(), slot: *slot }),
+        Op::CreateTask { workload, slot } => {
+            format!("create {}", dray_model::TaskId { workload: workload.clone(), slot: *slot })
+        }
         Op::Place { task, node } => format!("place {task} on {node}"),
         Op::StopTask { task } => format!("stop {task}"),
         Op::RemoveTask { task } => format!("remove {task}"),

@@ -33,6 +33,7 @@ spec:
       - name: SIDECAR
         image: busybox:1
         command: [sleep, "1000"]
+        hostname: mail.example.com
         resources: { requests: { cpu: 10m } }
 "#;
 
@@ -132,6 +133,9 @@ fn commands_stay_in_their_namespace(cluster: &Cluster) -> Result<()> {
         "hostname; hostname -f; cat /etc/owner/name",
     ])?;
     ensure!(names == "db-0\ndb-0.shop\nshop", "{names:?}");
+    let own =
+        ["-n", "shop", "exec", "db-0", "-c", &"s".repeat(40), "--", "sh", "-c", "hostname; hostname -f"];
+    ensure!(cluster.ctl(&own)? == "mail.example.com\n".repeat(2), "`hostname` didn't survive the migration");
     for kind in ["all", "volumes", "secrets", "migrations", "events"] {
         let listed = cluster.ctl(&["get", kind])?;
         ensure!(
