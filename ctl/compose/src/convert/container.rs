@@ -28,6 +28,7 @@ pub(super) const STEPS: &[ConvertStep] = &[
 /// wins.
 const PLAIN_KEYS: &[(&str, &str, Converter)] = &[
     ("working_dir", "workingDir", units::text),
+    ("hostname", "hostname", units::text),
     ("user", "user", units::text),
     ("stdin_open", "stdin", units::flag),
     ("tty", "tty", units::flag),

@@ -114,9 +114,6 @@ fn external_workload(name: &str) -> String {
 }
 
 fn extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
-    if let Some(hostname) = service.node.find("hostname") {
-        cx.report.warn(hostname, "used only as a DNS alias; the container's hostname is the task name");
-    }
     for (name, node) in service.node.entries_at("extra_hosts")? {
         match node.text()?.trim_matches(['[', ']']).parse() {
             Ok(IpAddr::V4(address)) => add_host(spec, name, node.with_text(address.to_string())),
