@@ -11,6 +11,7 @@ use crate::output::describe::section;
 use crate::output::enum_name::title;
 use crate::output::table::plain;
 use crate::output::{Format, PrintOptions, Printer, Scope};
+use dray_model::namespace::absolute;
 
 /// The columns, besides NAME, whose cells are full names or `KIND/NAME`, separated by commas.
 const NAME_COLUMNS: [&str; 4] = ["WORKLOAD", "TASK", "USED BY", "BASE"];
@@ -35,12 +36,22 @@ impl Printer {
             }
             (Format::Name, _) => {
                 for object in objects {
-                    self.line(format_args!("{}/{}", object.kind().singular(), object.name()))?;
+                    self.line(format_args!("{}", reference(object, style.scope)))?;
                 }
             }
         }
         Ok(())
     }
+}
+
+/// Returns an object's `KIND/NAME` for `-o name`. After `-A`, it must be valid whichever namespace is current.
+pub(crate) fn reference(object: &Object, scope: Scope<'_>) -> String {
+    let name = match scope {
+        _ if object.kind().namespacing() != Namespacing::InName => object.name(),
+        Scope::One(current) => absolute(&object.name(), current),
+        Scope::All => absolute(&object.name(), ""),
+    };
+    format!("{}/{name}", object.kind().singular())
 }
 
 /// Renders a table of API objects of one kind, or an empty string if there are none.

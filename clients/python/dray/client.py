@@ -65,10 +65,10 @@ class Client:
         return [getattr(result, result.WhichOneof("result")) for result in results]
 
     def get(self, kind, name):
-        return self.call(f"Get{kind.title()}", name=name)
+        return self.call(f"Get{_kind(kind)}", name=name)
 
     def delete(self, kind, name, **fields):
-        return self.call(f"Delete{kind.title()}", name=name, **fields)
+        return self.call(f"Delete{_kind(kind)}", name=name, **fields)
 
     def list(self, kind, **fields):
         """Yields the objects of all pages, as in `list("task", filter="node=node-1")`."""
@@ -84,7 +84,7 @@ class Client:
 
         The error's reason is `CONDITION_FAILED` if waiting is futile, and `WAIT_TIMEOUT` after `timeout` seconds.
         """
-        method, deadline = f"Wait{kind.title()}", time.monotonic() + timeout
+        method, deadline = f"Wait{_kind(kind)}", time.monotonic() + timeout
         request = self._request(method, {"name": name, "condition": condition, **fields})
 
         def attempt():
@@ -261,5 +261,11 @@ def _exec_requests(start, stdin):
         yield v1.ExecRequest(stdin_closed=True)
 
 
+def _kind(name):
+    """Spells a kind as the calls do: `BackupSchedule` for `backupschedule` or `backup_schedule`."""
+    call = "get" + name.replace("_", "").lower()
+    return next((method[3:] for method in _METHODS if method.lower() == call), name)
+
+
 def _plural(kind):
-    return "Registries" if kind.lower() == "registry" else kind.title() + "s"
+    return "Registries" if kind.lower() == "registry" else _kind(kind) + "s"

@@ -122,6 +122,14 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     if delete_and_wait(&client, &namespaces, options, args.wait, out).await? != ExitCode::SUCCESS {
         code = ExitCode::FAILURE;
     }
+    if let Some(project) = project.as_ref().filter(|_| args.volumes) {
+        let kept = project::kept_volumes(&client, project).await?;
+        if delete_objects(&client, &kept, DeleteOptions { volumes: false, ..options }, out).await?.1
+            != ExitCode::SUCCESS
+        {
+            code = ExitCode::FAILURE;
+        }
+    }
     if let Some(project) = project.filter(|_| !args.dry_run) {
         project::delete_namespace(&client, &project, out).await?;
     }

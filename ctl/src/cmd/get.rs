@@ -281,7 +281,7 @@ async fn follow(
             Format::Data(jsonpath) => out.data(jsonpath, &change(jsonpath))?,
             Format::Name => {
                 let gone = if removed { " removed" } else { "" };
-                out.line(format_args!("{}/{}{gone}", object.kind().singular(), object.name()))?;
+                out.line(format_args!("{}{gone}", render::reference(&object, style.scope)))?;
             }
         }
     }

@@ -161,10 +161,10 @@ pub(crate) async fn run(
             file::export(client, name, unless_dash(file.as_deref()), out).await?
         }
         Command::Import { name, file } => {
-            file::import(client, name, unless_dash(file.as_deref()), out).await?
+            file::import(client, name, unless_dash(file.as_deref()), namespace, out).await?
         }
         Command::Backup(args) => return backup::backup(args, client, namespace, out).await,
-        Command::Restore(args) => backup::restore(args, client, out).await?,
+        Command::Restore(args) => backup::restore(args, client, namespace, out).await?,
     }
     Ok(ExitCode::SUCCESS)
 }

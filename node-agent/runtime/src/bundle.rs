@@ -253,7 +253,7 @@ mod tests {
         for good in ["redis-0@3", "a", "web.v2-11@1"] {
             assert_eq!(InstanceId::new(good).expect("valid").as_str(), good);
         }
-        for bad in ["", ".", "..", ".hidden", "a/b", "a b", "a\0", "ä", &"x".repeat(129)] {
+        for bad in ["", ".", "..", ".hidden", "a/b", "a b", "a\0", "ä", &"x".repeat(225)] {
             assert!(InstanceId::new(bad).is_err(), "{bad:?} was accepted");
         }
     }

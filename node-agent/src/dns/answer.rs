@@ -2,7 +2,7 @@
 
 use dray_model::catalog::{Catalog, Service};
 use dray_model::ids::{TaskId, WorkloadName};
-use dray_model::namespace::{qualify, relative};
+use dray_model::namespace::{absolute, qualify};
 use dray_model::spec::Protocol;
 use hickory_proto::rr::rdata::{A, PTR, SRV};
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -132,8 +132,7 @@ fn task(workload: &WorkloadName, slot: u32) -> TaskId {
 
 /// Spells a full name for a client in the namespace `own`, which would take `db` for its own workload.
 fn spelled(name: impl Display, own: &str) -> String {
-    let name = name.to_string();
-    if name.contains('.') { format!("{name}.") } else { format!("{}.", relative(&name, own)) }
+    absolute(&name.to_string(), own) + "."
 }
 
 /// Reverse (PTR) lookup. Cluster addresses are never forwarded, because upstream resolvers don't know them

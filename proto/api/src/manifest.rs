@@ -169,7 +169,12 @@ pub fn qualify(definition: &mut Definition, namespace: Option<&str>) -> Result<(
     let named = [in_name, Some(own.as_str()).filter(|own| !own.is_empty()), namespace];
     let first = named.into_iter().flatten().next().unwrap_or(namespace::DEFAULT).to_owned();
     if let Some(other) = named.into_iter().flatten().find(|other| *other != first) {
-        return refuse(format!("the object is in the namespace {first:?}, but {other:?} was specified too"));
+        let hint = in_name
+            .map(|_| format!("; to move it, remove \".{first}\" from metadata.name"))
+            .unwrap_or_default();
+        return refuse(format!(
+            "the object is in the namespace {first:?}, but {other:?} was specified too{hint}"
+        ));
     }
     if !is_label(&first) {
         let field = if in_name.is_some() { "metadata.name" } else { "metadata.namespace" };

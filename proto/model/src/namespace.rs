@@ -53,6 +53,11 @@ pub fn relative(name: &str, namespace: &str) -> String {
     if of(name) == namespace { short(name) } else { format!("{head}.{}{volume}", of(name)) }
 }
 
+/// Spells a full name so that it means the same in `namespace`: a name in the default one gets `.default`.
+pub fn absolute(name: &str, namespace: &str) -> String {
+    if of(name) == DEFAULT { relative(name, namespace) } else { name.into() }
+}
+
 /// Splits `db-0.shop/data.1` into `db-0`, `shop` and `/data.1`.
 fn parts(name: &str) -> (&str, Option<&str>, &str) {
     let (head, volume) = name.split_at(name.find('/').unwrap_or(name.len()));
@@ -78,5 +83,6 @@ mod tests {
             assert_eq!(relative(full, seen_from), name);
         }
         assert_eq!(qualify("db.shop", "shop"), "db.shop");
+        assert_eq!([absolute("db", "shop"), absolute("db.shop", "shop")], ["db.default", "db.shop"]);
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::error::BackupError;
 use serde::{Deserialize, Deserializer};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const VOLUME_TAG: &str = "volume=";
@@ -189,7 +189,10 @@ pub fn select_backup<'a>(
     match latest.into_values().collect::<Vec<_>>()[..] {
         [] => {
             let id = id.map(|id| format!(" {id}")).unwrap_or_default();
-            Err(BackupError::Usage(format!("no backup{id} of {name} found in this repository")))
+            let known: BTreeSet<&str> = snapshots.iter().flat_map(ResticSnapshot::volumes).collect();
+            let known = known.into_iter().take(10).collect::<Vec<_>>().join(", ");
+            let hint = if known.is_empty() { known } else { format!("; it has backups of {known}") };
+            Err(BackupError::Usage(format!("no backup{id} of {name} found in this repository{hint}")))
         }
         [only] => Ok(only),
         ref several => {

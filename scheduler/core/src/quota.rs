@@ -62,8 +62,8 @@ pub(crate) fn check(before: &State, after: &State, namespace: &str, quota: Quota
     }
     check_requests(before, after, namespace, quota)?;
     let (old, new) = (requested(before, namespace), requested(after, namespace));
-    let (cpu, bytes): (fn(u64) -> String, fn(u64) -> String) =
-        (|amount| CpuMillis(amount).to_string(), |amount| MemoryBytes(amount).to_string());
+    let cpu: fn(u64) -> String = |amount| CpuMillis(amount).to_string();
+    let bytes: fn(u64) -> String = |amount| MemoryBytes(amount).to_string();
     for (resource, limit, old, new, show) in [
         ("cpu", quota.cpu.map(|cpu| cpu.0), old.cpu_millis, new.cpu_millis, cpu),
         ("memory", quota.memory.map(|memory| memory.0), old.memory_bytes, new.memory_bytes, bytes),
@@ -95,8 +95,9 @@ fn check_requests(before: &State, after: &State, namespace: &str, quota: Quota) 
         };
         let has_more = |new: &&Workload| uncounted(new) > before.workload(&new.name).map_or(0, uncounted);
         if let Some(Workload { name, .. }) = after.workloads_in(namespace).find(has_more) {
-            let problem =
-                format!("every container of workload {name} must set `resources.requests.{resource}`");
+            let problem = format!(
+                "every container of workload {name} needs a {resource} request or limit, such as `resources.requests.{resource}`"
+            );
             return Err(Refusal::QuotaExceeded { namespace: namespace.into(), problem });
         }
     }

@@ -29,9 +29,11 @@ use wire::workload_service_client::WorkloadServiceClient;
 
 /// Builds a message from some of its fields, each converted with `into`.
 macro_rules! message {
-    ($type:ident { $($field:ident: $value:expr),* $(,)? }) => {
-        wire::$type { $($field: $value.into(),)* ..Default::default() }
-    };
+    ($type:ident { $($field:ident: $value:expr),* $(,)? }) => {{
+        #[allow(clippy::needless_update, reason = "some messages have no other fields")]
+        let message = wire::$type { $($field: $value.into(),)* ..Default::default() };
+        message
+    }};
 }
 
 fn millis(ms: u64) -> Option<prost_types::Duration> {

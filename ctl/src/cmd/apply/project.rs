@@ -13,8 +13,8 @@ use dray_api::Object;
 use dray_client::{Client, Selection};
 use dray_compose::{DependencyCondition, PROJECT_LABEL, Project};
 use dray_model::image::{normalized, pinned};
-use dray_model::namespace;
-use dray_proto::v1::{ApplyWorkloadResponse, Image, Namespace, PullPolicy, Workload};
+use dray_model::{VolumeId, namespace};
+use dray_proto::v1::{ApplyWorkloadResponse, Image, Namespace, PullPolicy, Volume, Workload};
 use std::collections::BTreeSet;
 use std::io::Write;
 
@@ -85,7 +85,7 @@ async fn check_external(
         if !is_defined && find(client, kind.parse()?, &full).await?.is_none() {
             let problem = format!(
                 "an external {kind} must be in the project's namespace, and {within} has no {name}; run \
-                 {first}`clusterctl -n {within} {kind} create {name}`"
+                 {first}`clusterctl -n {within} {kind} create {name} --from-stdin KEY`"
             );
             problems.push(ManifestProblem::in_compose(wanted.origin(""), &problem));
         }
@@ -137,6 +137,22 @@ async fn check_secrets(client: &Client, project: &Project, manifests: &Manifests
         );
     }
     Ok(())
+}
+
+/// Returns the volumes that an earlier deletion has kept of the services in a Compose project's files.
+pub(crate) async fn kept_volumes(client: &Client, project: &Project) -> anyhow::Result<ObjectSelection> {
+    let within = Selection::default().in_namespace(&project.name);
+    let (workloads, volumes) =
+        (client.list::<Workload>(&within).await?, client.list::<Volume>(&within).await?);
+    let is_kept = |volume: &&Volume| {
+        let owner =
+            volume.name().parse::<VolumeId>().map(|id| String::from(id.task.workload)).unwrap_or_default();
+        volume.project == project.name
+            && service(project, &owner).is_some()
+            && workloads.iter().all(|workload| workload.name() != owner)
+    };
+    let names = volumes.iter().filter(is_kept).map(|volume| volume.name().into()).collect();
+    Ok(ObjectSelection { kind: ObjectKind::Volume, names })
 }
 
 /// Deletes the namespace of a deleted Compose project, if Compose created it and nothing is left in it.

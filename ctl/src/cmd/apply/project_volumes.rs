@@ -176,7 +176,7 @@ mod tests {
         let volume = |text: &&str| {
             let (name, node) = text.trim_end_matches('!').split_once('@').unwrap();
             let project = if text.ends_with('!') { "" } else { "shop" };
-            Volume { node: node.into(), project: project.into(), ..Volume::named(&qualify(name, "shop")) }
+            Volume { node: node.into(), project: project.into(), ..Volume::named(qualify(name, "shop")) }
         };
         let full = |workload| qualify(workload, "shop").parse().unwrap();
         let wanted: Vec<Mounts<'_>> =

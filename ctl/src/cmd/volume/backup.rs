@@ -144,7 +144,20 @@ async fn save(
 }
 
 /// Runs `clusterctl volume restore`.
-pub(super) async fn restore(args: &RestoreArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+pub(super) async fn restore(
+    args: &RestoreArgs,
+    client: &Client,
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let source = dray_model::namespace::of(&args.name);
+    if args.restore_as.is_none() && ![source, dray_model::namespace::DEFAULT].contains(&namespace) {
+        let short = dray_model::namespace::short(&args.name);
+        let message = format!(
+            "the backup is from the namespace {source}; add `--as {short}` to restore it into {namespace}, or use `-n {source}`"
+        );
+        return Err(UsageError(message).into());
+    }
     let repository = Repository::new(&args.repo);
     let snapshots = repository.snapshots().await.map_err(explain);
     let snapshots = snapshots.with_context(|| format!("failed to open repository {}", repository.name()))?;
@@ -159,7 +172,7 @@ pub(super) async fn restore(args: &RestoreArgs, client: &Client, out: &mut Print
     let cause = restic.wait().await.err().map(|error| format!(" ({error})")).unwrap_or_default();
     let volumes =
         sent.with_context(|| format!("failed to restore {name} from backup {}{cause}", snapshot.short_id))?;
-    print_imported(name, &volumes, out)
+    print_imported(name, &volumes, namespace, out)
 }
 
 async fn volumes(client: &Client) -> anyhow::Result<Volumes> {

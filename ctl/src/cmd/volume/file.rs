@@ -53,17 +53,23 @@ pub(super) async fn import(
     client: &Client,
     name: &str,
     file: Option<&Path>,
+    namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let from = match file {
         Some(path) => File::open(path).await.with_context(|| format!("failed to open {}", path.display()))?,
         None => dup_as_file(&std::io::stdin())?,
     };
-    print_imported(name, &send(client, name, from).await?, out)
+    print_imported(name, &send(client, name, from).await?, namespace, out)
 }
 
 /// Prints the names of the imported volumes, and how to attach them if the requested name was unavailable.
-pub(super) fn print_imported(requested: &str, volumes: &[Volume], out: &mut Printer) -> anyhow::Result<()> {
+pub(super) fn print_imported(
+    requested: &str,
+    volumes: &[Volume],
+    namespace: &str,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     for volume in volumes {
         out.line(format_args!("volume/{} created on {}", volume.name(), volume.node))?;
     }
@@ -72,6 +78,7 @@ pub(super) fn print_imported(requested: &str, volumes: &[Volume], out: &mut Prin
     let unsuffixed =
         renamed.and_then(|name| name.rsplit_once('.')).filter(|(wanted, _)| wanted.contains('/'));
     if let Some((name, (wanted, _))) = renamed.zip(unsuffixed) {
+        let [name, wanted] = [name, wanted].map(|name| dray_model::namespace::absolute(name, namespace));
         let others = if volumes.len() > 1 { " (this attaches all the imported volumes)" } else { "" };
         out.note(format_args!(
             "the name {wanted} was not available; to use the new volume, scale the workload to 0 and run `clusterctl volume attach {name} {wanted}`{others}"

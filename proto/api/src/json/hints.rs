@@ -149,6 +149,7 @@ const VALUES: &[(&str, &str, &str)] = &[
     ("kind", "PersistentVolumeClaim PersistentVolume", VOLUMES),
     ("kind", "HorizontalPodAutoscaler", "use the workload's `spec.autoscaling`"),
     ("kind", "PodDisruptionBudget", "use the workload's `spec.disruptionBudget`"),
+    ("kind", "ResourceQuota", "use `spec.quota` in a `kind: Namespace`"),
     ("kind", "NetworkPolicy", "use the workload's `spec.allowFrom` and `spec.egress`"),
     ("imagePullPolicy", "ifMissing missing", "use `ifNotPresent`"),
     ("concurrencyPolicy", "skip", "use `forbid`"),

@@ -19,6 +19,8 @@ fn standard_clients_and_examples_work() -> Result<()> {
         grpc_clients_read_objects_and_errors(&shell)?;
         only_probes_need_no_certificate(&shell)?;
         bad_input_is_refused(&shell)?;
+        let kinds = "import dray; c = dray.connect(); print(list(c.list('BackupSchedule')), c.get('namespace', 'default'))";
+        shell.expect(&format!("python -c \"{kinds}\""), &["[] metadata"])?;
         std::thread::scope(|scope| {
             let examples = [
                 scope.spawn(|| guide(&shell)),

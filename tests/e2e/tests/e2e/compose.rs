@@ -192,8 +192,7 @@ fn check_namespace_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
     run("apply --wait")?;
     run("delete --wait")?;
     ensure!(exists(), "the namespace of a volume was deleted");
-    user.run("delete volume a-0.kept/v")?;
-    run("delete --wait")?;
+    ensure!(run("delete --volumes --wait")?.contains("volume/a-0.kept/v deleted"), "a kept volume remains");
     ensure!(!exists(), "an empty namespace remains");
 
     user.run("namespace create kept --disk 77Gi")?;

@@ -72,7 +72,7 @@ fn namespaces_keep_equal_names_apart() -> Result<()> {
         commands_stay_in_their_namespace(cluster)?;
         nothing_crosses(cluster)?;
         volume_is_copied_within_the_quota(cluster)?;
-        deletion_spares_data(cluster)?;
+        deletion_keeps_data(cluster)?;
         // The audit doesn't expect sidecars.
         cluster.ctl(&["delete", "db", &format!("{long}.{far}")]).map(drop)
     })
@@ -145,6 +145,9 @@ fn commands_stay_in_their_namespace(cluster: &Cluster) -> Result<()> {
     }
     let all = cluster.ctl(&["get", "tasks", "-A"])?;
     ensure!(all.starts_with("NAMESPACE") && all.lines().count() == 4, "{all}");
+    let names = cluster.ctl(&["get", "workloads", "-A", "-o", "name"])?;
+    ensure!(names.starts_with("workload/db.default\nworkload/db.shop\n"), "{names}");
+    refused(cluster, &["-n", "shop", "volume", "restore", "db-0.default", "-r", "/none"], "", "--as db-0")?;
     let live = cluster.ctl(&["-n", "shop", "get", "workload", "db", "-o", "yaml"])?;
     let applied = cluster.ctl_with_stdin(&["apply", "-f", "-"], live.as_bytes())?;
     ensure!(applied.contains("unchanged"), "{applied}");
@@ -191,7 +194,7 @@ fn volume_is_copied_within_the_quota(cluster: &Cluster) -> Result<()> {
     )
 }
 
-fn deletion_spares_data(cluster: &Cluster) -> Result<()> {
+fn deletion_keeps_data(cluster: &Cluster) -> Result<()> {
     refused(cluster, &["delete", "namespace", "shop"], "", "volume/db-0.shop/data, checkpoint/saved.shop")?;
     cluster.ctl(&["-n", "shop", "delete", "checkpoint", "saved"])?;
     cluster.ctl(&["-n", "shop", "delete", "db", "--volumes"])?;
