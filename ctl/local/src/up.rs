@@ -167,7 +167,9 @@ fn write_files(record: &ClusterRecord) -> Result<()> {
         let Some(text) = config::config(layout, member, &record.choices) else { continue };
         create_private_dir(&layout.data_dir(member))?;
         let file = layout.config(member);
-        fs::write(&file, text).with_context(|| format!("failed to write {}", file.display()))?;
+        // A daemon that is starting may be reading the file.
+        dray_linux::file::replace_file(&file, text.as_bytes())
+            .with_context(|| format!("failed to write {}", file.display()))?;
     }
     tls::ensure_certificates(layout)
 }

@@ -455,7 +455,12 @@ impl Cluster {
             Ok(())
         })?;
         self.ctl(&["local", "start", daemon])?;
-        wait::until_ok(&format!("{daemon} to restart"), DEFAULT_TIMEOUT, || self.pid(daemon).map(drop))
+        wait::until_ok(&format!("{daemon} to restart"), DEFAULT_TIMEOUT, || {
+            if daemon.starts_with("scheduler") {
+                std::os::unix::net::UnixStream::connect(self.layout().socket(self.member(daemon)?))?;
+            }
+            self.pid(daemon).map(drop)
+        })
     }
 
     /// Kills a scheduler or node agent with SIGKILL.
