@@ -13,6 +13,7 @@ use dray_api::manifest::{
 };
 use dray_api::tree::Problem;
 use dray_model::WorkloadName;
+use dray_model::image::PullPolicy;
 use dray_model::secret::{PutMode, SecretKind};
 use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
@@ -101,10 +102,12 @@ impl Api {
         options: ApplyOptions,
     ) -> Result<(State, Applied), Status> {
         let (items, origin) = check_aside(None, || Ok((vec![definition], Origin::Single))).await?;
+        self.cluster.read_barrier().await?;
         let (state, mut results) = self.apply_all(&items, &origin, options, None).await?;
         Ok((state, results.pop().ok_or_else(|| Status::internal("the document has no result"))?))
     }
 
+    /// The caller has passed a read barrier, so this scheduler's state is recent enough for every check.
     async fn apply_all(
         &self,
         items: &[Item],
@@ -119,7 +122,8 @@ impl Api {
                 .await
                 .map_err(|error| origin.error(vec![error]))?;
         }
-        self.check_on_nodes(items, &mut warnings).await.map_err(|errors| origin.error(errors))?;
+        let mut state = self.stale_snapshot();
+        self.check_on_nodes(&state, items, &mut warnings).await.map_err(|errors| origin.error(errors))?;
         // Secrets come first, because other objects refer to them.
         let mut order: Vec<usize> = (0..items.len()).collect();
         order.sort_by_key(|i| !items[*i].is_secret());
@@ -129,7 +133,6 @@ impl Api {
         let steps = order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
         let op = Op::Transaction { steps };
         let written = if options.write.validate_only {
-            let mut state = self.snapshot().await?;
             for (i, workload) in workloads(items) {
                 warnings[i].extend(assume_pulled(&mut state, &workload.spec.template));
             }
@@ -156,11 +159,11 @@ impl Api {
         progress: Option<&Sender<wire::ApplyResponse>>,
         warnings: &mut [Vec<String>],
     ) -> Result<(), DocumentError> {
-        let mut done = Vec::new();
+        let (state, mut done) = (self.stale_snapshot(), Vec::new());
         for (i, CheckedWorkload { spec, .. }) in workloads(items) {
             for (position, container) in spec.template.containers.iter().enumerate() {
-                let wanted @ (image, _) = (&container.image, container.image_pull_policy);
-                if done.contains(&wanted) {
+                let wanted @ (image, policy) = (&container.image, container.image_pull_policy);
+                if done.contains(&wanted) || (policy != PullPolicy::Always && state.image(image).is_some()) {
                     continue;
                 }
                 let field = || format!("{}.image", spec.template.container_path(position));
@@ -175,10 +178,12 @@ impl Api {
     /// Asks the nodes whether the new containers can start, and whether their published ports are free.
     async fn check_on_nodes(
         &self,
+        state: &State,
         items: &[Item],
         warnings: &mut [Vec<String>],
     ) -> Result<(), Vec<DocumentError>> {
-        let checks: Vec<_> = workloads(items).map(|(i, workload)| self.check_workload(i, workload)).collect();
+        let checks: Vec<_> =
+            workloads(items).map(|(i, workload)| self.check_workload(state, i, workload)).collect();
         let mut errors = Vec::new();
         for (i, checked) in join_all(checks).await {
             match checked {
@@ -191,12 +196,15 @@ impl Api {
 
     async fn check_workload(
         &self,
+        state: &State,
         i: usize,
         workload: &CheckedWorkload,
     ) -> (usize, Result<Vec<String>, Status>) {
         let (name, template) = (&workload.name, &workload.spec.template);
-        let checked =
-            tokio::try_join!(self.check_startable(name, template), self.check_ports(name, template));
+        let checked = tokio::try_join!(
+            self.check_startable(state, name, template),
+            self.check_ports(state, name, template)
+        );
         (i, checked.map(|(images, ports)| images.into_iter().chain(ports).collect()))
     }
 

@@ -40,12 +40,11 @@ impl Api {
     /// Rejects a task template with a new or changed container that can't start. Returns warnings otherwise.
     pub(super) async fn check_startable(
         &self,
+        state: &State,
         name: &WorkloadName,
         template: &Template,
     ) -> Result<Vec<String>, Status> {
-        let all =
-            |state: &State| template.containers.iter().map(|one| prepare_check(state, name, one)).collect();
-        let checks: Vec<_> = self.read(all).await?;
+        let checks: Vec<_> = template.containers.iter().map(|one| prepare_check(state, name, one)).collect();
         let responses = checks
             .into_iter()
             .map(|check| async { timeout(CHECK_TIMEOUT, self.query_holders(check?)).await.ok()? });

@@ -264,7 +264,7 @@ pub(super) fn agent_error(status: &Status, node: &NodeName) -> Status {
 /// state. Returns one warning per image.
 pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<String> {
     let mut warnings = Vec::new();
-    let Some((node, _)) = receiver(state) else { return warnings };
+    let Some(node) = state.ready_nodes().next().map(|node| node.name.clone()) else { return warnings };
     for container in
         template.containers.iter().filter(|container| container.image_pull_policy != PullPolicy::Never)
     {

@@ -22,14 +22,15 @@ impl Api {
     /// Returns a warning if some nodes didn't respond.
     pub(super) async fn check_ports(
         &self,
+        state: &State,
         name: &WorkloadName,
         template: &Template,
     ) -> Result<Option<String>, Status> {
-        let new = self.read(|state| newly_published(state, name, template)).await?;
+        let new = newly_published(state, name, template);
         if new.is_empty() {
             return Ok(None);
         }
-        let nodes = self.cluster.handle().view(ready_nodes);
+        let nodes = ready_nodes(state);
         let responses =
             join_all(nodes.iter().map(|(node, address)| self.listening_ports(node, *address))).await;
         let responses = || nodes.iter().map(|(node, _)| node).zip(&responses);
