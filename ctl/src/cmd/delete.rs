@@ -101,7 +101,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         // A Compose project may have been only partially applied.
         ignore_not_found: args.ignore_not_found || project.is_some(),
     };
-    let (deleted, mut code) = delete_objects(&client, &first, options, out).await?;
+    let (deleted, code) = delete_objects(&client, &first, options, out).await?;
+    let mut codes = vec![code];
     for (kind, name) in others {
         // In a dry run the workloads still use their secrets, so the schedulers would reject the deletion.
         if args.dry_run && is_secret(kind) {
@@ -110,30 +111,21 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
             continue;
         }
         let other = ObjectSelection { kind, names: vec![name] };
-        let (_, ended) = delete_objects(&client, &other, options, out).await?;
-        if ended != ExitCode::SUCCESS {
-            code = ended;
-        }
+        codes.push(delete_objects(&client, &other, options, out).await?.1);
     }
     if !args.dry_run {
         report_when_deleted(&client, &deleted, args.wait, out).await?;
     }
     // A namespace can be deleted only once the volumes of its workloads are gone.
-    if delete_and_wait(&client, &namespaces, options, args.wait, out).await? != ExitCode::SUCCESS {
-        code = ExitCode::FAILURE;
-    }
+    codes.push(delete_and_wait(&client, &namespaces, options, args.wait, out).await?);
     if let Some(project) = project.as_ref().filter(|_| args.volumes) {
         let kept = project::kept_volumes(&client, project).await?;
-        if delete_objects(&client, &kept, DeleteOptions { volumes: false, ..options }, out).await?.1
-            != ExitCode::SUCCESS
-        {
-            code = ExitCode::FAILURE;
-        }
+        codes.push(delete_objects(&client, &kept, DeleteOptions { volumes: false, ..options }, out).await?.1);
     }
     if let Some(project) = project.filter(|_| !args.dry_run) {
         project::delete_namespace(&client, &project, out).await?;
     }
-    Ok(code)
+    Ok(codes.into_iter().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS))
 }
 
 /// Deletes objects, and waits until they are gone.
