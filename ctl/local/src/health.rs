@@ -17,8 +17,8 @@ use super::process::Process;
 /// Timeout for a status query to one scheduler.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long to wait for new schedulers to start and accept the bootstrap request.
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for schedulers to start and accept requests.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polling interval while waiting for a local cluster's schedulers and nodes to become healthy.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -107,7 +107,7 @@ pub(crate) async fn wait(
 
 /// Bootstraps the Raft cluster, retrying until all schedulers respond.
 pub(crate) async fn bootstrap(layout: &Layout) -> Result<()> {
-    let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
+    let deadline = Instant::now() + START_TIMEOUT;
     let attempt = async || -> Result<()> {
         let mut client = ClusterServiceClient::new(connect(&layout.socket(Member::scheduler(1))).await?);
         Ok(client.bootstrap_cluster(BootstrapClusterRequest::default()).await.map(drop)?)
@@ -124,11 +124,29 @@ pub(crate) async fn bootstrap(layout: &Layout) -> Result<()> {
     }
 }
 
+/// Waits until a scheduler accepts connections on its socket. Fails if it exits.
+pub(crate) async fn wait_until_listening(layout: &Layout, scheduler: Member) -> Result<()> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    while let Err(error) = connect(&layout.socket(scheduler)).await {
+        check_running(layout, scheduler)?;
+        if Instant::now() > deadline {
+            return Err(error.context(format!("timed out waiting for {scheduler} to start")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
 fn check_alive(layout: &Layout) -> Result<()> {
-    let is_dead = |member: &Member| member.has_process() && Process::of(layout, *member).is_none();
-    let Some(dead) = layout.members().into_iter().find(is_dead) else { return Ok(()) };
-    let log = layout.log(dead);
-    bail!("{dead} exited; last lines of {}:\n{}", log.display(), last_lines(&log))
+    layout.members().into_iter().try_for_each(|member| check_running(layout, member))
+}
+
+fn check_running(layout: &Layout, member: Member) -> Result<()> {
+    if member.has_process() && Process::of(layout, member).is_none() {
+        let log = layout.log(member);
+        bail!("{member} exited; last lines of {}:\n{}", log.display(), last_lines(&log));
+    }
+    Ok(())
 }
 
 async fn connect(socket: &Path) -> Result<Channel> {

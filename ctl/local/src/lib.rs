@@ -122,11 +122,16 @@ impl Cluster {
         Ok(states)
     }
 
-    /// Starts one scheduler or node agent of the local cluster. Fails if it is already running.
-    pub fn start(&self, member: Member, binaries: &Binaries) -> Result<()> {
+    /// Starts one scheduler or node agent of the local cluster. Fails if it is already running. A scheduler
+    /// accepts connections when this returns.
+    pub async fn start(&self, member: Member, binaries: &Binaries) -> Result<()> {
         ensure!(member.has_process(), "{member} runs neither a scheduler nor a node agent");
         let started = up::start_member(self.layout(), member, binaries)?;
-        started.map(drop).with_context(|| format!("{member} is already running"))
+        ensure!(started.is_some(), "{member} is already running");
+        if member.role == Role::Scheduler {
+            health::wait_until_listening(self.layout(), member).await?;
+        }
+        Ok(())
     }
 
     /// Sends a signal to one scheduler or node agent of the local cluster. For SIGKILL, also waits for the

@@ -214,7 +214,7 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
         }
         Command::Start { name } => {
             let cluster = open_existing(dir)?;
-            cluster.start(member(&cluster, name)?, &Binaries::next_to_current_exe()?)?;
+            cluster.start(member(&cluster, name)?, &Binaries::next_to_current_exe()?).await?;
         }
         Command::Cut { name } => {
             let cluster = open_existing(dir)?;

@@ -454,13 +454,7 @@ impl Cluster {
             ensure!(self.pid(daemon).ok() != Some(pid), "daemon is still running");
             Ok(())
         })?;
-        self.ctl(&["local", "start", daemon])?;
-        wait::until_ok(&format!("{daemon} to restart"), DEFAULT_TIMEOUT, || {
-            if daemon.starts_with("scheduler") {
-                std::os::unix::net::UnixStream::connect(self.layout().socket(self.member(daemon)?))?;
-            }
-            self.pid(daemon).map(drop)
-        })
+        self.ctl(&["local", "start", daemon]).map(drop)
     }
 
     /// Kills a scheduler or node agent with SIGKILL.
