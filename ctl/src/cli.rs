@@ -10,8 +10,8 @@ use crate::cmd::context;
 use crate::cmd::{
     apply, attach, balancer, checkpoint, cluster, commit, completion, convert, cordon, cp, debug, delete,
     describe, diff, drain, edit, exec, explain, get, image, label, local, logs, migrate, namespace, pause,
-    port_forward, proxy, rebalance, registry, restart, rollout, run, scale, secret, stats, taint, top,
-    version, volume, wait, why,
+    port_forward, proxy, rebalance, registry, restart, rollout, run, scale, scheduler, secret, stats, taint,
+    top, version, volume, wait, why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
@@ -164,6 +164,8 @@ pub(crate) enum Command {
     /// Manage namespaces and their quotas
     #[command(visible_alias = "ns")]
     Namespace(namespace::Args),
+    /// Add or remove a scheduler
+    Scheduler(scheduler::Args),
     /// Show cluster status, bootstrap a cluster, and issue certificates
     Cluster(cluster::Args),
     /// Save connections to clusters under names, and switch between them
@@ -239,6 +241,7 @@ async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) 
         Command::Secret(args) => secret::run(Secret, &args, &client()?, namespace, out).await,
         Command::Config(args) => secret::run(Config, &args, &client()?, namespace, out).await,
         Command::Namespace(args) => namespace::run(&args, &client()?, out).await,
+        Command::Scheduler(args) => scheduler::run(&args, connection, out).await,
         Command::Cluster(args) => cluster::run(&args, connection, out).await,
         Command::Context(args) => context::run(&args, connection, out),
         Command::Debug(args) => debug::run(&args, connection, out).await,
@@ -353,6 +356,8 @@ mod tests {
         "-n shop get tasks",
         "get tasks -A",
         "cluster status",
+        "scheduler add 192.0.2.4:7000",
+        "scheduler remove 3 --dry-run",
         "cluster init --dir d",
         "cluster certificate --scheduler 1 --address 192.0.2.1",
         "cluster certificate --node node-1 --address 192.0.2.11 --address 2001:db8::1",

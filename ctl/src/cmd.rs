@@ -36,6 +36,7 @@ pub(crate) mod restart;
 pub(crate) mod rollout;
 pub(crate) mod run;
 pub(crate) mod scale;
+pub(crate) mod scheduler;
 pub(crate) mod secret;
 pub(crate) mod stats;
 pub(crate) mod taint;

@@ -10,6 +10,7 @@ use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
 use dray_proto::internal::NodeWarning;
 use parking_lot::Mutex;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -83,6 +84,17 @@ impl NodeHandle {
     /// The latest assignment (this node's desired state) that the agent has accepted.
     pub(crate) fn assignment(&self) -> Arc<Assignment> {
         self.assignment.borrow().clone()
+    }
+
+    /// Returns the addresses of the schedulers. The `configured` ones count only until a leader has sent its list,
+    /// because connecting to a machine that is gone delays a failover.
+    pub(crate) fn schedulers(&self, configured: &[SocketAddr]) -> Vec<SocketAddr> {
+        let assignment = self.assignment();
+        let mut addresses = assignment.schedulers.clone();
+        if assignment.generation == 0 || addresses.is_empty() {
+            addresses.extend(configured);
+        }
+        addresses.into_iter().collect()
     }
 
     /// Subscribes to future changes of the node's assignment (desired state).

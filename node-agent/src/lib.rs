@@ -142,7 +142,7 @@ async fn serve(config: Config) -> Result<()> {
     tracing::info!(node = %machine.config.name, version = env!("CARGO_PKG_VERSION"), "starting node agent");
     let probe_locks = ProbeLocks::default();
     let prober = Prober::new(&machine, &node, &probe_locks);
-    let secret_updates = lifecycle.secrets.clone().run_updater(node.clone());
+    let secret_updates = lifecycle.secrets.clone().run_updater();
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
     let parts = ActionContext { lifecycle, source, target, probe_locks };
     let actor = NodeActor::restore(parts.clone(), channels, &contact).await?;

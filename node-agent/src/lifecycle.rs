@@ -78,7 +78,7 @@ impl Lifecycle {
             node: images.node.clone(),
             contact: contact.clone(),
             images: images.clone(),
-            secrets: Secrets::new(&images.machine),
+            secrets: Secrets::new(&images.machine, &images.node),
             source: source.clone(),
             policy: policy.clone(),
             workers: InstanceMap::default(),

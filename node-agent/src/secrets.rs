@@ -36,6 +36,7 @@ const UPDATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub(crate) struct Secrets {
     machine: Machine,
+    node: NodeHandle,
     /// The secret files on the tmpfs. The lock prevents an update from recreating files that were just
     /// removed.
     store: Arc<Mutex<SecretStore>>,
@@ -51,9 +52,9 @@ pub(crate) struct FetchedSecrets {
 }
 
 impl Secrets {
-    pub(crate) fn new(machine: &Machine) -> Secrets {
+    pub(crate) fn new(machine: &Machine, node: &NodeHandle) -> Secrets {
         let store = SecretStore::new(machine.config.run_dir.join("secrets"));
-        Secrets { machine: machine.clone(), store: Arc::new(Mutex::new(store)) }
+        Secrets { machine: machine.clone(), node: node.clone(), store: Arc::new(Mutex::new(store)) }
     }
 
     /// Gets the secret and config values that a container uses, contacting a scheduler only for those not
@@ -92,10 +93,10 @@ impl Secrets {
 
     /// Keeps secret and config files that have `onChange: update` at the versions that the scheduler assigns.
     /// Runs for the lifetime of the agent.
-    pub(crate) async fn run_updater(self, node: NodeHandle) {
-        let mut changes = node.watch_assignment();
+    pub(crate) async fn run_updater(self) {
+        let mut changes = self.node.watch_assignment();
         loop {
-            let assignment = node.assignment();
+            let assignment = self.node.assignment();
             // Skip tasks being migrated or checkpointed, because CRIU checks the sizes of open files on
             // restore.
             for task in assignment.tasks.values().filter(|task| !is_in_transfer(&assignment, &task.task)) {
@@ -129,8 +130,8 @@ impl Secrets {
     /// Requests a secret or config from all schedulers concurrently and takes the first success, so that an
     /// unreachable scheduler doesn't delay a container's start.
     async fn fetch_from_any(&self, source: &SecretRef) -> Result<SecretContent> {
-        let schedulers = self.machine.config.schedulers.iter();
-        let requests = schedulers.map(|scheduler| Box::pin(self.fetch_from(*scheduler, source)));
+        let schedulers = self.node.schedulers(&self.machine.config.schedulers).into_iter();
+        let requests = schedulers.map(|scheduler| Box::pin(self.fetch_from(scheduler, source)));
         let answer = futures::future::select_ok(requests).await;
         Ok(answer.with_context(|| format!("failed to fetch {} {}", source.id.kind, source.reference()))?.0)
     }

@@ -103,6 +103,11 @@ impl LeaderDiscovery {
         }
     }
 
+    /// Replaces the schedulers to try. The list must not be empty.
+    pub fn set_schedulers(&mut self, schedulers: Vec<SocketAddr>) {
+        self.schedulers = schedulers;
+    }
+
     /// Requests a session from the next scheduler, and follows any redirect to the leader. The timeout
     /// applies to each attempt.
     ///

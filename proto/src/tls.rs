@@ -8,6 +8,8 @@ use crate::status::Reason;
 use dray_model::NodeName;
 use rustls::CipherSuite;
 use rustls::crypto::ring;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
@@ -144,6 +146,11 @@ impl Credentials {
             std::fs::read(path).map_err(|cause| CertificateFileError { path: path.into(), cause })
         };
         Ok(Credentials { ca: read(&files.ca)?, cert: read(&files.cert)?, key: read(&files.key)? })
+    }
+
+    /// Returns the identity in the process's own certificate.
+    pub fn identity(&self) -> Result<Peer, PeerError> {
+        Peer::of_certificate(&CertificateDer::from_pem_slice(&self.cert).map_err(|_| PeerError::Malformed)?)
     }
 }
 

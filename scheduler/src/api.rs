@@ -20,6 +20,7 @@ mod images;
 mod kind;
 pub mod limits;
 mod logs;
+mod membership;
 mod migrations;
 mod namespaces;
 mod nodes;
@@ -38,7 +39,7 @@ mod workloads;
 use crate::agents::AgentChannels;
 use crate::auth::{nodes_only, users_only};
 use crate::cluster::Cluster;
-use crate::raft::error::ProposeError;
+use crate::raft::error::{ProposeError, ReadError};
 use crate::transfers::ProgressTracker;
 use audit::PerUser;
 use dray_linux::clock::unix_ms;
@@ -75,11 +76,16 @@ impl Api {
 
     /// Registers all API services. Only users may call them, except `NodeSecretService`, which only nodes may call.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
+        // A removed scheduler is about to exit, and its state is stale.
+        let (peers, id) = (self.cluster.peers().clone(), self.cluster.id());
+        let admit = move |request| {
+            if peers.is_removed(id) { Err(ReadError::Removed.into()) } else { users_only(request) }
+        };
         macro_rules! add {
             ($($module:ident::$server:ident),+) => {$(
                 let serve = |api| wire::$module::$server::new(api).max_decoding_message_size(REQUEST_BYTES_MAX);
                 let server = PerUser { api: self.clone(), serve };
-                routes.add_service(InterceptedService::new(server, users_only));
+                routes.add_service(InterceptedService::new(server, admit.clone()));
             )+};
         }
         add!(

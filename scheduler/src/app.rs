@@ -3,30 +3,28 @@
 use crate::agents::AgentChannels;
 use crate::api::Api;
 use crate::backups::Backups;
-use crate::cluster::{Cluster, Voter};
+use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::endpoints::EndpointsService;
 use crate::leader::Leader;
 use crate::raft::error::ReadError;
 use crate::raft::host::{self, HostError};
 use crate::raft::log::RaftLog;
-use crate::raft::transport::Transport;
+use crate::raft::peers::Peers;
 use crate::server::Services;
 use crate::session_registry::SessionRegistry;
 use crate::telemetry::raft_logger;
 use crate::transfers::{self, ProgressTracker};
 use crate::vault::Vault;
-use crate::{health, notifier, timing, upgrade};
-use anyhow::{Context, Result};
+use crate::{health, membership, notifier, upgrade};
+use anyhow::{Context, Result, anyhow, bail};
 use dray_proto::authority::SECRETS_KEY_FILE;
-use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::{Credentials, Peer};
 use scheduler_core::{Replica, replica};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -51,10 +49,13 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let credentials = Credentials::load(&config.tls)?;
     let vault = Vault::load(&config.tls.key.with_file_name(SECRETS_KEY_FILE))?;
     let liveness = config.timing.liveness();
-    let voters = in_runtime(raft_runtime, || voters(&config, &credentials))?;
-    timing::check(&voters, liveness).await?;
-    let (handle, failure) = in_runtime(raft_runtime, || start_replica(&config, &voters))?;
-    let cluster = Cluster::new(handle, voters, liveness, vault);
+    let Ok(Peer::Scheduler(id)) = credentials.identity() else {
+        bail!("tls.cert: {} is not the certificate of a scheduler", config.tls.cert.display());
+    };
+    let peers = Peers::new(credentials.clone(), raft_runtime.clone());
+    let (handle, failure) = start_replica(&config, id, peers.clone()).await?;
+    let cluster = Cluster::new(handle, peers, config.advertise, liveness, vault);
+    membership::check_start(&cluster, &config.data_dir).await?;
     let sessions = SessionRegistry::new(liveness);
     let stop = CancellationToken::new();
     // Also stops the servers if startup fails.
@@ -85,8 +86,11 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
     let planning = config.planning();
     background.spawn(Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run());
-    tracing::info!(id = config.id, listen = %config.listen, "serving");
-    let ended = wait_for_shutdown(failure).await;
+    tracing::info!(id, listen = %config.listen, "serving");
+    let ended = tokio::select! {
+        ended = wait_for_shutdown(failure) => ended,
+        removed = membership::announce(&cluster) => Err(removed.into()),
+    };
     if ended.is_ok() {
         transfer_leadership(&cluster).await;
     }
@@ -98,27 +102,11 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     ended
 }
 
-/// Calls `make` in the context of `runtime`, so that the Tokio tasks it spawns run on that runtime.
-fn in_runtime<T>(runtime: &Handle, make: impl FnOnce() -> T) -> T {
-    let _entered = runtime.enter();
-    make()
-}
-
-fn voters(config: &Config, credentials: &Credentials) -> Result<BTreeMap<u64, Voter>> {
-    let voter = |(id, address): (&u64, &std::net::SocketAddr)| {
-        let expected_peer = ExpectedPeer::Exactly(Peer::Scheduler(*id));
-        let others = (*id != config.id).then(|| credentials.channel_to(&address.to_string(), expected_peer));
-        let channel = others
-            .transpose()
-            .with_context(|| format!("failed to create a channel to the scheduler at {address}"))?;
-        Ok((*id, Voter { address: *address, channel }))
-    };
-    config.peers.iter().map(voter).collect()
-}
-
-fn start_replica(
+/// Starts the Raft replica, and waits until it has replayed the committed part of its log.
+async fn start_replica(
     config: &Config,
-    voters: &BTreeMap<u64, Voter>,
+    id: u64,
+    peers: Peers,
 ) -> Result<(host::RaftHandle, oneshot::Receiver<HostError>)> {
     let (log, recovered) = RaftLog::open(&config.data_dir).context("failed to open the Raft log")?;
     let nonce = ring::rand::generate(&ring::rand::SystemRandom::new())
@@ -126,8 +114,7 @@ fn start_replica(
         .context("failed to generate a random nonce")?;
     let nonce = u64::from_ne_bytes(nonce.expose());
     let setup = replica::ReplicaConfig {
-        id: config.id,
-        voters: config.peers.keys().copied().collect(),
+        id,
         cidr: config.cluster_cidr,
         election_ticks: config.timing.election_ticks,
         heartbeat_ticks: config.timing.heartbeat_ticks,
@@ -145,11 +132,16 @@ fn start_replica(
         Some(cluster) => tracing::info!(%cluster, last_term, last_index, "opened the Raft log"),
         None => tracing::warn!("{}", ReadError::Uninitialized),
     }
-    let channels = voters.iter().filter_map(|(id, voter)| Some((*id, voter.channel.clone()?)));
-    let (events, links) = mpsc::unbounded_channel();
-    let transport = Transport::start(channels.collect(), events);
-    let tick = config.timing.tick();
-    Ok(host::start(host::HostParts { replica, log, transport, links, tick })?)
+    let (committed, tick) = (replica.committed(), config.timing.tick());
+    let (handle, mut failure) = host::start(host::HostParts { replica, log, peers, tick })?;
+    tokio::select! {
+        () = handle.wait_applied(committed) => Ok((handle, failure)),
+        error = &mut failure => Err(replica_error(error)),
+    }
+}
+
+fn replica_error(received: Result<HostError, oneshot::error::RecvError>) -> anyhow::Error {
+    received.map_or_else(|_| anyhow!("the Raft replica thread exited unexpectedly"), Into::into)
 }
 
 async fn wait_for_shutdown(failure: oneshot::Receiver<HostError>) -> Result<()> {
@@ -158,17 +150,14 @@ async fn wait_for_shutdown(failure: oneshot::Receiver<HostError>) -> Result<()> 
     tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
-        error = failure => match error {
-            Ok(error) => Err(error.into()),
-            Err(_) => anyhow::bail!("the Raft replica thread exited unexpectedly"),
-        },
+        error = failure => Err(replica_error(error)),
     }
 }
 
 /// Transfers Raft leadership to another scheduler, if this scheduler is the leader.
 async fn transfer_leadership(cluster: &Cluster) {
     let mut raft_status = cluster.handle().subscribe_status();
-    let others: Vec<u64> = cluster.voters().keys().copied().filter(|id| *id != cluster.id()).collect();
+    let others: Vec<u64> = cluster.peers().members().voters().filter(|id| *id != cluster.id()).collect();
     for other in others {
         if raft_status.borrow().leader != Some(cluster.id()) {
             return;

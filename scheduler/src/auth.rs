@@ -8,7 +8,7 @@
 //! | SessionService | no | own session only | no |
 //! | EndpointService | no | yes | no |
 //! | NodeSecretService | no | secrets that its tasks use | no |
-//! | RaftService | no | no | voters |
+//! | RaftService | no | no | unless removed |
 
 use dray_model::NodeName;
 use dray_proto::status::Reason;

@@ -6,6 +6,7 @@
 
 use crate::raft::error::{ProposeError, ReadError};
 use crate::raft::host::RaftHandle;
+use crate::raft::peers::Peers;
 use crate::raft::transport::FRAME_BYTES_MAX;
 use crate::vault::Vault;
 use dray_model::NodeName;
@@ -44,20 +45,6 @@ const REJECTED_NODE_TTL: Duration = Duration::from_secs(20);
 /// The result of a gRPC call.
 pub type RpcResult<T> = Result<tonic::Response<T>, Status>;
 
-/// A scheduler in the Raft group, either this one or a peer.
-#[derive(Debug, Clone)]
-pub struct Voter {
-    /// The scheduler's gRPC address.
-    pub address: SocketAddr,
-    /// The gRPC channel to the scheduler, or `None` for the local scheduler.
-    pub channel: Option<Channel>,
-}
-
-/// Fetches another scheduler's status. Returns `None` on error or timeout.
-pub async fn fetch_status(channel: &Channel) -> Option<VoterStatus> {
-    try_call(STATUS_TIMEOUT, RaftServiceClient::new(channel.clone()).raft_status(RaftStatusRequest {})).await
-}
-
 /// Waits for the response to a gRPC call that may fail. Returns `None` on error or timeout.
 pub async fn try_call<T>(limit: Duration, call: impl Future<Output = RpcResult<T>>) -> Option<T> {
     Some(timeout(limit, call).await.ok()?.ok()?.into_inner())
@@ -67,23 +54,28 @@ pub async fn try_call<T>(limit: Duration, call: impl Future<Output = RpcResult<T
 #[derive(Debug, Clone)]
 pub struct Cluster {
     handle: RaftHandle,
-    voters: Arc<BTreeMap<u64, Voter>>,
+    peers: Peers,
     id: u64,
+    /// The address at which others reach this scheduler.
+    address: SocketAddr,
     timing: HeartbeatTiming,
     vault: Vault,
     /// Counter for request IDs. Seeded with the start time, so that IDs stay unique across restarts.
     serial: Arc<AtomicU64>,
     /// When and why this scheduler last rejected each node's agent.
     refused: Arc<Mutex<BTreeMap<NodeName, (Instant, String)>>>,
+    /// The ID of the last other cluster whose scheduler has contacted this one.
+    other_cluster: Arc<Mutex<Option<String>>>,
     /// Resource usage reported by the nodes. Empty unless this scheduler is the leader.
     metrics: Arc<Mutex<Metrics>>,
 }
 
 impl Cluster {
-    /// Creates the cluster handle for the scheduler that runs `handle`, one of `voters`.
+    /// Creates the cluster handle for the scheduler that runs `handle`.
     pub fn new(
         handle: RaftHandle,
-        voters: BTreeMap<u64, Voter>,
+        peers: Peers,
+        address: SocketAddr,
         timing: HeartbeatTiming,
         vault: Vault,
     ) -> Cluster {
@@ -91,11 +83,13 @@ impl Cluster {
         Cluster {
             id: handle.config().id,
             handle,
-            voters: Arc::new(voters),
+            peers,
+            address,
             timing,
             vault,
             serial: Arc::new(AtomicU64::new(serial)),
             refused: Arc::default(),
+            other_cluster: Arc::default(),
             metrics: Arc::default(),
         }
     }
@@ -121,9 +115,18 @@ impl Cluster {
         self.id
     }
 
-    /// Returns all schedulers by Raft ID, including this one.
-    pub fn voters(&self) -> &BTreeMap<u64, Voter> {
-        &self.voters
+    /// Returns the address at which others reach this scheduler.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    pub fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    /// Returns the channel to scheduler `id`, or `None` if that is this scheduler or its address is unknown.
+    pub fn channel(&self, id: u64) -> Option<Channel> {
+        if id == self.id { None } else { self.peers.channel(id) }
     }
 
     /// Returns the error that redirects a gRPC caller to the last known Raft leader.
@@ -133,17 +136,17 @@ impl Cluster {
 
     fn leader_address(&self) -> Option<String> {
         let leader = self.handle.status().leader?;
-        self.voters.get(&leader).map(|voter| voter.address.to_string())
+        let address = if leader == self.id { self.address } else { self.peers.address(leader)? };
+        Some(address.to_string())
     }
 
     /// Returns this scheduler's status.
     pub fn local_status(&self) -> VoterStatus {
         let raft_status = self.handle.status();
-        let address = self.voters.get(&self.id).map(|voter| voter.address.to_string());
         let config = self.handle.config();
         VoterStatus {
             id: self.id,
-            address: address.unwrap_or_default(),
+            address: self.address.to_string(),
             leader: raft_status.leader == Some(self.id),
             reachable: true,
             term: raft_status.term,
@@ -153,9 +156,8 @@ impl Cluster {
             lease_ms: self.timing.lease_ms,
             loss_ms: self.timing.loss_ms,
             secrets_key_id: self.vault.key_id(),
-            cluster_id: self.handle.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
-            bootstrap_nonce: config.nonce,
-            voters: config.voters,
+            cluster_id: self.cluster_id(),
+            nonce: config.nonce,
             cluster_cidr: config.cidr.to_string(),
             refused_nodes: self.refused_nodes(),
         }
@@ -170,21 +172,57 @@ impl Cluster {
         };
     }
 
+    /// Records what another scheduler has said about itself.
+    pub fn record_announcement(&self, id: u64, RaftStatusRequest { cluster_id, address }: RaftStatusRequest) {
+        if cluster_id != self.cluster_id() {
+            *self.other_cluster.lock() = Some(cluster_id);
+        } else if let Ok(address) = address.parse() {
+            self.peers.announce(id, address);
+        }
+    }
+
+    /// Returns the ID of the last other cluster whose scheduler has contacted this one.
+    pub fn other_cluster(&self) -> Option<String> {
+        self.other_cluster.lock().clone()
+    }
+
     fn refused_nodes(&self) -> BTreeMap<String, String> {
         let mut refused = self.refused.lock();
         refused.retain(|_, (at, _)| at.elapsed() < REJECTED_NODE_TTL);
         refused.iter().map(|(node, (_, reason))| (node.to_string(), reason.clone())).collect()
     }
 
-    /// Fetches the status of all schedulers. Those that don't respond are marked unreachable.
-    pub async fn statuses(&self) -> Vec<VoterStatus> {
-        join_all(self.voters.iter().map(|(id, voter)| self.status_of(*id, voter))).await
+    /// Returns the cluster's ID, or the empty string if this scheduler has no data.
+    pub fn cluster_id(&self) -> String {
+        self.handle.cluster_id().map(|id| id.to_string()).unwrap_or_default()
     }
 
-    async fn status_of(&self, id: u64, voter: &Voter) -> VoterStatus {
-        let Some(channel) = &voter.channel else { return self.local_status() };
-        let unreachable = || VoterStatus { id, address: voter.address.to_string(), ..VoterStatus::default() };
-        fetch_status(channel).await.unwrap_or_else(unreachable)
+    /// Fetches the status of all members, marking those that don't respond as unreachable. A scheduler that belongs
+    /// to no cluster returns its own.
+    pub async fn statuses(&self) -> Vec<VoterStatus> {
+        let members = self.peers.members();
+        if members.current().is_empty() {
+            return vec![self.local_status()];
+        }
+        join_all(members.current().keys().map(|id| self.status_of(*id))).await
+    }
+
+    async fn status_of(&self, id: u64) -> VoterStatus {
+        let Some(channel) = self.channel(id) else { return self.local_status() };
+        self.fetch_status(channel).await.unwrap_or_else(|_| {
+            let address = self.peers.address(id).map(|address| address.to_string()).unwrap_or_default();
+            VoterStatus { id, address, ..VoterStatus::default() }
+        })
+    }
+
+    /// Fetches another scheduler's status, and announces this one's address to it.
+    ///
+    /// # Errors
+    /// Fails if the scheduler refuses the call, or doesn't respond in time.
+    pub async fn fetch_status(&self, channel: Channel) -> Result<VoterStatus, Status> {
+        let request = RaftStatusRequest { cluster_id: self.cluster_id(), address: self.address.to_string() };
+        let response = timeout(STATUS_TIMEOUT, RaftServiceClient::new(channel).raft_status(request)).await;
+        Ok(response.map_err(|_| Status::deadline_exceeded("timed out"))??.into_inner())
     }
 
     /// Rejects an operation that needs a newer cluster version, naming the schedulers that block the upgrade.
@@ -271,8 +309,7 @@ impl Cluster {
     /// Returns the gRPC channel to the Raft leader, or `None` if the leader is this scheduler or unknown.
     /// Callers then use the local Raft replica, which rejects the request unless it is the leader.
     pub fn leader_channel(&self) -> Option<Channel> {
-        let leader = self.handle.status().leader?;
-        self.voters.get(&leader)?.channel.clone()
+        self.channel(self.handle.status().leader?)
     }
 
     /// A read barrier: waits until this scheduler has applied all writes that were acknowledged before the

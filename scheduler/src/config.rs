@@ -14,18 +14,16 @@ use std::time::Duration;
 /// The validated configuration of one scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// The scheduler's Raft ID.
-    pub id: u64,
     /// Directory for the Raft log and snapshots.
     pub data_dir: PathBuf,
     /// Address on which to serve users, agents and the other schedulers.
     pub listen: SocketAddr,
+    /// Address at which agents and the other schedulers reach this one.
+    pub advertise: SocketAddr,
     /// Unix socket on which to serve the machine's root user, without TLS.
     pub unix_socket: PathBuf,
     /// The overlay network's address range for tasks and nodes.
     pub cluster_cidr: ClusterCidr,
-    /// The addresses of all Raft voters by ID, including this scheduler.
-    pub peers: BTreeMap<u64, SocketAddr>,
     /// Paths of the CA certificate and of this scheduler's certificate and key.
     pub tls: tls::CertificateFiles,
     /// Raft and node liveness timing.
@@ -149,12 +147,11 @@ impl Timing {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ConfigFile {
-    id: u64,
     data_dir: PathBuf,
     listen: SocketAddr,
+    advertise: Option<SocketAddr>,
     unix_socket: PathBuf,
     cluster_cidr: String,
-    peers: BTreeMap<String, SocketAddr>,
     tls: TlsFiles,
     #[serde(default)]
     timing: Timing,
@@ -186,14 +183,12 @@ impl Config {
     }
 
     fn from_file(file: ConfigFile) -> Result<Config, String> {
-        let peers = file.peers.iter().map(|(id, address)| Ok((voter_id(id)?, *address)));
         let config = Config {
-            id: file.id,
             data_dir: absolute("data_dir", file.data_dir)?,
             listen: file.listen,
+            advertise: file.advertise.unwrap_or(file.listen),
             unix_socket: absolute("unix_socket", file.unix_socket)?,
             cluster_cidr: file.cluster_cidr.parse().map_err(|e| format!("cluster_cidr: {e}"))?,
-            peers: peers.collect::<Result<_, String>>()?,
             tls: tls::CertificateFiles {
                 ca: absolute("tls.ca", file.tls.ca)?,
                 cert: absolute("tls.cert", file.tls.cert)?,
@@ -210,8 +205,11 @@ impl Config {
         };
         config.timing.check()?;
         config.migrations.check()?;
-        if !config.peers.contains_key(&config.id) {
-            return Err(format!("peers: must include this scheduler (id {})", config.id));
+        if config.advertise.ip().is_unspecified() {
+            return Err(format!(
+                "advertise: must be an address that others can reach, not {}",
+                config.advertise
+            ));
         }
         Ok(config)
     }
@@ -244,13 +242,6 @@ fn max_cluster_version(configured: Option<u32>) -> Result<ClusterVersion, String
     }
 }
 
-fn voter_id(text: &str) -> Result<u64, String> {
-    match text.parse() {
-        Ok(id) if id > 0 => Ok(id),
-        Ok(_) | Err(_) => Err(format!("peers.{text}: the id must be a positive integer")),
-    }
-}
-
 fn absolute(key: &str, path: PathBuf) -> Result<PathBuf, String> {
     if path.is_absolute() { Ok(path) } else { Err(format!("{key}: {path:?} must be an absolute path")) }
 }
@@ -260,14 +251,10 @@ mod tests {
     use super::*;
 
     const GOOD: &str = r#"
-        id = 2
         data_dir = "/d"
         listen = "10.77.0.2:7000"
         unix_socket = "/d/api.sock"
         cluster_cidr = "10.88.0.0/16"
-        [peers]
-        1 = "10.77.0.1:7000"
-        2 = "10.77.0.2:7000"
         [tls]
         ca = "/t/ca.pem"
         cert = "/t/cert.pem"
@@ -287,7 +274,7 @@ mod tests {
     #[test]
     fn valid_file_is_parsed() {
         let config = check(GOOD).unwrap();
-        assert_eq!(config.peers.keys().copied().collect::<Vec<_>>(), [1, 2]);
+        assert_eq!(config.advertise, config.listen);
         assert_eq!(config.timing, Timing { tick_ms: 100, ..Timing::default() });
         let planning = config.planning();
         assert_eq!((planning.migrations_per_node, planning.node_migration_limits.len()), (4, 1));
@@ -298,9 +285,7 @@ mod tests {
     #[test]
     fn errors_name_the_invalid_key() {
         for (from, to, word) in [
-            ("id = 2", "id = 3", "peers"),
-            ("1 = ", "0 = ", "peers.0"),
-            ("1 = ", "one = ", "peers.one"),
+            ("10.77.0.2", "0.0.0.0", "advertise"),
             ("\"/d\"", "\"d\"", "data_dir"),
             ("/16", "/8", "cluster_cidr"),
             ("tick_ms = 100", "tick_ms = 0", "timing.tick_ms"),
@@ -310,8 +295,8 @@ mod tests {
             ("node-3 = 1", "node-3 = 0", "migrations.nodes.node-3"),
             ("per_link = 3", "per_link = 0", "migrations.per_link"),
             ("node-3 = 1", "Node = 1", "not a valid name"),
-            ("id = 2", "id = 2\nbackup_dirs = [\"b\"]", "backup_dirs"),
-            ("id = 2", "", "id"),
+            ("[tls]", "backup_dirs = [\"b\"]\n[tls]", "backup_dirs"),
+            ("listen =", "advertise =", "listen"),
         ] {
             let error = check(&GOOD.replace(from, to)).unwrap_err();
             assert!(error.contains(word), "{to}: {error}");

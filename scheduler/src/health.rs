@@ -12,7 +12,7 @@ use tonic_health::server::HealthReporter;
 pub fn problem(cluster: &Cluster) -> Option<&'static str> {
     let raft = cluster.handle();
     if raft.cluster_id().is_none() {
-        return Some("the cluster has not been bootstrapped");
+        return Some("this scheduler belongs to no cluster yet");
     }
     if raft.status().leader.is_none() {
         return Some("this scheduler knows no leader");

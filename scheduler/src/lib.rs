@@ -18,12 +18,11 @@
 //! backups           runs the backups of backup schedules on the leader
 //! api               the user API: workloads, tasks, nodes, migrations, checkpoints, images
 //! schedulers        RPCs between schedulers
-//! bootstrap         initializes a new cluster
 //! leader            the leader's planning loop
 //! prepull           pulls the images of a cron job before each run
 //! notifier          wakes the agent sessions that a state change affects
 //! upgrade           raises the cluster version once all schedulers and agents support it
-//! timing            refuses to start if another scheduler has different lease settings
+//! membership        announces this scheduler to the others, and notices its removal
 //! health            whether this scheduler can serve the API
 //! transfers         progress of running migrations, shown to users
 //! usage             gives every scheduler access to the leader's usage metrics
@@ -44,12 +43,12 @@ pub mod api;
 pub mod app;
 pub mod auth;
 pub mod backups;
-pub mod bootstrap;
 pub mod cluster;
 pub mod config;
 pub mod endpoints;
 pub mod health;
 pub mod leader;
+pub mod membership;
 pub mod notifier;
 pub mod prepull;
 pub mod raft;
@@ -58,7 +57,6 @@ pub mod server;
 pub mod session;
 pub mod session_registry;
 pub mod telemetry;
-pub mod timing;
 pub mod transfers;
 pub mod upgrade;
 mod usage;

@@ -3,9 +3,11 @@
 use anyhow::Context as _;
 use clap::Parser;
 use dray_scheduler::config::Config;
+use dray_scheduler::membership::Removed;
 use dray_scheduler::{app, telemetry};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use std::path::PathBuf;
+use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
 
 /// The replicated scheduler of a Dray cluster.
@@ -21,7 +23,10 @@ struct Args {
 /// snapshot.
 const RAFT_THREADS: usize = 2;
 
-fn main() -> anyhow::Result<()> {
+/// The exit code of a removed scheduler, which its systemd unit doesn't restart.
+const REMOVED_EXIT_CODE: u8 = 3;
+
+fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     telemetry::install();
     dray_proto::tls::install_crypto();
@@ -34,7 +39,12 @@ fn main() -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("failed to start the async runtime for Raft traffic")?;
-    Runtime::new()
-        .context("failed to start the main async runtime")?
-        .block_on(app::run(config, raft_runtime.handle()))
+    let runtime = Runtime::new().context("failed to start the main async runtime")?;
+    match runtime.block_on(app::run(config, raft_runtime.handle())) {
+        Err(error) if error.is::<Removed>() => {
+            tracing::error!("{error}");
+            Ok(REMOVED_EXIT_CODE.into())
+        }
+        ended => ended.map(|()| ExitCode::SUCCESS),
+    }
 }

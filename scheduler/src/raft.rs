@@ -3,6 +3,7 @@
 pub mod error;
 pub mod host;
 pub mod log;
+pub mod peers;
 pub mod ring;
 pub mod snapshot_file;
 pub mod transport;

@@ -1,8 +1,8 @@
 //! The `Raft` gRPC service, which schedulers call on each other.
 
 use crate::auth;
-use crate::bootstrap::bootstrap_local;
 use crate::cluster::{Cluster, RpcResult};
+use crate::membership::removal;
 use crate::raft::error::ProposeError;
 use crate::raft::host::RaftHandle;
 use crate::raft::transport::FRAME_BYTES_MAX;
@@ -14,7 +14,7 @@ use dray_proto::internal::{
     TransfersRequest, UsageRequest, VoterStatus,
 };
 use scheduler_core::codec::{decode_command, encode_result};
-use scheduler_core::replica::{AppliedProposal, BootstrapMembers};
+use scheduler_core::replica::AppliedProposal;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Interceptor;
@@ -29,8 +29,8 @@ pub struct RaftService {
 }
 
 impl RaftService {
-    /// Returns the tonic server for the `Raft` gRPC service, which rejects requests from anyone but Raft
-    /// voters before reading their messages.
+    /// Returns the tonic server for the `Raft` gRPC service, which rejects requests from anyone but
+    /// schedulers before reading their messages.
     pub fn server(self) -> InterceptedService<RaftServiceServer<RaftService>, RaftService> {
         InterceptedService::new(
             RaftServiceServer::new(self.clone()).max_decoding_message_size(FRAME_BYTES_MAX),
@@ -41,16 +41,25 @@ impl RaftService {
     fn handle(&self) -> &RaftHandle {
         self.cluster.handle()
     }
+
+    fn check_not_removed(&self, id: u64) -> Result<(), Status> {
+        if self.cluster.peers().is_removed(id) { Err(removal(&self.cluster, id)) } else { Ok(()) }
+    }
+
+    /// Refuses a scheduler that was never added. For the calls that only a leader serves, which knows all members.
+    fn require_member<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let id = auth::scheduler(request)?;
+        if self.cluster.peers().members().current().contains_key(&id) {
+            return Ok(());
+        }
+        Err(auth::denied(format!("scheduler {id} is not a member of this cluster")))
+    }
 }
 
 impl Interceptor for RaftService {
+    /// Admits a scheduler that isn't in this one's log: it may have been added since, and be the leader by now.
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let id = auth::scheduler(&request)?;
-        if self.cluster.voters().contains_key(&id) {
-            Ok(request)
-        } else {
-            Err(auth::denied(format!("scheduler {id} is not a member of this cluster")))
-        }
+        self.check_not_removed(auth::scheduler(&request)?).map(|()| request)
     }
 }
 
@@ -60,26 +69,30 @@ impl raft_service_server::RaftService for RaftService {
     type UsageStream = tokio_stream::Iter<std::vec::IntoIter<Result<NodeUsageReport, Status>>>;
 
     async fn send(&self, request: Request<Streaming<RaftFrame>>) -> RpcResult<RaftSendResponse> {
-        let mut frames = request.into_inner();
+        let (caller, mut frames) = (auth::scheduler(&request)?, request.into_inner());
         while let Some(frame) = frames.message().await? {
+            self.check_not_removed(caller)?;
             self.handle().step(frame.message.into()).await;
         }
         Ok(Response::new(RaftSendResponse {}))
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> RpcResult<ProposeResponse> {
+        self.require_member(&request)?;
         let command = decode_command(&request.into_inner().command).map_err(ProposeError::from)?;
         let AppliedProposal { result, index } = self.cluster.propose_local(command).await?;
         let outcome = encode_result(&result).map_err(ProposeError::from)?.into();
         Ok(Response::new(ProposeResponse { outcome, index }))
     }
 
-    async fn read_index(&self, _: Request<ReadIndexRequest>) -> RpcResult<ReadIndexResponse> {
+    async fn read_index(&self, request: Request<ReadIndexRequest>) -> RpcResult<ReadIndexResponse> {
+        self.require_member(&request)?;
         let index = self.cluster.local_read_index().await?;
         Ok(Response::new(ReadIndexResponse { index }))
     }
 
-    async fn transfers(&self, _: Request<TransfersRequest>) -> RpcResult<Self::TransfersStream> {
+    async fn transfers(&self, request: Request<TransfersRequest>) -> RpcResult<Self::TransfersStream> {
+        self.require_member(&request)?;
         if !self.handle().status().is_leader {
             return Err(self.cluster.not_leader());
         }
@@ -89,16 +102,19 @@ impl raft_service_server::RaftService for RaftService {
     }
 
     async fn usage(&self, request: Request<UsageRequest>) -> RpcResult<Self::UsageStream> {
+        self.require_member(&request)?;
         let known = crate::usage::usage_response(&self.cluster, request.into_inner());
         Ok(Response::new(tokio_stream::iter(known.into_iter().map(Ok).collect::<Vec<_>>())))
     }
 
     async fn initialize(&self, request: Request<InitializeRequest>) -> RpcResult<InitializeResponse> {
-        bootstrap_local(&self.cluster, BootstrapMembers(request.into_inner().nonces)).await?;
+        self.handle().initialize(request.into_inner().snapshot.into()).await?;
+        tracing::info!("joined the cluster as a learner");
         Ok(Response::new(InitializeResponse {}))
     }
 
-    async fn raft_status(&self, _: Request<RaftStatusRequest>) -> RpcResult<VoterStatus> {
+    async fn raft_status(&self, request: Request<RaftStatusRequest>) -> RpcResult<VoterStatus> {
+        self.cluster.record_announcement(auth::scheduler(&request)?, request.into_inner());
         Ok(Response::new(self.cluster.local_status()))
     }
 }

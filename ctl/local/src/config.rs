@@ -51,16 +51,14 @@ fn schedulers(layout: &Layout) -> String {
 
 fn scheduler(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
     let top = entries([
-        ("id", member.number.to_string()),
         ("data_dir", path(&layout.data_dir(member))),
         ("listen", quoted(member.listen())),
         ("unix_socket", path(&layout.socket(member))),
         ("cluster_cidr", quoted(CLUSTER_CIDR)),
         ("backup_dirs", format!("[{}]", path(&layout.dir.join("backups")))),
     ]);
-    let peers = entries((1..=layout.schedulers).map(|id| (id, quoted(Member::scheduler(id).listen()))));
     let (tls, timing) = (tls(layout, member), entries(choices.timing.clone()));
-    format!("{top}\n[peers]\n{peers}\n[tls]\n{tls}\n[timing]\n{timing}")
+    format!("{top}\n[tls]\n{tls}\n[timing]\n{timing}")
 }
 
 /// Returns the schedulers' `timing` settings for a new local cluster: the user's overrides, plus a longer
@@ -119,14 +117,12 @@ mod tests {
     }
 
     #[test]
-    fn scheduler_config_lists_peers() {
+    fn scheduler_config_has_address_and_timing() {
         let choices =
             ClusterSettings { timing: vec![("tick_ms".to_owned(), 20)], ..ClusterSettings::default() };
         let table = parse(Member::scheduler(2), &choices);
-        assert_eq!(table["id"].as_integer(), Some(2));
         assert_eq!(table["unix_socket"].as_str(), Some("/tmp/a \"b\"/scheduler-2/api.sock"));
-        assert_eq!(table["peers"]["3"].as_str(), Some("10.77.0.3:7000"));
-        assert_eq!(table["peers"].as_table().unwrap().len(), 3);
+        assert_eq!(table["listen"].as_str(), Some("10.77.0.2:7000"));
         assert_eq!(table["timing"]["tick_ms"].as_integer(), Some(20));
         assert_eq!(table["tls"]["key"].as_str(), Some("/tmp/a \"b\"/scheduler-2/tls/key.pem"));
     }

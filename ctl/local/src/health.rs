@@ -5,10 +5,12 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 use dray_proto::v1::node_service_client::NodeServiceClient;
-use dray_proto::v1::{BootstrapClusterRequest, Cluster, GetClusterRequest, ListNodesRequest, Liveness};
+use dray_proto::v1::{
+    AddSchedulerRequest, BootstrapClusterRequest, Cluster, GetClusterRequest, ListNodesRequest, Liveness,
+};
 use tonic::transport::{Channel, Endpoint};
 
 use super::layout::{Layout, Member, Role};
@@ -39,6 +41,8 @@ pub enum Health {
     NotReady,
     /// The scheduler or node agent is not running.
     Dead,
+    /// A scheduler that was removed from the cluster.
+    Removed,
     /// Not applicable: the simulated machine runs neither a scheduler nor a node agent.
     None,
 }
@@ -47,7 +51,7 @@ impl Health {
     /// Whether this member of a local cluster is ready, or has no daemon to check.
     pub fn is_healthy(self) -> bool {
         match self {
-            Self::Leader | Self::Follower | Self::Ready | Self::None => true,
+            Self::Leader | Self::Follower | Self::Ready | Self::Removed | Self::None => true,
             Self::NotReady | Self::Dead => false,
         }
     }
@@ -60,6 +64,7 @@ impl Health {
             Self::Ready => "ready",
             Self::NotReady => "not ready",
             Self::Dead => "dead",
+            Self::Removed => "removed",
             Self::None => "-",
         }
     }
@@ -90,7 +95,8 @@ pub(crate) async fn wait(
     let deadline = Instant::now() + timeout;
     loop {
         let health = check_all(layout).await;
-        check_alive(layout)?;
+        let mut dead = health.iter().filter(|(_, health)| **health == Health::Dead);
+        dead.try_for_each(|(member, _)| check_running(layout, *member))?;
         let missing = health.iter().filter(|(_, health)| !health.is_healthy());
         let missing = missing.map(|(member, _)| member.to_string()).collect::<Vec<_>>().join(", ");
         if missing.is_empty() {
@@ -105,22 +111,29 @@ pub(crate) async fn wait(
     }
 }
 
-/// Bootstraps the Raft cluster, retrying until all schedulers respond.
-pub(crate) async fn bootstrap(layout: &Layout) -> Result<()> {
+/// Bootstraps the Raft cluster on the first scheduler, or has an earlier scheduler add a later one.
+pub(crate) async fn join(layout: &Layout, scheduler: Member) -> Result<()> {
+    wait_until_listening(layout, scheduler).await?;
+    let client = async |member| anyhow::Ok(ClusterServiceClient::new(connect(&layout.socket(member)).await?));
+    if scheduler.number == 1 {
+        let created = client(scheduler).await?.bootstrap_cluster(BootstrapClusterRequest::default()).await;
+        return created.map(drop).context("failed to bootstrap the cluster");
+    }
     let deadline = Instant::now() + START_TIMEOUT;
-    let attempt = async || -> Result<()> {
-        let mut client = ClusterServiceClient::new(connect(&layout.socket(Member::scheduler(1))).await?);
-        Ok(client.bootstrap_cluster(BootstrapClusterRequest::default()).await.map(drop)?)
-    };
+    // Some of the earlier schedulers may be starting, or may have been removed.
+    let mut earlier = (1..scheduler.number).map(Member::scheduler).cycle();
     loop {
-        match attempt().await {
-            Ok(()) => return Ok(()),
+        let request = AddSchedulerRequest { address: scheduler.listen().to_string(), validate_only: false };
+        let add = async {
+            anyhow::Ok(client(earlier.next().unwrap_or(scheduler)).await?.add_scheduler(request).await?)
+        };
+        match add.await {
+            Ok(_) => return Ok(()),
             Err(error) if Instant::now() > deadline => {
-                return Err(error.context("failed to bootstrap the cluster"));
+                return Err(error.context(format!("failed to add {scheduler}")));
             }
-            Err(_) => check_alive(layout)?,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -135,10 +148,6 @@ pub(crate) async fn wait_until_listening(layout: &Layout, scheduler: Member) -> 
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
-}
-
-fn check_alive(layout: &Layout) -> Result<()> {
-    layout.members().into_iter().try_for_each(|member| check_running(layout, member))
 }
 
 fn check_running(layout: &Layout, member: Member) -> Result<()> {
@@ -157,6 +166,10 @@ fn health(layout: &Layout, member: Member, responses: &SchedulerResponses) -> He
     if !member.has_process() {
         return Health::None;
     }
+    let is_removed = |status: &Cluster| status.removed_schedulers.contains(&member.number.into());
+    if member.role == Role::Scheduler && responses.status.values().any(is_removed) {
+        return Health::Removed;
+    }
     if Process::of(layout, member).is_none() {
         return Health::Dead;
     }
@@ -167,9 +180,12 @@ fn health(layout: &Layout, member: Member, responses: &SchedulerResponses) -> He
     }
 }
 
-/// Returns a scheduler's health. A scheduler is healthy if it responds and knows the leader.
+/// Returns a scheduler's health. A scheduler is healthy if it responds, votes and knows the leader.
 fn scheduler_health(number: u8, responses: &SchedulerResponses) -> Health {
     let Some(status) = responses.status.get(&number) else { return Health::NotReady };
+    if status.schedulers.iter().any(|scheduler| scheduler.id == u64::from(number) && scheduler.learner) {
+        return Health::NotReady;
+    }
     match status.schedulers.iter().find(|scheduler| scheduler.leader) {
         Some(leader) if leader.id == u64::from(number) => Health::Leader,
         Some(_) => Health::Follower,

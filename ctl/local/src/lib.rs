@@ -82,10 +82,13 @@ impl Cluster {
         let dir = layout::resolve(dir)?;
         let _held = up::open_dir(&dir)?;
         let mut record = up::plan_cluster(&dir, ClusterRecord::open(&dir)?, options)?;
+        let removed =
+            health::check_all(&record.layout).await.into_iter().filter(|(_, is)| *is == Health::Removed);
+        record.removed.extend(removed.map(|(member, _)| member.number));
         up::bring_up(&record, binaries, on_progress).await?;
-        if !record.is_bootstrapped {
-            health::bootstrap(&record.layout).await?;
-            record.is_bootstrapped = true;
+        while record.joined < record.layout.schedulers {
+            record.joined += 1;
+            health::join(&record.layout, Member::scheduler(record.joined)).await?;
             record.store()?;
         }
         Ok(Self { record })

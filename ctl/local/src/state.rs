@@ -1,6 +1,7 @@
 //! The persisted record of a local cluster, and the lock that prevents concurrent changes to the cluster.
 
 use crate::layout::record_file;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,9 +26,10 @@ pub(crate) struct ClusterRecord {
     pub(crate) choices: ClusterSettings,
     /// The directories of the parent cgroup of all containers, one per cgroup hierarchy.
     pub(crate) cgroups: Vec<PathBuf>,
-    /// Whether the Raft cluster has been bootstrapped. It is never bootstrapped twice, even if the
-    /// schedulers' data is lost.
-    pub(crate) is_bootstrapped: bool,
+    /// The number of schedulers that have joined the Raft cluster. None joins twice, even if its data is lost.
+    pub(crate) joined: u8,
+    /// The schedulers that are known to have been removed, which `up` no longer starts.
+    pub(crate) removed: BTreeSet<u8>,
 }
 
 impl ClusterRecord {
@@ -58,7 +60,7 @@ impl ClusterRecord {
     pub(crate) fn without_members(dir: &Path) -> Result<Self> {
         let layout = Layout { dir: dir.to_owned(), schedulers: 0, nodes: 0 };
         let cgroups = cgroup::locate(&layout.cgroup())?.dirs;
-        Ok(Self { layout, choices: ClusterSettings::default(), cgroups, is_bootstrapped: false })
+        Ok(Self { layout, choices: ClusterSettings::default(), cgroups, joined: 0, removed: BTreeSet::new() })
     }
 
     /// Reads the local cluster's `cluster.json` in `dir` without adjusting it for a moved directory. Returns
@@ -124,7 +126,8 @@ mod tests {
             layout,
             choices: ClusterSettings::default(),
             cgroups: vec!["/sys/fs/cgroup/x".into()],
-            is_bootstrapped: true,
+            joined: 1,
+            removed: BTreeSet::new(),
         };
         record.store().unwrap();
         assert_eq!(ClusterRecord::load(dir.path()).unwrap(), Some(record));

@@ -1,9 +1,10 @@
 //! Starts a local cluster: creates its certificates, configuration and namespaces, and starts its daemons.
 //!
 //! Every step is idempotent, so the same command creates a cluster, restarts a stopped one with its data,
-//! adds nodes, or resumes an interrupted `up`.
+//! adds schedulers and nodes, or resumes an interrupted `up`.
 
 use crate::binaries::Binaries;
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -59,9 +60,9 @@ pub(crate) fn plan_cluster(
     let Some(mut record) = existing else { return new_cluster(dir, options) };
     let Layout { schedulers, nodes, .. } = record.layout;
     let wanted = (options.schedulers.unwrap_or(schedulers), options.nodes.unwrap_or(nodes));
-    if wanted.0 != schedulers || wanted.1 < nodes {
+    if wanted.0 < schedulers || wanted.1 < nodes {
         bail!(
-            "cannot resize the cluster in {}: it has {schedulers} schedulers and {nodes} nodes, and only adding nodes is supported; \
+            "cannot resize the cluster in {}: it has {schedulers} schedulers and {nodes} nodes, and can only grow; \
             remove it first with `clusterctl local down`",
             dir.display(),
         );
@@ -73,7 +74,7 @@ pub(crate) fn plan_cluster(
             dir.display(),
         );
     }
-    record.layout.nodes = wanted.1;
+    (record.layout.schedulers, record.layout.nodes) = wanted;
     apply_options(&mut record.choices, options);
     Ok(record)
 }
@@ -93,7 +94,7 @@ fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
     };
     apply_options(&mut choices, options);
     choices.timing = config::timing(options.timing.as_deref().unwrap_or_default(), choices.hollow);
-    Ok(ClusterRecord { layout, choices, cgroups: location.dirs, is_bootstrapped: false })
+    Ok(ClusterRecord { layout, choices, cgroups: location.dirs, joined: 0, removed: BTreeSet::new() })
 }
 
 fn apply_options(choices: &mut ClusterSettings, options: &UpOptions) {
@@ -121,7 +122,9 @@ pub(crate) async fn bring_up(
     on_progress("creating network namespaces and the underlay network".to_owned());
     create_network(layout).await?;
     let joined = if record.choices.is_isolated { Ok(()) } else { external::join(layout, binaries).await };
-    for member in layout.members() {
+    let is_removed =
+        |member: &Member| member.role == Role::Scheduler && record.removed.contains(&member.number);
+    for member in layout.members().into_iter().filter(|member| !is_removed(member)) {
         if start_member(layout, member, binaries)?.is_some() {
             on_progress(format!("started {member}"));
         }
@@ -227,11 +230,10 @@ mod tests {
     }
 
     #[test]
-    fn rejects_changing_schedulers_or_removing_nodes() {
+    fn rejects_removing_schedulers_or_nodes() {
         let dir = Path::new("/tmp/a-cluster");
         let record = plan_cluster(dir, None, &UpOptions::default()).unwrap();
         for options in [
-            UpOptions { schedulers: Some(5), ..UpOptions::default() },
             UpOptions { schedulers: Some(1), ..UpOptions::default() },
             UpOptions { nodes: Some(2), ..UpOptions::default() },
         ] {

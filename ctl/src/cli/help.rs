@@ -12,7 +12,7 @@ pub(super) const TOPICS: [(&str, &str); 7] = [
     ("Containers", "exec attach cp port-forward proxy pause unpause commit"),
     ("Live migration and load balancing", "migrate cancel drain rebalance balancer checkpoint"),
     ("Images, volumes and secrets", "image registry volume secret config"),
-    ("Nodes and clusters", "cordon uncordon label taint namespace cluster local debug"),
+    ("Nodes and clusters", "cordon uncordon label taint namespace scheduler cluster local debug"),
     ("Settings", "context completion version"),
 ];
 

@@ -52,7 +52,8 @@ mod tests {
     use super::*;
 
     /// Top-level commands whose arguments name nothing in a namespace.
-    const CLUSTER_WIDE: &str = "image registry local context completion cluster namespace label taint";
+    const CLUSTER_WIDE: &str =
+        "image registry local context completion cluster scheduler namespace label taint";
 
     /// Placeholders of arguments that name nothing in a namespace.
     const NOT_NAMESPACED: &str = "NODE MIGRATION IMAGE NAME[:TAG] COMMAND PORT FILE";

@@ -8,6 +8,7 @@ use crate::object::{self, ObjectKind};
 use crate::output::{Format, Printer};
 use crate::render;
 use crate::render::status::{has_leader, has_quorum};
+use anyhow::Context as _;
 use clap::Subcommand;
 use dray_client::{CallError, Client};
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -36,8 +37,9 @@ const BOOTSTRAP_HELP: &str = "\
 Examples:
   clusterctl cluster bootstrap
 
-Run this once, after all schedulers have started for the first time. They wait for it because an
-empty data directory could also mean a replaced disk. Running it again has no effect.";
+Run this once, on the first scheduler, and add the others with `clusterctl scheduler add`. A scheduler
+waits for it because an empty data directory could also mean a replaced disk. Running it again has no
+effect.";
 
 const RESUME_HELP: &str = "\
 Examples:
@@ -59,10 +61,10 @@ enum Command {
         #[arg(short, long, default_value = "table")]
         output: Format,
     },
-    /// Bootstrap a new cluster on schedulers that have no data yet
+    /// Create a new cluster on a scheduler that has no data yet
     #[command(after_help = BOOTSTRAP_HELP)]
     Bootstrap {
-        /// Bootstrap even if nodes from another cluster are connecting to these schedulers
+        /// Bootstrap even if nodes or schedulers of another cluster have contacted the scheduler
         #[arg(long)]
         force: bool,
     },
@@ -83,14 +85,7 @@ enum Command {
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { output } => show(*output, &connection.client()?, out).await,
-        Command::Bootstrap { force } => {
-            bootstrap(
-                BootstrapClusterRequest { force: *force, validate_only: false },
-                &connection.client()?,
-                out,
-            )
-            .await
-        }
+        Command::Bootstrap { force } => bootstrap(*force, &connection.client()?, out).await,
         Command::Resume { force: false } => explain_resume(&connection.client()?).await,
         Command::Resume { force: true } => resume(&connection.client()?, out).await,
         Command::Init(args) => certificate::init(args, out),
@@ -98,12 +93,17 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     }
 }
 
-async fn bootstrap(
-    request: BootstrapClusterRequest,
-    client: &Client,
-    out: &mut Printer,
-) -> anyhow::Result<ExitCode> {
-    let done = client
+/// Bootstraps one scheduler, and only if none that the client knows may have a cluster. A failover or a retry must
+/// not create a second cluster.
+async fn bootstrap(force: bool, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    status(client).await?;
+    let all = statuses(client).await;
+    let member = all.iter().find(|(_, status)| !status.cluster_id.is_empty());
+    let (scheduler, _) = member.or(all.first().filter(|_| all.len() == client.scheduler_count())).context(
+        "not all schedulers respond, and one of them may have a cluster; start them, or name only one with --server",
+    )?;
+    let request = BootstrapClusterRequest { force, validate_only: false };
+    let done = scheduler
         .call(async |channel| ClusterServiceClient::new(channel).bootstrap_cluster(request).await)
         .await?;
     out.line(format!(
@@ -149,10 +149,14 @@ pub(super) async fn client_without_quorum(client: &Client) -> Option<Client> {
 
 /// Queries every scheduler for the cluster status, since some may be partitioned. Picks the best response:
 /// one that knows a leader, else one that sees a quorum, with ties broken by the highest Raft log index.
-async fn most_up_to_date(client: &Client) -> Option<(Client, Cluster)> {
+pub(super) async fn most_up_to_date(client: &Client) -> Option<(Client, Cluster)> {
+    let rank = |status: &Cluster| (has_leader(status), has_quorum(status), status.index);
+    statuses(client).await.into_iter().max_by_key(|(_, status)| rank(status))
+}
+
+async fn statuses(client: &Client) -> Vec<(Client, Cluster)> {
     let ask = async |channel| ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await;
-    let responses = client.call_each(STATUS_TIMEOUT, ask).await;
-    responses.into_iter().max_by_key(|(_, status)| (has_leader(status), has_quorum(status), status.index))
+    client.call_each(STATUS_TIMEOUT, ask).await
 }
 
 async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {

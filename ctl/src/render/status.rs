@@ -41,6 +41,8 @@ struct SchedulerView<'a> {
     id: u64,
     address: &'a str,
     leader: bool,
+    /// Whether the scheduler is still catching up, and doesn't vote.
+    learner: bool,
     reachable: bool,
     /// Whether the scheduler is reachable and belongs to this cluster.
     member: bool,
@@ -112,7 +114,8 @@ fn refused_nodes(status: &Cluster) -> BTreeMap<&str, &str> {
 
 /// Whether the responding scheduler can reach a quorum of the cluster's schedulers.
 pub(crate) fn has_quorum(status: &Cluster) -> bool {
-    2 * status.schedulers.iter().filter(|one| is_member(status, one)).count() > status.schedulers.len()
+    let voters = || status.schedulers.iter().filter(|one| !one.learner);
+    2 * voters().filter(|one| is_member(status, one)).count() > voters().count()
 }
 
 /// Whether the cluster has both a leader and a quorum.
@@ -154,6 +157,7 @@ fn scheduler<'a>(status: &Cluster, scheduler: &'a SchedulerStatus) -> SchedulerV
         id: scheduler.id,
         address: &scheduler.address,
         leader: scheduler.leader,
+        learner: scheduler.learner,
         reachable: scheduler.reachable,
         member: is_member(status, scheduler),
         cluster_id: &scheduler.cluster_id,
@@ -184,6 +188,7 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
             (true, _) if !scheduler.member => "other cluster",
             (true, _) if !has_leader => "no leader",
             (true, true) => "leader",
+            (true, false) if scheduler.learner => "learner",
             (true, false) => "follower",
         };
         let if_reachable = |text: String| if scheduler.reachable { text } else { "-".to_owned() };
@@ -206,7 +211,8 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
         return text;
     }
     if !has_leader {
-        let (heard, all) = (view.schedulers.iter().filter(|one| one.member).count(), view.schedulers.len());
+        let voters = || view.schedulers.iter().filter(|one| !one.learner);
+        let (heard, all) = (voters().filter(|one| one.member).count(), voters().count());
         text.push_str(&format!(
             "\nno leader ({heard} of {all} schedulers reachable): the cluster is read-only\n"
         ));
@@ -237,7 +243,8 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
     if view.cluster_id.is_empty() && view.refused_nodes.is_empty() {
         warnings.push(
-            "no scheduler has any data; run `clusterctl cluster bootstrap` to create a new cluster".into(),
+            "this scheduler has no data; create a cluster with `clusterctl cluster bootstrap`, or run `clusterctl scheduler \
+             add` on an existing one".into(),
         );
     }
     let non_members =

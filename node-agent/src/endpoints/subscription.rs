@@ -57,8 +57,8 @@ impl SubscriptionHandle {
 /// Keeps a subscription to endpoint locations open for the lifetime of the agent, failing over between
 /// schedulers.
 pub(super) async fn run_stream(machine: Machine, node: NodeHandle, events: mpsc::Sender<SubscriptionEvent>) {
-    let schedulers = &machine.config.schedulers;
-    let mut next = first_of(schedulers.len(), machine.config.name.as_str());
+    // Spreads the nodes over the schedulers.
+    let mut next: usize = machine.config.name.as_str().bytes().map(usize::from).sum();
     let (mut failures, mut pause) = (0_usize, BACKOFF_RANGE[0]);
     let mut seen = None;
     loop {
@@ -69,6 +69,7 @@ pub(super) async fn run_stream(machine: Machine, node: NodeHandle, events: mpsc:
             assigned.is_some_and(|assigned| assigned.leadership == reported.leadership)
         };
         seen = LogPosition::latest([seen.filter(is_current), assigned]);
+        let schedulers = node.schedulers(&machine.config.schedulers);
         let scheduler = schedulers[next % schedulers.len()];
         // Accept stale data only after every scheduler has failed to provide current data.
         let accept_old = failures >= schedulers.len();
@@ -85,11 +86,6 @@ pub(super) async fn run_stream(machine: Machine, node: NodeHandle, events: mpsc:
             pause = (pause * 2).min(BACKOFF_RANGE[1]);
         }
     }
-}
-
-/// The index of the scheduler that a node tries first, derived from the node's name.
-fn first_of(schedulers: usize, node: &str) -> usize {
-    node.bytes().map(usize::from).sum::<usize>() % schedulers
 }
 
 /// Subscribes to endpoint locations on a scheduler and forwards its updates to `events`. Fails if no update

@@ -45,6 +45,7 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
         LeaderDiscovery::new(machine.credentials.clone(), &machine.config.schedulers, 0, |endpoint| endpoint);
     let mut refusals = BTreeSet::new();
     loop {
+        search.set_schedulers(agent.node.schedulers(&machine.config.schedulers));
         match attach(&agent, &mut search, update.clone()).await {
             Ok(mut session) => {
                 refusals.clear();

@@ -10,7 +10,7 @@ use std::path::Path;
 
 /// The data directory format that this agent reads and writes. Increment it when an agent would misread its
 /// predecessor's data.
-const FORMAT: &str = "4";
+const FORMAT: &str = "5";
 /// The format assumed for a data directory that predates the `format` file.
 const UNRECORDED: &str = "1";
 

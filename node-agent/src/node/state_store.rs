@@ -6,7 +6,7 @@
 //! because the agent continues if a write fails on a full disk. So irreversible actions wait for an
 //! assignment from a leader, which has a nonzero generation.
 //!
-//! `addressing.json` holds the node's addressing, which never changes, and is synced to disk. `assignment.json`
+//! `addressing.json` holds the node's addressing and the schedulers' addresses, and is synced to disk. `assignment.json`
 //! is in the run directory and isn't synced: containers don't survive a reboot anyway, and frozen tasks would
 //! have to wait for the disk. The assignment's log position is copied to `position.json` shortly afterwards,
 //! so that a rebooted node still knows its cluster and how far the log had advanced.
@@ -18,6 +18,8 @@ use dray_model::LogPosition;
 use dray_model::assignment::Assignment;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// On-disk store for the node's cluster membership, its assignment (desired state) and the assignment's Raft
@@ -28,7 +30,7 @@ pub(crate) struct StateStore {
     run_dir: PathBuf,
     boot_id: String,
     /// The cluster membership that this process last synced to disk, used to skip redundant writes.
-    synced: Mutex<Option<Membership>>,
+    synced: Mutex<Option<MembershipFile>>,
 }
 
 /// The node's persisted state: its cluster membership and its last assignment (desired state).
@@ -47,6 +49,14 @@ pub(crate) struct Membership {
     /// Duration of the node's lease (its right to run containers without leader contact), in milliseconds.
     /// Zero until known.
     pub(crate) lease_ms: u64,
+}
+
+/// The contents of `addressing.json`.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct MembershipFile {
+    membership: Membership,
+    /// From the assignment. The schedulers in the configuration file may all have been replaced.
+    schedulers: BTreeSet<SocketAddr>,
 }
 
 /// The contents of `assignment.json`, which are valid only while the machine has the same boot ID.
@@ -81,14 +91,16 @@ impl StateStore {
     /// Reads the node's persisted state, or an empty one if there is none. The generation (version) of the
     /// stored assignment is reset to zero, which marks it as not yet confirmed by a leader.
     pub(crate) fn read(&self) -> Result<PersistedState> {
-        let membership: Membership = read_json(&self.membership_path())?.unwrap_or_default();
+        let MembershipFile { membership, schedulers } =
+            read_json(&self.membership_path())?.unwrap_or_default();
         let accepted = read_json::<AssignmentFile>(&self.assignment_path()).unwrap_or_else(|error| {
             // Only a power loss corrupts this file, and no container survives one.
             tracing::warn!("failed to read the persisted assignment; starting without it: {error:#}");
             None
         });
         let accepted = accepted.filter(|accepted| accepted.boot_id == self.boot_id);
-        let assignment = accepted.map(|accepted| accepted.assignment).unwrap_or_default();
+        let assignment =
+            accepted.map_or(Assignment { schedulers, ..Assignment::default() }, |file| file.assignment);
         let position = LogPosition::latest([read_json(&self.position_path())?, assignment.position]);
         Ok(PersistedState { membership, assignment: Assignment { generation: 0, position, ..assignment } })
     }
@@ -104,14 +116,15 @@ impl StateStore {
     pub(crate) fn write(&self, state: &PersistedState) -> Result<()> {
         let accepted = AssignmentFile { boot_id: self.boot_id.clone(), assignment: state.assignment.clone() };
         let written = write_json(&self.assignment_path(), &accepted);
-        self.write_membership(&state.membership).and(written)
+        let (membership, schedulers) = (state.membership.clone(), accepted.assignment.schedulers);
+        self.write_membership(MembershipFile { membership, schedulers }).and(written)
     }
 
-    fn write_membership(&self, membership: &Membership) -> Result<()> {
+    fn write_membership(&self, file: MembershipFile) -> Result<()> {
         let mut synced = self.synced.lock();
-        if synced.as_ref() != Some(membership) {
-            write_json_durably(&self.membership_path(), membership)?;
-            *synced = Some(membership.clone());
+        if synced.as_ref() != Some(&file) {
+            write_json_durably(&self.membership_path(), &file)?;
+            *synced = Some(file);
         }
         Ok(())
     }
@@ -172,6 +185,15 @@ mod tests {
             found.read().unwrap(),
             PersistedState { assignment: Assignment::default(), ..sample_state() }
         );
+    }
+
+    #[test]
+    fn reboot_keeps_the_schedulers() {
+        let (dir, mut state) = (tempfile::tempdir().unwrap(), sample_state());
+        state.assignment.schedulers = ["10.0.0.4:7000".parse().unwrap()].into();
+        open_store(dir.path()).write(&state).unwrap();
+        let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };
+        assert_eq!(rebooted.read().unwrap().assignment.schedulers, state.assignment.schedulers);
     }
 
     #[test]

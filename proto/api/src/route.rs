@@ -22,7 +22,8 @@ use std::sync::LazyLock;
 const START: &str = "start";
 
 /// The collections that are in no namespace.
-const CLUSTER_WIDE: [&str; 6] = ["balancer", "cluster", "images", "namespaces", "nodes", "registries"];
+const CLUSTER_WIDE: [&str; 7] =
+    ["balancer", "cluster", "images", "namespaces", "nodes", "registries", "schedulers"];
 /// The collections that can be listed by namespace, but whose names have none.
 const NUMBERED: [&str; 2] = ["events", "migrations"];
 

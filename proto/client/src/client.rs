@@ -75,6 +75,11 @@ impl Client {
         Client { timeout, ..self }
     }
 
+    /// Returns how many schedulers the client knows.
+    pub fn scheduler_count(&self) -> usize {
+        self.schedulers.len()
+    }
+
     /// Returns the time limit that was set, if any.
     pub fn wait_limit(&self) -> Option<Duration> {
         self.timeout

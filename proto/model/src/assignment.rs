@@ -37,6 +37,8 @@ pub struct Assignment {
     pub checkpoints: BTreeMap<CheckpointName, CheckpointAssignment>,
     /// Volumes on the node's disk that it must replicate, store as a replica, or delete.
     pub volumes: BTreeMap<VolumeDir, VolumeAction>,
+    /// The addresses of the cluster's schedulers.
+    pub schedulers: BTreeSet<SocketAddr>,
 }
 
 /// A task that a node must run, and its right to do so at one fencing epoch.
@@ -250,6 +252,8 @@ pub struct AssignmentDiff {
     pub images: BTreeMap<String, Option<ImageAssignment>>,
     pub checkpoints: BTreeMap<CheckpointName, Option<CheckpointAssignment>>,
     pub volumes: BTreeMap<VolumeDir, Option<VolumeAction>>,
+    /// The addresses of all schedulers, or none if they are unchanged.
+    pub schedulers: BTreeSet<SocketAddr>,
 }
 
 /// A diff to a node's assignment (desired state) is based on a different generation (version) than the one
@@ -288,6 +292,11 @@ impl Assignment {
             images: diff_map(&self.images, &next.images),
             checkpoints: diff_map(&self.checkpoints, &next.checkpoints),
             volumes: diff_map(&self.volumes, &next.volumes),
+            schedulers: if self.schedulers == next.schedulers {
+                BTreeSet::new()
+            } else {
+                next.schedulers.clone()
+            },
         }
     }
 
@@ -308,6 +317,9 @@ impl Assignment {
         apply_map(&mut self.images, diff.images);
         apply_map(&mut self.checkpoints, diff.checkpoints);
         apply_map(&mut self.volumes, diff.volumes);
+        if !diff.schedulers.is_empty() {
+            self.schedulers = diff.schedulers;
+        }
         Ok(())
     }
 }

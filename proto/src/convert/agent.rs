@@ -242,6 +242,7 @@ impl From<Assignment> for internal::Assignment {
             peers: a.peers.into_iter().map(|(name, node)| peer(name, node)).collect(),
             checkpoints: a.checkpoints.into_values().map(Into::into).collect(),
             volumes: a.volumes.into_iter().map(volume_action_to_wire).collect(),
+            schedulers: a.schedulers.iter().map(ToString::to_string).collect(),
         }
     }
 }
@@ -263,6 +264,7 @@ impl TryFrom<internal::Assignment> for Assignment {
             images: images.into_iter().map(|i| (i.reference.clone(), i)).collect(),
             checkpoints: checkpoints.into_iter().map(|c| (c.checkpoint.clone(), c)).collect(),
             volumes: a.volumes.into_iter().map(volume_action_from_wire).collect::<Result<_, _>>()?,
+            schedulers: a.schedulers.iter().map(|one| parsed(one, "schedulers")).collect::<Result<_, _>>()?,
         })
     }
 }
@@ -322,6 +324,7 @@ impl From<AssignmentDiff> for internal::AssignmentDiff {
             removed_checkpoints,
             volumes: volumes.into_iter().map(volume_action_to_wire).collect(),
             removed_volumes,
+            schedulers: d.schedulers.iter().map(ToString::to_string).collect(),
         }
     }
 }
@@ -339,6 +342,7 @@ impl TryFrom<internal::AssignmentDiff> for AssignmentDiff {
             images: d.images,
             checkpoints: d.checkpoints,
             volumes: d.volumes,
+            schedulers: d.schedulers,
         })?;
         Ok(AssignmentDiff {
             base: d.base,
@@ -351,6 +355,7 @@ impl TryFrom<internal::AssignmentDiff> for AssignmentDiff {
             images: join(changed.images, &d.removed_images, "removed_images")?,
             checkpoints: join(changed.checkpoints, &d.removed_checkpoints, "removed_checkpoints")?,
             volumes: join(changed.volumes, &d.removed_volumes, "removed_volumes")?,
+            schedulers: changed.schedulers,
         })
     }
 }

@@ -100,11 +100,13 @@ reasons! {
     Overloaded = "OVERLOADED", ResourceExhausted;
     /// No node that could serve the request is ready.
     NoReadyNode = "NO_READY_NODE", Unavailable;
-    /// The scheduler has no data, and waits for `clusterctl cluster bootstrap`.
+    /// The scheduler has no data, and waits for `clusterctl cluster bootstrap` or `clusterctl scheduler add`.
     NotBootstrapped = "NOT_BOOTSTRAPPED", Unavailable;
-    /// A bootstrap needs all schedulers, and one is unreachable.
-    SchedulerUnreachable = "SCHEDULER_UNREACHABLE", Unavailable;
-    /// A bootstrap is unsafe: the schedulers' settings differ, or there are signs of an earlier cluster.
+    /// No scheduler responds at the address to be added.
+    SchedulerUnreachable = "SCHEDULER_UNREACHABLE", FailedPrecondition;
+    /// The scheduler can't be added or removed: its settings or data don't fit, or the quorum would be lost.
+    MembershipRefused = "MEMBERSHIP_REFUSED", FailedPrecondition;
+    /// A bootstrap is unsafe, because there are signs of an earlier cluster.
     BootstrapRefused = "BOOTSTRAP_REFUSED", FailedPrecondition;
     /// The cluster refuses changes, because its log has lost entries. See `docs/recovery.md`.
     ClusterOnHold = "CLUSTER_ON_HOLD", FailedPrecondition;
@@ -124,6 +126,8 @@ reasons! {
     NotLeader = "NOT_LEADER", FailedPrecondition;
     /// Between daemons only: the leader can't decode a forwarded command.
     MalformedCommand = "MALFORMED_COMMAND", Internal;
+    /// Between daemons only: the calling scheduler was removed from the cluster.
+    SchedulerRemoved = "SCHEDULER_REMOVED", PermissionDenied;
     /// Between daemons only: the node's agent is too old or too new for the cluster.
     AgentVersion = "AGENT_VERSION", FailedPrecondition;
     /// Between daemons only: the node has followed another cluster, or a newer log.

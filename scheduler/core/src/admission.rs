@@ -61,7 +61,7 @@ impl Admission {
             self.leader_known_ms = Some((since_ms, now_ms));
             self.is_trusted |= now_ms - since_ms >= self.lease_ms;
         }
-        // A process that sees its cluster being bootstrapped has missed nothing.
+        // A process that starts without data can't have an old backup.
         self.is_trusted |= state.identity().cluster().is_none();
     }
 

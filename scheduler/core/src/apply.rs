@@ -17,6 +17,7 @@ mod failover;
 mod hold;
 mod images;
 mod jobs;
+mod membership;
 mod migrations;
 mod namespaces;
 mod network;
@@ -217,6 +218,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::HoldCluster { node, seen } => hold::start(state, node, *seen),
         Op::RecordVolumes { node, volumes } => unknown_volumes::record(state, node, volumes),
         Op::ResumeCluster => hold::resume(state),
+        Op::ChangeMembership(change) => membership::change(state, change),
         // Handled by the Raft replica; no effect on the state.
         Op::TakeSnapshot | Op::Compare { .. } => Ok(Reply::Done),
     }

@@ -51,6 +51,7 @@ pub fn assignment_with(state: &State, node: &NodeName, assignments: &CheckpointA
         images: images(state, node),
         checkpoints: assignments.of_node(node),
         volumes: volumes(state, node),
+        schedulers: state.members().current().values().map(|member| member.address).collect(),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The commands that change the cluster state. Each command is one Raft log entry and contains everything
 //! needed to apply it, including the leader's time.
 
+use crate::membership::MembershipChange;
 use crate::outcome::{BlockedTask, Change};
 use crate::version::ClusterVersion;
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport};
@@ -375,6 +376,8 @@ pub enum Op {
     /// Resumes a cluster that is on hold because its Raft log lost entries: the operator accepts the current
     /// log, which starts a new log generation.
     ResumeCluster,
+    /// Adds, changes or removes a scheduler. Never part of another operation.
+    ChangeMembership(MembershipChange),
     /// Makes every scheduler snapshot its state at this entry, for [`Op::Compare`]. Proposed by
     /// [`crate::Replica`] itself.
     TakeSnapshot,
@@ -580,6 +583,7 @@ impl Op {
         match self {
             Op::CreateMigration { chosen, .. } => *chosen = None,
             Op::Rebalance { chosen, .. } => chosen.clear(),
+            Op::ChangeMembership(MembershipChange::Remove { unavailable, .. }) => unavailable.clear(),
             Op::IfMatch { op, .. } => op.clear_choices(),
             Op::Transaction { steps } | Op::Batch { steps } => steps.iter_mut().for_each(Op::clear_choices),
             _ => {}

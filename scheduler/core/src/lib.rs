@@ -23,6 +23,7 @@ mod disruption_budget;
 pub mod hash;
 pub mod liveness;
 pub mod load;
+pub mod membership;
 mod migration_group;
 pub mod outcome;
 pub mod place;

@@ -1,6 +1,7 @@
 //! Reasons why the Raft state machine refuses a command. `apply` decides them identically on every scheduler.
 //! Their messages are shown to users.
 
+use crate::membership::MembershipError;
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::migration::MigrationPhase;
@@ -25,6 +26,8 @@ pub enum Refusal {
     ClusterOnHold,
     #[error("there is nothing to resume: the cluster is not on hold, and accepts changes")]
     ClusterNotOnHold,
+    #[error(transparent)]
+    Membership(MembershipError),
     #[error("task {task} not found")]
     UnknownTask { task: TaskId },
     #[error("node {node} not found")]

@@ -6,15 +6,15 @@
 //! send, then respond**. Only a leader's early messages may be sent before persisting. The replica's state
 //! already includes the effects, so it must not be read until the host has persisted them.
 //!
-//! Membership is fixed and stored in the log: [`Replica::bootstrap`] persists an initial snapshot with the
-//! cluster id and all voters. Until then a replica neither campaigns nor responds, so one that has lost its
-//! data never votes again.
+//! Membership is stored in the log. An empty replica neither campaigns nor responds, so one that has lost its data
+//! never votes again. It founds a cluster with [`Replica::bootstrap`], or joins one with [`Replica::initialize`].
 
 mod continuity;
 mod draft;
 mod effects;
 mod errors;
 mod log;
+mod membership;
 mod setup;
 mod timeouts;
 
@@ -25,7 +25,7 @@ pub use effects::{
 };
 
 pub use errors::{FatalError, StartError, StepError, SubmitError, UnsupportedClusterVersion};
-pub use setup::{BootstrapMembers, ReplicaConfig};
+pub use setup::ReplicaConfig;
 
 use crate::apply::{apply, apply_noop};
 use crate::codec;
@@ -37,10 +37,11 @@ use continuity::{Header, OwnLog, Verdict};
 use dray_model::{ClusterId, LogMismatch, LogPosition};
 use log::MemoryLog;
 use prost_raft::Message as _;
-use raft::prelude::{Entry, EntryType, Message, MessageType, Snapshot};
+use raft::prelude::{ConfChange, Entry, EntryType, Message, MessageType, Snapshot};
 use raft::{RawNode, SnapshotStatus, StateRole};
-use setup::{check_config, decode, first_snapshot, raft_config};
+use setup::{check_config, decode, empty_snapshot, first_snapshot, raft_config};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use timeouts::{enforce_timeout, mix};
 
 /// One member of the schedulers' Raft group, with its copy of the replicated state.
@@ -73,6 +74,8 @@ pub struct Replica {
     /// Raft log positions that other voters reported but this voter's log doesn't contain, which means that
     /// the logs have forked. By voter id.
     disputed: BTreeMap<u64, LogPosition>,
+    /// The membership changes that the state machine has applied, and Raft hasn't yet.
+    conf_changes: Vec<ConfChange>,
     /// A fatal error detected while checking an incoming Raft message. The next [`Replica::ready`] returns
     /// it.
     fatal: Option<FatalError>,
@@ -88,11 +91,11 @@ impl Replica {
     ) -> Result<Replica, StartError> {
         let snapshot = match &stored.snapshot {
             Some(bytes) => decode("snapshot", bytes)?,
-            None => first_snapshot(&config, None)?,
+            None => empty_snapshot(&config)?,
         };
         let state = codec::decode_state(&snapshot.data)?;
         check_version(&config, state.cluster_version())?;
-        check_config(&config, &state, snapshot.get_metadata().get_conf_state())?;
+        check_config(&config, &state)?;
         let entries: Result<Vec<Entry>, _> = stored.entries.iter().map(|e| decode("entry", e)).collect();
         let hard_state = stored.hard_state.as_deref().map(|bytes| decode("hard state", bytes)).transpose()?;
         let mut log = MemoryLog::new(snapshot);
@@ -117,31 +120,50 @@ impl Replica {
             compacted: None,
             uncompared_ticks: None,
             disputed: BTreeMap::new(),
+            conf_changes: Vec::new(),
             fatal: None,
             logger: logger.clone(),
         })
     }
 
-    /// Bootstraps an empty Raft replica as a voter of a new cluster. Idempotent. The change is persisted with
-    /// the next [`Effects`] that [`Replica::ready`] returns.
+    /// Founds a cluster whose only voter is this replica, at `address`. The next [`Effects`] persist it.
     ///
     /// # Errors
-    /// The replica already belongs to another cluster, or `members` doesn't list this process and its voters.
-    /// Nothing is changed.
-    pub fn bootstrap(&mut self, members: &BootstrapMembers) -> Result<(), StartError> {
-        let cluster = members.cluster();
+    /// The replica isn't empty. Nothing is changed.
+    pub fn bootstrap(&mut self, address: SocketAddr) -> Result<(), StartError> {
+        self.initialize(first_snapshot(&self.config, address)?.encode_to_vec())?;
+        Ok(self.raw.campaign()?)
+    }
+
+    /// Starts an empty replica from a snapshot of a cluster that has added this process; see [`Replica::draft`]. The
+    /// next [`Effects`] persist it.
+    ///
+    /// # Errors
+    /// The replica isn't empty, or the snapshot doesn't list this process. Nothing is changed.
+    pub fn initialize(&mut self, snapshot: Vec<u8>) -> Result<(), StartError> {
         if let Some(own) = self.cluster() {
-            return if own == cluster { Ok(()) } else { Err(StartError::AlreadyBootstrapped(own)) };
+            return Err(StartError::HasCluster(own));
         }
-        let is_named = members.0.get(&self.config.id) == Some(&self.config.nonce);
-        if !is_named || !members.0.keys().eq(&self.config.voters) {
-            return Err(StartError::NotABootstrapMember);
-        }
-        let snapshot = first_snapshot(&self.config, Some(cluster))?.encode_to_vec();
         let stored = Recovered { snapshot: Some(snapshot.clone()), ..Recovered::default() };
-        *self = Replica::new(self.config.clone(), stored, &self.logger)?;
-        self.compacted = Some(Persist { snapshot: Some(snapshot.into()), ..Persist::default() });
+        let replica = Replica::new(self.config.clone(), stored, &self.logger)?;
+        if replica.state.members().current().get(&self.id()).is_none_or(|own| own.nonce != self.config.nonce)
+        {
+            return Err(StartError::NotAdded);
+        }
+        let persist = Persist { snapshot: Some(snapshot.into()), clear_entries: true, ..Persist::default() };
+        *self = Replica { compacted: Some(persist), ..replica };
         Ok(())
+    }
+
+    /// Returns a copy of the current state, from which to make a Raft snapshot.
+    pub fn draft(&self) -> SnapshotDraft {
+        let term = self.raw.store().term_of(self.state.applied()).unwrap_or_default();
+        SnapshotDraft { tables: self.state.tables().clone(), term }
+    }
+
+    /// The index of the last entry that is known to be committed.
+    pub fn committed(&self) -> u64 {
+        self.raw.raft.raft_log.committed
     }
 
     pub fn config(&self) -> &ReplicaConfig {
@@ -194,6 +216,9 @@ impl Replica {
             // Fails only if too many proposals are pending; the next entry then restarts the count.
             drop(self.append(&Command::new(self.state.clock_ms(), Op::TakeSnapshot)));
         }
+        if self.is_active_leader() {
+            self.promote_learner();
+        }
         enforce_timeout(&mut self.raw, self.config.seed);
     }
 
@@ -210,6 +235,9 @@ impl Replica {
         let message = Message::decode(bytes)?;
         if message.to != self.config.id {
             return Err(StepError::Misdirected { to: message.to });
+        }
+        if self.state.members().removed().contains(&message.from) {
+            return Err(StepError::Removed { from: message.from });
         }
         // Reject proposals and reads forwarded by a follower, because they would never get a response.
         if matches!(message.get_msg_type(), MessageType::MsgPropose | MessageType::MsgReadIndex) {
@@ -260,9 +288,18 @@ impl Replica {
     /// Proposes a command to Raft, tagging the log entry with an id that is unique to this leader and term
     /// (see [`LogPosition::leadership`]).
     fn append(&mut self, command: &Command) -> Result<(), SubmitError> {
-        let leadership = mix(self.config.nonce ^ mix(self.term()));
+        if self.raw.raft.lead_transferee.is_some() {
+            return Err(SubmitError::NotReady);
+        }
+        let leadership = mix(self.config.nonce ^ mix(self.term())).to_be_bytes().to_vec();
         let bytes = codec::encode_command(command)?;
-        self.raw.propose(leadership.to_be_bytes().to_vec(), bytes).map_err(|_| SubmitError::Busy)
+        let proposed = if let Op::ChangeMembership(change) = &command.op {
+            self.prepare_change(change)?;
+            self.raw.propose_conf_change(leadership, ConfChange { context: bytes, ..ConfChange::default() })
+        } else {
+            self.raw.propose(leadership, bytes)
+        };
+        proposed.map_err(|_| SubmitError::Busy)
     }
 
     /// Starts a linearizable read (Raft ReadIndex). The state may be read once later [`Effects`] confirm that
@@ -302,7 +339,7 @@ impl Replica {
             return Err(fatal);
         }
         let persist = self.compacted.take().unwrap_or_default();
-        let mut effects = Effects { persist, ..Effects::default() };
+        let mut effects = Effects { restored: persist.clear_entries, persist, ..Effects::default() };
         self.fail_if_deposed(&mut effects);
         if self.raw.has_ready() {
             self.process_ready(&mut effects)?;
@@ -349,6 +386,10 @@ impl Replica {
         }
         effects.messages.extend(self.envelopes(&light.take_messages()));
         light.take_committed_entries().iter().try_for_each(|entry| self.apply_entry(entry, effects))?;
+        // A removed scheduler may be gone after a restart, so the commit of its removal must not need its vote.
+        if self.reconfigure()? {
+            effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
+        }
         self.raw.advance_apply();
         self.propose_comparison();
         enforce_timeout(&mut self.raw, self.config.seed);
@@ -357,17 +398,13 @@ impl Replica {
 
     fn apply_entry(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), FatalError> {
         let index = entry.index;
-        if entry.get_entry_type() != EntryType::EntryNormal {
-            return Err(FatalError::Membership { index });
-        }
         let mut wants_snapshot = index.is_multiple_of(self.snapshot_every());
         if entry.data.is_empty() {
             self.uncompared_ticks.get_or_insert(0);
             apply_noop(&mut self.state, index);
             effects.applied.push(AppliedEntry { index, ..AppliedEntry::default() });
         } else {
-            let command = codec::decode_command(&entry.data);
-            let command = command.map_err(|cause| FatalError::Entry { index, cause })?;
+            let command = command_of(entry).map_err(|cause| FatalError::Entry { index, cause })?;
             self.compare_with(&command.op)?;
             wants_snapshot |= command.op == Op::TakeSnapshot;
             let leadership = entry.context.first_chunk().copied().map_or(0, u64::from_be_bytes);
@@ -376,15 +413,16 @@ impl Replica {
                 check_version(&self.config, to)?;
             }
             let outcome = apply(&mut self.state, index, &command);
+            if let Op::ChangeMembership(change) = &command.op {
+                self.conf_changes.push(membership::conf_change(self.state.members(), change.id()));
+            }
             let (changes, affected) = (outcome.changes, outcome.affected);
             effects.applied.push(AppliedEntry { index, clock_ms: self.state.clock_ms(), changes, affected });
             self.respond(entry, outcome.result, effects);
         }
         if wants_snapshot && !self.drafting {
             self.drafting = true;
-            let voters = self.raw.store().voters().clone();
-            effects.draft =
-                Some(SnapshotDraft { tables: self.state.tables().clone(), term: entry.term, voters });
+            effects.draft = Some(self.draft());
         }
         Ok(())
     }
@@ -536,6 +574,13 @@ impl Replica {
 fn check_version(config: &ReplicaConfig, version: ClusterVersion) -> Result<(), UnsupportedClusterVersion> {
     let supported = config.max_version;
     if version > supported { Err(UnsupportedClusterVersion { current: version, supported }) } else { Ok(()) }
+}
+
+fn command_of(entry: &Entry) -> Result<Command, codec::DecodeError> {
+    if entry.get_entry_type() == EntryType::EntryNormal {
+        return codec::decode_command(&entry.data);
+    }
+    codec::decode_command(&ConfChange::decode(entry.data.as_slice()).unwrap_or_default().context)
 }
 
 fn log_entry(entry: &Entry) -> LogEntry {

@@ -36,6 +36,7 @@ pub use usage::{NodeAllocation, Reservation};
 pub(crate) use usage::{ResourceClaim, disk, effective_requests, has_stopped};
 pub use volumes::Volumes;
 
+use crate::membership::Members;
 use crate::outcome::{AffectedNodes, Change};
 use crate::refusal::Refusal;
 use crate::version::ClusterVersion;
@@ -64,6 +65,7 @@ pub struct StateTables {
     pub(crate) applied: u64,
     pub(crate) clock_ms: u64,
     pub(crate) identity: ClusterIdentity,
+    pub(crate) members: Members,
     pub(crate) addresses: AddressPool,
     pub(crate) workloads: OrdMap<WorkloadName, Workload>,
     /// Each workload's task templates by revision: the current one, those that tasks still run, and the
@@ -117,6 +119,7 @@ impl State {
             applied: 0,
             clock_ms: 0,
             identity: ClusterIdentity::default(),
+            members: Members::default(),
             addresses: AddressPool::new(cidr),
             workloads: OrdMap::new(),
             templates: OrdMap::new(),
@@ -195,6 +198,11 @@ impl State {
     /// has lost entries.
     pub fn identity(&self) -> &ClusterIdentity {
         &self.tables.identity
+    }
+
+    /// Returns the cluster's schedulers.
+    pub fn members(&self) -> &Members {
+        &self.tables.members
     }
 
     /// Returns the cluster's IP address range.

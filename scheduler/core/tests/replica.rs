@@ -3,9 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 use dray_model::ids::NodeName;
+use scheduler_core::membership::MembershipChange;
 use scheduler_core::replica::{
-    BootstrapMembers, Effects, FatalError, LeadershipLost, Recovered, ReplicaConfig, StartError, SubmitError,
-    Ticket,
+    Effects, FatalError, LeadershipLost, Recovered, ReplicaConfig, StartError, SubmitError, Ticket,
 };
 use scheduler_core::{ClusterVersion, Command, Op, Replica, Reply, codec};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -58,7 +58,6 @@ struct TestCluster {
 fn config(id: u64) -> ReplicaConfig {
     ReplicaConfig {
         id,
-        voters: vec![1, 2, 3],
         cidr: "10.88.0.0/16".parse().unwrap(),
         election_ticks: 10,
         heartbeat_ticks: 2,
@@ -75,14 +74,16 @@ fn start(config: ReplicaConfig, stored: Recovered) -> Replica {
     Replica::new(config, stored, &slog::Logger::root(slog::Discard, slog::o!())).unwrap()
 }
 
-fn founding() -> BootstrapMembers {
-    BootstrapMembers((1..=3).map(|id| (id, id)).collect())
+fn address(id: u64) -> std::net::SocketAddr {
+    format!("10.77.0.{id}:7000").parse().unwrap()
 }
 
-fn founded(config: ReplicaConfig) -> Replica {
-    let mut replica = start(config, Recovered::default());
-    replica.bootstrap(&founding()).unwrap();
-    replica
+fn change(change: MembershipChange) -> Command {
+    Command::new(1, Op::ChangeMembership(change))
+}
+
+fn remove(id: u64) -> Command {
+    change(MembershipChange::Remove { id, unavailable: BTreeSet::new() })
 }
 
 fn cordon(node: &str) -> Command {
@@ -104,15 +105,37 @@ fn register(number: u8) -> Command {
 
 impl TestCluster {
     fn new() -> TestCluster {
-        TestCluster {
-            replicas: (1..=3).map(|id| (id, founded(config(id)))).collect(),
+        TestCluster::with(config)
+    }
+
+    fn with(config: impl Fn(u64) -> ReplicaConfig) -> TestCluster {
+        let mut trio = TestCluster {
+            replicas: (1..=3).map(|id| (id, start(config(id), Recovered::default()))).collect(),
             disks: (1..=3).map(|id| (id, Disk::default())).collect(),
             partitioned: BTreeSet::new(),
             responses: BTreeMap::new(),
             reads: BTreeMap::new(),
             restored: 0,
             starts: 0,
+        };
+        trio.at(1).bootstrap(address(1)).unwrap();
+        for id in [2, 3] {
+            trio.add(id);
+            trio.tick(5);
         }
+        assert_eq!(trio.at(1).state().members().voters().count(), 3);
+        TestCluster { restored: 0, ..trio }
+    }
+
+    /// Adds a learner, and gives it the leader's state.
+    fn add(&mut self, id: u64) {
+        let leader = self.leader();
+        self.at(leader)
+            .propose(&change(MembershipChange::Add { id, address: address(id), nonce: id }))
+            .unwrap();
+        self.settle().unwrap();
+        let snapshot = self.at(leader).draft().finish().unwrap().bytes.to_vec();
+        self.at(id).initialize(snapshot).unwrap();
     }
 
     fn at(&mut self, id: u64) -> &mut Replica {
@@ -307,9 +330,8 @@ fn diverged_replica_stops() {
 
 #[test]
 fn newer_entry_needs_upgrade_and_stops_old_scheduler() {
-    let upgraded = |id| (id, founded(ReplicaConfig { max_version: ClusterVersion::TEST_NEXT, ..config(id) }));
-    let mut trio = TestCluster::new();
-    trio.replicas.extend([1, 2].map(upgraded));
+    let upgraded = |id| ReplicaConfig { max_version: ClusterVersion::TEST_NEXT, ..config(id) };
+    let mut trio = TestCluster::with(|id| if id == 3 { config(id) } else { upgraded(id) });
     trio.partitioned.insert(3);
     let leader = trio.leader();
     let new_entry = Command::new(1, Op::TestNextVersion);
@@ -359,12 +381,13 @@ fn divergence_is_detected_between_snapshots() {
 }
 
 #[test]
-fn wiped_voter_cannot_bootstrap_again() {
+fn wiped_voter_cannot_join_again() {
     let mut trio = TestCluster::new();
     trio.register(0..3);
     trio.disks.insert(2, Disk::default());
     trio.restart(2);
-    assert!(matches!(trio.at(2).bootstrap(&founding()), Err(StartError::NotABootstrapMember)));
+    let snapshot = trio.at(1).draft().finish().unwrap().bytes.to_vec();
+    assert!(matches!(trio.at(2).initialize(snapshot), Err(StartError::NotAdded)));
     trio.partitioned.insert(3);
     trio.tick(100);
     assert!(trio.replicas.values().all(|replica| !replica.is_active_leader()));
@@ -393,6 +416,60 @@ fn intact_voter_rejects_restored_fork() {
         assert!(matches!(fatal, FatalError::Forked { .. }) && fatal.needs_quarantine(), "{fatal}");
         assert_eq!(trio.disks[&3].entries, complete);
     }
+}
+
+#[test]
+fn learner_votes_only_once_it_has_caught_up() {
+    let mut trio = TestCluster::new();
+    trio.replicas.insert(4, start(config(4), Recovered::default()));
+    trio.disks.insert(4, Disk::default());
+    trio.partitioned.extend([3, 4]);
+    trio.add(4);
+    trio.register(0..50);
+    assert_eq!(trio.at(1).state().members().learners().collect::<Vec<_>>(), [4]);
+    trio.partitioned.clear();
+    trio.tick(30);
+    assert_eq!((trio.at(1).state().members().voters().count(), trio.states().len()), (4, 1));
+}
+
+#[test]
+fn one_change_at_a_time() {
+    let mut trio = TestCluster::new();
+    trio.at(1).propose(&remove(2)).unwrap();
+    assert!(matches!(trio.at(1).propose(&remove(3)), Err(SubmitError::NotReady)));
+}
+
+#[test]
+fn removal_waits_until_the_leader_reaches_a_quorum_of_the_rest() {
+    let mut trio = TestCluster::new();
+    trio.at(1).unreachable(3);
+    assert!(matches!(trio.at(1).propose(&remove(2)), Err(SubmitError::NotReady)));
+    trio.register(0..1);
+    trio.at(1).propose(&remove(2)).unwrap();
+}
+
+#[test]
+fn leader_hands_over_before_its_removal() {
+    let mut trio = TestCluster::new();
+    assert!(matches!(trio.at(1).propose(&remove(1)), Err(SubmitError::NotReady)));
+    trio.settle().unwrap();
+    let successor = trio.at(1).leader().unwrap();
+    trio.at(successor).propose(&remove(1)).unwrap();
+    trio.settle().unwrap();
+    assert_eq!(trio.at(successor).state().members().voters().collect::<Vec<_>>(), [2, 3]);
+}
+
+#[test]
+fn scheduler_elected_before_its_removal_steps_down() {
+    let mut trio = TestCluster::new();
+    trio.at(1).propose(&remove(2)).unwrap();
+    let appends = trio.at(1).ready().unwrap().unwrap().early;
+    appends.iter().filter(|append| append.to == 2).for_each(|append| trio.at(2).step(&append.bytes).unwrap());
+    trio.partitioned.insert(1);
+    trio.tick(60);
+    assert!(trio.at(2).state().members().removed().contains(&2) && trio.at(2).leader().is_none());
+    trio.partitioned.clear();
+    assert_ne!(trio.leader(), 2);
 }
 
 #[test]

@@ -1,12 +1,11 @@
-//! `ClusterService`: status, bootstrap and resume.
+//! `ClusterService`: status, membership and resume.
 
 use super::{Api, WriteOptions};
-use crate::bootstrap;
 use crate::cluster::RpcResult;
 use dray_proto::internal::VoterStatus;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use scheduler_core::Op;
+use scheduler_core::{Op, State};
 use tonic::{Request, Response};
 use wire::cluster_service_server::ClusterService;
 
@@ -14,12 +13,12 @@ use wire::cluster_service_server::ClusterService;
 impl ClusterService for Api {
     /// Works without a leader, which is when users need the status most.
     async fn get_cluster(&self, _: Request<wire::GetClusterRequest>) -> RpcResult<wire::Cluster> {
-        let schedulers = self.cluster.statuses().await.into_iter().map(render_scheduler).collect();
-        let state = self.stale_snapshot();
+        let (statuses, state) = (self.cluster.statuses().await, self.stale_snapshot());
         Ok(Response::new(wire::Cluster {
             cluster_cidr: state.cidr().to_string(),
             index: state.applied(),
-            schedulers,
+            schedulers: statuses.into_iter().map(|status| render_scheduler(&state, status)).collect(),
+            removed_schedulers: state.members().removed().iter().copied().collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_version: state.cluster_version().number(),
             cluster_id: state.identity().cluster().map(|id| id.to_string()).unwrap_or_default(),
@@ -35,7 +34,22 @@ impl ClusterService for Api {
         &self,
         request: Request<wire::BootstrapClusterRequest>,
     ) -> RpcResult<wire::BootstrapClusterResponse> {
-        Ok(Response::new(bootstrap::run(&self.cluster, request.get_ref()).await?))
+        Ok(Response::new(self.bootstrap(request.into_inner()).await?))
+    }
+
+    async fn add_scheduler(
+        &self,
+        request: Request<wire::AddSchedulerRequest>,
+    ) -> RpcResult<wire::SchedulerStatus> {
+        let status = self.add(request.into_inner()).await?;
+        Ok(Response::new(render_scheduler(&self.stale_snapshot(), status)))
+    }
+
+    async fn remove_scheduler(
+        &self,
+        request: Request<wire::RemoveSchedulerRequest>,
+    ) -> RpcResult<wire::RemoveSchedulerResponse> {
+        Ok(Response::new(self.remove(request.into_inner()).await?))
     }
 
     async fn resume_cluster(
@@ -48,9 +62,10 @@ impl ClusterService for Api {
     }
 }
 
-fn render_scheduler(status: VoterStatus) -> wire::SchedulerStatus {
+fn render_scheduler(state: &State, status: VoterStatus) -> wire::SchedulerStatus {
     wire::SchedulerStatus {
         id: status.id,
+        learner: state.members().voters().all(|voter| voter != status.id),
         address: status.address,
         leader: status.leader,
         reachable: status.reachable,

@@ -1,10 +1,11 @@
 //! Maps errors to gRPC errors with their reasons.
 
-use crate::raft::error::{ProposeError, ReadError};
+use crate::raft::error::{InitializeError, ProposeError, ReadError};
 use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
 use dray_proto::status::{Reason, agent_error_message, not_leader, with_message};
 use scheduler_core::Refusal;
+use scheduler_core::membership::MembershipError;
 use std::fmt::Display;
 use std::str::FromStr;
 use tonic::Status;
@@ -32,6 +33,7 @@ fn reason(refusal: &Refusal) -> Reason {
         | R::UnknownVolume { .. }
         | R::UnknownObject { .. }
         | R::UnknownNamespace { .. }
+        | R::Membership(MembershipError::Unknown { .. })
         | R::UnknownImage { .. } => Reason::NotFound,
         R::SecretExists { .. } | R::CheckpointExists { .. } | R::WorkloadExists { .. } => {
             Reason::AlreadyExists
@@ -78,6 +80,7 @@ fn reason(refusal: &Refusal) -> Reason {
         | R::VolumeUnavailable { .. }
         | R::VolumesOnDifferentNodes { .. } => Reason::VolumeUnavailable,
         R::NoAddress { .. } => Reason::NoAddress,
+        R::Membership(_) => Reason::MembershipRefused,
         R::ClusterOnHold => Reason::ClusterOnHold,
         R::ClusterNotOnHold => Reason::ClusterNotOnHold,
     }
@@ -104,7 +107,7 @@ impl From<ReadError> for ProposeError {
         match error {
             ReadError::NotLeader(leader) => ProposeError::NotLeader(leader),
             ReadError::Uninitialized => ProposeError::Uninitialized,
-            ReadError::NoLeader => ProposeError::NoLeader,
+            ReadError::NoLeader | ReadError::Removed => ProposeError::NoLeader,
         }
     }
 }
@@ -114,8 +117,14 @@ impl From<ReadError> for Status {
         match error {
             ReadError::NotLeader(leader) => not_leader(leader.as_deref()),
             ReadError::Uninitialized => Reason::NotBootstrapped.status(error.to_string()),
-            ReadError::NoLeader => Reason::NoLeader.status(error.to_string()),
+            ReadError::NoLeader | ReadError::Removed => Reason::NoLeader.status(error.to_string()),
         }
+    }
+}
+
+impl From<InitializeError> for Status {
+    fn from(error: InitializeError) -> Status {
+        Reason::MembershipRefused.status(format!("{:#}", anyhow::Error::from(error)))
     }
 }
 

@@ -63,7 +63,7 @@ impl Kind for wire::Event {
         match state.events().get(*position)?.object.split_once('/')? {
             ("migration", id) => wire::Migration::namespace(state, &id.parse().ok()?),
             ("namespace", name) => Some(name.into()),
-            ("node" | "image" | "registry" | "cluster", _) => None,
+            ("node" | "image" | "registry" | "cluster" | "scheduler", _) => None,
             (_, name) => Some(namespace::of(name).into()),
         }
     }

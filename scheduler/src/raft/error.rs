@@ -1,7 +1,7 @@
 //! Why a read or write of the replicated cluster state failed.
 
 use scheduler_core::codec::{DecodeError, EncodeError};
-use scheduler_core::replica::{LeadershipLost, SubmitError};
+use scheduler_core::replica::{LeadershipLost, StartError, SubmitError};
 use scheduler_core::{ClusterVersion, Refusal};
 
 /// The reason why a write to the cluster state was not applied, or why its outcome is unknown.
@@ -20,7 +20,7 @@ pub enum ProposeError {
         schedulers is available"
     )]
     NoLeader,
-    /// This scheduler has not been bootstrapped.
+    /// This scheduler belongs to no cluster.
     #[error("{}", ReadError::Uninitialized)]
     Uninitialized,
     /// The Raft leader was lost before it responded, so the write may or may not have been applied.
@@ -63,12 +63,23 @@ pub enum ReadError {
     /// No Raft leader confirmed the linearizable read (ReadIndex) in time.
     #[error("no leader is elected; retry when a quorum of the schedulers is available")]
     NoLeader,
-    /// This scheduler has not been bootstrapped.
+    /// This scheduler belongs to no cluster.
     #[error(
-        "this scheduler's data directory is empty. For a new cluster, start all schedulers and run `clusterctl cluster \
-         bootstrap`; if the scheduler had data before, see docs/recovery.md"
+        "this scheduler's data directory is empty. Run `clusterctl cluster bootstrap` for a new cluster, or \
+         `clusterctl scheduler add` on an existing one; if the scheduler had data before, see docs/recovery.md"
     )]
     Uninitialized,
+    #[error("this scheduler was removed from the cluster; use another one")]
+    Removed,
+}
+
+/// The reason why an empty scheduler didn't found or join a cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum InitializeError {
+    #[error(transparent)]
+    Refused(#[from] StartError),
+    #[error("the scheduler is shutting down")]
+    Stopped,
 }
 
 impl From<SubmitError> for ProposeError {

@@ -9,8 +9,9 @@
 //! behind a lock only so that other threads can read its state. An iteration holds the lock until its writes
 //! are durable, so readers never see state that a crash could roll back.
 
-use super::error::ProposeError;
-use super::log::{LogError, RaftLog};
+use super::error::{InitializeError, ProposeError};
+use super::log::{LogError, RaftLog, quarantine};
+use super::peers::Peers;
 use super::ring::ChangeRing;
 use super::snapshot_file::StagedSnapshot;
 use super::transport::{LinkEvent, Transport};
@@ -18,11 +19,12 @@ use dray_linux::clock::unix_ms;
 use dray_model::ClusterId;
 use parking_lot::{Mutex, RwLock};
 use scheduler_core::replica::{
-    self, AppliedProposal, BootstrapMembers, Effects, EncodedSnapshot, Envelope, FatalError, SnapshotDraft,
-    StartError, StepError, Ticket,
+    self, AppliedProposal, Effects, EncodedSnapshot, Envelope, FatalError, SnapshotDraft, StartError,
+    StepError, Ticket,
 };
 use scheduler_core::{AffectedNodes, Clock, Command, Replica, State};
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -68,13 +70,15 @@ pub enum HostError {
 type Proposer = oneshot::Sender<Result<AppliedProposal, ProposeError>>;
 /// A caller that waits for a Raft read index. Dropping it fails the read.
 type Reader = oneshot::Sender<u64>;
+/// Makes an empty replica found or join a cluster.
+type Initializer = Box<dyn FnOnce(&mut Replica) -> Result<(), StartError> + Send>;
 
 enum Input {
     Propose(Box<Command>, Proposer),
     Read(Reader),
     Step(Vec<u8>),
     Transfer(u64),
-    Bootstrap(BootstrapMembers, oneshot::Sender<Result<(), StartError>>),
+    Initialize(Initializer, oneshot::Sender<Result<(), StartError>>),
 }
 
 /// State shared between the Raft thread and every [`RaftHandle`].
@@ -116,10 +120,8 @@ pub struct HostParts {
     pub replica: Replica,
     /// The durable Raft log.
     pub log: RaftLog,
-    /// The transport for Raft messages to the other schedulers.
-    pub transport: Transport,
-    /// Reports from the Raft transport: a peer was unreachable, or a Raft snapshot was sent or lost.
-    pub links: mpsc::UnboundedReceiver<LinkEvent>,
+    /// The directory of schedulers, which the thread keeps in step with the log.
+    pub peers: Peers,
     /// The Raft tick interval.
     pub tick: Duration,
 }
@@ -132,6 +134,8 @@ pub struct HostParts {
 pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostError>), HostError> {
     let applied = parts.replica.state().applied();
     let (inbox, inputs) = mpsc::channel(INBOX_LEN);
+    let (events, links) = mpsc::unbounded_channel();
+    parts.peers.set_members(parts.replica.state().members());
     let shared = Arc::new(Shared {
         replica: RwLock::new((parts.replica, ChangeRing::new(applied))),
         clock: Mutex::default(),
@@ -145,17 +149,18 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
         shared: shared.clone(),
         drafts,
         log: parts.log,
-        transport: parts.transport,
+        transport: Transport::new(parts.peers.clone(), events),
+        peers: parts.peers,
         proposals: HashMap::new(),
         reads: HashMap::new(),
-        bootstrap_waiters: Vec::new(),
+        initialize_waiters: Vec::new(),
         other_cluster: None,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(HostError::Start)?;
     let (failed, failure) = oneshot::channel();
     let run = move || {
-        if let Err(error) = runtime.block_on(host.run(inputs, parts.links, drafted, parts.tick)) {
+        if let Err(error) = runtime.block_on(host.run(inputs, links, drafted, parts.tick)) {
             // Ignore a dropped receiver: nobody is left to report to.
             let _ = failed.send(host.quarantine_for(error));
         }
@@ -191,12 +196,34 @@ impl RaftHandle {
         let _ = self.inbox.send(Input::Step(message)).await;
     }
 
-    /// Durably initializes this scheduler's empty Raft replica as a voter of a new cluster. Returns `None` if
-    /// the Raft thread has stopped.
-    pub async fn bootstrap(&self, members: BootstrapMembers) -> Option<Result<(), StartError>> {
+    /// Durably founds a cluster whose only voter is this scheduler, at `address`.
+    ///
+    /// # Errors
+    /// Fails if this scheduler belongs to a cluster.
+    pub async fn bootstrap(&self, address: SocketAddr) -> Result<(), InitializeError> {
+        self.initialize_with(Box::new(move |replica| replica.bootstrap(address))).await
+    }
+
+    /// Durably joins a cluster, starting from its Raft snapshot.
+    ///
+    /// # Errors
+    /// Fails if this scheduler belongs to a cluster, or if the snapshot doesn't list this process.
+    pub async fn initialize(&self, snapshot: Vec<u8>) -> Result<(), InitializeError> {
+        self.initialize_with(Box::new(|replica| replica.initialize(snapshot))).await
+    }
+
+    async fn initialize_with(&self, initialize: Initializer) -> Result<(), InitializeError> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        self.inbox.send(Input::Bootstrap(members, reply_tx)).await.ok()?;
-        reply_rx.await.ok()
+        self.inbox
+            .send(Input::Initialize(initialize, reply_tx))
+            .await
+            .map_err(|_| InitializeError::Stopped)?;
+        Ok(reply_rx.await.map_err(|_| InitializeError::Stopped)??)
+    }
+
+    /// Returns a copy of the cluster state, from which to make a Raft snapshot.
+    pub fn draft(&self) -> SnapshotDraft {
+        self.shared.replica.read().0.draft()
     }
 
     /// Returns the configuration of this scheduler's Raft replica.
@@ -268,10 +295,11 @@ struct Host {
     drafts: mpsc::Sender<SnapshotWriteResult>,
     log: RaftLog,
     transport: Transport,
+    peers: Peers,
     proposals: HashMap<Ticket, Proposer>,
     reads: HashMap<Ticket, Vec<Reader>>,
-    /// Callers of [`RaftHandle::bootstrap`] that are waiting for the bootstrap to be persisted.
-    bootstrap_waiters: Vec<oneshot::Sender<Result<(), StartError>>>,
+    /// Callers that wait for this scheduler's first snapshot to be persisted.
+    initialize_waiters: Vec<oneshot::Sender<Result<(), StartError>>>,
     /// The ID of the last other cluster whose Raft messages caused a warning, so that the warning isn't
     /// repeated.
     other_cluster: Option<ClusterId>,
@@ -306,7 +334,7 @@ impl Host {
                 () = yield_now(), if has_more => {}
             }
             let effects = self.process_ready()?;
-            self.bootstrap_waiters.drain(..).for_each(|reply| drop(reply.send(Ok(()))));
+            self.initialize_waiters.drain(..).for_each(|reply| drop(reply.send(Ok(()))));
             has_more = effects.is_some();
             effects.into_iter().for_each(|effects| self.respond(effects));
             self.publish();
@@ -330,8 +358,8 @@ impl Host {
                 Input::Read(reply) => readers.push(reply),
                 Input::Transfer(to) => replica.transfer_leader(to),
                 Input::Step(message) => self.step(replica, &message),
-                Input::Bootstrap(members, reply) => match replica.bootstrap(&members) {
-                    Ok(()) => self.bootstrap_waiters.push(reply),
+                Input::Initialize(initialize, reply) => match initialize(replica) {
+                    Ok(()) => self.initialize_waiters.push(reply),
                     Err(error) => drop(reply.send(Err(error))),
                 },
             }
@@ -349,7 +377,7 @@ impl Host {
             Ok(()) => {}
             Err(error @ StepError::OtherCluster { theirs, .. }) if self.other_cluster != Some(theirs) => {
                 self.other_cluster = Some(theirs);
-                tracing::warn!("{error}; see docs/recovery.md");
+                tracing::warn!("{error}; unless it is being added, see docs/recovery.md");
             }
             Err(error) => tracing::debug!(%error, "ignoring Raft message from another scheduler"),
         }
@@ -358,7 +386,7 @@ impl Host {
     fn quarantine_for(&self, error: HostError) -> HostError {
         match error {
             HostError::Replica(fatal) if fatal.needs_quarantine() => {
-                HostError::Quarantined(self.log.quarantine(fatal.to_string()))
+                HostError::Quarantined(quarantine(self.log.directory(), fatal.to_string()))
             }
             other => other,
         }
@@ -374,6 +402,7 @@ impl Host {
         if !effects.persist.is_empty() {
             self.log.save(std::mem::take(&mut effects.persist))?;
         }
+        self.peers.set_members(shared.0.state().members());
         // This must follow the save, which may remove all other snapshot files.
         if let Some(draft) = effects.draft.take() {
             self.spawn_snapshot_write(draft)?;
@@ -412,7 +441,7 @@ impl Host {
         Ok(self.shared.replica.write().0.finish_snapshot(finished)?)
     }
 
-    fn send(&self, messages: Vec<Envelope>, replica: &mut Replica) {
+    fn send(&mut self, messages: Vec<Envelope>, replica: &mut Replica) {
         for message in messages {
             if let Some(lost) = self.transport.send(message) {
                 report_link_event(replica, lost);

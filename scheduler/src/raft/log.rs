@@ -65,8 +65,7 @@ pub enum LogError {
     },
     /// An earlier scheduler process found that this Raft log can't be trusted.
     #[error(
-        "this scheduler is quarantined ({path}): {reason}. Containers keep running; see \"Replace a scheduler's data\" in \
-         docs/recovery.md"
+        "this scheduler is quarantined ({path}): {reason}. Containers keep running; see docs/recovery.md"
     )]
     Quarantined {
         /// Path of the quarantine marker file, which contains the reason.
@@ -138,18 +137,6 @@ impl RaftLog {
         Ok((RaftLog { directory: directory.into(), wal, contents, staged: None, _lock: lock }, recovered))
     }
 
-    /// Writes a quarantine marker file, so that later scheduler processes refuse to open this Raft log.
-    /// Returns the error that they will report.
-    pub fn quarantine(&self, reason: String) -> LogError {
-        let path = self.directory.join(QUARANTINE_FILE);
-        let written = std::fs::write(&path, &reason).and_then(|()| File::open(&path)?.sync_all());
-        let written = written.map_err(|cause| io_error("write", &path, cause));
-        if let Err(error) = written.and_then(|()| sync_directory_of(&path)) {
-            tracing::error!(%error, "failed to record the quarantine; don't restart this scheduler");
-        }
-        LogError::Quarantined { path, reason }
-    }
-
     /// Returns the scheduler's data directory, where temporary Raft snapshot files are also written.
     pub fn directory(&self) -> &Path {
         &self.directory
@@ -213,6 +200,18 @@ impl LogContents {
         self.entries.truncate(kept);
         self.entries.extend(entries);
     }
+}
+
+/// Writes a quarantine marker file, so that later scheduler processes refuse to open this Raft log.
+/// Returns the error that they will report.
+pub fn quarantine(directory: &Path, reason: String) -> LogError {
+    let path = directory.join(QUARANTINE_FILE);
+    let written = std::fs::write(&path, &reason).and_then(|()| File::open(&path)?.sync_all());
+    let written = written.map_err(|cause| io_error("write", &path, cause));
+    if let Err(error) = written.and_then(|()| sync_directory_of(&path)) {
+        tracing::error!(%error, "failed to record the quarantine; don't restart this scheduler");
+    }
+    LogError::Quarantined { path, reason }
 }
 
 fn encode(snapshot: u64, hard_state: Option<Vec<u8>>, entries: &[LogEntry]) -> Vec<u8> {

@@ -8,6 +8,7 @@
 //! are reported, so that Raft probes the peer instead of streaming to it. The transport never blocks the
 //! caller and never inspects a frame.
 
+use super::peers::Peers;
 use dray_proto::internal::RaftFrame;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use scheduler_core::replica::Envelope;
@@ -15,7 +16,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 
 /// Maximum number of Raft messages queued per peer scheduler.
 const PEER_QUEUE_LEN: usize = 1024;
@@ -41,26 +41,28 @@ pub enum LinkEvent {
 /// The gRPC connections to all Raft peers. Dropping the transport closes them.
 #[derive(Debug)]
 pub struct Transport {
+    peers: Peers,
+    events: mpsc::UnboundedSender<LinkEvent>,
     queues: BTreeMap<u64, mpsc::Sender<Envelope>>,
 }
 
 impl Transport {
-    /// Starts one sender of Raft messages per peer's gRPC channel. Each reports dropped messages, and sent or
-    /// lost Raft snapshots, to `events`.
-    pub fn start(channels: BTreeMap<u64, Channel>, events: mpsc::UnboundedSender<LinkEvent>) -> Transport {
-        let link = |(id, channel)| {
-            let (queue, frames) = mpsc::channel(PEER_QUEUE_LEN);
-            tokio::spawn(Link { id, channel, frames, events: events.clone() }.run());
-            (id, queue)
-        };
-        Transport { queues: channels.into_iter().map(link).collect() }
+    /// Creates a transport that reports dropped messages, and sent or lost Raft snapshots, to `events`.
+    pub fn new(peers: Peers, events: mpsc::UnboundedSender<LinkEvent>) -> Transport {
+        Transport { peers, events, queues: BTreeMap::new() }
     }
 
     /// Queues a Raft message for its peer. If the message was dropped immediately, returns the failure to
     /// report to Raft.
-    pub fn send(&self, message: Envelope) -> Option<LinkEvent> {
+    pub fn send(&mut self, message: Envelope) -> Option<LinkEvent> {
         let (to, is_snapshot) = (message.to, message.snapshot);
-        match self.queues.get(&to)?.try_send(message) {
+        let queue = self.queues.entry(to).or_insert_with(|| {
+            let (queue, frames) = mpsc::channel(PEER_QUEUE_LEN);
+            let link = Link { id: to, peers: self.peers.clone(), frames, events: self.events.clone() };
+            self.peers.runtime().spawn(link.run());
+            queue
+        });
+        match queue.try_send(message) {
             Ok(()) => None,
             Err(_) if is_snapshot => Some(LinkEvent::SnapshotLost(to)),
             Err(_) => Some(LinkEvent::Unreachable(to)),
@@ -70,7 +72,7 @@ impl Transport {
 
 struct Link {
     id: u64,
-    channel: Channel,
+    peers: Peers,
     frames: mpsc::Receiver<Envelope>,
     events: mpsc::UnboundedSender<LinkEvent>,
 }
@@ -87,9 +89,9 @@ impl Link {
 
     /// Sends Raft messages to the peer until the gRPC stream breaks or this scheduler shuts down.
     async fn stream(&mut self, first: Envelope) {
+        let Some(channel) = self.peers.channel(self.id) else { return self.drop_frame(&first) };
         let (sender, receiver) = mpsc::channel(STREAM_BUFFER_LEN);
-        let mut client =
-            RaftServiceClient::new(self.channel.clone()).max_encoding_message_size(FRAME_BYTES_MAX);
+        let mut client = RaftServiceClient::new(channel).max_encoding_message_size(FRAME_BYTES_MAX);
         let mut call = tokio::spawn(async move { client.send(ReceiverStream::new(receiver)).await });
         let mut next = Some(first);
         while let Some(frame) = next.take() {
@@ -120,9 +122,13 @@ impl Link {
 
     fn drop_queue(&mut self) {
         while let Ok(frame) = self.frames.try_recv() {
-            if frame.snapshot {
-                self.report(LinkEvent::SnapshotLost(self.id));
-            }
+            self.drop_frame(&frame);
+        }
+    }
+
+    fn drop_frame(&self, frame: &Envelope) {
+        if frame.snapshot {
+            self.report(LinkEvent::SnapshotLost(self.id));
         }
     }
 

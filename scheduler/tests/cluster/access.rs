@@ -99,15 +99,17 @@ async fn user_api_rejects_non_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn raft_service_rejects_non_voters() {
+async fn raft_service_rejects_non_members() {
     let lab = TestCluster::start();
     let leader = lab.leader().await;
     for holder in ["dray://node/node-1", "dray://user/admin", "dray://scheduler/9"] {
         let mut client = RaftServiceClient::new(lab.channel_as(holder, leader));
         let refused = client.read_index(internal::ReadIndexRequest {}).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}");
+        // A scheduler may have been added in entries that the receiver has yet to get from it.
+        let expected = if holder.contains("scheduler") { None } else { Some(Code::PermissionDenied) };
         let frame = tokio_stream::iter([internal::RaftFrame { message: vec![1].into() }]);
-        assert_eq!(client.send(frame).await.unwrap_err().code(), Code::PermissionDenied, "{holder}");
+        assert_eq!(client.send(frame).await.err().map(|refused| refused.code()), expected, "{holder}");
     }
 }
 
@@ -229,5 +231,5 @@ async fn audit_events_survive_full_restart() {
     let events = list::<wire::Event>(lab.admin(lab.leader().await)).await.unwrap();
     let events = events.iter().filter(|event| !event.by.is_empty());
     let audit_trail: Vec<_> = events.map(|event| format!("{} by {}", event.reason, event.by)).collect();
-    assert_eq!(audit_trail, ["Created by ann", "Updated by bob"]);
+    assert_eq!(audit_trail, ["Added by admin", "Added by admin", "Created by ann", "Updated by bob"]);
 }

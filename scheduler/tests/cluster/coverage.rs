@@ -52,9 +52,10 @@ const CLUSTER: Tests = &[
         "GetWorkload ListWorkloads WatchWorkloads ScaleWorkload RestartWorkload UndoWorkload \
          GetEvent ListEvents WatchEvents",
     ),
+    ("membership::unsafe_changes_are_refused", "AddScheduler RemoveScheduler"),
     ("migrations::preflight_combines_scheduler_and_source_findings", "PreflightMigration"),
     ("operator_errors::node_ahead_of_log_holds_cluster_once_per_term", "GetCluster ResumeCluster"),
-    ("operator_errors::wiped_scheduler_cannot_vote_or_bootstrap", "BootstrapCluster"),
+    ("operator_errors::wiped_scheduler_cannot_vote", "BootstrapCluster"),
     (
         "registries::registry_is_found_under_any_spelling",
         "GetRegistry ListRegistries WatchRegistries LoginRegistry LogoutRegistry",

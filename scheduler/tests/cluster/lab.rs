@@ -28,6 +28,7 @@ pub(crate) struct TestCluster {
     issuer: Issuer<'static, KeyPair>,
     pub(crate) addresses: BTreeMap<u64, SocketAddr>,
     processes: BTreeMap<u64, Child>,
+    snapshot_entries: u64,
 }
 
 impl TestCluster {
@@ -60,20 +61,86 @@ impl TestCluster {
         let ca = params.clone().self_signed(&key).unwrap();
         fs::write(directory.path().join("ca.pem"), ca.pem()).unwrap();
         let issuer = Issuer::new(params, key);
-        let addresses = free_addresses(voters);
-        let lab = TestCluster { directory, issuer, addresses, processes: BTreeMap::new() };
-        lab.addresses.keys().for_each(|id| lab.configure(*id, snapshot_entries));
+        let (addresses, processes) = Default::default();
+        let mut lab = TestCluster { directory, issuer, addresses, processes, snapshot_entries };
+        (1..=voters).for_each(|id| lab.change_address(id));
         lab
     }
 
-    /// Starts all voters, and bootstraps their cluster.
+    /// Starts all schedulers, and makes them the voters of a new cluster.
     pub(crate) fn started(mut self) -> TestCluster {
         for id in self.ids() {
             self.run(id);
         }
-        let bootstrapped = until("the bootstrap", || async { self.bootstrap(1).await.ok() });
-        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(bootstrapped));
+        let form = async {
+            until("the bootstrap", || async { self.bootstrap(1).await.ok() }).await;
+            for id in self.ids().into_iter().skip(1) {
+                self.join(id, 1).await;
+            }
+        };
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(form));
         self
+    }
+
+    /// Starts a scheduler that isn't a member yet.
+    pub(crate) fn add_machine(&mut self, id: u64) {
+        self.change_address(id);
+        self.run(id);
+    }
+
+    /// Configures a scheduler with an address that no other has.
+    pub(crate) fn change_address(&mut self, id: u64) {
+        let is_new = |address: &SocketAddr| self.addresses.values().all(|used| used != address);
+        let address = std::iter::repeat_with(free_address).find(is_new).unwrap();
+        self.addresses.insert(id, address);
+        self.configure(id);
+    }
+
+    /// Has scheduler `through` add scheduler `id`, and waits until `id` knows that it votes.
+    pub(crate) async fn join(&self, id: u64, through: u64) {
+        self.status(id).await;
+        self.add(id, through).await.unwrap();
+        let votes = |one: &wire::SchedulerStatus| one.id == id && !one.learner;
+        until("the promotion", || async { self.status(id).await.schedulers.iter().any(votes).then_some(()) })
+            .await;
+    }
+
+    pub(crate) async fn add(&self, id: u64, through: u64) -> Result<wire::SchedulerStatus, Status> {
+        let request =
+            wire::AddSchedulerRequest { address: self.addresses[&id].to_string(), validate_only: false };
+        ClusterServiceClient::new(self.admin(through)).add_scheduler(request).await.map(Response::into_inner)
+    }
+
+    pub(crate) async fn remove(
+        &self,
+        id: u64,
+        through: u64,
+    ) -> Result<wire::RemoveSchedulerResponse, Status> {
+        let request = wire::RemoveSchedulerRequest { id, ..Default::default() };
+        ClusterServiceClient::new(self.admin(through))
+            .remove_scheduler(request)
+            .await
+            .map(Response::into_inner)
+    }
+
+    /// Waits until scheduler `id` responds, and returns its view of the cluster.
+    pub(crate) async fn status(&self, id: u64) -> wire::Cluster {
+        let ask = || async {
+            ClusterServiceClient::new(self.admin(id)).get_cluster(wire::GetClusterRequest {}).await.ok()
+        };
+        until("a status", ask).await.into_inner()
+    }
+
+    /// Waits until a scheduler exits by itself, and returns its exit code.
+    pub(crate) async fn wait_for_exit(&mut self, id: u64) -> Option<i32> {
+        let child = self.processes.get_mut(&id).unwrap();
+        let exit = until("a scheduler to exit", || std::future::ready(child.try_wait().unwrap())).await;
+        self.processes.remove(&id);
+        exit.code()
+    }
+
+    pub(crate) fn running(&self) -> Vec<u64> {
+        self.processes.keys().copied().collect()
     }
 
     /// Sends a bootstrap request to scheduler `id`.
@@ -100,18 +167,17 @@ impl TestCluster {
         self.path(&format!("api-{id}.sock"))
     }
 
-    fn configure(&self, id: u64, snapshot_entries: u64) {
+    fn configure(&self, id: u64) {
+        let snapshot_entries = self.snapshot_entries;
         fs::create_dir_all(self.data_dir(id)).unwrap();
         let files = self.certificate(&format!("dray://scheduler/{id}"));
-        let peers = self.addresses.iter().map(|(id, address)| format!("{id} = \"{address}\"\n"));
         let text = format!(
-            "id = {id}\ndata_dir = {data:?}\nlisten = \"{listen}\"\nunix_socket = {socket:?}\n\
-             cluster_cidr = \"10.88.0.0/16\"\n[peers]\n{peers}[tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\
+            "data_dir = {data:?}\nlisten = \"{listen}\"\nunix_socket = {socket:?}\n\
+             cluster_cidr = \"10.88.0.0/16\"\n[tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\
              [timing]\nheartbeat_ms = 200\nlease_ms = 1000\nloss_ms = 2000\nsnapshot_entries = {snapshot_entries}\n",
             data = self.data_dir(id),
             listen = self.addresses[&id],
             socket = self.unix_socket(id),
-            peers = peers.collect::<String>(),
             ca = files.ca,
             cert = files.cert,
             key = files.key,
@@ -238,10 +304,8 @@ impl Drop for TestCluster {
     }
 }
 
-fn free_addresses(count: u64) -> BTreeMap<u64, SocketAddr> {
-    let listeners = (1..=count).map(|id| (id, TcpListener::bind("127.0.0.1:0").unwrap()));
-    let listeners: Vec<_> = listeners.collect();
-    listeners.iter().map(|(id, listener)| (*id, listener.local_addr().unwrap())).collect()
+pub(crate) fn free_address() -> SocketAddr {
+    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 /// Polls until `ask` returns `Some`. Panics after `TEST_TIMEOUT`.

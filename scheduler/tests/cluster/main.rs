@@ -10,6 +10,7 @@ mod coverage;
 mod endpoints;
 mod lab;
 mod limits;
+mod membership;
 mod migrations;
 mod operator_errors;
 mod recovery;

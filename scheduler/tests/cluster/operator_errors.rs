@@ -1,4 +1,4 @@
-//! Tests of operator errors: wiped disks, stale data directories and edited configurations. Each is rejected
+//! Tests of operator errors: wiped disks and stale data directories. Each is rejected
 //! with a specific error, and no acknowledged write is lost.
 
 use crate::agent::{FakeAgent, hello};
@@ -16,7 +16,7 @@ fn wipe(dir: &Path) {
     fs::create_dir(dir).unwrap();
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     wipe(to);
     for file in from.read_dir().unwrap().map(Result::unwrap) {
@@ -31,19 +31,12 @@ async fn apply(lab: &TestCluster, name: &str) {
         .unwrap();
 }
 
-async fn status(lab: &TestCluster, id: u64) -> wire::Cluster {
-    let ask = || async {
-        ClusterServiceClient::new(lab.admin(id)).get_cluster(wire::GetClusterRequest {}).await.ok()
-    };
-    until("a status", ask).await.into_inner()
-}
-
 async fn wait_for_log(lab: &TestCluster, id: u64, text: &str, times: usize) {
     until(text, || async { (lab.log(id).matches(text).count() >= times).then_some(()) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wiped_scheduler_cannot_vote_or_bootstrap() {
+async fn wiped_scheduler_cannot_vote() {
     let mut lab = TestCluster::start();
     let created = lab.bootstrap(2).await.unwrap();
     assert!(!created.created, "a second bootstrap changes nothing");
@@ -55,7 +48,7 @@ async fn wiped_scheduler_cannot_vote_or_bootstrap() {
     wait_for_log(&lab, 2, &format!("ignoring Raft messages from cluster {}", created.cluster_id), 1).await;
     // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(status(&lab, 1).await.schedulers.iter().all(|one| !one.leader));
+    assert!(lab.status(1).await.schedulers.iter().all(|one| !one.leader));
     let refused =
         WorkloadServiceClient::new(lab.admin(2)).apply_workload(workload("other", 0)).await.unwrap_err();
     assert_eq!(Reason::of(&refused), Some(Reason::NotBootstrapped));
@@ -63,25 +56,14 @@ async fn wiped_scheduler_cannot_vote_or_bootstrap() {
     lab.run(3);
     let leader = lab.leader().await;
     assert_eq!(workload_names(lab.admin(leader)).await, ["acknowledged"]);
-    assert_eq!(Reason::of(&lab.bootstrap(2).await.unwrap_err()), Some(Reason::BootstrapRefused));
 
     // Follow the recovery procedure in docs/recovery.md.
-    [2, 4 - leader, leader].into_iter().for_each(|id| lab.kill(id));
-    copy(&lab.data_dir(leader), &lab.data_dir(2));
-    [1, 2].into_iter().for_each(|id| lab.run(id));
+    lab.remove(2, leader).await.unwrap();
+    lab.add_machine(4);
+    lab.join(4, leader).await;
+    lab.kill(leader);
     apply(&lab, "later").await;
-    assert_eq!(workload_names(lab.admin(2)).await, ["acknowledged", "later"]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn edited_peer_list_is_rejected() {
-    let mut lab = TestCluster::start();
-    lab.kill(1);
-    let config = fs::read_to_string(lab.path("1.toml")).unwrap();
-    let kept = config.lines().filter(|line| !line.starts_with("2 = ") && !line.starts_with("3 = "));
-    fs::write(lab.path("1.toml"), kept.collect::<Vec<_>>().join("\n")).unwrap();
-    lab.run(1);
-    wait_for_log(&lab, 1, "has schedulers [1, 2, 3], but [peers] lists [1]", 1).await;
+    assert_eq!(workload_names(lab.admin(4)).await, ["acknowledged", "later"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,10 +99,10 @@ async fn node_ahead_of_log_holds_cluster_once_per_term() {
     let foreign = claim("node-3", internal::LogPosition { cluster: 7, ..position }).await;
     assert!(foreign.message().contains("the node belongs to cluster 0000000000000007"), "{foreign}");
     claim("node-1", ahead).await;
-    assert_eq!(status(&lab, leader).await.hold, None, "neither claim should put the cluster on hold");
+    assert_eq!(lab.status(leader).await.hold, None, "neither claim should put the cluster on hold");
 
     claim("node-2", ahead).await;
-    assert_eq!(status(&lab, leader).await.hold.unwrap().nodes, [("node-2".into(), ahead.index)].into());
+    assert_eq!(lab.status(leader).await.hold.unwrap().nodes, [("node-2".into(), ahead.index)].into());
     let refused =
         WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("a", 0)).await.unwrap_err();
     assert_eq!(Reason::of(&refused), Some(Reason::ClusterOnHold));

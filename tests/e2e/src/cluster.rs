@@ -181,6 +181,12 @@ impl Cluster {
         self.up_with(&[])
     }
 
+    /// Starts one more scheduler, and waits until it votes.
+    pub fn add_scheduler(&mut self) -> Result<()> {
+        self.layout.schedulers += 1;
+        self.up()
+    }
+
     fn up_with(&self, flags: &[&str]) -> Result<()> {
         let Layout { schedulers, nodes, .. } = self.layout;
         let numbers = [schedulers.to_string(), nodes.to_string()];

@@ -554,6 +554,9 @@ pub fn unconverged(schedulers: &BTreeMap<u64, Scheduler>, nodes: &BTreeMap<u64, 
     if states.len() < 3 || states.iter().any(|state| state.applied() != first.applied()) {
         return Some("a scheduler is down or lags behind the others".into());
     }
+    if first.members().voters().count() < 3 || schedulers.values().any(|scheduler| scheduler.is_retiring) {
+        return Some("a scheduler is still being replaced".into());
+    }
     if states.iter().any(|state| state != first) {
         return Some("the schedulers' states differ".into());
     }

@@ -139,6 +139,8 @@ pub struct Fabric {
     pub injector: FaultInjector,
     /// Number of freezes that hit a transient blocker and had to be undone.
     pub refrozen: u64,
+    /// Number of schedulers that were removed and reinstalled.
+    pub replaced_schedulers: u64,
     /// How often operator errors triggered each safeguard.
     pub safeguards: SafeguardCounts,
     queue: BinaryHeap<Reverse<Entry>>,
@@ -160,6 +162,7 @@ impl Fabric {
             fault_rates: FaultRates::default(),
             injector: FaultInjector::default(),
             refrozen: 0,
+            replaced_schedulers: 0,
             safeguards: SafeguardCounts::default(),
             queue: BinaryHeap::new(),
             order: 0,

@@ -65,6 +65,8 @@ pub enum Fault {
     Depose(u64, u64),
     /// Kills a scheduler process.
     KillScheduler(u64),
+    /// Makes the operator replace a scheduler with a new member.
+    RetireScheduler(u64),
     /// Kills all schedulers for 8 to 25 seconds.
     KillSchedulers,
     /// Pauses a scheduler process for the given milliseconds.
@@ -196,7 +198,8 @@ fn draw(world: &mut World) -> Fault {
     let host = if rng.chance(500) { Host::Node(node) } else { Host::Scheduler(scheduler) };
     let other = if rng.chance(500) { Host::Node(nodes + 1 - node) } else { Host::Scheduler(4 - scheduler) };
     match rng.range(0..100) {
-        0..=29 => Fault::Heal,
+        0..=24 => Fault::Heal,
+        25..=29 => Fault::RetireScheduler(scheduler),
         30..=36 => Fault::Isolate(host),
         37..=44 => Fault::IsolatePartly(host),
         45..=53 => Fault::CutOneWay(host, other),
@@ -292,6 +295,9 @@ pub fn inject(world: &mut World, fault: Fault) {
         }
         Fault::Depose(node, ms) => depose(world, node, ms),
         Fault::KillScheduler(id) => kill_scheduler(world, id, None),
+        Fault::RetireScheduler(id) => {
+            drop(world.schedulers.entry(id).and_modify(|one| one.is_retiring = true))
+        }
         Fault::KillSchedulers => {
             for id in 1..4 {
                 let away_ms = world.fabric.rng.range(8_000..25_000);

@@ -20,6 +20,7 @@ pub mod failpoints;
 pub mod faults;
 pub mod kernel;
 pub mod load;
+pub mod membership;
 pub mod node;
 pub mod operator_errors;
 pub mod replicas;

@@ -1,5 +1,5 @@
 //! Operator errors on the control plane. Once the cluster has converged, a simulated operator wipes scheduler
-//! disks, restores stale backups, edits `[peers]` and bootstraps again, in any order. No container may stop,
+//! disks, restores stale backups and bootstraps again, in any order. No container may stop,
 //! and no task may run twice. Finally the operator restores the newest data, as `docs/recovery.md` describes,
 //! and the cluster must converge with the same containers.
 
@@ -9,7 +9,6 @@ use crate::node::Node;
 use crate::scheduler::{Disk, Scheduler};
 use crate::world::World;
 use dray_model::InstanceId;
-use scheduler_core::replica::BootstrapMembers;
 use scheduler_core::state::ClusterIdentity;
 use std::collections::BTreeMap;
 
@@ -55,8 +54,6 @@ enum OperatorError {
     Wipe,
     /// Restores the backup with this index.
     RestoreBackup(usize),
-    /// Edits `[peers]` to list only the scheduler itself.
-    EditPeers,
     /// Stops the scheduler long enough that it misses log entries.
     Stop,
 }
@@ -73,7 +70,7 @@ impl OperatorErrors {
     }
 
     /// Whether losing acknowledged writes is excused: only after a backup restore or a new bootstrap, never
-    /// by wiped disks or edited configs alone.
+    /// by wiped disks alone.
     pub fn may_lose_writes(&self) -> bool {
         self.may_lose_writes
     }
@@ -97,22 +94,15 @@ impl OperatorErrors {
     }
 }
 
-/// Bootstraps a cluster from the schedulers `ids` if all of them are running, have no data, and list each
-/// other as peers.
-///
-/// # Errors
-/// Fails if a scheduler rejects the bootstrap although these conditions hold.
-pub fn bootstrap(world: &mut World, ids: &[u64]) -> Result<(), InvariantViolation> {
-    let nonce = |id: &u64| {
-        let scheduler = world.schedulers.get(id).filter(|scheduler| scheduler.peers == ids)?;
-        Some((*id, scheduler.bootstrap_nonce()?))
-    };
-    let Some(nonces) = ids.iter().map(nonce).collect() else { return Ok(()) };
-    world.fabric.note(|| format!("operator bootstraps schedulers {ids:?}"));
-    world.operator_errors.may_lose_writes |= world.operator_errors.has_started();
-    let founding = BootstrapMembers(nonces);
-    let mut members = world.schedulers.values_mut().filter(|scheduler| ids.contains(&scheduler.id));
-    members.try_for_each(|scheduler| scheduler.bootstrap(&founding, &mut world.fabric))
+/// Bootstraps a new cluster on some of the schedulers that have no data.
+fn bootstrap(world: &mut World) -> Result<(), InvariantViolation> {
+    for scheduler in world.schedulers.values_mut().filter(|scheduler| scheduler.empty_nonce().is_some()) {
+        if world.fabric.rng.chance(400) {
+            world.operator_errors.may_lose_writes = true;
+            scheduler.bootstrap(&mut world.fabric)?;
+        }
+    }
+    Ok(())
 }
 
 /// Injects a few operator errors, then restores the newest data on all schedulers. Fails on the first
@@ -128,15 +118,12 @@ pub fn run(world: &mut World) -> Result<(), InvariantViolation> {
         keep_newest(world);
         inject_error(world);
         run_for(world, 4_000..8_000)?;
-        for ids in [&[1, 2, 3][..], &[1], &[2], &[3]] {
-            bootstrap(world, ids)?;
-        }
+        bootstrap(world)?;
         run_for(world, 1..12_000)?;
     }
     keep_newest(world);
     world.fabric.note(|| "operator restores the newest data".into());
     for scheduler in world.schedulers.values_mut() {
-        scheduler.peers = vec![1, 2, 3];
         scheduler.replace_disk(world.operator_errors.newest.clone(), 1_000, &mut world.fabric);
     }
     Ok(())
@@ -174,7 +161,6 @@ fn inject_error(world: &mut World) {
         OperatorError::Wipe,
         OperatorError::RestoreBackup(copy),
         OperatorError::RestoreBackup(copy),
-        OperatorError::EditPeers,
         OperatorError::Stop,
     ];
     let accident = fabric.rng.pick(&kinds).unwrap_or(OperatorError::Wipe);
@@ -187,10 +173,6 @@ fn inject_error(world: &mut World) {
             OperatorError::RestoreBackup(copy) => {
                 operator_errors.may_lose_writes = true;
                 scheduler.replace_disk(operator_errors.backups[copy][&scheduler.id].clone(), away_ms, fabric);
-            }
-            OperatorError::EditPeers => {
-                scheduler.peers = vec![scheduler.id];
-                scheduler.crash(Some(away_ms), fabric);
             }
             OperatorError::Stop => scheduler.crash(Some(20_000), fabric),
         }

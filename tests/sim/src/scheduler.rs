@@ -9,6 +9,7 @@ mod operator;
 mod sessions;
 
 pub use disk::Disk;
+pub use operator::machine_of;
 
 use crate::check::InvariantViolation;
 use crate::fabric::{Fabric, Host, Packet, SimEvent};
@@ -112,8 +113,10 @@ enum Reader {
 
 /// A simulated scheduler process and its disk.
 pub struct Scheduler {
-    /// Raft voter ID.
+    /// The machine's number.
     pub id: u64,
+    /// The Raft ID, which changes when the machine is reinstalled.
+    pub member_id: u64,
     /// Incarnation of the process. Timers of earlier incarnations are ignored.
     pub process: u64,
     /// The machine's monotonic clock.
@@ -124,8 +127,8 @@ pub struct Scheduler {
     leader_clock: scheduler_core::Clock,
     /// The highest cluster version that the installed binary supports. A restart may install another binary.
     pub supported_version: ClusterVersion,
-    /// The Raft voters listed in the scheduler's config.
-    pub peers: Vec<u64>,
+    /// Whether the operator wants to replace this member.
+    pub is_retiring: bool,
     /// Whether the operator error phase is active. If so, the process may refuse to run while its machine
     /// stays up.
     pub is_tampered_with: bool,
@@ -158,12 +161,13 @@ impl Scheduler {
     pub fn new(id: u64, clock: DriftingClock, timing: HeartbeatTiming, planning: PlannerConfig) -> Scheduler {
         Scheduler {
             id,
+            member_id: id,
             process: 0,
             clock,
             wall_offset_ms: 0,
             leader_clock: scheduler_core::Clock::default(),
             supported_version: ClusterVersion::TEST_NEXT,
-            peers: vec![1, 2, 3],
+            is_retiring: false,
             is_tampered_with: false,
             admission: Admission::new(timing.lease_ms),
             timing,
@@ -203,8 +207,7 @@ impl Scheduler {
         }
         fabric.note(|| format!("scheduler-{} starts", self.id));
         let config = ReplicaConfig {
-            id: self.id,
-            voters: self.peers.clone(),
+            id: self.member_id,
             cidr: "10.88.0.0/16".parse().expect("a valid range"),
             election_ticks: 10,
             heartbeat_ticks: 2,
@@ -235,15 +238,15 @@ impl Scheduler {
         let process = self.process + 1;
         let supported_version = self.install(fabric);
         let restarted = Scheduler::new(self.id, self.clock, self.timing, self.planning.clone());
-        let Scheduler { wall_offset_ms, is_tampered_with, .. } = *self;
-        let peers = self.peers.clone();
+        let Scheduler { wall_offset_ms, is_tampered_with, member_id, is_retiring, .. } = *self;
         *self = Scheduler {
             disk,
             history,
             process,
             supported_version,
             wall_offset_ms,
-            peers,
+            member_id,
+            is_retiring,
             is_tampered_with,
             ..restarted
         };
@@ -304,7 +307,6 @@ impl Scheduler {
                         self.upgrade(fabric);
                         Ok(())
                     }
-                    Err(StartError::VotersMismatch { .. }) if self.is_tampered_with => Ok(()),
                     Err(error) => {
                         Err(InvariantViolation::SchedulerFailed { id: self.id, why: format!("{error:?}") })
                     }
@@ -448,7 +450,11 @@ impl Scheduler {
 
     fn send_all(&mut self, messages: Vec<scheduler_core::replica::Envelope>, fabric: &mut Fabric) {
         for message in messages {
-            let sent = fabric.send(self.host(), Host::Scheduler(message.to), Packet::Raft(message.bytes));
+            let sent = fabric.send(
+                self.host(),
+                Host::Scheduler(machine_of(message.to)),
+                Packet::Raft(message.bytes),
+            );
             if message.snapshot {
                 self.waiting.push(Input::SnapshotSent(message.to, sent));
             }

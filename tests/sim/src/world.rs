@@ -6,6 +6,7 @@ use crate::failpoints::{Injection, InjectionCounts};
 use crate::faults::{
     FaultProfile, PhaseFault, apply_injection, inject, inject_random, scenario, trigger_phase_faults,
 };
+use crate::membership;
 use crate::node::{self, DriftingClock, Node, name};
 use crate::operator_errors::{self, OperatorErrors, SafeguardCounts};
 use crate::rng::SimRng;
@@ -72,6 +73,8 @@ pub struct RunStats {
     pub volume_migrations: u64,
     /// Number of freezes that hit a transient blocker and had to be undone.
     pub refrozen: u64,
+    /// Number of schedulers that were removed and reinstalled.
+    pub replaced_schedulers: u64,
     /// How often operator errors triggered each safeguard.
     pub safeguards: SafeguardCounts,
     /// How often each fault action was injected at each migration failpoint.
@@ -97,6 +100,7 @@ impl RunStats {
             failovers: self.failovers + other.failovers,
             volume_migrations: self.volume_migrations + other.volume_migrations,
             refrozen: self.refrozen + other.refrozen,
+            replaced_schedulers: self.replaced_schedulers + other.replaced_schedulers,
             safeguards: self.safeguards.plus(other.safeguards),
             injections: self.injections.plus(&other.injections),
         }
@@ -169,6 +173,7 @@ impl World {
             failovers: self.check.replicas.failovers,
             volume_migrations: self.check.replicas.promotions,
             refrozen: self.fabric.refrozen,
+            replaced_schedulers: self.fabric.replaced_schedulers,
             safeguards: self.fabric.safeguards,
             injections: self.fabric.injector.counts,
         }
@@ -179,7 +184,7 @@ impl World {
     pub fn run(&mut self) -> Result<(), InvariantViolation> {
         self.start();
         self.run_until(2)?;
-        operator_errors::bootstrap(self, &[1, 2, 3])?;
+        self.schedulers.get_mut(&1).map_or(Ok(()), |first| first.bootstrap(&mut self.fabric))?;
         for quarter in 1..=4 {
             self.run_until(FAULT_PHASE_MS * quarter / 4)?;
             self.operator_errors.back_up_disks(&self.schedulers);
@@ -296,6 +301,9 @@ impl World {
                 self.finish_work();
                 self.power_on_deleted_nodes();
                 self.raise_cluster_version();
+                if !self.operator_errors.has_started() {
+                    return membership::step(self);
+                }
             }
             SimEvent::RandomFault | SimEvent::Fault(_) if self.user.quiet => {}
             SimEvent::RandomFault => inject_random(self),

@@ -45,7 +45,7 @@ fn run_seeds(seeds: Range<u64>) -> RunStats {
 fn assert_coverage(total: &RunStats) {
     assert!(total.committed > 100 && total.aborted > 300 && total.writes > 6_000, "{total:?}");
     assert!(total.copied > 100 && total.grouped > 5 && total.fetched > 20 && total.refrozen > 8, "{total:?}");
-    assert!(total.restored > 40 && total.balanced > 10, "{total:?}");
+    assert!(total.restored > 40 && total.balanced > 10 && total.replaced_schedulers > 50, "{total:?}");
     let accidents = total.safeguards;
     assert!(accidents.holds > 10 && accidents.quarantines > 2 && accidents.foreign_calls > 10, "{total:?}");
     assert!(total.failovers > 0 && total.volume_migrations > 0, "{total:?}");

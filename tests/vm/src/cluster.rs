@@ -85,14 +85,17 @@ impl VmCluster {
                 .into_iter()
                 .try_for_each(|thread| thread.join().map_err(|_| anyhow!("install thread panicked"))?)
         })?;
-        // The last scheduler may still be starting.
-        self.machines[0]
-            .guest()
-            .run(
-                "until clusterctl cluster bootstrap; do sleep 1; done; clusterctl balancer --mode off",
-                LONG_TIMEOUT,
-            )
-            .map(drop)
+        // A scheduler may still be starting.
+        let until = |command: &str| {
+            self.machines[0]
+                .guest()
+                .run(&format!("until clusterctl {command}; do sleep 1; done"), LONG_TIMEOUT)
+        };
+        until("cluster bootstrap")?;
+        for Machine { address, .. } in &self.machines[1..] {
+            until(&format!("scheduler add {address}:7000"))?;
+        }
+        until("balancer --mode off").map(drop)
     }
 
     fn install_on(&self, machine: &Machine) -> Result<()> {
@@ -113,9 +116,7 @@ impl VmCluster {
             format!("sed -E '{change}' {MOUNT}/deploy/config/{file} >/etc/dray/{file}")
         };
         // In the example configs, addresses end in the scheduler's number, or in 10 plus the node's number.
-        let scheduler = format!(
-            "s/^id = 1/id = {number}/; s/^(listen = ).*/\\1\"{address}:7000\"/; s/192\\.0\\.2\\./10.99.0./"
-        );
+        let scheduler = format!("s/192\\.0\\.2\\.1/{address}/");
         let agent =
             format!("s/\"node-1\"/\"{name}\"/; s/192\\.0\\.2\\.11/{address}/; s/192\\.0\\.2\\./10.99.0./g");
         guest.run(&adapt("scheduler.toml", &scheduler), SHORT_TIMEOUT)?;

@@ -25,6 +25,7 @@ pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
         op,
         Op::HoldCluster { .. }
             | Op::ResumeCluster
+            | Op::ChangeMembership(_)
             | Op::RecordEvent { .. }
             | Op::TakeSnapshot
             | Op::Compare { .. }

@@ -8,7 +8,7 @@ use super::setup::snapshot_of;
 use crate::codec::{self, EncodeError};
 use crate::state::StateTables;
 use prost_raft::Message as _;
-use raft::prelude::{ConfState, Snapshot};
+use raft::prelude::Snapshot;
 use std::sync::Arc;
 
 /// A copy of the cluster state as of one Raft log entry, waiting to be serialized into a Raft snapshot.
@@ -17,7 +17,6 @@ use std::sync::Arc;
 pub struct SnapshotDraft {
     pub(super) tables: StateTables,
     pub(super) term: u64,
-    pub(super) voters: ConfState,
 }
 
 /// A serialized Raft snapshot, ready to be stored on disk and sent to followers.
@@ -33,7 +32,7 @@ pub struct EncodedSnapshot {
 impl SnapshotDraft {
     /// Serializes the Raft snapshot. This is slow for a large cluster state.
     pub fn finish(self) -> Result<EncodedSnapshot, EncodeError> {
-        let snapshot = snapshot_of(&self.tables, self.term, self.voters)?;
+        let snapshot = snapshot_of(&self.tables, self.term)?;
         let fingerprint = codec::fingerprint_of(self.tables)?;
         let bytes = snapshot.encode_to_vec().into();
         Ok(EncodedSnapshot { snapshot, bytes, fingerprint })

@@ -20,28 +20,18 @@ pub enum StartError {
     /// The cluster version is newer than this scheduler supports.
     #[error(transparent)]
     Version(#[from] UnsupportedClusterVersion),
-    /// The configured Raft voters (`[peers]`) differ from those in the Raft log.
-    #[error(
-        "cluster {cluster} has schedulers {stored:?}, but [peers] lists {configured:?}: editing [peers] doesn't change the \
-         cluster's membership; fix [peers] to match"
-    )]
-    #[expect(missing_docs, reason = "the message explains each field")]
-    VotersMismatch { cluster: ClusterId, stored: Vec<u64>, configured: Vec<u64> },
     /// The configured IP address range (`cluster_cidr`) differs from the one in the Raft log.
     #[error(
         "cluster {cluster} uses the address range {stored}, but cluster_cidr is {configured}; the range can't be changed"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     CidrMismatch { cluster: ClusterId, stored: ClusterCidr, configured: ClusterCidr },
-    /// This scheduler has already been bootstrapped into another cluster.
+    /// This scheduler isn't empty.
     #[error("this scheduler already belongs to cluster {0}")]
-    AlreadyBootstrapped(ClusterId),
-    /// The request to bootstrap the cluster doesn't list this scheduler process, or lists different Raft
-    /// voters.
-    #[error(
-        "failed to join the new cluster: this scheduler restarted during the bootstrap, or its [peers] differ from the others'; check [peers] and run `clusterctl cluster bootstrap` again"
-    )]
-    NotABootstrapMember,
+    HasCluster(ClusterId),
+    /// The cluster has added another process than this one.
+    #[error("this scheduler has restarted since it was added; remove it, and add it with a new ID")]
+    NotAdded,
     /// Encoding the empty cluster state as the first Raft snapshot failed, which indicates a bug.
     #[error("failed to encode the initial Raft snapshot")]
     Encode(#[from] EncodeError),
@@ -76,9 +66,9 @@ pub enum FatalError {
     /// The cluster version is newer than this scheduler supports.
     #[error(transparent)]
     Version(#[from] UnsupportedClusterVersion),
-    /// The Raft log contains a membership change, which Dray never proposes.
-    #[error("log entry {index} changes the Raft membership, which is unsupported")]
-    Membership { index: u64 },
+    /// raft-rs rejected a membership change that the state machine has applied, which indicates a bug.
+    #[error("failed to change the Raft membership")]
+    Membership(#[source] raft::Error),
     /// A Raft snapshot from the leader can't be decoded.
     #[error("failed to restore the leader's Raft snapshot")]
     Snapshot(#[from] DecodeError),
@@ -115,7 +105,7 @@ impl FatalError {
             FatalError::Diverged { .. } | FatalError::LostEntries { .. } | FatalError::Forked { .. } => true,
             FatalError::Entry { .. }
             | FatalError::Version(_)
-            | FatalError::Membership { .. }
+            | FatalError::Membership(_)
             | FatalError::Snapshot(_)
             | FatalError::Encode(_) => false,
         }
@@ -137,8 +127,10 @@ pub enum StepError {
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     OtherCluster { theirs: ClusterId, own: Option<ClusterId> },
-    #[error("received a Raft message addressed to scheduler {to}; check the addresses in [peers]")]
+    #[error("received a Raft message addressed to scheduler {to}")]
     Misdirected { to: u64 },
+    #[error("ignoring a Raft message from scheduler {from}, which was removed")]
+    Removed { from: u64 },
     /// raft-rs rejected the message.
     #[error("failed to process a Raft message")]
     Raft(#[from] raft::Error),
@@ -153,8 +145,9 @@ pub enum SubmitError {
         /// The Raft id of the leader, if it is known.
         leader: Option<u64>,
     },
-    /// The leader is newly elected and hasn't applied all entries of earlier terms yet.
-    #[error("the leader was just elected and is not ready yet; retry shortly")]
+    /// The leader hasn't applied the entries of earlier terms or an earlier membership change yet, or is handing over
+    /// its leadership.
+    #[error("the leader is not ready; retry shortly")]
     NotReady,
     /// The operation requires a higher cluster version.
     #[error("this operation requires cluster version {needs}, but the cluster is at version {current}")]

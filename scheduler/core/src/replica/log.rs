@@ -2,7 +2,7 @@
 //! snapshot. The caller keeps the disk in step by writing each [`super::Persist`] before it acts on any other
 //! output of Raft.
 
-use raft::prelude::{ConfState, Entry, HardState, Snapshot};
+use raft::prelude::{Entry, HardState, Snapshot};
 use raft::storage::RaftState;
 use raft::{GetEntriesContext, Storage, StorageError};
 
@@ -48,10 +48,6 @@ impl MemoryLog {
 
     pub(super) fn snapshot_index(&self) -> u64 {
         self.snapshot.get_metadata().index
-    }
-
-    pub(super) fn voters(&self) -> &ConfState {
-        self.snapshot.get_metadata().get_conf_state()
     }
 
     /// The term of the Raft log entry at `index`, unless it was compacted or doesn't exist yet.
@@ -117,7 +113,7 @@ impl MemoryLog {
 
 impl Storage for MemoryLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.hard_state.clone(), self.voters().clone()))
+        Ok(RaftState::new(self.hard_state.clone(), self.snapshot.get_metadata().get_conf_state().clone()))
     }
 
     fn entries(

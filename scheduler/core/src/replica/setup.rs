@@ -1,24 +1,24 @@
 //! Configuration and bootstrap of a Raft voter.
 
 use super::StartError;
+use super::membership::conf_state;
+use super::timeouts::mix;
 use crate::apply::apply_noop;
 use crate::codec::{self, EncodeError};
+use crate::membership::Members;
 use crate::state::{ClusterIdentity, State, StateTables};
 use crate::version::ClusterVersion;
 use dray_model::ClusterId;
 use dray_model::address::ClusterCidr;
 use raft::ReadOnlyOption;
-use raft::prelude::{ConfState, Snapshot};
-use std::collections::BTreeMap;
+use raft::prelude::Snapshot;
+use std::net::SocketAddr;
 
 /// The configuration of a Raft replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaConfig {
     /// This voter's Raft id.
     pub id: u64,
-    /// The ids of all configured Raft voters, sorted. After bootstrap they must match the voters in the Raft
-    /// log.
-    pub voters: Vec<u64>,
     /// The cluster's IP address range. Must be the same on all schedulers.
     pub cidr: ClusterCidr,
     /// Minimum number of ticks without a leader before an election starts.
@@ -44,36 +44,14 @@ pub struct ReplicaConfig {
     pub max_version: ClusterVersion,
 }
 
-/// The initial Raft voters of a cluster: each one's nonce (a random number per process), by voter id. A
-/// scheduler that has lost its data runs as a new process with a new nonce, so it can't repeat the same
-/// bootstrap.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BootstrapMembers(pub BTreeMap<u64, u64>);
-
-impl BootstrapMembers {
-    /// The cluster id. It is derived from the members, so concurrent bootstraps create the same cluster.
-    pub fn cluster(&self) -> ClusterId {
-        let numbers = self.0.iter().flat_map(|(id, nonce)| [id, nonce]);
-        ClusterId(crate::hash::digest(&numbers.flat_map(|number| number.to_be_bytes()).collect::<Vec<_>>()))
+/// Refuses a configuration whose IP address range differs from the one in the Raft log.
+pub(super) fn check_config(config: &ReplicaConfig, state: &State) -> Result<(), StartError> {
+    match state.identity().cluster() {
+        Some(cluster) if state.cidr() != config.cidr => {
+            Err(StartError::CidrMismatch { cluster, stored: state.cidr(), configured: config.cidr })
+        }
+        Some(_) | None => Ok(()),
     }
-}
-
-/// Refuses a configuration whose voters or IP address range differ from those in the Raft log.
-pub(super) fn check_config(
-    config: &ReplicaConfig,
-    state: &State,
-    voters: &ConfState,
-) -> Result<(), StartError> {
-    let Some(cluster) = state.identity().cluster() else { return Ok(()) };
-    let mut stored = voters.voters.clone();
-    stored.sort_unstable();
-    if stored != config.voters {
-        return Err(StartError::VotersMismatch { cluster, stored, configured: config.voters.clone() });
-    }
-    if state.cidr() != config.cidr {
-        return Err(StartError::CidrMismatch { cluster, stored: state.cidr(), configured: config.cidr });
-    }
-    Ok(())
 }
 
 pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> raft::Config {
@@ -94,29 +72,29 @@ pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> raft::Config 
     }
 }
 
-/// The initial Raft snapshot of every voter: an empty cluster state at index 1, term 1. Before bootstrap it
-/// lists no voters, so Raft never starts an election.
-pub(super) fn first_snapshot(
-    config: &ReplicaConfig,
-    cluster: Option<ClusterId>,
-) -> Result<Snapshot, EncodeError> {
+/// The Raft snapshot of an empty data directory, at index 1 and term 1. It lists no voters, so Raft never starts an
+/// election.
+pub(super) fn empty_snapshot(config: &ReplicaConfig) -> Result<Snapshot, EncodeError> {
     let mut state = State::new(config.cidr);
     apply_noop(&mut state, 1);
-    *state.identity_mut() = cluster.map(ClusterIdentity::new).unwrap_or_default();
-    let voters = if cluster.is_some() { config.voters.clone() } else { Vec::new() };
-    snapshot_of(state.tables(), 1, ConfState::from((voters, Vec::new())))
+    snapshot_of(state.tables(), 1)
 }
 
-pub(super) fn snapshot_of(
-    tables: &StateTables,
-    term: u64,
-    voters: ConfState,
-) -> Result<Snapshot, EncodeError> {
+/// The first Raft snapshot of a new cluster, whose only voter is this scheduler.
+pub(super) fn first_snapshot(config: &ReplicaConfig, address: SocketAddr) -> Result<Snapshot, EncodeError> {
+    let mut state = State::new(config.cidr);
+    apply_noop(&mut state, 1);
+    *state.identity_mut() = ClusterIdentity::new(ClusterId(mix(config.nonce)));
+    state.set_members(Members::founded_by(config.id, address, config.nonce));
+    snapshot_of(state.tables(), 1)
+}
+
+pub(super) fn snapshot_of(tables: &StateTables, term: u64) -> Result<Snapshot, EncodeError> {
     let mut snapshot = Snapshot { data: codec::encode_tables(tables)?, ..Snapshot::default() };
     let metadata = snapshot.mut_metadata();
     metadata.index = tables.applied;
     metadata.term = term;
-    metadata.set_conf_state(voters);
+    metadata.set_conf_state(conf_state(&tables.members));
     Ok(snapshot)
 }
 

@@ -4,6 +4,7 @@
 
 use super::events::EventObject;
 use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State};
+use crate::membership::Members;
 use crate::outcome::{AffectedNodes, Change};
 use crate::version::ClusterVersion;
 use crate::witness::WitnessSets;
@@ -62,6 +63,11 @@ impl State {
         let before = self.witnesses().since();
         edit(&mut self.tables.witness_sets);
         self.affected.all |= self.witnesses().since() != before;
+    }
+
+    pub(crate) fn set_members(&mut self, members: Members) {
+        self.tables.members = members;
+        self.affected.all = true;
     }
 
     pub(crate) fn set_balancer(&mut self, settings: BalancerSettings) {

@@ -113,8 +113,7 @@ fn check_keys(daemon: &str, example: &str) -> Result<()> {
         example.lines().filter_map(|line| line.trim_start_matches("# ").split(' ').next()).collect();
     let sections = lines.iter().copied().filter(|word| word.starts_with('['));
     // These sections are maps, with keys of the operator's choice.
-    let with_fixed_keys =
-        sections.filter(|name| !["[peers]", "[labels]", "[capacity.counted]"].contains(name));
+    let with_fixed_keys = sections.filter(|name| !["[labels]", "[capacity.counted]"].contains(name));
     for section in with_fixed_keys.chain([""]) {
         let file = tempfile::NamedTempFile::new()?;
         fs::write(&file, format!("{section}\nunknown = 1\n"))?;

@@ -23,6 +23,7 @@ mod io_limits;
 mod jobs;
 mod lifecycle;
 mod logs;
+mod membership;
 mod migration;
 mod multi_container;
 mod namespaces;

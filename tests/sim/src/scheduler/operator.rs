@@ -1,28 +1,77 @@
-//! Operator actions on a simulated scheduler: bootstrap, backup and disk replacement.
+//! Operator actions on a simulated scheduler: bootstrap, membership changes, backup and disk replacement.
 
-use super::{Disk, Scheduler};
+use super::{Disk, Proposer, Scheduler};
 use crate::check::InvariantViolation;
 use crate::fabric::Fabric;
-use scheduler_core::replica::BootstrapMembers;
+use scheduler_core::membership::MembershipChange;
+use scheduler_core::replica::{SnapshotDraft, StartError};
+use scheduler_core::{ClusterVersion, Op, Replica};
+use std::net::{Ipv4Addr, SocketAddr};
+
+/// Returns the machine that runs the member with a Raft ID. Each reinstallation adds 3 to a machine's ID.
+pub fn machine_of(member_id: u64) -> u64 {
+    (member_id - 1) % 3 + 1
+}
 
 impl Scheduler {
-    /// Returns the running process's bootstrap nonce, if its data directory is empty.
-    pub fn bootstrap_nonce(&self) -> Option<u64> {
-        let replica = self.replica.as_ref()?;
+    pub fn address(&self) -> SocketAddr {
+        (Ipv4Addr::new(10, 77, 0, u8::try_from(self.id).unwrap_or(0)), 7000).into()
+    }
+
+    /// Returns the replica, unless the process is down, paused or writing to its disk.
+    pub fn durable_replica(&self) -> Option<&Replica> {
+        self.replica.as_ref().filter(|_| self.is_free())
+    }
+
+    /// Returns the running process's nonce, if its data directory is empty.
+    pub fn empty_nonce(&self) -> Option<u64> {
+        let replica = self.durable_replica()?;
         replica.state().identity().cluster().is_none().then(|| replica.config().nonce)
     }
 
-    /// Bootstraps this scheduler as a founding member of a new cluster. Fails if the replica rejects the
-    /// request.
-    pub fn bootstrap(
+    /// Founds a new cluster on this scheduler. Fails if the replica rejects the request.
+    pub fn bootstrap(&mut self, fabric: &mut Fabric) -> Result<(), InvariantViolation> {
+        fabric.note(|| format!("operator bootstraps scheduler-{}", self.id));
+        let address = self.address();
+        self.fill(|replica| replica.bootstrap(address), fabric)
+    }
+
+    /// Starts this scheduler from the state of the cluster that has added it. Fails if the replica rejects it.
+    pub fn initialize(
         &mut self,
-        founding: &BootstrapMembers,
+        draft: SnapshotDraft,
         fabric: &mut Fabric,
     ) -> Result<(), InvariantViolation> {
-        if let Some(Err(error)) = self.replica.as_mut().map(|replica| replica.bootstrap(founding)) {
-            return Err(InvariantViolation::SchedulerFailed { id: self.id, why: error.to_string() });
+        fabric.note(|| format!("scheduler-{} joins as member {}", self.id, self.member_id));
+        self.fill(|replica| replica.initialize(draft.finish()?.bytes.to_vec()), fabric)
+    }
+
+    fn fill(
+        &mut self,
+        fill: impl FnOnce(&mut Replica) -> Result<(), StartError>,
+        fabric: &mut Fabric,
+    ) -> Result<(), InvariantViolation> {
+        match self.replica.as_mut().map_or(Ok(()), fill) {
+            Ok(()) => {}
+            Err(StartError::Version(_)) => self.upgrade(fabric),
+            Err(error) => {
+                return Err(InvariantViolation::SchedulerFailed { id: self.id, why: error.to_string() });
+            }
         }
         self.pump(fabric)
+    }
+
+    pub fn change_membership(&mut self, change: MembershipChange, fabric: &mut Fabric) {
+        fabric.note(|| format!("operator asks scheduler-{} for {change:?}", self.id));
+        self.propose(Op::ChangeMembership(change), Proposer::Nobody, fabric);
+    }
+
+    /// Restarts the machine with an empty disk and a new Raft ID.
+    pub fn reinstall(&mut self, fabric: &mut Fabric) {
+        self.replace_disk(Disk::default(), fabric.rng.range(100..3_000), fabric);
+        self.member_id += 3;
+        self.is_retiring = false;
+        self.supported_version = ClusterVersion::TEST_NEXT;
     }
 
     /// Returns a copy of the data directory, including any write in progress.

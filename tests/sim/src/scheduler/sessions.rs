@@ -45,7 +45,8 @@ impl Scheduler {
                 {
                     self.sessions.insert(id, Session { node, number: None, sent: Assignment::default() });
                 } else {
-                    let leader = self.replica.as_ref().and_then(|replica| replica.leader());
+                    let leader =
+                        self.replica.as_ref().and_then(|replica| replica.leader()).map(super::machine_of);
                     self.send_to_agent(id, node, ToNode::Redirect { leader }, fabric);
                 }
             }

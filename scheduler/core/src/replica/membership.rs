@@ -1,0 +1,85 @@
+//! Membership changes in Raft. A change is an ordinary command in a configuration entry. Once the state machine has
+//! applied or refused it, Raft's configuration is made to match the state.
+
+use super::{FatalError, Replica, SubmitError};
+use crate::command::{Command, Op};
+use crate::membership::{Members, MembershipChange};
+use raft::prelude::{ConfChange, ConfChangeType, ConfState};
+use raft::{ProgressState, StateRole};
+
+/// A learner is promoted once it lacks at most this many committed entries.
+const PROMOTION_LAG_MAX: u64 = 100;
+
+pub(super) fn conf_state(members: &Members) -> ConfState {
+    ConfState::from((members.voters(), members.learners()))
+}
+
+/// Returns the change that gives Raft the role that member `id` has in `members`.
+pub(super) fn conf_change(members: &Members, id: u64) -> ConfChange {
+    let mut change = ConfChange { node_id: id, ..ConfChange::default() };
+    change.set_change_type(match members.current().get(&id) {
+        Some(member) if member.is_voter => ConfChangeType::AddNode,
+        Some(_) => ConfChangeType::AddLearnerNode,
+        None => ConfChangeType::RemoveNode,
+    });
+    change
+}
+
+impl Replica {
+    /// Checks that the leader can propose `change` now. A leader that is to be removed hands over its leadership
+    /// instead, so that the cluster doesn't wait for an election timeout.
+    pub(super) fn prepare_change(&mut self, change: &MembershipChange) -> Result<(), SubmitError> {
+        if self.raw.raft.has_pending_conf() {
+            return Err(SubmitError::NotReady);
+        }
+        let MembershipChange::Remove { id, unavailable } = change else { return Ok(()) };
+        // The state machine will refuse the change.
+        let Ok(remaining) = self.state.members().with(change) else { return Ok(()) };
+        let progress =
+            |id: &u64| self.raw.raft.prs().get(*id).filter(|one| one.state == ProgressState::Replicate);
+        // The scheduler that made the request may reach voters that the leader doesn't.
+        let following: Vec<u64> =
+            remaining.voters().filter(|id| !unavailable.contains(id) && progress(id).is_some()).collect();
+        if 2 * following.len() <= remaining.voters().count() {
+            return Err(SubmitError::NotReady);
+        }
+        let successor = following.into_iter().max_by_key(|id| progress(id).map(|one| one.matched));
+        if let Some(successor) = successor.filter(|_| *id == self.id()) {
+            self.transfer_leader(successor);
+            return Err(SubmitError::NotReady);
+        }
+        Ok(())
+    }
+
+    /// On the leader, proposes to promote a learner that has caught up. A promotion can't lose the quorum, because
+    /// the new voter is available.
+    pub(super) fn promote_learner(&mut self) {
+        let raft = &self.raw.raft;
+        let has_caught_up = |id: &u64| {
+            raft.prs().get(*id).is_some_and(|progress| {
+                progress.state == ProgressState::Replicate
+                    && progress.recent_active
+                    && progress.matched + PROMOTION_LAG_MAX >= raft.raft_log.committed
+            })
+        };
+        let learner = self.state.members().learners().find(has_caught_up);
+        if let Some(id) = learner {
+            let op = Op::ChangeMembership(MembershipChange::Promote { id });
+            // The next tick tries again.
+            drop(self.append(&Command::new(self.state.clock_ms(), op)));
+        }
+    }
+
+    /// Passes applied membership changes to Raft. Returns whether there were any.
+    pub(super) fn reconfigure(&mut self) -> Result<bool, FatalError> {
+        let changes = std::mem::take(&mut self.conf_changes);
+        for change in &changes {
+            self.raw.apply_conf_change(change).map_err(FatalError::Membership)?;
+        }
+        // A scheduler can be elected while its own removal is in the log. raft-rs would let it remain the leader.
+        if self.raw.raft.state == StateRole::Leader && !self.raw.raft.promotable() {
+            self.raw.raft.become_follower(self.term(), raft::INVALID_ID);
+        }
+        Ok(!changes.is_empty())
+    }
+}

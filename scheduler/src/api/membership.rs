@@ -1,0 +1,189 @@
+//! Bootstraps a cluster, and adds and removes its schedulers.
+
+use super::error::parse_field;
+use super::{Api, WriteOptions};
+use crate::cluster::upgrade_blocker;
+use crate::membership::{is_removal, timing_difference};
+use crate::raft::error::ReadError;
+use dray_proto::connect::ExpectedPeer;
+use dray_proto::internal::raft_service_client::RaftServiceClient;
+use dray_proto::internal::{InitializeRequest, VoterStatus};
+use dray_proto::status::{Reason, root_cause};
+use dray_proto::v1 as wire;
+use scheduler_core::membership::MembershipChange;
+use scheduler_core::{ClusterVersion, Op};
+use std::net::SocketAddr;
+use tonic::Status;
+use tonic::transport::Channel;
+
+impl Api {
+    /// Founds a cluster. This never happens automatically, because an empty data directory could also mean a replaced
+    /// machine or an unmounted disk.
+    pub(super) async fn bootstrap(
+        &self,
+        request: wire::BootstrapClusterRequest,
+    ) -> Result<wire::BootstrapClusterResponse, Status> {
+        let own = self.cluster.local_status();
+        let created = own.cluster_id.is_empty();
+        let node = own
+            .refused_nodes
+            .iter()
+            .next()
+            .map(|(node, why)| format!("node {node} is trying to connect, but {why}"));
+        let scheduler =
+            self.cluster.other_cluster().map(|id| format!("cluster {id} has contacted this scheduler"));
+        if let Some(sign) = node.or(scheduler).filter(|_| created && !request.force) {
+            return Err(Reason::BootstrapRefused.status(format!(
+                "{sign}. Check that the schedulers' disks are mounted and see docs/recovery.md; --force bootstraps a new \
+                 cluster, which the nodes of the old one will not join"
+            )));
+        }
+        if created && !request.validate_only {
+            self.cluster.handle().bootstrap(self.cluster.address()).await?;
+            tracing::info!("bootstrapped the cluster");
+        }
+        Ok(wire::BootstrapClusterResponse { cluster_id: self.cluster.cluster_id(), created })
+    }
+
+    /// Adds the scheduler at an address as a learner and sends it the state, or records a member's new address.
+    /// Returns its status.
+    pub(super) async fn add(&self, request: wire::AddSchedulerRequest) -> Result<VoterStatus, Status> {
+        let address: SocketAddr = parse_field(&request.address, "address")?;
+        let own = self.cluster.local_status();
+        if own.cluster_id.is_empty() {
+            return Err(ReadError::Uninitialized.into());
+        }
+        let channel = self.cluster.peers().connect(address, ExpectedPeer::AnyScheduler);
+        let channel = channel.map_err(|error| Status::internal(error.to_string()))?;
+        let other = match self.cluster.fetch_status(channel.clone()).await {
+            Err(why) if is_removal(&self.cluster, &why) => return Err(ReadError::Removed.into()),
+            fetched => fetched.map_err(|why| unreachable(address, &why))?,
+        };
+        if let Some(problem) = misfit(&own, &other, address, self.stale_snapshot().cluster_version()) {
+            return Err(Reason::MembershipRefused.status(problem));
+        }
+        let (id, is_empty) = (other.id, other.cluster_id.is_empty());
+        let change = match is_empty {
+            true => MembershipChange::Add { id, address, nonce: other.nonce },
+            false => MembershipChange::SetAddress { id, address },
+        };
+        // The quorum for the change may include the member that has moved.
+        if !is_empty && !request.validate_only {
+            self.cluster.peers().announce(id, address);
+        }
+        self.write(Op::ChangeMembership(change), WriteOptions::idempotent(request.validate_only)).await?;
+        if is_empty && !request.validate_only {
+            self.initialize(id, channel).await?;
+        }
+        Ok(other)
+    }
+
+    async fn initialize(&self, id: u64, channel: Channel) -> Result<(), Status> {
+        let draft = self.cluster.handle().draft();
+        let encoded = tokio::task::spawn_blocking(|| draft.finish()).await;
+        let encoded = encoded
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(|| Status::internal("failed to encode the state"))?;
+        let request = InitializeRequest { snapshot: encoded.bytes.to_vec().into() };
+        RaftServiceClient::new(channel).initialize(request).await.map(drop).map_err(|status| {
+            Reason::MembershipRefused.status(format!(
+                "scheduler {id} was added as a learner, but sending it the cluster's state failed: {}; repeat the \
+                 request, or remove the scheduler",
+                cause(&status)
+            ))
+        })
+    }
+
+    pub(super) async fn remove(
+        &self,
+        request: wire::RemoveSchedulerRequest,
+    ) -> Result<wire::RemoveSchedulerResponse, Status> {
+        let wire::RemoveSchedulerRequest { id, request_id, validate_only } = request;
+        self.cluster.read_barrier().await?;
+        let (cluster_id, statuses) = (self.cluster.cluster_id(), self.cluster.statuses().await);
+        let unavailable =
+            statuses.iter().filter(|one| one.cluster_id != cluster_id).map(|one| one.id).collect();
+        let op = Op::ChangeMembership(MembershipChange::Remove { id, unavailable });
+        let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
+        let voters = u32::try_from(state.members().voters().count()).unwrap_or(u32::MAX);
+        Ok(wire::RemoveSchedulerResponse { voters })
+    }
+}
+
+/// Returns why `other`, which was found at `address`, can't be in a cluster with `own`.
+fn misfit(
+    own: &VoterStatus,
+    other: &VoterStatus,
+    address: SocketAddr,
+    version: ClusterVersion,
+) -> Option<String> {
+    let (id, theirs) = (other.id, &other.cluster_id);
+    let problem = if !theirs.is_empty() && *theirs != own.cluster_id {
+        format!(
+            "scheduler {id} at {address} belongs to cluster {theirs}; see docs/recovery.md before you change any data"
+        )
+    } else if other.address != address.to_string() {
+        format!(
+            "scheduler {id} advertises {}, not {address}; use that address, or set its `advertise`",
+            other.address
+        )
+    } else if other.cluster_cidr != own.cluster_cidr {
+        format!("scheduler {id} has cluster_cidr {}; set it to {}", other.cluster_cidr, own.cluster_cidr)
+    } else if other.secrets_key_id != own.secrets_key_id {
+        format!(
+            "scheduler {id} has another secrets.key; copy the file from scheduler {}, and restart it",
+            own.id
+        )
+    } else if let Some(old) = upgrade_blocker(other, version) {
+        format!("{old}, but the cluster is at version {version}; install the release that the others run")
+    } else {
+        return timing_difference(own, other);
+    };
+    Some(problem)
+}
+
+fn unreachable(address: SocketAddr, why: &Status) -> Status {
+    Reason::SchedulerUnreachable.status(format!(
+        "no scheduler of this cluster responds at {address}: {}; check that it runs, with a certificate from this \
+         cluster's CA",
+        cause(why)
+    ))
+}
+
+fn cause(status: &Status) -> String {
+    root_cause(status).unwrap_or_else(|| status.message().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misfit_names_the_setting() {
+        let address = "10.0.0.2:7000";
+        let fitting = VoterStatus {
+            id: 2,
+            reachable: true,
+            address: address.into(),
+            cluster_version: 1,
+            ..Default::default()
+        };
+        let own = VoterStatus { id: 1, cluster_id: "c".into(), ..fitting.clone() };
+        let check = |edit: fn(&mut VoterStatus), word: Option<&str>| {
+            let mut other = fitting.clone();
+            edit(&mut other);
+            let problem = misfit(&own, &other, address.parse().unwrap(), ClusterVersion::FIRST);
+            assert_eq!(problem.is_some(), word.is_some(), "{problem:?}");
+            assert!(problem.zip(word).is_none_or(|(problem, word)| problem.contains(word)), "{word:?}");
+        };
+        check(|_| {}, None);
+        check(|other| other.cluster_id = "c".into(), None);
+        check(|other| other.cluster_id = "d".into(), Some("belongs to cluster d"));
+        check(|other| other.address = "10.0.0.3:7000".into(), Some("`advertise`"));
+        check(|other| other.cluster_cidr = "10.1.0.0/16".into(), Some("cluster_cidr"));
+        check(|other| other.secrets_key_id = 7, Some("secrets.key"));
+        check(|other| other.cluster_version = 0, Some("install the release"));
+        check(|other| other.lease_ms = 7, Some("[timing]"));
+    }
+}

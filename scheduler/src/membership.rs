@@ -1,0 +1,123 @@
+//! A scheduler's own part in the membership: checking that it fits in, announcing its address, and noticing that it
+//! was removed.
+
+use crate::cluster::Cluster;
+use crate::raft::log::quarantine;
+use anyhow::{Result, bail};
+use dray_proto::connect::ExpectedPeer;
+use dray_proto::internal::VoterStatus;
+use dray_proto::status::Reason;
+use dray_proto::tls::Peer;
+use futures::future::join_all;
+use scheduler_core::Op;
+use scheduler_core::membership::MembershipChange;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::sleep;
+use tonic::Status;
+
+/// Interval between a scheduler's announcements to the other members.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The error with which a scheduler exits once the cluster has removed it.
+#[derive(Debug, thiserror::Error)]
+#[error("this scheduler was removed from the cluster; disable its service and delete its data directory")]
+pub struct Removed;
+
+/// Checks a starting scheduler against those that run.
+///
+/// # Errors
+/// Fails if their lease settings differ. A copy of a scheduler that still runs at another address is quarantined, or
+/// it would take the original's place as soon as that restarts.
+pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
+    let (own, members) = (cluster.local_status(), cluster.peers().members());
+    let logged = members.current().get(&own.id).map(|member| member.address);
+    if let Some(former) = logged.filter(|logged| *logged != cluster.address()) {
+        let channel = cluster.peers().connect(former, ExpectedPeer::Exactly(Peer::Scheduler(own.id)))?;
+        let is_twin = |other: VoterStatus| other.cluster_id == own.cluster_id && other.nonce != own.nonce;
+        if cluster.fetch_status(channel).await.is_ok_and(is_twin) {
+            let reason =
+                format!("scheduler {} already runs at {former}, and its copy could vote twice", own.id);
+            return Err(quarantine(data_dir, reason).into());
+        }
+    }
+    if logged.is_none() && !own.cluster_id.is_empty() {
+        let ids: Vec<_> = members.current().keys().collect();
+        tracing::warn!(
+            "the data lists schedulers {ids:?}, but the certificate is for {}; see docs/recovery.md",
+            own.id
+        );
+    }
+    let statuses = cluster.statuses().await;
+    let mut others = statuses.iter().filter(|other| other.reachable);
+    others.find_map(|other| timing_difference(&own, other)).map_or(Ok(()), |difference| bail!(difference))
+}
+
+/// The error with which `cluster` refuses calls from its former member `id`.
+pub fn removal(cluster: &Cluster, id: u64) -> Status {
+    Reason::SchedulerRemoved
+        .status(format!("scheduler {id} was removed from cluster {}", cluster.cluster_id()))
+}
+
+/// Whether an error says that this scheduler was removed from its own cluster, and not from another with the same CA.
+pub fn is_removal(cluster: &Cluster, error: &Status) -> bool {
+    Reason::of(error) == Some(Reason::SchedulerRemoved)
+        && error.message() == removal(cluster, cluster.id()).message()
+}
+
+/// A leader reschedules a lost node's tasks after its own `loss_ms`. If the previous leader granted longer leases,
+/// the node would still be running them.
+pub fn timing_difference(one: &VoterStatus, other: &VoterStatus) -> Option<String> {
+    let settings = |status: &VoterStatus| {
+        format!("scheduler {} has lease_ms = {} and loss_ms = {}", status.id, status.lease_ms, status.loss_ms)
+    };
+    ((one.lease_ms, one.loss_ms) != (other.lease_ms, other.loss_ms)).then(|| {
+        format!(
+            "{}, but {}, so tasks of a lost node could run twice; use the same [timing] on all schedulers. To change \
+             it, stop all schedulers, wait for the longer lease_ms, and start them again",
+            settings(other),
+            settings(one)
+        )
+    })
+}
+
+/// Announces this scheduler's address to the other members and in the log, until one says that it was removed.
+///
+/// The scheduler's own log doesn't decide that: until another member has persisted the commit of the removal, that
+/// member may still need this one's vote.
+pub async fn announce(cluster: &Cluster) -> Removed {
+    let (id, address) = (cluster.id(), cluster.address());
+    loop {
+        let members = cluster.peers().members();
+        let channels = members.current().keys().filter_map(|other| cluster.channel(*other));
+        let responses = join_all(channels.map(|channel| cluster.fetch_status(channel))).await;
+        let mut refusals = responses.iter().filter_map(|response| response.as_ref().err());
+        if refusals.any(|status| is_removal(cluster, status)) {
+            return Removed;
+        }
+        let has_moved = members.current().get(&id).is_some_and(|own| own.address != address);
+        if has_moved && cluster.handle().status().leader.is_some() {
+            let op = Op::ChangeMembership(MembershipChange::SetAddress { id, address });
+            if let Err(error) = cluster.propose(op, cluster.new_request_id(), None).await {
+                tracing::warn!("failed to record this scheduler's new address; retrying: {error}");
+            }
+        }
+        sleep(ANNOUNCE_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timing_mismatch_names_the_other_scheduler() {
+        let status = |id, lease_ms, loss_ms| VoterStatus { id, lease_ms, loss_ms, ..VoterStatus::default() };
+        let own = status(1, 10, 15);
+        assert_eq!(timing_difference(&own, &status(2, 10, 15)), None);
+        for (lease_ms, loss_ms) in [(11, 15), (10, 16)] {
+            let message = timing_difference(&own, &status(2, lease_ms, loss_ms)).unwrap();
+            assert!(message.starts_with(&format!("scheduler 2 has lease_ms = {lease_ms}")), "{message}");
+        }
+    }
+}
