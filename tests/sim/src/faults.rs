@@ -296,7 +296,7 @@ pub fn inject(world: &mut World, fault: Fault) {
         Fault::Depose(node, ms) => depose(world, node, ms),
         Fault::KillScheduler(id) => kill_scheduler(world, id, None),
         Fault::RetireScheduler(id) => {
-            drop(world.schedulers.entry(id).and_modify(|one| one.is_retiring = true))
+            world.schedulers.entry(id).and_modify(|one| one.is_retiring = true);
         }
         Fault::KillSchedulers => {
             for id in 1..4 {
