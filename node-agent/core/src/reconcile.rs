@@ -272,6 +272,12 @@ fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
             Next::Settled
         }
         (_, Some(have)) if have.sidecar_busy => cancel(have),
+        // The target may have a complete copy, and its commit would discard what a new container has written. The
+        // status report requests an abort, after which the container starts.
+        (
+            Goal::Run(_, Some(DumpRequest::Migrate(migration))),
+            None | Some(Instance { stage: InstanceStage::Exited | InstanceStage::Failed, .. }),
+        ) if migration.phase.is_transfer() => Next::Settled,
         (Goal::Run(task, _), None) if task.finished => Next::Settled,
         (Goal::Run(task, _), None) => act(InstanceAction::Start(task.clone())),
         (Goal::Run(task, request), Some(have)) => keep_running(task, request, have, now_ms),

@@ -6,7 +6,9 @@ use crate::node::{Node, VolumeContents, number_of};
 use crate::replicas::{ReplicaCheck, lineage};
 use crate::scheduler::Scheduler;
 use dray_model::ids::{CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId};
-use dray_model::{Checkpoint, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase, VolumeId};
+use dray_model::{
+    Checkpoint, CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase, VolumeId,
+};
 use scheduler_core::checkpoints::chain;
 use scheduler_core::plan::PlannerConfig;
 use scheduler_core::state::CHECKPOINT_COPIES;
@@ -580,7 +582,10 @@ fn unconverged_state(state: &State) -> Option<String> {
             || state.tasks_of(&w.name).any(|task| task.revision != w.revision && task.suspended.is_none())
     };
     let updated = state.workloads().values().find(is_updated);
-    None.or_else(|| lost.map(|node| format!("{} is lost", node.name)))
+    let stopping =
+        state.checkpoints().values().find(|one| one.phase == CheckpointPhase::Taking && !one.leave_running);
+    None.or_else(|| stopping.map(|one| format!("checkpoint {} is about to stop its task", one.name)))
+        .or_else(|| lost.map(|node| format!("{} is lost", node.name)))
         .or_else(|| open.map(|m| format!("{} is {:?}", m.id, m.phase)))
         .or_else(|| short.map(|w| format!("{} has too few or too many tasks", w.name)))
         .or_else(|| idle.map(|task| format!("{} is {:?}", task.id, task.observed.phase)))

@@ -447,3 +447,19 @@ fn back_to_back_migrations_report_filled() {
         assert_eq!(node.milestone(&assignment(&[], &[lent.clone()])), expected, "{stage:?}");
     }
 }
+
+#[test]
+fn source_restarts_a_lost_container_only_after_the_abort() {
+    let owned = [task(1, DesiredState::Run)];
+    let migrating = assignment(&owned, &[migration(Side::Source, MigrationPhase::Frozen)]);
+    let (rebooted, mut killed) = (TestNode::default(), TestNode::default());
+    killed.step(&assignment(&owned, &[]));
+    killed.observe("redis-0@1", InstanceEvent::Started);
+    killed.observe("redis-0@1", exit(137));
+    killed.now_ms = 3_600_000;
+    for mut node in [rebooted, killed] {
+        assert_eq!(node.step(&migrating), []);
+        assert!(matches!(node.milestone(&migrating), Some(Milestone::Failed { .. })));
+        assert!(matches!(node.step(&assignment(&owned, &[]))[..], [InstanceAction::Start(_)]));
+    }
+}
