@@ -28,6 +28,7 @@ fn main() -> Result<()> {
             ".dray.v1.Secret",
             ".dray.v1.SecretValues",
             ".dray.v1.ApplyRequest",
+            ".dray.v1.CreateTokenResponse",
         ])
         .compile_fds_with_config(all, config)?;
     Ok(())

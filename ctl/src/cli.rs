@@ -8,10 +8,10 @@ mod reference;
 
 use crate::cmd::context;
 use crate::cmd::{
-    apply, attach, balancer, checkpoint, cluster, commit, completion, convert, cordon, cp, debug, delete,
-    describe, diff, drain, edit, exec, explain, get, image, label, local, logs, migrate, namespace, pause,
-    port_forward, proxy, rebalance, registry, restart, rollout, run, scale, scheduler, secret, stats, taint,
-    top, version, volume, wait, why,
+    apply, attach, audit, auth, balancer, checkpoint, cluster, commit, completion, convert, cordon, cp,
+    debug, delete, describe, diff, drain, edit, exec, explain, get, image, label, local, logs, migrate,
+    namespace, pause, port_forward, proxy, rebalance, registry, restart, rollout, run, scale, scheduler,
+    secret, stats, taint, token, top, user, version, volume, wait, why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
@@ -164,6 +164,14 @@ pub(crate) enum Command {
     /// Manage namespaces and their quotas
     #[command(visible_alias = "ns")]
     Namespace(namespace::Args),
+    /// Manage users and their roles
+    User(user::Args),
+    /// Manage the bearer tokens of users
+    Token(token::Args),
+    /// Show who you are and what you may do
+    Auth(auth::Args),
+    /// Print the audit log as JSON lines
+    Audit(audit::Args),
     /// Add or remove a scheduler
     Scheduler(scheduler::Args),
     /// Show cluster status, bootstrap a cluster, and issue certificates
@@ -241,6 +249,10 @@ async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) 
         Command::Secret(args) => secret::run(Secret, &args, &client()?, namespace, out).await,
         Command::Config(args) => secret::run(Config, &args, &client()?, namespace, out).await,
         Command::Namespace(args) => namespace::run(&args, &client()?, out).await,
+        Command::User(args) => user::run(&args, connection, out).await,
+        Command::Token(args) => token::run(&args, connection, out).await,
+        Command::Auth(args) => auth::run(&args, &client()?, namespace, out).await,
+        Command::Audit(args) => audit::run(&args, &client()?, out).await,
         Command::Scheduler(args) => scheduler::run(&args, connection, out).await,
         Command::Cluster(args) => cluster::run(&args, connection, out).await,
         Command::Context(args) => context::run(&args, connection, out),
@@ -355,6 +367,11 @@ mod tests {
         "ns set shop --disk none",
         "-n shop get tasks",
         "get tasks -A",
+        "user add alice --role operator:shop,viewer --ttl 1y",
+        "user set admin --allow-certificate=false",
+        "token create ci -o context",
+        "auth can-i delete workload -n shop",
+        "audit --since 1h --user alice",
         "cluster status",
         "scheduler add 192.0.2.4:7000",
         "scheduler remove 3 --dry-run",
@@ -419,6 +436,9 @@ mod tests {
             "get tasks -n Shop",
             "namespace set shop --cpu many",
             "debug",
+            "user add alice",
+            "user add alice --role admin:shop",
+            "auth can-i",
             "cluster certificate",
             "cluster certificate --node node-1 --user alice",
             "cluster certificate --user alice --address 192.0.2.1",

@@ -3,6 +3,8 @@
 
 pub(crate) mod apply;
 pub(crate) mod attach;
+pub(crate) mod audit;
+pub(crate) mod auth;
 pub(crate) mod balancer;
 pub(crate) mod checkpoint;
 pub(crate) mod cluster;
@@ -40,7 +42,9 @@ pub(crate) mod scheduler;
 pub(crate) mod secret;
 pub(crate) mod stats;
 pub(crate) mod taint;
+pub(crate) mod token;
 pub(crate) mod top;
+pub(crate) mod user;
 pub(crate) mod version;
 pub(crate) mod volume;
 pub(crate) mod wait;

@@ -2,12 +2,14 @@
 //! the flags from the environment and the current context.
 
 use crate::error::{UsageError, bail_usage};
+use anyhow::Context as _;
 use clap::Args;
 use dray_client::Client;
 use dray_local::{DEFAULT_DIR, sockets};
 use dray_model::ids::is_label;
 use dray_model::namespace;
-use dray_proto::tls;
+use dray_proto::tls::{self, Credentials};
+use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -46,9 +48,26 @@ pub(crate) struct Connection {
     /// Path to the client key (overrides key.pem)
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
+    /// The token of the context or of `DRAY_TOKEN`. It has no flag, because `ps` would show that.
+    #[arg(skip)]
+    pub(crate) token: Option<Token>,
+    /// The CA certificate that the context contains, as PEM.
+    #[arg(skip)]
+    pub(crate) saved_ca: Option<String>,
     /// Time limit for the command, e.g. 10s or 2m (default: 30s per request, no limit when waiting)
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Option<Duration>,
+}
+
+/// The text of a bearer token.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Token(pub(crate) String);
+
+impl std::fmt::Debug for Token {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Token(..)")
+    }
 }
 
 /// The schedulers to connect to, in the order in which they are tried.
@@ -56,12 +75,28 @@ pub(crate) struct Connection {
 pub(crate) enum Endpoints {
     /// Unix sockets of schedulers on this machine.
     Sockets(Vec<PathBuf>),
-    /// TCP addresses of schedulers, and the TLS certificates to connect with.
-    Servers {
-        /// The address of each scheduler, as `HOST:PORT`.
-        servers: Vec<String>,
-        files: tls::CertificateFiles,
-    },
+    /// The address of each scheduler as `HOST:PORT`, and the TLS certificates to connect with.
+    Servers { servers: Vec<String>, certificates: Certificates },
+}
+
+/// Where a client's TLS certificates are. With a token, it needs only the CA's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Certificates {
+    Files(tls::CertificateFiles),
+    CaFile(PathBuf),
+    CaText(String),
+}
+
+impl Certificates {
+    fn load(self) -> anyhow::Result<Credentials> {
+        Ok(match self {
+            Certificates::Files(files) => Credentials::load(&files)?,
+            Certificates::CaText(text) => Credentials::anonymous(text.into()),
+            Certificates::CaFile(path) => Credentials::anonymous(
+                std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?,
+            ),
+        })
+    }
 }
 
 /// An error in resolving which schedulers to connect to.
@@ -69,7 +104,8 @@ pub(crate) enum Endpoints {
 pub(crate) enum EndpointsError {
     /// `--server` was given without certificates.
     #[error(
-        "--server requires certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key"
+        "--server requires certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key\n\
+        with a token in DRAY_TOKEN, --ca is enough"
     )]
     NoCertificates,
     /// Certificates were given, but the connection would use a Unix socket, which ignores them.
@@ -113,9 +149,13 @@ impl Connection {
     pub(crate) fn client(&self) -> anyhow::Result<Client> {
         let client = match self.endpoints()? {
             Endpoints::Sockets(paths) => Client::with_sockets(&paths)?,
-            Endpoints::Servers { servers, files } => {
-                Client::with_servers(&servers, &tls::Credentials::load(&files)?)?
+            Endpoints::Servers { servers, certificates } => {
+                Client::with_servers(&servers, &certificates.load()?)?
             }
+        };
+        let client = match &self.token {
+            Some(Token(text)) => client.with_token(text)?,
+            None => client,
         };
         Ok(client.with_timeout(self.timeout))
     }
@@ -163,12 +203,18 @@ impl Connection {
         let file = |flag: &Option<PathBuf>, name: &str| {
             flag.clone().or_else(|| Some(dir.as_ref()?.join(name))).ok_or(EndpointsError::NoCertificates)
         };
-        let files = tls::CertificateFiles {
-            ca: file(&self.ca, "ca.pem")?,
-            cert: file(&self.cert, "cert.pem")?,
-            key: file(&self.key, "key.pem")?,
+        let certificates = match (&self.token, &self.saved_ca) {
+            (Some(_), Some(text)) if self.ca.is_none() && self.cert_dir.is_none() => {
+                Certificates::CaText(text.clone())
+            }
+            (Some(_), _) => Certificates::CaFile(file(&self.ca, "ca.pem")?),
+            (None, _) => Certificates::Files(tls::CertificateFiles {
+                ca: file(&self.ca, "ca.pem")?,
+                cert: file(&self.cert, "cert.pem")?,
+                key: file(&self.key, "key.pem")?,
+            }),
         };
-        Ok(Endpoints::Servers { servers: self.server.clone(), files })
+        Ok(Endpoints::Servers { servers: self.server.clone(), certificates })
     }
 }
 
@@ -207,7 +253,10 @@ mod tests {
         };
         match resolved(flags, around.variable).endpoints_in(&around) {
             Ok(Endpoints::Sockets(paths)) => format!("{paths:?}"),
-            Ok(Endpoints::Servers { servers, files }) => format!("{servers:?} {}", files.key.display()),
+            Ok(Endpoints::Servers { servers, certificates: Certificates::Files(files) }) => {
+                format!("{servers:?} {}", files.key.display())
+            }
+            Ok(Endpoints::Servers { servers, certificates }) => format!("{servers:?} {certificates:?}"),
             Err(error) => error.to_string().lines().next().unwrap().into(),
         }
     }
@@ -251,6 +300,7 @@ mod tests {
             ),
             (&context, vec![("DRAY_CERT_DIR", "/x")], vec![], r#"["a:1"] /c/key.pem"#),
             (&key, vec![], vec![], r#"["a:1"] /k"#),
+            (&context, vec![("DRAY_TOKEN", "t")], vec![], r#"["a:1"] CaFile("/c/ca.pem")"#),
         ];
         for (flags, variables, there, expected) in table {
             assert_eq!(decide(flags, &variables, &there), expected);

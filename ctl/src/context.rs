@@ -1,6 +1,6 @@
 //! Named connections to clusters, saved in `~/.config/dray/config.yaml`.
 
-use crate::connection::{Connection, parse_namespace, variable};
+use crate::connection::{Connection, Token, parse_namespace, variable};
 use crate::output::yaml;
 use anyhow::{Context as _, Result};
 use dray_linux::file::replace_file;
@@ -21,7 +21,7 @@ pub(crate) struct ClientConfig {
     pub(crate) contexts: BTreeMap<String, ClusterContext>,
 }
 
-/// How to reach one cluster: by addresses and certificates, or by a Unix socket.
+/// How to reach one cluster: by addresses with certificates or with a token, or by a Unix socket.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct ClusterContext {
@@ -33,6 +33,11 @@ pub(crate) struct ClusterContext {
     pub(crate) socket: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) namespace: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<Token>,
+    /// The certificate of the cluster's CA, as PEM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ca: Option<String>,
 }
 
 /// Fills in unset connection flags from the environment or the selected context.
@@ -60,11 +65,17 @@ pub(crate) fn resolve_with(
         config.get(name.as_deref().unwrap_or(config.current()))?
     };
     let saved_dir = context.cert_dir.filter(|_| flags.socket.is_none());
+    // Certificates on the command line may be for another cluster than the token. `--cert-dir` may have only the CA's.
+    let saved = context.token.filter(|_| flags.cert.is_none() && flags.cert_dir.is_none());
+    let env = variable("DRAY_TOKEN").map(Token).filter(|_| flags.cert.is_none());
+    flags.token = if flags.context.is_some() { saved } else { env.or(saved) };
+    flags.saved_ca = context.ca;
     if !flags.has_address() {
         (flags.server, flags.socket) = (context.servers, context.socket);
     }
     let uses_tls = flags.socket.is_none() && !flags.server.is_empty();
-    let env_dir = variable("DRAY_CERT_DIR").filter(|_| uses_tls).map(PathBuf::from);
+    let env_dir =
+        variable("DRAY_CERT_DIR").filter(|_| uses_tls && flags.saved_ca.is_none()).map(PathBuf::from);
     let cert_dir = if flags.context.is_some() { saved_dir.or(env_dir) } else { env_dir.or(saved_dir) };
     flags.cert_dir = flags.cert_dir.or(cert_dir);
     let (saved, env) = (context.namespace, variable("DRAY_NAMESPACE"));
@@ -78,14 +89,19 @@ impl ClientConfig {
     pub(crate) fn load() -> Result<ClientConfig> {
         let Some(path) = path() else { return Ok(ClientConfig::default()) };
         let config = match std::fs::read_to_string(&path) {
-            Ok(text) => serde_saphyr::from_str(&text).map_err(anyhow::Error::new),
+            Ok(text) => ClientConfig::parse(&text),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(ClientConfig::default()),
             Err(error) => Err(error.into()),
         };
         config.with_context(|| format!("failed to read {}", path.display()))
     }
 
-    /// Writes the `clusterctl` configuration file atomically.
+    /// An error doesn't quote the text, which has tokens.
+    pub(crate) fn parse(text: &str) -> Result<ClientConfig> {
+        serde_saphyr::from_str(text).map_err(|error| anyhow::anyhow!("{}", error.without_snippet()))
+    }
+
+    /// Writes the `clusterctl` configuration file atomically, for its owner only.
     pub(crate) fn save(&self) -> Result<()> {
         let path = std::path::absolute(
             path().context("cannot locate the configuration file; set HOME or DRAY_CONFIG")?,
@@ -159,6 +175,32 @@ mod tests {
             let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).ok();
             assert_eq!(resolved.as_ref().map(Connection::namespace), expected);
         }
+    }
+
+    #[test]
+    fn token_variable_is_never_sent_to_a_named_context() {
+        let file =
+            "{currentContext: prod, contexts: {prod: {servers: [p], token: saved}, test: {servers: [t]}}}";
+        for (context, env, expected) in [
+            (None, None, Some("saved")),
+            (None, Some("env"), Some("env")),
+            (Some("prod"), Some("env"), Some("saved")),
+            (Some("test"), Some("env"), None),
+        ] {
+            let flags = Connection { context: context.map(String::from), ..Default::default() };
+            let variable = |name: &str| env.filter(|_| name == "DRAY_TOKEN").map(String::from);
+            let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).unwrap();
+            assert_eq!(resolved.token.map(|token| token.0).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn token_is_not_combined_with_certificates_of_another_origin() {
+        let file = "{currentContext: prod, contexts: {prod: {servers: [p], token: saved, ca: pem}}}";
+        let variable = |name: &str| ["DRAY_TOKEN", "DRAY_CERT_DIR"].contains(&name).then(|| "env".to_owned());
+        let resolve = |flags| resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).unwrap();
+        assert_eq!(resolve(Connection { cert: Some("/c".into()), ..Default::default() }).token, None);
+        assert_eq!(resolve(Connection::default()).cert_dir, None);
     }
 
     #[test]

@@ -27,6 +27,7 @@ mod node;
 mod secret;
 mod target;
 mod task;
+mod user;
 mod volume;
 mod workload;
 
@@ -34,17 +35,17 @@ pub(crate) use checkpoint::checkpoint_stats;
 pub(crate) use node::cpu;
 pub(crate) use target::{ObjectSelection, bare_name, bare_names, known_kinds};
 pub(crate) use task::{is_running, status as task_status, status_message, tasks_of};
+pub(crate) use user::{TOKEN_COLUMNS, token_cells, token_expiry, tokens};
 pub(crate) use workload::{is_job, runs, status as workload_status};
 
 use crate::output::Scope;
 use dray_api::json::Json;
-use dray_client::{CallError, Client, Selection, Watch, WatchEvent};
+use dray_client::{CallError, Channel, Client, Selection, Watch, WatchEvent};
 use dray_model::namespace::{DEFAULT, qualify};
 use dray_proto::v1 as wire;
 use serde::{Serialize, Serializer};
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 /// The result of a gRPC call to a scheduler.
@@ -272,6 +273,7 @@ kinds![
     Secret,
     Config,
     Namespace,
+    User,
     Event
 ];
 

@@ -1,6 +1,6 @@
 //! Accepts mutual TLS connections, and routes each one by the identity in its client certificate.
 
-use crate::connect::{ChannelError, ParsedCredentials};
+use crate::connect::{ChannelError, certificates};
 use crate::tls::{Credentials, Peer, PeerError};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
@@ -90,12 +90,12 @@ impl Credentials {
     }
 
     fn rustls_server(&self, is_public: bool) -> Result<ServerConfig, ChannelError> {
-        let ParsedCredentials { roots, chain, key } = self.parse()?;
-        let verifier = WebPkiClientVerifier::builder(Arc::new(roots));
+        let verifier = WebPkiClientVerifier::builder(Arc::new(self.roots()?));
         let verifier = if is_public { verifier.allow_unauthenticated() } else { verifier }.build();
         let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
         let builder = ServerConfig::builder().with_client_cert_verifier(verifier);
-        let mut config = builder.with_single_cert(chain, key)?;
+        let mut config =
+            builder.with_single_cert(certificates(&self.cert, "certificate")?, self.private_key()?)?;
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.alpn_protocols.extend(is_public.then(|| b"http/1.1".to_vec()));
         Ok(config)

@@ -74,13 +74,6 @@ pub enum ChannelError {
     Tls(#[from] rustls::Error),
 }
 
-/// The trust roots, certificate chain and private key, parsed for rustls.
-pub(crate) struct ParsedCredentials {
-    pub(crate) roots: RootCertStore,
-    pub(crate) chain: Vec<CertificateDer<'static>>,
-    pub(crate) key: PrivateKeyDer<'static>,
-}
-
 impl Credentials {
     /// Creates a channel to `host:port` that connects lazily, reconnects automatically, and only accepts a
     /// server with the expected identity.
@@ -112,21 +105,34 @@ impl Credentials {
     }
 
     fn rustls_client(&self) -> Result<ClientConfig, ChannelError> {
-        let ParsedCredentials { roots, chain, key } = self.parse()?;
-        let builder = ClientConfig::builder().with_root_certificates(roots);
-        let mut config = builder.with_client_auth_cert(chain, key)?;
+        let builder = ClientConfig::builder().with_root_certificates(self.roots()?);
+        let mut config = if self.cert.is_empty() && self.key.is_empty() {
+            builder.with_no_client_auth()
+        } else {
+            builder.with_client_auth_cert(certificates(&self.cert, "certificate")?, self.private_key()?)?
+        };
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)
     }
 
-    pub(crate) fn parse(&self) -> Result<ParsedCredentials, ChannelError> {
-        let pem = |what| move |cause| ChannelError::Pem { what, cause };
+    pub(crate) fn roots(&self) -> Result<RootCertStore, ChannelError> {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(&self.ca).map_err(pem("CA certificate"))?)?;
-        let chain = CertificateDer::pem_slice_iter(&self.cert).collect::<Result<_, _>>();
-        let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(pem("key"))?;
-        Ok(ParsedCredentials { roots, chain: chain.map_err(pem("certificate"))?, key })
+        certificates(&self.ca, "CA certificate")?.into_iter().try_for_each(|root| roots.add(root))?;
+        Ok(roots)
     }
+
+    pub(crate) fn private_key(&self) -> Result<PrivateKeyDer<'static>, ChannelError> {
+        PrivateKeyDer::from_pem_slice(&self.key).map_err(|cause| ChannelError::Pem { what: "key", cause })
+    }
+}
+
+/// Parses one or more certificates.
+pub(crate) fn certificates(
+    pem: &[u8],
+    what: &'static str,
+) -> Result<Vec<CertificateDer<'static>>, ChannelError> {
+    let all = CertificateDer::from_pem_slice(pem).and_then(|_| CertificateDer::pem_slice_iter(pem).collect());
+    all.map_err(|cause| ChannelError::Pem { what, cause })
 }
 
 /// Applies the default connection settings. Their HTTP/2 keep-alive detects a dead peer within about ten

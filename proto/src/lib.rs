@@ -42,7 +42,7 @@ macro_rules! opaque_debug {
         }
     )+};
 }
-opaque_debug!(RegistrySettings, Secret, SecretValues, ApplyRequest);
+opaque_debug!(RegistrySettings, Secret, SecretValues, ApplyRequest, CreateTokenResponse);
 
 mod generated {
     #![allow(

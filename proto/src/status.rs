@@ -96,6 +96,11 @@ pub fn root_cause(status: &Status) -> Option<String> {
     causes.last().map(ToString::to_string)
 }
 
+/// Why a call failed: its [`root_cause`], or else the server's message.
+pub fn cause(status: &Status) -> String {
+    root_cause(status).unwrap_or_else(|| status.message().into())
+}
+
 /// The error message for a failed call to an agent. Transport failures get a clearer message than the HTTP/2
 /// error alone.
 pub fn agent_error_message(status: &Status) -> String {

@@ -57,7 +57,7 @@ impl std::str::FromStr for Peer {
 /// Why no identity could be read from a peer's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    #[error("a client certificate is required; see docs/api.md")]
+    #[error("a token or a client certificate is required; see docs/users.md")]
     NoCertificate,
     /// The certificate is not valid X.509.
     #[error("failed to parse the peer's certificate")]
@@ -146,6 +146,16 @@ impl Credentials {
             std::fs::read(path).map_err(|cause| CertificateFileError { path: path.into(), cause })
         };
         Ok(Credentials { ca: read(&files.ca)?, cert: read(&files.cert)?, key: read(&files.key)? })
+    }
+
+    /// Returns credentials without a certificate, for a client that authenticates with a token. `ca` is PEM.
+    pub fn anonymous(ca: Vec<u8>) -> Credentials {
+        Credentials { ca, cert: Vec::new(), key: Vec::new() }
+    }
+
+    /// Returns the certificates of the trusted CAs, as PEM.
+    pub fn ca(&self) -> String {
+        String::from_utf8_lossy(&self.ca).into_owned()
     }
 
     /// Returns the identity in the process's own certificate.

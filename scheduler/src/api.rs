@@ -4,9 +4,10 @@
 //! Each kind of object has one file with its service and its implementation of `kind::Kind`. To add a kind, add
 //! a file and register the service in [`Api::add_to`]. REST calls arrive here as gRPC calls.
 
+mod access;
 mod agents;
 mod apply;
-mod audit;
+mod audit_log;
 mod backup_schedules;
 mod balancer;
 mod checkpoints;
@@ -32,21 +33,25 @@ mod registries;
 mod secrets;
 mod stream;
 mod tasks;
+mod users;
 mod volumes;
 mod watch;
 mod workloads;
 
 use crate::agents::AgentChannels;
-use crate::auth::{nodes_only, users_only};
+use crate::audit::AuditLog;
+use crate::auth::nodes_only;
+use crate::caller::Caller;
 use crate::cluster::Cluster;
-use crate::raft::error::{ProposeError, ReadError};
+use crate::raft::error::ProposeError;
 use crate::transfers::ProgressTracker;
-use audit::PerUser;
+use access::{PerUser, objects_of};
 use dray_linux::clock::unix_ms;
 use dray_proto::internal::node_secret_service_server::NodeSecretServiceServer;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
 use scheduler_core::{Command, Op, Reply, State};
+use std::sync::Arc;
 use tonic::Status;
 use tonic::service::RoutesBuilder;
 use tonic::service::interceptor::InterceptedService;
@@ -64,28 +69,31 @@ pub struct Api {
     cluster: Cluster,
     agents: AgentChannels,
     transfers: ProgressTracker,
-    /// The user whose request is being served.
-    user: Option<String>,
+    audit: AuditLog,
+    /// The certificate of the cluster's CA, as PEM.
+    ca: Arc<str>,
+    /// The user whose request is being served. `None` in the scheduler's own work, and for nodes.
+    caller: Option<Arc<Caller>>,
 }
 
 impl Api {
     /// Creates the API for a cluster. `credentials` authenticate calls to node agents.
-    pub fn new(cluster: Cluster, credentials: Credentials, transfers: ProgressTracker) -> Api {
-        Api { cluster, agents: AgentChannels::new(credentials), transfers, user: None }
+    pub fn new(
+        cluster: Cluster,
+        credentials: Credentials,
+        transfers: ProgressTracker,
+        audit: AuditLog,
+    ) -> Api {
+        let ca = credentials.ca().into();
+        Api { cluster, agents: AgentChannels::new(credentials), transfers, audit, ca, caller: None }
     }
 
     /// Registers all API services. Only users may call them, except `NodeSecretService`, which only nodes may call.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
-        // A removed scheduler is about to exit, and its state is stale.
-        let (peers, id) = (self.cluster.peers().clone(), self.cluster.id());
-        let admit = move |request| {
-            if peers.is_removed(id) { Err(ReadError::Removed.into()) } else { users_only(request) }
-        };
         macro_rules! add {
             ($($module:ident::$server:ident),+) => {$(
                 let serve = |api| wire::$module::$server::new(api).max_decoding_message_size(REQUEST_BYTES_MAX);
-                let server = PerUser { api: self.clone(), serve };
-                routes.add_service(InterceptedService::new(server, admit.clone()));
+                routes.add_service(PerUser { api: self.clone(), serve });
             )+};
         }
         add!(
@@ -104,6 +112,7 @@ impl Api {
             registry_service_server::RegistryServiceServer,
             secret_service_server::SecretServiceServer,
             task_service_server::TaskServiceServer,
+            user_service_server::UserServiceServer,
             volume_service_server::VolumeServiceServer,
             workload_service_server::WorkloadServiceServer
         );
@@ -114,8 +123,15 @@ impl Api {
 
     /// Returns the cluster state with all writes that were acknowledged before the call. Copies no table.
     async fn snapshot(&self) -> Result<State, Status> {
-        self.cluster.read_barrier().await?;
+        self.read_barrier().await?;
         Ok(self.stale_snapshot())
+    }
+
+    /// Waits until this scheduler has all writes that were acknowledged before the call, and checks that none of
+    /// them has revoked the caller's access.
+    async fn read_barrier(&self) -> Result<(), Status> {
+        self.cluster.read_barrier().await?;
+        self.caller.iter().try_for_each(|caller| caller.confirm())
     }
 
     /// Returns this scheduler's state, which needs no leader.
@@ -140,17 +156,21 @@ impl Api {
     /// snapshot instead.
     async fn write(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), Status> {
         options.check()?;
+        self.authorize(&objects_of(&op), options.detail()).await?;
         Ok(self.write_checked(op, options).await?)
     }
 
-    /// Like [`Api::write`], for a caller that has checked the options and inspects a refusal.
+    /// Like [`Api::write`], for a caller that has checked the options, has authorized the write, and inspects a refusal.
     async fn write_checked(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), ProposeError> {
         if options.validate_only {
             return dry_run(self.cluster.read_barrier().await.map(|()| self.stale_snapshot())?, op);
         }
-        let request_id = Some(options.request_id).filter(|id| !id.is_empty());
-        let request_id = request_id.unwrap_or_else(|| self.cluster.new_request_id());
-        let reply = self.cluster.propose(op, request_id, self.user.clone()).await?;
+        // A user can't use up the request IDs of others.
+        let request_id = match self.user() {
+            Some(user) if !options.request_id.is_empty() => format!("{user}/{}", options.request_id),
+            _ => self.cluster.new_request_id(),
+        };
+        let reply = self.cluster.propose(op, request_id, self.user()).await?;
         Ok((self.stale_snapshot(), reply))
     }
 }
@@ -178,6 +198,11 @@ impl WriteOptions {
             ));
         }
         Ok(())
+    }
+
+    /// Returns what an audit entry says about these options.
+    fn detail(&self) -> &'static str {
+        if self.validate_only { "dry run" } else { "" }
     }
 
     /// Returns the options of a request that has no ID, because repeating it does no harm.

@@ -2,6 +2,7 @@
 
 use crate::agents::AgentChannels;
 use crate::api::Api;
+use crate::audit::AuditLog;
 use crate::backups::Backups;
 use crate::cluster::Cluster;
 use crate::config::Config;
@@ -63,7 +64,8 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let transfers = ProgressTracker::default();
     let endpoints = EndpointsService::new(cluster.clone());
     let agents = AgentChannels::new(credentials.clone());
-    let api = Api::new(cluster.clone(), credentials.clone(), transfers.clone());
+    let audit = AuditLog::new(&config.data_dir);
+    let api = Api::new(cluster.clone(), credentials.clone(), transfers.clone(), audit.clone());
     let pull = api.clone().puller();
     let services = Services {
         cluster: cluster.clone(),
@@ -71,6 +73,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         transfers: transfers.clone(),
         endpoints: endpoints.clone(),
         credentials,
+        audit,
         health: HealthReporter::new(),
     };
     services.health.set_service_status("", ServingStatus::NotServing).await;

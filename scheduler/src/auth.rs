@@ -1,23 +1,20 @@
-//! Authentication and authorization. The client certificate identifies the caller, and the Unix socket
-//! states that its callers are the user `root`. Any other caller is unauthenticated. An interceptor in front of
-//! each service rejects unauthorized callers before their message is read.
+//! Who may call which service. A daemon's certificate identifies it, and an interceptor in front of each internal
+//! service rejects other callers before their message is read. [`user`] authenticates users.
 //!
-//! | service | users, root | nodes | schedulers |
+//! | service | users | nodes | schedulers |
 //! | --- | --- | --- | --- |
-//! | user API | yes | no | no |
+//! | user API | by role (`dray_api::access`) | no | no |
 //! | SessionService | no | own session only | no |
 //! | EndpointService | no | yes | no |
 //! | NodeSecretService | no | secrets that its tasks use | no |
 //! | RaftService | no | no | unless removed |
 
+pub mod user;
+
 use dray_model::NodeName;
 use dray_proto::status::Reason;
 use dray_proto::tls::Peer;
 use tonic::{Request, Status};
-
-/// The name of the authenticated user who sent a request.
-#[derive(Debug, Clone)]
-pub struct User(pub String);
 
 /// An interceptor that admits only nodes.
 ///
@@ -25,22 +22,6 @@ pub struct User(pub String);
 /// `UNAUTHENTICATED` or `PERMISSION_DENIED`.
 pub fn nodes_only(request: Request<()>) -> Result<Request<()>, Status> {
     node(&request).map(|_| request)
-}
-
-/// An interceptor that admits only users, and adds the [`User`] to the request's extensions.
-///
-/// # Errors
-/// `UNAUTHENTICATED` or `PERMISSION_DENIED`.
-pub fn users_only(mut request: Request<()>) -> Result<Request<()>, Status> {
-    match Peer::of_request(&request)? {
-        Peer::User(name) => {
-            request.extensions_mut().insert(User(name));
-            Ok(request)
-        }
-        other @ (Peer::Node(_) | Peer::Scheduler(_)) => {
-            Err(denied(format!("{other} is not allowed to call the user API; use a dray://user certificate")))
-        }
-    }
 }
 
 /// Returns the ID of the scheduler that sent a request.

@@ -28,10 +28,12 @@
 //! usage             gives every scheduler access to the leader's usage metrics
 //! session_registry  registry of agent sessions and their last heartbeats
 //! agents            gRPC channels to node agents
+//! caller            the user behind a call: rights, revocation and audit entries
 //! cluster           reads and writes the replicated state, forwarding to the leader
 //! raft              the Raft voter: on-disk log, host thread and peer transport
 //! vault             encrypts and decrypts secret values
-//! auth              authentication and authorization
+//! audit             the audit log
+//! auth              authenticates users and daemons
 //! config            the configuration file
 //! telemetry         logging setup
 //! ```
@@ -41,8 +43,10 @@
 pub mod agents;
 pub mod api;
 pub mod app;
+pub mod audit;
 pub mod auth;
 pub mod backups;
+pub mod caller;
 pub mod cluster;
 pub mod config;
 pub mod endpoints;

@@ -1,5 +1,6 @@
 //! The `Raft` gRPC service, which schedulers call on each other.
 
+use crate::audit::AuditLog;
 use crate::auth;
 use crate::cluster::{Cluster, RpcResult};
 use crate::membership::removal;
@@ -13,6 +14,8 @@ use dray_proto::internal::{
     RaftSendResponse, RaftStatusRequest, ReadIndexRequest, ReadIndexResponse, TransferProgress,
     TransfersRequest, UsageRequest, VoterStatus,
 };
+use dray_proto::v1::{AuditEntry, ExportAuditLogRequest};
+use futures::stream::BoxStream;
 use scheduler_core::codec::{decode_command, encode_result};
 use scheduler_core::replica::AppliedProposal;
 use tokio::sync::mpsc;
@@ -26,6 +29,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub struct RaftService {
     pub cluster: Cluster,
     pub transfers: ProgressTracker,
+    pub audit: AuditLog,
 }
 
 impl RaftService {
@@ -46,7 +50,7 @@ impl RaftService {
         if self.cluster.peers().is_removed(id) { Err(removal(&self.cluster, id)) } else { Ok(()) }
     }
 
-    /// Refuses a scheduler that was never added. For the calls that only a leader serves, which knows all members.
+    /// Refuses a scheduler that was never added. Only for calls that a lagging scheduler needn't serve.
     fn require_member<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let id = auth::scheduler(request)?;
         if self.cluster.peers().members().current().contains_key(&id) {
@@ -65,6 +69,7 @@ impl Interceptor for RaftService {
 
 #[tonic::async_trait]
 impl raft_service_server::RaftService for RaftService {
+    type ReadAuditLogStream = BoxStream<'static, Result<AuditEntry, Status>>;
     type TransfersStream = ReceiverStream<Result<TransferProgress, Status>>;
     type UsageStream = tokio_stream::Iter<std::vec::IntoIter<Result<NodeUsageReport, Status>>>;
 
@@ -111,6 +116,14 @@ impl raft_service_server::RaftService for RaftService {
         self.handle().initialize(request.into_inner().snapshot.into()).await?;
         tracing::info!("joined the cluster as a learner");
         Ok(Response::new(InitializeResponse {}))
+    }
+
+    async fn read_audit_log(
+        &self,
+        request: Request<ExportAuditLogRequest>,
+    ) -> RpcResult<Self::ReadAuditLogStream> {
+        self.require_member(&request)?;
+        Ok(Response::new(self.audit.read(request.into_inner())))
     }
 
     async fn raft_status(&self, request: Request<RaftStatusRequest>) -> RpcResult<VoterStatus> {

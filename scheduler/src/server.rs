@@ -1,11 +1,13 @@
 //! The scheduler's listeners: TCP with TLS for all clients, and a Unix socket for the machine's root user. Both
-//! serve gRPC and REST. A client without a certificate gets only the health checks.
+//! serve gRPC and REST. A client with neither a certificate nor a token gets only the health checks.
 
 mod connections;
 mod drain;
+mod gate;
 
 use crate::api::{Api, SHORT_REQUEST_BYTES_MAX, limits};
-use crate::auth::{denied, nodes_only};
+use crate::audit::AuditLog;
+use crate::auth::nodes_only;
 use crate::cluster::Cluster;
 use crate::endpoints::EndpointsService;
 use crate::health;
@@ -14,15 +16,13 @@ use crate::session::SessionService;
 use crate::session_registry::SessionRegistry;
 use crate::transfers::ProgressTracker;
 use anyhow::{Context, Result, bail};
-use axum::extract::Request;
-use axum::middleware::map_request;
-use axum::response::Response;
-use axum::{Extension, Router};
-use connections::Connections;
+use axum::Router;
+use axum::middleware::{from_fn, from_fn_with_state, map_request};
+use connections::{Connections, Origin};
 use dray_proto::COMMENTED_DESCRIPTORS;
 use dray_proto::accept::{ACCEPT_RETRY_DELAY, AcceptQueues, AcceptedConnection, peer_of};
-use dray_proto::status::Reason;
-use dray_proto::tls::{Credentials, Peer};
+use dray_proto::tls::Credentials;
+use gate::Gate;
 use std::fs::Permissions;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -45,6 +45,7 @@ const LISTEN_BACKLOG: u32 = 4096;
 pub struct Services {
     /// The replicated cluster state.
     pub cluster: Cluster,
+    pub audit: AuditLog,
     /// The registry of agent sessions.
     pub sessions: SessionRegistry,
     /// Progress of running migrations.
@@ -79,20 +80,19 @@ impl Services {
         let sessions =
             SessionService { cluster: cluster(), sessions: self.sessions.clone(), transfers: transfers() };
         builder.add_service(InterceptedService::new(sessions.server(), nodes_only));
-        builder.add_service(RaftService { cluster: cluster(), transfers: transfers() }.server());
+        builder.add_service(
+            RaftService { cluster: cluster(), transfers: transfers(), audit: self.audit.clone() }.server(),
+        );
         builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));
-        let (router, anonymous) = (self.router(builder), self.anonymous_router());
+        let router = self.router(builder);
         let serve = |mut accepted: mpsc::Receiver<AcceptedConnection>| {
-            let (router, anonymous, mut connections) =
-                (router.clone(), anonymous.clone(), Connections::new(stop.clone()));
+            let (router, mut connections) = (router.clone(), Connections::new(stop.clone()));
             async move {
                 while let Some(Ok(stream)) = connections.until_stopped(accepted.recv()).await.flatten() {
-                    match peer_of(&stream) {
-                        Ok(peer) => connections.serve(stream, router.clone(), peer),
-                        Err(error) => {
-                            connections.serve_anonymous(stream, anonymous.clone(), error.to_string())
-                        }
-                    }
+                    // This fails only if the client has already disconnected.
+                    let Ok(address) = stream.get_ref().0.peer_addr() else { continue };
+                    let origin = Origin::tls(address, peer_of(&stream));
+                    connections.serve(stream, router.clone(), origin);
                 }
                 connections.close().await;
             }
@@ -117,12 +117,12 @@ impl Services {
         stop: CancellationToken,
     ) -> Result<impl Future<Output = ()> + Send + 'static> {
         let (listener, router) = (bind(path)?, self.router(self.user_routes()?));
-        let connections = Connections::new(stop);
+        let mut connections = Connections::new(stop);
         Ok(async move {
             while let Some(accepted) = connections.until_stopped(listener.accept()).await {
                 match accepted {
                     // Only root can open the socket.
-                    Ok((stream, _)) => connections.serve(stream, router.clone(), Peer::User("root".into())),
+                    Ok((stream, _)) => connections.serve(stream, router.clone(), Origin::socket()),
                     Err(error) => {
                         tracing::warn!("failed to accept a connection: {error}");
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -141,45 +141,22 @@ impl Services {
                 .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
         };
         let mut builder = Routes::builder();
-        builder.add_service(self.grpc_health());
+        let health = HealthServer::new(HealthService::from_health_reporter(self.health.clone()));
+        builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
         builder.add_service(reflection().build_v1()?.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
         builder.add_service(reflection().build_v1alpha()?.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
         let (cluster, transfers) = (self.cluster.clone(), self.transfers.clone());
-        Api::new(cluster, self.credentials.clone(), transfers).add_to(&mut builder);
+        Api::new(cluster, self.credentials.clone(), transfers, self.audit.clone()).add_to(&mut builder);
         Ok(builder)
     }
 
     fn router(&self, grpc: RoutesBuilder) -> Router {
-        let grpc = grpc.routes().into_axum_router().layer(map_request(limits::check_request));
-        let api = scheduler_rest::router(grpc.into()).layer(map_request(rest_for_users_only));
+        let grpc = grpc.routes().into_axum_router();
+        let grpc = grpc.layer(map_request(limits::check_request)).layer(from_fn(gate::supervise));
+        let gate = Gate::new(self.cluster.clone(), self.audit.clone());
+        let api = scheduler_rest::router(grpc.into()).layer(from_fn_with_state(gate, gate::admit));
         health::router(self.cluster.clone()).merge(api)
     }
-
-    /// Returns what a client without a valid certificate may use.
-    fn anonymous_router(&self) -> Router {
-        let refuse = async |Extension(why): Extension<String>, request: Request| {
-            scheduler_rest::refuse(&request, Reason::Unauthenticated.status(why))
-        };
-        health::router(self.cluster.clone())
-            .route_service("/grpc.health.v1.Health/Check", self.grpc_health())
-            .fallback(refuse)
-    }
-
-    fn grpc_health(&self) -> HealthServer<HealthService> {
-        HealthServer::new(HealthService::from_health_reporter(self.health.clone()))
-            .max_decoding_message_size(SHORT_REQUEST_BYTES_MAX)
-    }
-}
-
-/// Refuses a daemon's REST request unread. The gateway would parse its body before a service authorizes the call.
-async fn rest_for_users_only(request: Request) -> Result<Request, Response> {
-    if scheduler_rest::is_grpc(&request) || matches!(request.extensions().get(), Some(Peer::User(_))) {
-        return Ok(request);
-    }
-    Err(scheduler_rest::refuse(
-        &request,
-        denied("only users may call the REST API; use a dray://user certificate"),
-    ))
 }
 
 /// Binds a TCP listener with a backlog for thousands of nodes connecting at once.

@@ -18,7 +18,7 @@ _FILES = [module.DESCRIPTOR for name, module in vars(v1).items() if name.endswit
 _METHODS = {m.name: m for file in _FILES for service in file.services_by_name.values() for m in service.methods}
 
 
-def connect(context=None, *, servers=None, cert_dir=None, socket=None, namespace=None, retry_seconds=30):
+def connect(context=None, *, servers=None, cert_dir=None, socket=None, token=None, namespace=None, retry_seconds=30):
     """Returns a client. Without arguments, it uses the cluster that `clusterctl` would use.
 
     Args:
@@ -26,11 +26,12 @@ def connect(context=None, *, servers=None, cert_dir=None, socket=None, namespace
         servers: The schedulers' addresses, each as `HOST:PORT`.
         cert_dir: A directory with `ca.pem`, `cert.pem` and `key.pem`.
         socket: The path of a scheduler's Unix socket.
+        token: A bearer token. `cert_dir` then needs only `ca.pem`.
         namespace: The namespace that names are relative to, that lists are restricted to, and that manifests are
             applied in. Without it, names are full names, and lists cover all namespaces.
         retry_seconds: How long to retry while no scheduler can serve a call.
     """
-    return Client(connection.find(context, servers, cert_dir, socket), retry_seconds, namespace)
+    return Client(connection.find(context, servers, cert_dir, socket, token), retry_seconds, namespace)
 
 
 class Client:

@@ -28,7 +28,7 @@ OPTIONS = [
 ]
 
 
-def find(context, servers, cert_dir, socket_path):
+def find(context, servers, cert_dir, socket_path, token):
     """Returns a function for each scheduler that opens a channel to it.
 
     Arguments override environment variables, which override the current context.
@@ -41,15 +41,19 @@ def find(context, servers, cert_dir, socket_path):
     saved = {} if not name and (has_address or "DRAY_LOCAL_DIR" in env) else _saved_context(name, env)
     if not has_address:
         servers, socket_path = saved.get("servers"), saved.get("socket")
+    token = token or (None if context else env.get("DRAY_TOKEN")) or (None if cert_dir else saved.get("token"))
     local = Path(env.get("DRAY_LOCAL_DIR", LOCAL_DIR))
     if socket_path or not servers:
         if cert_dir:
             raise ValueError("cert_dir requires servers: Unix sockets do not use certificates")
+        if token:
+            raise ValueError("a token requires servers: on a Unix socket, this client is always root")
         return [functools.partial(_unix_channel, path) for path in ([socket_path] if socket_path else _sockets(local))]
     dirs = [saved.get("certDir"), env.get("DRAY_CERT_DIR")]
+    ca = saved.get("ca") if token and not cert_dir else None
     cert_dir = Path(next(filter(None, [cert_dir, *(dirs if context else reversed(dirs)), local / "admin"])))
     servers = servers.split(",") if isinstance(servers, str) else servers
-    return [functools.partial(_tls_channel, server.strip(), cert_dir) for server in servers]
+    return [functools.partial(_tls_channel, server.strip(), cert_dir, ca, token) for server in servers]
 
 
 def _saved_context(name, env):
@@ -75,20 +79,24 @@ def _unix_channel(path):
     return grpc.insecure_channel(f"unix://{os.path.abspath(path)}", [*OPTIONS, ("grpc.default_authority", "localhost")])
 
 
-def _tls_channel(server, cert_dir):
-    credentials = grpc.ssl_channel_credentials(*((cert_dir / name).read_bytes() for name in ("ca.pem", "key.pem", "cert.pem")))
-    name = _scheduler_name(server, cert_dir)
+def _tls_channel(server, cert_dir, ca, token):
+    ca = ca or (cert_dir / "ca.pem").read_text()
+    if token:
+        bearer = grpc.access_token_call_credentials(token.strip())
+        credentials = grpc.composite_channel_credentials(grpc.ssl_channel_credentials(ca.encode()), bearer)
+    else:
+        credentials = grpc.ssl_channel_credentials(ca.encode(), *((cert_dir / name).read_bytes() for name in ("key.pem", "cert.pem")))
+    name = _scheduler_name(server, ca)
     return grpc.secure_channel(server, credentials, [*OPTIONS, ("grpc.ssl_target_name_override", name)])
 
 
-def _scheduler_name(server, cert_dir):
+def _scheduler_name(server, ca):
     """Returns the DNS name that only this scheduler's certificate has, such as `scheduler-1`.
 
     Nodes have the name `dray` too, and gRPC can't check the URI that tells them from schedulers.
     """
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.load_verify_locations(cert_dir / "ca.pem")
-    tls.load_cert_chain(cert_dir / "cert.pem", cert_dir / "key.pem")
+    tls.load_verify_locations(cadata=ca)
     tls.set_alpn_protocols(["h2"])
     host, _, port = server.rpartition(":")
     try:

@@ -1,7 +1,7 @@
 """Makes requests relative to a namespace."""
 
 # Services whose objects are in no namespace.
-_CLUSTER_WIDE = {"ClusterService", "ImageService", "NamespaceService", "NodeService", "RegistryService"}
+_CLUSTER_WIDE = {"ClusterService", "ImageService", "NamespaceService", "NodeService", "RegistryService", "UserService"}
 # Services whose objects are numbered across the cluster, so that a `name` has no namespace.
 _NUMBERED = {"BalancerService", "EventService", "MigrationService"}
 _NAME_FIELDS = {"name", "names", "task", "tasks", "workload", "as_workload", "base", "to"}

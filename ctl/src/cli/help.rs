@@ -6,13 +6,14 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory};
 
 /// The headings of the top-level `--help`, each with the space-separated subcommands listed under it.
-pub(super) const TOPICS: [(&str, &str); 7] = [
+pub(super) const TOPICS: [(&str, &str); 8] = [
     ("Deploy", "apply diff run edit scale restart rollout delete convert explain"),
     ("Inspect", "get describe logs top stats why wait"),
     ("Containers", "exec attach cp port-forward proxy pause unpause commit"),
     ("Live migration and load balancing", "migrate cancel drain rebalance balancer checkpoint"),
     ("Images, volumes and secrets", "image registry volume secret config"),
     ("Nodes and clusters", "cordon uncordon label taint namespace scheduler cluster local debug"),
+    ("Access", "user token auth audit"),
     ("Settings", "context completion version"),
 ];
 
@@ -37,6 +38,7 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("api-resources", "`clusterctl get --help`"),
     ("use-context set-context", "`clusterctl context use NAME`"),
     ("get-contexts current-context current view", "`clusterctl context list`"),
+    ("whoami", "`clusterctl auth whoami`"),
     ("move", "`clusterctl migrate TASK`"),
 ];
 
@@ -64,6 +66,7 @@ const FLAG_HINTS: &[(&str, &str)] = &[
         "--ignore-daemonsets --delete-emptydir-data",
         "leave it out: daemons stay on the node, and all data migrates",
     ),
+    ("--token", "set DRAY_TOKEN, which other users of this machine can't see"),
     ("--show-labels", "use `-o wide`"),
     ("--grace-period", "set `terminationGracePeriod` in the manifest"),
     ("--kubeconfig", "set DRAY_CONFIG; see `clusterctl context --help`"),

@@ -53,7 +53,7 @@ mod tests {
 
     /// Top-level commands whose arguments name nothing in a namespace.
     const CLUSTER_WIDE: &str =
-        "image registry local context completion cluster scheduler namespace label taint";
+        "image registry local context completion cluster scheduler namespace label taint user token auth";
 
     /// Placeholders of arguments that name nothing in a namespace.
     const NOT_NAMESPACED: &str = "NODE MIGRATION IMAGE NAME[:TAG] COMMAND PORT FILE";

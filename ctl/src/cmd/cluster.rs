@@ -154,17 +154,22 @@ pub(super) async fn most_up_to_date(client: &Client) -> Option<(Client, Cluster)
     statuses(client).await.into_iter().max_by_key(|(_, status)| rank(status))
 }
 
+/// Like [`most_up_to_date`]. If no scheduler responds in time, asks once more, which also yields the error.
+pub(super) async fn best_status(client: &Client) -> Result<(Option<Client>, Cluster), CallError> {
+    match most_up_to_date(client).await {
+        Some((best, status)) => Ok((Some(best), status)),
+        None => Ok((None, status(client).await?)),
+    }
+}
+
 async fn statuses(client: &Client) -> Vec<(Client, Cluster)> {
     let ask = async |channel| ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await;
     client.call_each(STATUS_TIMEOUT, ask).await
 }
 
 async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let best = most_up_to_date(client).await;
-    let (client, cluster) = match &best {
-        Some((client, cluster)) => (client, cluster.clone()),
-        None => (client, status(client).await?),
-    };
+    let (best, cluster) = best_status(client).await?;
+    let client = best.as_ref().unwrap_or(client);
     let nodes = object::last_known(client, ObjectKind::Node, "").await?;
     let tasks = object::last_known(client, ObjectKind::Task, "").await?;
     render::status::print(out, &cluster, &nodes, &tasks, style(format))?;

@@ -4,8 +4,9 @@ use crate::connection::Connection;
 use crate::context::{ClientConfig, ClusterContext, DEFAULT};
 use crate::error::bail_usage;
 use crate::output::{Format, Printer};
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 const THIS_MACHINE: &str = "this machine";
@@ -13,6 +14,7 @@ const THIS_MACHINE: &str = "this machine";
 const EXAMPLES: &str = "\
 Examples:
   clusterctl context create prod --server 192.0.2.1:7000,192.0.2.2:7000 --cert-dir ./admin
+  clusterctl context import prod alice.yaml
   clusterctl context use prod
   clusterctl context create shop --namespace shop
   clusterctl --context default get tasks
@@ -34,6 +36,14 @@ enum Command {
     Create {
         /// Name of the new context
         name: String,
+    },
+    /// Save the context that `clusterctl user add` has printed under a name
+    #[command(after_help = EXAMPLES)]
+    Import {
+        /// Name of the new context
+        name: String,
+        /// The file with the context, or - for standard input
+        file: PathBuf,
     },
     /// Set the current context
     #[command(after_help = EXAMPLES)]
@@ -62,10 +72,11 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
     let mut config = ClientConfig::load()?;
     let done = match &args.command {
         Command::List { output } => return list(&config, *output, out).map(|()| ExitCode::SUCCESS),
-        Command::Create { name } => {
-            ensure!(config.get(name).is_err(), "context {name:?} already exists; delete it first");
-            config.contexts.insert(name.clone(), from_flags(flags)?);
-            format!("context/{name} created")
+        Command::Create { name } => insert(&mut config, name, from_flags(flags)?)?,
+        Command::Import { name, file } => {
+            let context = from_file(file)
+                .with_context(|| format!("failed to read a context from {}", file.display()))?;
+            insert(&mut config, name, context)?
         }
         Command::Use { name } => {
             config.get(name)?;
@@ -82,6 +93,19 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
     config.save()?;
     out.line(done)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn insert(config: &mut ClientConfig, name: &str, context: ClusterContext) -> Result<String> {
+    ensure!(config.get(name).is_err(), "context {name:?} already exists; delete it first");
+    config.contexts.insert(name.into(), context);
+    Ok(format!("context/{name} created; switch to it with `clusterctl context use {name}`"))
+}
+
+fn from_file(path: &Path) -> Result<ClusterContext> {
+    let text =
+        if path == "-" { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) }?;
+    let file = ClientConfig::parse(&text)?;
+    file.contexts.get(file.current()).cloned().context("it has no `currentContext`")
 }
 
 fn from_flags(flags: &Connection) -> Result<ClusterContext> {
@@ -113,7 +137,12 @@ fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> 
     let mut all = std::iter::once((DEFAULT, THIS_MACHINE.to_owned(), String::new())).chain(saved);
     match format {
         Format::Data(encoding) => {
-            out.data(encoding, &json!({ "currentContext": config.current(), "contexts": config.contexts }))?;
+            let mut contexts = config.contexts.clone();
+            contexts
+                .values_mut()
+                .filter_map(|context| context.token.as_mut())
+                .for_each(|token| token.0 = "REDACTED".into());
+            out.data(encoding, &json!({ "currentContext": config.current(), "contexts": contexts }))?;
         }
         Format::Name => all.try_for_each(|(name, ..)| out.line(name))?,
         Format::Table | Format::Wide => {

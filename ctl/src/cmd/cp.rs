@@ -11,7 +11,7 @@ use crate::wait::unless_interrupted;
 use anyhow::Context;
 use bytes::Bytes;
 use container_archive::{Destination, pack, top_name, unpack};
-use dray_client::{CallError, Client, Kind};
+use dray_client::{CallError, Channel, Client, Kind};
 use dray_model::namespace::qualify;
 use dray_proto::v1::copy_in_request::Message;
 use dray_proto::v1::copy_out_response::Message as ResponseMessage;
@@ -25,7 +25,6 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::Streaming;
-use tonic::transport::Channel;
 
 /// Maximum number of archive bytes per gRPC message.
 const CHUNK_BYTES: usize = 256 << 10;

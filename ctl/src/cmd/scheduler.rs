@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use dray_client::{Client, request_id};
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
-use dray_proto::v1::{AddSchedulerRequest, Cluster, RemoveSchedulerRequest};
+use dray_proto::v1::{AddSchedulerRequest, RemoveSchedulerRequest};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -101,7 +101,7 @@ async fn add(
 async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyhow::Result<usize> {
     let mut waiting = Spinner::new(out);
     loop {
-        let status = current_status(client).await?;
+        let status = cluster::best_status(client).await?.1;
         anyhow::ensure!(!status.removed_schedulers.contains(&id), "scheduler/{id} was removed meanwhile");
         match status.schedulers.iter().find(|one| one.id == id) {
             Some(new) if !new.learner => {
@@ -125,7 +125,7 @@ async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyh
 async fn remove(id: u64, dry_run: bool, connection: &Connection, out: &mut Printer) -> anyhow::Result<()> {
     let client = connection.client()?;
     let (leaving, staying): (Vec<_>, Vec<_>) =
-        current_status(&client).await?.schedulers.into_iter().partition(|one| one.id == id);
+        cluster::best_status(&client).await?.1.schedulers.into_iter().partition(|one| one.id == id);
     let request = RemoveSchedulerRequest { id, request_id: request_id(), validate_only: dry_run };
     let remove = async |channel| ClusterServiceClient::new(channel).remove_scheduler(request.clone()).await;
     let voters = client.call(remove).await?.voters as usize;
@@ -139,13 +139,6 @@ async fn remove(id: u64, dry_run: bool, connection: &Connection, out: &mut Print
             servers.extend(others.filter(|other| !servers.contains(other)).collect::<Vec<_>>());
         }
     })
-}
-
-async fn current_status(client: &Client) -> anyhow::Result<Cluster> {
-    match cluster::most_up_to_date(client).await {
-        Some((_, status)) => Ok(status),
-        None => Ok(cluster::status(client).await?),
-    }
 }
 
 fn fault_tolerance(voters: usize) -> String {

@@ -3,12 +3,11 @@
 use crate::error::UsageError;
 use crate::object::{ObjectKind, bare_name};
 use anyhow::Context;
-use dray_client::{CallError, Client, RESPONSE_BYTES_MAX};
+use dray_client::{CallError, Channel, Client, RESPONSE_BYTES_MAX};
 use dray_proto::v1::container_service_client::ContainerServiceClient;
 use std::cell::RefCell;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 /// Capacity of the request channel of a bidirectional stream, in messages.

@@ -4,13 +4,12 @@ use crate::output::Printer;
 use crate::output::progress::UploadProgress;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use dray_client::{Client, RetryPolicy};
+use dray_client::{Channel, Client, RetryPolicy};
 use futures::stream::BoxStream;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use tokio_stream::StreamExt;
 use tokio_util::io::ReaderStream;
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 /// Number of file bytes per gRPC message.

@@ -7,13 +7,14 @@
 //!
 //! - [`manifest`] parses and validates manifests.
 //! - [`object`] has what all kinds of objects share, and [`wait`] evaluates their conditions.
-//! - [`route`] maps HTTP requests to calls.
+//! - [`route`] maps HTTP requests to calls, and [`access`] maps calls to the rights that they require.
 //! - The tests of `schema` generate the OpenAPI file, the JSON Schema and the reference.
 //!
 //! This crate does no I/O.
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 mod descriptor;
 pub mod json;
 pub mod manifest;

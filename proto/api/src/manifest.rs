@@ -58,7 +58,7 @@ macro_rules! kinds {
     };
 }
 
-kinds!(Workload, Secret, Config; Namespace, BackupSchedule);
+kinds!(Workload, Secret, Config; Namespace, BackupSchedule, User);
 
 /// One valid document of a manifest file.
 #[derive(Clone)]
@@ -155,14 +155,14 @@ fn read<M: prost::Name + Default>(tree: &Node) -> Result<M, Vec<Problem>> {
 /// # Errors
 /// Fails if a namespace's name is invalid, or if they disagree.
 pub fn qualify(definition: &mut Definition, namespace: Option<&str>) -> Result<(), ValidationError> {
-    let is_namespace = matches!(definition, Definition::Namespace(_));
+    let is_cluster_wide = matches!(definition, Definition::Namespace(_) | Definition::User(_));
     let wire::Metadata { name, namespace: own, .. } = metadata_mut(definition);
     let refuse = |problem: String| Err(ValidationError::field("metadata.namespace", problem));
-    if is_namespace {
+    if is_cluster_wide {
         return if own.is_empty() {
             Ok(())
         } else {
-            refuse("a namespace can't be in another; remove it".into())
+            refuse("objects of this kind are in no namespace; remove it".into())
         };
     }
     let in_name = name.split_once('.').map(|(_, suffix)| suffix);

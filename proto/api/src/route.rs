@@ -22,8 +22,8 @@ use std::sync::LazyLock;
 const START: &str = "start";
 
 /// The collections that are in no namespace.
-const CLUSTER_WIDE: [&str; 7] =
-    ["balancer", "cluster", "images", "namespaces", "nodes", "registries", "schedulers"];
+const CLUSTER_WIDE: [&str; 8] =
+    ["balancer", "cluster", "images", "namespaces", "nodes", "registries", "schedulers", "users"];
 /// The collections that can be listed by namespace, but whose names have none.
 const NUMBERED: [&str; 2] = ["events", "migrations"];
 

@@ -11,6 +11,7 @@ mod tests;
 use dray_model::job::{CronPolicy, JobPolicy};
 use dray_model::namespace::{self, NamespaceSpec, Quota};
 use dray_model::object::backup::BackupScheduleSpec;
+use dray_model::object::user::UserSpec;
 use dray_model::placement::{Affinity, Autoscaling, NodeAffinity, TopologySpread};
 use dray_model::resources::Quantities;
 use dray_model::sandbox::{Capabilities, IoLimits, SecurityContext, Tmpfs, Ulimits};
@@ -174,4 +175,5 @@ structs! {
     NamespaceSpec { quota, }
     Quota { cpu, memory, disk, }
     BackupScheduleSpec { repository!, secret!, interval!, selector, keep_last, keep_within, create_repository, suspended, }
+    UserSpec { roles, allow_certificate, }
 }

@@ -3,14 +3,15 @@
 //! Every scheduler serves the API. If one is unreachable or has no leader, the client retries the request on
 //! the next one. Writes carry a request ID, so a retried write is applied at most once.
 
+use crate::channel::Channel;
 use crate::error::CallError;
 use dray_proto::connect::{ChannelError, ExpectedPeer};
-use dray_proto::status::{Reason, leader_hint, root_cause};
+use dray_proto::status::{Reason, cause, leader_hint, root_cause};
 use dray_proto::tls::Credentials;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
 
 /// Request timeout unless another one is set.
@@ -67,6 +68,17 @@ impl Client {
     fn new(schedulers: Vec<SchedulerChannel>) -> Result<Client, SetupError> {
         let client = Client { schedulers, current: AtomicUsize::new(0), timeout: None };
         if client.schedulers.is_empty() { Err(SetupError::NoScheduler) } else { Ok(client) }
+    }
+
+    /// Authenticates all requests with a token, instead of the certificate or the socket.
+    ///
+    /// # Errors
+    /// Fails if the token is malformed.
+    pub fn with_token(mut self, token: &str) -> Result<Client, SetupError> {
+        for scheduler in &mut self.schedulers {
+            scheduler.channel = scheduler.channel.clone().with_token(token).map_err(|_| SetupError::Token)?;
+        }
+        Ok(self)
     }
 
     /// Sets the time limit of each request, with all its retries. Defaults to 30 seconds.
@@ -165,6 +177,8 @@ pub enum SetupError {
     Socket(PathBuf),
     #[error("invalid server address {0:?}: must be HOST:PORT, e.g. 10.0.0.5:7000")]
     Address(String),
+    #[error("invalid token: must be one line of ASCII")]
+    Token,
     #[error(transparent)]
     Channel(#[from] ChannelError),
 }
@@ -174,7 +188,7 @@ fn socket(path: &Path) -> Result<SchedulerChannel, SetupError> {
     let invalid = || SetupError::Socket(path.into());
     let name = std::path::absolute(path).map_err(|_| invalid())?.display().to_string();
     let endpoint = Endpoint::from_shared(format!("unix://{name}")).map_err(|_| invalid())?;
-    Ok(SchedulerChannel { name, channel: endpoint.connect_lazy() })
+    Ok(SchedulerChannel { name, channel: endpoint.connect_lazy().into() })
 }
 
 /// Creates a TLS channel to a scheduler at `HOST:PORT`.
@@ -182,7 +196,7 @@ fn tcp(credentials: &Credentials, server: &str) -> Result<SchedulerChannel, Setu
     if !server.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
         return Err(SetupError::Address(server.into()));
     }
-    let channel = credentials.channel_to(server, ExpectedPeer::AnyScheduler)?;
+    let channel = credentials.channel_to(server, ExpectedPeer::AnyScheduler)?.into();
     Ok(SchedulerChannel { name: server.to_owned(), channel })
 }
 
@@ -255,9 +269,7 @@ impl RetryRound {
     /// Returns the error to report: a scheduler's error response if there was one, otherwise that none
     /// responded.
     fn error(self) -> CallError {
-        let why = |tried: &FailedAttempt| {
-            root_cause(&tried.status).unwrap_or_else(|| tried.status.message().into())
-        };
+        let why = |tried: &FailedAttempt| cause(&tried.status);
         let errors = self.tried.iter().map(|tried| (tried.scheduler.clone(), why(tried))).collect();
         let responded = self.tried.into_iter().find(|tried| tried.reason != RetryReason::Unreachable);
         match responded {

@@ -56,7 +56,7 @@ fn describe(status: &Status) -> String {
     };
     let hint = match status.code() {
         Code::Unauthenticated => {
-            "use a user certificate signed by this cluster's CA (--cert-dir, or --cert and --key)"
+            "ask an admin for a token (`clusterctl token create USER`); see docs/users.md"
         }
         Code::Unimplemented => {
             "the scheduler is older than clusterctl and does not support this request; see `clusterctl version`"

@@ -1,11 +1,11 @@
 //! The calls that every kind of object has: get, list and watch.
 
+use crate::channel::Channel;
 use crate::client::Client;
 use crate::error::CallError;
 use dray_api::Object;
 use dray_proto::v1 as wire;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 /// The number of objects per page. The schedulers shorten a page that would be too large.

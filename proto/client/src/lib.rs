@@ -12,11 +12,13 @@
 
 #![forbid(unsafe_code)]
 
+mod channel;
 mod client;
 mod error;
 mod kind;
 mod watch;
 
+pub use channel::Channel;
 pub use client::{ATTEMPT_TIMEOUT, Client, RESPONSE_BYTES_MAX, RetryPolicy, SetupError};
 pub use error::CallError;
 pub use kind::{Kind, Selection};

@@ -2,6 +2,7 @@
 //! one table, so a new kind needs no command, change or etag of its own.
 
 pub mod backup;
+pub mod user;
 
 use crate::namespace::{self, NamespaceSpec};
 use crate::secret::{SecretId, SecretKind};
@@ -10,6 +11,7 @@ use crate::validate::{Violation, Violations, check_labels, is_full_name};
 use backup::{BackupResult, BackupScheduleSpec};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use user::{Token, UserSpec};
 
 /// A workload `example` in a namespace `com` would take over that domain for all tasks.
 const RESERVED_NAMESPACES: [&str; 6] = ["arpa", "com", "io", "localhost", "net", "org"];
@@ -19,6 +21,7 @@ const RESERVED_NAMESPACES: [&str; 6] = ["arpa", "com", "io", "localhost", "net",
 pub enum ObjectSpec {
     Namespace(NamespaceSpec),
     BackupSchedule(BackupScheduleSpec),
+    User(UserSpec),
 }
 
 /// One entry of a declarative object's status, by kind.
@@ -26,17 +29,31 @@ pub enum ObjectSpec {
 pub enum StatusEntry {
     /// Keyed by task.
     Backup(BackupResult),
+    /// Keyed by the token's ID.
+    Token(Token),
+}
+
+impl StatusEntry {
+    pub fn as_backup(&self) -> Option<&BackupResult> {
+        if let StatusEntry::Backup(result) = self { Some(result) } else { None }
+    }
+
+    pub fn as_token(&self) -> Option<&Token> {
+        if let StatusEntry::Token(token) = self { Some(token) } else { None }
+    }
 }
 
 impl ObjectSpec {
     pub const NAMESPACE: &str = "namespace";
     pub const BACKUP_SCHEDULE: &str = "backupschedule";
+    pub const USER: &str = "user";
 
     /// The kind's name in keys, events and messages.
     pub fn kind(&self) -> &'static str {
         match self {
             ObjectSpec::Namespace(_) => ObjectSpec::NAMESPACE,
             ObjectSpec::BackupSchedule(_) => ObjectSpec::BACKUP_SCHEDULE,
+            ObjectSpec::User(_) => ObjectSpec::USER,
         }
     }
 
@@ -46,6 +63,10 @@ impl ObjectSpec {
 
     pub fn as_backup_schedule(&self) -> Option<&BackupScheduleSpec> {
         if let ObjectSpec::BackupSchedule(spec) = self { Some(spec) } else { None }
+    }
+
+    pub fn as_user(&self) -> Option<&UserSpec> {
+        if let ObjectSpec::User(spec) = self { Some(spec) } else { None }
     }
 }
 
@@ -66,6 +87,7 @@ impl ObjectDefinition {
             check_labels(&mut found.within("metadata.labels"), &self.labels);
             match &self.spec {
                 ObjectSpec::Namespace(_) => return check_namespace(&mut found.within("metadata"), name),
+                ObjectSpec::User(_) => return user::check_name(&mut found.within("metadata"), name),
                 ObjectSpec::BackupSchedule(spec) => spec.check(&mut found.within("spec")),
             }
             let problem = format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
@@ -75,20 +97,21 @@ impl ObjectDefinition {
 
     /// The secret in the field `spec.secret`, which must exist as long as the object does.
     pub fn secret(&self) -> Option<SecretId> {
-        let short = match &self.spec {
-            ObjectSpec::Namespace(_) => return None,
-            ObjectSpec::BackupSchedule(spec) => &spec.secret,
-        };
-        Some(SecretId { kind: SecretKind::Secret, name: namespace::moved(short, self.namespace()) })
+        let short = &self.spec.as_backup_schedule()?.secret;
+        Some(SecretId { kind: SecretKind::Secret, name: namespace::moved(short, self.namespace()?) })
     }
 
     pub fn key(&self) -> String {
         key(self.spec.kind(), &self.name)
     }
 
-    /// The namespace that the object is in. A namespace is in itself.
-    pub fn namespace(&self) -> &str {
-        if self.spec.kind() == ObjectSpec::NAMESPACE { &self.name } else { namespace::of(&self.name) }
+    /// The namespace that the object is in. A namespace is in itself, and a user is in none.
+    pub fn namespace(&self) -> Option<&str> {
+        match self.spec {
+            ObjectSpec::Namespace(_) => Some(&self.name),
+            ObjectSpec::BackupSchedule(_) => Some(namespace::of(&self.name)),
+            ObjectSpec::User(_) => None,
+        }
     }
 }
 

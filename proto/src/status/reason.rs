@@ -34,9 +34,9 @@ reasons! {
     InvalidField = "INVALID_FIELD", InvalidArgument;
     /// A different request has already used this `request_id`.
     RequestIdReused = "REQUEST_ID_REUSED", InvalidArgument;
-    /// The caller presented no certificate, or one without a Dray identity.
+    /// The caller presented neither a valid token nor the certificate of a user who may use one.
     Unauthenticated = "UNAUTHENTICATED", Unauthenticated;
-    /// The caller's identity doesn't allow this call.
+    /// The caller's roles don't allow this call, or not in this namespace.
     PermissionDenied = "PERMISSION_DENIED", PermissionDenied;
     /// An object that the request names doesn't exist.
     NotFound = "NOT_FOUND", NotFound;
@@ -57,6 +57,12 @@ reasons! {
     InUse = "IN_USE", FailedPrecondition;
     /// The object is being deleted.
     BeingDeleted = "BEING_DELETED", FailedPrecondition;
+    /// The user is the only admin, and can't be deleted or lose that role.
+    LastAdmin = "LAST_ADMIN", FailedPrecondition;
+    /// The user has used up today's share of the audit log, or the log can't be written.
+    AuditLogFull = "AUDIT_LOG_FULL", ResourceExhausted;
+    /// The export lacks the entries of a scheduler that doesn't respond.
+    AuditLogIncomplete = "AUDIT_LOG_INCOMPLETE", FailedPrecondition;
     /// The task would not fit on any node, even an empty one.
     TooLarge = "TOO_LARGE", FailedPrecondition;
     /// The change would exceed a namespace's quota, or a container lacks a request that the quota requires.

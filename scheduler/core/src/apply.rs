@@ -32,6 +32,7 @@ mod tasks;
 mod transaction;
 mod unknown_volumes;
 mod updates;
+mod users;
 mod volume_expansion;
 mod volume_replicas;
 mod volumes;
@@ -178,6 +179,8 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::PutObject(definition) => objects::put(state, definition),
         Op::RecordStatus(update) => objects::record_status(state, update),
         Op::DeleteObject { key } => objects::delete(state, key),
+        Op::CreateToken(token) => users::create_token(state, token),
+        Op::DeleteToken { user, id } => users::delete_token(state, user, id),
         Op::CreateMigration { tasks, target, overrides, reason, chosen } => {
             let selection = match (target, chosen) {
                 (Some(target), _) => TargetSelection::Node(target),

@@ -77,7 +77,9 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
     };
     let mut tasks: BTreeMap<&TaskId, BTreeMap<String, u64>> = BTreeMap::new();
     let none = Labels::new();
-    for volume in state.volumes_in(definition.namespace()).filter(|volume| !volume.id.is_detached()) {
+    for volume in
+        state.volumes_in(definition.namespace().unwrap_or_default()).filter(|volume| !volume.id.is_detached())
+    {
         let labels = state.workload(&volume.id.task.workload).map_or(&none, |workload| &workload.labels);
         if spec.selector.selects(labels) {
             tasks.entry(&volume.id.task).or_default().insert(volume.id.to_string(), volume.created_ms);
@@ -85,8 +87,11 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
     }
     let values = state.secret(&secret).map(|secret| &secret.values);
     let common = digest_of(&(&definition.name, object.created_ms, spec, values));
-    let has_existed =
-        object.status.values().any(|StatusEntry::Backup(last)| last.repository == spec.repository);
+    let has_existed = object
+        .status
+        .values()
+        .filter_map(StatusEntry::as_backup)
+        .any(|last| last.repository == spec.repository);
     let backup = |(task, volumes): (&TaskId, BTreeMap<String, u64>)| Backup {
         schedule: definition.key(),
         spec: spec.clone(),
@@ -103,7 +108,8 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
         last: object
             .status
             .get(&task.to_string())
-            .map(|StatusEntry::Backup(last)| last.clone())
+            .and_then(StatusEntry::as_backup)
+            .cloned()
             .unwrap_or_default(),
     };
     tasks.into_iter().map(backup).collect()

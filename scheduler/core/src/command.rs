@@ -36,7 +36,7 @@ pub struct Command {
     /// Idempotency key. A retry with the same id gets the first request's reply and has no effect.
     pub request_id: Option<String>,
     pub op: Op,
-    /// The requesting user, as named in their certificate. `None` for commands from the cluster itself.
+    /// The requesting user. `None` for commands from the cluster itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
 }
@@ -246,6 +246,10 @@ pub enum Op {
         /// The object's `KIND/NAME`.
         key: String,
     },
+    /// Gives a user a bearer token, and forgets the user's expired ones.
+    CreateToken(NewToken),
+    /// Revokes a user's token.
+    DeleteToken { user: String, id: String },
     /// Requests a checkpoint of a task from its node.
     CreateCheckpoint(CheckpointRequest),
     /// Deletes a checkpoint, canceling it if it is in progress.
@@ -490,6 +494,16 @@ pub struct SecretWrite {
     pub project: String,
 }
 
+/// A bearer token that the proposing scheduler has generated. See [`dray_model::object::user::Token`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewToken {
+    pub user: String,
+    pub id: String,
+    pub hash: String,
+    pub description: String,
+    pub lifetime_ms: u64,
+}
+
 /// A request to take a checkpoint of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointRequest {
@@ -570,7 +584,7 @@ impl Op {
 
     /// The operations that this operation directly contains.
     #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation contains operations")]
-    pub(crate) fn nested(&self) -> &[Op] {
+    pub fn nested(&self) -> &[Op] {
         match self {
             Op::IfMatch { op, .. } => std::slice::from_ref(op),
             Op::Transaction { steps } | Op::Batch { steps } => steps,

@@ -49,6 +49,8 @@ pub enum Refusal {
     /// No declarative object has this `KIND/NAME`.
     #[error("{} not found", .key.replacen('/', " ", 1))]
     UnknownObject { key: String },
+    #[error("{name} is the last admin; make another user an admin first")]
+    LastAdmin { name: String },
     #[error("namespace {name} not found; create it with `clusterctl namespace create {name}`")]
     UnknownNamespace { name: String },
     #[error("namespace {name} is being deleted; wait for the deletion to finish")]

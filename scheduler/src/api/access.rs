@@ -1,16 +1,24 @@
-//! Audit trail. Each request is served by an [`Api`] bound to the calling user, so every write records its
-//! user.
+//! Keeps a call within its user's namespaces, and audits it. The server has already checked that the user may make
+//! the call somewhere.
+//!
+//! Objects are named as in events: `KIND/NAME`. Lists and watches restrict their `Selection`, and `Api::write`
+//! authorizes each operation, so only a handler that does neither needs to call [`Api::authorize`].
 
 use super::Api;
-use crate::auth::User;
+use crate::auth::denied;
+use crate::caller::{AUDIT_TEXT_BYTES_MAX, Caller};
+use dray_api::access::Right;
 use dray_model::event::shorten;
-use scheduler_core::Op;
+use dray_model::namespace;
+use futures::future::{Either, Ready, ready};
+use scheduler_core::{Op, State};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::Status;
+use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
-
-const ACCESS_MESSAGE_BYTES_MAX: usize = 512;
 
 /// An API service that is instantiated per request, with the calling user.
 #[derive(Clone)]
@@ -23,34 +31,126 @@ impl<S: NamedService> NamedService for PerUser<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<B, S: Service<http::Request<B>>> Service<http::Request<B>> for PerUser<S> {
+impl<B, S: Service<http::Request<B>, Response = http::Response<Body>>> Service<http::Request<B>>
+    for PerUser<S>
+{
     type Response = S::Response;
     type Error = S::Error;
-    type Future = S::Future;
+    type Future = Either<S::Future, Ready<Result<S::Response, S::Error>>>;
 
     /// Reports that this gRPC service is always ready for a request, like the servers that tonic generates.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: http::Request<B>) -> S::Future {
-        let user = request.extensions().get::<User>().map(|user| user.0.clone());
-        (self.serve)(Api { user, ..self.api.clone() }).call(request)
+    fn call(&mut self, request: http::Request<B>) -> Self::Future {
+        match request.extensions().get::<Arc<Caller>>().cloned() {
+            None => Either::Right(ready(Ok(denied("only users may call the API").into_http()))),
+            caller => Either::Left((self.serve)(Api { caller, ..self.api.clone() }).call(request)),
+        }
     }
 }
 
 impl Api {
-    /// Records an audit event before a user accesses a task or reads an object's data. Access is denied if
-    /// the event can't be recorded.
+    /// Checks that the caller still has access, and may make this call about `objects`. Then audits the call.
+    pub(super) async fn authorize(&self, objects: &[String], detail: &str) -> Result<(), Status> {
+        let Some(caller) = &self.caller else { return Ok(()) };
+        if caller.is_confirmed() {
+            caller.recheck()?
+        } else {
+            self.read_barrier().await?
+        }
+        objects.iter().try_for_each(|object| self.check_object(object))?;
+        caller.audit(objects, detail).await
+    }
+
+    /// Like [`Api::authorize`], and also records an event, which the object's other users can see.
     pub(super) async fn audit_access(
         &self,
         object: String,
         reason: &str,
         mut message: String,
     ) -> Result<(), Status> {
-        shorten(&mut message, ACCESS_MESSAGE_BYTES_MAX);
+        shorten(&mut message, AUDIT_TEXT_BYTES_MAX);
+        self.authorize(std::slice::from_ref(&object), &message).await?;
         let op = Op::RecordEvent { object, reason: reason.to_owned(), message };
-        self.cluster.propose(op, self.cluster.new_request_id(), self.user.clone()).await?;
+        self.cluster.propose(op, self.cluster.new_request_id(), self.user()).await?;
         Ok(())
+    }
+
+    /// Checks that the caller may make this call about `object`, whether or not that exists.
+    pub(super) fn check_object(&self, object: &str) -> Result<(), Status> {
+        let Some(caller) = &self.caller else { return Ok(()) };
+        caller
+            .check_object(object, self.cluster.handle().view(|state| namespace_of(state, object)).as_deref())
+    }
+
+    /// Checks a right beyond the call's own.
+    pub(super) fn require(&self, right: Right, action: &str) -> Result<(), Status> {
+        self.caller.iter().try_for_each(|caller| caller.require(right, None, action))
+    }
+
+    /// Returns the namespaces that the call is restricted to, or `None` if it isn't.
+    pub(super) fn namespaces(&self) -> Option<BTreeSet<String>> {
+        self.caller.as_ref()?.namespaces()
+    }
+
+    pub(super) fn user(&self) -> Option<String> {
+        Some(self.caller.as_ref()?.identity().name.clone())
+    }
+}
+
+/// Returns the namespace of the object `KIND/NAME`, if it is in one.
+pub(super) fn namespace_of(state: &State, object: &str) -> Option<String> {
+    let namespace = match object.split_once('/')? {
+        ("migration", id) => state.migration(id.parse().ok()?)?.task.namespace(),
+        ("namespace", name) => name,
+        ("workload" | "task" | "volume" | "checkpoint" | "secret" | "config" | "backupschedule", name) => {
+            namespace::of(name)
+        }
+        _ => return None,
+    };
+    Some(namespace.into())
+}
+
+/// Returns the objects that a user's operation changes. One that isn't listed takes a cluster-wide role.
+pub(super) fn objects_of(op: &Op) -> Vec<String> {
+    match op {
+        Op::IfMatch { op, .. } => objects_of(op),
+        Op::ScaleWorkload { name, .. }
+        | Op::RestartWorkload { name }
+        | Op::UndoWorkload { name, .. }
+        | Op::PauseUpdate { name, .. }
+        | Op::DeleteWorkload { name, .. } => vec![format!("workload/{name}")],
+        Op::PauseTask { task, .. } | Op::ForceFailover { task } => vec![format!("task/{task}")],
+        Op::CreateMigration { tasks, .. } => tasks.iter().map(|task| format!("task/{task}")).collect(),
+        Op::AbortMigration { id, .. } => vec![format!("migration/{id}")],
+        Op::DeleteVolume { id } | Op::MoveVolume { id, .. } => vec![format!("volume/{id}")],
+        Op::AttachVolume { id, to } => vec![format!("volume/{id}"), format!("volume/{to}")],
+        Op::CreateCheckpoint(request) => {
+            let named = request.name.iter().chain(&request.base).map(|name| format!("checkpoint/{name}"));
+            [format!("task/{}", request.task)].into_iter().chain(named).collect()
+        }
+        Op::DeleteCheckpoint { name } => vec![format!("checkpoint/{name}")],
+        Op::RestoreCheckpoint { name, as_workload } => {
+            let workload = as_workload.iter().map(|name| format!("workload/{name}"));
+            [format!("checkpoint/{name}")].into_iter().chain(workload).collect()
+        }
+        Op::PutSecret(write) => vec![write.id.to_string()],
+        Op::DeleteSecret { id } => vec![id.to_string()],
+        Op::DeleteObject { key } => vec![key.clone()],
+        Op::CreateToken(token) => vec![format!("user/{}", token.user), format!("token/{}", token.id)],
+        Op::DeleteToken { user, id } => vec![format!("user/{user}"), format!("token/{id}")],
+        Op::LabelNode { node, .. }
+        | Op::TaintNode { node, .. }
+        | Op::Cordon { node }
+        | Op::Uncordon { node }
+        | Op::Drain { node }
+        | Op::DeleteNode { node, .. } => vec![format!("node/{node}")],
+        Op::ChangeMembership(change) => vec![format!("scheduler/{}", change.id())],
+        Op::DeleteImage { reference } => vec![format!("image/{reference}")],
+        // Whoever may apply a workload may have its image pulled. The calls about images audit their names.
+        Op::ImportImage { .. } => Vec::new(),
+        _ => vec!["cluster".into()],
     }
 }

@@ -2,15 +2,19 @@
 
 use super::Api;
 use super::error::{refusal_status, relayed};
-use super::stream::{ResponseStream, relay};
+use super::stream::{ResponseStream, produce, relay};
 use crate::agents::{AGENT_MESSAGE_BYTES_MAX, peer};
+use crate::caller::Caller;
 use crate::cluster::RpcResult;
 use dray_model::ids::{NodeName, TaskId};
 use dray_proto::internal::node_container_service_client::NodeContainerServiceClient;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
+use futures::TryStreamExt;
+use futures::future::OptionFuture;
 use scheduler_core::place::waiting::reason;
 use scheduler_core::{Refusal, State};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
@@ -18,6 +22,7 @@ use tonic::{Response, Status, Streaming};
 pub(super) struct AgentConnection {
     pub(super) node: NodeName,
     channel: Channel,
+    caller: Option<Arc<Caller>>,
 }
 
 impl Api {
@@ -35,8 +40,13 @@ impl Api {
     }
 
     pub(super) async fn connect_to_task(&self, task: &str) -> Result<AgentConnection, Status> {
+        self.check_object(&format!("task/{task}"))?;
         let (node, address) = self.read(|state| task_node(state, task)).await??;
-        Ok(AgentConnection { channel: self.agents.channel(&node, address)?, node })
+        Ok(AgentConnection {
+            channel: self.agents.channel(&node, address)?,
+            node,
+            caller: self.caller.clone(),
+        })
     }
 }
 
@@ -55,12 +65,27 @@ impl AgentConnection {
         response.map(Response::into_inner).map_err(|status| relayed(&status, self.node.as_str()))
     }
 
-    /// Forwards a node agent's gRPC response stream to the API client.
+    /// Forwards a node agent's gRPC response stream to the API client. A revocation cancels the agent's call, and so
+    /// kills a command, even while the client doesn't read.
     pub(super) fn relay<T: Send + 'static>(
         &self,
         response: RpcResult<Streaming<T>>,
     ) -> RpcResult<ResponseStream<T>> {
-        Ok(Response::new(relay(self.unwrap_response(response)?, self.node.to_string())))
+        let mut responses = relay(self.unwrap_response(response)?, self.node.to_string());
+        let revoked = OptionFuture::from(self.caller.clone().map(Caller::revoked));
+        Ok(produce(|out| async move {
+            let copy = async {
+                while let Some(response) = responses.try_next().await? {
+                    out.send(response).await?;
+                }
+                Ok(())
+            };
+            // Cancel safe: the call ends with either arm.
+            tokio::select! {
+                ended = copy => ended,
+                Some(status) = revoked => Err(status),
+            }
+        }))
     }
 }
 

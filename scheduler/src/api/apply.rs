@@ -8,12 +8,14 @@ use super::stream::{ResponseStream, Sender, produce};
 use super::{Api, WriteOptions, dry_run};
 use crate::cluster::RpcResult;
 use crate::raft::error::ProposeError;
+use dray_api::access::{self, Right};
 use dray_api::manifest::{
     self, Checked, CheckedSecret, CheckedWorkload, DOCUMENTS_MAX, Definition, Document, identify,
 };
 use dray_api::tree::Problem;
 use dray_model::WorkloadName;
 use dray_model::image::PullPolicy;
+use dray_model::object::user::Role;
 use dray_model::secret::{PutMode, SecretKind};
 use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
@@ -83,7 +85,7 @@ impl ApplyService for Api {
             deferred: deferred.collect::<Result<_, _>>()?,
         };
         // Fail before the stream starts, so that a client tries another scheduler.
-        self.cluster.read_barrier().await?;
+        self.authorize_items(&items, &options).await?;
         let (api, progress) = (self.clone(), request.progress);
         Ok(produce(move |out| async move {
             let (_, results) = api.apply_all(&items, &origin, options, progress.then_some(&out)).await?;
@@ -102,12 +104,31 @@ impl Api {
         options: ApplyOptions,
     ) -> Result<(State, Applied), Status> {
         let (items, origin) = check_aside(None, || Ok((vec![definition], Origin::Single))).await?;
-        self.cluster.read_barrier().await?;
+        self.authorize_items(&items, &options).await?;
         let (state, mut results) = self.apply_all(&items, &origin, options, None).await?;
         Ok((state, results.pop().ok_or_else(|| Status::internal("the document has no result"))?))
     }
 
-    /// The caller has passed a read barrier, so this scheduler's state is recent enough for every check.
+    /// A declarative object needs the right of its own `Put` call.
+    async fn authorize_items(&self, items: &[Item], options: &ApplyOptions) -> Result<(), Status> {
+        self.read_barrier().await?;
+        for item in items {
+            let Checked::Object(object) = &item.object else { continue };
+            let put = format!("put{}", object.spec.kind());
+            let right =
+                access::calls().find(|(call, _)| call.eq_ignore_ascii_case(&put)).map(|(_, right)| right);
+            self.require(right.unwrap_or(Right::Cluster(Role::Admin)), &format!("apply {}", object.key()))?;
+        }
+        let objects: Vec<_> = items.iter().map(|item| item.change().to_string()).collect();
+        let pulls_anyway = options.write.validate_only && options.pull;
+        self.authorize(
+            &objects,
+            if pulls_anyway { "dry run that pulls images" } else { options.write.detail() },
+        )
+        .await
+    }
+
+    /// [`Api::authorize_items`] has passed a read barrier, so this scheduler's state is recent enough for every check.
     async fn apply_all(
         &self,
         items: &[Item],
@@ -132,6 +153,8 @@ impl Api {
         }
         let steps = order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
         let op = Op::Transaction { steps };
+        // The pulls may have taken long.
+        self.authorize(&[], "").await?;
         let written = if options.write.validate_only {
             for (i, workload) in workloads(items) {
                 warnings[i].extend(assume_pulled(&mut state, &workload.spec.template));
@@ -209,11 +232,11 @@ impl Api {
     }
 
     /// Returns the operation that writes one document.
-    fn step(&self, Item { object, etag }: &Item, options: &ApplyOptions) -> Result<Op, Status> {
-        let (object, op) = match object {
+    fn step(&self, item: &Item, options: &ApplyOptions) -> Result<Op, Status> {
+        let op = match &item.object {
             Checked::Workload(workload) => {
                 let CheckedWorkload { name, labels, spec } = CheckedWorkload::clone(workload);
-                (Change::Workload(name.clone()), Op::ApplyWorkload { name, labels, spec: spec.into() })
+                Op::ApplyWorkload { name, labels, spec: spec.into() }
             }
             Checked::Secret(CheckedSecret { id, entries }) => {
                 let write = SecretWrite {
@@ -223,11 +246,11 @@ impl Api {
                     deferred: options.deferred.clone(),
                     project: options.project.clone(),
                 };
-                (Change::Secret(id.clone()), Op::PutSecret(write))
+                Op::PutSecret(write)
             }
-            Checked::Object(object) => (Change::Object(object.key()), Op::PutObject(object.clone())),
+            Checked::Object(object) => Op::PutObject(object.clone()),
         };
-        Ok(if_match(object, etag, op))
+        Ok(if_match(item.change(), &item.etag, op))
     }
 
     fn result(
@@ -272,6 +295,14 @@ impl Api {
 }
 
 impl Item {
+    fn change(&self) -> Change {
+        match &self.object {
+            Checked::Workload(workload) => Change::Workload(workload.name.clone()),
+            Checked::Secret(secret) => Change::Secret(secret.id.clone()),
+            Checked::Object(object) => Change::Object(object.key()),
+        }
+    }
+
     fn is_secret(&self) -> bool {
         matches!(self.object, Checked::Secret(_))
     }

@@ -2,7 +2,7 @@
 
 use super::error::required;
 use super::kind::{Kind, View, created, reads, render_conditions};
-use super::objects::stored_as_object;
+use super::objects::{changed, stored_as_object};
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 use dray_api::manifest::Definition;
@@ -50,10 +50,7 @@ impl Kind for wire::BackupSchedule {
     stored_as_object!(ObjectSpec::BACKUP_SCHEDULE);
 
     fn affected(_: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
-        let keys = changes
-            .iter()
-            .filter_map(|change| if let Change::Object(key) = change { Some(key) } else { None });
-        keys.filter(|key| key.split('/').next() == Some(ObjectSpec::BACKUP_SCHEDULE)).cloned().collect()
+        changed(ObjectSpec::BACKUP_SCHEDULE, changes)
     }
 
     /// The status also depends on volumes, workloads, the secret and the time.

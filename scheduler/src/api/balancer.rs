@@ -52,7 +52,7 @@ impl BalancerService for Api {
             return Err(invalid("max_migrations", format!("must be between 1 and {MIGRATIONS_MAX}")));
         }
         let trigger = RebalanceTrigger::User(max_migrations);
-        self.cluster.read_barrier().await?;
+        self.read_barrier().await?;
         let planned = with_metrics(&self.cluster, UsageDetail::Histories, |state, metrics, now_ms| {
             let loads = metrics.loads(state, now_ms);
             let plan = balance::balance(state, &loads, now_ms, trigger);
@@ -75,12 +75,15 @@ impl BalancerService for Api {
         let wire::ListTaskUsageRequest { workload, node } = request.into_inner();
         let workload: Option<WorkloadName> = parse_optional(&workload, "workload")?;
         let node: Option<NodeName> = parse_optional(&node, "node")?;
-        self.cluster.read_barrier().await?;
+        workload.iter().try_for_each(|name| self.check_object(&format!("workload/{name}")))?;
+        let visible = self.namespaces();
+        self.read_barrier().await?;
         let list = |state: &State, metrics: &Metrics, now_ms| {
             let nodes = state.nodes().keys().filter(|name| node.as_ref().is_none_or(|node| node == *name));
             let all =
                 nodes.flat_map(|node| metrics.tasks_on(state, node, now_ms).map(move |task| (node, task)));
             all.filter(|(_, (task, _))| workload.as_ref().is_none_or(|name| task.workload == *name))
+                .filter(|(_, (task, _))| visible.as_ref().is_none_or(|own| own.contains(task.namespace())))
                 .map(|(node, (task, history))| render_task(state, node, task, history))
                 .collect()
         };
@@ -90,6 +93,10 @@ impl BalancerService for Api {
 
     async fn explain(&self, request: Request<wire::ExplainRequest>) -> RpcResult<wire::ExplainResponse> {
         let subject = request.into_inner().subject.ok_or_else(|| invalid("subject", "is required"))?;
+        self.check_object(&match &subject {
+            Subject::Task(name) => format!("task/{name}"),
+            Subject::Node(name) => format!("node/{name}"),
+        })?;
         let loads = usage::loads(&self.cluster).await;
         let explain = |state: &State| {
             let now_ms = self.cluster.handle().now_ms(state);

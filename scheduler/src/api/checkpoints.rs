@@ -88,6 +88,7 @@ impl CheckpointService for Api {
         request: Request<wire::ExportCheckpointRequest>,
     ) -> RpcResult<Self::ExportCheckpointStream> {
         let name: CheckpointName = parse_field(&request.into_inner().name, "name")?;
+        self.check_object(&format!("checkpoint/{name}"))?;
         let (node, address, digest) =
             self.read(|state| export_source(state, &name)).await?.map_err(refusal_status)?;
         self.audit_access(format!("checkpoint/{name}"), "Export", format!("from {node}")).await?;
@@ -105,6 +106,7 @@ impl CheckpointService for Api {
         let first = file.message().await?.unwrap_or_default();
         let Some(Message::Start(start)) = &first.message else { return Err(missing("start")) };
         let name: CheckpointName = parse_field(&start.name, "name")?;
+        self.authorize(&[format!("checkpoint/{name}")], "").await?;
         let (node, address) = self.read(|state| import_target(state, &name)).await??;
         let (messages, broken) = forward_until_error(first, file, size_limit());
         let response = self.agents.peer_client(&node, address)?.import_checkpoint(messages).await;

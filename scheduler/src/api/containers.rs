@@ -13,7 +13,7 @@ use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use futures::{StreamExt, stream};
 use scheduler_core::State;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
@@ -55,6 +55,9 @@ impl ContainerService for Api {
         let mut input = request.into_inner();
         let first = input.message().await?.and_then(|first| first.message);
         let Some(wire::forward_request::Message::Start(start)) = first else { return Err(missing("start")) };
+        if start.to.parse::<Ipv4Addr>().is_err() {
+            self.check_object(&format!("task/{}", start.to))?;
+        }
         let task = self.read(|state| resolve_task(state, &start.to)).await??.to_string();
         let agent = self.connect_audited(&task, "Forward", format!("port {}", start.port)).await?;
         let start = wire::ForwardStart { to: task, ..start };
@@ -101,7 +104,9 @@ impl ContainerService for Api {
     }
 
     async fn stats(&self, request: Request<wire::StatsRequest>) -> RpcResult<wire::StatsResponse> {
-        let by_node = self.read(|state| running_by_node(state, &request.get_ref().names)).await??;
+        let (names, visible) = (&request.get_ref().names, self.namespaces());
+        names.iter().try_for_each(|name| self.check_object(&format!("task/{name}")))?;
+        let by_node = self.read(|state| running_by_node(state, names, visible.as_ref())).await??;
         let mut responses =
             stream::iter(by_node).map(|tasks| self.stats_of_node(tasks)).buffer_unordered(STATS_NODES_MAX);
         let mut all = wire::StatsResponse::default();
@@ -124,6 +129,7 @@ impl ContainerService for Api {
         let request = request.into_inner();
         let (task, reference) = (&request.task, request.reference.clone());
         if request.validate_only {
+            self.authorize(&[format!("task/{task}")], "dry run").await?;
             self.connect_to_task(task).await?;
             return Ok(Response::new(wire::Image::named(normalized(&reference))));
         }
@@ -164,8 +170,13 @@ fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
     task.ok_or_else(|| Reason::NotFound.status(format!("no task has the IP address {ip}")))
 }
 
-/// Resolves task and workload names to running tasks, grouped by node. No names means all running tasks.
-fn running_by_node(state: &State, names: &[String]) -> Result<Vec<Vec<String>>, Status> {
+/// Resolves task and workload names to running tasks, grouped by node. No names means all in the `visible`
+/// namespaces.
+fn running_by_node(
+    state: &State,
+    names: &[String],
+    visible: Option<&BTreeSet<String>>,
+) -> Result<Vec<Vec<String>>, Status> {
     let is_named =
         |task: &Task, name: &String| task.id.workload.as_str() == name || task.id.to_string() == *name;
     let exists = |name: &String| {
@@ -177,7 +188,8 @@ fn running_by_node(state: &State, names: &[String]) -> Result<Vec<Vec<String>>, 
     }
     let mut by_node = BTreeMap::<_, Vec<String>>::new();
     for task in state.tasks().values().filter(|task| task.observed.phase == TaskPhase::Running) {
-        if names.is_empty() || names.iter().any(|name| is_named(task, name)) {
+        let is_visible = visible.is_none_or(|own| own.contains(task.id.namespace()));
+        if (names.is_empty() && is_visible) || names.iter().any(|name| is_named(task, name)) {
             by_node.entry(&task.node).or_default().push(task.id.to_string());
         }
     }

@@ -49,6 +49,7 @@ fn reason(refusal: &Refusal) -> Reason {
         | R::NodeHasTasks { .. }
         | R::NodeHasVolumes { .. } => Reason::InUse,
         R::BeingDeleted { .. } | R::NamespaceBeingDeleted { .. } => Reason::BeingDeleted,
+        R::LastAdmin { .. } => Reason::LastAdmin,
         R::QuotaExceeded { .. } => Reason::QuotaExceeded,
         R::TooLarge { .. } => Reason::TooLarge,
         R::NothingToUndo { .. } | R::AlreadyRolledBack { .. } | R::NoSuchRevision { .. } => {

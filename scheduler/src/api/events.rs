@@ -1,9 +1,9 @@
 //! `EventService`. An event's name is its sequence number among all events ever recorded.
 
 use super::Api;
+use super::access::namespace_of;
 use super::kind::{Field, Kind, View, created, own_changes, reads, spelled};
 use dray_model::event::Event;
-use dray_model::namespace;
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
@@ -60,12 +60,7 @@ impl Kind for wire::Event {
     }
 
     fn namespace(state: &State, position: &u64) -> Option<String> {
-        match state.events().get(*position)?.object.split_once('/')? {
-            ("migration", id) => wire::Migration::namespace(state, &id.parse().ok()?),
-            ("namespace", name) => Some(name.into()),
-            ("node" | "image" | "registry" | "cluster" | "scheduler", _) => None,
-            (_, name) => Some(namespace::of(name).into()),
-        }
+        namespace_of(state, &state.events().get(*position)?.object)
     }
 
     fn not_found(position: u64) -> Status {

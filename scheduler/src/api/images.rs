@@ -46,10 +46,12 @@ impl ImageService for Api {
     }
 
     async fn pull_image(&self, request: Request<wire::PullImageRequest>) -> RpcResult<Self::PullImageStream> {
+        self.authorize_images([&request.get_ref().name], "").await?;
         self.pull(request.into_inner()).await.map(Response::new)
     }
 
     async fn push_image(&self, request: Request<wire::PushImageRequest>) -> RpcResult<Self::PushImageStream> {
+        self.authorize_images([&request.get_ref().name, &request.get_ref().target], "").await?;
         self.push(request.into_inner()).await.map(Response::new)
     }
 
@@ -57,6 +59,7 @@ impl ImageService for Api {
         &self,
         request: Request<wire::SearchImagesRequest>,
     ) -> RpcResult<wire::SearchImagesResponse> {
+        self.authorize_images([&request.get_ref().term], "").await?;
         self.search(request.into_inner()).await
     }
 
@@ -67,6 +70,7 @@ impl ImageService for Api {
         let mut archive = request.into_inner();
         let first = archive.message().await?.ok_or_else(|| missing("start"))?;
         let Some(Start(start)) = first.message.clone() else { return Err(missing("start")) };
+        self.authorize_images(start.names.iter().chain([&start.name]), "").await?;
         let receiver = self.read(receiver).await?;
         let (node, address) =
             receiver.ok_or_else(|| no_node("no node is ready to import the image; start a node agent"))?;
@@ -85,6 +89,7 @@ impl ImageService for Api {
 
     async fn tag_image(&self, request: Request<wire::TagImageRequest>) -> RpcResult<wire::Image> {
         let wire::TagImageRequest { name, target, validate_only } = request.into_inner();
+        self.authorize_images([&name, &target], WriteOptions::idempotent(validate_only).detail()).await?;
         let (image, (node, mut agent)) = self.holder(&name).await?;
         let tagged = StoredImage { reference: normalized(&target), ..image };
         if validate_only {
@@ -113,6 +118,7 @@ impl ImageService for Api {
         &self,
         request: Request<wire::ExportImageRequest>,
     ) -> RpcResult<Self::ExportImageStream> {
+        self.authorize_images([&request.get_ref().name], "").await?;
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
         let chunks = agent.export(image).await.map_err(|status| agent_error(&status, &node))?.into_inner();
         Ok(Response::new(stream::relay(chunks, node.to_string())))
@@ -128,6 +134,16 @@ impl ImageService for Api {
 }
 
 impl Api {
+    async fn authorize_images(
+        &self,
+        names: impl IntoIterator<Item = &String>,
+        detail: &str,
+    ) -> Result<(), Status> {
+        let objects: Vec<_> =
+            names.into_iter().filter(|name| !name.is_empty()).map(|name| format!("image/{name}")).collect();
+        self.authorize(&objects, detail).await
+    }
+
     /// Looks up a container image and one ready node that holds it.
     async fn holder(&self, reference: &str) -> Result<(StoredImage, ImageAgent), Status> {
         let (image, mut agents) = self.holders(reference).await?;

@@ -5,6 +5,7 @@
 
 use super::error::{invalid, parse_field};
 use super::{Api, WriteOptions};
+use crate::auth::denied;
 use crate::cluster::RpcResult;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -148,6 +149,8 @@ pub(super) struct Selection<K> {
     namespaces: Selector,
     /// The filter's other requirements.
     filter: Selector,
+    /// The only namespaces that the caller may see.
+    visible: Option<BTreeSet<String>>,
     kind: PhantomData<K>,
 }
 
@@ -163,7 +166,22 @@ impl<K: Kind> Selection<K> {
             ));
         }
         let (namespaces, filter) = filter.partition(NAMESPACE);
-        Ok(Selection { labels, namespaces, filter, kind: PhantomData })
+        Ok(Selection { labels, namespaces, filter, visible: None, kind: PhantomData })
+    }
+
+    /// Hides what the caller may not see. Asking only for such namespaces is an error, and not an empty list.
+    pub(super) fn restrict(self, api: &Api) -> Result<Selection<K>, Status> {
+        let visible = api.namespaces();
+        if visible.as_ref().is_some_and(|own| !own.iter().any(|name| self.namespaces.admits(NAMESPACE, name)))
+        {
+            let (user, own) = (api.user().unwrap_or_default(), Vec::from_iter(visible.unwrap_or_default()));
+            return Err(denied(format!(
+                "user {user} may not list {}; select a namespace of {}",
+                self.namespaces,
+                own.join(", ")
+            )));
+        }
+        Ok(Selection { visible, ..self })
     }
 
     pub(super) fn selects(&self, state: &State, id: &K::Id, record: &K::Record) -> bool {
@@ -173,6 +191,7 @@ impl<K: Kind> Selection<K> {
                 .filter(|value| !value.is_empty())
         };
         K::is_shown(record)
+            && (self.visible.is_none() || K::namespace(state, id).is_some())
             && self.admits_namespace(state, id)
             && self.filter.selects_by(field)
             && self.labels.selects(K::labels(state, record))
@@ -184,8 +203,12 @@ impl<K: Kind> Selection<K> {
     }
 
     fn admits_namespace(&self, state: &State, id: &K::Id) -> bool {
-        self.namespaces.keys().next().is_none()
-            || K::namespace(state, id).is_none_or(|name| self.namespaces.admits(NAMESPACE, &name))
+        let admits = |name: String| {
+            self.namespaces.admits(NAMESPACE, &name)
+                && self.visible.as_ref().is_none_or(|own| own.contains(&name))
+        };
+        (self.namespaces.keys().next().is_none() && self.visible.is_none())
+            || K::namespace(state, id).is_none_or(admits)
     }
 
     /// Iterates over the selected records, starting after the given one.
@@ -240,10 +263,17 @@ impl Api {
 
     pub(super) async fn get<K: Kind>(&self, name: &str) -> RpcResult<K> {
         let id = K::id(name)?;
-        let found = self.find(&self.snapshot().await?, &id);
-        let mut found = found.ok_or_else(|| K::not_found(id))?;
+        let state = self.snapshot().await?;
+        self.check_visible::<K>(&state, &id)?;
+        let mut found = self.find(&state, &id).ok_or_else(|| K::not_found(id))?;
+        drop(state);
         K::enrich(self, std::slice::from_mut(&mut found)).await;
         Ok(Response::new(found))
+    }
+
+    fn check_visible<K: Kind>(&self, state: &State, id: &K::Id) -> Result<(), Status> {
+        let Some(caller) = &self.caller else { return Ok(()) };
+        caller.check_object(&K::change(id).to_string(), K::namespace(state, id).as_deref())
     }
 
     pub(super) async fn list<K: Kind>(
@@ -285,7 +315,7 @@ impl Api {
         let is_deletion = condition.eq_ignore_ascii_case(DELETED);
         let raft = self.cluster.handle();
         let (mut applied, mut status) = (raft.subscribe_applied(), raft.subscribe_status());
-        self.cluster.read_barrier().await?;
+        self.check_visible::<K>(&self.snapshot().await?, &id)?;
         loop {
             let checking = Instant::now();
             let Some((object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
@@ -436,14 +466,14 @@ macro_rules! reads {
         reads!(@ $get($Get) -> wire::$kind, async |api: &Api, request: wire::$Get| api.get(&request.name).await);
 
         reads!(@ $list($List) -> wire::$Page, async |api: &Api, request: wire::$List| {
-            let selection = $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?;
+            let selection = $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?.restrict(api)?;
             let page = api.list(selection, (request.page_size, &request.page_token), request.allow_stale);
             let (items, next_page_token, index) = page.await?;
             Ok(tonic::Response::new(wire::$Page { items, next_page_token, index }))
         });
 
         reads!(@ $watch($Watch) -> Self::$Stream, async |api: &Api, request: wire::$Watch| {
-            let selection = $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?;
+            let selection = $crate::api::kind::Selection::parse(&request.label_selector, &request.filter)?.restrict(api)?;
             let message = |event: wire::WatchEventType, object, index| wire::$Message { r#type: event.into(), object, index };
             api.watch(selection, request.after_index, message).await
         });

@@ -2,12 +2,13 @@
 
 use super::REQUEST_BYTES_MAX;
 use super::error::invalid;
+use crate::caller::Caller;
 use axum::body::to_bytes;
 use axum::extract::Request;
 use axum::response::Response;
 use dray_api::size::nested_messages;
-use dray_proto::tls::Peer;
 use dray_proto::v1::{ApplyRequest, ApplyWorkloadRequest};
+use std::sync::Arc;
 use tonic::Status;
 
 /// Maximum number of messages inside one request. Each takes up to a kilobyte.
@@ -18,7 +19,7 @@ const HEADER_BYTES: usize = 5;
 /// Checks the calls whose requests have lists of messages. Those of other callers than users are refused unread later.
 pub async fn check_request(request: Request) -> Result<Request, Response> {
     let count = match request.uri().path() {
-        _ if !matches!(request.extensions().get(), Some(Peer::User(_))) => return Ok(request),
+        _ if request.extensions().get::<Arc<Caller>>().is_none() => return Ok(request),
         "/dray.v1.ApplyService/Apply" => nested_messages::<ApplyRequest>,
         "/dray.v1.WorkloadService/ApplyWorkload" => nested_messages::<ApplyWorkloadRequest>,
         _ => return Ok(request),

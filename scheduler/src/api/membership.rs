@@ -8,7 +8,7 @@ use crate::raft::error::ReadError;
 use dray_proto::connect::ExpectedPeer;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{InitializeRequest, VoterStatus};
-use dray_proto::status::{Reason, root_cause};
+use dray_proto::status::{Reason, cause};
 use dray_proto::v1 as wire;
 use scheduler_core::membership::MembershipChange;
 use scheduler_core::{ClusterVersion, Op};
@@ -100,7 +100,7 @@ impl Api {
         request: wire::RemoveSchedulerRequest,
     ) -> Result<wire::RemoveSchedulerResponse, Status> {
         let wire::RemoveSchedulerRequest { id, request_id, validate_only } = request;
-        self.cluster.read_barrier().await?;
+        self.read_barrier().await?;
         let (cluster_id, statuses) = (self.cluster.cluster_id(), self.cluster.statuses().await);
         let unavailable =
             statuses.iter().filter(|one| one.cluster_id != cluster_id).map(|one| one.id).collect();
@@ -149,10 +149,6 @@ fn unreachable(address: SocketAddr, why: &Status) -> Status {
          cluster's CA",
         cause(why)
     ))
-}
-
-fn cause(status: &Status) -> String {
-    root_cause(status).unwrap_or_else(|| status.message().into())
 }
 
 #[cfg(test)]

@@ -43,6 +43,10 @@ impl Kind for wire::Namespace {
 
     stored_as_object!(ObjectSpec::NAMESPACE);
 
+    fn namespace(_: &State, key: &String) -> Option<String> {
+        Some(Self::name_of(key))
+    }
+
     fn affected(_: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
         let touched = changes.iter().filter_map(|change| match change {
             Change::Object(key) => key.strip_prefix("namespace/"),

@@ -90,7 +90,7 @@ impl NodeService for Api {
         let wire::DrainNodeRequest { name, etag, request_id, validate_only } = request.into_inner();
         let name = wire::Node::id(&name)?;
         let op = if_match(wire::Node::change(&name), &etag, Op::Drain { node: name.clone() });
-        self.cluster.read_barrier().await?;
+        self.read_barrier().await?;
         let loads = usage::loads(&self.cluster).await;
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
         let DrainPlan { leaving, blocked } = plan_drain(ClusterSnapshot::with_loads(&state, &loads), &name);

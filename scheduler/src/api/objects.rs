@@ -6,6 +6,8 @@ use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 use dray_api::manifest::Definition;
 use dray_proto::v1::apply_result::Result as Applied;
+use scheduler_core::Change;
+use std::collections::BTreeSet;
 use tonic::{Response, Status};
 
 /// Implements all of [`Kind`] but `affected` and `render` for a kind of declarative object.
@@ -47,6 +49,13 @@ macro_rules! stored_as_object {
     };
 }
 pub(super) use stored_as_object;
+
+/// Returns the keys of the changed objects of one kind.
+pub(super) fn changed(kind: &str, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
+    let keys =
+        changes.iter().filter_map(|change| if let Change::Object(key) = change { Some(key) } else { None });
+    keys.filter(|key| key.split('/').next() == Some(kind)).cloned().collect()
+}
 
 impl Api {
     /// Creates or updates a declarative object, and returns it.

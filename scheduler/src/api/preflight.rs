@@ -37,6 +37,7 @@ impl Api {
         request: wire::PreflightMigrationRequest,
     ) -> Result<wire::PreflightMigrationResponse, Status> {
         let task: TaskId = parse_field(&request.task, "task")?;
+        self.authorize(&[format!("task/{task}")], "").await?;
         let target = parse_optional(&request.target, "target")?;
         let overrides = read_overrides(request.policy.unwrap_or_default())?;
         let migration_request =

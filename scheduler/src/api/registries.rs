@@ -37,6 +37,11 @@ impl RegistryService for Api {
         let given = required(settings, "settings")?;
         let given = RegistrySettings { host: registry_name(&given.host), ..given };
         settings::check(&given)?;
+        self.authorize(
+            &[format!("registry/{}", given.host)],
+            WriteOptions::idempotent(validate_only).detail(),
+        )
+        .await?;
         let new =
             if replace { given.clone() } else { settings::merged(&given, &self.stored(&given.host).await?) };
         // Only a newly given password is verified, so a mirror can be configured while the registry is down.

@@ -184,11 +184,11 @@ impl NodeSecretService for Api {
 
 impl Api {
     async fn reveal(&self, id: SecretId, key: String) -> RpcResult<wire::SecretValues> {
+        self.check_object(&id.to_string())?;
         let values = self.read(|state| Some(state.secret(&id)?.values.clone())).await?;
         let source = SecretRef { id, key: Some(key).filter(|key| !key.is_empty()), pin: None };
         let content = self.content(&source, values)?;
         self.audit_access(source.id.to_string(), "Reveal", source.reference()).await?;
-        tracing::info!(user = self.user.as_deref(), "revealed {} {}", source.id.kind, source.reference());
         Ok(Response::new(wire::SecretValues { values: content.entries }))
     }
 

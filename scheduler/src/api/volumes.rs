@@ -93,6 +93,7 @@ impl VolumeService for Api {
             return Err(missing("start"));
         };
         let (task, id) = parse_selection(&name)?;
+        self.authorize(&[format!("volume/{name}")], "").await?;
         let state = self.snapshot().await?;
         let (target, created_ms) = (import_target(&state, &task), state.clock_ms());
         check_namespace(&state, task.namespace()).map_err(refusal_status)?;
@@ -135,6 +136,7 @@ impl Api {
         is_audited: bool,
     ) -> Result<ResponseStream<wire::Chunk>, Status> {
         let (task, id) = parse_selection(name)?;
+        self.authorize(&[format!("volume/{name}")], "").await?;
         let found = self.read(|state| locate_volumes(state, &task, id.as_ref())).await?;
         let (node, address, volumes) = found.map_err(refusal_status)?;
         for volume in volumes.iter().filter(|_| is_audited) {

@@ -89,16 +89,15 @@ impl WorkloadService for Api {
     ) -> RpcResult<wire::Workload> {
         let wire::RestartWorkloadRequest { name, etag, request_id, validate_only } = request.into_inner();
         let (state, id) = (self.snapshot().await?, wire::Workload::id(&name)?);
+        let options = WriteOptions { request_id, validate_only };
+        self.authorize(&[format!("workload/{id}")], options.detail()).await?;
         let containers = &state.require_workload(&id).map_err(refusal_status)?.spec.template.containers;
         for container in
             containers.iter().filter(|one| one.image_pull_policy == PullPolicy::Always && !validate_only)
         {
             self.ensure_image(container, None).await?;
         }
-        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |name| Op::RestartWorkload {
-            name,
-        })
-        .await
+        self.update(&name, &etag, options, |name| Op::RestartWorkload { name }).await
     }
 
     async fn undo_workload(&self, request: Request<wire::UndoWorkloadRequest>) -> RpcResult<wire::Workload> {

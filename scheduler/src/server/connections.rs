@@ -2,14 +2,19 @@
 
 use super::drain;
 use axum::Router;
-use dray_proto::tls::Peer;
+use dray_proto::tls::{Peer, PeerError};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::AbortHandle;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
@@ -20,20 +25,63 @@ const STREAMS_MAX: u32 = 1024;
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Timeout for the headers of an HTTP/1.1 request.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of connections without a certificate. A new one evicts the oldest, so that idle
-/// clients can't lock health checks out.
+/// Maximum number of anonymous connections, which have presented neither a certificate nor a valid token. A new one
+/// evicts the oldest, so that idle clients can't lock health checks out.
 const ANONYMOUS_MAX: usize = 256;
-/// How long a connection without a certificate may last.
+/// How long a connection may stay anonymous.
 const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(10);
-/// Bytes that a connection without a certificate may have in flight, and in the headers of a request.
-const ANONYMOUS_BYTES_MAX: u32 = 64 << 10;
+/// Maximum size of the headers of an HTTP/1.1 request.
+const HEADERS_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of concurrent gRPC health checks per connection. No other call of an anonymous client is read.
+const HEALTH_CHECKS_MAX: usize = 4;
 
 /// The connections of one listener.
 pub(super) struct Connections {
     stop: CancellationToken,
     tasks: TaskTracker,
-    /// The connections without a certificate, oldest first.
-    anonymous: VecDeque<AbortHandle>,
+    /// The anonymous connections, oldest first.
+    anonymous: VecDeque<(Arc<Origin>, AbortHandle)>,
+}
+
+/// What is known about the client of a connection. Every request has it in its extensions.
+pub(super) struct Origin {
+    /// The client's address, and who its certificate says that it is. `None` on the Unix socket.
+    tls: Option<(SocketAddr, Result<Peer, PeerError>)>,
+    is_trusted: AtomicBool,
+    health_checks: Semaphore,
+}
+
+impl Origin {
+    pub(super) fn socket() -> Origin {
+        Origin { tls: None, is_trusted: true.into(), health_checks: Semaphore::new(HEALTH_CHECKS_MAX) }
+    }
+
+    pub(super) fn tls(address: SocketAddr, peer: Result<Peer, PeerError>) -> Origin {
+        // A user's certificate may have been revoked.
+        let is_daemon = matches!(peer, Ok(Peer::Scheduler(_) | Peer::Node(_)));
+        Origin { is_trusted: is_daemon.into(), tls: Some((address, peer)), ..Origin::socket() }
+    }
+
+    pub(super) fn address(&self) -> Option<SocketAddr> {
+        self.tls.as_ref().map(|(address, _)| *address)
+    }
+
+    pub(super) fn peer(&self) -> Option<&Result<Peer, PeerError>> {
+        self.tls.as_ref().map(|(_, peer)| peer)
+    }
+
+    /// Lifts the limits of an anonymous connection.
+    pub(super) fn trust(&self) {
+        self.is_trusted.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn health_check_slot(&self) -> Option<SemaphorePermit<'_>> {
+        self.health_checks.try_acquire().ok()
+    }
+
+    fn is_anonymous(&self) -> bool {
+        !self.is_trusted.load(Ordering::Relaxed)
+    }
 }
 
 impl Connections {
@@ -48,39 +96,27 @@ impl Connections {
     }
 
     pub(super) fn serve(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        router: Router,
-        peer: Peer,
-    ) {
-        let mut http = Builder::new(TokioExecutor::new());
-        http.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT);
-        http.http2()
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(STREAMS_MAX)
-            .keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE)
-            .initial_stream_window_size(8 << 20)
-            .initial_connection_window_size(16 << 20);
-        self.tasks.spawn(run(http, stream, router, peer, self.stop.clone()));
-    }
-
-    /// Serves a connection briefly and with little memory. `why` says what is wrong with its certificate.
-    pub(super) fn serve_anonymous(
         &mut self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         router: Router,
-        why: String,
+        origin: Origin,
     ) {
-        self.anonymous.retain(|task| !task.is_finished());
+        let origin = Arc::new(origin);
+        let serving = run(stream, router, origin.clone(), self.stop.clone());
+        if !origin.is_anonymous() {
+            return drop(self.tasks.spawn(serving));
+        }
+        self.anonymous.retain(|(origin, task)| origin.is_anonymous() && !task.is_finished());
         let evicted = self.anonymous.len().saturating_sub(ANONYMOUS_MAX - 1);
-        self.anonymous.drain(..evicted).for_each(|task| task.abort());
-        let mut http = Builder::new(TokioExecutor::new());
-        http.http1().max_buf_size(ANONYMOUS_BYTES_MAX as usize);
-        http.http2().max_concurrent_streams(4).initial_connection_window_size(ANONYMOUS_BYTES_MAX);
-        let serving =
-            tokio::time::timeout(ANONYMOUS_LIFETIME, run(http, stream, router, why, self.stop.clone()));
-        self.anonymous.push_back(self.tasks.spawn(serving).abort_handle());
+        self.anonymous.drain(..evicted).for_each(|(_, task)| task.abort());
+        let watched = origin.clone();
+        let task = self.tasks.spawn(async move {
+            let mut serving = pin!(serving);
+            if timeout(ANONYMOUS_LIFETIME, serving.as_mut()).await.is_err() && !watched.is_anonymous() {
+                serving.await;
+            }
+        });
+        self.anonymous.push_back((origin, task.abort_handle()));
     }
 
     /// Waits until all connections have ended.
@@ -90,16 +126,30 @@ impl Connections {
     }
 }
 
-/// Serves one connection, adding `caller` to the extensions of its requests.
+/// Serves one connection, adding its origin and its peer to the extensions of its requests.
 async fn run(
-    http: Builder<TokioExecutor>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
-    caller: impl Clone + Send + Sync + 'static,
+    origin: Arc<Origin>,
     stop: CancellationToken,
 ) {
+    let mut http = Builder::new(TokioExecutor::new());
+    http.http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADERS_TIMEOUT)
+        .max_buf_size(HEADERS_BYTES_MAX);
+    http.http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        .keep_alive_interval(KEEPALIVE)
+        .keep_alive_timeout(KEEPALIVE)
+        .initial_stream_window_size(8 << 20)
+        .initial_connection_window_size(16 << 20);
     let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-        request.extensions_mut().insert(caller.clone());
+        if let Some(Ok(peer)) = origin.peer() {
+            request.extensions_mut().insert(peer.clone());
+        }
+        request.extensions_mut().insert(origin.clone());
         router.clone().oneshot(drain::on_drop(request))
     });
     let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), service));
@@ -126,7 +176,11 @@ mod tests {
         let router = Router::new().fallback(async || "ok");
         let mut connect = || {
             let (client, server) = tokio::io::duplex(4096);
-            connections.serve_anonymous(server, router.clone(), String::new());
+            connections.serve(
+                server,
+                router.clone(),
+                Origin::tls(([127, 0, 0, 1], 1).into(), Err(PeerError::NoCertificate)),
+            );
             client
         };
         let mut idle: Vec<_> = (0..ANONYMOUS_MAX).map(|_| connect()).collect();
@@ -134,7 +188,7 @@ mod tests {
         probe.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
         probe.read_to_string(&mut response).await.unwrap();
         assert!(response.ends_with("ok"), "{response}");
-        let closed = tokio::time::timeout(ANONYMOUS_LIFETIME / 2, idle[0].read(&mut [0])).await;
+        let closed = timeout(ANONYMOUS_LIFETIME / 2, idle[0].read(&mut [0])).await;
         assert_eq!(closed.unwrap().unwrap(), 0);
     }
 }

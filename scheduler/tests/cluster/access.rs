@@ -2,32 +2,29 @@
 
 use crate::lab::{TEST_TIMEOUT, TestCluster, list, until, workload, workload_names};
 use dray_api::Object;
-use dray_api::route::Route;
-use dray_client::{Kind, Selection};
+use dray_client::{Channel, Kind, Selection};
 use dray_proto::connect::ExpectedPeer;
 use dray_proto::status::Reason;
 use dray_proto::tls::{Credentials, Peer};
 use dray_proto::{internal, v1 as wire};
 use internal::raft_service_client::RaftServiceClient;
-use prost_reflect::DescriptorPool;
 use std::os::unix::fs::PermissionsExt;
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
+use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::http::{self, StatusCode};
-use tonic::transport::{self, Channel, Endpoint};
-use tonic::{Code, Status};
+use tonic::transport::{self, Endpoint};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tower::ServiceExt;
 use wire::workload_service_client::WorkloadServiceClient;
 
-const GRPC: &str = "application/grpc";
-const JSON: &str = "application/json";
+pub(crate) const JSON: &str = "application/json";
 
 /// Sends an HTTP/2 request without a body.
-async fn send(
+pub(crate) async fn send(
     channel: &Channel,
     verb: &str,
     path: &str,
@@ -35,46 +32,6 @@ async fn send(
 ) -> Result<http::Response<Body>, transport::Error> {
     let request = http::Request::builder().method(verb).uri(path).header("content-type", content_type);
     channel.clone().oneshot(request.body(Body::empty()).unwrap()).await
-}
-
-/// Fills in the parameter of a route's path.
-fn example_path(template: &str) -> String {
-    template.split(['{', '}']).step_by(2).collect::<Vec<_>>().join("x")
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn every_public_call_is_only_for_users() {
-    let (lab, admin) = TestCluster::start_single().await;
-    assert_eq!(send(&admin, "GET", "/v1/workloads", JSON).await.unwrap().status(), StatusCode::OK);
-    let pool = DescriptorPool::decode(dray_proto::DESCRIPTORS).unwrap();
-    let calls: Vec<_> = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
-    let routes = dray_api::route::routes(&pool);
-    assert!(calls.len() > 90, "{} calls", calls.len());
-    let callers = [
-        (lab.anonymous(1), Code::Unauthenticated, StatusCode::UNAUTHORIZED),
-        (lab.channel_as("dray://node/node-1", 1), Code::PermissionDenied, StatusCode::FORBIDDEN),
-    ];
-    for call in calls {
-        let path = format!("/{}/{}", call.parent_service().full_name(), call.name());
-        let routes: Vec<_> = routes.iter().filter(|route| route.call == call).collect();
-        assert!(!routes.is_empty(), "{path} has no REST route");
-        for (channel, code, status) in callers.clone() {
-            // A connection without a certificate is closed after a few seconds.
-            let respond = async |verb: &str, path: &str, content_type: &str| {
-                until(path, || async { send(&channel, verb, path, content_type).await.ok() }).await
-            };
-            let response = respond("POST", &path, GRPC).await;
-            assert_eq!(
-                Status::from_header_map(response.headers()).map(|got| got.code()),
-                Some(code),
-                "{path}"
-            );
-            for Route { verb, path, .. } in &routes {
-                let response = respond(verb, &example_path(path), JSON).await;
-                assert_eq!(response.status(), status, "{verb} {path}");
-            }
-        }
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,7 +50,7 @@ async fn user_api_rejects_non_users() {
     let credentials = Credentials::load(&files).unwrap();
     let channel =
         credentials.channel_to(&lab.addresses[&leader].to_string(), ExpectedPeer::AnyScheduler).unwrap();
-    let refused = list::<wire::Workload>(channel).await.unwrap_err();
+    let refused = list::<wire::Workload>(channel.into()).await.unwrap_err();
     assert!(matches!(refused.code(), Code::Unavailable | Code::Unknown), "{refused}");
     assert!(workload_names(lab.admin(leader)).await.is_empty());
 }
@@ -208,7 +165,7 @@ async fn channel_verifies_server_identity() {
     let address = lab.addresses[&leader].to_string();
     let list = async |expected_peer| {
         let channel = credentials.channel_to(&address, expected_peer).unwrap();
-        list::<wire::Workload>(channel).await
+        list::<wire::Workload>(channel.into()).await
     };
     list(ExpectedPeer::Exactly(Peer::Scheduler(leader))).await.unwrap();
     list(ExpectedPeer::AnyScheduler).await.unwrap();
@@ -223,13 +180,14 @@ async fn audit_events_survive_full_restart() {
     let mut lab = TestCluster::start();
     let follower = lab.follower().await;
     for (user, replicas) in [("ann", 1), ("bob", 2)] {
+        lab.put_user(user, &["operator"]).await;
         let channel = lab.channel_as(&format!("dray://user/{user}"), follower);
         WorkloadServiceClient::new(channel).apply_workload(workload("redis", replicas)).await.unwrap();
     }
     lab.ids().into_iter().for_each(|id| lab.kill(id));
     lab.ids().into_iter().for_each(|id| lab.run(id));
     let events = list::<wire::Event>(lab.admin(lab.leader().await)).await.unwrap();
-    let events = events.iter().filter(|event| !event.by.is_empty());
+    let events = events.iter().filter(|event| !event.by.is_empty() && !event.object.starts_with("user/"));
     let audit_trail: Vec<_> = events.map(|event| format!("{} by {}", event.reason, event.by)).collect();
     assert_eq!(audit_trail, ["Added by admin", "Added by admin", "Created by ann", "Updated by bob"]);
 }

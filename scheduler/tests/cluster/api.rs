@@ -4,6 +4,7 @@ use crate::agent::FakeAgent;
 use crate::lab::{TEST_TIMEOUT, TestCluster, get, labeled, list, names, until, workload, workload_names};
 use crate::secrets::password;
 use dray_api::Object;
+use dray_client::Channel;
 use dray_client::{Kind, Selection};
 use dray_proto::connect::ExpectedPeer;
 use dray_proto::status::{Reason, violations};
@@ -15,7 +16,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use wire::apply_service_client::ApplyServiceClient;
 use wire::node_service_client::NodeServiceClient;
 use wire::secret_service_client::SecretServiceClient;
@@ -195,11 +196,12 @@ async fn wait_ends_with_a_verdict() {
 async fn stalled_watcher_blocks_no_write_and_catches_up() {
     const WRITES: usize = 100;
     let (lab, admin) = TestCluster::start_single().await;
-    let credentials = Credentials::load(&lab.certificate("dray://user/slow")).unwrap();
+    let credentials = Credentials::load(&lab.certificate("dray://user/admin")).unwrap();
     let small_window = |endpoint: Endpoint| endpoint.initial_stream_window_size(1024);
     let slow =
         credentials.channel_with(&lab.addresses[&1].to_string(), ExpectedPeer::AnyScheduler, small_window);
-    let mut watch = wire::Workload::watch(slow.unwrap(), Selection::default(), 0).await.unwrap().into_inner();
+    let mut watch =
+        wire::Workload::watch(slow.unwrap().into(), Selection::default(), 0).await.unwrap().into_inner();
     let mut client = WorkloadServiceClient::new(admin);
     for n in 1..=WRITES {
         let write = client.apply_workload(labeled("web", "n", &n.to_string()));

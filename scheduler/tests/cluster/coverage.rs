@@ -66,6 +66,11 @@ const CLUSTER: Tests = &[
     ("relays::imported_image_is_listed_immediately", "ImportImage DeleteImage"),
     ("relays::logs_stream_closes_when_client_disconnects", "Logs"),
     ("secrets::values_are_encrypted_at_rest_and_denied_to_idle_nodes", "RevealSecret"),
+    ("users::audit_log_merges_the_schedulers_and_has_no_secrets", "ExportAuditLog"),
+    (
+        "users::revocation_ends_open_calls",
+        "GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken GetIdentity",
+    ),
 ];
 
 /// The end-to-end tests of calls that need real nodes. They make the calls through `clusterctl`.

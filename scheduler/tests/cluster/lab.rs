@@ -1,7 +1,7 @@
 //! A test cluster of three real scheduler processes on loopback, with its own CA.
 
 use dray_api::Object;
-use dray_client::{Kind, Selection};
+use dray_client::{Channel, Kind, Selection};
 use dray_proto::authority::SECRETS_KEY_FILE;
 use dray_proto::connect::ExpectedPeer;
 use dray_proto::tls::{CertificateFiles, Credentials, SERVER_NAME};
@@ -15,7 +15,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use tonic::transport::{Certificate, Channel, ClientTlsConfig};
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use tonic::{Response, Status};
 use wire::cluster_service_client::ClusterServiceClient;
 
@@ -205,7 +205,7 @@ impl TestCluster {
     /// Returns a channel to scheduler `id`, authenticated as the identity `uri`.
     pub(crate) fn channel_as(&self, uri: &str, id: u64) -> Channel {
         let credentials = Credentials::load(&self.certificate(uri)).unwrap();
-        credentials.channel_to(&self.addresses[&id].to_string(), ExpectedPeer::AnyScheduler).unwrap()
+        credentials.channel_to(&self.addresses[&id].to_string(), ExpectedPeer::AnyScheduler).unwrap().into()
     }
 
     /// Returns a channel to scheduler `id`, authenticated as the user `admin`.
@@ -217,8 +217,21 @@ impl TestCluster {
     pub(crate) fn anonymous(&self, id: u64) -> Channel {
         let ca = Certificate::from_pem(fs::read(self.path("ca.pem")).unwrap());
         let tls = ClientTlsConfig::new().ca_certificate(ca).domain_name(SERVER_NAME);
-        let endpoint = Channel::from_shared(format!("https://{}", self.addresses[&id])).unwrap();
-        endpoint.tls_config(tls).unwrap().connect_lazy()
+        let endpoint = Endpoint::from_shared(format!("https://{}", self.addresses[&id])).unwrap();
+        endpoint.tls_config(tls).unwrap().connect_lazy().into()
+    }
+
+    /// Creates or updates a user who may use certificates, and returns a new token.
+    pub(crate) async fn put_user(&self, name: &str, roles: &[&str]) -> wire::CreateTokenResponse {
+        let mut users = wire::user_service_client::UserServiceClient::new(self.admin(self.leader().await));
+        let spec = wire::UserSpec {
+            roles: roles.iter().map(|&role| role.into()).collect(),
+            allow_certificate: true,
+        };
+        let user = Some(wire::User { spec: Some(spec), ..wire::User::named(name) });
+        users.put_user(wire::PutUserRequest { user, ..Default::default() }).await.unwrap();
+        let request = wire::CreateTokenRequest { name: name.into(), ..Default::default() };
+        users.create_token(request).await.unwrap().into_inner()
     }
 
     /// Starts a scheduler's process.

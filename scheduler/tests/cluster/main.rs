@@ -19,6 +19,7 @@ mod relays;
 mod secrets;
 mod sessions;
 mod speed;
+mod users;
 
 use dray_proto::status::{Reason, violations};
 use dray_proto::v1 as wire;

@@ -3,12 +3,12 @@
 use crate::agent::{FakeAgent, hello};
 use crate::lab::{TestCluster, get, list, until, workload};
 use crate::relays::FakePeer;
+use dray_client::Channel;
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::{internal, v1 as wire};
 use internal::agent_message::Message;
 use std::net::TcpListener;
 use std::time::Duration;
-use tonic::transport::Channel;
 use wire::MigrationPhase::{Committed, PreCopy, Prepared, Requested, Reserved, Restored};
 use wire::migration_service_client::MigrationServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;

@@ -19,7 +19,7 @@ fn wipe(dir: &Path) {
 pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     wipe(to);
-    for file in from.read_dir().unwrap().map(Result::unwrap) {
+    for file in from.read_dir().unwrap().map(Result::unwrap).filter(|file| file.path().is_file()) {
         fs::copy(file.path(), to.join(file.file_name())).unwrap();
     }
 }

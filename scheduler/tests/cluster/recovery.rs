@@ -2,11 +2,11 @@
 
 use crate::lab::{TestCluster, get, labeled, until, workload};
 use dray_api::Object;
+use dray_client::Channel;
 use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use tokio_stream::StreamExt;
 use tonic::Code;
-use tonic::transport::Channel;
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 

@@ -284,6 +284,9 @@ impl PeerService for FakePeer {
             let _held = open;
             while let Ok(Some(message)) = input.message().await {
                 if let Some(Input::Stdin(bytes)) = message.message {
+                    // Like `yes`, which ends only when the call is cancelled.
+                    let flood = wire::ExecResponse { message: Some(Output::Stdout(vec![0; 1 << 20].into())) };
+                    while bytes == "yes" && output.send(Ok(flood.clone())).await.is_ok() {}
                     let _ =
                         output.send(Ok(wire::ExecResponse { message: Some(Output::Stdout(bytes)) })).await;
                 }
@@ -332,6 +335,20 @@ async fn exec_is_bidirectional_and_closes_with_either_side() {
     let output = client.exec(ReceiverStream::new(messages)).await.unwrap();
     assert_eq!(peer.count(), 1);
     drop((input, output));
+    until("the agent's side to end", || async { (peer.count() == 0).then_some(()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revocation_ends_the_exec_of_a_client_that_does_not_read() {
+    let (lab, peer, _agent) = with_task().await;
+    lab.put_user("ann", &["operator"]).await;
+    let mut client = ContainerServiceClient::new(lab.channel_as("dray://user/ann", lab.follower().await));
+    let (input, messages) = mpsc::channel(4);
+    input.send(start("redis-0")).await.unwrap();
+    let _unread = client.exec(ReceiverStream::new(messages)).await.unwrap();
+    input.send(wire::ExecRequest { message: Some(Input::Stdin("yes".into())) }).await.unwrap();
+    assert_eq!(peer.count(), 1);
+    lab.put_user("ann", &[]).await;
     until("the agent's side to end", || async { (peer.count() == 0).then_some(()) }).await;
 }
 

@@ -3,12 +3,12 @@
 
 use crate::agent::{FakeAgent, hello};
 use crate::lab::{TestCluster, list, until, workload};
+use dray_client::Channel;
 use dray_proto::{internal, v1 as wire};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tonic::transport::Channel;
 use wire::workload_service_client::WorkloadServiceClient;
 
 fn scale(name: &str, replicas: u32) -> wire::ScaleWorkloadRequest {

@@ -14,6 +14,7 @@ use dray_client::{Client, Selection};
 use dray_compose::{DependencyCondition, PROJECT_LABEL, Project};
 use dray_model::image::{normalized, pinned};
 use dray_model::{VolumeId, namespace};
+use dray_proto::status::Reason;
 use dray_proto::v1::{ApplyWorkloadResponse, Image, Namespace, PullPolicy, Volume, Workload};
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -171,7 +172,15 @@ pub(crate) async fn delete_namespace(
         return Ok(());
     }
     let target = ObjectSelection { kind: ObjectKind::Namespace, names: vec![name.clone()] };
-    delete_quietly(client, &target, DeleteOptions { ignore_not_found: true, ..Default::default() }).await?;
+    match delete_quietly(client, &target, DeleteOptions { ignore_not_found: true, ..Default::default() })
+        .await
+    {
+        Err(error) if error.has_reason(Reason::PermissionDenied) => {
+            out.note(format_args!("namespace/{name} is kept because you may not delete it"));
+            return Ok(());
+        }
+        deleted => deleted?,
+    }
     let done = if client.find::<Namespace>(name).await?.is_some() { "is being deleted" } else { "deleted" };
     Ok(out.line(format_args!("namespace/{name} {done}"))?)
 }

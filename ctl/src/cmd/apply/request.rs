@@ -6,13 +6,12 @@ use crate::output::Printer;
 use crate::wait::with_timeout;
 use anyhow::Context;
 use dray_api::manifest::Definition;
-use dray_client::{CallError, Client, RESPONSE_BYTES_MAX, request_id};
+use dray_client::{CallError, Channel, Client, RESPONSE_BYTES_MAX, request_id};
 use dray_model::validate::Violation;
 use dray_proto::status::{Reason, root_cause, violations};
 use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::apply_service_client::ApplyServiceClient;
 use dray_proto::v1::{ApplyRequest, ApplyResponse, Document, PullProgress};
-use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 /// How often a request is sent if its scheduler or the leader fails during a pull.

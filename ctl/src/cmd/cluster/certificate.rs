@@ -3,6 +3,8 @@
 
 use crate::output::Printer;
 use dray_model::NodeName;
+use dray_model::ids::is_label;
+use dray_model::object::user::FIRST_ADMIN;
 use dray_proto::authority::{Authority, CertificateSubject};
 use dray_proto::tls::Peer;
 use std::net::IpAddr;
@@ -62,7 +64,7 @@ struct HolderArgs {
     /// Issue a certificate for the node with this name
     #[arg(long, value_name = "NAME")]
     node: Option<NodeName>,
-    /// Issue a client certificate for this user or application
+    /// Issue a client certificate for this user, who needs `user set --allow-certificate`
     #[arg(long, value_name = "NAME", value_parser = parse_user_name)]
     user: Option<String>,
 }
@@ -82,7 +84,7 @@ pub(crate) fn init(args: &InitArgs, out: &mut Printer) -> anyhow::Result<ExitCod
     let dir = &args.authority.dir;
     let authority = Authority::ensure(&dir.join("ca"))?;
     authority.ensure_secrets_key()?;
-    let admin = CertificateSubject { peer: Peer::User("admin".to_owned()), addresses: Vec::new() };
+    let admin = CertificateSubject { peer: Peer::User(FIRST_ADMIN.into()), addresses: Vec::new() };
     authority.ensure_issued(&admin, &certificate_dir(&admin.peer, dir))?;
     out.line(format!("certificate authority is ready in {}", dir.display()))?;
     out.line("do not store it on cluster machines: anyone with ca/ca-key.pem can issue certificates for any identity")?;
@@ -110,11 +112,6 @@ fn certificate_dir(peer: &Peer, dir: &Path) -> PathBuf {
     }
 }
 
-/// Validates a user name, which is also used as a directory name.
-fn parse_user_name(text: &str) -> Result<String, String> {
-    let fine = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
-    if !text.is_empty() && !text.starts_with('.') && text.chars().all(fine) {
-        return Ok(text.to_owned());
-    }
-    Err("must contain only letters, digits, '-', '_', '.' and '@', and must not start with '.'".to_owned())
+fn parse_user_name(text: &str) -> Result<String, &'static str> {
+    is_label(text).then(|| text.to_owned()).ok_or("must be 1 to 63 characters of a-z, 0-9 and '-'")
 }

@@ -33,13 +33,14 @@ pub(super) fn openapi() -> Value {
                 `/v1/namespaces/shop`.",
         },
         "servers": [{ "url": "https://{scheduler}", "variables": { "scheduler": { "default": "127.0.0.1:7000" } } }],
-        "security": [{ "certificate": [] }],
+        "security": [{ "token": [] }, { "certificate": [] }],
         "tags": tags.collect::<Vec<_>>(),
         "paths": paths,
         "components": {
             "schemas": schemas.by_name,
             "responses": { "Error": { "description": "The call has failed.", "content": { JSON: error_content() } } },
             "securitySchemes": {
+                "token": { "type": "http", "scheme": "bearer", "description": "A token from `clusterctl token create`." },
                 "certificate": { "type": "mutualTLS", "description": "A user's certificate from the cluster's CA." },
             },
         },

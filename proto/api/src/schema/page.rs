@@ -48,7 +48,10 @@ fn call(call: &MethodDescriptor, routes: &[Route]) -> String {
     } else {
         returns + &fields(&call.input())
     };
-    format!("\n### {}\n\n{}\n\n{routes}{request}", call.name(), call.comment())
+    let right = crate::access::find(call.name())
+        .map(|(_, right)| format!("- Requires {right}.\n"))
+        .unwrap_or_default();
+    format!("\n### {}\n\n{}\n\n{routes}{right}{request}", call.name(), call.comment())
 }
 
 fn route(route: &Route) -> String {

@@ -1,5 +1,6 @@
 //! How each type of field converts between the model and protobuf.
 
+use dray_model::object::user::RoleBinding;
 use dray_model::peer::Peer;
 use dray_model::validate::Violation;
 use dray_model::{CpuMillis, MemoryBytes, WorkloadName, health, image, job, secret, selector, spec, update};
@@ -246,7 +247,7 @@ macro_rules! text_items {
         }
     )+};
 }
-text_items!(String, Peer);
+text_items!(String, Peer, RoleBinding);
 
 /// An affinity partner.
 impl Message for WorkloadName {

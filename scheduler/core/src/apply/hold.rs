@@ -2,7 +2,7 @@
 //! it. See [`crate::admission`].
 
 use super::abort::abort_where;
-use super::stale;
+use super::{stale, users};
 use crate::command::Op;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
@@ -16,20 +16,21 @@ use dray_model::{LogMismatch, LogPosition, NodeName, Volume};
 const IDS_PER_GENERATION: u64 = 1_000_000;
 
 /// Refuses all changes while the cluster is on hold because its Raft log has lost entries. Users can still
-/// inspect tasks and export their data.
+/// inspect tasks and export their data, and admins can revoke access that the old log has brought back.
 pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
-    if let Op::IfMatch { op, .. } = op {
-        return check_allows(state, op);
+    if matches!(op, Op::IfMatch { .. } | Op::Transaction { .. }) {
+        return op.nested().iter().try_for_each(|step| check_allows(state, step));
     }
-    let is_harmless = matches!(
-        op,
-        Op::HoldCluster { .. }
-            | Op::ResumeCluster
-            | Op::ChangeMembership(_)
-            | Op::RecordEvent { .. }
-            | Op::TakeSnapshot
-            | Op::Compare { .. }
-    );
+    let is_harmless = users::is_about_user(op)
+        || matches!(
+            op,
+            Op::HoldCluster { .. }
+                | Op::ResumeCluster
+                | Op::ChangeMembership(_)
+                | Op::RecordEvent { .. }
+                | Op::TakeSnapshot
+                | Op::Compare { .. }
+        );
     if is_harmless || state.identity().hold().is_none() { Ok(()) } else { Err(Refusal::ClusterOnHold) }
 }
 

@@ -4,12 +4,13 @@
 //! exists --delete--> deleting: its workloads stop --the last one is removed--> gone, with all else in it
 //! ```
 
-use super::workloads;
+use super::{users, workloads};
 use crate::command::Op;
 use crate::outcome::{OpResult, Reply};
 use crate::quota;
 use crate::refusal::Refusal;
 use crate::state::State;
+use dray_model::object::user::Role;
 use dray_model::object::{ObjectSpec, StoredObject};
 use dray_model::secret::{SecretId, SecretKind};
 use dray_model::{CheckpointPhase, namespace};
@@ -50,7 +51,7 @@ fn creates(op: &Op, name: &str) -> bool {
         || op.nested().iter().any(|step| creates(step, name))
 }
 
-/// Returns the namespaces to which a user's operation may add objects or requests.
+/// Returns the namespaces to which a user's operation may add objects, requests or roles.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other operations add nothing, or are the planner's")]
 fn added_to(op: &Op) -> BTreeSet<&str> {
     match op {
@@ -62,7 +63,10 @@ fn added_to(op: &Op) -> BTreeSet<&str> {
         Op::PutSecret(write) if write.id.kind != SecretKind::Registry => {
             [namespace::of(&write.id.name)].into()
         }
-        Op::PutObject(object) => [object.namespace()].into(),
+        Op::PutObject(object) => {
+            let bound = object.spec.as_user().into_iter().flat_map(|user| user.namespaces(Role::Metrics));
+            bound.chain(object.namespace()).collect()
+        }
         Op::AttachVolume { to, .. } => [to.task.namespace()].into(),
         Op::ImportVolume { volumes, .. } => volumes.iter().map(|volume| volume.id.task.namespace()).collect(),
         Op::CreateCheckpoint(request) => [request.task.namespace()].into(),
@@ -122,9 +126,10 @@ pub(super) fn finish_deletion(state: &mut State, name: &str) {
         state.remove_secret(&id);
         state.info(&id.to_string(), "Deleted", "its namespace was deleted");
     }
-    let inside = state.objects().iter().filter(|(_, object)| object.definition.namespace() == name);
+    let inside = state.objects().iter().filter(|(_, object)| object.definition.namespace() == Some(name));
     for key in inside.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
         state.remove_object(&key);
         state.info(&key, "Deleted", format!("{key} was removed"));
     }
+    users::unbind(state, name);
 }

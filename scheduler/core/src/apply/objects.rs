@@ -1,6 +1,6 @@
 //! Stores and deletes declarative objects.
 
-use super::namespaces;
+use super::{namespaces, users};
 use crate::command::StatusUpdate;
 use crate::outcome::{OpResult, Reply, WorkloadChange};
 use crate::refusal::Refusal;
@@ -21,7 +21,10 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
         Some(old) if old.definition == definition => {
             return Ok(Reply::Object { change: WorkloadChange::Unchanged });
         }
-        Some(old) => (WorkloadChange::Updated, StoredObject { definition, ..old.clone() }),
+        Some(old) => {
+            users::check_admin_remains(state, &old.definition, Some(&definition))?;
+            (WorkloadChange::Updated, StoredObject { definition, ..old.clone() })
+        }
     };
     state.put_object(object);
     state.info(&key, &format!("{change:?}"), format!("{key} was applied"));
@@ -53,6 +56,7 @@ pub(super) fn delete(state: &mut State, key: &String) -> OpResult {
     if object.definition.spec.kind() == ObjectSpec::NAMESPACE {
         return namespaces::delete(state, object);
     }
+    users::check_admin_remains(state, &object.definition, None)?;
     state.remove_object(key);
     state.info(key, "Deleted", format!("{key} was removed"));
     Ok(Reply::Done)

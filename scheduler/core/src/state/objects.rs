@@ -3,6 +3,7 @@
 use super::State;
 use crate::outcome::Change;
 use dray_model::namespace::{self, NamespaceSpec};
+use dray_model::object::user::{FIRST_ADMIN, UserSpec};
 use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject, key};
 use dray_model::spec::Labels;
 use dray_model::{Volume, Workload};
@@ -10,9 +11,13 @@ use imbl::OrdMap;
 
 /// Returns the objects of an empty cluster.
 pub(super) fn initial() -> OrdMap<String, StoredObject> {
-    let spec = ObjectSpec::Namespace(NamespaceSpec::default());
-    let definition = ObjectDefinition { name: namespace::DEFAULT.into(), labels: Labels::new(), spec };
-    OrdMap::unit(definition.key(), StoredObject::new(definition, 0))
+    let objects = [
+        (namespace::DEFAULT, ObjectSpec::Namespace(NamespaceSpec::default())),
+        (FIRST_ADMIN, ObjectSpec::User(UserSpec::admin())),
+    ];
+    let define =
+        |(name, spec): (&str, _)| ObjectDefinition { name: name.into(), labels: Labels::new(), spec };
+    objects.map(define).into_iter().map(|one| (one.key(), StoredObject::new(one, 0))).collect()
 }
 
 impl State {
@@ -23,6 +28,10 @@ impl State {
 
     pub fn namespace(&self, name: &str) -> Option<&StoredObject> {
         self.objects().get(&key(ObjectSpec::NAMESPACE, name))
+    }
+
+    pub fn user_named(&self, name: &str) -> Option<&StoredObject> {
+        self.objects().get(&key(ObjectSpec::USER, name))
     }
 
     /// Returns the workloads in a namespace.

@@ -2,7 +2,7 @@
 
 use crate::TWO_NODES;
 use anyhow::{Context, Result, anyhow, ensure};
-use dray_e2e::cluster::{Cluster, repository, with_cluster};
+use dray_e2e::cluster::{Cluster, built_binaries_dir, repository, with_cluster};
 use dray_local::DEFAULT_DIR;
 use serde_json::Value;
 use std::path::PathBuf;
@@ -35,6 +35,49 @@ fn standard_clients_and_examples_work() -> Result<()> {
     })
 }
 
+/// Runs the `sh` blocks of `docs/users.md`, with a revocation in the middle of `logs -f` and `exec`.
+#[test]
+fn users_guide_works_and_revocation_ends_streams() -> Result<()> {
+    with_cluster("api-users", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        let page = std::fs::read_to_string(repository().join("docs/users.md"))?;
+        let blocks: Vec<_> =
+            page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+        let (revocation, setup) = blocks.split_last().context("the page has no commands")?;
+        let script = format!(
+            r#"cd $DRAY_LOCAL_DIR; export DRAY_CONFIG=$PWD/config.yaml no_proxy='*'; cp admin/ca.pem .
+            {setup}
+            alice() {{ timeout 60 clusterctl --context prod "$@"; }}
+            alice apply -f - <<'END'
+{manifest}
+END
+            alice get tasks; alice describe task/ticker-0; alice top tasks; alice stats --no-stream; alice cluster status
+            alice migrate ticker-0 --wait; alice get events -A; alice get tasks -n default || echo denied=$?
+            python -c "import dray; print('python sees', [one.metadata.name for one in dray.connect('prod').list('task')])"
+            alice logs -f ticker-0 >logs & logs=$!
+            alice exec ticker-0 -- sh -c 'echo open; sleep 600' >exec & exec=$!
+            timeout 30 sh -c 'until [ -s logs ] && [ -s exec ]; do sleep 0.1; done'
+            {revocation}
+            wait $logs || echo logs=$?; wait $exec || echo exec=$?"#,
+            setup = setup.concat().replace("192.0.2.1:7000", "$DRAY_SERVER"),
+            manifest = dray_e2e::manifest::shell("ticker", 1, dray_e2e::manifest::COUNTER_SCRIPT),
+        );
+        let wanted = [
+            "operator:shop",
+            "yes\n",
+            "\"user\":\"ci\"",
+            "denied=1",
+            "python sees ['ticker-0.shop']",
+            r#""call":"Exec","objects":["task/ticker-0.shop"],"detail":"sh""#,
+            "the token is not valid",
+            "logs=1",
+            "exec=1",
+        ];
+        Shell::of(cluster)?.expect(&script, &wanted)?;
+        cluster.wait_running("ticker-0.shop").map(drop)
+    })
+}
+
 #[test]
 #[ignore = "needs Go: make test-api"]
 fn go_example_works() -> Result<()> {
@@ -46,7 +89,7 @@ fn go_example_works() -> Result<()> {
     })
 }
 
-/// Waits and watches don't end by themselves, and the audit needs all nodes.
+/// Waits and watches don't end by themselves, the audit needs all nodes, and the run needs its user.
 #[test]
 #[ignore = "takes minutes: make test-api"]
 fn schemathesis_finds_no_server_error_or_undocumented_response() -> Result<()> {
@@ -55,7 +98,7 @@ fn schemathesis_finds_no_server_error_or_undocumented_response() -> Result<()> {
             no_proxy='*' schemathesis run $schema --url https://$DRAY_SERVER --tls-verify $DRAY_CERT_DIR/ca.pem \
             --request-cert $DRAY_CERT_DIR/cert.pem --request-cert-key $DRAY_CERT_DIR/key.pem --request-timeout 60 \
             --checks not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance \
-            --exclude-operation-id-regex '^(Wait|Watch|DeleteNode)' --phases coverage,fuzzing --max-examples 25 \
+            --exclude-operation-id-regex '^(Wait|Watch|DeleteNode|PutUser|DeleteUser)' --phases coverage,fuzzing --max-examples 25 \
             --suppress-health-check all";
         Shell::of(cluster)?.run(script).map(drop)
     })
@@ -184,7 +227,12 @@ impl Shell {
             dir: cluster.dir().to_owned(),
             netns: cluster.netns("client")?,
             server: cluster.member("scheduler-1")?.listen().to_string(),
-            path: format!("{}:{}", tools.canonicalize()?.display(), std::env::var("PATH")?),
+            path: format!(
+                "{}:{}:{}",
+                built_binaries_dir()?.display(),
+                tools.canonicalize()?.display(),
+                std::env::var("PATH")?
+            ),
         })
     }
 

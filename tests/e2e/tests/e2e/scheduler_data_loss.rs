@@ -17,10 +17,13 @@ const SCHEDULERS: [&str; 3] = ["scheduler-1", "scheduler-2", "scheduler-3"];
 /// Replaces the files in `to` with those in `from`, or empties `to` if `from` is `None`.
 fn replace_files(from: Option<&Path>, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
-    to.read_dir()?.try_for_each(|file| fs::remove_file(file?.path()))?;
+    fs::remove_dir_all(to)?;
+    fs::create_dir(to)?;
     for file in from.map(Path::read_dir).transpose()?.into_iter().flatten() {
         let file = file?;
-        fs::copy(file.path(), to.join(file.file_name()))?;
+        if file.path().is_file() {
+            fs::copy(file.path(), to.join(file.file_name()))?;
+        }
     }
     Ok(())
 }

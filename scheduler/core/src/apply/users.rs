@@ -1,0 +1,127 @@
+//! Users' tokens, and the rules that go beyond one user.
+
+use crate::command::{NewToken, Op};
+use crate::outcome::{OpResult, Reply};
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::object::user::{Role, TOKENS_MAX, Token};
+use dray_model::object::{ObjectDefinition, ObjectSpec, StatusEntry, StoredObject, key};
+
+pub(super) fn create_token(state: &mut State, new: &NewToken) -> OpResult {
+    let (mut user, now_ms) = (require(state, &new.user)?, state.clock_ms());
+    user.status.retain(|_, entry| entry.as_token().is_some_and(|token| token.expires_ms > now_ms));
+    if user.status.len() >= TOKENS_MAX {
+        return Err(Refusal::invalid("name", format!("the user has {TOKENS_MAX} tokens; delete one first")));
+    }
+    let (hash, description) = (new.hash.clone(), new.description.clone());
+    let token =
+        Token { hash, description, created_ms: now_ms, expires_ms: now_ms.saturating_add(new.lifetime_ms) };
+    user.status.insert(new.id.clone(), StatusEntry::Token(token));
+    state.info(&user.definition.key(), "TokenCreated", format!("token {} was created", new.id));
+    state.put_object(user);
+    Ok(Reply::Done)
+}
+
+pub(super) fn delete_token(state: &mut State, name: &str, id: &str) -> OpResult {
+    let mut user = require(state, name)?;
+    user.status
+        .remove(id)
+        .ok_or_else(|| Refusal::UnknownObject { key: format!("token/{id} of user {name}") })?;
+    state.info(&user.definition.key(), "TokenDeleted", format!("token {id} was revoked"));
+    state.put_object(user);
+    Ok(Reply::Done)
+}
+
+fn require(state: &State, name: &str) -> Result<StoredObject, Refusal> {
+    state.user_named(name).cloned().ok_or_else(|| Refusal::UnknownObject { key: key(ObjectSpec::USER, name) })
+}
+
+/// Refuses to replace `old` with `new`, or to delete it, if that leaves no admin.
+pub(super) fn check_admin_remains(
+    state: &State,
+    old: &ObjectDefinition,
+    new: Option<&ObjectDefinition>,
+) -> Result<(), Refusal> {
+    let is_admin =
+        |one: &ObjectDefinition| one.spec.as_user().is_some_and(|user| user.grants(Role::Admin, None));
+    let others = state.objects().values().map(|object| &object.definition).filter(|other| *other != old);
+    if is_admin(old) && !others.chain(new).any(is_admin) {
+        return Err(Refusal::LastAdmin { name: old.name.clone() });
+    }
+    Ok(())
+}
+
+/// Removes the roles in a deleted namespace, so that they don't apply to a later one of the same name.
+pub(super) fn unbind(state: &mut State, namespace: &str) {
+    for mut object in state.objects().clone().into_iter().map(|(_, object)| object) {
+        if let ObjectSpec::User(user) = &mut object.definition.spec
+            && user.roles.extract_if(.., |one| one.namespace.as_deref() == Some(namespace)).count() > 0
+        {
+            state.info(&object.definition.key(), "Updated", format!("namespace {namespace} was deleted"));
+            state.put_object(object);
+        }
+    }
+}
+
+/// Whether an operation changes nothing but a user.
+pub(super) fn is_about_user(op: &Op) -> bool {
+    matches!(op, Op::CreateToken(_) | Op::DeleteToken { .. })
+        || matches!(op, Op::PutObject(object) if object.spec.as_user().is_some())
+        || matches!(op, Op::DeleteObject { key } if key.split('/').next() == Some(ObjectSpec::USER))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{cluster, run};
+    use dray_model::object::user::UserSpec;
+
+    fn put(name: &str, spec: ObjectSpec) -> Op {
+        Op::PutObject(ObjectDefinition { name: name.into(), labels: Default::default(), spec }.into())
+    }
+
+    fn user(name: &str, roles: &[&str]) -> Op {
+        let roles = roles.iter().map(|role| role.parse().unwrap()).collect();
+        put(name, ObjectSpec::User(UserSpec { roles, allow_certificate: false }))
+    }
+
+    #[test]
+    fn last_admin_is_neither_deleted_nor_demoted() {
+        let mut state = cluster(1);
+        let delete = |name| Op::DeleteObject { key: key(ObjectSpec::USER, name) };
+        run(&mut state, user("ann", &["operator"])).unwrap();
+        for op in [delete("admin"), user("admin", &["operator"])] {
+            assert_eq!(run(&mut state, op), Err(Refusal::LastAdmin { name: "admin".into() }));
+        }
+        run(&mut state, user("ann", &["admin"])).unwrap();
+        run(&mut state, delete("admin")).unwrap();
+        assert_eq!(run(&mut state, delete("ann")), Err(Refusal::LastAdmin { name: "ann".into() }));
+    }
+
+    #[test]
+    fn role_lasts_only_as_long_as_its_namespace() {
+        let mut state = cluster(1);
+        let ann = || user("ann", &["operator:shop", "viewer"]);
+        assert_eq!(run(&mut state, ann()), Err(Refusal::UnknownNamespace { name: "shop".into() }));
+        let steps = vec![ann(), put("shop", ObjectSpec::Namespace(Default::default()))];
+        run(&mut state, Op::Transaction { steps }).unwrap();
+        run(&mut state, Op::DeleteObject { key: "namespace/shop".into() }).unwrap();
+        let roles = &state.user_named("ann").unwrap().definition.spec.as_user().unwrap().roles;
+        assert_eq!(*roles, ["viewer".parse().unwrap()]);
+    }
+
+    #[test]
+    fn only_unexpired_tokens_count_against_the_limit() {
+        let mut state = cluster(1);
+        let mut create = |id: usize, lifetime_ms| {
+            let (user, hash, description) = ("admin".into(), String::new(), String::new());
+            run(
+                &mut state,
+                Op::CreateToken(NewToken { user, id: id.to_string(), hash, description, lifetime_ms }),
+            )
+        };
+        (0..2 * TOKENS_MAX).for_each(|id| drop(create(id, 0).unwrap()));
+        (0..TOKENS_MAX).for_each(|id| drop(create(id, u64::MAX).unwrap()));
+        assert!(create(TOKENS_MAX, 1).is_err());
+    }
+}

@@ -1,0 +1,69 @@
+//! Merges the audit logs of all schedulers.
+
+use super::Api;
+use super::stream::{ResponseStream, produce};
+use dray_proto::internal::raft_service_client::RaftServiceClient;
+use dray_proto::status::{Reason, cause};
+use dray_proto::time::WireTime;
+use dray_proto::v1::{AuditEntry, ExportAuditLogRequest};
+use futures::{StreamExt, TryStreamExt, stream};
+use tonic::{Response, Status};
+
+/// What is left of one scheduler's log.
+struct Source {
+    id: u64,
+    entries: ResponseStream<AuditEntry>,
+    /// The next entry, or how the log has ended.
+    next: Result<Option<AuditEntry>, Status>,
+}
+
+impl Api {
+    pub(super) fn merged_audit_logs(
+        &self,
+        request: ExportAuditLogRequest,
+    ) -> Response<ResponseStream<AuditEntry>> {
+        let source =
+            |id: &u64| Source { id: *id, entries: self.audit_log_of(*id, request.clone()), next: Ok(None) };
+        let mut sources: Vec<_> = self.cluster.peers().members().current().keys().map(source).collect();
+        produce(|out| async move {
+            for source in &mut sources {
+                source.next = source.entries.try_next().await;
+            }
+            while let Some(source) = earliest(&mut sources) {
+                let following = source.entries.try_next().await;
+                if let Ok(Some(entry)) = std::mem::replace(&mut source.next, following) {
+                    out.send(entry).await?;
+                }
+            }
+            check_complete(&sources)
+        })
+    }
+
+    fn audit_log_of(&self, id: u64, request: ExportAuditLogRequest) -> ResponseStream<AuditEntry> {
+        if id == self.cluster.id() {
+            return self.audit.read(request);
+        }
+        let channel = self.cluster.channel(id).ok_or_else(|| Status::unavailable("its address is unknown"));
+        let open = async {
+            RaftServiceClient::new(channel?).read_audit_log(request).await.map(Response::into_inner)
+        };
+        stream::once(open).try_flatten().boxed()
+    }
+}
+
+fn earliest(sources: &mut [Source]) -> Option<&mut Source> {
+    let timed =
+        sources.iter_mut().filter_map(|source| Some((source.next.as_ref().ok()?.as_ref()?.at.us(), source)));
+    timed.min_by_key(|(at_us, _)| *at_us).map(|(_, source)| source)
+}
+
+fn check_complete(sources: &[Source]) -> Result<(), Status> {
+    let failure =
+        |source: &Source| Some(format!("scheduler {} ({})", source.id, cause(source.next.as_ref().err()?)));
+    let failed: Vec<_> = sources.iter().filter_map(failure).collect();
+    if failed.is_empty() {
+        return Ok(());
+    }
+    Err(Reason::AuditLogIncomplete
+        .status(format!("the audit log lacks the entries of {}", failed.join(" and "))))
+}

@@ -1,0 +1,127 @@
+//! `UserService`.
+
+use super::error::{invalid, required};
+use super::kind::{Kind, View, created, reads};
+use super::objects::{changed, stored_as_object};
+use super::stream::ResponseStream;
+use super::{Api, WriteOptions};
+use crate::auth::user::{hash, new_token};
+use crate::cluster::RpcResult;
+use dray_api::manifest::Definition;
+use dray_api::spec::Message as _;
+use dray_model::object::user::{TOKEN_LIFETIME_MAX, Token};
+use dray_model::object::{ObjectSpec, StoredObject};
+use dray_proto::time::{WireTime, from_ms};
+use dray_proto::v1 as wire;
+use ring::rand::{SystemRandom, generate};
+use scheduler_core::command::NewToken;
+use scheduler_core::{Change, Op, State};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tonic::{Request, Response, Status};
+use wire::user_service_server::UserService;
+
+const LIFETIME_DEFAULT_MS: u64 = 90 * 24 * 3_600_000;
+const DESCRIPTION_BYTES_MAX: usize = 256;
+
+#[tonic::async_trait]
+impl UserService for Api {
+    type ExportAuditLogStream = ResponseStream<wire::AuditEntry>;
+
+    reads! {
+        get_user(GetUserRequest) -> User,
+        list_users(ListUsersRequest) -> ListUsersResponse,
+        watch_users(WatchUsersRequest) -> WatchUsersResponse in WatchUsersStream
+    }
+
+    async fn put_user(&self, request: Request<wire::PutUserRequest>) -> RpcResult<wire::User> {
+        let wire::PutUserRequest { user, request_id, validate_only } = request.into_inner();
+        self.put_object(Definition::User(required(user, "user")?), WriteOptions { request_id, validate_only })
+            .await
+    }
+
+    async fn delete_user(&self, request: Request<wire::DeleteUserRequest>) -> RpcResult<wire::User> {
+        let wire::DeleteUserRequest { name, etag, request_id, validate_only } = request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |key| Op::DeleteObject { key })
+            .await
+    }
+
+    async fn create_token(
+        &self,
+        request: Request<wire::CreateTokenRequest>,
+    ) -> RpcResult<wire::CreateTokenResponse> {
+        let wire::CreateTokenRequest { name, lifetime, description, validate_only } = request.into_inner();
+        let lifetime_ms = lifetime.map_or(LIFETIME_DEFAULT_MS, |_| lifetime.ms());
+        if !(Duration::from_secs(1)..=TOKEN_LIFETIME_MAX).contains(&Duration::from_millis(lifetime_ms)) {
+            return Err(invalid("lifetime", "must be between 1 second and 10 years"));
+        }
+        if description.len() > DESCRIPTION_BYTES_MAX {
+            return Err(invalid("description", format!("must be at most {DESCRIPTION_BYTES_MAX} bytes")));
+        }
+        let random =
+            generate(&SystemRandom::new()).map_err(|_| Status::internal("failed to generate a token"))?;
+        let (id, text) = new_token(&name, random.expose());
+        let token =
+            NewToken { user: name.clone(), id: id.clone(), hash: hash(&text), description, lifetime_ms };
+        let (state, _) = self.write(Op::CreateToken(token), WriteOptions::idempotent(validate_only)).await?;
+        let token = state.user_named(&name).and_then(|user| user.status.get(&id)?.as_token());
+        Ok(Response::new(wire::CreateTokenResponse {
+            token: token.map(|token| render_token(&id, token)),
+            text: if validate_only { String::new() } else { text },
+            ca_certificate: self.ca.to_string(),
+        }))
+    }
+
+    async fn delete_token(&self, request: Request<wire::DeleteTokenRequest>) -> RpcResult<wire::User> {
+        let wire::DeleteTokenRequest { name, id, request_id, validate_only } = request.into_inner();
+        let op = |_| Op::DeleteToken { user: name.clone(), id };
+        self.update(&name, "", WriteOptions { request_id, validate_only }, op).await
+    }
+
+    async fn get_identity(&self, _: Request<wire::GetIdentityRequest>) -> RpcResult<wire::Identity> {
+        let identity =
+            self.caller.as_ref().ok_or_else(|| Status::internal("the call has no user"))?.identity();
+        Ok(Response::new(wire::Identity {
+            user: identity.name.clone(),
+            roles: identity.spec.clone().write().roles,
+            token: identity.token.as_ref().map(|(id, token)| render_token(id, token)),
+        }))
+    }
+
+    async fn export_audit_log(
+        &self,
+        request: Request<wire::ExportAuditLogRequest>,
+    ) -> RpcResult<Self::ExportAuditLogStream> {
+        Ok(self.merged_audit_logs(request.into_inner()))
+    }
+}
+
+impl Kind for wire::User {
+    const IS_NAMESPACED: bool = false;
+
+    stored_as_object!(ObjectSpec::USER);
+
+    fn affected(_: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
+        changed(ObjectSpec::USER, changes)
+    }
+
+    fn render(_: &mut View<'_>, object: &StoredObject) -> wire::User {
+        let tokens = object.status.iter().filter_map(|(id, entry)| Some(render_token(id, entry.as_token()?)));
+        let mut tokens: Vec<_> = tokens.collect();
+        tokens.sort_by_key(|token| token.created_at.ms());
+        wire::User {
+            metadata: created(object.created_ms),
+            spec: object.definition.spec.as_user().map(|spec| spec.clone().write()),
+            status: Some(wire::UserStatus { tokens }),
+        }
+    }
+}
+
+fn render_token(id: &str, token: &Token) -> wire::Token {
+    wire::Token {
+        id: id.into(),
+        description: token.description.clone(),
+        created_at: from_ms(token.created_ms),
+        expires_at: from_ms(token.expires_ms),
+    }
+}

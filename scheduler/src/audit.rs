@@ -1,0 +1,236 @@
+//! This scheduler's audit log: one file of JSON lines per day, such as `audit/2026-12-28.jsonl`.
+//!
+//! Only age removes entries, so nobody can push one out. A daily quota per user protects the disk instead. Entries
+//! aren't synced: they survive a crash of the scheduler, but a power loss can take the last seconds.
+
+use dray_api::json::rfc3339;
+use dray_proto::time::{WireTime, from_us};
+use dray_proto::v1 as wire;
+use futures::stream::{BoxStream, StreamExt};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+/// Number of files that are kept. Counting files instead of comparing dates makes a wrong clock harmless.
+const DAYS_KEPT: usize = 90;
+/// How much one user may add to a day's file: about 150,000 calls.
+const USER_BYTES_PER_DAY: usize = 32 << 20;
+
+/// A handle to the audit log. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct AuditLog {
+    dir: Arc<Path>,
+    today: Arc<Mutex<Option<Day>>>,
+}
+
+/// One line of the log. The fields are those of [`wire::AuditEntry`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Entry {
+    /// Set by [`AuditLog::append`].
+    pub at: String,
+    pub scheduler: u64,
+    pub user: String,
+    pub token: String,
+    pub address: String,
+    pub call: String,
+    pub objects: Vec<String>,
+    pub detail: String,
+    pub error: String,
+}
+
+/// Whether an entry may be refused because its user has written too much.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Quota {
+    Daily,
+    Unlimited,
+}
+
+/// Why an entry wasn't written.
+#[derive(Debug, thiserror::Error)]
+pub enum AppendError {
+    #[error(
+        "user {0} has made too many calls on this scheduler today; its audit log takes more at 00:00 UTC"
+    )]
+    Quota(String),
+    #[error("failed to write the audit log: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// The file that entries are appended to.
+#[derive(Debug)]
+struct Day {
+    path: PathBuf,
+    file: File,
+    bytes_by_user: BTreeMap<String, usize>,
+}
+
+impl AuditLog {
+    pub fn new(data_dir: &Path) -> AuditLog {
+        AuditLog { dir: data_dir.join("audit").into(), today: Arc::default() }
+    }
+
+    pub async fn append(&self, entry: Entry, quota: Quota) -> Result<(), AppendError> {
+        let log = self.clone();
+        let appended =
+            tokio::task::spawn_blocking(move || log.append_at(entry, quota, dray_linux::clock::unix_us));
+        appended.await.map_err(io::Error::other)?
+    }
+
+    /// Streams the entries that `request` selects, oldest first.
+    pub fn read(
+        &self,
+        request: wire::ExportAuditLogRequest,
+    ) -> BoxStream<'static, Result<wire::AuditEntry, Status>> {
+        let (log, (sender, entries)) = (self.clone(), mpsc::channel(64));
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = log.scan(&request, |entry| sender.blocking_send(Ok(entry)).is_ok()) {
+                let _ = sender
+                    .blocking_send(Err(Status::internal(format!("failed to read the audit log: {error}"))));
+            }
+        });
+        ReceiverStream::new(entries).boxed()
+    }
+
+    /// Reads the clock under the lock, so that a file is ordered by time.
+    fn append_at(&self, entry: Entry, quota: Quota, now_us: impl FnOnce() -> u64) -> Result<(), AppendError> {
+        let (mut today, now_us) = (self.today.lock(), now_us());
+        let (path, entry) = (self.path(now_us), Entry { at: rfc3339(now_us), ..entry });
+        let line = serde_json::to_string(&entry).map_err(io::Error::other)? + "\n";
+        let open = today.take().filter(|day| day.path == path);
+        let day = today.insert(open.map_or_else(|| self.open(path), Ok)?);
+        let used = day.bytes_by_user.entry(entry.user.clone()).or_default();
+        if quota == Quota::Daily && *used + line.len() > USER_BYTES_PER_DAY {
+            return Err(AppendError::Quota(entry.user));
+        }
+        *used += line.len();
+        // After a partial write, reopening the file ends the line.
+        Ok(day.file.write_all(line.as_bytes()).inspect_err(|_| *today = None)?)
+    }
+
+    fn open(&self, path: PathBuf) -> io::Result<Day> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+        let mut file = File::options().create(true).append(true).read(true).open(&path)?;
+        let mut last = [b'\n'];
+        file.read_at(&mut last, file.metadata()?.len().saturating_sub(1))?;
+        if last != [b'\n'] {
+            file.write_all(b"\n")?;
+        }
+        let mut bytes_by_user = BTreeMap::new();
+        for entry in entries(&path)? {
+            let (entry, bytes) = entry?;
+            *bytes_by_user.entry(entry.user).or_default() += bytes;
+        }
+        let others = self.files()?.into_iter().rev().filter(|other| *other != path);
+        others.skip(DAYS_KEPT - 1).try_for_each(fs::remove_file)?;
+        Ok(Day { path, file, bytes_by_user })
+    }
+
+    /// Passes the selected entries to `take`, until that returns false.
+    fn scan(
+        &self,
+        request: &wire::ExportAuditLogRequest,
+        mut take: impl FnMut(wire::AuditEntry) -> bool,
+    ) -> io::Result<()> {
+        let first = self.path(request.since.us());
+        for path in self.files()?.into_iter().filter(|path| *path >= first) {
+            for entry in entries(&path)? {
+                let entry = wire::AuditEntry::from(entry?.0);
+                let is_selected = request.user.is_empty() || entry.user == request.user;
+                if is_selected && entry.at.us() >= request.since.us() && !take(entry) {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn path(&self, at_us: u64) -> PathBuf {
+        let time = rfc3339(at_us);
+        self.dir.join(format!("{}.jsonl", time.split('T').next().unwrap_or_default()))
+    }
+
+    /// Returns the log's files, oldest first.
+    fn files(&self) -> io::Result<Vec<PathBuf>> {
+        let mut paths = match fs::read_dir(&self.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            found => found?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
+        };
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "jsonl"));
+        paths.sort();
+        Ok(paths)
+    }
+}
+
+/// Iterates over a file's entries and their sizes. Skips what a failed write has left.
+fn entries(path: &Path) -> io::Result<impl Iterator<Item = io::Result<(Entry, usize)>> + use<>> {
+    let parse = |line: Vec<u8>| Some((serde_json::from_slice(&line).ok()?, line.len() + 1));
+    Ok(BufReader::new(File::open(path)?).split(b'\n').filter_map(move |line| line.map(parse).transpose()))
+}
+
+impl From<Entry> for wire::AuditEntry {
+    fn from(Entry { at, scheduler, user, token, address, call, objects, detail, error }: Entry) -> Self {
+        let since = humantime::parse_rfc3339(&at).ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        let at = from_us(since.and_then(|since| since.as_micros().try_into().ok()).unwrap_or_default());
+        wire::AuditEntry { at, scheduler, user, token, address, call, objects, detail, error }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY_US: u64 = 86_400_000_000;
+
+    fn append(log: &AuditLog, user: &str, bytes: usize, day: u64) -> Result<(), AppendError> {
+        let entry = Entry { user: user.into(), detail: "x".repeat(bytes), ..Entry::default() };
+        log.append_at(entry, Quota::Daily, || day * DAY_US + 1000)
+    }
+
+    fn users(log: &AuditLog, since_day: u64) -> Vec<String> {
+        let request = wire::ExportAuditLogRequest { since: from_us(since_day * DAY_US), user: String::new() };
+        let mut users = Vec::new();
+        let take = |entry: wire::AuditEntry| {
+            users.push(entry.user);
+            true
+        };
+        log.scan(&request, take).unwrap();
+        users
+    }
+
+    #[test]
+    fn flooding_user_is_refused_and_evicts_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = AuditLog::new(dir.path());
+        append(&log, "ann", 1, 1).unwrap();
+        append(&log, "eve", USER_BYTES_PER_DAY - 200, 1).unwrap();
+        for log in [log.clone(), AuditLog::new(dir.path())] {
+            assert!(matches!(append(&log, "eve", 100, 1), Err(AppendError::Quota(_))));
+        }
+        append(&log, "bob", 100, 1).unwrap();
+        append(&log, "eve", 100, 2).unwrap();
+        assert_eq!(users(&log, 0), ["ann", "eve", "bob", "eve"]);
+        assert_eq!(users(&log, 2), ["eve"]);
+    }
+
+    #[test]
+    fn torn_line_and_clock_jump_cost_no_other_entry() {
+        let dir = tempfile::tempdir().unwrap();
+        append(&AuditLog::new(dir.path()), "ann", 1, 1).unwrap();
+        let log = AuditLog::new(dir.path());
+        File::options().append(true).open(log.path(DAY_US)).unwrap().write_all(b"{\"at\":").unwrap();
+        append(&log, "bob", 1, 1).unwrap();
+        append(&log, "cid", 1, 40_000).unwrap();
+        assert_eq!(users(&log, 0), ["ann", "bob", "cid"]);
+        (2..200).for_each(|day| append(&log, "ann", 1, day).unwrap());
+        assert_eq!(log.files().unwrap().len(), DAYS_KEPT);
+    }
+}

@@ -1,0 +1,133 @@
+//! Decides which user presents a credential. Pure: the replicated state says who exists.
+
+use dray_model::object::StatusEntry;
+use dray_model::object::user::{ROOT, Token, UserSpec};
+use ring::digest::{SHA256, digest};
+use scheduler_core::State;
+
+/// Starts every token, so that secret scanners recognize one.
+const TOKEN_PREFIX: &str = "dray";
+
+/// How a request says who sends it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Credential {
+    /// The Unix socket, which only root can open.
+    Socket,
+    /// A certificate from the cluster's CA, with this user name.
+    Certificate(String),
+    /// The parts of a token `dray_USER_ID_SECRET` that aren't secret, and the hash of all of it.
+    Token { user: String, id: String, hash: String },
+}
+
+/// An authenticated user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    pub name: String,
+    pub spec: UserSpec,
+    /// The token that the user has presented, and its ID.
+    pub token: Option<(String, Token)>,
+}
+
+/// Why a credential isn't accepted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AuthenticationError {
+    #[error("the Authorization header must be `Bearer TOKEN`, with a token from `clusterctl token create`")]
+    Malformed,
+    /// Doesn't say whether the user exists.
+    #[error("the token is not valid: it was revoked, or belongs to another cluster")]
+    UnknownToken,
+    #[error("token {0} has expired")]
+    Expired(String),
+    #[error("the cluster has no user {0} who may authenticate with a certificate (`allowCertificate`)")]
+    Certificate(String),
+}
+
+impl Credential {
+    /// Parses the value of an `Authorization` header.
+    pub fn of_header(header: &str) -> Result<Credential, AuthenticationError> {
+        let (scheme, text) = header.split_once(' ').ok_or(AuthenticationError::Malformed)?;
+        match text.trim().splitn(4, '_').collect::<Vec<_>>()[..] {
+            [TOKEN_PREFIX, user, id, _] if scheme.eq_ignore_ascii_case("bearer") => {
+                Ok(Credential::Token { user: user.into(), id: id.into(), hash: hash(text.trim()) })
+            }
+            _ => Err(AuthenticationError::Malformed),
+        }
+    }
+
+    pub fn authenticate(&self, state: &State, now_ms: u64) -> Result<Identity, AuthenticationError> {
+        let find = |name: &str| {
+            state.user_named(name).and_then(|user| Some((user, user.definition.spec.as_user()?)))
+        };
+        match self {
+            Credential::Socket => Ok(Identity { name: ROOT.into(), spec: UserSpec::admin(), token: None }),
+            Credential::Certificate(name) => match find(name) {
+                Some((_, spec)) if spec.allow_certificate => {
+                    Ok(Identity { name: name.clone(), spec: spec.clone(), token: None })
+                }
+                _ => Err(AuthenticationError::Certificate(name.clone())),
+            },
+            Credential::Token { user: name, id, hash } => {
+                let (user, spec) = find(name).ok_or(AuthenticationError::UnknownToken)?;
+                // The time that a comparison of hashes takes reveals nothing about the secret.
+                let token =
+                    user.status.get(id).and_then(StatusEntry::as_token).filter(|one| one.hash == *hash);
+                let token = token.ok_or(AuthenticationError::UnknownToken)?;
+                if token.expires_ms <= now_ms {
+                    return Err(AuthenticationError::Expired(id.clone()));
+                }
+                Ok(Identity {
+                    name: name.clone(),
+                    spec: spec.clone(),
+                    token: Some((id.clone(), token.clone())),
+                })
+            }
+        }
+    }
+}
+
+/// Returns the ID and the text of a new token.
+pub fn new_token(user: &str, random: [u8; 32]) -> (String, String) {
+    let (id, secret) = (hex(&random[..5]), hex(&random[5..]));
+    let text = format!("{TOKEN_PREFIX}_{user}_{id}_{secret}");
+    (id, text)
+}
+
+/// Returns what the cluster stores in place of a token's text. The text is random, so it needs no salt.
+pub fn hash(text: &str) -> String {
+    hex(digest(&SHA256, text.as_bytes()).as_ref())
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use scheduler_core::command::NewToken;
+    use scheduler_core::{Command, Op, apply};
+
+    #[test]
+    fn only_the_exact_unexpired_token_authenticates() {
+        use AuthenticationError::{Expired, Malformed, UnknownToken};
+        let mut state = State::new("10.88.0.0/16".parse().unwrap());
+        let (id, text) = new_token("admin", [7; 32]);
+        let (user, description) = ("admin".into(), String::new());
+        let token = NewToken { user, id: id.clone(), hash: hash(&text), description, lifetime_ms: 10 };
+        apply(&mut state, 1, &Command::new(100, Op::CreateToken(token))).result.unwrap();
+        for (header, now_ms, expected) in [
+            (format!("Bearer {text}"), 109, Ok("admin".to_owned())),
+            (format!("bearer  {text} "), 0, Ok("admin".to_owned())),
+            (format!("Bearer {text}"), 110, Err(Expired(id.clone()))),
+            (format!("Bearer {text}0"), 110, Err(UnknownToken)),
+            (format!("Bearer dray_admin_{id}_"), 0, Err(UnknownToken)),
+            (format!("Bearer {}", text.replace("admin", "root")), 0, Err(UnknownToken)),
+            (format!("Basic {text}"), 0, Err(Malformed)),
+            (text.clone(), 0, Err(Malformed)),
+        ] {
+            let identity = Credential::of_header(&header).and_then(|one| one.authenticate(&state, now_ms));
+            assert_eq!(identity.map(|identity| identity.name), expected, "{header}");
+        }
+        assert!(Credential::Certificate(ROOT.into()).authenticate(&state, 0).is_err());
+    }
+}

@@ -1,0 +1,188 @@
+//! The user behind one call: what the call may touch, whether it may go on, and its audit entries.
+//!
+//! A call is admitted on this scheduler's state, which may lag. [`Caller::confirm`] repeats the check after a read
+//! barrier, and every write waits for that. So nothing is changed by a call that starts after a revocation.
+
+use crate::audit::{AuditLog, Entry, Quota};
+use crate::auth::denied;
+use crate::auth::user::{Credential, Identity};
+use crate::cluster::Cluster;
+use dray_api::access::Right;
+use dray_model::event::shorten;
+use dray_model::object::user::Role;
+use dray_proto::status::Reason;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tonic::{Code, Status};
+
+/// Interval at which an open call checks that its user still has access.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum size of each text in an audit entry that the caller can choose.
+pub const AUDIT_TEXT_BYTES_MAX: usize = 512;
+/// Maximum number of objects in an audit entry, which must fit into a gRPC message.
+const AUDIT_OBJECTS_MAX: usize = dray_api::manifest::DOCUMENTS_MAX;
+
+/// An authenticated call.
+#[derive(Debug)]
+pub struct Caller {
+    cluster: Cluster,
+    log: AuditLog,
+    claim: Claim,
+    identity: Identity,
+    is_confirmed: AtomicBool,
+    is_audited: AtomicBool,
+}
+
+/// What the head of a request says.
+#[derive(Debug, Clone)]
+pub struct Claim {
+    pub credential: Credential,
+    pub address: Option<SocketAddr>,
+    /// The call's name, or an empty string for a request that is no call, such as one for the OpenAPI file.
+    pub call: &'static str,
+    pub right: Right,
+}
+
+impl Caller {
+    /// # Errors
+    /// `UNAUTHENTICATED` if this scheduler's state doesn't accept the credential.
+    pub fn authenticate(cluster: &Cluster, log: &AuditLog, claim: Claim) -> Result<Caller, Status> {
+        let identity = identify(cluster, &claim.credential)?;
+        let (is_confirmed, is_audited) = Default::default();
+        Ok(Caller { cluster: cluster.clone(), log: log.clone(), claim, identity, is_confirmed, is_audited })
+    }
+
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Checks that the user may make the call, in at least one namespace.
+    pub fn check_call(&self) -> Result<(), Status> {
+        self.require(self.claim.right, None, &format!("call {}", self.claim.call))
+    }
+
+    /// Checks that the user may make the call about `object`. One that is in no namespace takes a cluster-wide role.
+    pub fn check_object(&self, object: &str, namespace: Option<&str>) -> Result<(), Status> {
+        let Right::Namespace(role) = self.claim.right else { return Ok(()) };
+        let right = if namespace.is_some() { self.claim.right } else { Right::Cluster(role) };
+        self.require(right, namespace, &format!("call {} on {object}", self.claim.call))
+    }
+
+    /// Checks that the user has `right`, which `action` needs.
+    pub fn require(&self, right: Right, namespace: Option<&str>, action: &str) -> Result<(), Status> {
+        if right.is_held(&self.identity.spec, namespace) {
+            return Ok(());
+        }
+        let needed = match (right, namespace) {
+            (Right::Namespace(role), Some(namespace)) => format!("the role {role}:{namespace}"),
+            _ => right.to_string(),
+        };
+        let name = &self.identity.name;
+        Err(denied(format!(
+            "user {name} may not {action}: that requires {needed}; see `clusterctl auth whoami`"
+        )))
+    }
+
+    /// Returns the namespaces that the call is restricted to, or `None` if it isn't.
+    pub fn namespaces(&self) -> Option<BTreeSet<String>> {
+        let (Right::Namespace(role), user) = (self.claim.right, &self.identity.spec) else { return None };
+        (!user.grants(role, None)).then(|| user.namespaces(role).map(String::from).collect())
+    }
+
+    /// Checks that the user still has all that the call was admitted with.
+    pub fn recheck(&self) -> Result<(), Status> {
+        let Identity { name, spec, .. } = identify(&self.cluster, &self.claim.credential)?;
+        if spec.includes(&self.identity.spec) {
+            return Ok(());
+        }
+        Err(denied(format!("user {name} has lost a role during the call")))
+    }
+
+    /// Like [`Caller::recheck`], after a read barrier.
+    pub fn confirm(&self) -> Result<(), Status> {
+        self.recheck().inspect(|()| self.is_confirmed.store(true, Ordering::Relaxed))
+    }
+
+    pub fn is_confirmed(&self) -> bool {
+        self.is_confirmed.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the call must end, and returns why.
+    pub async fn revoked(self: Arc<Caller>) -> Status {
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            if let Err(status) = self.recheck() {
+                return status;
+            }
+        }
+    }
+
+    /// Writes the call's audit entry, unless it has one or needs none.
+    ///
+    /// # Errors
+    /// Fails if the entry can't be written, except for admins, who must be able to repair the cluster.
+    pub async fn audit(&self, objects: &[String], detail: &str) -> Result<(), Status> {
+        if !self.needs_audit() || self.is_audited.swap(true, Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (listed, rest) = objects.split_at(objects.len().min(AUDIT_OBJECTS_MAX));
+        let more = (!rest.is_empty()).then(|| format!("and {} more", rest.len()));
+        self.append(Entry {
+            objects: listed.iter().cloned().chain(more).collect(),
+            detail: detail.into(),
+            ..Entry::default()
+        })
+        .await
+    }
+
+    /// Writes an audit entry about the error with which the call has ended, if that is of interest.
+    pub async fn audit_failure(&self, status: &Status) {
+        let is_denial = matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated);
+        if is_denial || self.needs_audit() {
+            let error = Reason::of(status)
+                .map_or_else(|| format!("{:?}", status.code()), |known| known.name().into());
+            // Other messages may quote the request, and so a secret.
+            let detail = if is_denial { status.message().into() } else { String::new() };
+            if let Err(full) = self.append(Entry { error, detail, ..Entry::default() }).await {
+                tracing::warn!(call = self.claim.call, code = ?status.code(), "{}", full.message());
+            }
+        }
+    }
+
+    fn needs_audit(&self) -> bool {
+        self.claim.right.role() >= Some(Role::Operator)
+    }
+
+    async fn append(&self, mut entry: Entry) -> Result<(), Status> {
+        entry
+            .objects
+            .iter_mut()
+            .chain([&mut entry.detail])
+            .for_each(|text| shorten(text, AUDIT_TEXT_BYTES_MAX));
+        let entry = Entry {
+            scheduler: self.cluster.id(),
+            user: self.identity.name.clone(),
+            token: self.identity.token.as_ref().map(|(id, _)| id.clone()).unwrap_or_default(),
+            address: self.claim.address.map(|address| address.to_string()).unwrap_or_default(),
+            call: self.claim.call.into(),
+            ..entry
+        };
+        if !self.identity.spec.grants(Role::Admin, None) {
+            let appended = self.log.append(entry, Quota::Daily).await;
+            return appended.map_err(|error| Reason::AuditLogFull.status(error.to_string()));
+        }
+        if let Err(error) = self.log.append(entry.clone(), Quota::Unlimited).await {
+            tracing::error!(?entry, "{error}");
+        }
+        Ok(())
+    }
+}
+
+fn identify(cluster: &Cluster, credential: &Credential) -> Result<Identity, Status> {
+    let raft = cluster.handle();
+    let identity = raft.view(|state| credential.authenticate(state, raft.now_ms(state)));
+    identity.map_err(|error| Reason::Unauthenticated.status(error.to_string()))
+}

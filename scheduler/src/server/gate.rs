@@ -1,0 +1,222 @@
+//! Admits users' requests, over gRPC and REST alike, before their bodies are read, and ends them on revocation.
+//!
+//! ```text
+//! request -> admit -> REST gateway -> supervise -> handler, which checks the namespaces
+//! ```
+
+use super::connections::Origin;
+use crate::audit::AuditLog;
+use crate::auth::denied;
+use crate::auth::user::Credential;
+use crate::caller::{Caller, Claim};
+use crate::cluster::Cluster;
+use crate::raft::error::ReadError;
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::HeaderMap;
+use axum::http::header::AUTHORIZATION;
+use axum::middleware::Next;
+use axum::response::Response;
+use bytes::Bytes;
+use dray_api::access::{self, Right};
+use dray_proto::status::Reason;
+use dray_proto::tls::Peer;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use hyper::body::{Body as HttpBody, Frame};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+/// How long a request that is about to be refused waits for this scheduler to catch up with the leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of requests that wait for that. Anybody can send them.
+const CATCH_UPS_MAX: usize = 16;
+
+#[derive(Clone)]
+pub(super) struct Gate {
+    cluster: Cluster,
+    log: AuditLog,
+    catch_ups: Arc<Semaphore>,
+}
+
+/// Adds the [`Caller`] to a user's request, or refuses it. Internal services check their callers themselves.
+pub(super) async fn admit(
+    State(gate): State<Gate>,
+    Extension(origin): Extension<Arc<Origin>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let path = if scheduler_rest::is_grpc(&request) { request.uri().path() } else { "" };
+    if path.starts_with("/dray.internal.") {
+        return next.run(request).await;
+    }
+    if path == "/grpc.health.v1.Health/Check" {
+        let Some(_slot) = origin.health_check_slot() else {
+            return Status::resource_exhausted("too many health checks on one connection").into_http();
+        };
+        return next.run(request).await;
+    }
+    match gate.admit(claim(&request, &origin), &origin).await {
+        Ok(caller) => {
+            request.extensions_mut().insert(Arc::new(caller));
+            next.run(request).await
+        }
+        Err(status) => scheduler_rest::refuse(&request, status),
+    }
+}
+
+impl Gate {
+    pub(super) fn new(cluster: Cluster, log: AuditLog) -> Gate {
+        Gate { cluster, log, catch_ups: Arc::new(Semaphore::new(CATCH_UPS_MAX)) }
+    }
+
+    async fn admit(&self, claim: Result<Claim, Status>, origin: &Origin) -> Result<Caller, Status> {
+        let claim = claim?;
+        // A removed scheduler is about to exit, and its state is stale.
+        if self.cluster.peers().is_removed(self.cluster.id()) {
+            return Err(ReadError::Removed.into());
+        }
+        let authenticate = || Caller::authenticate(&self.cluster, &self.log, claim.clone());
+        let caller = match authenticate() {
+            Ok(caller) if caller.check_call().is_ok() => caller,
+            _ => self.catch_up().await.and_then(|()| authenticate())?,
+        };
+        origin.trust();
+        if let Err(status) = caller.check_call() {
+            caller.audit_failure(&status).await;
+            return Err(status);
+        }
+        Ok(caller)
+    }
+
+    /// Tries to get the latest state, because a token or a role may be newer than this scheduler's.
+    async fn catch_up(&self) -> Result<(), Status> {
+        self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
+        if let Ok(_permit) = self.catch_ups.try_acquire() {
+            let _ = timeout(CATCH_UP_TIMEOUT, self.cluster.read_barrier()).await;
+        }
+        Ok(())
+    }
+}
+
+fn claim(request: &Request, origin: &Origin) -> Result<Claim, Status> {
+    let credential = credential(request.headers(), origin)?;
+    let path = request.uri().path();
+    let name = match scheduler_rest::is_grpc(request) {
+        true => path.strip_prefix("/dray.v1.").map(|rest| rest.split_once('/').unwrap_or_default().1),
+        false => {
+            dray_api::route::find(request.method().as_str(), path).ok().map(|(route, _)| route.call.name())
+        }
+    };
+    let (call, right) = match name {
+        Some(name) => access::find(name).ok_or_else(|| Status::unimplemented("the API has no such call"))?,
+        None => ("", Right::User),
+    };
+    Ok(Claim { credential, address: origin.address(), call, right })
+}
+
+/// A token takes precedence over what the connection says.
+fn credential(headers: &HeaderMap, origin: &Origin) -> Result<Credential, Status> {
+    if let Some(header) = headers.get(AUTHORIZATION) {
+        let parsed = Credential::of_header(header.to_str().unwrap_or_default());
+        return parsed.map_err(|error| Reason::Unauthenticated.status(error.to_string()));
+    }
+    match origin.peer() {
+        None => Ok(Credential::Socket),
+        Some(Ok(Peer::User(name))) => Ok(Credential::Certificate(name.clone())),
+        Some(Ok(daemon)) => Err(denied(format!("{daemon} is not a user, and may not call the API"))),
+        Some(Err(error)) => Err(Reason::Unauthenticated.status(error.to_string())),
+    }
+}
+
+/// Runs a user's gRPC call until it ends or the user loses access, and audits how it went.
+pub(super) async fn supervise(request: Request, next: Next) -> Response {
+    let Some(caller) = request.extensions().get::<Arc<Caller>>().cloned() else {
+        return next.run(request).await;
+    };
+    // The request needs its own check, because the response isn't polled while the client doesn't read it.
+    let request = request.map(|body| Supervised::wrap(body, &caller, Direction::Request));
+    // Cancel safe: handlers are cancelled whenever a client disconnects.
+    let response = tokio::select! {
+        response = next.run(request) => response,
+        status = caller.clone().revoked() => status.into_http(),
+    };
+    if let Some(status) = failure(response.headers()) {
+        caller.audit_failure(&status).await;
+        return response;
+    }
+    match caller.audit(&[], "").await {
+        Ok(()) => response.map(|body| Supervised::wrap(body, &caller, Direction::Response)),
+        Err(status) => status.into_http(),
+    }
+}
+
+fn failure(headers: &HeaderMap) -> Option<Status> {
+    Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Request,
+    Response,
+}
+
+/// A gRPC body that ends with an error once its user has lost access.
+struct Supervised {
+    body: Body,
+    caller: Arc<Caller>,
+    direction: Direction,
+    /// `None` once it has completed.
+    revoked: Option<BoxFuture<'static, Status>>,
+}
+
+impl Supervised {
+    fn wrap(body: Body, caller: &Arc<Caller>, direction: Direction) -> Body {
+        let revoked = Some(caller.clone().revoked().boxed());
+        Body::new(Supervised { body, caller: caller.clone(), direction, revoked })
+    }
+
+    /// Returns the last frame of a revoked call.
+    fn end(&mut self, status: Status) -> Result<Frame<Bytes>, axum::Error> {
+        (self.revoked, self.body) = (None, Body::empty());
+        if self.direction == Direction::Request {
+            return Err(axum::Error::new(status));
+        }
+        let mut trailers = HeaderMap::new();
+        status.add_header(&mut trailers).map_err(axum::Error::new)?;
+        Ok(Frame::trailers(trailers))
+    }
+}
+
+impl HttpBody for Supervised {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = match self.revoked.as_mut().map(|revoked| revoked.poll_unpin(context)) {
+            Some(Poll::Ready(status)) => Some(self.end(status)),
+            Some(Poll::Pending) | None => ready!(Pin::new(&mut self.body).poll_frame(context)),
+        };
+        if self.direction == Direction::Response
+            && let Some(Ok(frame)) = &frame
+            && let Some(status) = frame.trailers_ref().and_then(failure)
+        {
+            let caller = self.caller.clone();
+            tokio::spawn(async move { caller.audit_failure(&status).await });
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
