@@ -437,6 +437,7 @@ mod tests {
             "namespace set shop --cpu many",
             "debug",
             "user add alice",
+            "user add alice --role viewer --ttl 0s",
             "user add alice --role admin:shop",
             "auth can-i",
             "cluster certificate",

@@ -37,7 +37,7 @@ enum Command {
         /// Name of the new context
         name: String,
     },
-    /// Save the context that `clusterctl user add` has printed under a name
+    /// Save the context that `clusterctl user add` has printed under a name, or renew its token
     #[command(after_help = EXAMPLES)]
     Import {
         /// Name of the new context
@@ -76,7 +76,13 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
         Command::Import { name, file } => {
             let context = from_file(file)
                 .with_context(|| format!("failed to read a context from {}", file.display()))?;
-            insert(&mut config, name, context)?
+            match config.contexts.get_mut(name).filter(|old| old.ca.is_some() && old.ca == context.ca) {
+                Some(old) => {
+                    old.token = context.token;
+                    format!("context/{name} has a new token")
+                }
+                None => insert(&mut config, name, context)?,
+            }
         }
         Command::Use { name } => {
             config.get(name)?;

@@ -8,7 +8,7 @@ use crate::output::{Format, Printer};
 use dray_api::json::Json;
 use dray_client::{Client, request_id};
 use dray_linux::clock::unix_ms;
-use dray_model::object::user::RoleBinding;
+use dray_model::object::user::{RoleBinding, TOKEN_LIFETIME_MAX};
 use dray_proto::time;
 use dray_proto::v1::user_service_client::UserServiceClient;
 use dray_proto::v1::{CreateTokenRequest, CreateTokenResponse, DeleteTokenRequest, User};
@@ -81,7 +81,7 @@ enum Output {
 #[derive(Debug, clap::Args)]
 pub(super) struct TokenFlags {
     /// How long the token is valid, e.g. 12h or 1y (default: 90d)
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     /// What the token is for
     #[arg(long, value_name = "TEXT")]
@@ -158,9 +158,18 @@ pub(super) async fn context_of(
         ca: Some(created.ca_certificate),
         ..ClusterContext::default()
     };
-    // `default` is the name of the built-in context.
     let name = format!("{user}@dray");
     Ok(ClientConfig { current_context: Some(name.clone()), contexts: [(name, context)].into() })
+}
+
+/// Checks the range too, or `user add` would fail only after it has created the user.
+fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
+    let ttl = humantime::parse_duration(text)?;
+    anyhow::ensure!(
+        (Duration::from_secs(1)..=TOKEN_LIFETIME_MAX).contains(&ttl),
+        "must be between 1s and 3650d"
+    );
+    Ok(ttl)
 }
 
 fn list(user: &User, format: Format, out: &mut Printer) -> anyhow::Result<()> {

@@ -176,7 +176,7 @@ impl<K: Kind> Selection<K> {
         {
             let (user, own) = (api.user().unwrap_or_default(), Vec::from_iter(visible.unwrap_or_default()));
             return Err(denied(format!(
-                "user {user} may not list {}; select a namespace of {}",
+                "user {user} may not list {}; the user's namespaces are: {}",
                 self.namespaces,
                 own.join(", ")
             )));

@@ -38,6 +38,10 @@ impl Api {
                  cluster, which the nodes of the old one will not join"
             )));
         }
+        // `Api::authorize` needs a leader.
+        if let Some(caller) = &self.caller {
+            caller.audit(&[], WriteOptions::idempotent(request.validate_only).detail()).await?;
+        }
         if created && !request.validate_only {
             self.cluster.handle().bootstrap(self.cluster.address()).await?;
             tracing::info!("bootstrapped the cluster");

@@ -47,6 +47,7 @@ fn users_guide_works_and_revocation_ends_streams() -> Result<()> {
         let script = format!(
             r#"cd $DRAY_LOCAL_DIR; export DRAY_CONFIG=$PWD/config.yaml no_proxy='*'; cp admin/ca.pem .
             {setup}
+            clusterctl token create alice -o context | clusterctl context import prod -
             alice() {{ timeout 60 clusterctl --context prod "$@"; }}
             alice apply -f - <<'END'
 {manifest}
@@ -66,6 +67,7 @@ END
             "operator:shop",
             "yes\n",
             "\"user\":\"ci\"",
+            "context/prod has a new token",
             "denied=1",
             "python sees ['ticker-0.shop']",
             r#""call":"Exec","objects":["task/ticker-0.shop"],"detail":"sh""#,
