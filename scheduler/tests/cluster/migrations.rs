@@ -77,9 +77,18 @@ async fn migration(channel: Channel) -> wire::Migration {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn preflight_combines_scheduler_and_source_findings() {
-    let (lab, _source, _target) = with_two_nodes().await;
+    let (lab, mut source, mut target) = with_two_nodes().await;
     let mut client = MigrationServiceClient::new(lab.admin(lab.follower().await));
-    let answer = client.preflight_migration(preflight()).await.unwrap().into_inner();
+    let mut answer = wire::PreflightMigrationResponse::default();
+    // On a slow machine, the nodes may have gone silent by now.
+    for beat in 2..100 {
+        source.heartbeat(beat).await.unwrap();
+        target.heartbeat(beat).await.unwrap();
+        answer = client.preflight_migration(preflight()).await.unwrap().into_inner();
+        if answer.params.is_some() {
+            break;
+        }
+    }
     let params = answer.params.unwrap();
     assert_eq!((answer.source.as_str(), answer.target.as_str()), ("node-1", "node-2"));
     assert_eq!((params.engine(), params.downtime_budget.ms()), (wire::TrackingEngine::WriteProtect, 70));
