@@ -161,9 +161,10 @@ impl Api {
     }
 
     /// Like [`Api::write`], for a caller that has checked the options, has authorized the write, and inspects a refusal.
+    /// Authorizing has passed a read barrier, so a dry run needs no other.
     async fn write_checked(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), ProposeError> {
         if options.validate_only {
-            return dry_run(self.cluster.read_barrier().await.map(|()| self.stale_snapshot())?, op);
+            return dry_run(self.stale_snapshot(), op);
         }
         // A user can't use up the request IDs of others.
         let request_id = match self.user() {

@@ -88,8 +88,13 @@ impl Caller {
 
     /// Returns the namespaces that the call is restricted to, or `None` if it isn't.
     pub fn namespaces(&self) -> Option<BTreeSet<String>> {
-        let (Right::Namespace(role), user) = (self.claim.right, &self.identity.spec) else { return None };
-        (!user.grants(role, None)).then(|| user.namespaces(role).map(String::from).collect())
+        let role = self.claim.right.role().filter(|_| self.is_restricted())?;
+        Some(self.identity.spec.namespaces(role).map(String::from).collect())
+    }
+
+    /// Whether the user may make the call in some namespaces only.
+    pub fn is_restricted(&self) -> bool {
+        matches!(self.claim.right, Right::Namespace(role) if !self.identity.spec.grants(role, None))
     }
 
     /// Checks that the user still has all that the call was admitted with.

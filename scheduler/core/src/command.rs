@@ -584,7 +584,7 @@ impl Op {
 
     /// The operations that this operation directly contains.
     #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation contains operations")]
-    pub fn nested(&self) -> &[Op] {
+    pub(crate) fn nested(&self) -> &[Op] {
         match self {
             Op::IfMatch { op, .. } => std::slice::from_ref(op),
             Op::Transaction { steps } | Op::Batch { steps } => steps,

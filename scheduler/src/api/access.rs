@@ -80,7 +80,9 @@ impl Api {
 
     /// Checks that the caller may make this call about `object`, whether or not that exists.
     pub(super) fn check_object(&self, object: &str) -> Result<(), Status> {
-        let Some(caller) = &self.caller else { return Ok(()) };
+        let Some(caller) = self.caller.as_ref().filter(|caller| caller.is_restricted()) else {
+            return Ok(());
+        };
         caller
             .check_object(object, self.cluster.handle().view(|state| namespace_of(state, object)).as_deref())
     }

@@ -103,16 +103,6 @@ impl From<ProposeError> for Status {
     }
 }
 
-impl From<ReadError> for ProposeError {
-    fn from(error: ReadError) -> ProposeError {
-        match error {
-            ReadError::NotLeader(leader) => ProposeError::NotLeader(leader),
-            ReadError::Uninitialized => ProposeError::Uninitialized,
-            ReadError::NoLeader | ReadError::Removed => ProposeError::NoLeader,
-        }
-    }
-}
-
 impl From<ReadError> for Status {
     fn from(error: ReadError) -> Status {
         match error {

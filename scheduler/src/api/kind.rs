@@ -272,7 +272,9 @@ impl Api {
     }
 
     fn check_visible<K: Kind>(&self, state: &State, id: &K::Id) -> Result<(), Status> {
-        let Some(caller) = &self.caller else { return Ok(()) };
+        let Some(caller) = self.caller.as_ref().filter(|caller| caller.is_restricted()) else {
+            return Ok(());
+        };
         caller.check_object(&K::change(id).to_string(), K::namespace(state, id).as_deref())
     }
 
