@@ -8,8 +8,8 @@ mod reference;
 
 use crate::cmd::context;
 use crate::cmd::{
-    apply, attach, audit, auth, balancer, checkpoint, cluster, commit, completion, convert, cordon, cp,
-    debug, delete, describe, diff, drain, edit, exec, explain, get, image, label, local, logs, migrate,
+    apply, attach, audit, auth, backup, balancer, checkpoint, cluster, commit, completion, convert, cordon,
+    cp, debug, delete, describe, diff, drain, edit, exec, explain, get, image, label, local, logs, migrate,
     namespace, pause, port_forward, proxy, rebalance, registry, restart, rollout, run, scale, scheduler,
     secret, stats, taint, token, top, user, version, volume, wait, why,
 };
@@ -174,7 +174,9 @@ pub(crate) enum Command {
     Audit(audit::Args),
     /// Add or remove a scheduler
     Scheduler(scheduler::Args),
-    /// Show cluster status, bootstrap a cluster, and issue certificates
+    /// Back up, verify and restore the cluster's state
+    Backup(backup::Args),
+    /// Show cluster status, bootstrap or recover a cluster, and issue certificates
     Cluster(cluster::Args),
     /// Save connections to clusters under names, and switch between them
     Context(context::Args),
@@ -254,6 +256,7 @@ async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) 
         Command::Auth(args) => auth::run(&args, &client()?, namespace, out).await,
         Command::Audit(args) => audit::run(&args, &client()?, out).await,
         Command::Scheduler(args) => scheduler::run(&args, connection, out).await,
+        Command::Backup(args) => backup::run(&args, connection, out).await,
         Command::Cluster(args) => cluster::run(&args, connection, out).await,
         Command::Context(args) => context::run(&args, connection, out),
         Command::Debug(args) => debug::run(&args, connection, out).await,

@@ -5,6 +5,7 @@ pub(crate) mod apply;
 pub(crate) mod attach;
 pub(crate) mod audit;
 pub(crate) mod auth;
+pub(crate) mod backup;
 pub(crate) mod balancer;
 pub(crate) mod checkpoint;
 pub(crate) mod cluster;

@@ -10,6 +10,7 @@ pub(crate) use session::run_sessions;
 use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
+use crate::node::StateStore;
 use crate::transfer::LiveProgress;
 use agent_core::StatusReports;
 use dray_model::VolumeDir;
@@ -48,4 +49,5 @@ pub(crate) struct SessionContext {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
     pub(crate) contact: Arc<LeaderContact>,
+    pub(crate) store: Arc<StateStore>,
 }

@@ -160,8 +160,12 @@ async fn serve(config: Config) -> Result<()> {
         disk_pressure: volumes.disk_pressure.subscribe(),
         usage,
     };
-    let session =
-        leader::SessionContext { machine: machine.clone(), node: node.clone(), contact: contact.clone() };
+    let session = leader::SessionContext {
+        machine: machine.clone(),
+        node: node.clone(),
+        contact: contact.clone(),
+        store: actor.store(),
+    };
     let endpoint_resolver = endpoints::run_resolver(machine.clone(), node.clone(), catalog.clone());
     let dns_server = dns::run_server(machine.clone(), node.clone(), catalog.clone());
     let policy_sync = policy.run(machine.clone(), node.clone());

@@ -25,7 +25,8 @@ use anyhow::Result;
 use dray_linux::clock::unix_ms;
 use dray_model::assignment::Assignment;
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
-use state_store::{Membership, PersistedState, StateStore};
+pub(crate) use state_store::StateStore;
+use state_store::{Membership, PersistedState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,9 +36,9 @@ use tokio_util::sync::CancellationToken;
 /// Delay in milliseconds before retrying a failed write of the node's assignment (desired state) to disk.
 const PERSIST_RETRY_MS: u64 = 1_000;
 
-/// Minimum interval between fsyncs of the Raft log position of the node's latest assignment. The syncs are
+/// Minimum interval between fsyncs of the node's latest assignment. The syncs are
 /// rate-limited because assignments change many times per second during a migration.
-const POSITION_SYNC_INTERVAL: Duration = Duration::from_secs(2);
+const ASSIGNMENT_SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The actor that reconciles this node's observed state with its assignment (desired state).
 #[derive(Debug)]
@@ -97,6 +98,10 @@ impl NodeActor {
         })
     }
 
+    pub(crate) fn store(&self) -> Arc<StateStore> {
+        self.store.clone()
+    }
+
     /// Subscribes to the state of tasks, migrations and checkpoints, which the agent reports to the leader.
     pub(crate) fn reports(&self) -> watch::Receiver<Arc<StatusReports>> {
         self.reports.subscribe()
@@ -109,7 +114,7 @@ impl NodeActor {
 
     /// Runs the node actor (the agent's main reconcile loop) for the lifetime of the agent.
     pub(crate) async fn run(mut self) -> Result<()> {
-        tokio::spawn(sync_positions(self.store.clone(), self.channels.assignment.subscribe()));
+        tokio::spawn(sync_assignments(self.store.clone(), self.channels.assignment.subscribe()));
         loop {
             if self.persist_retry_at_ms.is_some_and(|at_ms| at_ms <= unix_ms()) {
                 self.persist().await;
@@ -247,16 +252,15 @@ impl NodeActor {
     }
 }
 
-/// Syncs the Raft log position of the node's accepted assignments to disk. Runs separately, because the
+/// Syncs the node's accepted assignments to disk. Runs separately, because the
 /// agent's main loop must never wait for an fsync.
-async fn sync_positions(persisted: Arc<StateStore>, mut accepted: watch::Receiver<Arc<Assignment>>) {
+async fn sync_assignments(persisted: Arc<StateStore>, mut accepted: watch::Receiver<Arc<Assignment>>) {
     while accepted.changed().await.is_ok() {
-        let Some(position) = accepted.borrow_and_update().position else { continue };
-        let persisted = persisted.clone();
-        if let Err(error) = blocking(move || persisted.write_position(&position)).await {
-            tracing::warn!("failed to persist the Raft log position; retrying: {error:#}");
+        let (persisted, assignment) = (persisted.clone(), accepted.borrow_and_update().clone());
+        if let Err(error) = blocking(move || persisted.write_synced(&assignment)).await {
+            tracing::warn!("failed to sync the assignment to disk; retrying: {error:#}");
             accepted.mark_changed();
         }
-        tokio::time::sleep(POSITION_SYNC_INTERVAL).await;
+        tokio::time::sleep(ASSIGNMENT_SYNC_INTERVAL).await;
     }
 }

@@ -59,6 +59,11 @@ pub enum DiscoveryError {
 }
 
 impl DiscoveryError {
+    /// Whether the cluster is on hold, and so wants the node's assignment.
+    pub fn is_on_hold(&self) -> bool {
+        matches!(self, DiscoveryError::Refused { status, .. } if Reason::of(status) == Some(Reason::ClusterOnHold))
+    }
+
     /// The scheduler's message, if it refused the agent for a reason that only an operator can fix.
     pub fn permanent_refusal(&self) -> Option<&str> {
         let DiscoveryError::Refused { status, .. } = self else { return None };

@@ -14,6 +14,7 @@
 
 pub mod accept;
 pub mod authority;
+pub mod backup;
 pub mod connect;
 pub mod convert;
 pub mod discovery;

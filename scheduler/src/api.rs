@@ -29,6 +29,7 @@ mod objects;
 mod ports;
 mod preflight;
 mod pulls;
+mod recovery;
 mod registries;
 mod secrets;
 mod stream;

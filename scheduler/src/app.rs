@@ -17,7 +17,7 @@ use crate::session_registry::SessionRegistry;
 use crate::telemetry::raft_logger;
 use crate::transfers::{self, ProgressTracker};
 use crate::vault::Vault;
-use crate::{health, membership, notifier, upgrade};
+use crate::{health, membership, notifier, state_backup, upgrade};
 use anyhow::{Context, Result, anyhow, bail};
 use dray_proto::authority::SECRETS_KEY_FILE;
 use dray_proto::tls::{Credentials, Peer};
@@ -87,6 +87,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.spawn(endpoints.run());
     background.spawn(health::report(cluster.clone(), services.health.clone()));
     background.spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
+    background.spawn(state_backup::run(cluster.clone(), config.state_backup.clone()));
     let planning = config.planning();
     background.spawn(Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run());
     tracing::info!(id, listen = %config.listen, "serving");

@@ -9,7 +9,7 @@ use crate::raft::host::RaftHandle;
 use crate::raft::peers::Peers;
 use crate::raft::transport::FRAME_BYTES_MAX;
 use crate::vault::Vault;
-use dray_model::NodeName;
+use dray_model::{LogMismatch, NodeName};
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{ProposeRequest, RaftStatusRequest, ReadIndexRequest, VoterStatus};
 use dray_proto::status::{Reason, not_leader};
@@ -63,9 +63,11 @@ pub struct Cluster {
     /// Counter for request IDs. Seeded with the start time, so that IDs stay unique across restarts.
     serial: Arc<AtomicU64>,
     /// When and why this scheduler last rejected each node's agent.
-    refused: Arc<Mutex<BTreeMap<NodeName, (Instant, String)>>>,
+    refused: Arc<Mutex<BTreeMap<NodeName, (Instant, LogMismatch)>>>,
     /// The ID of the last other cluster whose scheduler has contacted this one.
     other_cluster: Arc<Mutex<Option<String>>>,
+    /// Why the last scheduled backup failed. Empty if it didn't.
+    backup_error: Arc<Mutex<String>>,
     /// Resource usage reported by the nodes. Empty unless this scheduler is the leader.
     metrics: Arc<Mutex<Metrics>>,
 }
@@ -90,6 +92,7 @@ impl Cluster {
             serial: Arc::new(AtomicU64::new(serial)),
             refused: Arc::default(),
             other_cluster: Arc::default(),
+            backup_error: Arc::default(),
             metrics: Arc::default(),
         }
     }
@@ -143,7 +146,7 @@ impl Cluster {
     /// Returns this scheduler's status.
     pub fn local_status(&self) -> VoterStatus {
         let raft_status = self.handle.status();
-        let config = self.handle.config();
+        let (config, (last_term, last_index)) = (self.handle.config(), self.handle.last_entry());
         VoterStatus {
             id: self.id,
             address: self.address.to_string(),
@@ -159,12 +162,24 @@ impl Cluster {
             cluster_id: self.cluster_id(),
             nonce: config.nonce,
             cluster_cidr: config.cidr.to_string(),
-            refused_nodes: self.refused_nodes(),
+            refused_nodes: self
+                .refused_nodes()
+                .iter()
+                .map(|(node, why)| (node.to_string(), why.to_string()))
+                .collect(),
+            last_term,
+            last_index,
+            backup_error: self.backup_error.lock().clone(),
         }
     }
 
+    /// Records why the last scheduled backup failed, for `cluster status`. An empty string clears the record.
+    pub fn record_backup_error(&self, error: String) {
+        *self.backup_error.lock() = error;
+    }
+
     /// Records why a node's agent was rejected, for `cluster status`. `None` clears the record.
-    pub fn record_rejection(&self, node: &NodeName, reason: Option<String>) {
+    pub fn record_rejection(&self, node: &NodeName, reason: Option<LogMismatch>) {
         let mut refused = self.refused.lock();
         match reason {
             Some(reason) => refused.insert(node.clone(), (Instant::now(), reason)),
@@ -186,10 +201,11 @@ impl Cluster {
         self.other_cluster.lock().clone()
     }
 
-    fn refused_nodes(&self) -> BTreeMap<String, String> {
+    /// Returns the nodes that this scheduler has recently rejected.
+    pub fn refused_nodes(&self) -> BTreeMap<NodeName, LogMismatch> {
         let mut refused = self.refused.lock();
         refused.retain(|_, (at, _)| at.elapsed() < REJECTED_NODE_TTL);
-        refused.iter().map(|(node, (_, reason))| (node.to_string(), reason.clone())).collect()
+        refused.iter().map(|(node, (_, reason))| (node.clone(), *reason)).collect()
     }
 
     /// Returns the cluster's ID, or the empty string if this scheduler has no data.

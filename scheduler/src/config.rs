@@ -32,10 +32,31 @@ pub struct Config {
     pub migrations: MigrationLimits,
     /// The directories in which backup schedules may have local repositories.
     pub backup_dirs: Vec<PathBuf>,
+    /// Scheduled backups of the cluster's state.
+    pub state_backup: StateBackup,
     /// The highest cluster version (version of the rules that all schedulers follow) that this scheduler
     /// accepts. As long as one scheduler keeps the cluster version from being raised, all can still be rolled
     /// back to the previous release.
     pub cluster_version_max: ClusterVersion,
+}
+
+/// Scheduled backups of the cluster's state: the `[state_backup]` section.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StateBackup {
+    /// Where the files are written. A relative path starts at `data_dir`.
+    pub dir: PathBuf,
+    /// Time between backups.
+    #[serde(with = "dray_model::duration")]
+    pub interval: Duration,
+    /// Number of files to keep. Zero disables the backups.
+    pub keep: usize,
+}
+
+impl Default for StateBackup {
+    fn default() -> StateBackup {
+        StateBackup { dir: "backups".into(), interval: Duration::from_secs(3600), keep: 48 }
+    }
 }
 
 /// Limits on concurrent migrations. Should be the same on all schedulers.
@@ -159,6 +180,8 @@ struct ConfigFile {
     migrations: MigrationLimits,
     #[serde(default)]
     backup_dirs: Vec<PathBuf>,
+    #[serde(default)]
+    state_backup: StateBackup,
     cluster_version_max: Option<u32>,
 }
 
@@ -184,6 +207,10 @@ impl Config {
 
     fn from_file(file: ConfigFile) -> Result<Config, String> {
         let config = Config {
+            state_backup: StateBackup {
+                dir: file.data_dir.join(&file.state_backup.dir),
+                ..file.state_backup
+            },
             data_dir: absolute("data_dir", file.data_dir)?,
             listen: file.listen,
             advertise: file.advertise.unwrap_or(file.listen),
@@ -205,6 +232,9 @@ impl Config {
         };
         config.timing.check()?;
         config.migrations.check()?;
+        if config.state_backup.interval < Duration::from_secs(1) {
+            return Err("state_backup.interval: must be at least 1s".into());
+        }
         if config.advertise.ip().is_unspecified() {
             return Err(format!(
                 "advertise: must be an address that others can reach, not {}",

@@ -13,6 +13,7 @@ mod catalog;
 mod map;
 mod subscribers;
 
+use crate::api::error::refusal_status;
 use crate::auth;
 use crate::cluster::{Cluster, RpcResult};
 use crate::raft::error::ReadError;
@@ -23,6 +24,7 @@ use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
 use map::EndpointMap;
 use parking_lot::Mutex;
+use scheduler_core::Refusal;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -142,6 +144,10 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
         let contains =
             self.cluster.handle().view(|state| state.identity().check_contains(first.seen.as_ref()));
         contains.map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
+        // A node whose own assignment is in the log may still know newer locations of other nodes' tasks.
+        if self.cluster.handle().view(|state| state.identity().hold().is_some()) {
+            return Err(refusal_status(Refusal::ClusterOnHold));
+        }
         let leaderless_timeout =
             if first.allow_stale { LEADERLESS_STALE_TIMEOUT } else { LEADERLESS_TIMEOUT };
         let too_old = without_leader(self.cluster.handle().subscribe_status(), leaderless_timeout);

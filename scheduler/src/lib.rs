@@ -60,6 +60,7 @@ pub mod schedulers;
 pub mod server;
 pub mod session;
 pub mod session_registry;
+pub mod state_backup;
 pub mod telemetry;
 pub mod transfers;
 pub mod upgrade;

@@ -17,13 +17,14 @@ use crate::session_registry::{SessionRegistry, SessionSignals};
 use crate::transfers::ProgressTracker;
 use crate::upgrade::{ProtocolRange, check_agent};
 use attached::ActiveSession;
-use dray_model::NodeName;
 use dray_model::node::NodeInfo;
 use dray_model::volume::StoredVolume;
+use dray_model::{NodeName, VolumeDir};
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
 use prost::Message as _;
 use scheduler_core::apply::plan_record_volumes;
+use scheduler_core::state::HeldNode;
 use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -99,12 +100,8 @@ impl SessionService {
     async fn record_unknown_volumes(
         &self,
         name: &NodeName,
-        all: BTreeMap<String, wire::VolumeOnDisk>,
+        all: BTreeMap<VolumeDir, StoredVolume>,
     ) -> Result<(), Status> {
-        let parse = |(dir, wire::VolumeOnDisk { size_bytes, modified_ms }): (String, _)| {
-            Some((dir.parse().ok()?, StoredVolume { size_bytes, modified_ms }))
-        };
-        let all = all.into_iter().filter_map(parse).collect();
         if let Some(op) = self.cluster.handle().view(|state| plan_record_volumes(state, name, &all)) {
             self.cluster.propose_as_leader(op).await?;
         }
@@ -140,11 +137,17 @@ impl session_service_server::SessionService for SessionService {
         let holder = auth::node(&request)?;
         let mut messages = request.into_inner();
         let mut hello = hello(&mut messages).await?;
-        let volumes = std::mem::take(&mut hello.volumes);
+        let (volumes, assignment) =
+            (parse_volumes(std::mem::take(&mut hello.volumes)), hello.assignment.take());
         let (protocol, seen) = (hello.oldest_protocol..=hello.protocol, hello.seen.map(Into::into));
         let (name, info) = hello.try_into()?;
         if name != holder {
             return Err(auth::denied(format!("the certificate of {holder} is not valid for node {name}")));
+        }
+        if let Some(assignment) = assignment.filter(|_| self.cluster.handle().status().is_leader) {
+            let report =
+                HeldNode { info: info.clone(), assignment: assignment.try_into()?, volumes: volumes.clone() };
+            self.record_held_node(&name, report).await?;
         }
         self.admit(&name, seen).await?;
         let Attachment { session, cluster_version, welcome, signals } =
@@ -161,12 +164,23 @@ impl session_service_server::SessionService for SessionService {
     }
 }
 
+fn parse_volumes(all: BTreeMap<String, wire::VolumeOnDisk>) -> BTreeMap<VolumeDir, StoredVolume> {
+    let parse = |(dir, wire::VolumeOnDisk { size_bytes, modified_ms }): (String, _)| {
+        Some((dir.parse().ok()?, StoredVolume { size_bytes, modified_ms }))
+    };
+    all.into_iter().filter_map(parse).collect()
+}
+
+fn assignment_bytes(hello: &wire::Hello) -> usize {
+    hello.assignment.as_ref().map_or(0, wire::Assignment::encoded_len)
+}
+
 async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hello, Status> {
     let first = timeout(HELLO_TIMEOUT, messages.message()).await;
     let first = first
         .map_err(|_| Status::deadline_exceeded("timed out waiting for the agent to describe its node"))??;
     match first.and_then(|first| first.message) {
-        Some(Hello(hello)) if hello.encoded_len() > HELLO_BYTES_MAX => {
+        Some(Hello(hello)) if hello.encoded_len() > HELLO_BYTES_MAX + assignment_bytes(&hello) => {
             Err(ValidationError::field("hello", format!("exceeds {HELLO_BYTES_MAX} bytes")).into())
         }
         Some(Hello(hello)) => Ok(hello),

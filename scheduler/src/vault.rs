@@ -9,6 +9,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use dray_model::secret::{SealedValue, SealedValues, SecretEntries, SecretId, fits_variable};
+use dray_proto::backup::BackupKey;
 use dray_proto::status::Reason;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
@@ -30,6 +31,7 @@ pub struct Vault(Option<Arc<Keys>>);
 struct Keys {
     cipher: LessSafeKey,
     nonces: hmac::Key,
+    backups: BackupKey,
     id: u64,
 }
 
@@ -79,12 +81,25 @@ impl Vault {
             .map_err(|_| anyhow!("failed to initialize AES-256-GCM"))?;
         let nonces = hmac::Key::new(HMAC_SHA256, derive("nonces").as_ref());
         let id = u64::from_le_bytes(prefix(&derive("id")));
-        Ok(Vault(Some(Arc::new(Keys { cipher: LessSafeKey::new(cipher), nonces, id }))))
+        Ok(Vault(Some(Arc::new(Keys {
+            cipher: LessSafeKey::new(cipher),
+            nonces,
+            backups: BackupKey::new(key),
+            id,
+        }))))
     }
 
     /// Returns a non-secret identifier of the encryption key for secrets, or zero if there is no key.
     pub fn key_id(&self) -> u64 {
         self.0.as_ref().map_or(0, |keys| keys.id)
+    }
+
+    /// Returns the key for backups of the cluster's state.
+    ///
+    /// # Errors
+    /// Fails if the vault has no key.
+    pub fn backup_key(&self) -> Result<&BackupKey, VaultError> {
+        self.0.as_ref().map(|keys| &keys.backups).ok_or(VaultError::NoKey)
     }
 
     /// Encrypts the values of a secret.

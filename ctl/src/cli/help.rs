@@ -12,7 +12,7 @@ pub(super) const TOPICS: [(&str, &str); 8] = [
     ("Containers", "exec attach cp port-forward proxy pause unpause commit"),
     ("Live migration and load balancing", "migrate cancel drain rebalance balancer checkpoint"),
     ("Images, volumes and secrets", "image registry volume secret config"),
-    ("Nodes and clusters", "cordon uncordon label taint namespace scheduler cluster local debug"),
+    ("Nodes and clusters", "cordon uncordon label taint namespace scheduler backup cluster local debug"),
     ("Access", "user token auth audit"),
     ("Settings", "context completion version"),
 ];

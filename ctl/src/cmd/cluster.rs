@@ -1,6 +1,7 @@
-//! `cluster`: shows cluster status, bootstraps or resumes a cluster, and issues certificates.
+//! `cluster`: shows cluster status, bootstraps, recovers or resumes a cluster, and issues certificates.
 
 mod certificate;
+pub(super) mod recovery;
 
 use super::style;
 use crate::connection::Connection;
@@ -12,7 +13,7 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use dray_client::{CallError, Client};
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
-use dray_proto::v1::{BootstrapClusterRequest, Cluster, GetClusterRequest, ResumeClusterRequest};
+use dray_proto::v1::{BootstrapClusterRequest, Cluster, GetClusterRequest};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -41,17 +42,6 @@ Run this once, on the first scheduler, and add the others with `clusterctl sched
 waits for it because an empty data directory could also mean a replaced disk. Running it again has no
 effect.";
 
-const RESUME_HELP: &str = "\
-Examples:
-  # Show what resuming would discard
-  clusterctl cluster resume
-
-  # Resume from the older data
-  clusterctl cluster resume --force
-
-A cluster goes on hold when the schedulers' data is older than the state that nodes have already
-seen. If newer data exists, restore it instead of resuming. See docs/recovery.md.";
-
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Show the status of the schedulers and a health summary of nodes and tasks
@@ -68,13 +58,10 @@ enum Command {
         #[arg(long)]
         force: bool,
     },
-    /// Resume a cluster that is on hold from the schedulers' older data, discarding later changes
-    #[command(after_help = RESUME_HELP)]
-    Resume {
-        /// Confirm the resume. Tasks that started or migrated after the data was written are stopped
-        #[arg(long)]
-        force: bool,
-    },
+    /// Continue with one scheduler after the quorum is lost for good
+    Recover(recovery::RecoverArgs),
+    /// Show how the nodes differ from a cluster that is on hold, and adopt what they run
+    Resume(recovery::ResumeArgs),
     /// Create the certificate authority for a new cluster
     Init(certificate::InitArgs),
     /// Issue a certificate for a scheduler, node or user
@@ -86,8 +73,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     match &args.command {
         Command::Status { output } => show(*output, &connection.client()?, out).await,
         Command::Bootstrap { force } => bootstrap(*force, &connection.client()?, out).await,
-        Command::Resume { force: false } => explain_resume(&connection.client()?).await,
-        Command::Resume { force: true } => resume(&connection.client()?, out).await,
+        Command::Recover(args) => recovery::recover(args, &connection.client()?, out).await,
+        Command::Resume(args) => recovery::resume(args, &connection.client()?, out).await,
         Command::Init(args) => certificate::init(args, out),
         Command::Certificate(args) => certificate::issue(args, out),
     }
@@ -96,12 +83,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
 /// Bootstraps one scheduler, and only if none that the client knows may have a cluster. A failover or a retry must
 /// not create a second cluster.
 async fn bootstrap(force: bool, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    status(client).await?;
-    let all = statuses(client).await;
-    let member = all.iter().find(|(_, status)| !status.cluster_id.is_empty());
-    let (scheduler, _) = member.or(all.first().filter(|_| all.len() == client.scheduler_count())).context(
-        "not all schedulers respond, and one of them may have a cluster; start them, or name only one with --server",
-    )?;
+    let scheduler = founder(client).await?;
     let request = BootstrapClusterRequest { force, validate_only: false };
     let done = scheduler
         .call(async |channel| ClusterServiceClient::new(channel).bootstrap_cluster(request).await)
@@ -114,25 +96,15 @@ async fn bootstrap(force: bool, client: &Client, out: &mut Printer) -> anyhow::R
     Ok(ExitCode::SUCCESS)
 }
 
-async fn explain_resume(client: &Client) -> anyhow::Result<ExitCode> {
-    let Some(hold) = status(client).await?.hold else {
-        anyhow::bail!("the cluster is not on hold, so there is nothing to resume")
-    };
-    let nodes: Vec<String> = hold.nodes.into_keys().collect();
-    anyhow::bail!(
-        "resuming rolls all nodes back to the older Raft log: on {}, tasks that have since started or migrated will be \
-         stopped, and tasks will restart where that log places them. Read docs/recovery.md, then rerun with --force",
-        nodes.join(", ")
-    )
-}
-
-async fn resume(client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let request = ResumeClusterRequest { request_id: super::request_id(), validate_only: false };
-    let done = client
-        .call(async |channel| ClusterServiceClient::new(channel).resume_cluster(request.clone()).await)
-        .await?;
-    out.line(format!("cluster resumed as generation {}", done.generation))?;
-    Ok(ExitCode::SUCCESS)
+/// Chooses the one scheduler on which to create a cluster: one that has a cluster already, and otherwise the first.
+pub(super) async fn founder(client: &Client) -> anyhow::Result<Client> {
+    status(client).await?;
+    let mut all = statuses(client).await;
+    let member = all.iter().position(|(_, status)| !status.cluster_id.is_empty());
+    let chosen = member.or((all.len() == client.scheduler_count()).then_some(0)).context(
+        "not all schedulers respond, and one of them may have a cluster; start them, or name only one with --server",
+    )?;
+    Ok(all.swap_remove(chosen).0)
 }
 
 /// Queries one scheduler for the status of all schedulers. Works without a leader.

@@ -51,6 +51,8 @@ struct SchedulerView<'a> {
     applied: u64,
     version: &'a str,
     cluster_version: u32,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    backup_error: &'a str,
 }
 
 /// The total and ready counts of nodes or tasks.
@@ -164,6 +166,7 @@ fn scheduler<'a>(status: &Cluster, scheduler: &'a SchedulerStatus) -> SchedulerV
         term: scheduler.term,
         applied: scheduler.applied,
         version: &scheduler.version,
+        backup_error: &scheduler.backup_error,
         cluster_version: scheduler.cluster_version,
     }
 }
@@ -259,13 +262,19 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
             one.id, view.cluster_id
         )
     }));
+    let failing = view.schedulers.iter().filter(|one| !one.backup_error.is_empty());
+    warnings.extend(
+        failing.map(|one| {
+            format!("scheduler {} can't back up the cluster's state: {}", one.id, one.backup_error)
+        }),
+    );
     if let Some(hold) = &view.hold {
         let seen: Vec<String> =
             hold.iter().map(|(node, index)| format!("\n  {node} has seen entry {index}")).collect();
         warnings.push(format!(
-            "the cluster is ON HOLD: the schedulers' log is outdated and lacks entries that nodes have already acted on{}\n\
+            "the cluster is ON HOLD: the schedulers' log may lack entries that nodes have already acted on{}\n\
             tasks keep running, but the cluster is read-only and `get` shows stale state\n\
-            restore the schedulers' latest data, or accept the data loss with `clusterctl cluster resume`; see docs/recovery.md",
+            `clusterctl cluster resume` shows the difference, and adopts what the nodes run; see docs/recovery.md",
             seen.concat()
         ));
     }

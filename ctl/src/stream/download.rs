@@ -1,9 +1,31 @@
 //! Saves a download under its final name only once it is complete.
 
-use anyhow::{Context, Result};
+use super::container::next;
+use crate::output::Printer;
+use crate::output::progress::TransferProgress;
+use crate::wait::unless_interrupted;
+use anyhow::{Context, Result, ensure};
+use dray_proto::v1::Chunk;
 use std::path::Path;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt;
+use tonic::Streaming;
+
+/// Saves a stream of chunks to `path`. Returns its size in bytes, or `None` after Ctrl-C.
+pub(crate) async fn save(mut chunks: Streaming<Chunk>, path: &Path, out: &Printer) -> Result<Option<u64>> {
+    let mut progress = TransferProgress::new(out);
+    let receive = async |file: &mut File| {
+        while let Some(chunk) = next(&mut chunks).await? {
+            file.write_all(&chunk.data)
+                .await
+                .with_context(|| format!("failed to write {}", path.display()))?;
+            progress.add(&chunk.data);
+        }
+        ensure!(progress.bytes > 0, "the scheduler sent an empty file");
+        Ok(progress.bytes)
+    };
+    unless_interrupted(to_file(path, receive)).await
+}
 
 /// Lets `write` fill a temporary file next to `path`, then syncs the file and renames it to `path`. Only the
 /// owner can read the file, because exports may contain secrets. The temporary file is removed if `write`

@@ -19,7 +19,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Monitors the lease for the lifetime of the agent. When the lease is about to expire, queries the other
 /// nodes, and extends the lease if enough of them respond and none has recent leader contact.
-pub(crate) async fn extend_leases(SessionContext { machine, node, contact }: SessionContext) {
+pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }: SessionContext) {
     loop {
         tokio::time::sleep(LEASE_CHECK_INTERVAL).await;
         let full = contact.lease_duration();

@@ -43,12 +43,15 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
     let machine = &agent.machine;
     let mut search =
         LeaderDiscovery::new(machine.credentials.clone(), &machine.config.schedulers, 0, |endpoint| endpoint);
-    let mut refusals = BTreeSet::new();
+    let (mut refusals, mut is_on_hold) = (BTreeSet::new(), false);
     loop {
         search.set_schedulers(agent.node.schedulers(&machine.config.schedulers));
-        match attach(&agent, &mut search, update.clone()).await {
+        let attached = attach(&agent, &mut search, update.clone(), is_on_hold).await;
+        let refusal = attached.as_ref().err().and_then(|error| error.downcast_ref::<DiscoveryError>());
+        is_on_hold |= refusal.is_some_and(DiscoveryError::is_on_hold);
+        match attached {
             Ok(mut session) => {
-                refusals.clear();
+                (refusals, is_on_hold) = (BTreeSet::new(), false);
                 let ended = session.run().await;
                 let ended =
                     ended.err().unwrap_or_else(|| anyhow::anyhow!("the scheduler closed the session"));
@@ -71,6 +74,7 @@ async fn attach(
     agent: &SessionContext,
     search: &mut LeaderDiscovery,
     update: ReportSources,
+    is_on_hold: bool,
 ) -> Result<Session> {
     let hello = (agent.machine.config.name.clone(), agent.machine.about.clone());
     let volumes = agent.machine.blocking(stored_volumes).await;
@@ -85,11 +89,23 @@ async fn attach(
         VolumeOnDisk { size_bytes: image.len(), modified_ms: u64::try_from(modified_ms).unwrap_or(0) }
     };
     let volumes = volumes.into_iter().map(|(dir, image)| (dir.into(), stored(&image))).collect();
-    let hello = Hello { seen: agent.node.assignment().position.map(Into::into), volumes, ..hello.into() };
+    let assignment = if is_on_hold { Some(last_assignment(agent).await.into()) } else { None };
+    let hello =
+        Hello { seen: agent.node.assignment().position.map(Into::into), volumes, assignment, ..hello.into() };
     let LeaderSession { scheduler, sender, receiver } = search.attach(hello, WELCOME_TIMEOUT).await?;
     let session = Session::start(agent.clone(), sender, receiver, update).await?;
     tracing::info!(scheduler, "connected to the leader");
     Ok(session)
+}
+
+/// Returns the last assignment that the node has accepted, also if it has rebooted since.
+async fn last_assignment(agent: &SessionContext) -> Assignment {
+    let (current, store) = (Assignment::clone(&agent.node.assignment()), agent.store.clone());
+    if current.node.is_some() {
+        return current;
+    }
+    let synced = agent.machine.blocking(move |_| store.read_synced()).await;
+    synced.inspect_err(|error| tracing::warn!("{error:#}")).ok().flatten().unwrap_or(current)
 }
 
 struct Session {

@@ -8,8 +8,8 @@
 //!
 //! `addressing.json` holds the node's addressing and the schedulers' addresses, and is synced to disk. `assignment.json`
 //! is in the run directory and isn't synced: containers don't survive a reboot anyway, and frozen tasks would
-//! have to wait for the disk. The assignment's log position is copied to `position.json` shortly afterwards,
-//! so that a rebooted node still knows its cluster and how far the log had advanced.
+//! have to wait for the disk. It is copied to `last-assignment.json` shortly afterwards, so that a
+//! rebooted node still knows its cluster and how far the log had advanced, and can tell a restored cluster its tasks.
 
 use crate::files::{read_json, write_json, write_json_durably};
 use crate::machine::{NodeAddressing, private_dir};
@@ -22,8 +22,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// On-disk store for the node's cluster membership, its assignment (desired state) and the assignment's Raft
-/// log position.
+/// On-disk store for the node's cluster membership and its assignment (desired state).
 #[derive(Debug)]
 pub(crate) struct StateStore {
     dir: PathBuf,
@@ -66,6 +65,12 @@ struct AssignmentFile {
     assignment: Assignment,
 }
 
+/// The part of `last-assignment.json` that an agent needs to start.
+#[derive(Deserialize)]
+struct PositionOnly {
+    position: Option<LogPosition>,
+}
+
 impl StateStore {
     /// Opens the node's state directories. `dir` is created with root-only access; `run_dir` must already
     /// exist.
@@ -80,8 +85,8 @@ impl StateStore {
         self.dir.join("addressing.json")
     }
 
-    fn position_path(&self) -> PathBuf {
-        self.dir.join("position.json")
+    fn synced_path(&self) -> PathBuf {
+        self.dir.join("last-assignment.json")
     }
 
     fn assignment_path(&self) -> PathBuf {
@@ -101,14 +106,19 @@ impl StateStore {
         let accepted = accepted.filter(|accepted| accepted.boot_id == self.boot_id);
         let assignment =
             accepted.map_or(Assignment { schedulers, ..Assignment::default() }, |file| file.assignment);
-        let position = LogPosition::latest([read_json(&self.position_path())?, assignment.position]);
+        let synced = read_json::<PositionOnly>(&self.synced_path())?.and_then(|file| file.position);
+        let position = LogPosition::latest([synced, assignment.position]);
         Ok(PersistedState { membership, assignment: Assignment { generation: 0, position, ..assignment } })
     }
 
-    /// Durably writes the Raft log position of the node's assignment, so that it survives a reboot. Blocks on
-    /// fsync.
-    pub(crate) fn write_position(&self, position: &LogPosition) -> Result<()> {
-        write_json_durably(&self.position_path(), position)
+    /// Durably writes a copy of the node's assignment, which survives a reboot. Blocks on fsync.
+    pub(crate) fn write_synced(&self, assignment: &Assignment) -> Result<()> {
+        write_json_durably(&self.synced_path(), assignment)
+    }
+
+    /// Reads what [`StateStore::write_synced`] last wrote, possibly in an earlier boot.
+    pub(crate) fn read_synced(&self) -> Result<Option<Assignment>> {
+        read_json(&self.synced_path())
     }
 
     /// Persists the node's assignment and cluster membership, each in its own file. Each file is replaced
@@ -216,10 +226,12 @@ mod tests {
             |index| LogPosition { cluster: dray_model::ClusterId(1), generation: 1, leadership: 2, index };
         let assignment = Assignment { position: Some(at(9)), ..sample_state().assignment };
         open_store(dir.path()).write(&PersistedState { assignment, ..sample_state() }).unwrap();
-        open_store(dir.path()).write_position(&at(7)).unwrap();
+        let synced = Assignment { position: Some(at(7)), ..sample_state().assignment };
+        open_store(dir.path()).write_synced(&synced).unwrap();
         assert_eq!(open_store(dir.path()).read().unwrap().assignment.position, Some(at(9)));
         let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };
         assert_eq!(rebooted.read().unwrap().assignment.position, Some(at(7)));
+        assert_eq!(rebooted.read_synced().unwrap(), Some(synced));
     }
 
     #[test]

@@ -55,7 +55,7 @@ const TABLE: &[(Right, &str)] = &[
     (
         Right::Cluster(Admin),
         "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode \
-         BootstrapCluster AddScheduler RemoveScheduler ResumeCluster \
+         BootstrapCluster AddScheduler RemoveScheduler CreateBackup RestoreCluster RecoverCluster ResumeCluster \
          GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken ExportAuditLog",
     ),
 ];

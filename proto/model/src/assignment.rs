@@ -3,11 +3,13 @@
 
 use crate::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use crate::cluster::LogPosition;
-use crate::ids::{CheckpointName, Epoch, InstanceId, MigrationId, NodeName, TaskId};
+use crate::ids::{CheckpointName, Epoch, InstanceId, MigrationId, NodeName, TaskId, WorkloadName};
 use crate::migration::{FreezeTrigger, MigrationParams, MigrationPhase, MigrationStats, Milestone, Side};
+use crate::node::NodeSettings;
 use crate::spec::{NetworkPolicy, NodeLossPolicy, Template};
 use crate::task::{ContainerStatus, DesiredState, Exit, TaskPhase, TransferPhase};
 use crate::volume::VolumeDir;
+use crate::workload::WorkloadSettings;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -39,6 +41,10 @@ pub struct Assignment {
     pub volumes: BTreeMap<VolumeDir, VolumeAction>,
     /// The addresses of the cluster's schedulers.
     pub schedulers: BTreeSet<SocketAddr>,
+    /// The workloads of `tasks` and `migrations`. The agent only keeps them, for a cluster that has lost its log.
+    pub workloads: BTreeMap<WorkloadName, WorkloadSettings>,
+    /// Kept like `workloads`. `None` in the placeholder of a node that has had no assignment since it booted.
+    pub node: Option<NodeSettings>,
 }
 
 /// A task that a node must run, and its right to do so at one fencing epoch.
@@ -254,6 +260,9 @@ pub struct AssignmentDiff {
     pub volumes: BTreeMap<VolumeDir, Option<VolumeAction>>,
     /// The addresses of all schedulers, or none if they are unchanged.
     pub schedulers: BTreeSet<SocketAddr>,
+    pub workloads: BTreeMap<WorkloadName, Option<WorkloadSettings>>,
+    /// `None` if unchanged.
+    pub node: Option<NodeSettings>,
 }
 
 /// A diff to a node's assignment (desired state) is based on a different generation (version) than the one
@@ -292,6 +301,8 @@ impl Assignment {
             images: diff_map(&self.images, &next.images),
             checkpoints: diff_map(&self.checkpoints, &next.checkpoints),
             volumes: diff_map(&self.volumes, &next.volumes),
+            workloads: diff_map(&self.workloads, &next.workloads),
+            node: next.node.clone().filter(|_| self.node != next.node),
             schedulers: if self.schedulers == next.schedulers {
                 BTreeSet::new()
             } else {
@@ -317,6 +328,8 @@ impl Assignment {
         apply_map(&mut self.images, diff.images);
         apply_map(&mut self.checkpoints, diff.checkpoints);
         apply_map(&mut self.volumes, diff.volumes);
+        apply_map(&mut self.workloads, diff.workloads);
+        self.node = diff.node.or(self.node.take());
         if !diff.schedulers.is_empty() {
             self.schedulers = diff.schedulers;
         }

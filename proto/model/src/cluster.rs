@@ -78,7 +78,8 @@ impl LogPosition {
         positions.into_iter().flatten().max_by_key(LogPosition::rank)
     }
 
-    fn rank(&self) -> (u64, u64) {
+    /// Orders the positions of one cluster by age.
+    pub fn rank(&self) -> (u64, u64) {
         (self.generation, self.index)
     }
 }

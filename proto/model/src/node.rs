@@ -60,7 +60,61 @@ pub struct Node {
 /// New values of labels. `None` removes a label.
 pub type LabelChanges = BTreeMap<String, Option<String>>;
 
+/// What a node remembers of its own record, so that a restored cluster can adopt it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeSettings {
+    pub overlay_ip: Ipv4Addr,
+    /// The boot that the log knows of. If the node has another one by now, it has lost its containers.
+    pub boot_id: String,
+    pub cordoned: bool,
+    pub draining: bool,
+    pub label_overrides: LabelChanges,
+    pub taints: BTreeSet<String>,
+}
+
 impl Node {
+    /// Creates the record of a node that has just registered.
+    pub fn new(name: NodeName, info: NodeInfo, overlay_ip: Ipv4Addr, now_ms: u64) -> Node {
+        Node {
+            name,
+            info,
+            overlay_ip,
+            liveness: Liveness::Ready,
+            since_ms: now_ms,
+            cordoned: false,
+            draining: false,
+            draining_since_ms: 0,
+            deleting: false,
+            registered_ms: now_ms,
+            silent: false,
+            disk_pressure: false,
+            left_by_drain: None,
+            label_overrides: LabelChanges::new(),
+            taints: BTreeSet::new(),
+        }
+    }
+
+    pub fn settings(&self) -> NodeSettings {
+        NodeSettings {
+            overlay_ip: self.overlay_ip,
+            boot_id: self.info.boot_id.clone(),
+            cordoned: self.cordoned,
+            draining: self.draining,
+            label_overrides: self.label_overrides.clone(),
+            taints: self.taints.clone(),
+        }
+    }
+
+    /// Applies the label changes that users made on top of the labels that the agent reports.
+    pub fn relabel(&mut self) {
+        for (key, value) in &self.label_overrides {
+            match value {
+                Some(value) => self.info.labels.insert(key.clone(), value.clone()),
+                None => self.info.labels.remove(key),
+            };
+        }
+    }
+
     /// Whether the node's agent sends heartbeats, so that the node has not been declared lost.
     pub fn is_ready(&self) -> bool {
         self.liveness == Liveness::Ready

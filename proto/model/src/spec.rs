@@ -20,16 +20,16 @@ use std::time::Duration;
 
 pub use crate::selector::Labels;
 
-/// The desired state of a workload.
+/// The desired state of a workload. `WorkloadSpec<()>` omits the template.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct WorkloadSpec {
+pub struct WorkloadSpec<T = Template> {
     pub kind: WorkloadKind,
     /// The desired number of tasks. For a job this equals its required number of completions; a daemon
     /// instead has one task on each eligible node.
     pub replicas: u32,
     /// What each task runs.
-    pub template: Template,
+    pub template: T,
     /// Whether and how the workload's tasks migrate.
     #[serde(default)]
     pub migration: MigrationPolicy,
@@ -117,6 +117,31 @@ pub enum SessionAffinity {
     /// All connections from one client go to the same task, as long as that task is ready.
     #[serde(rename = "clientIP")]
     ClientIp,
+}
+
+impl<T> WorkloadSpec<T> {
+    /// Returns a copy of the spec with another template.
+    pub fn with_template<U>(&self, template: U) -> WorkloadSpec<U> {
+        WorkloadSpec {
+            kind: self.kind,
+            replicas: self.replicas,
+            template,
+            migration: self.migration.clone(),
+            on_node_loss: self.on_node_loss,
+            checkpoint: self.checkpoint,
+            update: self.update,
+            max_unavailable: self.max_unavailable,
+            job: self.job.clone(),
+            cron: self.cron.clone(),
+            allow_from: self.allow_from.clone(),
+            egress: self.egress,
+            session_affinity: self.session_affinity,
+            unready_fallback: self.unready_fallback,
+            host_aliases: self.host_aliases.clone(),
+            priority: self.priority,
+            autoscaling: self.autoscaling,
+        }
+    }
 }
 
 impl WorkloadSpec {

@@ -105,9 +105,20 @@ impl VolumeDir {
         self.with_suffix(&format!("i-{number}"))
     }
 
+    /// A directory name that no node has, for a volume whose current copy is unknown.
+    #[must_use]
+    pub fn for_missing(&self) -> VolumeDir {
+        self.with_suffix("missing")
+    }
+
+    /// The part before `@`, which all copies of a volume share.
+    pub fn lineage(&self) -> &str {
+        self.0.split('@').next().unwrap_or_default()
+    }
+
     /// Replaces the part after `@`.
     fn with_suffix(&self, suffix: &str) -> VolumeDir {
-        VolumeDir(format!("{}@{suffix}", self.0.split('@').next().unwrap_or_default()))
+        VolumeDir(format!("{}@{suffix}", self.lineage()))
     }
 
     /// The id of the volume that this directory was created for. The volume may have been renamed since.

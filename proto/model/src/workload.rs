@@ -49,7 +49,34 @@ pub struct Workload {
     pub service_ip: Option<Ipv4Addr>,
 }
 
+/// What a node remembers of a workload besides its tasks, so that a restored cluster can adopt the workload.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkloadSettings {
+    pub labels: Labels,
+    pub spec: WorkloadSpec<()>,
+    pub revision: u64,
+    pub created_ms: u64,
+    pub deleting: bool,
+    pub rollout: Option<Rollout>,
+    /// A job's latest run.
+    pub run: Option<JobRun>,
+    pub service_ip: Option<Ipv4Addr>,
+}
+
 impl Workload {
+    pub fn settings(&self) -> WorkloadSettings {
+        WorkloadSettings {
+            labels: self.labels.clone(),
+            spec: self.spec.with_template(()),
+            revision: self.revision,
+            created_ms: self.created_ms,
+            deleting: self.deleting,
+            rollout: self.rollout,
+            run: self.run().cloned(),
+            service_ip: self.service_ip,
+        }
+    }
+
     /// The task ordinals (slots) that the workload should fill, in order. Empty while the workload is being
     /// deleted.
     pub fn slots(&self) -> Vec<u32> {

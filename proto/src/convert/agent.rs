@@ -243,6 +243,8 @@ impl From<Assignment> for internal::Assignment {
             checkpoints: a.checkpoints.into_values().map(Into::into).collect(),
             volumes: a.volumes.into_iter().map(volume_action_to_wire).collect(),
             schedulers: a.schedulers.iter().map(ToString::to_string).collect(),
+            workloads: a.workloads.into_iter().map(|(name, one)| (name.into(), to_json(&one))).collect(),
+            node: a.node.as_ref().map(to_json).unwrap_or_default(),
         }
     }
 }
@@ -254,6 +256,10 @@ impl TryFrom<internal::Assignment> for Assignment {
         let migrations: Vec<MigrationAssignment> = each(a.migrations)?;
         let images: Vec<ImageAssignment> = each(a.images)?;
         let checkpoints: Vec<CheckpointAssignment> = each(a.checkpoints)?;
+        let workloads = a
+            .workloads
+            .iter()
+            .map(|(name, json)| Ok((parsed(name, "workloads")?, from_json(json, "workloads")?)));
         Ok(Assignment {
             generation: a.generation,
             position: a.position.map(Into::into),
@@ -265,6 +271,8 @@ impl TryFrom<internal::Assignment> for Assignment {
             checkpoints: checkpoints.into_iter().map(|c| (c.checkpoint.clone(), c)).collect(),
             volumes: a.volumes.into_iter().map(volume_action_from_wire).collect::<Result<_, _>>()?,
             schedulers: a.schedulers.iter().map(|one| parsed(one, "schedulers")).collect::<Result<_, _>>()?,
+            workloads: workloads.collect::<Result<_, ValidationError>>()?,
+            node: (!a.node.is_empty()).then(|| from_json(&a.node, "node")).transpose()?,
         })
     }
 }
@@ -306,6 +314,7 @@ impl From<AssignmentDiff> for internal::AssignmentDiff {
         let (images, removed_images) = split(d.images);
         let (checkpoints, removed_checkpoints) = split(d.checkpoints);
         let (volumes, removed_volumes) = split(d.volumes);
+        let (workloads, removed_workloads) = split(d.workloads);
         internal::AssignmentDiff {
             base: d.base,
             generation: d.generation,
@@ -325,6 +334,9 @@ impl From<AssignmentDiff> for internal::AssignmentDiff {
             volumes: volumes.into_iter().map(volume_action_to_wire).collect(),
             removed_volumes,
             schedulers: d.schedulers.iter().map(ToString::to_string).collect(),
+            workloads: workloads.into_iter().map(|(name, one)| (name.into(), to_json(&one))).collect(),
+            removed_workloads,
+            node: d.node.as_ref().map(to_json).unwrap_or_default(),
         }
     }
 }
@@ -343,6 +355,8 @@ impl TryFrom<internal::AssignmentDiff> for AssignmentDiff {
             checkpoints: d.checkpoints,
             volumes: d.volumes,
             schedulers: d.schedulers,
+            workloads: d.workloads,
+            node: d.node,
         })?;
         Ok(AssignmentDiff {
             base: d.base,
@@ -356,6 +370,8 @@ impl TryFrom<internal::AssignmentDiff> for AssignmentDiff {
             checkpoints: join(changed.checkpoints, &d.removed_checkpoints, "removed_checkpoints")?,
             volumes: join(changed.volumes, &d.removed_volumes, "removed_volumes")?,
             schedulers: changed.schedulers,
+            workloads: join(changed.workloads, &d.removed_workloads, "removed_workloads")?,
+            node: changed.node,
         })
     }
 }

@@ -118,6 +118,12 @@ reasons! {
     ClusterOnHold = "CLUSTER_ON_HOLD", FailedPrecondition;
     /// The cluster isn't on hold, so it can't be resumed.
     ClusterNotOnHold = "CLUSTER_NOT_ON_HOLD", FailedPrecondition;
+    /// The cluster can't be resumed yet, because nodes haven't reported what they run.
+    NodesMissing = "NODES_MISSING", FailedPrecondition;
+    /// The backup is damaged, has another key, or is from another cluster or an incompatible release.
+    BackupUnusable = "BACKUP_UNUSABLE", FailedPrecondition;
+    /// A restore or a recovery is unsafe, because the cluster works, or a scheduler has newer data.
+    RecoveryRefused = "RECOVERY_REFUSED", FailedPrecondition;
     /// The request needs a newer cluster version. Finish the upgrade first.
     ClusterVersionTooOld = "CLUSTER_VERSION_TOO_OLD", FailedPrecondition;
     /// A scheduler's `secrets.key` is missing or differs from the others'.

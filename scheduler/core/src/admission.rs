@@ -16,9 +16,12 @@
 //! During a roll call or a hold, the leader plans nothing, sends no assignments and renews no leases. Agents
 //! see this as an outage of all schedulers, which doesn't affect containers. The hold is replicated in the
 //! log; the roll call is only in the leader's memory.
+//!
+//! A restore or a recovery starts on hold. Agents report their assignments to a cluster on hold, which adopts them
+//! when an operator resumes it (`state/adoption.rs`).
 
 use crate::state::State;
-use dray_model::NodeName;
+use dray_model::{LogPosition, NodeName};
 use std::collections::BTreeSet;
 
 /// Decides whether a Raft leader may serve agents, or must first check that its log is not older than what
@@ -65,11 +68,18 @@ impl Admission {
         self.is_trusted |= state.identity().cluster().is_none();
     }
 
-    /// Whether the node has reported its Raft log position to the leader of this term (the roll call). From
-    /// then on it can't legitimately be ahead of the log, so such claims are ignored, and a malicious node
-    /// can't halt the cluster repeatedly.
-    pub fn has_responded(&mut self, term: u64, node: &NodeName) -> bool {
-        self.roll_call_of(term).responded.contains(node)
+    /// Whether a node that is ahead of the log is to put the cluster on hold, or be added to the hold.
+    ///
+    /// A node that has reported its position to the leader of this term (the roll call) can't legitimately be ahead
+    /// of it, so a malicious node can't halt the cluster repeatedly. The exception is a node that has followed the
+    /// schedulers of an earlier generation since.
+    pub fn may_hold(&mut self, state: &State, term: u64, node: &NodeName, seen: &LogPosition) -> bool {
+        let identity = state.identity();
+        let is_new = match identity.hold() {
+            Some(hold) => !hold.nodes.contains_key(node),
+            None => seen.generation < identity.generation(),
+        };
+        is_new || !self.roll_call_of(term).responded.contains(node)
     }
 
     /// Records that a node has reported its Raft log position to the new leader. Call once the log contains

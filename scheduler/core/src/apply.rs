@@ -38,8 +38,12 @@ mod volume_replicas;
 mod volumes;
 mod workloads;
 
+pub(crate) use checkpoints::checkpoint_of_file;
+pub use hold::plan_record_held_node;
 pub use namespaces::check_open as check_namespace;
+pub(crate) use spec_diff::changed_fields;
 pub use unknown_volumes::plan_record_volumes;
+pub(crate) use volume_expansion::expanded;
 
 use crate::command::{Command, NodeReport, Op};
 use crate::hash::digest_of;
@@ -220,7 +224,8 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::RemoveTask { task } => tasks::remove(state, task),
         Op::HoldCluster { node, seen } => hold::start(state, node, *seen),
         Op::RecordVolumes { node, volumes } => unknown_volumes::record(state, node, volumes),
-        Op::ResumeCluster => hold::resume(state),
+        Op::RecordHeldNode { node, report } => hold::record(state, node, report),
+        Op::ResumeCluster { ignore_missing_nodes, etag } => hold::resume(state, *ignore_missing_nodes, *etag),
         Op::ChangeMembership(change) => membership::change(state, change),
         // Handled by the Raft replica; no effect on the state.
         Op::TakeSnapshot | Op::Compare { .. } => Ok(Reply::Done),

@@ -26,7 +26,7 @@ use dray_model::spec::{Container, NodeLossPolicy};
 use dray_model::{
     DesiredState, Liveness, Migration, MigrationPhase, Node, Task, TaskPhase, Volume, VolumeDir,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Maximum number of nodes to fetch a container image from that are listed for a node that lacks it.
@@ -41,11 +41,19 @@ pub fn assignment(state: &State, node: &NodeName) -> Assignment {
 /// Computes everything that a node must run and know, like [`assignment`], but with the checkpoints to take
 /// and keep precomputed.
 pub fn assignment_with(state: &State, node: &NodeName, assignments: &CheckpointAssignments) -> Assignment {
+    let tasks: BTreeMap<_, _> = tasks(state, node).map(|task| (task.task.clone(), task)).collect();
+    let migrations = migrations(state, node);
+    let ids = tasks.keys().chain(migrations.values().map(|migration| &migration.task.task));
+    let names: BTreeSet<_> = ids.map(|id| &id.workload).collect();
+    let workloads =
+        names.into_iter().filter_map(|name| Some((name.clone(), state.workload(name)?.settings())));
     Assignment {
         generation: state.applied(),
         position: state.identity().position(),
-        tasks: tasks(state, node).map(|task| (task.task.clone(), task)).collect(),
-        migrations: migrations(state, node),
+        workloads: workloads.collect(),
+        node: state.node(node).map(Node::settings),
+        tasks,
+        migrations,
         routes: routes(state, node),
         peers: peers(state, node),
         images: images(state, node),

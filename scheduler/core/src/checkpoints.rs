@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// on.
 pub fn chain<'a>(state: &'a State, first: &'a Checkpoint) -> impl Iterator<Item = &'a Checkpoint> {
     let base = |one: &&'a Checkpoint| state.checkpoint(one.subject.base.as_ref()?);
-    std::iter::successors(Some(first), base)
+    // Bases that were adopted from a node may form a cycle.
+    std::iter::successors(Some(first), base).take(dray_model::checkpoint::CHAIN_MAX)
 }
 
 /// The task's in-progress checkpoint, if any.

@@ -3,6 +3,7 @@
 
 use crate::membership::MembershipChange;
 use crate::outcome::{BlockedTask, Change};
+use crate::state::HeldNode;
 use crate::version::ClusterVersion;
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport};
 use dray_model::balancer::{BalancerMode, QuietHours};
@@ -17,6 +18,7 @@ use dray_model::update::TaskFailure;
 use dray_model::{VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// Who initiated a load balancing plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -377,9 +379,15 @@ pub enum Op {
         /// The volumes found on the node, by directory.
         volumes: BTreeMap<VolumeDir, dray_model::volume::StoredVolume>,
     },
-    /// Resumes a cluster that is on hold because its Raft log lost entries: the operator accepts the current
-    /// log, which starts a new log generation.
-    ResumeCluster,
+    /// Records what a node reports to a cluster that is on hold.
+    RecordHeldNode { node: NodeName, report: Arc<HeldNode> },
+    /// Ends a hold: adopts what the nodes have reported, and starts a new log generation.
+    ResumeCluster {
+        /// Resume although some nodes haven't reported.
+        ignore_missing_nodes: bool,
+        /// Precondition: no node has reported since the hold had this etag.
+        etag: Option<u64>,
+    },
     /// Adds, changes or removes a scheduler. Never part of another operation.
     ChangeMembership(MembershipChange),
     /// Makes every scheduler snapshot its state at this entry, for [`Op::Compare`]. Proposed by

@@ -95,6 +95,12 @@ impl Members {
         }
     }
 
+    /// The membership after a restore or a recovery: one voter. All other members count as removed.
+    pub(crate) fn replaced_by(&self, id: u64, address: SocketAddr, nonce: u64) -> Members {
+        let others = self.current.keys().chain(&self.removed).filter(|other| **other != id);
+        Members { removed: others.copied().collect(), ..Members::founded_by(id, address, nonce) }
+    }
+
     pub fn current(&self) -> &BTreeMap<u64, Member> {
         &self.current
     }

@@ -1,6 +1,7 @@
 //! The outcome of a command: the reply for the caller, and the list of changed objects for watchers.
 
 use crate::refusal::Refusal;
+use crate::state::Difference;
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::secret::SecretId;
@@ -102,6 +103,13 @@ pub enum Reply {
     Checkpoint { name: CheckpointName },
     /// A task is being restored from a checkpoint.
     Task { task: TaskId },
+    /// A hold has ended.
+    Resumed {
+        /// How the nodes' reports differed from the log.
+        differences: Vec<Difference>,
+        missing_nodes: BTreeSet<NodeName>,
+        etag: u64,
+    },
 }
 
 /// The effect of applying a workload or another object.

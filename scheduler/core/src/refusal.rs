@@ -20,12 +20,19 @@ pub enum Refusal {
     /// Changes are blocked because the Raft log has lost entries, and no operator has resumed the cluster
     /// yet.
     #[error(
-        "the cluster is on hold because nodes have seen a newer log than the schedulers have: changes are refused, but \
-         tasks keep running; run `clusterctl cluster status` for recovery steps"
+        "the cluster is on hold, because its state may be older than the nodes': changes are refused, but tasks keep \
+         running; run `clusterctl cluster resume` to see the difference"
     )]
     ClusterOnHold,
     #[error("there is nothing to resume: the cluster is not on hold, and accepts changes")]
     ClusterNotOnHold,
+    #[error(
+        "no report from {nodes}, which may run tasks that the cluster doesn't know of; start their agents, or make sure \
+         that the machines are off and use --ignore-missing-nodes"
+    )]
+    NodesMissing { nodes: String },
+    #[error("a node has reported since these differences were shown; run `clusterctl cluster resume` again")]
+    ReportsChanged,
     #[error(transparent)]
     Membership(MembershipError),
     #[error("task {task} not found")]

@@ -15,6 +15,7 @@ mod effects;
 mod errors;
 mod log;
 mod membership;
+mod recovery;
 mod setup;
 mod timeouts;
 
@@ -25,6 +26,7 @@ pub use effects::{
 };
 
 pub use errors::{FatalError, StartError, StepError, SubmitError, UnsupportedClusterVersion};
+pub use recovery::Backup;
 pub use setup::ReplicaConfig;
 
 use crate::apply::{apply, apply_noop};
@@ -141,9 +143,16 @@ impl Replica {
     /// # Errors
     /// The replica isn't empty, or the snapshot doesn't list this process. Nothing is changed.
     pub fn initialize(&mut self, snapshot: Vec<u8>) -> Result<(), StartError> {
-        if let Some(own) = self.cluster() {
-            return Err(StartError::HasCluster(own));
-        }
+        self.check_empty()?;
+        self.restart_from(snapshot)
+    }
+
+    fn check_empty(&self) -> Result<(), StartError> {
+        self.cluster().map_or(Ok(()), |own| Err(StartError::HasCluster(own)))
+    }
+
+    /// Replaces the log with a snapshot that lists this process.
+    fn restart_from(&mut self, snapshot: Vec<u8>) -> Result<(), StartError> {
         let stored = Recovered { snapshot: Some(snapshot.clone()), ..Recovered::default() };
         let replica = Replica::new(self.config.clone(), stored, &self.logger)?;
         if replica.state.members().current().get(&self.id()).is_none_or(|own| own.nonce != self.config.nonce)
@@ -151,7 +160,7 @@ impl Replica {
             return Err(StartError::NotAdded);
         }
         let persist = Persist { snapshot: Some(snapshot.into()), clear_entries: true, ..Persist::default() };
-        *self = Replica { compacted: Some(persist), ..replica };
+        *self = Replica { compacted: Some(persist), tickets: self.tickets, ..replica };
         Ok(())
     }
 
@@ -407,8 +416,7 @@ impl Replica {
             let command = command_of(entry).map_err(|cause| FatalError::Entry { index, cause })?;
             self.compare_with(&command.op)?;
             wants_snapshot |= command.op == Op::TakeSnapshot;
-            let leadership = entry.context.first_chunk().copied().map_or(0, u64::from_be_bytes);
-            self.state.identity_mut().record(leadership, index);
+            self.state.identity_mut().record(leadership_of(entry), index);
             if let Op::RaiseClusterVersion { to } = command.op {
                 check_version(&self.config, to)?;
             }
@@ -574,6 +582,10 @@ impl Replica {
 fn check_version(config: &ReplicaConfig, version: ClusterVersion) -> Result<(), UnsupportedClusterVersion> {
     let supported = config.max_version;
     if version > supported { Err(UnsupportedClusterVersion { current: version, supported }) } else { Ok(()) }
+}
+
+fn leadership_of(entry: &Entry) -> u64 {
+    entry.context.first_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
 fn command_of(entry: &Entry) -> Result<Command, codec::DecodeError> {

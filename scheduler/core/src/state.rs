@@ -8,6 +8,7 @@
 //! collection (`imbl`), which shares its tree nodes with its clones and copies them on write.
 
 mod addresses;
+mod adoption;
 mod comparable;
 mod epochs;
 mod etags;
@@ -26,9 +27,11 @@ mod volumes;
 mod write;
 
 pub use addresses::AddressPool;
+pub use adoption::Difference;
+pub(crate) use adoption::adopt;
 pub use epochs::{EpochGrant, EpochGrants};
 pub use events::EventLog;
-pub use identity::{ClusterHold, ClusterIdentity};
+pub use identity::{ClusterHold, ClusterIdentity, HeldNode};
 pub use keepers::{CHECKPOINT_COPIES, IMAGE_COPIES};
 pub use migrations::{FINISHED_MIGRATIONS_KEPT, Migrations};
 pub use requests::{REQUESTS_KEPT, ReplyCache};

@@ -64,6 +64,13 @@ impl Api {
         caller.audit(objects, detail).await
     }
 
+    /// Like [`Api::authorize`], for a call about the whole cluster that must work without a leader.
+    pub(super) async fn audit_without_leader(&self, validate_only: bool) -> Result<(), Status> {
+        let Some(caller) = &self.caller else { return Ok(()) };
+        caller.recheck()?;
+        caller.audit(&[], super::WriteOptions::idempotent(validate_only).detail()).await
+    }
+
     /// Like [`Api::authorize`], and also records an event, which the object's other users can see.
     pub(super) async fn audit_access(
         &self,

@@ -1,16 +1,20 @@
-//! `ClusterService`: status, membership and resume.
+//! `ClusterService`: status, membership, backups and recovery.
 
+use super::error::parse_field;
+use super::stream::ResponseStream;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 use dray_proto::internal::VoterStatus;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use scheduler_core::{Op, State};
-use tonic::{Request, Response};
+use scheduler_core::{Op, Reply, State};
+use tonic::{Request, Response, Status, Streaming};
 use wire::cluster_service_server::ClusterService;
 
 #[tonic::async_trait]
 impl ClusterService for Api {
+    type CreateBackupStream = ResponseStream<wire::Chunk>;
+
     /// Works without a leader, which is when users need the status most.
     async fn get_cluster(&self, _: Request<wire::GetClusterRequest>) -> RpcResult<wire::Cluster> {
         let (statuses, state) = (self.cluster.statuses().await, self.stale_snapshot());
@@ -26,6 +30,7 @@ impl ClusterService for Api {
             hold: state.identity().hold().map(|hold| wire::ClusterHold {
                 since: from_ms(hold.since_ms),
                 nodes: hold.nodes.iter().map(|(node, seen)| (node.to_string(), seen.index)).collect(),
+                missing_nodes: state.missing_nodes().into_iter().map(Into::into).collect(),
             }),
         }))
     }
@@ -52,13 +57,47 @@ impl ClusterService for Api {
         Ok(Response::new(self.remove(request.into_inner()).await?))
     }
 
+    async fn create_backup(
+        &self,
+        _: Request<wire::CreateBackupRequest>,
+    ) -> RpcResult<Self::CreateBackupStream> {
+        Ok(Response::new(self.back_up().await?))
+    }
+
+    async fn restore_cluster(
+        &self,
+        request: Request<Streaming<wire::RestoreClusterRequest>>,
+    ) -> RpcResult<wire::RestoreClusterResponse> {
+        Ok(Response::new(self.restore(request.into_inner()).await?))
+    }
+
+    async fn recover_cluster(
+        &self,
+        request: Request<wire::RecoverClusterRequest>,
+    ) -> RpcResult<wire::RecoverClusterResponse> {
+        Ok(Response::new(self.recover(request.into_inner().validate_only).await?))
+    }
+
     async fn resume_cluster(
         &self,
         request: Request<wire::ResumeClusterRequest>,
     ) -> RpcResult<wire::ResumeClusterResponse> {
-        let wire::ResumeClusterRequest { request_id, validate_only } = request.into_inner();
-        let (state, _) = self.write(Op::ResumeCluster, WriteOptions { request_id, validate_only }).await?;
-        Ok(Response::new(wire::ResumeClusterResponse { generation: state.identity().generation() }))
+        let wire::ResumeClusterRequest { request_id, validate_only, ignore_missing_nodes, etag } =
+            request.into_inner();
+        let etag = (!etag.is_empty()).then(|| parse_field(&etag, "etag")).transpose()?;
+        let op = Op::ResumeCluster { ignore_missing_nodes, etag };
+        let (state, reply) = self.write(op, WriteOptions { request_id, validate_only }).await?;
+        let Reply::Resumed { differences, missing_nodes, etag } = reply else {
+            return Err(Status::internal("resuming did not return the differences"));
+        };
+        let differences =
+            differences.into_iter().map(|one| wire::Difference { object: one.object, change: one.change });
+        Ok(Response::new(wire::ResumeClusterResponse {
+            generation: state.identity().generation(),
+            differences: differences.collect(),
+            etag: etag.to_string(),
+            missing_nodes: missing_nodes.into_iter().map(Into::into).collect(),
+        }))
     }
 }
 
@@ -75,5 +114,6 @@ fn render_scheduler(state: &State, status: VoterStatus) -> wire::SchedulerStatus
         cluster_version: status.cluster_version,
         cluster_id: status.cluster_id,
         refused_nodes: status.refused_nodes,
+        backup_error: status.backup_error,
     }
 }

@@ -84,6 +84,8 @@ fn reason(refusal: &Refusal) -> Reason {
         R::Membership(_) => Reason::MembershipRefused,
         R::ClusterOnHold => Reason::ClusterOnHold,
         R::ClusterNotOnHold => Reason::ClusterNotOnHold,
+        R::NodesMissing { .. } => Reason::NodesMissing,
+        R::ReportsChanged => Reason::EtagMismatch,
     }
 }
 

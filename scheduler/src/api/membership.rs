@@ -38,10 +38,7 @@ impl Api {
                  cluster, which the nodes of the old one will not join"
             )));
         }
-        // `Api::authorize` needs a leader.
-        if let Some(caller) = &self.caller {
-            caller.audit(&[], WriteOptions::idempotent(request.validate_only).detail()).await?;
-        }
+        self.audit_without_leader(request.validate_only).await?;
         if created && !request.validate_only {
             self.cluster.handle().bootstrap(self.cluster.address()).await?;
             tracing::info!("bootstrapped the cluster");

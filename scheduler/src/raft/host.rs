@@ -19,7 +19,7 @@ use dray_linux::clock::unix_ms;
 use dray_model::ClusterId;
 use parking_lot::{Mutex, RwLock};
 use scheduler_core::replica::{
-    self, AppliedProposal, Effects, EncodedSnapshot, Envelope, FatalError, SnapshotDraft, StartError,
+    self, AppliedProposal, Backup, Effects, EncodedSnapshot, Envelope, FatalError, SnapshotDraft, StartError,
     StepError, Ticket,
 };
 use scheduler_core::{AffectedNodes, Clock, Command, Replica, State};
@@ -70,7 +70,7 @@ pub enum HostError {
 type Proposer = oneshot::Sender<Result<AppliedProposal, ProposeError>>;
 /// A caller that waits for a Raft read index. Dropping it fails the read.
 type Reader = oneshot::Sender<u64>;
-/// Makes an empty replica found or join a cluster.
+/// Makes a replica found, join, restore or recover a cluster.
 type Initializer = Box<dyn FnOnce(&mut Replica) -> Result<(), StartError> + Send>;
 
 enum Input {
@@ -210,6 +210,28 @@ impl RaftHandle {
     /// Fails if this scheduler belongs to a cluster, or if the snapshot doesn't list this process.
     pub async fn initialize(&self, snapshot: Vec<u8>) -> Result<(), InitializeError> {
         self.initialize_with(Box::new(|replica| replica.initialize(snapshot))).await
+    }
+
+    /// Durably makes this scheduler, at `address`, the only voter of the cluster in `backup`.
+    ///
+    /// # Errors
+    /// Fails if this scheduler belongs to a cluster.
+    pub async fn restore(&self, backup: Backup, address: SocketAddr) -> Result<(), InitializeError> {
+        self.initialize_with(Box::new(move |replica| replica.restore_backup(backup, address, unix_ms())))
+            .await
+    }
+
+    /// Durably makes this scheduler, at `address`, the only voter of its cluster.
+    ///
+    /// # Errors
+    /// Fails if this scheduler is empty or knows a leader.
+    pub async fn recover(&self, address: SocketAddr) -> Result<(), InitializeError> {
+        self.initialize_with(Box::new(move |replica| replica.recover(address, unix_ms()))).await
+    }
+
+    /// Returns the term and the index of the last log entry.
+    pub fn last_entry(&self) -> (u64, u64) {
+        self.shared.replica.read().0.last_entry()
     }
 
     async fn initialize_with(&self, initialize: Initializer) -> Result<(), InitializeError> {

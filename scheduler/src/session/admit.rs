@@ -6,6 +6,8 @@ use crate::api::error::refusal_status;
 use crate::raft::error::ReadError;
 use dray_model::{LogMismatch, LogPosition, NodeName};
 use dray_proto::status::Reason;
+use scheduler_core::apply::plan_record_held_node;
+use scheduler_core::state::HeldNode;
 use scheduler_core::{Op, Refusal};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -30,15 +32,20 @@ impl SessionService {
         handle.cluster_id().ok_or(ReadError::Uninitialized)?;
         self.ensure_leader().await?;
         let term = handle.status().term;
+        let is_on_hold = || handle.view(|state| state.identity().hold().is_some());
         if let Err(mismatch @ LogMismatch::Behind { seen }) = check() {
             // Spawn a task, so that a node that cancels its RPC can't cause a hold without its position being
             // recorded.
             let holding = tokio::spawn(self.clone().hold_for(node.clone(), seen, term));
             holding.await.map_err(|error| Status::internal(error.to_string()))??;
-            return Err(self.refuse(node, mismatch));
+            return Err(if is_on_hold() {
+                refusal_status(Refusal::ClusterOnHold)
+            } else {
+                self.refuse(node, mismatch)
+            });
         }
         self.sessions.admission().record_response(term, node);
-        if handle.view(|state| state.identity().hold().is_some()) {
+        if is_on_hold() {
             return Err(refusal_status(Refusal::ClusterOnHold));
         }
         let serving = timeout(ADMISSION_WAIT, self.sessions.until_serving()).await;
@@ -47,12 +54,24 @@ impl SessionService {
         })
     }
 
+    /// Records a node's report in the log, if the cluster is on hold.
+    pub(super) async fn record_held_node(&self, node: &NodeName, report: HeldNode) -> Result<(), Status> {
+        if let Some(op) = self.cluster.handle().view(|state| plan_record_held_node(state, node, report)) {
+            self.cluster.propose_as_leader(op).await?;
+        }
+        Ok(())
+    }
+
     /// Puts the cluster on hold (blocks all changes), because a node has seen a later Raft log position than
     /// the leader has, so the log must have lost entries.
     async fn hold_for(self, node: NodeName, seen: LogPosition, term: u64) -> Result<(), Status> {
         // Confirm leadership first: a deposed leader also lags, and must not mistake that for lost entries.
         self.cluster.local_read_index().await?;
-        if self.sessions.admission().has_responded(term, &node) {
+        let is_known = self
+            .cluster
+            .handle()
+            .view(|state| !self.sessions.admission().may_hold(state, term, &node, &seen));
+        if is_known {
             return Ok(());
         }
         let op = Op::HoldCluster { node: node.clone(), seen };
@@ -63,7 +82,7 @@ impl SessionService {
     }
 
     fn refuse(&self, node: &NodeName, mismatch: LogMismatch) -> Status {
-        self.cluster.record_rejection(node, Some(mismatch.to_string()));
+        self.cluster.record_rejection(node, Some(mismatch));
         Reason::LogMismatch.status(mismatch.to_string())
     }
 }

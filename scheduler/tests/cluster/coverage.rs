@@ -52,6 +52,8 @@ const CLUSTER: Tests = &[
         "GetWorkload ListWorkloads WatchWorkloads ScaleWorkload RestartWorkload UndoWorkload \
          GetEvent ListEvents WatchEvents",
     ),
+    ("disasters::backup_is_restored_only_where_that_is_safe", "CreateBackup RestoreCluster"),
+    ("disasters::survivor_recovers_and_shuts_out_the_old_voters", "RecoverCluster"),
     ("membership::unsafe_changes_are_refused", "AddScheduler RemoveScheduler"),
     ("migrations::preflight_combines_scheduler_and_source_findings", "PreflightMigration"),
     ("operator_errors::node_ahead_of_log_holds_cluster_once_per_term", "GetCluster ResumeCluster"),

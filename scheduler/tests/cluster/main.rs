@@ -7,6 +7,7 @@ mod agent;
 mod api;
 mod calls;
 mod coverage;
+mod disasters;
 mod endpoints;
 mod lab;
 mod limits;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 
-fn wipe(dir: &Path) {
+pub(crate) fn wipe(dir: &Path) {
     fs::remove_dir_all(dir).unwrap();
     fs::create_dir(dir).unwrap();
 }
@@ -24,7 +24,7 @@ pub(crate) fn copy(from: &Path, to: &Path) {
     }
 }
 
-async fn apply(lab: &TestCluster, name: &str) {
+pub(crate) async fn apply(lab: &TestCluster, name: &str) {
     WorkloadServiceClient::new(lab.admin(lab.leader().await))
         .apply_workload(workload(name, 0))
         .await
@@ -109,7 +109,7 @@ async fn node_ahead_of_log_holds_cluster_once_per_term() {
     assert_eq!(Reason::of(&claim("node-1", position).await), Some(Reason::ClusterOnHold));
 
     ClusterServiceClient::new(lab.admin(leader))
-        .resume_cluster(wire::ResumeClusterRequest::default())
+        .resume_cluster(wire::ResumeClusterRequest { ignore_missing_nodes: true, ..Default::default() })
         .await
         .unwrap();
     claim("node-2", internal::LogPosition { generation: 2, ..ahead }).await;

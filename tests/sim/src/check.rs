@@ -3,16 +3,17 @@
 use crate::fabric::ContainerStart;
 use crate::kernel::{Container, ContainerState, PAGES};
 use crate::node::{Node, VolumeContents, number_of};
-use crate::replicas::{ReplicaCheck, lineage};
+use crate::replicas::ReplicaCheck;
 use crate::scheduler::Scheduler;
 use dray_model::ids::{CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId};
 use dray_model::{
-    Checkpoint, CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase, VolumeId,
+    Checkpoint, CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase,
+    VolumeDir, VolumeId,
 };
 use scheduler_core::checkpoints::chain;
 use scheduler_core::plan::PlannerConfig;
 use scheduler_core::state::CHECKPOINT_COPIES;
-use scheduler_core::{Change, ClusterVersion, State};
+use scheduler_core::{Change, ClusterVersion, Replica, State};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A safety or liveness invariant that a simulation run violated.
@@ -26,6 +27,12 @@ pub enum InvariantViolation {
         /// The counter value that the read returned.
         read: u64,
     },
+    /// No order of the user's reads and writes explains their results.
+    #[error("the user's reads and writes are not linearizable")]
+    NotLinearizable,
+    /// Adoption took a task from the node that was running it.
+    #[error("{instance} was running on node-{node}, but the resumed cluster doesn't have it there")]
+    NotAdopted { instance: InstanceId, node: u64 },
     /// An operator error on the control plane stopped a container.
     #[error("an operator error on the control plane stopped {instance} on node-{node}")]
     StoppedByOperatorError { instance: InstanceId, node: u64 },
@@ -149,6 +156,12 @@ pub struct InvariantChecker {
     pub fetched: u64,
     /// Number of restores from a checkpoint.
     pub restored: u64,
+    /// Set from the loss of the log until the cluster has a generation above this one.
+    pub lost_generation: Option<u64>,
+    /// Number of times that the cluster was resumed.
+    pub adoptions: u64,
+    /// The volumes that a resumed cluster lists although no node has them. A task refuses to start with one.
+    pub missing_volumes: BTreeSet<VolumeDir>,
 }
 
 /// A migration's transition to a new phase.
@@ -206,6 +219,37 @@ impl InvariantChecker {
             Some((task, nodes)) => Err(InvariantViolation::RunsTwice { task, nodes }),
             None => Ok(()),
         }
+    }
+
+    /// Whether the newest log can be checked against the nodes, which it can't between its loss and the resume.
+    ///
+    /// # Errors
+    /// Fails if the cluster has just been resumed without a task that runs.
+    pub fn trusts_log(
+        &mut self,
+        schedulers: &BTreeMap<u64, Scheduler>,
+        nodes: &BTreeMap<u64, Node>,
+    ) -> Result<bool, InvariantViolation> {
+        let Some(lost) = self.lost_generation else { return Ok(true) };
+        let mut states = schedulers.values().filter_map(Scheduler::durable_replica).map(Replica::state);
+        let Some(state) = states.find(|state| state.identity().generation() > lost) else { return Ok(false) };
+        running_tasks_are_adopted(state, nodes)?;
+        let decided = |m: &Migration| {
+            (m.id, TrackedMigration { phase: m.phase, boots: (0, 0), source_had_task: false })
+        };
+        self.migrations = state.migrations().values().map(decided).collect();
+        let is_stored = |node: &NodeName, dir| {
+            number_of(node).and_then(|id| nodes.get(&id)).is_some_and(|node| node.volumes.contains_key(dir))
+        };
+        let missing =
+            state.volumes().records().values().filter(|one| one.used && !is_stored(&one.node, &one.dir));
+        self.missing_volumes.extend(missing.map(|one| one.dir.clone()));
+        // What no node knows of is lost with the log, and may happen again.
+        self.done.clear();
+        self.migrated.clear();
+        self.replicas.forget();
+        (self.lost_generation, self.adoptions) = (None, self.adoptions + 1);
+        Ok(true)
     }
 
     /// Checks that the schedulers agree with each other, and that their newest state matches what is on the
@@ -268,6 +312,9 @@ impl InvariantChecker {
         nodes: &BTreeMap<u64, Node>,
     ) -> Result<(), InvariantViolation> {
         for volume in state.volumes().records().values().filter(|volume| volume.used) {
+            if self.missing_volumes.contains(&volume.dir) {
+                continue;
+            }
             let Some(node) = number_of(&volume.node).and_then(|id| nodes.get(&id)) else { continue };
             let lost = |what: String| {
                 Err(InvariantViolation::VolumeLost {
@@ -279,7 +326,7 @@ impl InvariantChecker {
             let Some(written) = node.volumes.get(&volume.dir) else {
                 return lost("does not have it".into());
             };
-            let identity = (lineage(&volume.dir).to_owned(), volume.created_ms);
+            let identity = (volume.dir.lineage().to_owned(), volume.created_ms);
             let seen = self.written.insert(identity, *written).unwrap_or_default();
             if *written < seen {
                 return lost(format!("has stale contents {written:?}, older than {seen:?}"));
@@ -405,6 +452,26 @@ impl InvariantChecker {
         }
         Ok(())
     }
+}
+
+/// Checks that each container that a node runs, as its assignment wants, still belongs to that node. The exception is
+/// a change that the restored log has and the node hasn't heard of.
+fn running_tasks_are_adopted(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), InvariantViolation> {
+    for node in nodes.values() {
+        let running = node.kernel.containers.iter().filter(|(_, one)| one.state == ContainerState::Running);
+        for (id, _) in running.filter(|(id, _)| {
+            node.assignment().task(id).is_some_and(|task| task.desired == DesiredState::Run)
+        }) {
+            let is_kept = |task: &Task| {
+                task.epoch > id.epoch || (task.epoch == id.epoch && task.node == Some(node.name()))
+            };
+            let is_known = state.node(&node.name()).is_some_and(|known| known.is_ready());
+            if is_known && !state.task(&id.task).is_some_and(is_kept) {
+                return Err(InvariantViolation::NotAdopted { instance: id.clone(), node: node.id });
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Checks that the pages fetched during post-copy match what the task had written.

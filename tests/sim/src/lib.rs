@@ -15,9 +15,11 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 pub mod check;
+pub mod disaster;
 pub mod fabric;
 pub mod failpoints;
 pub mod faults;
+pub mod history;
 pub mod kernel;
 pub mod load;
 pub mod membership;

@@ -34,6 +34,7 @@ use dray_model::spec::Labels;
 use dray_model::task::Exit;
 use dray_model::{LogPosition, VolumeDir};
 use lease::LeaderQuery;
+use scheduler_core::state::HeldNode;
 use session::Session;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -71,6 +72,8 @@ pub enum FromNode {
         about: Box<NodeInfo>,
         /// The latest log position that the agent has acted on.
         seen: Option<LogPosition>,
+        /// Sent once a scheduler has said that the cluster is on hold.
+        report: Option<Box<HeldNode>>,
     },
     Heartbeat {
         /// Sequence number within the session, starting at 1.
@@ -205,6 +208,8 @@ struct Agent {
     /// Whether a leader has sent an assignment since the process started.
     is_current: bool,
     session: Option<Session>,
+    /// Whether a scheduler has refused a session because the cluster is on hold.
+    is_on_hold: bool,
     /// Index of the scheduler to try next.
     next: u64,
     /// When the last acknowledged heartbeat was sent.
@@ -252,6 +257,11 @@ impl Node {
     /// Returns the latest log position that the agent has acted on.
     pub fn seen(&self) -> Option<LogPosition> {
         self.assignment.position
+    }
+
+    /// Returns the last accepted assignment.
+    pub fn assignment(&self) -> &Assignment {
+        &self.assignment
     }
 
     fn host(&self) -> Host {

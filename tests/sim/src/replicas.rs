@@ -31,6 +31,11 @@ struct SeenGroup {
 }
 
 impl ReplicaCheck {
+    /// Forgets the previous state, which the next one doesn't follow from.
+    pub fn forget(&mut self) {
+        self.before.clear();
+    }
+
     /// Checks the replication invariants against the newest state. The error names the violated invariant.
     pub fn check(&mut self, state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), InvariantViolation> {
         let mut seen = BTreeMap::new();
@@ -93,7 +98,7 @@ fn is_one_snapshot_on_one_node(
 /// Checks that a task with replicated volumes gets new ones only through a checkpoint restore, or after the
 /// user deletes its node.
 fn never_starts_empty(state: &State, before: &SeenGroup, now: &SeenGroup) -> Result<(), &'static str> {
-    let is_same = lineage(&before.first.dir) == lineage(&now.first.dir);
+    let is_same = before.first.dir.lineage() == now.first.dir.lineage();
     let is_restored = state.task(&now.first.id.task).is_some_and(|task| task.restore.is_some());
     let is_asked = is_restored || state.node(&before.first.node).is_none();
     require(
@@ -110,7 +115,7 @@ fn complete_replica_stays(state: &State, before: &SeenGroup, now: &SeenGroup) ->
     let has_newer = now.written.is_some() && now.written >= before.written;
     // A single batch of log entries can drop an unwanted replica and re-enable replication.
     let is_turned_off = !before.is_replicated || !now.is_replicated;
-    let is_unwanted = is_turned_off || lineage(&before.first.dir) != lineage(&now.first.dir);
+    let is_unwanted = is_turned_off || before.first.dir.lineage() != now.first.dir.lineage();
     let is_primary_ready =
         state.node(&before.first.node).is_some_and(|node| node.liveness == Liveness::Ready);
     let may_go = has_newer || (is_unwanted && is_primary_ready);
@@ -131,9 +136,4 @@ fn is_within_max_lag(state: &State, before: &SeenGroup, replica: &VolumeReplica)
         !before.is_replicated || Duration::from_millis(lag_ms) <= MAX_LAG,
         "a failover that exceeds maxLag must wait for the user",
     )
-}
-
-/// Returns the directory name prefix that identifies a volume across all nodes it has been on.
-pub fn lineage(dir: &VolumeDir) -> &str {
-    dir.as_str().split('@').next().unwrap_or_default()
 }

@@ -42,6 +42,8 @@ pub enum ToNode {
     },
     /// The scheduler has closed the session.
     Closed,
+    /// The scheduler refuses the session, because the cluster is on hold.
+    OnHold,
     /// The scheduler has accepted the session.
     Welcome {
         /// Heartbeat interval.

@@ -6,6 +6,7 @@
 
 use crate::check::InvariantViolation;
 use crate::fabric::{Fabric, Host, Packet, SimEvent};
+use crate::history::History;
 use crate::node::name;
 use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
@@ -59,6 +60,8 @@ pub struct User {
     /// The highest counter value that was acknowledged.
     pub acknowledged: u64,
     writing: Option<(u64, u64)>,
+    /// All reads and writes of the counter.
+    pub history: History,
     /// The minimum value that each pending read must return, by request number.
     reading: BTreeMap<u64, u64>,
     /// Whether the workloads' image has been imported.
@@ -86,6 +89,7 @@ impl User {
             number: 0,
             acknowledged: 0,
             writing: None,
+            history: History::default(),
             reading: BTreeMap::new(),
             imported: false,
             importing: 0,
@@ -108,6 +112,7 @@ impl User {
         if fabric.rng.chance(300) {
             let number = self.send_request(None, fabric);
             self.reading.insert(number, self.acknowledged);
+            self.history.start_read(number);
         }
         if self.counter_only {
             return;
@@ -234,6 +239,7 @@ impl User {
             return;
         }
         let count = self.acknowledged + 1;
+        self.history.start_write(count);
         let mut labels = Labels::new();
         labels.insert("count".into(), count.to_string());
         let name = workload("counter");
@@ -271,6 +277,7 @@ impl User {
             },
             UserResponse::Read { request, value } => {
                 let floor = self.reading.remove(&request);
+                value.into_iter().for_each(|value| self.history.finish_read(request, value));
                 if let (Some(floor), Some(value)) = (floor, value)
                     && value < floor
                 {
@@ -294,6 +301,7 @@ impl User {
     fn on_success(&mut self, request: u64, reply: &Reply) {
         if self.writing.is_some_and(|(number, _)| number == request) {
             self.acknowledged += 1;
+            self.history.finish_write(self.acknowledged);
             self.writing = None;
         }
         if let Some(node) = self.deleting.remove(&request) {
@@ -345,7 +353,8 @@ pub fn counter_value(state: &State) -> u64 {
     label.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-fn workload(name: &str) -> WorkloadName {
+/// Returns the name of one of the user's workloads.
+pub fn workload(name: &str) -> WorkloadName {
     name.parse().expect("a valid name")
 }
 

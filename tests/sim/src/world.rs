@@ -1,6 +1,7 @@
 //! The simulated cluster and its main event loop.
 
 use crate::check::{InvariantChecker, InvariantViolation, unconverged};
+use crate::disaster;
 use crate::fabric::{Fabric, FaultRates, Host, Packet, SimEvent};
 use crate::failpoints::{Injection, InjectionCounts};
 use crate::faults::{
@@ -38,7 +39,9 @@ pub struct World {
     pub phase_faults: Vec<PhaseFault>,
     /// Scheduler backups, and the containers that must survive operator errors.
     pub operator_errors: OperatorErrors,
-    check: InvariantChecker,
+    /// Whether a restore or a recovery has happened, or is about to.
+    pub has_lost_log: bool,
+    pub(crate) check: InvariantChecker,
     events: u64,
 }
 
@@ -75,6 +78,10 @@ pub struct RunStats {
     pub refrozen: u64,
     /// Number of schedulers that were removed and reinstalled.
     pub replaced_schedulers: u64,
+    /// Number of restores and recoveries after which the cluster adopted the nodes' reports.
+    pub adoptions: u64,
+    /// Number of volumes whose current copy an adoption couldn't tell.
+    pub missing_volumes: u64,
     /// How often operator errors triggered each safeguard.
     pub safeguards: SafeguardCounts,
     /// How often each fault action was injected at each migration failpoint.
@@ -101,6 +108,8 @@ impl RunStats {
             volume_migrations: self.volume_migrations + other.volume_migrations,
             refrozen: self.refrozen + other.refrozen,
             replaced_schedulers: self.replaced_schedulers + other.replaced_schedulers,
+            adoptions: self.adoptions + other.adoptions,
+            missing_volumes: self.missing_volumes + other.missing_volumes,
             safeguards: self.safeguards.plus(other.safeguards),
             injections: self.injections.plus(&other.injections),
         }
@@ -151,6 +160,7 @@ impl World {
             fault_profile,
             phase_faults,
             operator_errors: OperatorErrors::default(),
+            has_lost_log: false,
             check,
             events: 0,
         }
@@ -174,23 +184,31 @@ impl World {
             volume_migrations: self.check.replicas.promotions,
             refrozen: self.fabric.refrozen,
             replaced_schedulers: self.fabric.replaced_schedulers,
+            adoptions: self.check.adoptions,
+            missing_volumes: self.check.missing_volumes.len() as u64,
             safeguards: self.fabric.safeguards,
             injections: self.fabric.injector.counts,
         }
     }
 
     /// Runs the fault injection phase, then waits for convergence. Every third seed continues with operator
-    /// errors on the control plane. Fails on the first invariant violation.
+    /// errors on the control plane, and another third with a restore or a recovery. Fails on the first invariant violation.
     pub fn run(&mut self) -> Result<(), InvariantViolation> {
         self.start();
         self.run_until(2)?;
         self.schedulers.get_mut(&1).map_or(Ok(()), |first| first.bootstrap(&mut self.fabric))?;
+        let mut backups = Vec::new();
         for quarter in 1..=4 {
             self.run_until(FAULT_PHASE_MS * quarter / 4)?;
             self.operator_errors.back_up_disks(&self.schedulers);
+            backups.extend(disaster::back_up(self));
         }
         self.stop_faults();
         self.converge()?;
+        self.user.history.check()?;
+        if self.seed % 3 == 1 {
+            disaster::run(self, backups)?;
+        }
         if self.seed.is_multiple_of(3) {
             // Let in-flight user requests finish first, because they could legitimately stop tasks.
             self.user.counter_only = true;
@@ -214,7 +232,14 @@ impl World {
         self.fabric.fault_rates = self.fault_profile.fault_rates;
     }
 
-    fn stop_faults(&mut self) {
+    /// Injects faults again, after [`World::stop_faults`].
+    pub(crate) fn restart_faults(&mut self) {
+        self.user.quiet = false;
+        self.fabric.after(1, SimEvent::RandomFault);
+        self.fabric.fault_rates = self.fault_profile.fault_rates;
+    }
+
+    pub(crate) fn stop_faults(&mut self) {
         self.fabric.note(|| "fault injection stops".into());
         self.fabric.fault_rates = FaultRates::default();
         self.fabric.heal();
@@ -237,7 +262,7 @@ impl World {
 
     /// Runs until the cluster has reached its desired state and acknowledged one more write. Fails after
     /// `CONVERGENCE_TIMEOUT_MS`.
-    fn converge(&mut self) -> Result<(), InvariantViolation> {
+    pub(crate) fn converge(&mut self) -> Result<(), InvariantViolation> {
         let (end_ms, written) = (self.fabric.now_ms + CONVERGENCE_TIMEOUT_MS, self.user.acknowledged);
         loop {
             self.run_until(self.fabric.now_ms + 500)?;
@@ -271,7 +296,11 @@ impl World {
             // Skip the other checks: they trust the newest log, which operator errors may invalidate.
             return self.operator_errors.check(&self.nodes);
         }
-        for start in self.fabric.take_starts() {
+        let starts = self.fabric.take_starts();
+        if !self.check.trusts_log(&self.schedulers, &self.nodes)? {
+            return Ok(());
+        }
+        for start in starts {
             self.check.check_start(&start, &self.schedulers)?;
         }
         self.check.check_state(&self.schedulers, &self.nodes, self.fabric.now_ms)?;
@@ -370,7 +399,11 @@ impl World {
             }
             (Host::User, Packet::Response(answer)) => {
                 let heard = self.user.on_response(answer, fabric);
-                return if self.operator_errors.may_lose_writes() { Ok(()) } else { heard };
+                return if self.operator_errors.may_lose_writes() || self.has_lost_log {
+                    Ok(())
+                } else {
+                    heard
+                };
             }
             (Host::User, _) => {}
         }

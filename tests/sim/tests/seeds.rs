@@ -48,6 +48,7 @@ fn assert_coverage(total: &RunStats) {
     assert!(total.restored > 40 && total.balanced > 10 && total.replaced_schedulers > 50, "{total:?}");
     let accidents = total.safeguards;
     assert!(accidents.holds > 10 && accidents.quarantines > 2 && accidents.foreign_calls > 10, "{total:?}");
+    assert!(total.adoptions > 50 && total.missing_volumes < total.adoptions / 2, "{total:?}");
     assert!(total.failovers > 0 && total.volume_migrations > 0, "{total:?}");
 }
 

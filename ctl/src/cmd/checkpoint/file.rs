@@ -3,12 +3,9 @@
 use super::show;
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::error::UsageError;
-use crate::output::progress::TransferProgress;
 use crate::output::text::bytes;
 use crate::output::{Format, Printer};
-use crate::stream::container::next;
 use crate::stream::{download, upload};
-use crate::wait::unless_interrupted;
 use anyhow::Context;
 use dray_api::Object as _;
 use dray_client::{Client, RetryPolicy};
@@ -16,14 +13,11 @@ use dray_model::ids::is_label;
 use dray_model::namespace::{qualify, short};
 use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use dray_proto::v1::import_checkpoint_request::Message;
-use dray_proto::v1::{Chunk, ExportCheckpointRequest, ImportCheckpointRequest, ImportCheckpointStart};
+use dray_proto::v1::{ExportCheckpointRequest, ImportCheckpointRequest, ImportCheckpointStart};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use tokio::fs::File;
-use tokio::io::AsyncWriteExt;
-use tonic::Streaming;
 
 /// Maximum size of a gRPC message in the stream that downloads a checkpoint file.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
@@ -48,23 +42,12 @@ pub(super) async fn export(
     };
     // No timeout: the node may have to assemble the file first.
     let chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
-    let saved = download::to_file(&path, async |file| receive(chunks, file, out).await);
-    let saved =
-        unless_interrupted(saved).await.with_context(|| format!("failed to export checkpoint/{name}"))?;
+    let saved = download::save(chunks, &path, out)
+        .await
+        .with_context(|| format!("failed to export checkpoint/{name}"))?;
     let Some(size) = saved else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
     out.line(format_args!("checkpoint/{name} exported: {}, {}", path.display(), bytes(size)))?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Writes a downloaded checkpoint to a file, and returns its size in bytes.
-async fn receive(mut chunks: Streaming<Chunk>, to: &mut File, out: &Printer) -> anyhow::Result<u64> {
-    let mut progress = TransferProgress::new(out);
-    while let Some(chunk) = next(&mut chunks).await? {
-        to.write_all(&chunk.data).await.context("failed to write the checkpoint file")?;
-        progress.add(&chunk.data);
-    }
-    anyhow::ensure!(progress.bytes > 0, "the scheduler sent an empty file");
-    Ok(progress.bytes)
 }
 
 /// Imports a checkpoint file. If the scheduler fails during the upload, the upload restarts on another

@@ -313,14 +313,33 @@ pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResu
     state.require_node(node)?;
     let name = check_name_unused(state, name)?;
     let message = format!("checkpoint of {} imported on {node}, {} bytes", subject.task, file.size_bytes);
+    let subject = CheckpointSubject {
+        task: TaskId { workload: subject.task.workload.in_namespace(name.namespace()), ..subject.task },
+        spec: subject.spec.clone().in_namespace(name.namespace()),
+        base: None,
+        ..*subject.clone()
+    };
+    let stored = checkpoint_of_file(&name, subject, node, file);
     state.put_checkpoint(Checkpoint {
+        created_ms: state.clock_ms(),
+        stats: *stats,
+        needs: Some(needs.clone()),
+        ..stored
+    });
+    state.info(&name, "Imported", message);
+    Ok(Reply::Checkpoint { name })
+}
+
+/// Returns the record of a checkpoint of which the log knows only a file on a node.
+pub(crate) fn checkpoint_of_file(
+    name: &CheckpointName,
+    subject: CheckpointSubject,
+    node: &NodeName,
+    file: &CheckpointFile,
+) -> Checkpoint {
+    Checkpoint {
         name: name.clone(),
-        subject: CheckpointSubject {
-            task: TaskId { workload: subject.task.workload.in_namespace(name.namespace()), ..subject.task },
-            spec: subject.spec.clone().in_namespace(name.namespace()),
-            base: None,
-            ..*subject.clone()
-        },
+        subject,
         phase: CheckpointPhase::Ready,
         failure: None,
         reason: CheckpointOrigin::Import,
@@ -329,15 +348,13 @@ pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResu
         leave_running: true,
         params: placeholder_params(),
         deadline_ms: 0,
-        created_ms: state.clock_ms(),
+        created_ms: file.at_ms,
         file: Some(file.clone()),
-        stats: *stats,
-        needs: Some(needs.clone()),
+        stats: Default::default(),
+        needs: None,
         holders: BTreeSet::from([node.clone()]),
         deleted: false,
-    });
-    state.info(&name, "Imported", message);
-    Ok(Reply::Checkpoint { name })
+    }
 }
 
 /// Placeholder migration parameters for an imported checkpoint.

@@ -2,18 +2,24 @@
 //! it. See [`crate::admission`].
 
 use super::abort::abort_where;
-use super::{stale, users};
+use super::{daemons, stale, users};
 use crate::command::Op;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
-use crate::state::State;
-use dray_model::{LogMismatch, LogPosition, NodeName, Volume};
+use crate::state::{Difference, HeldNode, State, adopt};
+use dray_model::{LogMismatch, LogPosition, NodeName};
+use std::sync::Arc;
 
 /// Size of the id range of each Raft log generation; a new generation starts when the cluster resumes from an
 /// older log. Generation N allocates fencing epochs and migration ids from N times this value. The ids name
 /// directories on the nodes, so ids used by lost log entries must not be reused.
 const IDS_PER_GENERATION: u64 = 1_000_000;
+/// Maximum number of nodes that an error names.
+const NODES_NAMED_MAX: usize = 10;
+/// Limits on a node's reports during one hold, so that a malicious node can't bloat the state.
+const REPORTS_PER_NODE_MAX: u32 = 5;
+const REPORTED_VOLUMES_MAX: usize = 2_000;
 
 /// Refuses all changes while the cluster is on hold because its Raft log has lost entries. Users can still
 /// inspect tasks and export their data, and admins can revoke access that the old log has brought back.
@@ -25,7 +31,8 @@ pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
         || matches!(
             op,
             Op::HoldCluster { .. }
-                | Op::ResumeCluster
+                | Op::RecordHeldNode { .. }
+                | Op::ResumeCluster { .. }
                 | Op::ChangeMembership(_)
                 | Op::RecordEvent { .. }
                 | Op::TakeSnapshot
@@ -45,26 +52,56 @@ pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> Op
     Ok(Reply::Done)
 }
 
-pub(super) fn resume(state: &mut State) -> OpResult {
-    let hold = state.identity().hold().cloned().ok_or(Refusal::ClusterNotOnHold)?;
-    state.identity_mut().resume();
-    state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);
-    // The lost entries may have made a migration's target or a replica the only current copy of a volume, so
-    // these must be neither removed nor overwritten. Forget them; they are recorded again when their nodes
-    // report them.
-    abort_where(state, "the cluster was resumed from an old log", |_| true);
-    for volume in state.volumes().records().values().cloned().collect::<Vec<_>>() {
-        state.put_volume(Volume { replica: None, retired_replica: None, replication_error: None, ..volume });
-    }
-    for node in state.nodes().keys().cloned().collect::<Vec<_>>() {
-        state.forget_discarded_volumes(&node);
-    }
-    let message =
-        format!("cluster resumed from the older log as generation {}", state.identity().generation());
-    for node in hold.nodes.keys() {
-        state.warn(node, "ClusterResumed", &message);
+/// Returns the command that records a node's report to a cluster on hold, if the report is new and acceptable.
+pub fn plan_record_held_node(state: &State, node: &NodeName, report: HeldNode) -> Option<Op> {
+    let (hold, position) = (state.identity().hold()?, report.assignment.position);
+    let is_new = hold.reports.get(node).is_none_or(|known| known.assignment.position != position);
+    let mounted: usize = report.assignment.owned_and_incoming().map(|task| task.volumes.len()).sum();
+    let is_acceptable = position.is_none_or(|seen| Some(seen.cluster) == state.identity().cluster())
+        && hold.report_counts.get(node).is_none_or(|count| *count < REPORTS_PER_NODE_MAX)
+        && mounted.max(report.volumes.len()) <= REPORTED_VOLUMES_MAX;
+    (is_new && is_acceptable).then(|| Op::RecordHeldNode { node: node.clone(), report: report.into() })
+}
+
+pub(super) fn record(state: &mut State, node: &NodeName, report: &Arc<HeldNode>) -> OpResult {
+    let ahead = match state.identity().check_contains(report.assignment.position.as_ref()) {
+        Ok(()) => None,
+        Err(LogMismatch::Behind { seen }) => Some(seen),
+        Err(mismatch) => return Err(Refusal::invalid("assignment", mismatch.to_string())),
+    };
+    let index = state.applied();
+    let hold = state.identity_mut().hold_mut().ok_or(Refusal::ClusterNotOnHold)?;
+    *hold.report_counts.entry(node.clone()).or_default() += 1;
+    hold.etag = index;
+    hold.reports.insert(node.clone(), report.clone());
+    // The log position of a node that has rebooted may be ahead of its assignment.
+    if let Some(seen) = LogPosition::latest([ahead, hold.nodes.get(node).copied()]) {
+        hold.nodes.insert(node.clone(), seen);
     }
     Ok(Reply::Done)
+}
+
+pub(super) fn resume(state: &mut State, ignore_missing_nodes: bool, expected: Option<u64>) -> OpResult {
+    let etag = state.identity().hold().ok_or(Refusal::ClusterNotOnHold)?.etag;
+    if expected.is_some_and(|expected| expected != etag) {
+        return Err(Refusal::ReportsChanged);
+    }
+    let missing_nodes = state.missing_nodes();
+    if !missing_nodes.is_empty() && !ignore_missing_nodes {
+        let named: Vec<&str> = missing_nodes.iter().map(NodeName::as_str).take(NODES_NAMED_MAX).collect();
+        let more = if named.len() < missing_nodes.len() { " and others" } else { "" };
+        return Err(Refusal::NodesMissing { nodes: named.join(", ") + more });
+    }
+    // Adoption reopens those that a node has seen committed.
+    abort_where(state, "the cluster was resumed from an old log", |_| true);
+    let differences = adopt(state);
+    state.identity_mut().resume(ignore_missing_nodes);
+    state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);
+    daemons::reassign_slots(state);
+    for Difference { object, change } in &differences {
+        state.warn(object, "Adopted", change);
+    }
+    Ok(Reply::Resumed { differences, missing_nodes, etag })
 }
 
 #[cfg(test)]
@@ -72,7 +109,7 @@ mod tests {
     use super::*;
     use crate::state::ClusterIdentity;
     use crate::testing::{cluster, run};
-    use dray_model::{ClusterId, Epoch, VolumeDir, VolumeReplica};
+    use dray_model::{ClusterId, Epoch, Volume, VolumeDir, VolumeReplica};
 
     #[test]
     fn resume_preserves_possibly_current_replicas() {
@@ -93,13 +130,14 @@ mod tests {
         state.discard_volume(&two, dir.for_import(5));
         assert_eq!(crate::assignment(&state, &two).volumes.len(), 2);
 
+        let resume = Op::ResumeCluster { ignore_missing_nodes: true, etag: None };
         let seen = LogPosition { cluster: ClusterId(1), generation: 4, leadership: 7, index: 99 };
         run(&mut state, Op::HoldCluster { node: two.clone(), seen }).unwrap();
         assert_eq!(run(&mut state, Op::Cordon { node: two.clone() }), Err(Refusal::ClusterOnHold));
-        run(&mut state, Op::ResumeCluster).unwrap();
+        run(&mut state, resume.clone()).unwrap();
         assert!(crate::assignment(&state, &two).volumes.is_empty());
         assert_eq!(state.epoch_grants().next(&"db-0".parse().unwrap()), Epoch(5 * IDS_PER_GENERATION + 1));
-        assert_eq!(run(&mut state, Op::ResumeCluster), Err(Refusal::ClusterNotOnHold));
+        assert_eq!(run(&mut state, resume), Err(Refusal::ClusterNotOnHold));
 
         run(&mut state, Op::StartReplication { id: "db-0/data".parse().unwrap(), node: two.clone() })
             .unwrap();

@@ -61,13 +61,21 @@ fn untag(state: &mut State, reference: &str) {
 pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &ImageReport) {
     if let Some(key) = key(state, report) {
         state.set_holder(&key, node, !report.removed);
+        // An assignment, from which an image may have been adopted, has no sizes.
+        if let Some(image) = state.images().get(&key).filter(|image| lacks_size(image, report)) {
+            state.put_image(Image { size_bytes: report.size_bytes, ..image.clone() });
+        }
     }
 }
 
 /// Whether a node's report about a container image only repeats what the replicated state already records.
 pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ImageReport) -> bool {
     let image = key(state, report).and_then(|key| state.images().get(&key));
-    image.is_some_and(|image| image.holders.contains(node) != report.removed)
+    image.is_some_and(|image| image.holders.contains(node) != report.removed && !lacks_size(image, report))
+}
+
+fn lacks_size(image: &Image, report: &ImageReport) -> bool {
+    image.size_bytes == 0 && report.size_bytes > 0
 }
 
 /// Records that a deleted node no longer holds any container image.

@@ -56,7 +56,7 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     let came_back = old.liveness == Liveness::Lost;
     let since_ms = if came_back { state.clock_ms() } else { old.since_ms };
     let mut node = Node { info: info.clone(), liveness: Liveness::Ready, since_ms, ..old.clone() };
-    relabel(&mut node);
+    node.relabel();
     if node != old {
         state.put_node(node);
     }
@@ -73,23 +73,7 @@ fn join(state: &mut State, name: &NodeName, info: &NodeInfo) -> Result<(), Refus
     let (cidr, now_ms) = (state.cidr(), state.clock_ms());
     let no_address = || Refusal::NoAddress { cidr: cidr.to_string() };
     let overlay_ip = state.addresses_mut().allocate_for(name.as_str()).ok_or_else(no_address)?;
-    state.put_node(Node {
-        name: name.clone(),
-        info: info.clone(),
-        overlay_ip,
-        liveness: Liveness::Ready,
-        since_ms: now_ms,
-        cordoned: false,
-        draining: false,
-        draining_since_ms: 0,
-        deleting: false,
-        registered_ms: now_ms,
-        silent: false,
-        disk_pressure: false,
-        left_by_drain: None,
-        label_overrides: LabelChanges::new(),
-        taints: BTreeSet::new(),
-    });
+    state.put_node(Node::new(name.clone(), info.clone(), overlay_ip, now_ms));
     stop_tasks_of_predecessor(state, name);
     init_witnesses(state, name);
     state.info(name, "Registered", format!("node registered with overlay IP {overlay_ip}"));
@@ -195,7 +179,7 @@ fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
 pub(super) fn label(state: &mut State, name: &NodeName, changes: &LabelChanges) -> OpResult {
     let mut node = state.require_node(name)?.clone();
     node.label_overrides.extend(changes.clone());
-    relabel(&mut node);
+    node.relabel();
     state.put_node(node);
     daemons::reassign_slots(state);
     let descriptions = changes.iter().map(|(key, value)| match value {
@@ -221,16 +205,6 @@ pub(super) fn taint(
         daemons::reassign_slots(state);
     }
     Ok(Reply::Done)
-}
-
-/// Applies the users' label overrides on top of the labels that the agent reports.
-fn relabel(node: &mut Node) {
-    for (key, value) in &node.label_overrides {
-        match value {
-            Some(value) => node.info.labels.insert(key.clone(), value.clone()),
-            None => node.info.labels.remove(key),
-        };
-    }
 }
 
 pub(super) fn cordon(state: &mut State, name: &NodeName) -> OpResult {

@@ -29,6 +29,12 @@ pub enum StartError {
     /// This scheduler isn't empty.
     #[error("this scheduler already belongs to cluster {0}")]
     HasCluster(ClusterId),
+    /// There is no log to recover.
+    #[error("this scheduler has no data; restore a backup instead")]
+    Empty,
+    /// The quorum isn't lost.
+    #[error("the cluster has a leader, so there is nothing to recover")]
+    HasLeader,
     /// The cluster has added another process than this one.
     #[error("this scheduler has restarted since it was added; remove it, and add it with a new ID")]
     NotAdded,

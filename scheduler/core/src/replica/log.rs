@@ -38,6 +38,11 @@ impl MemoryLog {
         }
     }
 
+    /// The entries that follow `index`.
+    pub(super) fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().skip_while(move |entry| entry.index <= index)
+    }
+
     pub(super) fn first(&self) -> u64 {
         self.base.0 + 1
     }

@@ -56,6 +56,24 @@ impl AddressPool {
         self.left.remove(name).or_else(|| self.allocate())
     }
 
+    /// Marks an address as allocated, because a node reports it in use. Returns false if the pool can't contain it.
+    pub(super) fn claim(&mut self, ip: Ipv4Addr) -> bool {
+        let Some(index) = self.cidr.index(ip).filter(|index| *index != GATEWAY) else { return false };
+        // The addresses below it have probably been used too.
+        if (self.next..self.cidr.hosts()).contains(&index) {
+            self.next = index + 1;
+        }
+        if self.taken.insert(index).is_some() {
+            self.left = self
+                .left
+                .iter()
+                .filter(|(_, left)| **left != ip)
+                .map(|(name, ip)| (name.clone(), *ip))
+                .collect();
+        }
+        true
+    }
+
     /// Keeps the address of a deleted node or workload for reuse under the same name.
     pub(super) fn retain_for(&mut self, name: &str, ip: Ipv4Addr) {
         self.left.insert(name.to_owned(), ip);

@@ -1,9 +1,14 @@
 //! Tracks which cluster a Raft log belongs to and which entries it has held, to detect a log that has lost
 //! entries.
 
-use dray_model::{ClusterId, LogMismatch, LogPosition, NodeName};
+use dray_model::assignment::Assignment;
+use dray_model::node::NodeInfo;
+use dray_model::volume::StoredVolume;
+use dray_model::{ClusterId, LogMismatch, LogPosition, NodeName, VolumeDir};
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 /// Number of Raft leader terms remembered for checking the log positions that nodes report. A position that
 /// is older than all of them is accepted without verification.
@@ -19,6 +24,9 @@ pub struct ClusterIdentity {
     /// The last Raft log index of the leader terms that have been dropped from the history. Log positions up
     /// to it can't be verified.
     forgotten_index: u64,
+    /// The rank of the latest position of an earlier generation that a resume has dealt with. A node beyond it has
+    /// followed the former schedulers after it had reported.
+    accounted_for: (u64, u64),
     hold: Option<ClusterHold>,
 }
 
@@ -29,14 +37,30 @@ struct Leadership {
     last_index: u64,
 }
 
-/// A safety hold, entered when nodes prove that the Raft log has lost entries. Until an operator resolves it,
-/// the cluster accepts no changes and agents receive no assignments.
+/// A safety hold, entered by a restore, or when nodes prove that the Raft log has lost entries. Until an operator
+/// resumes it, the cluster accepts no changes and agents receive no assignments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterHold {
-    /// When the first node reported that the Raft log has lost entries, in Unix milliseconds.
+    /// When the hold began, in Unix milliseconds.
     pub since_ms: u64,
     /// For each node that reported lost Raft log entries, the log position that it has seen.
     pub nodes: BTreeMap<NodeName, LogPosition>,
+    /// What each node that has connected during the hold says about itself.
+    pub reports: OrdMap<NodeName, Arc<HeldNode>>,
+    /// How many reports each node has made.
+    pub report_counts: OrdMap<NodeName, u32>,
+    /// The log index of the last report. An admin confirms the differences as of this index.
+    pub etag: u64,
+}
+
+/// A node's report to a cluster that is on hold.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldNode {
+    pub info: NodeInfo,
+    /// The last assignment that the node has accepted.
+    pub assignment: Assignment,
+    /// The volumes and replicas on the node's disk.
+    pub volumes: BTreeMap<VolumeDir, StoredVolume>,
 }
 
 impl ClusterIdentity {
@@ -78,7 +102,7 @@ impl ClusterIdentity {
         let position = self.position().ok_or(LogMismatch::EmptyScheduler { node: seen.cluster })?;
         position.check_follows(seen)?;
         let wrote_it = |one: &Leadership| one.id == seen.leadership && seen.index <= one.last_index;
-        let is_contained = seen.generation < self.generation
+        let is_contained = seen.rank() <= self.accounted_for
             || seen.index <= self.forgotten_index
             || self.leaderships.iter().rev().any(wrote_it);
         if is_contained { Ok(()) } else { Err(LogMismatch::Behind { seen: *seen }) }
@@ -98,18 +122,42 @@ impl ClusterIdentity {
     /// Blocks changes to the cluster because `node` has seen Raft log entries that are now lost. If the
     /// cluster is already on hold, adds the node to those that reported it.
     pub(crate) fn put_on_hold(&mut self, node: NodeName, seen: LogPosition, now_ms: u64) {
-        let hold = self.hold.get_or_insert_with(|| ClusterHold { since_ms: now_ms, nodes: BTreeMap::new() });
-        hold.nodes.insert(node, seen);
+        self.hold.get_or_insert_with(|| ClusterHold::new(now_ms)).nodes.insert(node, seen);
+    }
+
+    /// Starts a new hold, because the log was restored from a backup or from a single scheduler.
+    pub(crate) fn restart_hold(&mut self, now_ms: u64) {
+        self.hold = Some(ClusterHold::new(now_ms));
+    }
+
+    pub(crate) fn hold_mut(&mut self) -> Option<&mut ClusterHold> {
+        self.hold.as_mut()
     }
 
     /// Lifts the hold that blocked changes after Raft log entries were lost, and raises the log's generation
-    /// number above any that a node has seen.
-    pub(crate) fn resume(&mut self) {
+    /// number above any that a node has seen. With `ignore_missing`, a node that turns up later with newer entries
+    /// loses them; otherwise it starts another hold.
+    pub(crate) fn resume(&mut self, ignore_missing: bool) {
         let seen = self.hold.take().into_iter().flat_map(|hold| hold.nodes.into_values());
         // Reported positions are untrusted. A malicious node must not be able to exhaust the generation
         // counter.
-        let plausible = seen.map(|seen| seen.generation).filter(|seen| *seen <= u64::from(u32::MAX));
-        self.generation = plausible.fold(self.generation, u64::max) + 1;
+        let plausible = seen.filter(|seen| seen.generation <= u64::from(u32::MAX));
+        let latest = plausible.map(|seen| seen.rank()).fold(self.accounted_for, Ord::max);
+        let last = self.generation.max(latest.0);
+        self.accounted_for = if ignore_missing { (last, u64::MAX) } else { latest };
+        self.generation = last + 1;
+    }
+}
+
+impl ClusterHold {
+    fn new(since_ms: u64) -> ClusterHold {
+        ClusterHold {
+            since_ms,
+            nodes: BTreeMap::new(),
+            reports: OrdMap::new(),
+            report_counts: OrdMap::new(),
+            etag: 0,
+        }
     }
 }
 
@@ -142,15 +190,29 @@ mod tests {
     fn resume_supersedes_all_seen_generations() {
         let copy = extended(ClusterIdentity::new(ClusterId(1)), 100, 10);
         let mut lost = extended(copy.clone(), 200, 20);
-        lost.resume();
+        lost.resume(false);
         let mut restored = extended(copy, 300, 12);
         let seen = lost.position().unwrap();
         restored.put_on_hold("node-1".parse().unwrap(), seen, 5);
         restored.put_on_hold("liar".parse().unwrap(), LogPosition { generation: u64::MAX, ..seen }, 6);
         assert!(!contains(&restored, &lost));
-        restored.resume();
+        restored.resume(false);
         assert_eq!((restored.generation(), restored.hold()), (3, None));
         assert!(contains(&restored, &lost) && !contains(&lost, &restored));
+    }
+
+    #[test]
+    fn node_that_went_on_after_its_report_is_ahead_again() {
+        let copy = extended(ClusterIdentity::new(ClusterId(1)), 100, 10);
+        let reported = extended(copy.clone(), 200, 20);
+        let went_on = extended(reported.clone(), 200, 21);
+        for ignore_missing in [false, true] {
+            let mut restored = extended(copy.clone(), 300, 12);
+            restored.put_on_hold("node-1".parse().unwrap(), reported.position().unwrap(), 5);
+            restored.resume(ignore_missing);
+            assert!(contains(&restored, &reported));
+            assert_eq!(contains(&restored, &went_on), ignore_missing);
+        }
     }
 
     #[test]

@@ -23,6 +23,13 @@ pub struct Migrations {
 }
 
 impl Migrations {
+    /// Stores a migration that nodes report as unfinished, whatever this table says about its ID.
+    pub(super) fn reopen(&mut self, migration: Migration) {
+        self.finished.retain(|id| *id != migration.id);
+        self.count = self.count.max(migration.id.0);
+        self.records.insert(migration.id, migration);
+    }
+
     /// Stores a migration record. Returns the ID of the finished migration that was evicted as a result, if
     /// any.
     pub(super) fn put(&mut self, migration: Migration) -> Option<MigrationId> {

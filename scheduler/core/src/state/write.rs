@@ -3,7 +3,7 @@
 //! again.
 
 use super::events::EventObject;
-use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State};
+use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State, StateTables};
 use crate::membership::Members;
 use crate::outcome::{AffectedNodes, Change};
 use crate::version::ClusterVersion;
@@ -14,6 +14,7 @@ use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadNam
 use dray_model::image::Image;
 use dray_model::spec::Template;
 use dray_model::{Checkpoint, Migration, Node, Task, TaskPhase, Volume, VolumeDir, VolumeId, Workload};
+use imbl::OrdMap;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -78,10 +79,29 @@ impl State {
         &mut self.tables.identity
     }
 
-    /// Ensures that all future fencing epochs and migration IDs are above `floor`.
+    /// Ensures that all future fencing epochs, migration IDs and volume generations are above `floor`.
     pub(crate) fn skip_ids_below(&mut self, floor: u64) {
         self.tables.grants.skip_below(floor);
         self.tables.migrations.count = self.tables.migrations.count.max(floor);
+        super::edit_all(&mut self.tables.volumes.records, |volume| {
+            volume.generation = volume.generation.max(floor)
+        });
+    }
+
+    /// Replaces the tables that adoption changes, and rebuilds the indexes.
+    pub(crate) fn replace_tables(&mut self, tables: StateTables) {
+        let (old, mut changes) = (&self.tables, std::mem::take(&mut self.changes));
+        changes.extend(changed_keys(&old.workloads, &tables.workloads).map(Change::Workload));
+        changes.extend(changed_keys(&old.tasks, &tables.tasks).map(Change::Task));
+        changes.extend(changed_keys(&old.nodes, &tables.nodes).map(Change::Node));
+        changes
+            .extend(changed_keys(&old.migrations.records, &tables.migrations.records).map(Change::Migration));
+        changes.extend(changed_keys(&old.images, &tables.images).map(Change::Image));
+        changes.extend(changed_keys(&old.checkpoints, &tables.checkpoints).map(Change::Checkpoint));
+        changes.extend(changed_keys(&old.volumes.records, &tables.volumes.records).map(Change::Volume));
+        changes.extend(changed_keys(&old.objects, &tables.objects).map(Change::Object));
+        let (user, affected) = (self.user.take(), AffectedNodes::all());
+        *self = State { changes, affected, user, ..State::from_tables(tables) };
     }
 
     pub(crate) fn addresses_mut(&mut self) -> &mut AddressPool {
@@ -116,13 +136,13 @@ impl State {
             true => self.with_affinity.insert(name.clone()),
             false => self.with_affinity.remove(&name),
         };
-        let network = workload.spec.network();
+        let settings = workload.settings();
         let replication = workload.spec.template.replication();
         let old = self.tables.workloads.insert(name.clone(), workload);
         if old.as_ref().and_then(|old| old.spec.template.replication()) != replication {
             self.affect_volume_nodes(&name);
         }
-        if old.is_none_or(|old| old.spec.network() != network) {
+        if old.is_none_or(|old| old.settings() != settings) {
             let nodes: Vec<NodeName> = self.tasks_of(&name).filter_map(|task| task.node.clone()).collect();
             self.affected.nodes.extend(nodes);
         }
@@ -501,6 +521,13 @@ impl State {
         });
         self.changes.push(Change::Event(position));
     }
+}
+
+fn changed_keys<'a, K: Ord + Clone, V: PartialEq>(
+    old: &'a OrdMap<K, V>,
+    new: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = K> {
+    old.keys().chain(new.keys()).filter(|key| old.get(*key) != new.get(*key)).cloned()
 }
 
 /// Whether a task update is a status transition: the task became ready or unready, restarted, or failed to

@@ -23,7 +23,7 @@ pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {
             replies.iter().flat_map(|reply| self::result(&Ok(reply.clone()))).collect()
         }
         Err(refusal) => vec![format!("refused: {refusal}")],
-        Ok(Reply::Done | Reply::Batch { .. }) => vec![],
+        Ok(Reply::Done | Reply::Batch { .. } | Reply::Resumed { .. }) => vec![],
         Ok(Reply::Session { session }) => vec![format!("session {session}")],
         Ok(Reply::Migrations { ids }) => ids.iter().map(ToString::to_string).collect(),
         Ok(Reply::Workload { change, warnings, .. }) => {

@@ -2,7 +2,7 @@
 
 use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, repository, with_cluster};
 use dray_e2e::manifest::{redis, shell};
 use dray_e2e::wait;
 use std::fs;
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// An idle script whose PIDs never change.
 const IDLE_SCRIPT: &str = "trap exit TERM; sleep 600 & wait";
+const VOLUME: &str = "        volumes: [{ name: data, mountPath: /data }]\n        resources:";
 const SCHEDULERS: [&str; 3] = ["scheduler-1", "scheduler-2", "scheduler-3"];
 
 /// Replaces the files in `to` with those in `from`, or empties `to` if `from` is `None`.
@@ -103,17 +104,15 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&redis(1, "20s"))?;
         let source = cluster.wait_running("redis-0")?.node;
-        let target = cluster.node_names().into_iter().find(|node| *node != source).context("nodes")?;
+        let target = other_node(cluster, &source)?;
         back_up(cluster, "old")?;
         cluster.migrate_and_wait("redis-0", &target)?;
-        let volume = "        volumes: [{ name: data, mountPath: /data }]\n        resources:";
-        cluster.apply(&shell("newer", 1, IDLE_SCRIPT).replace("        resources:", volume))?;
+        cluster.apply(&shell("newer", 1, IDLE_SCRIPT).replace("        resources:", VOLUME))?;
         cluster.wait_running("newer-0")?;
         let client = cluster.start_counter("redis-0", &source)?;
         let processes =
             || Ok::<_, anyhow::Error>([cluster.processes_of("redis-0")?, cluster.processes_of("newer-0")?]);
         let before = processes()?;
-        back_up(cluster, "newest")?;
 
         restore(cluster, Some("old"))?;
         let restored = Instant::now();
@@ -128,32 +127,130 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
             ensure!(processes()? == before, "the tasks' processes changed");
             std::thread::sleep(Duration::from_millis(250));
         }
-        restore(cluster, Some("newest"))?;
-        cluster.up()?;
-        cluster.audit()?;
+        follow_runbook(cluster, "Resume a cluster on hold")?;
+        cluster.ctl(&["scale", "workload", "newer", "--replicas", "2", "--wait", "--timeout", "60s"])?;
         let tally = client.stop();
         ensure!(
             tally.errors.is_empty() && processes()? == before,
             "processes changed, or client errors: {:?}",
             tally.errors
         );
-
-        restore(cluster, Some("old"))?;
-        wait_for_unhealthy_status(cluster, &["ON HOLD"])?;
-        ensure!(
-            cluster.ctl_refused(&["cluster", "resume"], b"")?.contains("--force"),
-            "the error doesn't suggest --force"
-        );
-        cluster.ctl(&["cluster", "resume", "--force"])?;
-        wait::until_ok("the nodes to converge on the restored Raft log", WAIT_TIMEOUT, || {
-            ensure!(
-                cluster.nodes_running("redis-0")? == [source.clone()]
-                    && cluster.nodes_running("newer-0")?.is_empty()
-            );
-            Ok(())
-        })?;
-        let volumes: Vec<String> = cluster.volumes()?.into_iter().map(|volume| volume.name).collect();
-        ensure!(volumes == ["newer-0/data.1"], "{volumes:?}");
         Ok(())
     })
+}
+
+#[test]
+fn lost_quorum_is_recovered_and_old_voters_stay_out() -> Result<()> {
+    with_cluster("quorum-recovered", QUORUM, |cluster| {
+        cluster.import("redis")?;
+        cluster.apply(&redis(1, "20s"))?;
+        let source = cluster.wait_running("redis-0")?.node;
+        let client = cluster.start_counter("redis-0", &source)?;
+        let refusal = cluster.ctl_refused(&["cluster", "recover", "--yes"], b"")?;
+        ensure!(refusal.contains("has its quorum"), "{refusal}");
+
+        // The survivor misses a migration.
+        cluster.kill("scheduler-1")?;
+        let target = other_node(cluster, &source)?;
+        cluster.migrate_and_wait("redis-0", &target)?;
+        SCHEDULERS[1..].iter().try_for_each(|scheduler| cluster.kill(scheduler))?;
+        cluster.ctl(&["local", "start", "scheduler-1"])?;
+        let shown = follow_runbook(cluster, "Recover a lost quorum")?;
+        ensure!(shown.contains(&format!("on {target}, not on {source}")), "{shown}");
+        follow_runbook(cluster, "Resume a cluster on hold")?;
+
+        for old in &SCHEDULERS[1..] {
+            // The scheduler may exit before the command sees it start.
+            cluster.ctl_output(&["local", "start", old], b"")?;
+            wait::until_ok("the old voter to exit", WAIT_TIMEOUT, || {
+                ensure!(cluster.log(old)?.contains("was removed from the cluster"), "{old} is still there");
+                Ok(())
+            })?;
+        }
+        cluster.add_scheduler()?;
+        cluster.migrate_and_wait("redis-0", &source)?;
+        client.wait_for_progress(WAIT_TIMEOUT)?;
+        let tally = client.stop();
+        ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
+        Ok(())
+    })
+}
+
+#[test]
+fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
+    with_cluster("backup-restored", QUORUM, |cluster| {
+        cluster.import("redis")?;
+        cluster.apply(&redis(1, "20s").replace("        resources:", VOLUME))?;
+        cluster.apply(&redis(1, "20s").replace("{ name: redis }", "{ name: deleted }"))?;
+        let mut node = cluster.wait_running("redis-0")?.node;
+        cluster.wait_running("deleted-0")?;
+        let client = cluster.start_counter("redis-0", &node)?;
+        let key = cluster.layout().member_dir(cluster.member("scheduler-1")?).join("tls/secrets.key");
+        fs::copy(key, cluster.dir().join("secrets.key"))?;
+        follow_runbook(cluster, "Back up the cluster's state")?;
+
+        for _ in 0..3 {
+            node = other_node(cluster, &node)?;
+            cluster.migrate_and_wait("redis-0", &node)?;
+        }
+        cluster.ctl(&["delete", "workload", "deleted"])?;
+        cluster.import("busybox")?;
+        let newer = shell("newer", 1, IDLE_SCRIPT).replace("        resources:", VOLUME);
+        cluster.apply(&newer)?;
+        cluster.wait_running("newer-0")?;
+        let processes = || anyhow::Ok([cluster.processes_of("redis-0")?, cluster.processes_of("newer-0")?]);
+        let before = processes()?;
+
+        restore(cluster, None)?;
+        cluster.restart(&node)?;
+        let shown = follow_runbook(cluster, "Restore a backup")?;
+        for expected in [&format!("on {node}, not on"), "workload/newer", "image/busybox:1", "scaled to 0"] {
+            ensure!(shown.contains(expected), "{expected:?} is missing in:\n{shown}");
+        }
+        follow_runbook(cluster, "Resume a cluster on hold")?;
+        let applied = cluster.ctl_with_stdin(&["apply", "-f", "-"], newer.as_bytes())?;
+        ensure!(applied.contains("unchanged"), "{applied}");
+        cluster.ctl(&["scale", "workload", "newer", "--replicas", "2", "--wait", "--timeout", "60s"])?;
+        ensure!(
+            processes()? == before && cluster.nodes_running("deleted-0")?.is_empty(),
+            "the tasks have changed"
+        );
+        let volumes: Vec<String> = cluster.volumes()?.into_iter().map(|volume| volume.name).collect();
+        ensure!(volumes == ["newer-0/data", "newer-1/data", "redis-0/data"], "{volumes:?}");
+
+        cluster.migrate_and_wait("redis-0", &other_node(cluster, &node)?)?;
+        client.wait_for_progress(WAIT_TIMEOUT)?;
+        let tally = client.stop();
+        ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
+        Ok(())
+    })
+}
+
+fn other_node(cluster: &Cluster, node: &str) -> Result<String> {
+    cluster.node_names().into_iter().find(|other| other != node).context("the cluster has one node")
+}
+
+/// Runs the commands of a section of `docs/recovery.md`, and returns what they print. A preview exits with code 1.
+fn follow_runbook(cluster: &Cluster, heading: &str) -> Result<String> {
+    let page = fs::read_to_string(repository().join("docs/recovery.md"))?;
+    let section =
+        page.split("\n## ").find(|section| section.starts_with(heading)).context("no such section")?;
+    let mut printed = String::new();
+    for line in section.lines().filter_map(|line| line.strip_prefix("    clusterctl ")) {
+        let code = printed.rsplit("--confirm ").next().and_then(|rest| rest.split('`').next());
+        let line = line.replace("CODE", code.unwrap_or_default());
+        let (command, comment) = line.split_once('#').unwrap_or((&line, ""));
+        let output = cluster
+            .command(&command.split_whitespace().collect::<Vec<_>>())?
+            .current_dir(cluster.dir())
+            .output()?;
+        printed += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
+        let is_preview = comment.contains("changes nothing");
+        ensure!(
+            output.status.code() == Some(is_preview.into()) && !printed.contains("error:"),
+            "`{command}` failed:\n{printed}"
+        );
+    }
+    ensure!(!printed.is_empty(), "{heading} has no commands");
+    Ok(printed)
 }

@@ -8,6 +8,8 @@ use agent_core::report::checkpoint_file_reports;
 use dray_model::VolumeDir;
 use dray_model::assignment::Assignment;
 use dray_model::ids::CheckpointName;
+use dray_model::volume::StoredVolume;
+use scheduler_core::state::HeldNode;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval at which the agent checks its session and sends due heartbeats.
@@ -73,8 +75,22 @@ impl Node {
             last_beat_ms: 0,
             last_heard_ms: fabric.now_ms,
         });
-        let hello = FromNode::Hello { node: self.name(), about: Box::new(self.about()), seen: self.seen() };
+        let report = self.agent.is_on_hold.then(|| self.held_report());
+        let hello =
+            FromNode::Hello { node: self.name(), about: Box::new(self.about()), seen: self.seen(), report };
         self.send_to_scheduler(hello, fabric);
+    }
+
+    fn held_report(&self) -> Box<HeldNode> {
+        let volumes = self
+            .volumes
+            .keys()
+            .map(|dir| (dir.clone(), StoredVolume { size_bytes: 1 << 30, modified_ms: 0 }));
+        Box::new(HeldNode {
+            info: self.about(),
+            assignment: self.assignment.clone(),
+            volumes: volumes.collect(),
+        })
     }
 
     pub(super) fn send_to_scheduler(&self, message: FromNode, fabric: &mut Fabric) {
@@ -111,8 +127,9 @@ impl Node {
                 self.agent.next = leader.map_or(self.agent.next, |id| id - 1);
             }
             ToNode::Closed => self.agent.session = None,
+            ToNode::OnHold => (self.agent.session, self.agent.is_on_hold) = (None, true),
             ToNode::Welcome { heartbeat_ms, lease_ms } => {
-                session.joined = true;
+                (session.joined, self.agent.is_on_hold) = (true, false);
                 session.heartbeat_ms = heartbeat_ms;
                 self.lease_ms = lease_ms;
                 self.report(StatusReports::new(&self.assignment, &self.agent.observed), fabric);

@@ -4,7 +4,7 @@ use super::{Disk, Proposer, Scheduler};
 use crate::check::InvariantViolation;
 use crate::fabric::Fabric;
 use scheduler_core::membership::MembershipChange;
-use scheduler_core::replica::{SnapshotDraft, StartError};
+use scheduler_core::replica::{Backup, SnapshotDraft, StartError};
 use scheduler_core::{ClusterVersion, Op, Replica};
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -46,6 +46,33 @@ impl Scheduler {
         self.fill(|replica| replica.initialize(draft.finish()?.bytes.to_vec()), fabric)
     }
 
+    /// Restores a backup on this scheduler, or recovers the cluster from its log. Fails if the replica rejects it.
+    pub fn take_over(
+        &mut self,
+        backup: Option<&[u8]>,
+        fabric: &mut Fabric,
+    ) -> Result<(), InvariantViolation> {
+        fabric.note(|| {
+            format!(
+                "operator {} scheduler-{}",
+                if backup.is_some() { "restores" } else { "recovers" },
+                self.id
+            )
+        });
+        let (address, now_ms) = (self.address(), self.now_ms(fabric));
+        let take_over = |replica: &mut Replica| match backup {
+            Some(bytes) => replica.restore_backup(Backup::decode(bytes, replica.config())?, address, now_ms),
+            None => replica.recover(address, now_ms),
+        };
+        self.fill(take_over, fabric)
+    }
+
+    /// Proposes an operator's request. It is lost unless this scheduler leads.
+    pub fn request(&mut self, op: Op, fabric: &mut Fabric) {
+        fabric.note(|| format!("operator asks scheduler-{} for {op:?}", self.id));
+        self.propose(op, Proposer::Nobody, fabric);
+    }
+
     fn fill(
         &mut self,
         fill: impl FnOnce(&mut Replica) -> Result<(), StartError>,
@@ -62,8 +89,7 @@ impl Scheduler {
     }
 
     pub fn change_membership(&mut self, change: MembershipChange, fabric: &mut Fabric) {
-        fabric.note(|| format!("operator asks scheduler-{} for {change:?}", self.id));
-        self.propose(Op::ChangeMembership(change), Proposer::Nobody, fabric);
+        self.request(Op::ChangeMembership(change), fabric);
     }
 
     /// Restarts the machine with an empty disk and a new Raft ID.

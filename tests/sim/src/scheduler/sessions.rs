@@ -5,6 +5,7 @@ use crate::fabric::{Fabric, Host, Packet};
 use crate::node::{FromNode, name};
 use dray_model::assignment::Assignment;
 use dray_model::{LogMismatch, LogPosition, NodeName};
+use scheduler_core::apply::plan_record_held_node;
 use scheduler_core::assignment::{CheckpointAssignments, assignment_with};
 use scheduler_core::command::NodeReport;
 use scheduler_core::liveness::HeartbeatAction;
@@ -37,12 +38,18 @@ pub(super) struct Session {
 impl Scheduler {
     pub(super) fn on_agent_message(&mut self, id: u64, node: u64, message: FromNode, fabric: &mut Fabric) {
         match message {
-            FromNode::Hello { node: name, about: info, seen } => {
-                let op = Op::RegisterNode { name, info };
-                if self.admits(node, seen, fabric)
-                    && self.leads()
-                    && self.propose(op, Proposer::Hello(id), fabric)
-                {
+            FromNode::Hello { node: name, about: info, seen, report } => {
+                let held = self
+                    .state()
+                    .zip(report)
+                    .and_then(|(state, report)| plan_record_held_node(state, &name, *report));
+                if let Some(op) = held {
+                    self.propose(op, Proposer::Nobody, fabric);
+                }
+                let (op, is_admitted) = (Op::RegisterNode { name, info }, self.admits(node, seen, fabric));
+                if self.state().is_some_and(|state| state.identity().hold().is_some()) {
+                    self.send_to_agent(id, node, ToNode::OnHold, fabric);
+                } else if is_admitted && self.leads() && self.propose(op, Proposer::Hello(id), fabric) {
                     self.sessions.insert(id, Session { node, number: None, sent: Assignment::default() });
                 } else {
                     let leader =
@@ -90,7 +97,9 @@ impl Scheduler {
         let (term, contains) = (replica.term(), replica.state().identity().check_contains(seen.as_ref()));
         match contains {
             Ok(()) => self.admission.record_response(term, &name(node)),
-            Err(LogMismatch::Behind { seen }) if !self.admission.has_responded(term, &name(node)) => {
+            Err(LogMismatch::Behind { seen })
+                if self.admission.may_hold(replica.state(), term, &name(node), &seen) =>
+            {
                 self.propose(Op::HoldCluster { node: name(node), seen }, Proposer::Hold(node, term), fabric);
             }
             Err(LogMismatch::OtherCluster { .. }) => fabric.safeguards.foreign_calls += 1,

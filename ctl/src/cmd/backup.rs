@@ -1,0 +1,143 @@
+//! `backup`: backs up, verifies and restores the cluster's state. For volumes, see `volume backup`.
+
+use super::cluster::recovery::{list, show_next_step};
+use super::{cluster, dry_suffix};
+use crate::connection::Connection;
+use crate::output::describe::fields;
+use crate::output::text::{bytes, count, rfc3339};
+use crate::output::{Format, Printer};
+use crate::stream::{download, upload};
+use anyhow::Context as _;
+use clap::Subcommand;
+use dray_client::{Client, RetryPolicy};
+use dray_proto::backup::BackupKey;
+use dray_proto::time::WireTime as _;
+use dray_proto::v1::cluster_service_client::ClusterServiceClient;
+use dray_proto::v1::restore_cluster_request::Message;
+use dray_proto::v1::{CreateBackupRequest, RestoreClusterRequest, RestoreClusterStart};
+use futures::stream::BoxStream;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use tokio_stream::StreamExt as _;
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl backup create cluster.backup
+  clusterctl backup verify cluster.backup --secrets-key ca/secrets.key
+
+  # After all schedulers are lost: on one with an empty data directory
+  clusterctl backup restore cluster.backup
+
+A backup has workloads, secrets, users and nodes, but no volumes: see `clusterctl volume backup`. It is
+encrypted with the cluster's secrets.key. Every scheduler also writes one each hour. A restore stops no
+task: the cluster waits on hold for `clusterctl cluster resume`. See docs/recovery.md.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Save the cluster's state to a file. Works without a quorum
+    #[command(after_help = EXAMPLES)]
+    Create {
+        /// The file to write
+        file: PathBuf,
+    },
+    /// Check that a backup is intact and opens with a key. Needs no cluster
+    #[command(after_help = EXAMPLES)]
+    Verify {
+        /// The backup
+        file: PathBuf,
+        /// The cluster's secrets.key
+        #[arg(long, value_name = "FILE")]
+        secrets_key: PathBuf,
+        /// Output format
+        #[arg(short, long, default_value = "table")]
+        output: Format,
+    },
+    /// Restore a backup on a scheduler that has no data
+    #[command(after_help = EXAMPLES)]
+    Restore {
+        /// The backup
+        file: PathBuf,
+        /// Validate the request without making changes
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+/// Runs a `clusterctl backup` subcommand.
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    match &args.command {
+        Command::Create { file } => create(file, &connection.client()?, out).await,
+        Command::Verify { file, secrets_key, output } => {
+            verify(file, secrets_key, *output, out).map(|()| ExitCode::SUCCESS)
+        }
+        Command::Restore { file, dry_run } => restore(file, *dry_run, &connection.client()?, out).await,
+    }
+}
+
+async fn create(path: &Path, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    let (best, status) = cluster::best_status(client).await?;
+    let open = async |channel| ClusterServiceClient::new(channel).create_backup(CreateBackupRequest {}).await;
+    let chunks = best.as_ref().unwrap_or(client).call_with(RetryPolicy::FailFast, None, open).await?;
+    let Some(size) = download::save(chunks, path, out).await? else {
+        return Ok(super::EXIT_INTERRUPTED.into());
+    };
+    if !crate::render::status::has_leader(&status) {
+        out.warning("the cluster has no leader, so the backup may lack the latest changes");
+    }
+    out.line(format_args!("cluster {} backed up: {}, {}", status.cluster_id, path.display(), bytes(size)))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn verify(path: &Path, key: &Path, format: Format, out: &mut Printer) -> anyhow::Result<()> {
+    let read =
+        |path: &Path| std::fs::read(path).with_context(|| format!("failed to read {}", path.display()));
+    let (summary, _) =
+        BackupKey::new(&read(key)?).open(&mut read(path)?).with_context(|| path.display().to_string())?;
+    if let Format::Data(encoding) = format {
+        let mut json = serde_json::to_value(&summary)?;
+        json["cluster"] = summary.cluster.to_string().into();
+        return out.data(encoding, &json);
+    }
+    out.line(format_args!("{} is intact", path.display()))?;
+    let contents =
+        [count(summary.nodes, "node"), count(summary.workloads, "workload"), count(summary.tasks, "task")]
+            .join(", ");
+    let rows = [
+        ("Cluster", summary.cluster.to_string()),
+        ("Taken", rfc3339(summary.created_ms)),
+        ("Release", summary.release),
+        ("Contents", contents),
+    ];
+    Ok(out.line(fields(&rows).trim_end())?)
+}
+
+async fn restore(
+    path: &Path,
+    validate_only: bool,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let (size, scheduler) = (upload::checked_size(path)?, cluster::founder(client).await?);
+    let send = async |channel, chunks: BoxStream<'static, _>| {
+        let start = tokio_stream::once(Message::Start(RestoreClusterStart { validate_only }));
+        let requests =
+            start.chain(chunks.map(Message::Chunk)).map(|one| RestoreClusterRequest { message: Some(one) });
+        ClusterServiceClient::new(channel).restore_cluster(requests).await
+    };
+    let done = upload::send(&scheduler, (path, size), send, out).await?;
+    out.line(format_args!(
+        "cluster {} restored as of {}{}; removed schedulers: {}",
+        done.cluster_id,
+        rfc3339(done.backup_time.ms()),
+        dry_suffix(validate_only),
+        list(&done.removed_schedulers)
+    ))?;
+    if validate_only { Ok(ExitCode::SUCCESS) } else { show_next_step(&scheduler, out).await }
+}

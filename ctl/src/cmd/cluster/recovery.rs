@@ -1,0 +1,187 @@
+//! `cluster recover` and `cluster resume`.
+
+use super::{best_status, status};
+use crate::output::progress::Spinner;
+use crate::output::{Format, Printer};
+use crate::render::status::has_leader;
+use dray_client::{Client, request_id};
+use dray_proto::v1::cluster_service_client::ClusterServiceClient;
+use dray_proto::v1::{RecoverClusterRequest, ResumeClusterRequest, ResumeClusterResponse};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// How long to wait for the nodes' reports. An agent tries one scheduler per second, or in three if it times out.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
+const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A large cluster can have more differences than fit into a gRPC message of the default size.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+const RECOVER_HELP: &str = "\
+Examples:
+  # Check that the quorum is lost, and show which schedulers would be removed
+  clusterctl cluster recover
+
+  clusterctl cluster recover --yes
+
+Use this only if the missing schedulers won't come back: they are removed for good. The cluster then
+waits on hold for `clusterctl cluster resume`. Tasks keep running. See docs/recovery.md.";
+
+const RESUME_HELP: &str = "\
+Examples:
+  # Show how the nodes differ from the schedulers' state
+  clusterctl cluster resume
+
+  # Adopt exactly that, and accept changes again
+  clusterctl cluster resume --confirm 1000000412
+
+A cluster is on hold after a restore or a recovery, and when nodes have seen a newer state than the
+schedulers have. Without --confirm or --yes, nothing is changed and the exit code is 1. See
+docs/recovery.md.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = RECOVER_HELP)]
+pub(crate) struct RecoverArgs {
+    /// Confirm that the other schedulers are gone for good
+    #[arg(short, long)]
+    yes: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = RESUME_HELP)]
+pub(crate) struct ResumeArgs {
+    /// Confirm the differences that were shown with this code
+    #[arg(long, value_name = "CODE")]
+    confirm: Option<u64>,
+    /// Confirm whatever the nodes report
+    #[arg(short, long, conflicts_with = "confirm")]
+    yes: bool,
+    /// Resume although nodes haven't reported. Their machines must be off, or their tasks may run twice
+    #[arg(long)]
+    ignore_missing_nodes: bool,
+    /// Output format
+    #[arg(short, long, default_value = "table")]
+    output: Format,
+}
+
+pub(super) async fn recover(
+    args: &RecoverArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    // A failover must not repeat the call on a second scheduler.
+    let survivor =
+        best_status(client).await?.0.ok_or_else(|| anyhow::anyhow!("no scheduler responds in time"))?;
+    let request = RecoverClusterRequest { validate_only: !args.yes };
+    let done = survivor
+        .call(async |channel| ClusterServiceClient::new(channel).recover_cluster(request).await)
+        .await?;
+    let (id, removed) = (done.id, list(&done.removed_schedulers));
+    if !args.yes {
+        out.line(format_args!(
+            "scheduler/{id} would be the only scheduler; to be removed for good: {removed}"
+        ))?;
+        out.note(
+            "Nothing was changed. If the others won't come back, run `clusterctl cluster recover --yes`",
+        );
+        return Ok(ExitCode::FAILURE);
+    }
+    out.line(format_args!("scheduler/{id} is the only scheduler; removed: {removed}"))?;
+    show_next_step(&survivor, out).await
+}
+
+/// Shows the differences after a restore or a recovery, which has succeeded even if this fails.
+pub(crate) async fn show_next_step(client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    if let Err(error) = preview(client, Format::default(), out).await {
+        out.warning(format_args!(
+            "the cluster is on hold, but `clusterctl cluster resume` failed: {error:#}"
+        ));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn resume(
+    args: &ResumeArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    if !args.yes && args.confirm.is_none() {
+        return preview(client, args.output, out).await.map(|()| ExitCode::FAILURE);
+    }
+    let (ignore_missing_nodes, etag) =
+        (args.ignore_missing_nodes, args.confirm.map(|code| code.to_string()).unwrap_or_default());
+    let done = call(
+        client,
+        ResumeClusterRequest { request_id: request_id(), validate_only: false, ignore_missing_nodes, etag },
+    )
+    .await?;
+    show(&done, args.output, out)?;
+    if args.output.is_human_readable() {
+        out.line(format_args!("cluster resumed as generation {}", done.generation))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn preview(client: &Client, format: Format, out: &mut Printer) -> anyhow::Result<()> {
+    wait_for_reports(client, out).await?;
+    let request =
+        ResumeClusterRequest { validate_only: true, ignore_missing_nodes: true, ..Default::default() };
+    let planned = call(client, request).await?;
+    show(&planned, format, out)?;
+    let confirm = format!("clusterctl cluster resume --confirm {}", planned.etag);
+    if planned.missing_nodes.is_empty() {
+        out.note(format_args!("The cluster is on hold. To adopt this, run `{confirm}`"));
+    } else {
+        out.warning(format_args!("no report from {}", list(&planned.missing_nodes)));
+        out.note(format_args!(
+            "The cluster is on hold. Start those agents, with this scheduler in their `schedulers`. If their machines are \
+             off for good, run `{confirm} --ignore-missing-nodes`"
+        ));
+    }
+    Ok(())
+}
+
+async fn wait_for_reports(client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+    let (mut waiting, started) = (Spinner::new(out), Instant::now());
+    while started.elapsed() < REPORT_TIMEOUT {
+        let cluster = status(client).await?;
+        let Some(hold) =
+            cluster.hold.as_ref().filter(|hold| !hold.missing_nodes.is_empty() || !has_leader(&cluster))
+        else {
+            break;
+        };
+        waiting.set_message(out, format!("waiting for the reports of {} nodes", hold.missing_nodes.len()));
+        tokio::time::sleep(REPORT_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn call(client: &Client, request: ResumeClusterRequest) -> anyhow::Result<ResumeClusterResponse> {
+    let resume = async |channel| {
+        ClusterServiceClient::new(channel)
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
+            .resume_cluster(request.clone())
+            .await
+    };
+    Ok(client.call(resume).await?)
+}
+
+fn show(response: &ResumeClusterResponse, format: Format, out: &mut Printer) -> anyhow::Result<()> {
+    match format {
+        Format::Data(encoding) => out.data(encoding, &dray_api::json::Json::of(response)),
+        _ if response.differences.is_empty() => {
+            Ok(out.line("the nodes run what the schedulers' state says")?)
+        }
+        _ => {
+            let rows = response.differences.iter().map(|one| vec![one.object.clone(), one.change.clone()]);
+            Ok(out.table(&["OBJECT", "DIFFERENCE"], rows)?)
+        }
+    }
+}
+
+pub(crate) fn list(items: &[impl ToString]) -> String {
+    if items.is_empty() {
+        "none".into()
+    } else {
+        items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    }
+}

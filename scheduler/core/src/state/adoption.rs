@@ -1,0 +1,170 @@
+//! Merges what the nodes report into a state that has lost log entries, so that resuming stops no running task.
+//!
+//! A node's assignment is its share of the lost state. A node is *ahead* if the log lacks the position of its
+//! assignment; about the others, the log knows at least as much as they do. The rules:
+//!
+//! - A task belongs to the node with the highest fencing epoch ([`tasks`]).
+//! - A workload is what the most recent assignment says. One that no node runs anymore doesn't start again
+//!   ([`workloads`]).
+//! - No data is deleted. A copy that the merged state doesn't list becomes a found volume ([`volumes`]).
+//!
+//! Reports are untrusted. What they change is returned as [`Difference`]s, which an admin confirms.
+
+mod files;
+mod tasks;
+#[cfg(test)]
+mod tests;
+mod volumes;
+mod workloads;
+
+use super::{HeldNode, State, StateTables};
+use crate::outcome::Change;
+use dray_model::assignment::{Assignment, VolumeAction};
+use dray_model::{Liveness, LogPosition, Node, NodeName};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Reported epochs, revisions and IDs above this are ignored, so that a malicious node can't exhaust a counter.
+const COUNTER_MAX: u64 = 1 << 53;
+
+/// One way in which the nodes' reports differ from the log.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Difference {
+    /// The object's `KIND/NAME`.
+    pub object: String,
+    /// What the nodes report, and what becomes of the object.
+    pub change: String,
+}
+
+/// One merge.
+struct Adoption<'a> {
+    /// The state before the merge.
+    old: &'a State,
+    new: StateTables,
+    /// The nodes' assignments.
+    reports: BTreeMap<&'a NodeName, &'a Assignment>,
+    /// The reports that are ahead of the log, newest first.
+    ahead: Vec<(&'a NodeName, &'a Assignment)>,
+    /// The nodes in `ahead`.
+    ahead_nodes: BTreeSet<&'a NodeName>,
+    differences: Vec<Difference>,
+}
+
+/// Merges the reports of a cluster that is on hold into its state, which must have no undecided migration.
+pub(crate) fn adopt(state: &mut State) -> Vec<Difference> {
+    let mut adoption = Adoption::new(state);
+    adoption.adopt_nodes();
+    adoption.adopt_images();
+    adoption.adopt_checkpoints();
+    let claims = adoption.choose_claims();
+    let claims = adoption.adopt_workloads(claims);
+    adoption.adopt_tasks(&claims);
+    adoption.adopt_migrations();
+    adoption.adopt_volumes(&claims);
+    adoption.settle_workloads(&claims);
+    let Adoption { new, mut differences, .. } = adoption;
+    state.replace_tables(new);
+    differences.sort();
+    differences.dedup();
+    differences
+}
+
+impl State {
+    /// Returns the nodes that haven't reported to a cluster on hold: those that the log or a report knows as working.
+    pub fn missing_nodes(&self) -> BTreeSet<NodeName> {
+        let Some(hold) = self.identity().hold() else { return BTreeSet::new() };
+        let ahead = hold.reports.iter().filter(|(node, _)| hold.nodes.contains_key(*node));
+        let mentioned = ahead.flat_map(|(_, report)| {
+            let Assignment { peers, migrations, volumes, .. } = &report.assignment;
+            let replication = volumes.values().filter_map(|action| match action {
+                VolumeAction::Send { node, .. } | VolumeAction::Keep { from: node, .. } => Some(node),
+                VolumeAction::Discard => None,
+            });
+            peers.keys().chain(migrations.values().map(|migration| &migration.peer)).chain(replication)
+        });
+        let known = self.ready_nodes().map(|node| &node.name).chain(hold.nodes.keys()).chain(mentioned);
+        known.filter(|node| !hold.reports.contains_key(*node)).cloned().collect()
+    }
+}
+
+impl<'a> Adoption<'a> {
+    fn new(old: &'a State) -> Adoption<'a> {
+        let all = old.identity().hold().into_iter().flat_map(|hold| &hold.reports);
+        let reports: BTreeMap<_, _> = all.map(|(node, report)| (node, &report.assignment)).collect();
+        let is_ahead = |one: &Assignment| {
+            one.node.is_some() && old.identity().check_contains(one.position.as_ref()).is_err()
+        };
+        let mut ahead: Vec<_> =
+            reports.iter().map(|(node, one)| (*node, *one)).filter(|(_, one)| is_ahead(one)).collect();
+        ahead.sort_by_key(|(_, one)| std::cmp::Reverse(one.position.as_ref().map(LogPosition::rank)));
+        let ahead_nodes = ahead.iter().map(|(node, _)| *node).collect();
+        Adoption { old, new: old.tables.clone(), reports, ahead, ahead_nodes, differences: Vec::new() }
+    }
+
+    fn note(&mut self, object: &Change, change: impl Into<String>) {
+        self.differences.push(Difference { object: object.to_string(), change: change.into() });
+    }
+
+    fn adopt_nodes(&mut self) {
+        let Some(hold) = self.old.identity().hold() else { return };
+        for (name, _) in self.ahead.clone() {
+            let object = Change::Node(name.clone());
+            let Some(node) = hold.reports.get(name).and_then(|report| self.reported_node(name, report))
+            else {
+                self.note(&object, "ignored: its overlay IP is invalid or taken; its tasks will be stopped");
+                self.ahead.retain(|(other, _)| *other != name);
+                continue;
+            };
+            if let Some(change) = describe_node(self.old.node(name), &node) {
+                self.note(&object, change);
+            }
+            self.new.sessions.entry(name.clone()).or_insert(self.new.applied);
+            self.new.nodes.insert(name.clone(), node);
+        }
+    }
+
+    /// Returns the record of a node that is ahead, and claims its overlay IP.
+    fn reported_node(&mut self, name: &NodeName, report: &HeldNode) -> Option<Node> {
+        let (settings, now_ms) = (report.assignment.node.clone()?, self.new.clock_ms);
+        let known = self.old.node(name).filter(|known| known.overlay_ip == settings.overlay_ip);
+        if known.is_none() {
+            let is_taken = self.new.nodes.values().any(|other| other.overlay_ip == settings.overlay_ip);
+            (!is_taken && self.new.addresses.claim(settings.overlay_ip)).then_some(())?;
+        }
+        let new = || Node::new(name.clone(), report.info.clone(), settings.overlay_ip, now_ms);
+        let base = known.cloned().unwrap_or_else(new);
+        let mut node = Node {
+            info: report.info.clone(),
+            // The tasks of a lost node would be placed a second time.
+            liveness: Liveness::Ready,
+            since_ms: if base.is_ready() { base.since_ms } else { now_ms },
+            cordoned: settings.cordoned,
+            draining: settings.draining,
+            draining_since_ms: if settings.draining && !base.draining {
+                now_ms
+            } else {
+                base.draining_since_ms
+            },
+            deleting: base.deleting && settings.cordoned,
+            label_overrides: settings.label_overrides,
+            taints: settings.taints,
+            ..base
+        };
+        node.info.boot_id = settings.boot_id;
+        node.relabel();
+        Some(node)
+    }
+}
+
+fn describe_node(old: Option<&Node>, new: &Node) -> Option<String> {
+    let Some(old) = old else { return Some(format!("new, at {}", new.info.underlay_ip)) };
+    let fields = [
+        ("cordon", old.cordoned != new.cordoned),
+        ("drain", old.draining != new.draining),
+        ("labels", old.label_overrides != new.label_overrides),
+        ("taints", old.taints != new.taints),
+    ];
+    let changed: Vec<&str> =
+        fields.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect();
+    (!changed.is_empty()).then(|| format!("changed: {}", changed.join(", ")))
+}

@@ -1,0 +1,114 @@
+//! Adopts the nodes' images and checkpoints.
+
+use super::Adoption;
+use crate::apply::checkpoint_of_file;
+use crate::outcome::Change;
+use dray_model::assignment::{CheckpointAction, CheckpointAssignment, ImageAssignment};
+use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin};
+use dray_model::image::{self, Image};
+use dray_model::{Checkpoint, CheckpointPhase, NodeName};
+use imbl::OrdMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl<'a> Adoption<'a> {
+    pub(super) fn adopt_images(&mut self) {
+        // By pinned reference. A node reports the images that it has beyond its assignment when it connects.
+        let mut images: BTreeMap<String, Image> =
+            self.old.images().values().map(|one| (one.pinned(), one.clone())).collect();
+        images.values_mut().for_each(|one| one.holders.retain(|node| !self.ahead_nodes.contains(node)));
+        let mut tags: BTreeMap<&str, &str> =
+            self.old.images().values().map(|one| (&*one.reference, &*one.digest)).collect();
+        for (node, report) in self.ahead.iter().rev() {
+            for ImageAssignment { reference, digest, holders, .. } in report.images.values() {
+                let new = Image {
+                    reference: reference.clone(),
+                    digest: digest.clone(),
+                    size_bytes: 0,
+                    holders: BTreeSet::new(),
+                    imported_ms: self.new.clock_ms,
+                };
+                // Only a node that lacks an image is told where to get it.
+                images
+                    .entry(new.pinned())
+                    .or_insert(new)
+                    .holders
+                    .extend(holders.is_empty().then(|| (*node).clone()));
+                tags.insert(reference, digest);
+            }
+        }
+        let name = |(pinned, one): (String, Image)| {
+            let tag = image::name(&pinned);
+            let reference = if tags.get(tag) == Some(&&*one.digest) { tag.to_owned() } else { pinned };
+            (reference.clone(), Image { reference, ..one })
+        };
+        self.new.images = images.into_iter().filter(|(_, one)| !one.holders.is_empty()).map(name).collect();
+        let digests = |all: &OrdMap<String, Image>| -> BTreeMap<_, _> {
+            let tagged = all.values().filter(|one| !one.is_superseded());
+            tagged.map(|one| (one.reference.clone(), one.digest.clone())).collect()
+        };
+        self.describe(Change::Image, &digests(self.old.images()), &digests(&self.new.images));
+    }
+
+    pub(super) fn adopt_checkpoints(&mut self) {
+        let mut kept = BTreeSet::new();
+        for (node, report) in self.ahead.clone().into_iter().rev() {
+            for assigned in report.checkpoints.values() {
+                if let CheckpointAction::Keep { file } = &assigned.action {
+                    kept.insert(&assigned.checkpoint);
+                    self.adopt_checkpoint(node, assigned, file);
+                }
+            }
+        }
+        for one in self.old.checkpoints().values().filter(|one| !kept.contains(&one.name)) {
+            let is_gone = match one.phase {
+                CheckpointPhase::Taking => self.ahead_nodes.contains(&one.node),
+                CheckpointPhase::Ready => {
+                    !one.holders.is_empty() && one.holders.iter().all(|node| self.ahead_nodes.contains(node))
+                }
+                CheckpointPhase::Failed => false,
+            };
+            if is_gone {
+                self.new.checkpoints.remove(&one.name);
+            }
+        }
+        let files = |all: &OrdMap<_, Checkpoint>| -> BTreeMap<_, _> {
+            all.values().filter_map(|one| Some((one.name.clone(), one.file.clone()?.digest))).collect()
+        };
+        self.describe(Change::Checkpoint, &files(self.old.checkpoints()), &files(&self.new.checkpoints));
+    }
+
+    fn adopt_checkpoint(&mut self, node: &NodeName, assigned: &CheckpointAssignment, file: &CheckpointFile) {
+        let known = self
+            .new
+            .checkpoints
+            .get(&assigned.checkpoint)
+            .filter(|known| known.file.as_ref().is_some_and(|own| own.digest == file.digest));
+        // A user's checkpoint is never pruned.
+        let new = || Checkpoint {
+            reason: CheckpointOrigin::User,
+            ..checkpoint_of_file(&assigned.checkpoint, assigned.subject.clone(), node, file)
+        };
+        let mut checkpoint = known.cloned().unwrap_or_else(new);
+        // A node that lacks the file says so when it connects.
+        checkpoint.holders.insert(node.clone());
+        self.new.checkpoints.insert(checkpoint.name.clone(), checkpoint);
+    }
+
+    /// Notes the differences between two maps from name to digest.
+    fn describe<K: Ord + Clone>(
+        &mut self,
+        object: fn(K) -> Change,
+        old: &BTreeMap<K, String>,
+        new: &BTreeMap<K, String>,
+    ) {
+        for name in old.keys().chain(new.keys()) {
+            let change = match (old.get(name), new.get(name)) {
+                (None, _) => "new",
+                (_, None) => "no longer on any node",
+                (Some(old), Some(new)) if old != new => "has other contents",
+                (Some(_), Some(_)) => continue,
+            };
+            self.note(&object(name.clone()), change);
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Decides which node owns each task.
+//!
+//! A migration that no node has seen committed is dropped. That is an abort: the target never ran the task.
+
+use super::{Adoption, COUNTER_MAX};
+use crate::outcome::Change;
+use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
+use dray_model::ids::Epoch;
+use dray_model::migration::{MigrationStats, PhaseTime, Side};
+use dray_model::task::TaskStatus;
+use dray_model::{DesiredState, LogPosition, Migration, MigrationPhase, NodeName, Task, TaskId, TaskPhase};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+/// Evidence that a node had the right to run a task.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Claim<'a> {
+    pub(super) node: &'a NodeName,
+    pub(super) task: &'a TaskAssignment,
+}
+
+/// The winning claim on each task that the nodes know more about than the log.
+pub(super) type Claims<'a> = BTreeMap<&'a TaskId, Claim<'a>>;
+
+impl<'a> Adoption<'a> {
+    pub(super) fn choose_claims(&mut self) -> Claims<'a> {
+        let all: Vec<Claim<'a>> =
+            self.ahead.iter().flat_map(|(node, report)| self.claims_in(node, report)).collect();
+        let mut claims = Claims::new();
+        for claim in all.iter().filter(|claim| self.is_plausible(claim) && !self.is_outranked_by_log(claim)) {
+            let best = claims.entry(&claim.task.task).or_insert(*claim);
+            if claim.task.epoch > best.task.epoch {
+                *best = *claim;
+            }
+        }
+        // A node that was cut off may still have a deleted task whose IP was reused. The newer report comes first.
+        let mut ips: BTreeSet<_> =
+            self.new.nodes.values().map(|node| node.overlay_ip).chain(self.ips_in_use(&claims)).collect();
+        let mut winners = Claims::new();
+        for claim in all {
+            let Some((id, best)) = claims.remove_entry(&claim.task.task) else { continue };
+            if ips.insert(best.task.ip) && self.new.addresses.claim(best.task.ip) {
+                winners.insert(id, best);
+            } else {
+                let change = format!("will be stopped on {}: its IP is invalid or taken", best.node);
+                self.note(&Change::Task(id.clone()), change);
+            }
+        }
+        winners
+    }
+
+    /// A source may have heard of a commit that its target hasn't, so its report also speaks for the target.
+    fn claims_in(&self, node: &'a NodeName, report: &'a Assignment) -> impl Iterator<Item = Claim<'a>> {
+        let of_target = |sent: &'a MigrationAssignment| {
+            let task = match self.reports.get(&sent.peer) {
+                Some(target) => &target.migrations.get(&sent.migration).filter(|own| own.peer == *node)?.task,
+                None => &sent.task,
+            };
+            Some(Claim { node: &sent.peer, task })
+        };
+        let sent =
+            committed(report).filter(|m| m.side == Side::Source && m.phase == MigrationPhase::Committed);
+        report.tasks.values().map(move |task| Claim { node, task }).chain(sent.filter_map(of_target))
+    }
+
+    /// The IPs of the unclaimed tasks on nodes that have seen later entries than all nodes that are ahead. That happens
+    /// when a node turns up after an earlier resume.
+    fn ips_in_use(&self, claims: &Claims<'a>) -> impl Iterator<Item = Ipv4Addr> {
+        let rank = |report: &Assignment| report.position.as_ref().map(LogPosition::rank);
+        let newest = self.ahead.first().and_then(|(_, report)| rank(report));
+        let later = self.reports.values().filter(move |report| rank(report) > newest);
+        later
+            .flat_map(|report| report.tasks.values())
+            .filter(|task| !claims.contains_key(&task.task))
+            .map(|task| task.ip)
+    }
+
+    fn is_plausible(&self, claim: &Claim<'_>) -> bool {
+        claim.task.epoch.0.max(claim.task.revision) <= COUNTER_MAX && self.new.nodes.contains_key(claim.node)
+    }
+
+    /// Whether the log has a later owner, who agrees. Without that, the entry may never have been committed.
+    fn is_outranked_by_log(&self, claim: &Claim<'_>) -> bool {
+        let later = self.old.task(&claim.task.task).filter(|task| task.epoch > claim.task.epoch);
+        let confirmed = |task: &Task| {
+            Some(self.reports.get(task.node.as_ref()?)?.tasks.get(&task.id)?.epoch == task.epoch)
+        };
+        later.and_then(confirmed) == Some(true)
+    }
+
+    pub(super) fn adopt_tasks(&mut self, claims: &Claims<'a>) {
+        let nodes = self.new.nodes.values().map(|node| node.overlay_ip);
+        let ips: BTreeSet<_> = claims.values().map(|claim| claim.task.ip).chain(nodes).collect();
+        for task in self.old.tasks().values() {
+            let is_claimed = claims.contains_key(&task.id);
+            if !is_claimed && !self.has_left(task) && !ips.contains(&task.ip) {
+                continue;
+            }
+            self.new.tasks.remove(&task.id);
+            if !ips.contains(&task.ip) {
+                self.new.addresses.release(task.ip);
+            }
+            if !is_claimed {
+                self.new.grants.retire(&task.id);
+                self.note(&Change::Task(task.id.clone()), "no longer on any node");
+            }
+        }
+        claims.values().for_each(|claim| self.adopt_task(*claim));
+    }
+
+    /// Whether the node on which the log has a task knows better.
+    pub(super) fn has_left(&self, task: &Task) -> bool {
+        task.observed.phase != TaskPhase::Stopped
+            && task.node.as_ref().is_some_and(|node| self.ahead_nodes.contains(node))
+    }
+
+    fn adopt_task(&mut self, Claim { node, task: assigned }: Claim<'a>) {
+        let (id, now_ms) = (&assigned.task, self.new.clock_ms);
+        let old = self.old.task(id);
+        let same = old.filter(|old| old.node.as_ref() == Some(node) && old.epoch == assigned.epoch);
+        match old.and_then(|old| old.node.as_ref()) {
+            Some(former) if former != node => {
+                self.note(&Change::Task(id.clone()), format!("on {node}, not on {former}"))
+            }
+            Some(_) if same.is_some_and(|old| old.ip == assigned.ip) => {}
+            Some(_) => self.note(&Change::Task(id.clone()), format!("was placed on {node} again")),
+            None => self.note(&Change::Task(id.clone()), format!("new, on {node}")),
+        }
+        if assigned.desired == DesiredState::Stop && same.is_none_or(|old| old.desired == DesiredState::Run) {
+            self.note(&Change::Task(id.clone()), "was being stopped");
+        }
+        let task = Task {
+            id: id.clone(),
+            revision: assigned.revision,
+            ip: assigned.ip,
+            node: Some(node.clone()),
+            epoch: assigned.epoch,
+            desired: assigned.desired,
+            observed: status(assigned, same, now_ms),
+            migration: None,
+            created_ms: old.map_or(now_ms, |old| old.created_ms),
+            restore: assigned.restore.clone().filter(|name| self.new.checkpoints.contains_key(name)),
+            suspended: same.and_then(|old| old.suspended.clone()),
+            paused: assigned.paused,
+            migration_history: old.map(|old| old.migration_history).unwrap_or_default(),
+            nominated_node: None,
+        };
+        self.new.grants.assign(id, assigned.epoch, assigned.on_node_loss);
+        self.new.tasks.insert(id.clone(), task);
+    }
+
+    /// Keeps the committed migrations that aren't finished, because a post-copy target still needs its source.
+    pub(super) fn adopt_migrations(&mut self) {
+        let now_ms = self.new.clock_ms;
+        let is_outdated =
+            |m: &&Migration| self.ahead_nodes.contains(&m.source) || self.ahead_nodes.contains(&m.target);
+        let open = self.old.migrations().values().filter(|m| !m.phase.is_final());
+        for mut migration in open.filter(is_outdated).cloned().collect::<Vec<_>>() {
+            migration.advance(MigrationPhase::Cleaned, now_ms);
+            if let Some(task) = self.new.tasks.get_mut(&migration.task) {
+                task.migration.take_if(|id| *id == migration.id);
+            }
+            self.new.migrations.put(migration);
+        }
+        // The newest report is applied last.
+        for (node, report) in self.ahead.clone().into_iter().rev() {
+            committed(report).for_each(|assigned| self.adopt_migration(node, assigned));
+        }
+    }
+
+    fn adopt_migration(&mut self, reporter: &NodeName, assigned: &MigrationAssignment) {
+        let (id, phase, (source, target)) = (assigned.migration, assigned.phase, sides(reporter, assigned));
+        let is_current =
+            |task: &&mut Task| task.node.as_ref() == Some(target) && task.epoch == assigned.task.epoch;
+        let task = self.new.tasks.get_mut(&assigned.task.task).filter(is_current);
+        let Some(task) = task.filter(|_| id.0 <= COUNTER_MAX && self.new.nodes.contains_key(source)) else {
+            return;
+        };
+        task.migration = Some(id).filter(|_| phase == MigrationPhase::Committed);
+        self.new.migrations.reopen(Migration {
+            id,
+            group: None,
+            task: task.id.clone(),
+            source: source.clone(),
+            target: target.clone(),
+            epoch: Epoch(task.epoch.0.saturating_sub(1)),
+            params: assigned.params,
+            phase,
+            forced: false,
+            reason: "adopted from the nodes".into(),
+            failure: None,
+            history: vec![PhaseTime { phase, at_ms: self.new.clock_ms }],
+            stats: MigrationStats::default(),
+            deadline_ms: None,
+        });
+    }
+}
+
+fn committed(report: &Assignment) -> impl Iterator<Item = &MigrationAssignment> {
+    report.migrations.values().filter(|m| m.phase >= MigrationPhase::Committed && !m.phase.is_final())
+}
+
+/// Returns the source and the target.
+fn sides<'a>(reporter: &'a NodeName, migration: &'a MigrationAssignment) -> (&'a NodeName, &'a NodeName) {
+    match migration.side {
+        Side::Source => (reporter, &migration.peer),
+        Side::Target => (&migration.peer, reporter),
+    }
+}
+
+/// The status of a task until its node reports one. A running task must count as ready, or its service would drop it.
+fn status(assigned: &TaskAssignment, same: Option<&Task>, now_ms: u64) -> TaskStatus {
+    let may_not_have_run = assigned.restore.is_some() || assigned.volumes.iter().any(|volume| !volume.used);
+    let phase = match (assigned.finished, may_not_have_run) {
+        (true, _) => TaskPhase::Exited,
+        (false, true) => TaskPhase::Preparing,
+        (false, false) => TaskPhase::Running,
+    };
+    let known = same.map(|task| task.observed.clone()).filter(|known| known.phase == phase);
+    let assumed = || TaskStatus { phase, last_transition_ms: now_ms, ..TaskStatus::pending(now_ms, "") };
+    TaskStatus { restarts: assigned.restarts, ..known.unwrap_or_else(assumed) }
+}

@@ -1,0 +1,301 @@
+//! Each test lets a cluster go on after a backup, and resumes the backup with the reports of its nodes. The simulation
+//! covers migrations and faults.
+
+use crate::apply::plan_record_held_node;
+use crate::command::{NodeReport, Op};
+use crate::outcome::Reply;
+use crate::plan::{PlannerConfig, plan};
+use crate::refusal::Refusal;
+use crate::state::{ClusterIdentity, HeldNode, State};
+use crate::testing::{cluster, join, run};
+use dray_model::assignment::{Assignment, TaskReport, VolumeAction};
+use dray_model::ids::Epoch;
+use dray_model::secret::{PutMode, SealedValue, SecretId, SecretKind};
+use dray_model::volume::StoredVolume;
+use dray_model::{ClusterId, DesiredState, NodeName, TaskPhase};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+type Reports = BTreeMap<NodeName, HeldNode>;
+
+fn start() -> State {
+    let mut state = cluster(2);
+    *state.identity_mut() = ClusterIdentity::new(ClusterId(1));
+    let (node, reference, digest) = (node(1), "app:1".into(), "sha256:a".into());
+    submit(&mut state, Op::ImportImage { node, reference, digest, size_bytes: 1 });
+    state
+}
+
+fn node(number: u8) -> NodeName {
+    format!("node-{number}").parse().unwrap()
+}
+
+/// Applies `op`, and lets the planner and obedient nodes settle.
+fn submit(state: &mut State, op: Op) {
+    run(state, op).unwrap();
+    for _ in 0..5 {
+        for step in plan(state, state.clock_ms(), &PlannerConfig::default()).steps {
+            drop(run(state, step.op));
+        }
+        for task in state.tasks().clone().values() {
+            let Some(node) = task.node.clone() else { continue };
+            let phase =
+                if task.desired == DesiredState::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+            let tasks = vec![TaskReport::new(task.id.clone(), task.epoch, phase, 1)];
+            let session = state.session(&node).unwrap();
+            run(state, Op::Report(NodeReport { tasks, ..NodeReport::empty(node, session) })).unwrap();
+        }
+    }
+    let index = state.applied();
+    let leadership = state.identity().generation();
+    state.identity_mut().record(leadership, index);
+}
+
+fn apply(state: &mut State, name: &str, replicas: u32, mut container: Value) {
+    (container["name"], container["image"]) = ("main".into(), "app:1".into());
+    let spec = json!({"kind": "service", "replicas": replicas, "priority": 3, "template": {"containers": [container]}});
+    let (labels, spec) = ([("app".into(), name.into())].into(), serde_json::from_value(spec).unwrap());
+    submit(state, Op::ApplyWorkload { name: name.parse().unwrap(), labels, spec });
+}
+
+fn with_volume() -> Value {
+    json!({"volumes": [{"name": "data", "mountPath": "/data"}]})
+}
+
+fn reports(state: &State) -> Reports {
+    let report = |node: &dray_model::Node| {
+        let stored = StoredVolume { size_bytes: 1, modified_ms: 1 };
+        let volumes =
+            state.volumes().on_node(&node.name).map(|volume| (volume.dir.clone(), stored)).collect();
+        let mut assignment = crate::assignment(state, &node.name);
+        assignment.images.values_mut().for_each(|image| image.holders.clear());
+        (node.name.clone(), HeldNode { info: node.info.clone(), assignment, volumes })
+    };
+    state.nodes().values().map(report).collect()
+}
+
+fn record(backup: &mut State, reports: Reports) {
+    backup.identity_mut().restart_hold(1);
+    for (node, report) in reports {
+        if let Some(op) = plan_record_held_node(backup, &node, report) {
+            run(backup, op).unwrap();
+        }
+    }
+}
+
+/// Returns the differences, one per line.
+fn resume(backup: &mut State, reports: Reports) -> Result<String, Refusal> {
+    resume_with(backup, reports, false)
+}
+
+fn resume_with(backup: &mut State, reports: Reports, ignore_missing_nodes: bool) -> Result<String, Refusal> {
+    record(backup, reports);
+    let reply = run(backup, Op::ResumeCluster { ignore_missing_nodes, etag: None })?;
+    let Reply::Resumed { differences, .. } = reply else { panic!("{reply:?}") };
+    let steps = plan(backup, backup.clock_ms(), &PlannerConfig::default()).steps;
+    assert!(!steps.iter().any(|step| matches!(step.op, Op::StopTask { .. })), "{steps:?}");
+    Ok(differences.iter().map(|one| format!("{}: {}\n", one.object, one.change)).collect())
+}
+
+#[test]
+fn nodes_get_the_assignments_that_they_have() {
+    let mut live = start();
+    apply(&mut live, "web", 1, json!({}));
+    apply(&mut live, "old", 1, json!({}));
+    let mut backup = live.clone();
+    join(&mut live, 3);
+    apply(&mut live, "web", 3, json!({}));
+    apply(&mut live, "db", 1, with_volume());
+    submit(&mut live, Op::DeleteWorkload { name: "old".parse().unwrap(), volumes: false });
+    submit(&mut live, Op::Cordon { node: node(2) });
+
+    let mut some = reports(&live);
+    some.remove(&node(2));
+    assert_eq!(resume(&mut backup.clone(), some), Err(Refusal::NodesMissing { nodes: "node-2".into() }));
+    let differences = resume(&mut backup, reports(&live)).unwrap();
+    for expected in [
+        "node/node-3: new",
+        "node/node-2: changed: cordon",
+        "workload/db: new",
+        "workload/web: changed: replicas",
+        "workload/old: no longer on any node: scaled to 0",
+    ] {
+        assert!(differences.contains(expected), "{expected:?} is missing in:\n{differences}");
+    }
+    for name in live.nodes().keys() {
+        let essence = |state| {
+            let Assignment { mut tasks, workloads, node, .. } = crate::assignment(state, name);
+            tasks.values_mut().for_each(|task| task.image = None);
+            (tasks, workloads, node)
+        };
+        assert_eq!(essence(&backup), essence(&live), "{name}");
+    }
+    assert_eq!(
+        backup.workload(&"db".parse().unwrap()).unwrap().spec,
+        live.workload(&"db".parse().unwrap()).unwrap().spec
+    );
+    apply(&mut backup, "later", 3, json!({}));
+    let ips: std::collections::BTreeSet<_> = backup.tasks().values().map(|task| task.ip).collect();
+    assert_eq!((ips.len(), backup.tasks().len()), (7, 7));
+}
+
+#[test]
+fn current_backup_has_no_differences() {
+    let mut live = start();
+    apply(&mut live, "db", 2, with_volume());
+    let mut backup = live.clone();
+    // The nodes are ahead, but only by an entry that changes nothing for them.
+    submit(&mut live, Op::TakeSnapshot);
+    assert_eq!(resume(&mut backup, reports(&live)).unwrap(), "");
+    assert_eq!((backup.tasks(), backup.workloads()), (live.tasks(), live.workloads()));
+}
+
+#[test]
+fn unused_volume_is_adopted_only_if_its_copy_is_certain() {
+    let mut live = start();
+    let backup = live.clone();
+    apply(&mut live, "db", 1, with_volume());
+    apply(&mut live, "db", 0, with_volume());
+    let volume = live.volumes().records().values().next().unwrap();
+    let mut restored = backup.clone();
+    resume(&mut restored, reports(&live)).unwrap();
+    assert_eq!(restored.volume(&volume.id).unwrap().dir, volume.dir);
+
+    let (mut restored, mut twice) = (backup, reports(&live));
+    let stored = StoredVolume { size_bytes: 1, modified_ms: 1 };
+    twice.get_mut(&node(2)).unwrap().volumes.insert(volume.dir.for_replica(9), stored);
+    assert!(resume(&mut restored, twice).unwrap().contains("its current copy is unknown"));
+    let adopted = restored.volume(&volume.id).unwrap();
+    assert!(adopted.used && adopted.dir == volume.dir.for_missing());
+}
+
+#[test]
+fn lost_secret_is_named() {
+    let mut live = start();
+    let mut backup = live.clone();
+    let id = SecretId { kind: SecretKind::Secret, name: "shop".into() };
+    let values = [("password".into(), SealedValue { fingerprint: 5, ..SealedValue::default() })].into();
+    let (mode, deferred, project) = (PutMode::Replace, Default::default(), String::new());
+    submit(
+        &mut live,
+        Op::PutSecret(crate::command::SecretWrite { id: id.clone(), values, mode, deferred, project }),
+    );
+    apply(
+        &mut live,
+        "web",
+        1,
+        json!({"env": [{"name": "P", "value": "", "source": {"id": id, "key": "password"}}]}),
+    );
+    let differences = resume(&mut backup, reports(&live)).unwrap();
+    assert!(differences.contains("secret/shop: the value that web runs with is lost"), "{differences}");
+    assert!(differences.contains("workload/web: revision 1 has image app:1, secret/shop"), "{differences}");
+}
+
+#[test]
+fn implausible_claims_are_not_adopted() {
+    let mut live = start();
+    let backup = live.clone();
+    apply(&mut live, "web", 1, json!({}));
+    let lies: [fn(&mut Assignment); 4] = [
+        |one| one.tasks.values_mut().for_each(|task| task.epoch = Epoch(u64::MAX)),
+        |one| one.tasks.values_mut().for_each(|task| task.ip = [192, 0, 2, 1].into()),
+        |one| one.tasks.values_mut().for_each(|task| task.ip = one.node.as_ref().unwrap().overlay_ip),
+        |one| one.workloads.values_mut().for_each(|workload| workload.spec.replicas = u32::MAX),
+    ];
+    for (number, lie) in lies.iter().enumerate() {
+        let (mut restored, mut reports) = (backup.clone(), reports(&live));
+        reports.values_mut().for_each(|report| lie(&mut report.assignment));
+        resume(&mut restored, reports).unwrap();
+        assert!(restored.tasks().is_empty() && restored.workloads().is_empty(), "lie {number}");
+    }
+}
+
+#[test]
+fn slot_of_a_missing_node_does_not_start_empty() {
+    let mut live = start();
+    let mut backup = live.clone();
+    apply(&mut live, "db", 2, json!({"volumes": [{"name": "data", "mountPath": "/data", "replicas": 2}]}));
+    let lost = live.volumes().on_node(&node(2)).next().unwrap();
+    let mut reports = reports(&live);
+    reports.remove(&node(2));
+    resume_with(&mut backup, reports, true).unwrap();
+    let adopted = backup.volume(&lost.id).unwrap();
+    assert!(adopted.used && adopted.dir == adopted.dir.for_missing());
+    // Deleting the node would discard a replica that seems empty. As a found volume, it stays.
+    assert!(lost.replica.is_some() && adopted.replica.is_none());
+}
+
+#[test]
+fn volume_whose_task_may_be_on_a_missing_node_is_not_reused() {
+    let mut live = start();
+    apply(&mut live, "db", 1, with_volume());
+    let (mut backup, volume) = (live.clone(), live.volumes().records().values().next().unwrap().clone());
+    apply(&mut live, "db", 0, with_volume());
+    let mut reports = reports(&live);
+    reports.retain(|node, _| *node == volume.node);
+    resume_with(&mut backup, reports, true).unwrap();
+    assert_eq!(backup.volume(&volume.id).unwrap().dir, volume.dir.for_missing());
+}
+
+#[test]
+fn old_deletion_spares_the_volumes_of_a_later_workload() {
+    let mut live = start();
+    apply(&mut live, "db", 1, with_volume());
+    let (mut backup, delete) =
+        (live.clone(), Op::DeleteWorkload { name: "db".parse().unwrap(), volumes: true });
+    run(&mut backup, delete.clone()).unwrap();
+    submit(&mut live, delete);
+    [1, 0].into_iter().for_each(|replicas| apply(&mut live, "db", replicas, with_volume()));
+    resume(&mut backup, reports(&live)).unwrap();
+    submit(&mut backup, Op::TakeSnapshot);
+    assert!(backup.workloads().is_empty() && backup.volumes().records().len() == 1);
+}
+
+#[test]
+fn late_node_undoes_nothing_of_the_resumed_cluster() {
+    let mut live = start();
+    apply(&mut live, "web", 2, json!({}));
+    let mut resumed = live.clone();
+    resume(&mut resumed, reports(&live)).unwrap();
+    submit(&mut resumed, Op::Cordon { node: node(2) });
+    apply(&mut resumed, "web", 3, json!({}));
+    // The former schedulers give the next IP to another task.
+    submit(&mut live, Op::Cordon { node: node(1) });
+    apply(&mut live, "other", 1, json!({}));
+
+    let (before, mut mixed) = (crate::assignment(&resumed, &node(1)).tasks, reports(&resumed));
+    mixed.extend(reports(&live).remove_entry(&node(2)));
+    let differences = resume(&mut resumed, mixed).unwrap();
+    assert!(differences.contains("task/other-0: will be stopped on node-2"), "{differences}");
+    assert_eq!((before.len(), crate::assignment(&resumed, &node(1)).tasks), (2, before));
+}
+
+#[test]
+fn node_cannot_make_itself_a_replica() {
+    let mut live = start();
+    let mut backup = live.clone();
+    apply(&mut live, "db", 1, with_volume());
+    let (volume, mut reports) = (live.volumes().records().values().next().unwrap(), reports(&live));
+    let keep = VolumeAction::Keep { from: volume.node.clone(), size_bytes: 1 };
+    let liar = reports.iter_mut().find(|(node, _)| **node != volume.node).unwrap().1;
+    liar.assignment.volumes.insert(volume.dir.for_replica(1), keep);
+    resume(&mut backup, reports).unwrap();
+    assert_eq!(backup.volume(&volume.id).unwrap().replica, None);
+}
+
+#[test]
+fn confirmation_is_for_the_reports_that_were_shown() {
+    let mut state = start();
+    let mut reports = reports(&state);
+    record(&mut state, reports.clone());
+    let (etag, report) = (Some(state.identity().hold().unwrap().etag), reports.get_mut(&node(1)).unwrap());
+    let replaced = (0..10).filter(|_| {
+        report.assignment.position.as_mut().unwrap().index += 1;
+        plan_record_held_node(&state, &node(1), report.clone()).is_some_and(|op| run(&mut state, op).is_ok())
+    });
+    assert_eq!(replaced.count(), 4);
+    assert_eq!(
+        run(&mut state, Op::ResumeCluster { ignore_missing_nodes: false, etag }),
+        Err(Refusal::ReportsChanged)
+    );
+}

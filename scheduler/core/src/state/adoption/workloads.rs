@@ -1,0 +1,264 @@
+//! Rebuilds workloads from the settings and the templates in the nodes' assignments.
+
+use super::tasks::Claims;
+use super::{Adoption, COUNTER_MAX};
+use crate::apply::changed_fields;
+use crate::outcome::Change;
+use dray_model::namespace::NamespaceSpec;
+use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject};
+use dray_model::spec::{Labels, Protocol, Template, WorkloadKind};
+use dray_model::update::Rollout;
+use dray_model::validate::violations;
+use dray_model::workload::WorkloadSettings;
+use dray_model::{DesiredState, Task, TaskId, Workload, WorkloadName, image};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// A workload's pinned templates, by revision.
+type Templates = BTreeMap<u64, Arc<Template>>;
+
+impl<'a> Adoption<'a> {
+    /// Stores the workloads of the claimed tasks. Returns the claims without those whose workload is invalid.
+    pub(super) fn adopt_workloads(&mut self, mut claims: Claims<'a>) -> Claims<'a> {
+        let mut running: BTreeMap<&WorkloadName, Templates> = BTreeMap::new();
+        for claim in claims.values() {
+            let task = claim.task;
+            running.entry(&task.task.workload).or_default().insert(task.revision, task.template.clone());
+        }
+        for (name, templates) in running {
+            match check(name, self.settings_of(name), &templates) {
+                Ok(settings) => self.adopt_workload(name, &settings, templates),
+                Err(problem) => {
+                    self.note(
+                        &Change::Workload(name.clone()),
+                        format!("its tasks will be stopped: {problem}"),
+                    );
+                    claims.retain(|id, _| id.workload != *name);
+                }
+            }
+        }
+        claims
+    }
+
+    fn adopt_workload(&mut self, name: &WorkloadName, settings: &WorkloadSettings, running: Templates) {
+        let old = self.old.workload(name);
+        let known = old.filter(|old| old.created_ms == settings.created_ms);
+        let latest = running.keys().copied().max().unwrap_or_default();
+        let mut templates = self.new.templates.get(name).cloned().unwrap_or_default();
+        // A revision that has reached no node is lost.
+        let is_known = known.is_some() && templates.contains_key(&settings.revision);
+        let revision = if is_known { latest.max(settings.revision) } else { latest };
+        let is_updating = running.keys().any(|other| *other != revision);
+        templates.extend(running.clone());
+        let Some(pinned) = templates.get(&revision) else { return };
+        let same =
+            known.filter(|old| old.revision == revision && self.old.template(name, revision) == Some(pinned));
+        let template = same.map_or_else(|| unpinned(pinned), |old| old.spec.template.clone());
+        let now_ms = self.new.clock_ms;
+        let mut workload = Workload {
+            name: name.clone(),
+            labels: settings.labels.clone(),
+            spec: settings.spec.with_template(template),
+            revision,
+            etag: old.map(|old| old.etag.clone()).unwrap_or_default(),
+            created_ms: settings.created_ms,
+            deleting: settings.deleting,
+            discards_volumes: false,
+            rollout: match same {
+                Some(old) if old.rollout == settings.rollout => old.rollout,
+                _ => adopted_rollout(settings, is_updating, now_ms),
+            },
+            revisions: known.map(|old| old.revisions.clone()).unwrap_or_default(),
+            daemon_slots: known.map(|old| old.daemon_slots.clone()).unwrap_or_default(),
+            runs: known.map(|old| old.runs.clone()).unwrap_or_default(),
+            scheduled_ms: known.map_or(0, |old| old.scheduled_ms),
+            service_ip: self.service_ip(name, settings),
+        };
+        workload.revisions.retain(|other, _| *other <= revision);
+        workload.runs.extend(settings.run.clone().map(|run| (revision, run)));
+        if old != Some(&workload) {
+            workload.etag = self.new.applied.to_string();
+        }
+        self.describe_workload(known, &workload, &running);
+        self.ensure_namespace(name.namespace());
+        self.new.templates.insert(name.clone(), templates);
+        self.new.workloads.insert(name.clone(), workload);
+    }
+
+    /// Returns the newest settings of a workload. The log's are newer than those of an earlier generation.
+    fn settings_of(&self, name: &WorkloadName) -> Option<WorkloadSettings> {
+        let (report, reported) =
+            self.ahead.iter().find_map(|(_, report)| Some((report, report.workloads.get(name)?)))?;
+        let is_late = report.position.is_some_and(|seen| seen.generation < self.old.identity().generation());
+        Some(self.old.workload(name).filter(|_| is_late).map_or_else(|| reported.clone(), Workload::settings))
+    }
+
+    /// A workload's name keeps its service IP, so only a new name takes the reported one.
+    fn service_ip(&mut self, name: &WorkloadName, settings: &WorkloadSettings) -> Option<std::net::Ipv4Addr> {
+        let reported = settings.service_ip?;
+        self.old.workload(name).and_then(|old| old.service_ip).or_else(|| {
+            let is_free = self.new.workloads.values().all(|other| other.service_ip != Some(reported));
+            let pool = &mut self.new.service_addresses;
+            if is_free && pool.claim(reported) { Some(reported) } else { pool.allocate_for(name.as_str()) }
+        })
+    }
+
+    fn ensure_namespace(&mut self, name: &str) {
+        let spec = ObjectSpec::Namespace(NamespaceSpec::default());
+        let definition = ObjectDefinition { name: name.into(), labels: Labels::new(), spec };
+        let key = definition.key();
+        if !self.new.objects.contains_key(&key) {
+            self.note(&Change::Object(key.clone()), "new, without its quota and its users");
+            self.new.objects.insert(key, StoredObject::new(definition, self.new.clock_ms));
+        }
+    }
+
+    fn describe_workload(&mut self, old: Option<&Workload>, new: &Workload, running: &Templates) {
+        let object = Change::Workload(new.name.clone());
+        match old.map(|old| changed_fields(old, new)) {
+            None => self.note(&object, "new"),
+            Some(fields) if fields.is_empty() => {}
+            Some(fields) => self.note(&object, format!("changed: {}", fields.join(", "))),
+        }
+        for (revision, template) in running {
+            if self.old.template(&new.name, *revision) != Some(template) {
+                self.note(&object, format!("revision {revision} has {}", summary(template)));
+            }
+        }
+        if new.deleting && old.is_none_or(|old| !old.deleting) {
+            self.note(&object, "was being deleted; its tasks will be stopped");
+        }
+        if new.rollout.is_some_and(|rollout| rollout.paused)
+            && old.is_none_or(|old| old.rollout != new.rollout)
+        {
+            self.note(
+                &object,
+                format!("its update is paused; `clusterctl rollout resume {}` continues it", new.name),
+            );
+        }
+        for source in running.values().flat_map(|template| template.sources()) {
+            let stored =
+                self.old.secret(&source.id).and_then(|secret| source.fingerprint(secret.version(source)?));
+            if stored != source.pin {
+                let change = format!(
+                    "the value that {} runs with is lost; set it again before a task restarts",
+                    new.name
+                );
+                self.note(&Change::Secret(source.id.clone()), change);
+            }
+        }
+    }
+
+    /// Brings the workloads in line with the adopted tasks.
+    pub(super) fn settle_workloads(&mut self, claims: &Claims<'a>) {
+        if self.ahead.is_empty() {
+            return;
+        }
+        let placed = |task: &Task| task.node.as_ref().map(|_| task.id.workload.clone());
+        let running: BTreeSet<WorkloadName> = self.new.tasks.values().filter_map(placed).collect();
+        let gone: BTreeSet<WorkloadName> = &self.old.tasks().values().filter_map(placed).collect() - &running;
+        let in_use = running.iter().filter_map(|name| self.new.workloads.get(name)).flat_map(published);
+        let ports: BTreeSet<_> = in_use.collect();
+        for mut workload in self.new.workloads.values().cloned().collect::<Vec<_>>() {
+            if gone.contains(&workload.name) && !workload.deleting {
+                let change = retire(&mut workload, &ports);
+                workload.etag = self.new.applied.to_string();
+                self.note(
+                    &Change::Workload(workload.name.clone()),
+                    format!("no longer on any node: {change}"),
+                );
+            }
+            // The runs that were due since the log's last entry may have happened.
+            if workload.spec.cron.is_some() {
+                workload.scheduled_ms = self.new.clock_ms;
+            }
+            // The name may have been reused since.
+            workload.discards_volumes = false;
+            // A later revision would get such a template instead of its own.
+            let first = TaskId { workload: workload.name.clone(), slot: 0 };
+            let tasks = self.new.tasks.range(first.clone()..=TaskId { slot: u32::MAX, ..first });
+            let used: BTreeSet<u64> = tasks.map(|(_, task)| task.revision).collect();
+            if let Some(templates) = self.new.templates.get_mut(&workload.name) {
+                templates.retain(|revision, _| *revision <= workload.revision || used.contains(revision));
+            }
+            self.new.workloads.insert(workload.name.clone(), workload);
+        }
+        for (id, claim) in claims.iter().filter(|(_, claim)| claim.task.desired == DesiredState::Run) {
+            let workload = self.new.workloads.get_mut(&id.workload);
+            if let Some(daemon) = workload.filter(|workload| workload.spec.kind == WorkloadKind::Daemon) {
+                daemon.daemon_slots.retain(|_, node| node != claim.node);
+                daemon.daemon_slots.insert(id.slot, claim.node.clone());
+            }
+        }
+    }
+}
+
+/// Checks what the nodes report about a workload, as `apply` would.
+fn check(
+    name: &WorkloadName,
+    settings: Option<WorkloadSettings>,
+    templates: &Templates,
+) -> Result<WorkloadSettings, String> {
+    let settings =
+        settings.filter(|one| one.revision <= COUNTER_MAX).ok_or("no node reports valid settings")?;
+    for (age, template) in templates.values().rev().enumerate() {
+        let found =
+            violations(name.as_str(), &settings.labels, &settings.spec.with_template(unpinned(template)));
+        // The settings need not fit an older revision's template.
+        if let Some(violation) = found.iter().find(|one| age == 0 || one.field.contains("template")) {
+            return Err(format!("{}: {}", violation.field, violation.problem));
+        }
+    }
+    Ok(settings)
+}
+
+/// An update is paused, because its images or secrets may be lost. It keeps its surge tasks.
+fn adopted_rollout(settings: &WorkloadSettings, is_updating: bool, now_ms: u64) -> Option<Rollout> {
+    let surge = settings.rollout.map_or(0, |rollout| rollout.surge.min(settings.spec.replicas));
+    let is_needed = (is_updating || surge > 0) && !settings.spec.kind.is_job();
+    is_needed.then_some(Rollout { from: None, since_ms: now_ms, paused: true, surge })
+}
+
+/// Keeps a workload from starting again, because it was probably deleted. Returns how.
+fn retire(workload: &mut Workload, ports_in_use: &BTreeSet<(Protocol, u16)>) -> &'static str {
+    let has_lost_port = published(workload).any(|port| ports_in_use.contains(&port));
+    match (workload.spec.kind, &mut workload.spec.cron) {
+        (WorkloadKind::Service, _) if !has_lost_port => {
+            (workload.spec.replicas, workload.rollout) = (0, None);
+            "scaled to 0"
+        }
+        (WorkloadKind::Cron, Some(cron)) if !has_lost_port => {
+            cron.suspended = true;
+            workload.runs.retain(|_, run| run.ended_ms.is_some());
+            "suspended"
+        }
+        (WorkloadKind::Service | WorkloadKind::Cron | WorkloadKind::Job | WorkloadKind::Daemon, _) => {
+            workload.deleting = true;
+            "deleted, except for its volumes"
+        }
+    }
+}
+
+fn published(workload: &Workload) -> impl Iterator<Item = (Protocol, u16)> {
+    workload.spec.template.port_fields().filter_map(|(_, port)| Some((port.protocol, port.publish?)))
+}
+
+/// Returns a template as its user probably wrote it.
+fn unpinned(template: &Template) -> Template {
+    let mut template = template.without_pins();
+    template.containers.iter_mut().for_each(|one| one.image = image::name(&one.image).to_owned());
+    template
+}
+
+/// Lists what a template gives its tasks access to, for the admin who confirms it.
+fn summary(template: &Template) -> String {
+    let images = template.images().map(|one| format!("image {}", image::name(one)));
+    let secrets = template.sources().map(|source| source.id.to_string());
+    let paths = template
+        .containers
+        .iter()
+        .flat_map(|one| &one.host_paths)
+        .map(|one| format!("host path {}", one.path));
+    let all: BTreeSet<String> = images.chain(secrets).chain(paths).collect();
+    all.into_iter().collect::<Vec<_>>().join(", ")
+}

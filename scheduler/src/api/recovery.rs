@@ -1,0 +1,175 @@
+//! Backs up the cluster's state, restores it, and recovers a lost quorum. None of these needs a leader.
+
+use super::Api;
+use super::error::invalid;
+use super::stream::ResponseStream;
+use crate::raft::error::{InitializeError, ReadError};
+use crate::state_backup;
+use bytes::Bytes;
+use dray_model::{ClusterId, LogMismatch};
+use dray_proto::connect::ExpectedPeer;
+use dray_proto::internal::VoterStatus;
+use dray_proto::status::Reason;
+use dray_proto::time::from_ms;
+use dray_proto::v1 as wire;
+use futures::future::join_all;
+use futures::stream;
+use scheduler_core::membership::Members;
+use std::net::SocketAddr;
+use tokio::task::spawn_blocking;
+use tonic::{Status, Streaming};
+use wire::restore_cluster_request::Message;
+
+const CHUNK_BYTES: usize = 1 << 20;
+/// Maximum size of a backup file, which is held in memory.
+const BACKUP_BYTES_MAX: usize = 1 << 30;
+
+impl Api {
+    pub(super) async fn back_up(&self) -> Result<ResponseStream<wire::Chunk>, Status> {
+        self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
+        self.cluster.vault().backup_key()?;
+        match self.cluster.handle().status().leader {
+            Some(_) => self.authorize(&[], "").await?,
+            None => self.audit_without_leader(false).await?,
+        }
+        let cluster = self.cluster.clone();
+        let file = blocking(move || state_backup::create(&cluster)).await.map_err(Status::internal)?;
+        let file = Bytes::from(file);
+        let chunks: Vec<_> =
+            file.chunks(CHUNK_BYTES).map(|data| Ok(wire::Chunk { data: file.slice_ref(data) })).collect();
+        Ok(Box::pin(stream::iter(chunks)))
+    }
+
+    pub(super) async fn restore(
+        &self,
+        mut messages: Streaming<wire::RestoreClusterRequest>,
+    ) -> Result<wire::RestoreClusterResponse, Status> {
+        let Some(Message::Start(start)) = messages.message().await?.and_then(|first| first.message) else {
+            return Err(invalid("start", "is required"));
+        };
+        if let Some(own) = self.cluster.handle().cluster_id() {
+            return Err(Reason::RecoveryRefused.status(format!(
+                "scheduler {} has the data of cluster {own}, which a restore would overwrite; if the quorum is lost, use \
+                 `clusterctl cluster recover`",
+                self.cluster.id()
+            )));
+        }
+        let (cluster, mut file) = (self.cluster.clone(), receive(messages).await?);
+        let opened = blocking(move || state_backup::open(&cluster, &mut file)).await;
+        let (summary, backup) = opened.map_err(|why| Reason::BackupUnusable.status(why))?;
+        self.check_nodes_belong_to(summary.cluster)?;
+        self.check_members_are_gone(backup.state.members(), summary.cluster).await?;
+        self.audit_without_leader(start.validate_only).await?;
+        let removed_schedulers = self.others(backup.state.members());
+        if !start.validate_only {
+            self.cluster.handle().restore(backup, self.cluster.address()).await.map_err(refused)?;
+            tracing::warn!(cluster = %summary.cluster, index = summary.index, "restored a backup; the cluster is on hold");
+        }
+        let (cluster_id, backup_time) = (summary.cluster.to_string(), from_ms(summary.created_ms));
+        Ok(wire::RestoreClusterResponse { cluster_id, backup_time, removed_schedulers })
+    }
+
+    /// Refuses the backup of a cluster that none of the connecting nodes belongs to.
+    fn check_nodes_belong_to(&self, cluster: ClusterId) -> Result<(), Status> {
+        let nodes = self.cluster.refused_nodes();
+        let belongs = |why: &LogMismatch| *why == LogMismatch::EmptyScheduler { node: cluster };
+        match nodes.first_key_value().filter(|_| !nodes.values().any(belongs)) {
+            Some((node, why)) => Err(Reason::BackupUnusable
+                .status(format!("the backup is of cluster {cluster}, but on {node}, {why}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses a restore while a scheduler that the backup lists still serves the cluster.
+    async fn check_members_are_gone(&self, members: &Members, cluster: ClusterId) -> Result<(), Status> {
+        let addresses = members.current().values().map(|member| member.address);
+        let others: Vec<SocketAddr> =
+            addresses.filter(|address| *address != self.cluster.address()).collect();
+        let serves = async |address: &SocketAddr| {
+            let channel = self.cluster.peers().connect(*address, ExpectedPeer::AnyScheduler).ok()?;
+            let has_data = match self.cluster.fetch_status(channel).await {
+                Ok(status) => status.cluster_id == cluster.to_string(),
+                Err(refusal) => Reason::of(&refusal) == Some(Reason::SchedulerRemoved),
+            };
+            has_data.then_some(*address)
+        };
+        match join_all(others.iter().map(serves)).await.into_iter().flatten().next() {
+            Some(address) => Err(Reason::RecoveryRefused.status(format!(
+                "the scheduler at {address} still has the cluster's data, which is newer than a backup; add this \
+                 scheduler to it, after `clusterctl cluster recover` if its quorum is lost"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) async fn recover(&self, validate_only: bool) -> Result<wire::RecoverClusterResponse, Status> {
+        self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
+        let (members, statuses) = (self.cluster.peers().members(), self.cluster.statuses().await);
+        let knows_leader = self.cluster.handle().status().leader.is_some();
+        if let Some(problem) =
+            recovery_blocker(&self.cluster.local_status(), &statuses, &members, knows_leader)
+        {
+            return Err(Reason::RecoveryRefused.status(problem));
+        }
+        self.audit_without_leader(validate_only).await?;
+        if !validate_only {
+            self.cluster.handle().recover(self.cluster.address()).await.map_err(refused)?;
+            tracing::warn!(
+                "recovered the cluster with this scheduler as its only member; the cluster is on hold"
+            );
+        }
+        Ok(wire::RecoverClusterResponse { id: self.cluster.id(), removed_schedulers: self.others(&members) })
+    }
+
+    fn others(&self, members: &Members) -> Vec<u64> {
+        members.current().keys().copied().filter(|id| *id != self.cluster.id()).collect()
+    }
+}
+
+/// Returns why the scheduler `own` must not take over its cluster, given the status of all members.
+fn recovery_blocker(
+    own: &VoterStatus,
+    all: &[VoterStatus],
+    members: &Members,
+    knows_leader: bool,
+) -> Option<String> {
+    let survivors = || all.iter().filter(|one| one.cluster_id == own.cluster_id);
+    let voting = survivors().filter(|one| members.voters().any(|voter| voter == one.id)).count();
+    if knows_leader || survivors().any(|one| one.leader) || 2 * voting > members.voters().count() {
+        return Some(
+            "the cluster has its quorum, so there is nothing to recover; see `clusterctl cluster status`"
+                .into(),
+        );
+    }
+    let last = |one: &VoterStatus| (one.last_term, one.last_index);
+    let newer = survivors().filter(|one| last(one) > last(own)).max_by_key(|one| last(one))?;
+    Some(format!(
+        "scheduler {} has newer data than scheduler {}; recover with --server {}",
+        newer.id, own.id, newer.address
+    ))
+}
+
+async fn receive(mut messages: Streaming<wire::RestoreClusterRequest>) -> Result<Vec<u8>, Status> {
+    let mut file = Vec::new();
+    while let Some(message) = messages.message().await? {
+        let Some(Message::Chunk(chunk)) = message.message else {
+            return Err(invalid("chunk", "is required"));
+        };
+        if file.len() + chunk.len() > BACKUP_BYTES_MAX {
+            return Err(invalid("chunk", format!("a backup has at most {BACKUP_BYTES_MAX} bytes")));
+        }
+        file.extend_from_slice(&chunk);
+    }
+    Ok(file)
+}
+
+/// Runs slow work on another thread, and returns its error as a message.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+) -> Result<T, String> {
+    spawn_blocking(work).await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))
+}
+
+fn refused(error: InitializeError) -> Status {
+    Reason::RecoveryRefused.status(format!("{:#}", anyhow::Error::from(error)))
+}

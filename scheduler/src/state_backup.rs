@@ -1,0 +1,115 @@
+//! Backups of the cluster's state. Every scheduler writes its own, so they need neither a leader nor a quorum.
+
+use crate::cluster::Cluster;
+use crate::config::StateBackup;
+use anyhow::{Context as _, Result};
+use dray_linux::clock::unix_ms;
+use dray_linux::file::replace_file_durably;
+use dray_proto::backup::Summary;
+use scheduler_core::State;
+use scheduler_core::codec::RELEASE;
+use scheduler_core::replica::Backup;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use tokio::task::spawn_blocking;
+
+/// Interval between checks whether a backup is due, and so between retries.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const EXTENSION: &str = ".backup";
+
+/// Returns a backup file of this scheduler's state. Blocks for as long as a Raft snapshot takes.
+///
+/// # Errors
+/// Fails if the scheduler has no data or no key.
+pub fn create(cluster: &Cluster) -> Result<Vec<u8>> {
+    let (key, draft) = (cluster.vault().backup_key()?, cluster.handle().draft());
+    let summary = cluster.handle().view(summarize).context("this scheduler has no data")?;
+    let contents =
+        zstd::encode_all(&draft.finish()?.bytes[..], 0).context("failed to compress the backup")?;
+    Ok(key.seal(summary, contents)?)
+}
+
+/// Decrypts and decodes a backup file. Blocks.
+///
+/// # Errors
+/// Fails if this scheduler can't restore the file.
+pub fn open(cluster: &Cluster, file: &mut [u8]) -> Result<(Summary, Backup)> {
+    let (summary, contents) = cluster.vault().backup_key()?.open(file)?;
+    let snapshot = zstd::decode_all(contents).context("failed to decompress the backup")?;
+    let backup = Backup::decode(&snapshot, &cluster.handle().config());
+    let backup = backup.with_context(|| {
+        format!("the backup, from release {}, doesn't fit this scheduler", summary.release)
+    })?;
+    Ok((summary, backup))
+}
+
+fn summarize(state: &State) -> Option<Summary> {
+    Some(Summary {
+        cluster: state.identity().cluster()?,
+        index: state.applied(),
+        created_ms: unix_ms(),
+        release: RELEASE.into(),
+        nodes: state.nodes().len(),
+        workloads: state.workloads().len(),
+        tasks: state.tasks().len(),
+    })
+}
+
+/// Writes the scheduled backups. Never returns, unless they are disabled.
+pub async fn run(cluster: Cluster, settings: StateBackup) {
+    if settings.keep == 0 {
+        return;
+    }
+    loop {
+        tokio::time::sleep(POLL_INTERVAL.min(settings.interval)).await;
+        let (own, settings) = (cluster.clone(), settings.clone());
+        let written = spawn_blocking(move || write_if_due(&own, &settings)).await;
+        let error = written.unwrap_or_else(|error| Err(error.into())).err().map(|error| format!("{error:#}"));
+        if let Some(error) = &error {
+            tracing::error!("failed to back up the cluster's state: {error}");
+        }
+        cluster.record_backup_error(error.unwrap_or_default());
+    }
+}
+
+fn write_if_due(cluster: &Cluster, StateBackup { dir, interval, keep }: &StateBackup) -> Result<()> {
+    // A state on hold may be outdated, and must not displace better backups.
+    let identity = cluster
+        .handle()
+        .view(|state| state.identity().cluster().filter(|_| state.identity().hold().is_none()));
+    let Some(id) = identity else { return Ok(()) };
+    // Files of other clusters and schedulers in the same directory are left alone.
+    let prefix = format!("{id}-scheduler-{}-", cluster.id());
+    let mut files = list(dir, &prefix).with_context(|| format!("failed to list {}", dir.display()))?;
+    if files.iter().any(|(written, _)| written.elapsed().is_ok_and(|age| age < *interval)) {
+        return Ok(());
+    }
+    let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace([':', '-'], "");
+    let path = dir.join(format!("{prefix}{time}{EXTENSION}"));
+    replace_file_durably(&path, &create(cluster)?)
+        .with_context(|| format!("failed to write {}", path.display()))?;
+    tracing::info!(path = %path.display(), "backed up the cluster's state");
+    files.retain(|(_, other)| *other != path);
+    for (_, old) in files.iter().rev().skip(keep - 1) {
+        std::fs::remove_file(old).with_context(|| format!("failed to remove {}", old.display()))?;
+    }
+    Ok(())
+}
+
+/// Returns the backups whose names start with `prefix`, oldest first.
+fn list(dir: &Path, prefix: &str) -> std::io::Result<Vec<(SystemTime, PathBuf)>> {
+    std::fs::create_dir_all(dir)?;
+    let mut files = Vec::new();
+    for entry in dir.read_dir()? {
+        let entry = entry?;
+        if entry
+            .file_name()
+            .to_str()
+            .is_some_and(|name| name.starts_with(prefix) && name.ends_with(EXTENSION))
+        {
+            files.push((entry.metadata()?.modified()?, entry.path()));
+        }
+    }
+    files.sort();
+    Ok(files)
+}
