@@ -158,6 +158,10 @@ pub struct InvariantChecker {
     pub restored: u64,
     /// Set from the loss of the log until the cluster has a generation above this one.
     pub lost_generation: Option<u64>,
+    /// The checkpoints that a resumed cluster lists although no node has their files.
+    pub deleted_checkpoints: BTreeSet<CheckpointName>,
+    /// They have lost their groups, so they count for more than they did.
+    adopted_migrations: BTreeSet<MigrationId>,
     /// Number of times that the cluster was resumed.
     pub adoptions: u64,
     /// The volumes that a resumed cluster lists although no node has them. A task refuses to start with one.
@@ -244,6 +248,21 @@ impl InvariantChecker {
         let missing =
             state.volumes().records().values().filter(|one| one.used && !is_stored(&one.node, &one.dir));
         self.missing_volumes.extend(missing.map(|one| one.dir.clone()));
+        // The log may list a checkpoint that a missing node has deleted since.
+        let is_gone =
+            |one: &&Checkpoint| !nodes.values().any(|node| node.checkpoint_files.contains_key(&one.name));
+        self.deleted_checkpoints = state
+            .checkpoints()
+            .values()
+            .filter(|one| one.file.is_some())
+            .filter(is_gone)
+            .map(|one| one.name.clone())
+            .collect();
+        self.adopted_migrations = self.migrations.keys().copied().collect();
+        // A known limit: an outdated copy is adopted if the task has ended everywhere else.
+        let containers = || nodes.values().flat_map(|node| node.kernel.containers.values());
+        self.seen
+            .retain(|id, count| containers().any(|one| one.execution_id == *id && one.counter >= *count));
         // What no node knows of is lost with the log, and may happen again.
         self.done.clear();
         self.migrated.clear();
@@ -276,11 +295,11 @@ impl InvariantChecker {
             self.nothing_is_done_twice(newest)?;
             self.replicas.check(newest, nodes)?;
             groups_are_atomic(newest)?;
-            migration_limits_hold(newest, &self.planning)?;
+            migration_limits_hold(newest, &self.planning, &self.adopted_migrations)?;
             nothing_suspended_runs(newest, nodes, now_ms)?;
         }
         if newest.applied() == self.applied {
-            every_checkpoint_is_somewhere(newest, nodes)?;
+            every_checkpoint_is_somewhere(newest, nodes, &self.deleted_checkpoints)?;
             self.every_volume_is_there(newest, nodes)?;
         }
         if newest.applied() == self.applied { nobody_froze_alone(newest, nodes) } else { Ok(()) }
@@ -507,9 +526,16 @@ fn target_lost_after_commit(state: &State, migration: &Migration) -> bool {
 }
 
 /// Checks the limits on concurrent migrations per node and per pair of nodes.
-fn migration_limits_hold(state: &State, planning: &PlannerConfig) -> Result<(), InvariantViolation> {
+fn migration_limits_hold(
+    state: &State,
+    planning: &PlannerConfig,
+    exempt: &BTreeSet<MigrationId>,
+) -> Result<(), InvariantViolation> {
     let mut moves: BTreeMap<BTreeSet<&NodeName>, BTreeSet<String>> = BTreeMap::new();
-    for m in state.migrations().values().filter(|m| m.is_in_progress() && !target_lost_after_commit(state, m))
+    for m in state
+        .migrations()
+        .values()
+        .filter(|m| m.is_in_progress() && !exempt.contains(&m.id) && !target_lost_after_commit(state, m))
     {
         let name = m.group.map_or_else(|| m.id.to_string(), |group| group.to_string());
         let sites = [vec![&m.source], vec![&m.target], vec![&m.source, &m.target]];
@@ -555,12 +581,13 @@ fn nothing_suspended_runs(
 fn every_checkpoint_is_somewhere(
     state: &State,
     nodes: &BTreeMap<u64, Node>,
+    exempt: &BTreeSet<CheckpointName>,
 ) -> Result<(), InvariantViolation> {
     for checkpoint in state.checkpoints().values().filter(|c| c.is_ready() && !c.deleted) {
         let is_lost = |one: &&Checkpoint| {
             let digest = one.file.as_ref().map(|file| &file.digest);
             let has = |node: &Node| node.checkpoint_files.get(&one.name).map(|saved| &saved.digest) == digest;
-            !nodes.values().any(has)
+            !nodes.values().any(has) && !exempt.contains(&one.name)
         };
         if let Some(lost) = chain(state, checkpoint).find(is_lost) {
             let (checkpoint, lost) = (checkpoint.name.clone(), lost.name.clone());

@@ -4,8 +4,8 @@
 use crate::check::InvariantViolation;
 use crate::node::number_of;
 use crate::scheduler::Scheduler;
-use crate::user::workload;
 use crate::world::World;
+use dray_model::Volume;
 use scheduler_core::{Op, Replica};
 
 /// How long the operator may need for each step, including the faults that delay it.
@@ -31,7 +31,7 @@ pub fn run(world: &mut World, mut backups: Vec<Vec<u8>>) -> Result<(), Invariant
     let loses_quorum = |replica: &Replica| replica.state().members().voters().count() == 3;
     let can_recover = world.schedulers[&machine].durable_replica().is_some_and(loses_quorum)
         && world.fabric.rng.chance(400);
-    let backup = world.fabric.rng.pick(&backups).filter(|_| !can_recover);
+    let backup = world.fabric.rng.pick(&backups);
     world.has_lost_log = true;
     world.check.lost_generation = Some(1);
     world.fabric.note(|| "schedulers are lost for good".into());
@@ -42,7 +42,7 @@ pub fn run(world: &mut World, mut backups: Vec<Vec<u8>>) -> Result<(), Invariant
     repeat(world, "the cluster was not resumed", |world| Ok(resume(world)))?;
     run_for(world, 1..15_000)?;
     world.stop_faults();
-    repeat(world, "a missing volume was not deleted", |world| Ok(give_up_missing_volumes(world)))?;
+    repeat(world, "missing data was not deleted", |world| Ok(delete_missing_data(world)))?;
     world.converge()
 }
 
@@ -74,12 +74,13 @@ fn repeat(
 }
 
 fn take_over(world: &mut World, machine: u64, backup: Option<&[u8]>) -> Result<bool, InvariantViolation> {
-    let Some(scheduler) = world.schedulers.get_mut(&machine) else { return Ok(false) };
-    let Some(replica) = scheduler.durable_replica() else { return Ok(false) };
-    if replica.state().identity().hold().is_some() {
+    let mut replicas = world.schedulers.values().filter_map(Scheduler::durable_replica);
+    if replicas.any(|one| one.state().identity().hold().is_some()) {
         return Ok(true);
     }
-    if replica.leader().is_none() {
+    let Some(scheduler) = world.schedulers.get_mut(&machine) else { return Ok(false) };
+    if let Some(replica) = scheduler.durable_replica().filter(|replica| replica.leader().is_none()) {
+        let backup = backup.filter(|_| !has_data(replica));
         scheduler.take_over(backup, &mut world.fabric)?;
     }
     Ok(false)
@@ -94,15 +95,25 @@ fn resume(world: &mut World) -> bool {
     world.check.lost_generation.is_none()
 }
 
-/// The simulation has no found volumes to attach, so the database starts over.
-fn give_up_missing_volumes(world: &mut World) -> bool {
+/// Deletes the volumes and checkpoints that no node has. The simulation has no found volumes to attach.
+fn delete_missing_data(world: &mut World) -> bool {
     let Some(state) = world.latest() else { return false };
-    let is_missing =
-        state.volumes().records().values().any(|one| world.check.missing_volumes.contains(&one.dir));
-    if is_missing {
-        request(world, &Op::DeleteWorkload { name: workload("db"), volumes: true });
-    }
-    !is_missing
+    let volumes =
+        state.volumes().records().values().filter(|one| world.check.missing_volumes.contains(&one.dir));
+    let volumes = volumes.flat_map(|Volume { id, .. }| {
+        [
+            Op::DeleteWorkload { name: id.task.workload.clone(), volumes: true },
+            Op::DeleteVolume { id: id.clone() },
+        ]
+    });
+    let checkpoints = state
+        .checkpoints()
+        .values()
+        .filter(|one| one.is_ready() && world.check.deleted_checkpoints.contains(&one.name));
+    let ops: Vec<Op> =
+        volumes.chain(checkpoints.map(|one| Op::DeleteCheckpoint { name: one.name.clone() })).collect();
+    ops.iter().for_each(|op| request(world, op));
+    ops.is_empty()
 }
 
 fn request(world: &mut World, op: &Op) {

@@ -33,6 +33,7 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
         return Ok(());
     };
     let member = durable_state(leader).and_then(|state| state.members().current().get(&id));
+    let voters = durable_state(leader).map_or(0, |state| state.members().voters().count());
     let change = match (member, own.empty_nonce()) {
         (None, Some(nonce)) => MembershipChange::Add { id, address: own.address(), nonce },
         (Some(member), Some(nonce)) if member.nonce == nonce => {
@@ -40,6 +41,8 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
             let own = world.schedulers.get_mut(&machine).zip(draft);
             return own.map_or(Ok(()), |(own, draft)| own.initialize(draft, &mut world.fabric));
         }
+        // A refused change would keep the others waiting.
+        (Some(member), _) if member.is_voter && voters == 1 => return Ok(()),
         (Some(_), nonce) if own.is_retiring || nonce.is_some() => {
             let members =
                 durable_state(leader).into_iter().flat_map(|state| state.members().current().keys());

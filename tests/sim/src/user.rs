@@ -353,8 +353,7 @@ pub fn counter_value(state: &State) -> u64 {
     label.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Returns the name of one of the user's workloads.
-pub fn workload(name: &str) -> WorkloadName {
+fn workload(name: &str) -> WorkloadName {
     name.parse().expect("a valid name")
 }
 

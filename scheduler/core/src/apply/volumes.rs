@@ -141,7 +141,7 @@ pub(super) fn abort(state: &mut State, migration: &Migration) {
 /// Marks a task's volumes as used once its node reports that the task has started.
 pub(super) fn observe(state: &mut State, task: &TaskId) {
     let has_run = state.task(task).is_some_and(has_run);
-    let new = state.volumes().of_slot(task).filter(|volume| has_run && !volume.used);
+    let new = state.carried_volumes(task).filter(|volume| has_run && !volume.used);
     for volume in new.cloned().collect::<Vec<_>>() {
         state.put_volume(Volume { used: true, ..volume });
     }

@@ -66,7 +66,6 @@ impl<'a> Adoption<'a> {
     /// The IPs of the unclaimed tasks on nodes that have seen later entries than all nodes that are ahead. That happens
     /// when a node turns up after an earlier resume.
     fn ips_in_use(&self, claims: &Claims<'a>) -> impl Iterator<Item = Ipv4Addr> {
-        let rank = |report: &Assignment| report.position.as_ref().map(LogPosition::rank);
         let newest = self.ahead.first().and_then(|(_, report)| rank(report));
         let later = self.reports.values().filter(move |report| rank(report) > newest);
         later
@@ -129,6 +128,12 @@ impl<'a> Adoption<'a> {
         if assigned.desired == DesiredState::Stop && same.is_none_or(|old| old.desired == DesiredState::Run) {
             self.note(&Change::Task(id.clone()), "was being stopped");
         }
+        if self.has_missed_outcome(node, id) {
+            self.note(
+                &Change::Task(id.clone()),
+                format!("{node} missed the end of its migration, so this copy may be outdated"),
+            );
+        }
         let task = Task {
             id: id.clone(),
             revision: assigned.revision,
@@ -147,6 +152,17 @@ impl<'a> Adoption<'a> {
         };
         self.new.grants.assign(id, assigned.epoch, assigned.on_node_loss);
         self.new.tasks.insert(id.clone(), task);
+    }
+
+    /// Whether a node still waits for the outcome of a task's migration that its target has long finished with. It was
+    /// aborted, or else the task ran on the target and has been stopped since.
+    fn has_missed_outcome(&self, node: &NodeName, id: &TaskId) -> bool {
+        let Some(own) = self.reports.get(node) else { return false };
+        let mut open = own.migrations.values().filter(|m| m.side == Side::Source && m.task.task == *id);
+        open.any(|m| {
+            let target = self.reports.get(&m.peer).filter(|target| rank(target) > rank(own));
+            target.is_some_and(|target| !target.migrations.contains_key(&m.migration))
+        })
     }
 
     /// Keeps the committed migrations that aren't finished, because a post-copy target still needs its source.
@@ -194,6 +210,10 @@ impl<'a> Adoption<'a> {
             deadline_ms: None,
         });
     }
+}
+
+fn rank(report: &Assignment) -> Option<(u64, u64)> {
+    report.position.as_ref().map(LogPosition::rank)
 }
 
 fn committed(report: &Assignment) -> impl Iterator<Item = &MigrationAssignment> {

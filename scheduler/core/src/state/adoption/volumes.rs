@@ -145,6 +145,12 @@ impl<'a> Adoption<'a> {
             !id.is_detached() && self.old.task(&id.task).is_some_and(|task| self.has_left(task));
         let (volume, change) = match (known, others) {
             (Some(known), _) if is_in_use(&known) && self.new.tasks.contains_key(&id.task) => return,
+            // It never had data.
+            (Some(known), [])
+                if !known.used && !is_there(&known) && self.ahead_nodes.contains(&known.node) =>
+            {
+                return drop(self.new.volumes.records.remove(&id));
+            }
             (Some(known), []) if has_task_left && !is_complete => (
                 missing(known),
                 "its task may have moved to a missing node; attach a found volume, or delete it".into(),

@@ -76,6 +76,11 @@ impl<'a> Adoption<'a> {
         };
         workload.revisions.retain(|other, _| *other <= revision);
         workload.runs.extend(settings.run.clone().map(|run| (revision, run)));
+        // A job's next run has reached no node. Going on with the earlier one would repeat its finished tasks.
+        if let Some(run) = workload.runs.get_mut(&revision).filter(|_| revision < settings.revision) {
+            run.ended_ms.get_or_insert(now_ms);
+            self.note(&Change::Workload(name.clone()), "its latest run is lost; restart or apply it again");
+        }
         if old != Some(&workload) {
             workload.etag = self.new.applied.to_string();
         }
