@@ -238,7 +238,7 @@ fn volume_whose_task_may_be_on_a_missing_node_is_not_reused() {
 }
 
 #[test]
-fn old_deletion_spares_the_volumes_of_a_later_workload() {
+fn old_deletion_keeps_the_volumes_of_a_later_workload() {
     let mut live = start();
     apply(&mut live, "db", 1, with_volume());
     let (mut backup, delete) =

@@ -77,7 +77,7 @@ impl<'a> Adoption<'a> {
         let (node, dir, size_bytes) = (to.node.clone(), to.dir.clone(), to.size_bytes);
         match self.old.volume(id).filter(|known| known.dir.lineage() == dir.lineage()).cloned() {
             Some(known) if known.dir == dir => Volume { node, size_bytes, destination: None, ..known },
-            // It may have failed over to a replica, which starts its history anew.
+            // It may have failed over to a replica, which starts a new history.
             Some(known) => {
                 Volume { node, dir, size_bytes, destination: None, created_ms: self.new.clock_ms, ..known }
             }
