@@ -18,7 +18,7 @@
 //! log; the roll call is only in the leader's memory.
 //!
 //! A restore or a recovery starts on hold. Agents report their assignments to a cluster on hold, which adopts them
-//! when an operator resumes it (`state/adoption.rs`).
+//! when an operator resumes it (`apply/adoption.rs`).
 
 use crate::state::State;
 use dray_model::{LogPosition, NodeName};

@@ -9,6 +9,7 @@
 //! used before.
 
 mod abort;
+mod adoption;
 mod balancing;
 mod checkpoints;
 mod cluster_version;
@@ -38,12 +39,9 @@ mod volume_replicas;
 mod volumes;
 mod workloads;
 
-pub(crate) use checkpoints::checkpoint_of_file;
 pub use hold::plan_record_held_node;
 pub use namespaces::check_open as check_namespace;
-pub(crate) use spec_diff::changed_fields;
 pub use unknown_volumes::plan_record_volumes;
-pub(crate) use volume_expansion::expanded;
 
 use crate::command::{Command, NodeReport, Op};
 use crate::hash::digest_of;

@@ -1,7 +1,6 @@
 //! The outcome of a command: the reply for the caller, and the list of changed objects for watchers.
 
 use crate::refusal::Refusal;
-use crate::state::Difference;
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::secret::SecretId;
@@ -110,6 +109,15 @@ pub enum Reply {
         missing_nodes: BTreeSet<NodeName>,
         etag: u64,
     },
+}
+
+/// One way in which the nodes' reports differ from the log.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Difference {
+    /// The object's `KIND/NAME`.
+    pub object: String,
+    /// What the nodes report, and what becomes of the object.
+    pub change: String,
 }
 
 /// The effect of applying a workload or another object.

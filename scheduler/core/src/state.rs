@@ -8,7 +8,6 @@
 //! collection (`imbl`), which shares its tree nodes with its clones and copies them on write.
 
 mod addresses;
-mod adoption;
 mod comparable;
 mod epochs;
 mod etags;
@@ -27,8 +26,6 @@ mod volumes;
 mod write;
 
 pub use addresses::AddressPool;
-pub use adoption::Difference;
-pub(crate) use adoption::adopt;
 pub use epochs::{EpochGrant, EpochGrants};
 pub use events::EventLog;
 pub use identity::{ClusterHold, ClusterIdentity, HeldNode};

@@ -331,7 +331,7 @@ pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResu
 }
 
 /// Returns the record of a checkpoint of which the log knows only a file on a node.
-pub(crate) fn checkpoint_of_file(
+pub(super) fn checkpoint_of_file(
     name: &CheckpointName,
     subject: CheckpointSubject,
     node: &NodeName,

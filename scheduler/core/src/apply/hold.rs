@@ -2,12 +2,13 @@
 //! it. See [`crate::admission`].
 
 use super::abort::abort_where;
+use super::adoption::adopt;
 use super::{daemons, stale, users};
 use crate::command::Op;
 use crate::outcome::OpResult;
-use crate::outcome::Reply;
+use crate::outcome::{Difference, Reply};
 use crate::refusal::Refusal;
-use crate::state::{Difference, HeldNode, State, adopt};
+use crate::state::{HeldNode, State};
 use dray_model::{LogMismatch, LogPosition, NodeName};
 use std::sync::Arc;
 

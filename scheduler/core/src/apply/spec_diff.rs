@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 /// The paths of the fields that differ between two versions of a workload, such as
 /// `template.containers[0].image`.
-pub(crate) fn changed_fields(old: &Workload, new: &Workload) -> Vec<String> {
+pub(super) fn changed_fields(old: &Workload, new: &Workload) -> Vec<String> {
     let mut fields = differences("", &json!(old.spec), &json!(new.spec));
     fields.extend((old.labels != new.labels).then(|| "labels".to_owned()));
     fields

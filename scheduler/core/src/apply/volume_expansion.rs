@@ -78,7 +78,7 @@ pub(super) fn expand_all(state: &mut State, workload: &Workload, template: &Temp
 
 /// Returns the volume with at least the requested size and with the requested disk reservation. If its
 /// replica then no longer fits on the replica's node, the planner replaces it.
-pub(crate) fn expanded(volume: Volume, wanted: &VolumeMount) -> Volume {
+pub(super) fn expanded(volume: Volume, wanted: &VolumeMount) -> Volume {
     let size_bytes = volume.size_bytes.max(wanted.size.0);
     Volume { size_bytes, reserved_bytes: wanted.reserve.map_or(size_bytes, |reserve| reserve.0), ..volume }
 }

@@ -57,7 +57,7 @@ impl AddressPool {
     }
 
     /// Marks an address as allocated, because a node reports it in use. Returns false if the pool can't contain it.
-    pub(super) fn claim(&mut self, ip: Ipv4Addr) -> bool {
+    pub(crate) fn claim(&mut self, ip: Ipv4Addr) -> bool {
         let Some(index) = self.cidr.index(ip).filter(|index| *index != GATEWAY) else { return false };
         // The addresses below it have probably been used too.
         if (self.next..self.cidr.hosts()).contains(&index) {
@@ -79,7 +79,7 @@ impl AddressPool {
         self.left.insert(name.to_owned(), ip);
     }
 
-    pub(super) fn release(&mut self, ip: Ipv4Addr) {
+    pub(crate) fn release(&mut self, ip: Ipv4Addr) {
         if let Some(index) = self.cidr.index(ip) {
             self.taken.remove(&index);
         }

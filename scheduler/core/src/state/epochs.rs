@@ -77,7 +77,7 @@ impl EpochGrants {
         self.floor = self.floor.max(Epoch(floor));
     }
 
-    pub(super) fn retire(&mut self, task: &TaskId) {
+    pub(crate) fn retire(&mut self, task: &TaskId) {
         if let Some(grant) = self.tasks.remove(task) {
             self.floor = self.floor.max(grant.highest);
         }

@@ -24,7 +24,7 @@ pub struct Migrations {
 
 impl Migrations {
     /// Stores a migration that nodes report as unfinished, whatever this table says about its ID.
-    pub(super) fn reopen(&mut self, migration: Migration) {
+    pub(crate) fn reopen(&mut self, migration: Migration) {
         self.finished.retain(|id| *id != migration.id);
         self.count = self.count.max(migration.id.0);
         self.records.insert(migration.id, migration);
@@ -32,7 +32,7 @@ impl Migrations {
 
     /// Stores a migration record. Returns the ID of the finished migration that was evicted as a result, if
     /// any.
-    pub(super) fn put(&mut self, migration: Migration) -> Option<MigrationId> {
+    pub(crate) fn put(&mut self, migration: Migration) -> Option<MigrationId> {
         let id = migration.id;
         let ended = migration.phase.is_final();
         let had_ended = self.records.get(&id).is_some_and(|old| old.phase.is_final());

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 /// The records of all volumes, and of the volume directories that nodes have yet to remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volumes {
-    pub(super) records: OrdMap<VolumeId, Volume>,
+    pub(crate) records: OrdMap<VolumeId, Volume>,
     /// Volume directories that each node must remove. A node never removes a volume for any other reason.
-    pub(super) discarded: OrdMap<NodeName, BTreeSet<VolumeDir>>,
+    pub(crate) discarded: OrdMap<NodeName, BTreeSet<VolumeDir>>,
 }
 
 impl Volumes {

@@ -17,24 +17,14 @@ mod tests;
 mod volumes;
 mod workloads;
 
-use super::{HeldNode, State, StateTables};
-use crate::outcome::Change;
+use crate::outcome::{Change, Difference};
+use crate::state::{HeldNode, State, StateTables};
 use dray_model::assignment::{Assignment, VolumeAction};
 use dray_model::{Liveness, LogPosition, Node, NodeName};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Reported epochs, revisions and IDs above this are ignored, so that a malicious node can't exhaust a counter.
 const COUNTER_MAX: u64 = 1 << 53;
-
-/// One way in which the nodes' reports differ from the log.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Difference {
-    /// The object's `KIND/NAME`.
-    pub object: String,
-    /// What the nodes report, and what becomes of the object.
-    pub change: String,
-}
 
 /// One merge.
 struct Adoption<'a> {
@@ -51,7 +41,7 @@ struct Adoption<'a> {
 }
 
 /// Merges the reports of a cluster that is on hold into its state, which must have no undecided migration.
-pub(crate) fn adopt(state: &mut State) -> Vec<Difference> {
+pub(super) fn adopt(state: &mut State) -> Vec<Difference> {
     let mut adoption = Adoption::new(state);
     adoption.adopt_nodes();
     adoption.adopt_images();
@@ -98,7 +88,7 @@ impl<'a> Adoption<'a> {
             reports.iter().map(|(node, one)| (*node, *one)).filter(|(_, one)| is_ahead(one)).collect();
         ahead.sort_by_key(|(_, one)| std::cmp::Reverse(one.position.as_ref().map(LogPosition::rank)));
         let ahead_nodes = ahead.iter().map(|(node, _)| *node).collect();
-        Adoption { old, new: old.tables.clone(), reports, ahead, ahead_nodes, differences: Vec::new() }
+        Adoption { old, new: old.tables().clone(), reports, ahead, ahead_nodes, differences: Vec::new() }
     }
 
     fn note(&mut self, object: &Change, change: impl Into<String>) {

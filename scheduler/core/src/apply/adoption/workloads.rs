@@ -2,7 +2,7 @@
 
 use super::tasks::Claims;
 use super::{Adoption, COUNTER_MAX};
-use crate::apply::changed_fields;
+use crate::apply::spec_diff::changed_fields;
 use crate::outcome::Change;
 use dray_model::namespace::NamespaceSpec;
 use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject};

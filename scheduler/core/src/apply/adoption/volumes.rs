@@ -5,7 +5,7 @@
 
 use super::Adoption;
 use super::tasks::{Claim, Claims};
-use crate::apply::expanded;
+use crate::apply::volume_expansion::expanded;
 use crate::outcome::Change;
 use dray_model::assignment::{Assignment, VolumeAction};
 use dray_model::volume::{PROJECT_LABEL, VolumeReplica};

@@ -1,7 +1,7 @@
 //! Adopts the nodes' images and checkpoints.
 
 use super::Adoption;
-use crate::apply::checkpoint_of_file;
+use crate::apply::checkpoints::checkpoint_of_file;
 use crate::outcome::Change;
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment, ImageAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin};
