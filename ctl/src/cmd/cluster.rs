@@ -84,10 +84,19 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
 /// not create a second cluster.
 async fn bootstrap(force: bool, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let scheduler = founder(client).await?;
-    let request = BootstrapClusterRequest { force, validate_only: false };
-    let done = scheduler
-        .call(async |channel| ClusterServiceClient::new(channel).bootstrap_cluster(request).await)
-        .await?;
+    let ask = async |scheduler: &Client, validate_only| {
+        let request = BootstrapClusterRequest { force, validate_only };
+        scheduler
+            .call(async |channel| ClusterServiceClient::new(channel).bootstrap_cluster(request).await)
+            .await
+    };
+    // The nodes of an earlier cluster may have contacted only the other schedulers so far.
+    if ask(&scheduler, true).await?.created {
+        for (other, _) in statuses(client).await {
+            ask(&other, true).await?;
+        }
+    }
+    let done = ask(&scheduler, false).await?;
     out.line(format!(
         "cluster {} {}",
         done.cluster_id,

@@ -67,11 +67,8 @@ fn wiped_schedulers_keep_containers_and_images() -> Result<()> {
 
         restore(cluster, None)?;
         wait_for_unhealthy_status(cluster, &["no data", "node-1: the node belongs to cluster"])?;
-        wait::until_ok("all schedulers to refuse a bootstrap", WAIT_TIMEOUT, || {
-            let refusal = cluster.ctl_refused(&["cluster", "bootstrap"], b"")?;
-            ensure!(refusal.contains("disks are mounted"), "{refusal}");
-            Ok(())
-        })?;
+        let refusal = cluster.ctl_refused(&["cluster", "bootstrap"], b"")?;
+        ensure!(refusal.contains("disks are mounted"), "{refusal}");
         cluster.ctl(&["cluster", "bootstrap", "--force"])?;
         cluster.restart(&task.node)?;
         wait_for_unhealthy_status(
