@@ -33,7 +33,7 @@ const IMAGE_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(crate) struct Images {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
-    /// The container images stored on this node, by reference.
+    /// The container images stored on this node, and those found missing, by reference.
     stored: watch::Sender<BTreeMap<String, ImageReport>>,
     /// Container images that were imported on this node and that the scheduler hasn't assigned to it yet, by
     /// name and digest.
@@ -181,6 +181,20 @@ pub(crate) async fn layers(
     images.machine.blocking(unpack).await
 }
 
+/// The leader names no sources for an image that it believes to be here, which is wrong if the disk was wiped.
+fn report_missing(images: &Images, reference: &ImageReference, digest: &Digest) {
+    let key = reference.pinned(digest).to_string();
+    let report = ImageReport {
+        reference: reference.to_string(),
+        digest: digest.to_string(),
+        size_bytes: 0,
+        removed: true,
+    };
+    images
+        .stored
+        .send_if_modified(|stored| !stored.contains_key(&key) && stored.insert(key, report).is_none());
+}
+
 /// Fetches a container image from another node, unless this node already has it.
 async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     let reference: ImageReference = image.reference.parse()?;
@@ -194,6 +208,9 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
         // The caller that fetched the image may have been cancelled before reporting it to the leader.
         refresh(images).await;
         return Ok(digest);
+    }
+    if image.holders.is_empty() {
+        report_missing(images, &reference, &digest);
     }
     let mut failures = Vec::new();
     for holder in image.holders.iter().filter(|holder| **holder != images.machine.config.listen) {
