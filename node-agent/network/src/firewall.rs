@@ -9,7 +9,7 @@ mod rules;
 use crate::flows::{PublishedPort, Transport};
 use crate::{flows, tool};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::{fs, io};
 
 use crate::netns::NetNsError;
@@ -57,7 +57,9 @@ pub struct FirewallRules {
     /// Maps each node's underlay address to its overlay address. While it is empty (nodes not known yet),
     /// VXLAN packets are accepted from any host.
     pub nodes: BTreeMap<Ipv4Addr, Ipv4Addr>,
-    /// Whether tasks may connect to services that run on the nodes outside of Dray.
+    /// The addresses of the schedulers, which needn't be on nodes.
+    pub schedulers: BTreeSet<SocketAddr>,
+    /// Whether tasks may connect to the schedulers, and to services that run on the nodes.
     pub allow_node_access: bool,
     /// Ports of this node that are forwarded to tasks.
     pub published: BTreeMap<(Transport, u16), PublishedPort>,

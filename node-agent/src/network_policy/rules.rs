@@ -54,6 +54,7 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_acces
         ingress_restricted: closed.collect(),
         egress_denied: sealed.collect(),
         nodes: catalog.nodes.iter().map(|(underlay, node)| (*underlay, node.ip)).collect(),
+        schedulers: assignment.schedulers.clone(),
         allow_node_access,
     }
 }

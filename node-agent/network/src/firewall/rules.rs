@@ -114,6 +114,9 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let sealed = set("sealed", "ipv4_addr", &rules.egress_denied);
     let ports = rules.published.keys().map(|(transport, port)| format!("{} . {port}", transport.name()));
     let published = set("published", "inet_proto . inet_service", ports);
+    let schedulers = rules.schedulers.iter().filter(|one| one.is_ipv4());
+    let schedulers = schedulers.map(|one| format!("{} . {}", one.ip(), one.port()));
+    let schedulers = set("schedulers", "ipv4_addr . inet_service", schedulers);
     let (received, forwarded) = (input_chain(node, rules), forward_chain(node, rules));
     let port = node.spec.port;
     // The kernel limits a dynamic set to 65,535 elements. With an explicit `size`, it would allocate all buckets
@@ -121,7 +124,7 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     format!(
         r#"
 table ip dray {{
-{nodes}{gateways}{closed}{sealed}{published}    set counted {{ type ipv4_addr; flags dynamic; }}
+{nodes}{gateways}{closed}{sealed}{published}{schedulers}    set counted {{ type ipv4_addr; flags dynamic; }}
     set callers {{ type ipv4_addr; flags dynamic; }}
     set askers {{ type ipv4_addr; flags dynamic,timeout; timeout 10s; }}
 
@@ -194,7 +197,10 @@ fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
 fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let NodeSpec { port, services, .. } = node.spec;
     let others = if node.is_router { "accept" } else { "drop" };
-    let closed_nodes = if rules.allow_node_access { "" } else { "ip daddr @nodes reject" };
+    let [closed_schedulers, closed_nodes] = match rules.allow_node_access {
+        true => [""; 2],
+        false => ["ip daddr . tcp dport @schedulers reject with tcp reset", "ip daddr @nodes reject"],
+    };
     format!(
         r#"
     chain forwarded {{
@@ -217,6 +223,7 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
         ct state new add @counted {{ ip saddr ct count over {CONNECTIONS_MAX} }} drop
         ip saddr @sealed meta l4proto tcp reject with tcp reset
         ip saddr @sealed reject
+        {closed_schedulers}
         meta l4proto . th dport @published accept
         {closed_nodes}
     }}

@@ -267,6 +267,19 @@ async fn egress_policy_blocks_external_connections() {
 }
 
 #[tokio::test]
+async fn schedulers_are_closed_unless_nodes_are_open() {
+    let (lab, [victim, attacker, _friend]) = setup().await;
+    let _listening =
+        [80, 7000].map(|port| lab.outside.run(|| TcpListener::bind((OUTSIDE, port)).unwrap()).unwrap());
+    for (allow_node_access, expected) in [(false, Err(ErrorKind::ConnectionRefused)), (true, Ok(()))] {
+        let schedulers = [(OUTSIDE, 7000).into()].into();
+        let rules = FirewallRules { schedulers, allow_node_access, ..rules(&lab, &[&victim, &attacker]) };
+        lab.nodes[0].apply_firewall(&rules).unwrap();
+        assert_eq!([80, 7000].map(|port| connects(&attacker, (OUTSIDE, port))), [Ok(()), expected]);
+    }
+}
+
+#[tokio::test]
 async fn foreign_tables_are_kept() {
     let lab = Lab::new(1).await;
     let nft = |args: &str| {
