@@ -21,7 +21,7 @@ BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup api-tools images demo sim soak fuzz test test-all campaigns test-api test-upgrade test-vm programs lint check bench replay book clean
+.PHONY: help setup api-tools images demo dist sim soak fuzz test test-all campaigns test-api test-upgrade test-vm programs lint check bench replay book clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -47,6 +47,11 @@ demo: images ## load balancing, live migration of Redis and PostgreSQL under loa
 	cargo build --locked $(if $(RELEASE),--release) --workspace $(DEMO)
 	target/$(if $(RELEASE),release,debug)/dray-demo
 
+dist: setup ## Debian packages and a tarball in target/dist, checked with lintian (PROFILE=dev for a quick build)
+	command -v cargo-deb >/dev/null || cargo install --locked --root $(TOOLS) cargo-deb
+	deploy/host/install-tools.sh lintian dpkg-shlibdeps:dpkg-dev
+	deploy/dist.sh $(PROFILE)
+
 sim: ## ten thousand runs of the simulated cluster (SEEDS=N, FIRST=SEED for others)
 	cargo build --locked --release -p dray-sim
 	target/release/dray-sim --first $(or $(FIRST),1) --seeds $(or $(SEEDS),10000)
@@ -60,7 +65,7 @@ fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS
 	tests/fuzz/run.sh $(or $(MINUTES),2) $(TARGETS)
 
 test: images api-tools ## unit, simulation and end-to-end tests, with a short run of each campaign
-	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl htpasswd:apache2-utils
+	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl sshd:openssh-server htpasswd:apache2-utils
 	tests/run.sh
 
 # `make test` runs few repetitions of the tests that repeat. These variables make it run them all.

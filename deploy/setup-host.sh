@@ -1,5 +1,5 @@
 #!/bin/bash
-# Prepares a Debian 12 machine for running and building Dray. Idempotent.
+# Prepares a Debian 12 machine for building Dray and running it from the source tree. Idempotent.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -13,20 +13,11 @@ readonly running_packages=(
 )
 # Build: Rust's linker, C dependencies and protobuf. passt connects local clusters to the host; the tests use WireGuard.
 readonly building_packages=(gcc libc6-dev protobuf-compiler git passt wireguard-tools wireguard-go)
-readonly pipe_max_size=4194304
 readonly minimum_rust=1.95
-
-problems=0
-say() { printf '%-9s %s\n' "$1:" "$2"; }
-note() { say note "$1"; }
-problem() {
-    say PROBLEM "$1"
-    problems=$((problems + 1))
-}
 
 usage() {
     cat <<EOF
-usage: ${0##*/} [--check] [--runtime]
+usage: ${0##*/} [--check]
 
 Prepares this machine (Debian 12, as root) for Dray:
   * installs missing packages: ${running_packages[*]} ${building_packages[*]}
@@ -38,7 +29,6 @@ Prepares this machine (Debian 12, as root) for Dray:
   * reports missing kernel features and their effects
 
   --check     only report; change nothing
-  --runtime   skip what is needed only to build Dray
 Exit status: 0 if all requirements are met, 1 if a PROBLEM was reported, 2 for a usage error.
 EOF
 }
@@ -105,16 +95,6 @@ ensure_pipe_size() {
     fi
 }
 
-check_pipe_size() {
-    local size
-    size=$(</proc/sys/fs/pipe-max-size)
-    if ((size >= pipe_max_size)); then
-        say sysctl "fs.pipe-max-size is $size"
-    else
-        note "fs.pipe-max-size is $size, below $pipe_max_size: CRIU's lazy pages do not work"
-    fi
-}
-
 check_machine() {
     [[ $EUID -eq 0 ]] || { echo "${0##*/}: must run as root" >&2; exit 2; }
     local id version
@@ -128,7 +108,7 @@ check_machine() {
 run() {
     check_machine
     "${mode}_packages"
-    [[ $purpose == running ]] || check_rust
+    check_rust
     "${mode}_pipe_size"
     check_kernel
     check_limits
@@ -140,17 +120,15 @@ run() {
     say result "ready for Dray"
 }
 
-mode=ensure purpose=building
+mode=ensure
 for option; do
     case $option in
     --help | -h) usage && exit ;;
     --check) mode=check ;;
-    --runtime) purpose=running ;;
     *) usage >&2 && exit 2 ;;
     esac
 done
-packages=("${running_packages[@]}")
-[[ $purpose == running ]] || packages+=("${building_packages[@]}")
+packages=("${running_packages[@]}" "${building_packages[@]}")
 work=$(mktemp -d /var/tmp/dray-setup.XXXXXX)
 trap 'rm -rf "$work"' EXIT
 run

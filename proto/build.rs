@@ -29,6 +29,11 @@ fn main() -> Result<()> {
             ".dray.v1.SecretValues",
             ".dray.v1.ApplyRequest",
             ".dray.v1.CreateTokenResponse",
+            ".dray.v1.CreateJoinTokenResponse",
+            ".dray.v1.ClusterKeyFile",
+            ".dray.internal.v1.JoinTokenContents",
+            ".dray.internal.v1.JoinRequest",
+            ".dray.internal.v1.SchedulerSetup",
         ])
         .compile_fds_with_config(all, config)?;
     Ok(())

@@ -9,9 +9,10 @@ mod reference;
 use crate::cmd::context;
 use crate::cmd::{
     apply, attach, audit, auth, backup, balancer, checkpoint, cluster, commit, completion, convert, cordon,
-    cp, debug, delete, describe, diff, drain, edit, exec, explain, get, image, label, local, logs, migrate,
-    namespace, pause, port_forward, proxy, rebalance, registry, restart, rollout, run, scale, scheduler,
-    secret, stats, taint, token, top, user, version, volume, wait, why,
+    cp, debug, delete, describe, diff, doctor, drain, edit, exec, explain, get, image, join, join_token,
+    label, leave, local, logs, migrate, namespace, node, pause, port_forward, proxy, rebalance, registry,
+    restart, rollout, run, scale, scheduler, secret, stats, taint, token, top, user, version, volume, wait,
+    why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
@@ -172,11 +173,21 @@ pub(crate) enum Command {
     Auth(auth::Args),
     /// Print the audit log as JSON lines
     Audit(audit::Args),
+    /// Add, remove, approve or revoke a machine
+    Node(node::Args),
+    /// Manage the tokens with which machines join without ssh
+    JoinToken(join_token::Args),
+    /// Join this machine to a cluster with a token
+    Join(join::Args),
+    /// Stop Dray on this machine, and delete its keys and data
+    Leave(leave::Args),
+    /// Check whether a machine has what Dray needs
+    Doctor(doctor::Args),
     /// Add or remove a scheduler
     Scheduler(scheduler::Args),
     /// Back up, verify and restore the cluster's state
     Backup(backup::Args),
-    /// Show cluster status, bootstrap or recover a cluster, and issue certificates
+    /// Create a cluster, show its status, rotate its key, or recover it
     Cluster(cluster::Args),
     /// Save connections to clusters under names, and switch between them
     Context(context::Args),
@@ -197,6 +208,8 @@ pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode>
         Command::Context(_) | Command::Completion(_) | Command::Convert(_) | Command::Explain(_) => {
             cli.connection
         }
+        Command::Join(_) | Command::Leave(_) | Command::Doctor(_) => cli.connection,
+        Command::Cluster(ref args) if args.is_init() => cli.connection,
         Command::Local(_) if cli.connection.context.is_some() => {
             bail_usage!("`local` manages the cluster on this machine, and takes no --context");
         }
@@ -255,6 +268,11 @@ async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) 
         Command::Token(args) => token::run(&args, connection, out).await,
         Command::Auth(args) => auth::run(&args, &client()?, namespace, out).await,
         Command::Audit(args) => audit::run(&args, &client()?, out).await,
+        Command::Node(args) => node::run(&args, connection, out).await,
+        Command::JoinToken(args) => join_token::run(&args, &client()?, out).await,
+        Command::Join(args) => join::run(&args, out).await,
+        Command::Leave(args) => leave::run(&args, out).await,
+        Command::Doctor(args) => doctor::run(&args, out).await,
         Command::Scheduler(args) => scheduler::run(&args, connection, out).await,
         Command::Backup(args) => backup::run(&args, connection, out).await,
         Command::Cluster(args) => cluster::run(&args, connection, out).await,
@@ -378,10 +396,11 @@ mod tests {
         "cluster status",
         "scheduler add 192.0.2.4:7000",
         "scheduler remove 3 --dry-run",
-        "cluster init --dir d",
-        "cluster certificate --scheduler 1 --address 192.0.2.1",
-        "cluster certificate --node node-1 --address 192.0.2.11 --address 2001:db8::1",
-        "cluster certificate --user alice",
+        "cluster init root@a --packages d --scheduler-setting timing.tick_ms=100",
+        "node add root@b --label disk=ssd --node-setting capacity.memory=4Gi --no-scheduler",
+        "node remove b --no-ssh",
+        "join-token create --reusable --ttl 90d",
+        "cluster certificate --user alice --dir d",
         "debug bundle",
         "debug bundle -o bundle.tar.gz --no-logs --timeout 5s",
         "local up --schedulers 3 --nodes 3",
@@ -444,10 +463,10 @@ mod tests {
             "user add alice --role admin:shop",
             "auth can-i",
             "cluster certificate",
-            "cluster certificate --node node-1 --user alice",
-            "cluster certificate --user alice --address 192.0.2.1",
-            "cluster certificate --user ../x",
-            "cluster certificate --scheduler 0",
+            "cluster init root@a --for-restore cluster.key",
+            "node add root@b --node-setting typo",
+            "cluster certificate --user ../x --dir d",
+            "join-token create --reusable --scheduler",
             "get tasks --timeout soon",
             "migrate",
             "migrate redis-0 --mode never",

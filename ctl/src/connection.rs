@@ -7,14 +7,12 @@ use clap::Args;
 use dray_client::Client;
 use dray_local::{DEFAULT_DIR, sockets};
 use dray_model::ids::is_label;
+use dray_model::installed::SCHEDULER_SOCKET;
 use dray_model::namespace;
 use dray_proto::tls::{self, Credentials};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-/// The API socket of a scheduler that runs as a system service.
-const SYSTEM_SOCKET: &str = "/run/dray-scheduler/api.sock";
 
 /// Global flags that select the cluster and the client certificate.
 #[derive(Debug, Clone, Default, Args)]
@@ -91,10 +89,11 @@ impl Certificates {
     fn load(self) -> anyhow::Result<Credentials> {
         Ok(match self {
             Certificates::Files(files) => Credentials::load(&files)?,
-            Certificates::CaText(text) => Credentials::anonymous(text.into()),
+            Certificates::CaText(text) => Credentials::anonymous(&text)?,
             Certificates::CaFile(path) => Credentials::anonymous(
-                std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?,
-            ),
+                &std::fs::read_to_string(&path)
+                    .with_context(|| format!("failed to read {}", path.display()))?,
+            )?,
         })
     }
 }
@@ -115,7 +114,7 @@ pub(crate) enum EndpointsError {
     UnusedCertificates,
     /// No scheduler was specified, and none was found on this machine.
     #[error(
-        "no cluster found: no local cluster in {local} and no scheduler at {SYSTEM_SOCKET}\n\
+        "no cluster found: no local cluster in {local} and no scheduler at {SCHEDULER_SOCKET}\n\
         start a local cluster with `clusterctl local up`, or specify a scheduler with --server HOST:PORT or --socket PATH"
     )]
     NoCluster {
@@ -182,7 +181,7 @@ impl Connection {
         let sockets = match &self.socket {
             Some(socket) => vec![socket.clone()],
             None if self.server.is_empty() => {
-                let system = Some(PathBuf::from(SYSTEM_SOCKET)).filter(|path| (host.exists)(path));
+                let system = Some(PathBuf::from(SCHEDULER_SOCKET)).filter(|path| (host.exists)(path));
                 (host.sockets)(&local).into_iter().chain(system).collect()
             }
             None => return self.servers(Some(local.join("admin")).filter(|dir| (host.exists)(dir))),
@@ -268,7 +267,7 @@ mod tests {
         let server = Connection { server: vec!["a:1".into()], ..Default::default() };
         let context = Connection { cert_dir: Some("/c".into()), ..server.clone() };
         let key = Connection { key: Some("/k".into()), ..context.clone() };
-        let local = ["/l/scheduler-2/api.sock", "/l/admin", SYSTEM_SOCKET];
+        let local = ["/l/scheduler-2/api.sock", "/l/admin", SCHEDULER_SOCKET];
         let at = ("DRAY_LOCAL_DIR", "/l");
         let table = [
             (

@@ -85,6 +85,12 @@ pub(crate) fn resolve_with(
 }
 
 impl ClientConfig {
+    /// Returns a file with one user's context, for `context import`.
+    pub(crate) fn of(user: &str, context: ClusterContext) -> ClientConfig {
+        let name = format!("{user}@dray");
+        ClientConfig { current_context: Some(name.clone()), contexts: [(name, context)].into() }
+    }
+
     /// Reads the `clusterctl` configuration file. A missing file is an empty configuration.
     pub(crate) fn load() -> Result<ClientConfig> {
         let Some(path) = path() else { return Ok(ClientConfig::default()) };
@@ -125,6 +131,12 @@ impl ClientConfig {
             format!("context {name:?} not found; `clusterctl context list` shows the contexts")
         })
     }
+}
+
+/// Returns where the copy of a cluster's key is kept: next to the configuration file.
+pub(crate) fn key_path(cluster_id: &str) -> Result<PathBuf> {
+    let config = path().context("cannot locate the configuration file; set HOME or DRAY_CONFIG")?;
+    Ok(config.with_file_name(format!("cluster-{cluster_id}.key")))
 }
 
 fn path() -> Option<PathBuf> {

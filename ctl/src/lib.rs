@@ -2,7 +2,7 @@
 //!
 //! `cli` has the command line, and `cmd` one module per command. Below them, `wait`, `stream` and `render` are shared by
 //! commands; `object` has the kinds of objects, `manifest` reads files, `connection` finds the schedulers,
-//! and only `output` prints.
+//! `machine` sets up machines, and only `output` prints.
 
 mod cli;
 mod cmd;
@@ -10,6 +10,7 @@ mod connection;
 mod connections;
 mod context;
 mod error;
+mod machine;
 mod manifest;
 mod object;
 mod output;

@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Finds a tested version of CRIU that works on this kernel, or unpacks one from a newer Debian release. Sourced by setup-host.sh.
+# Finds a tested version of CRIU that works on this kernel, or unpacks one from a newer Debian release. Sourced by setup-host.sh
+# and doctor.sh.
 #
 # The result is $criu_prefix/criu: a symlink to the system's CRIU, or a launcher that runs the unpacked CRIU with
 # its own dynamic linker, because it needs a newer libc than Debian 12 has.
@@ -11,7 +12,7 @@ readonly criu_suites=(trixie sid)
 probe_criu() {
     local reason
     check_criu_version "$(criu_version "$1")" || return
-    if ! reason=$("$here/host/probe-criu.sh" "$1" 2>&1); then
+    if ! reason=$("${BASH_SOURCE[0]%/*}/probe-criu.sh" "$1" 2>&1); then
         tr '\n' ' ' <<<"$reason" | cut -c -240
         return 1
     fi
@@ -22,7 +23,7 @@ criu_version() { "$1" --version 2>/dev/null | awk '/^Version/ { print $2 }'; }
 # Fails and prints the reason unless CRIU version $1 is tested or listed in DRAY_ALLOW_CRIU.
 check_criu_version() {
     local tested name
-    tested=$(grep -v '^#' "$here/host/criu-versions.txt" | xargs)
+    tested=$(grep -v '^#' "${BASH_SOURCE[0]%/*}/criu-versions.txt" | xargs)
     for name in $tested ${DRAY_ALLOW_CRIU-}; do
         [[ ${name%.0} != "${1%.0}" ]] || return 0
     done
@@ -111,7 +112,7 @@ ensure_criu() {
 # Reports whether a working CRIU is installed. Changes nothing.
 check_criu() {
     local criu reason
-    for criu in "$criu_prefix/criu" "$(system_criu || true)"; do
+    for criu in {/usr,/usr/local}/lib/dray/criu/criu "$criu_prefix/criu" "$(system_criu || true)"; do
         [[ -x $criu ]] || continue
         if reason=$(probe_criu "$criu"); then
             say criu "$(criu_version "$criu") at $criu dumps and restores an open TCP connection"
@@ -119,5 +120,5 @@ check_criu() {
         fi
         say criu "$criu does not work here: $reason"
     done
-    problem "no working CRIU: run ${0##*/} without --check to install one; without it nothing can be migrated"
+    problem "no working CRIU, so nothing can be migrated: install the package dray-criu, or run setup-host.sh"
 }

@@ -16,6 +16,7 @@ if [[ -d /run/systemd/system ]]; then
     for package in "${missing[@]}"; do
         case $package in
         docker-registry) units+=(docker-registry.service) ;;
+        openssh-server) units+=(ssh.service ssh.socket) ;;
         docker.io) units+=(docker.service docker.socket) ;;
         esac
     done

@@ -1,9 +1,19 @@
 # shellcheck shell=bash
-# Reports missing kernel features that Dray uses, and the effect of each. Sourced by setup-host.sh.
+# Reports missing kernel features that Dray uses, and the effect of each. Sourced by setup-host.sh and doctor.sh.
 # Changes nothing: every probe runs in temporary namespaces.
 
+readonly pipe_max_size=4194304
+
+problems=0
+say() { printf '%-9s %s\n' "$1:" "$2"; }
+note() { say note "$1"; }
+problem() {
+    say PROBLEM "$1"
+    problems=$((problems + 1))
+}
+
 in_namespaces() { unshare --net --mount bash -euc "$1" >/dev/null 2>&1; }
-kernel_probe() { perl "$here/host/probe-kernel.pl" "$@" 2>/dev/null; }
+kernel_probe() { perl "${BASH_SOURCE[0]%/*}/probe-kernel.pl" "$@" 2>/dev/null; }
 
 has_user_namespaces() { unshare --user --map-root-user true 2>/dev/null; }
 has_time_namespaces() { [[ -e /proc/self/ns/time ]]; }
@@ -61,6 +71,16 @@ check_kernel() {
     say kernel "$(uname -r): $present features present"
     layout=$(cgroup_layout)
     if [[ -n $layout ]]; then say cgroups "$layout"; else problem "no usable cgroup hierarchy: containers cannot start"; fi
+}
+
+check_pipe_size() {
+    local size
+    size=$(</proc/sys/fs/pipe-max-size)
+    if ((size >= pipe_max_size)); then
+        say sysctl "fs.pipe-max-size is $size"
+    else
+        note "fs.pipe-max-size is $size, below $pipe_max_size: CRIU's lazy pages do not work"
+    fi
 }
 
 check_limits() {

@@ -103,8 +103,11 @@ use volumes::VolumeService;
 )]
 pub struct Options {
     /// Path to the configuration file (TOML).
-    #[arg(long, value_name = "FILE", default_value = "/etc/dray/node-agent.toml")]
+    #[arg(long, value_name = "FILE", default_value = dray_model::installed::AGENT_CONFIG)]
     pub config: PathBuf,
+    /// Only validate the configuration file.
+    #[arg(long)]
+    pub check: bool,
 }
 
 /// Runs the agent until it receives SIGTERM or SIGINT. Containers keep running after it exits.
@@ -113,6 +116,9 @@ pub struct Options {
 /// Fails if the configuration is invalid or the machine lacks a required feature.
 pub fn run(options: &Options) -> Result<()> {
     let config = Config::load(&options.config)?;
+    if options.check {
+        return Ok(());
+    }
     // A core dump would contain secrets and the memory of migrated tasks.
     nix::sys::prctl::set_dumpable(false).context("failed to disable core dumps")?;
     dray_proto::tls::install_crypto();

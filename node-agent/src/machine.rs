@@ -15,7 +15,6 @@ pub(crate) use config::{Config, Encryption};
 use crate::failpoint;
 use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, anyhow};
-use config::Tls;
 use container_checkpoint::criu::Criu;
 use container_image::ImageStore;
 use container_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
@@ -24,7 +23,7 @@ use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
 use dray_model::ids::InstanceId;
 use dray_model::node::NodeInfo;
-use dray_proto::tls::{CertificateFiles, Credentials};
+use dray_proto::tls::Credentials;
 use limits::NodeLimits;
 use node_info::about;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
@@ -99,7 +98,6 @@ impl Machine {
         }
         ids::ensure_unchanged(&config)?;
         let limits = NodeLimits::from_config(&config)?;
-        let Tls { ca, cert, key } = config.tls.clone();
         let mut about = about(&config, &limits, &version.unwrap_or_default(), layout(&cgroups))?;
         let is_encrypted = config.encryption == Encryption::Wireguard;
         about.capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
@@ -110,7 +108,7 @@ impl Machine {
         }
         Ok(Machine(Arc::new(Facilities {
             about,
-            credentials: Credentials::load(&CertificateFiles { ca, cert, key })?,
+            credentials: Credentials::load(&config.tls)?,
             runtime: Runtime::new(dir("containers"), run_dir)?,
             cgroups,
             images: ImageStore::open(dir("images"))

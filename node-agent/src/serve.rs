@@ -77,7 +77,6 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
     let listener =
         TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
     let callers = agent.machine.credentials.incoming(listener);
-    let callers = callers.context("failed to configure TLS with the node's certificates")?;
     let service = PeerServiceServer::new(agent.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);

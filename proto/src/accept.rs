@@ -1,9 +1,6 @@
 //! Accepts mutual TLS connections, and routes each one by the identity in its client certificate.
 
-use crate::connect::{ChannelError, certificates};
-use crate::tls::{Credentials, Peer, PeerError};
-use rustls::ServerConfig;
-use rustls::server::WebPkiClientVerifier;
+use crate::tls::{Connection, Credentials, Peer};
 use std::collections::VecDeque;
 use std::io;
 use std::net::IpAddr;
@@ -14,7 +11,6 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Delay after an accept error that an immediate retry won't fix, such as too many open files.
@@ -29,8 +25,8 @@ pub const HANDSHAKES_PER_ADDRESS: usize = 256;
 /// can't lock others out.
 const HANDSHAKES_MAX: usize = 8192;
 
-/// A connection from a client whose certificate, if it has one, was signed by the cluster CA.
-pub type AcceptedConnection = io::Result<TlsStream<TcpStream>>;
+/// A connection from a client whose certificate, if it has one, is trusted.
+pub type AcceptedConnection = io::Result<Connection>;
 
 /// The queues for accepted connections, which keep schedulers separate from all other clients.
 #[derive(Debug, Clone)]
@@ -44,61 +40,28 @@ pub struct AcceptQueues {
 }
 
 impl Credentials {
-    /// Returns a future that accepts TLS connections forever, and sends each to the queue for its kind of
-    /// client: schedulers, or all others.
-    ///
-    /// # Errors
-    /// Fails if the certificates are malformed.
-    pub fn accept(
-        &self,
-        listener: TcpListener,
-        queues: AcceptQueues,
-    ) -> Result<impl Future<Output = ()> + Send + use<>, ChannelError> {
-        let tls = TlsAcceptor::from(Arc::new(self.rustls_server(queues.is_public)?));
-        Ok(async move {
-            let mut handshakes = Handshakes::default();
-            loop {
-                match listener.accept().await {
-                    Ok((tcp, from)) => {
-                        handshakes.spawn(from.ip(), handshake_and_dispatch(tcp, tls.clone(), queues.clone()))
-                    }
-                    Err(error) => {
-                        tracing::warn!("failed to accept a connection: {error}");
-                        sleep(ACCEPT_RETRY_DELAY).await;
-                    }
+    /// Accepts TLS connections forever, and sends each to the queue for its kind of client: schedulers, or all others.
+    pub async fn accept(self, listener: TcpListener, queues: AcceptQueues) {
+        let mut handshakes = Handshakes::default();
+        loop {
+            match listener.accept().await {
+                Ok((tcp, from)) => {
+                    handshakes.spawn(from.ip(), handshake_and_dispatch(tcp, self.clone(), queues.clone()))
+                }
+                Err(error) => {
+                    tracing::warn!("failed to accept a connection: {error}");
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
-        })
+        }
     }
 
     /// Accepts TLS connections in a background task, for a server that treats all clients alike.
-    ///
-    /// # Errors
-    /// Fails if the certificates are malformed.
-    pub fn incoming(
-        &self,
-        listener: TcpListener,
-    ) -> Result<ReceiverStream<AcceptedConnection>, ChannelError> {
+    pub fn incoming(&self, listener: TcpListener) -> ReceiverStream<AcceptedConnection> {
         let (queue, connections) = mpsc::channel(1);
-        tokio::spawn(
-            self.accept(
-                listener,
-                AcceptQueues { schedulers: queue.clone(), others: queue, is_public: false },
-            )?,
-        );
-        Ok(ReceiverStream::new(connections))
-    }
-
-    fn rustls_server(&self, is_public: bool) -> Result<ServerConfig, ChannelError> {
-        let verifier = WebPkiClientVerifier::builder(Arc::new(self.roots()?));
-        let verifier = if is_public { verifier.allow_unauthenticated() } else { verifier }.build();
-        let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
-        let builder = ServerConfig::builder().with_client_cert_verifier(verifier);
-        let mut config =
-            builder.with_single_cert(certificates(&self.cert, "certificate")?, self.private_key()?)?;
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        config.alpn_protocols.extend(is_public.then(|| b"http/1.1".to_vec()));
-        Ok(config)
+        let queues = AcceptQueues { schedulers: queue.clone(), others: queue, is_public: false };
+        tokio::spawn(self.clone().accept(listener, queues));
+        ReceiverStream::new(connections)
     }
 }
 
@@ -126,10 +89,12 @@ impl Handshakes {
 }
 
 /// Performs the TLS handshake, and queues the connection if it succeeds.
-async fn handshake_and_dispatch(tcp: TcpStream, tls: TlsAcceptor, queues: AcceptQueues) {
+async fn handshake_and_dispatch(tcp: TcpStream, credentials: Credentials, queues: AcceptQueues) {
     let handshake = async {
         tcp.set_nodelay(true)?;
-        tls.accept(tcp).await
+        let changes = credentials.verifier().subscribe();
+        let tls = TlsAcceptor::from(Arc::new(credentials.server_config(queues.is_public)?));
+        io::Result::Ok(Connection::new(tls.accept(tcp).await?.into(), changes))
     };
     match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(stream)) => queues.dispatch(stream).await,
@@ -138,18 +103,10 @@ async fn handshake_and_dispatch(tcp: TcpStream, tls: TlsAcceptor, queues: Accept
     }
 }
 
-/// Returns the identity in a connection's client certificate.
-///
-/// # Errors
-/// Fails if there is no certificate, or it has no valid identity.
-pub fn peer_of(stream: &TlsStream<TcpStream>) -> Result<Peer, PeerError> {
-    let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    Peer::of_certificate(certificates.first().ok_or(PeerError::NoCertificate)?)
-}
-
 impl AcceptQueues {
-    async fn dispatch(&self, stream: TlsStream<TcpStream>) {
-        let is_scheduler = matches!(peer_of(&stream), Ok(Peer::Scheduler(_)));
+    async fn dispatch(&self, stream: Connection) {
+        let is_scheduler =
+            stream.peer().as_ref().is_ok_and(|client| matches!(client.peer, Peer::Scheduler(_)));
         let queue = if is_scheduler { &self.schedulers } else { &self.others };
         // The receiver is gone only while the process shuts down.
         let _ = queue.send(Ok(stream)).await;

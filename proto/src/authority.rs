@@ -1,42 +1,199 @@
-//! The cluster's certificate authority (CA): stores its key and certificate in a directory, and issues
-//! certificates.
+//! The cluster key, which is the certificate authority (CA), and from which the keys for secrets and backups derive.
 //!
-//! Private keys are readable only by their owner, are written before their certificate, and never appear in
-//! output. An existing CA or certificate is never replaced, so the cluster's trust does not change.
+//! Every scheduler has it in `cluster.key`: a CA certificate and its private key, as PEM. A rotation appends another
+//! pair. The pairs are numbered from 1, and none is ever dropped, so the newest file opens every backup.
 
-use crate::tls::{Credentials, Peer, SERVER_NAME};
+use crate::tls::{Credentials, CredentialsError, Peer, PublicKey, SERVER_NAME};
+use dray_linux::file::replace_file_durably;
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
+    IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
 };
-use std::fs;
-use std::io::Write;
+use ring::hmac::{self, HMAC_SHA256};
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fmt, fs, io};
 
-/// The name of the file with the key that schedulers use to encrypt secrets. The CA directory and every
-/// scheduler hold a copy of the same key.
-pub const SECRETS_KEY_FILE: &str = "secrets.key";
+pub const CLUSTER_KEY_FILE: &str = "cluster.key";
+/// The default lifetime of a daemon's certificate.
+pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Number of earlier CAs that sign the newest one, so that those who trust only them still recognize a scheduler.
+const CROSS_SIGNERS_MAX: usize = 16;
 
-/// The cluster's certificate authority, with its signing key loaded.
-pub struct Authority {
-    issuer: Issuer<'static, KeyPair>,
-    certificate: String,
-    dir: PathBuf,
+/// The contents of `cluster.key`. Safe to debug-print.
+pub struct ClusterKey {
+    earlier: Vec<Authority>,
+    newest: Authority,
+    /// The newest CA's certificates from the earlier CAs, as PEM.
+    cross_signed: String,
 }
 
-/// The subject of a certificate to be issued.
+struct Authority {
+    /// The self-signed certificate, as PEM.
+    root: String,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+/// What a certificate says.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateSubject {
-    /// The identity that the certificate asserts.
     pub peer: Peer,
-    /// The IPs on which the certificate's holder serves, listed as subject alternative names. Empty for a
-    /// client.
+    /// The IPs on which the holder serves. Only standard clients check them.
     pub addresses: Vec<IpAddr>,
+    /// Unix milliseconds, rounded up to a second.
+    pub expires_ms: u64,
+}
+
+/// The private key of a scheduler, node or user. Safe to debug-print.
+#[derive(Debug)]
+pub struct PrivateKey(KeyPair);
+
+/// Failure to read or write a key, or to issue a certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum AuthorityError {
+    #[error("failed to read {path}")]
+    Read {
+        path: PathBuf,
+        #[source]
+        cause: io::Error,
+    },
+    #[error("failed to write {path}")]
+    Write {
+        path: PathBuf,
+        #[source]
+        cause: io::Error,
+    },
+    #[error("not a cluster key: expected the PEM that `clusterctl cluster key` prints")]
+    Malformed,
+    #[error("invalid key or certificate")]
+    Certificate(#[from] rcgen::Error),
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
+}
+
+impl ClusterKey {
+    pub fn generate() -> Result<ClusterKey, AuthorityError> {
+        ClusterKey::parse(&new_authority(1)?)
+    }
+
+    /// Returns this cluster key with a new CA.
+    pub fn rotated(&self) -> Result<ClusterKey, AuthorityError> {
+        ClusterKey::parse(&(self.text() + &new_authority(self.number() + 1)?))
+    }
+
+    /// Loads the key from `file`, which is created if it doesn't exist.
+    pub fn ensure(file: &Path) -> Result<ClusterKey, AuthorityError> {
+        if !file.exists() {
+            ClusterKey::generate()?.save(file)?;
+        }
+        ClusterKey::load(file)
+    }
+
+    pub fn load(file: &Path) -> Result<ClusterKey, AuthorityError> {
+        let text = fs::read_to_string(file);
+        let key = text.and_then(|text| ClusterKey::parse(&text).map_err(io::Error::other));
+        key.map_err(|cause| AuthorityError::Read { path: file.into(), cause })
+    }
+
+    /// Replaces `file` atomically, for its owner only.
+    pub fn save(&self, file: &Path) -> Result<(), AuthorityError> {
+        write_private(file, &self.text())
+    }
+
+    pub fn parse(text: &str) -> Result<ClusterKey, AuthorityError> {
+        let blocks = pem::parse_many(text).map_err(|_| AuthorityError::Malformed)?;
+        let mut earlier = blocks.chunks(2).map(Authority::parse).collect::<Result<Vec<_>, _>>()?;
+        let newest = earlier.pop().ok_or(AuthorityError::Malformed)?;
+        let params = authority_params(number_after(&earlier), 0);
+        let signers = earlier.iter().rev().take(CROSS_SIGNERS_MAX);
+        let cross_signed =
+            signers.map(|signer| Ok(params.signed_by(newest.issuer.key(), &signer.issuer)?.pem()));
+        let cross_signed = cross_signed.collect::<Result<_, AuthorityError>>()?;
+        Ok(ClusterKey { earlier, newest, cross_signed })
+    }
+
+    /// Returns the text of the file, which is secret.
+    pub fn text(&self) -> String {
+        self.all().map(|one| one.root.clone() + &one.issuer.key().serialize_pem()).collect()
+    }
+
+    /// Returns the number of the newest CA.
+    pub fn number(&self) -> u32 {
+        number_after(&self.earlier)
+    }
+
+    /// Returns the newest CA's certificate, as PEM.
+    pub fn root(&self) -> &str {
+        &self.newest.root
+    }
+
+    /// Returns the certificates of CA `number` and of all later ones, as PEM.
+    pub fn roots_since(&self, number: u32) -> String {
+        (1..).zip(self.all()).filter(|(at, _)| *at >= number).map(|(_, one)| one.root.as_str()).collect()
+    }
+
+    /// Derives 32 secret bytes for `purpose` from each CA's key, oldest first.
+    pub fn derive(&self, purpose: &str) -> Vec<hmac::Tag> {
+        let master = |one: &Authority| hmac::Key::new(HMAC_SHA256, one.issuer.key().serialized_der());
+        self.all().map(|one| hmac::sign(&master(one), purpose.as_bytes())).collect()
+    }
+
+    /// Returns the name that the newest CA has in the certificates that it issues.
+    pub fn issuer_name(&self) -> String {
+        authority_name(self.number())
+    }
+
+    /// Returns a certificate from the newest CA, followed by that CA's cross-signed certificates, as PEM.
+    pub fn issue(&self, subject: &CertificateSubject, key: &PublicKey) -> Result<String, AuthorityError> {
+        let mut params = params(&subject.name());
+        params.not_after =
+            rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(subject.expires_ms.div_ceil(1000));
+        params.subject_alt_names = subject.alternative_names()?;
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        Ok(params.signed_by(key, &self.newest.issuer)?.pem() + &self.cross_signed)
+    }
+
+    /// Issues a certificate for a new private key.
+    pub fn credentials(&self, subject: &CertificateSubject) -> Result<Credentials, AuthorityError> {
+        let key = PrivateKey::generate()?;
+        Ok(Credentials::new(self.root(), &self.issue(subject, &key.public())?, &key.text())?)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Authority> {
+        self.earlier.iter().chain([&self.newest])
+    }
+}
+
+impl fmt::Debug for ClusterKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClusterKey").field("number", &self.number()).finish_non_exhaustive()
+    }
+}
+
+impl Authority {
+    fn parse(blocks: &[pem::Pem]) -> Result<Authority, AuthorityError> {
+        let [root, key] = blocks else { return Err(AuthorityError::Malformed) };
+        let key = KeyPair::try_from(key.contents()).map_err(|_| AuthorityError::Malformed)?;
+        let parsed = x509_parser::parse_x509_certificate(root.contents());
+        if !parsed.is_ok_and(|(_, root)| *root.public_key().subject_public_key.data == *key.der_bytes()) {
+            return Err(AuthorityError::Malformed);
+        }
+        let root = crate::tls::certificate_pem(root.contents());
+        Ok(Authority { issuer: Issuer::from_ca_cert_pem(&root, key)?, root })
+    }
 }
 
 impl CertificateSubject {
+    /// Returns a subject without addresses whose certificate is valid for `lifetime` from now on.
+    pub fn new(peer: Peer, lifetime: Duration) -> CertificateSubject {
+        let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
+        let expires_ms = dray_linux::clock::unix_ms().saturating_add(lifetime_ms);
+        CertificateSubject { peer, addresses: Vec::new(), expires_ms }
+    }
+
     /// The certificate's common name: `scheduler-1`, a node name or a user name.
     fn name(&self) -> String {
         match &self.peer {
@@ -46,20 +203,11 @@ impl CertificateSubject {
         }
     }
 
-    fn is_server(&self) -> bool {
-        match self.peer {
-            Peer::Scheduler(_) | Peer::Node(_) => true,
-            Peer::User(_) => false,
-        }
-    }
-
     fn alternative_names(&self) -> Result<Vec<SanType>, rcgen::Error> {
         let mut names = vec![SanType::URI(self.peer.to_string().try_into()?)];
-        if self.is_server() {
-            names.push(SanType::DnsName(SERVER_NAME.try_into()?));
-        }
-        // Standard clients recognize a scheduler by this name, so a node called `scheduler-1` must not get it.
+        // Standard clients recognize a scheduler by these names, so a node must not get them.
         if matches!(self.peer, Peer::Scheduler(_)) {
+            names.push(SanType::DnsName(SERVER_NAME.try_into()?));
             names.push(SanType::DnsName(self.name().try_into()?));
         }
         names.extend(self.addresses.iter().copied().map(SanType::IpAddress));
@@ -67,249 +215,97 @@ impl CertificateSubject {
     }
 }
 
-/// Failure to create or load the CA, or to issue a certificate.
-#[derive(Debug, thiserror::Error)]
-pub enum AuthorityError {
-    /// The directory contains no CA.
-    #[error("no certificate authority in {0}: create one with `clusterctl cluster init`")]
-    Absent(PathBuf),
-    /// The directory already contains a certificate.
-    #[error("a certificate already exists in {0}: move that directory away to issue a new one")]
-    Exists(PathBuf),
-    /// The CA's files can't be read.
-    #[error("failed to read {path}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        cause: std::io::Error,
-    },
-    /// A file or directory can't be written.
-    #[error("failed to write {path}")]
-    Write {
-        path: PathBuf,
-        #[source]
-        cause: std::io::Error,
-    },
-    /// The CA's files are corrupt, or a name is not valid in a certificate.
-    #[error("failed to create the certificate for {name}")]
-    Sign {
-        /// The certificate's subject, or the path of the corrupt CA certificate.
-        name: String,
-        #[source]
-        cause: rcgen::Error,
-    },
-}
-
-impl Authority {
-    /// Loads the CA from `dir`, or creates it if it does not exist.
-    pub fn ensure(dir: &Path) -> Result<Self, AuthorityError> {
-        match Self::load(dir) {
-            Err(AuthorityError::Absent(_)) => Self::create(dir),
-            found => found,
-        }
+impl PrivateKey {
+    pub fn generate() -> Result<PrivateKey, AuthorityError> {
+        Ok(PrivateKey(KeyPair::generate()?))
     }
 
-    /// Loads the CA from `dir`.
-    pub fn load(dir: &Path) -> Result<Self, AuthorityError> {
-        let file = certificate_file(dir);
+    /// Loads the key from `file`, which is created if it doesn't exist.
+    pub fn ensure(file: &Path) -> Result<PrivateKey, AuthorityError> {
         if !file.exists() {
-            return Err(AuthorityError::Absent(dir.to_owned()));
+            write_private(file, &PrivateKey::generate()?.text())?;
         }
-        let certificate = read(&file)?;
-        let key = read(&key_file(dir))?;
-        let issuer = KeyPair::from_pem(&key)
-            .and_then(|key| Issuer::from_ca_cert_pem(&certificate, key))
-            .map_err(|cause| AuthorityError::Sign { name: file.display().to_string(), cause })?;
-        Ok(Self { issuer, certificate, dir: dir.to_owned() })
+        let text = fs::read_to_string(file);
+        let key = text.and_then(|text| KeyPair::from_pem(&text).map_err(io::Error::other));
+        key.map(PrivateKey).map_err(|cause| AuthorityError::Read { path: file.into(), cause })
     }
 
-    fn create(dir: &Path) -> Result<Self, AuthorityError> {
-        let name = "dray CA";
-        let failed = |cause| AuthorityError::Sign { name: name.to_owned(), cause };
-        let key = KeyPair::generate().map_err(failed)?;
-        let mut params = valid_params(name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key).map_err(failed)?.pem();
-        make_private_dir(dir)?;
-        write(&key_file(dir), key.serialize_pem().as_bytes(), 0o600)?;
-        write(&certificate_file(dir), certificate.as_bytes(), 0o644)?;
-        Ok(Self { issuer: Issuer::new(params, key), certificate, dir: dir.to_owned() })
+    /// Returns the key as PEM.
+    pub fn text(&self) -> String {
+        self.0.serialize_pem()
     }
 
-    /// Issues a certificate, and writes `ca.pem`, `cert.pem` and `key.pem` to `dir`, which must not have a
-    /// certificate yet. A scheduler also gets [`SECRETS_KEY_FILE`].
-    pub fn issue(&self, holder: &CertificateSubject, dir: &Path) -> Result<(), AuthorityError> {
-        if dir.join("cert.pem").exists() {
-            return Err(AuthorityError::Exists(dir.to_owned()));
-        }
-        let Credentials { ca, cert, key } = self.credentials(holder)?;
-        make_private_dir(dir)?;
-        write(&dir.join("ca.pem"), &ca, 0o644)?;
-        write(&dir.join("key.pem"), &key, 0o600)?;
-        self.share_secrets_key(holder, dir)?;
-        write(&dir.join("cert.pem"), &cert, 0o644)
+    pub fn public(&self) -> PublicKey {
+        PublicKey(self.0.der_bytes().to_vec())
     }
 
-    /// Issues a certificate and its private key without writing them to disk.
-    pub fn credentials(&self, holder: &CertificateSubject) -> Result<Credentials, AuthorityError> {
-        let failed = |cause| AuthorityError::Sign { name: holder.name(), cause };
-        let key = KeyPair::generate().map_err(failed)?;
-        let mut params = valid_params(&holder.name());
-        params.subject_alt_names = holder.alternative_names().map_err(failed)?;
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
-        Ok(Credentials {
-            ca: self.certificate.clone().into(),
-            cert: certificate.pem().into(),
-            key: key.serialize_pem().into(),
-        })
-    }
-
-    /// Like [`Authority::issue`], but keeps an existing certificate instead of failing.
-    pub fn ensure_issued(&self, holder: &CertificateSubject, dir: &Path) -> Result<(), AuthorityError> {
-        match self.issue(holder, dir) {
-            Err(AuthorityError::Exists(_)) => self.share_secrets_key(holder, dir),
-            issued => issued,
-        }
-    }
-
-    /// Returns the key that schedulers use to encrypt secrets, and generates it if needed. The key is 32
-    /// random bytes, in hexadecimal.
-    pub fn ensure_secrets_key(&self) -> Result<String, AuthorityError> {
-        let file = self.dir.join(SECRETS_KEY_FILE);
-        if !file.exists() {
-            let failed = |_| AuthorityError::Write {
-                path: file.clone(),
-                cause: std::io::Error::other("failed to generate random bytes"),
-            };
-            let key: [u8; 32] =
-                ring::rand::generate(&ring::rand::SystemRandom::new()).map_err(failed)?.expose();
-            write(&file, key.map(|byte| format!("{byte:02x}")).concat().as_bytes(), 0o600)?;
-        }
-        read(&file)
-    }
-
-    fn share_secrets_key(&self, holder: &CertificateSubject, dir: &Path) -> Result<(), AuthorityError> {
-        let file = dir.join(SECRETS_KEY_FILE);
-        if !matches!(holder.peer, Peer::Scheduler(_)) || file.exists() {
-            return Ok(());
-        }
-        write(&file, self.ensure_secrets_key()?.as_bytes(), 0o600)
+    /// Returns a certificate signing request as PEM, which proves that its sender has this key.
+    pub fn request(&self) -> Result<String, AuthorityError> {
+        Ok(CertificateParams::default().serialize_request(&self.0)?.pem()?)
     }
 }
 
-fn certificate_file(dir: &Path) -> PathBuf {
-    dir.join("ca.pem")
+/// Returns the key that has signed a certificate signing request. The rest of the request is ignored.
+pub fn requested_key(request: &str) -> Result<PublicKey, AuthorityError> {
+    let key = CertificateSigningRequestParams::from_pem(request)?.public_key;
+    if *key.algorithm() != PKCS_ECDSA_P256_SHA256 {
+        return Err(rcgen::Error::UnsupportedSignatureAlgorithm.into());
+    }
+    Ok(PublicKey(key.der_bytes().to_vec()))
 }
 
-fn key_file(dir: &Path) -> PathBuf {
-    dir.join("ca-key.pem")
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static rcgen::SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
 }
 
-/// Certificate parameters with a validity period from 2020 to 2040, so that neither expiry nor a wrong clock
-/// breaks the cluster.
-fn valid_params(name: &str) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.not_before = rcgen::date_time_ymd(2020, 1, 1);
-    params.not_after = rcgen::date_time_ymd(2040, 1, 1);
-    params.distinguished_name.push(DnType::CommonName, name);
+fn number_after(earlier: &[Authority]) -> u32 {
+    u32::try_from(earlier.len() + 1).unwrap_or(u32::MAX)
+}
+
+fn authority_name(number: u32) -> String {
+    format!("dray CA {number}")
+}
+
+/// Returns the PEM of a new CA's certificate and key.
+fn new_authority(number: u32) -> Result<String, AuthorityError> {
+    let key = KeyPair::generate()?;
+    // One cross-signed CA may stand between this one and a holder.
+    Ok(authority_params(number, 1).self_signed(&key)?.pem() + &key.serialize_pem())
+}
+
+fn authority_params(number: u32, intermediates: u8) -> CertificateParams {
+    let mut params = params(&authority_name(number));
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(intermediates));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
 }
 
-fn make_private_dir(dir: &Path) -> Result<(), AuthorityError> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|cause| AuthorityError::Write { path: dir.to_owned(), cause })
+/// Every certificate is valid from long ago, so that a clock that is behind rejects none.
+fn params(name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+    params.not_after = rcgen::date_time_ymd(2120, 1, 1);
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.use_authority_key_identifier_extension = true;
+    // The default derives from the key, which a renewal keeps.
+    let random = ring::rand::generate::<[u8; 16]>(&ring::rand::SystemRandom::new());
+    params.serial_number = random.ok().map(|random| rcgen::SerialNumber::from_slice(&random.expose()));
+    params
 }
 
-fn read(file: &Path) -> Result<String, AuthorityError> {
-    fs::read_to_string(file).map_err(|cause| AuthorityError::Read { path: file.to_owned(), cause })
-}
-
-/// Atomically writes a file with the given mode.
-fn write(file: &Path, text: &[u8], mode: u32) -> Result<(), AuthorityError> {
-    let fresh = file.with_extension("new");
-    let written = || -> std::io::Result<()> {
-        // An existing temporary file may be a symlink or belong to another user. If it can't be removed, the
-        // open fails.
-        let _ = fs::remove_file(&fresh);
-        let mut options = fs::OpenOptions::new();
-        options.write(true).create_new(true).mode(mode);
-        let mut open = options.open(&fresh)?;
-        open.write_all(text)?;
-        open.sync_data()?;
-        fs::rename(&fresh, file)
+fn write_private(file: &Path, text: &str) -> Result<(), AuthorityError> {
+    let write = || {
+        crate::tls::ensure_private_parent(file)?;
+        replace_file_durably(file, text.as_bytes())
     };
-    written().map_err(|cause| AuthorityError::Write { path: file.to_owned(), cause })
+    write().map_err(|cause| AuthorityError::Write { path: file.into(), cause })
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::tls::CertificateFiles;
-    use std::os::unix::fs::PermissionsExt;
-
-    fn node(name: &str) -> CertificateSubject {
-        CertificateSubject {
-            peer: Peer::Node(name.parse().unwrap()),
-            addresses: vec!["10.0.0.1".parse().unwrap()],
-        }
-    }
-
-    fn files(dir: &Path) -> CertificateFiles {
-        CertificateFiles { ca: dir.join("ca.pem"), cert: dir.join("cert.pem"), key: dir.join("key.pem") }
-    }
-
-    #[test]
-    fn node_cannot_have_a_schedulers_dns_name() {
-        let name = SanType::DnsName("scheduler-1".try_into().unwrap());
-        let scheduler = CertificateSubject { peer: Peer::Scheduler(1), addresses: Vec::new() };
-        assert!(scheduler.alternative_names().unwrap().contains(&name));
-        assert!(!node("scheduler-1").alternative_names().unwrap().contains(&name));
-    }
-
-    #[test]
-    fn keys_are_owner_only() {
-        let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::ensure(&dir.path().join("ca")).unwrap();
-        for peer in ["dray://scheduler/2", "dray://node/node-1", "dray://user/admin"] {
-            let holder = CertificateSubject { peer: peer.parse().unwrap(), addresses: Vec::new() };
-            let to = dir.path().join(holder.name());
-            authority.issue(&holder, &to).unwrap();
-            Credentials::load(&files(&to)).unwrap();
-            let mode = fs::metadata(to.join("key.pem")).unwrap().permissions().mode();
-            assert_eq!(mode & 0o777, 0o600, "{peer}");
-        }
-        let key = fs::metadata(dir.path().join("ca/ca-key.pem")).unwrap();
-        assert_eq!(key.permissions().mode() & 0o777, 0o600);
-    }
-
-    #[test]
-    fn existing_certificates_are_kept() {
-        let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        let first = Authority::ensure(&at("ca")).unwrap();
-        first.issue(&node("a"), &at("a")).unwrap();
-        let before = fs::read(at("a/cert.pem")).unwrap();
-        // The existing CA signs the certificate of a machine that joins later.
-        let again = Authority::ensure(&at("ca")).unwrap();
-        again.issue(&node("b"), &at("b")).unwrap();
-        assert_eq!(fs::read(at("b/ca.pem")).unwrap(), fs::read(at("a/ca.pem")).unwrap());
-        assert!(matches!(again.issue(&node("a"), &at("a")), Err(AuthorityError::Exists(_))));
-        again.ensure_issued(&node("a"), &at("a")).unwrap();
-        assert_eq!(fs::read(at("a/cert.pem")).unwrap(), before);
-        assert!(matches!(Authority::load(&at("none")), Err(AuthorityError::Absent(_))));
-    }
-
-    #[test]
-    fn key_write_ignores_planted_symlink() {
-        let dir = tempfile::tempdir().unwrap();
-        let [key, trap, theirs] = ["key.pem", "key.new", "theirs"].map(|name| dir.path().join(name));
-        fs::write(&theirs, "").unwrap();
-        std::os::unix::fs::symlink(&theirs, trap).unwrap();
-        write(&key, b"secret", 0o600).unwrap();
-        assert_eq!([read(&key).unwrap(), read(&theirs).unwrap()], ["secret", ""]);
-    }
-}
+mod tests;

@@ -6,9 +6,10 @@
 //!
 //! The first two lines are readable without the key, and are authenticated with the contents.
 
+use crate::authority::ClusterKey;
 use dray_model::ClusterId;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::hmac::{self, HMAC_SHA256};
+use ring::hmac::Tag;
 use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +44,9 @@ struct Header {
 pub enum BackupError {
     #[error("the file is not a backup of a cluster's state, or its beginning is damaged")]
     NotABackup,
-    #[error("the backup of cluster {0} was encrypted with another key; use the secrets.key of that cluster")]
+    #[error(
+        "the backup of cluster {0} was encrypted with another key; use the newest cluster.key of that cluster"
+    )]
     WrongKey(ClusterId),
     #[error("the backup is damaged or incomplete; use another one")]
     Damaged,
@@ -51,27 +54,18 @@ pub enum BackupError {
     Encrypt,
 }
 
-/// The key for backups, derived from the cluster's `secrets.key`. Safe to debug-print.
-#[derive(Debug, Clone)]
-pub struct BackupKey(hmac::Key);
-
-impl BackupKey {
-    /// Derives the key from the contents of `secrets.key`.
-    pub fn new(secrets_key: &[u8]) -> BackupKey {
-        BackupKey(hmac::Key::new(HMAC_SHA256, secrets_key.trim_ascii()))
-    }
-
-    /// Returns a backup file with these contents.
+impl ClusterKey {
+    /// Returns a backup file with these contents, encrypted with the newest key.
     ///
     /// # Errors
     /// Fails if the system has no random numbers.
-    pub fn seal(&self, summary: Summary, mut contents: Vec<u8>) -> Result<Vec<u8>, BackupError> {
-        let header =
-            serde_json::to_vec(&Header { key_id: self.id(), summary }).map_err(|_| BackupError::Encrypt)?;
+    pub fn seal_backup(&self, summary: Summary, mut contents: Vec<u8>) -> Result<Vec<u8>, BackupError> {
+        let (key_id, cipher) = self.backup_keys().last().ok_or(BackupError::Encrypt)?;
+        let header = serde_json::to_vec(&Header { key_id, summary }).map_err(|_| BackupError::Encrypt)?;
         let head = [MAGIC, &header, b"\n"].concat();
         let nonce: [u8; NONCE_LEN] =
             generate(&SystemRandom::new()).map_err(|_| BackupError::Encrypt)?.expose();
-        self.cipher()?
+        cipher
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(&head), &mut contents)
             .map_err(|_| BackupError::Encrypt)?;
         Ok([&head[..], &nonce, &contents].concat())
@@ -81,28 +75,26 @@ impl BackupKey {
     ///
     /// # Errors
     /// Fails if the file has another key, or if any byte of it has changed.
-    pub fn open<'a>(&self, file: &'a mut [u8]) -> Result<(Summary, &'a [u8]), BackupError> {
+    pub fn open_backup<'a>(&self, file: &'a mut [u8]) -> Result<(Summary, &'a [u8]), BackupError> {
         let line =
             file.strip_prefix(MAGIC).and_then(|rest| rest.split_inclusive(|byte| *byte == b'\n').next());
         let line = line.ok_or(BackupError::NotABackup)?;
         let header: Header = serde_json::from_slice(line).map_err(|_| BackupError::NotABackup)?;
-        if header.key_id != self.id() {
-            return Err(BackupError::WrongKey(header.summary.cluster));
-        }
+        let found = self.backup_keys().find(|(id, _)| *id == header.key_id);
+        let (_, cipher) = found.ok_or(BackupError::WrongKey(header.summary.cluster))?;
         let (head, rest) = file.split_at_mut(MAGIC.len() + line.len());
         let (nonce, sealed) = rest.split_first_chunk_mut().ok_or(BackupError::Damaged)?;
-        let opened =
-            self.cipher()?.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(head), sealed);
+        let opened = cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(head), sealed);
         Ok((header.summary, opened.map_err(|_| BackupError::Damaged)?))
     }
 
-    fn cipher(&self) -> Result<LessSafeKey, BackupError> {
-        let key = UnboundKey::new(&AES_256_GCM, hmac::sign(&self.0, b"backup cipher").as_ref());
-        key.map(LessSafeKey::new).map_err(|_| BackupError::Encrypt)
-    }
-
-    fn id(&self) -> u64 {
-        hmac::sign(&self.0, b"backup id").as_ref().first_chunk().copied().map_or(0, u64::from_le_bytes)
+    /// Returns each key for backups with its ID, oldest first.
+    fn backup_keys(&self) -> impl Iterator<Item = (u64, LessSafeKey)> {
+        let derive = |(id, key): (Tag, Tag)| {
+            let cipher = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_ref()).ok()?);
+            Some((u64::from_le_bytes(*id.as_ref().first_chunk()?), cipher))
+        };
+        self.derive("backup id").into_iter().zip(self.derive("backup cipher")).filter_map(derive)
     }
 }
 
@@ -112,7 +104,7 @@ mod tests {
 
     #[test]
     fn only_an_intact_file_opens_and_only_with_its_key() {
-        let (key, cluster) = (BackupKey::new(b"one\n"), ClusterId(7));
+        let (key, cluster) = (ClusterKey::generate().unwrap(), ClusterId(7));
         let summary = Summary {
             cluster,
             index: 1,
@@ -122,15 +114,18 @@ mod tests {
             workloads: 5,
             tasks: 6,
         };
-        let file = key.seal(summary.clone(), b"password".to_vec()).unwrap();
+        let file = key.seal_backup(summary.clone(), b"password".to_vec()).unwrap();
         assert!(!file.windows(8).any(|part| part == b"password"));
-        assert_eq!(BackupKey::new(b"one").open(&mut file.clone()), Ok((summary, &b"password"[..])));
-        assert_eq!(BackupKey::new(b"two").open(&mut file.clone()), Err(BackupError::WrongKey(cluster)));
+        let (rotated, other) = (key.rotated().unwrap(), ClusterKey::generate().unwrap());
+        let newer = rotated.seal_backup(summary.clone(), Vec::new()).unwrap();
+        assert_eq!(key.open_backup(&mut newer.clone()), Err(BackupError::WrongKey(cluster)));
+        assert_eq!(rotated.open_backup(&mut file.clone()), Ok((summary, &b"password"[..])));
+        assert_eq!(other.open_backup(&mut file.clone()), Err(BackupError::WrongKey(cluster)));
         for at in 0..file.len() {
             let mut flipped = file.clone();
             flipped[at] ^= 1;
             assert!(
-                key.open(&mut flipped).is_err() && key.open(&mut file[..at].to_vec()).is_err(),
+                key.open_backup(&mut flipped).is_err() && key.open_backup(&mut file[..at].to_vec()).is_err(),
                 "byte {at}"
             );
         }

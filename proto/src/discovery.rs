@@ -7,8 +7,7 @@ use crate::connect::{ChannelError, ExpectedPeer};
 use crate::internal::agent_message::Message;
 use crate::internal::session_service_client::SessionServiceClient;
 use crate::internal::{AgentMessage, Hello, SchedulerMessage};
-use crate::status::Reason;
-use crate::status::leader_hint;
+use crate::status::{Reason, cause, leader_hint};
 use crate::tls::Credentials;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -42,7 +41,7 @@ pub struct LeaderSession {
 /// Failure to open a session with the leader.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
-    /// The scheduler's address or the certificates are malformed.
+    /// The scheduler's address is malformed.
     #[error(transparent)]
     Channel(#[from] ChannelError),
     /// The scheduler at this address did not respond in time.
@@ -65,10 +64,20 @@ impl DiscoveryError {
     }
 
     /// The scheduler's message, if it refused the agent for a reason that only an operator can fix.
-    pub fn permanent_refusal(&self) -> Option<&str> {
+    pub fn permanent_refusal(&self) -> Option<String> {
+        use Reason::{AgentVersion, ClusterOnHold, LogMismatch, NodeNotApproved};
         let DiscoveryError::Refused { status, .. } = self else { return None };
-        matches!(Reason::of(status)?, Reason::AgentVersion | Reason::LogMismatch | Reason::ClusterOnHold)
-            .then(|| status.message())
+        if matches!(Reason::of(status), Some(AgentVersion | LogMismatch | ClusterOnHold | NodeNotApproved)) {
+            return Some(status.message().into());
+        }
+        // The layers between TLS and gRPC keep only the text of an alert.
+        let cause = cause(status);
+        let is_distrust = ["Certificate", "certificate", "UnknownCA", "DecryptError"]
+            .iter()
+            .any(|word| cause.contains(word));
+        is_distrust.then(|| {
+            format!("{cause}; if the node was revoked or is in another cluster, add it again with `clusterctl node add`")
+        })
     }
 }
 

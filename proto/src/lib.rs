@@ -7,7 +7,8 @@
 //! - [`connect`] opens connections and verifies the server's identity.
 //! - [`accept`] accepts incoming connections.
 //! - [`discovery`] finds the leader.
-//! - [`authority`] issues the certificates.
+//! - [`authority`] has the cluster key, and issues the certificates.
+//! - [`join`] encodes join tokens.
 //! - [`status`] has the reasons and details of errors.
 
 #![forbid(unsafe_code)]
@@ -18,6 +19,7 @@ pub mod backup;
 pub mod connect;
 pub mod convert;
 pub mod discovery;
+pub mod join;
 pub mod status;
 pub mod time;
 pub mod tls;
@@ -35,15 +37,17 @@ pub const COMMENTED_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"),
 
 /// Implements `Debug` without any field, so that passwords and secret values never appear in logs.
 macro_rules! opaque_debug {
-    ($($message:ident),+) => {$(
-        impl std::fmt::Debug for v1::$message {
+    ($package:ident: $($message:ident),+) => {$(
+        impl std::fmt::Debug for $package::$message {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.debug_struct(stringify!($message)).finish_non_exhaustive()
             }
         }
     )+};
 }
-opaque_debug!(RegistrySettings, Secret, SecretValues, ApplyRequest, CreateTokenResponse);
+opaque_debug!(v1: RegistrySettings, Secret, SecretValues, ApplyRequest);
+opaque_debug!(v1: CreateTokenResponse, CreateJoinTokenResponse, ClusterKeyFile);
+opaque_debug!(internal: JoinTokenContents, JoinRequest, SchedulerSetup);
 
 mod generated {
     #![allow(

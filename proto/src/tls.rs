@@ -4,18 +4,27 @@
 //! certificate's URI SAN identifies its holder: `dray://scheduler/<id>`, `dray://node/<name>` or
 //! `dray://user/<name>`.
 
+mod connection;
+mod credentials;
+mod verifier;
+
+pub use connection::{Connection, PeerCertificate};
+pub(crate) use credentials::certificates;
+pub use credentials::{CertificateFiles, Credentials, CredentialsError};
+
 use crate::status::Reason;
 use dray_model::NodeName;
+use ring::digest::{SHA256, digest};
 use rustls::CipherSuite;
-use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use std::fmt;
-use std::path::{Path, PathBuf};
-use x509_parser::extensions::{GeneralName, ParsedExtension};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::{fmt, fs, io};
+use x509_parser::extensions::GeneralName;
+use x509_parser::time::ASN1Time;
 
-/// The DNS name in every server certificate. Clients need not know a server's host name, because the URI SAN
-/// determines its identity.
+/// The DNS name in every scheduler's certificate, for standard clients. Dray's own check the URI SAN.
 pub const SERVER_NAME: &str = "dray";
 
 /// The identity that a TLS certificate asserts: a scheduler, a node or a user.
@@ -71,102 +80,82 @@ pub enum PeerError {
 }
 
 impl Peer {
-    /// Reads the identity from a DER-encoded certificate.
+    /// Identifies the sender of a request. Fails like [`Certificate::of_request`].
+    pub fn of_request<T>(request: &tonic::Request<T>) -> Result<Peer, tonic::Status> {
+        Ok(Certificate::of_request(request)?.peer.clone())
+    }
+}
+
+/// What Dray reads from a certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Certificate {
+    pub peer: Peer,
+    pub key: PublicKey,
+    /// The common name of the CA that has signed the certificate.
+    pub issuer: String,
+    /// The period of validity, in Unix milliseconds.
+    pub starts_ms: u64,
+    pub expires_ms: u64,
+}
+
+/// The bits of a public key. A daemon's is a point on the curve P-256.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PublicKey(pub(crate) Vec<u8>);
+
+impl PublicKey {
+    /// Returns the hash by which the cluster lists and revokes the key.
+    pub fn id(&self) -> String {
+        hex::encode(digest(&SHA256, &self.0))
+    }
+}
+
+impl Certificate {
+    /// Returns the client certificate of a request's connection.
     ///
     /// # Errors
-    /// Fails if the certificate is malformed or has no valid `dray://` URI SAN.
-    pub fn of_certificate(der: &[u8]) -> Result<Peer, PeerError> {
+    /// Returns `UNAUTHENTICATED` if there is none.
+    pub fn of_request<T>(request: &tonic::Request<T>) -> Result<Arc<Certificate>, tonic::Status> {
+        let certificate = request.extensions().get::<PeerCertificate>().cloned();
+        let certificate = certificate.unwrap_or(Err(PeerError::NoCertificate));
+        certificate.map_err(|error| Reason::Unauthenticated.status(error.to_string()))
+    }
+
+    fn first_of(chain: &[CertificateDer<'_>]) -> Result<Certificate, PeerError> {
+        Certificate::parse(chain.first().ok_or(PeerError::NoCertificate)?)
+    }
+
+    fn parse(der: &[u8]) -> Result<Certificate, PeerError> {
         let (_, certificate) = x509_parser::parse_x509_certificate(der).map_err(|_| PeerError::Malformed)?;
-        let names = certificate.extensions().iter().find_map(|e| match e.parsed_extension() {
-            ParsedExtension::SubjectAlternativeName(names) => Some(&names.general_names),
-            _ => None,
-        });
-        let uri = names.into_iter().flatten().find_map(|name| match name {
+        let names = certificate.subject_alternative_name().map_err(|_| PeerError::Malformed)?;
+        let uri = names.iter().flat_map(|names| &names.value.general_names).find_map(|name| match name {
             GeneralName::URI(uri) if uri.starts_with("dray://") => Some(*uri),
             _ => None,
         });
-        uri.ok_or(PeerError::MissingIdentity)?.parse()
-    }
-
-    /// Identifies the sender of a request: the `Peer` that the listener has put into the request's extensions,
-    /// or else the holder of the client certificate.
-    ///
-    /// # Errors
-    /// Returns `UNAUTHENTICATED` if there is neither, or if the certificate has no valid identity.
-    pub fn of_request<T>(request: &tonic::Request<T>) -> Result<Peer, tonic::Status> {
-        if let Some(stated) = request.extensions().get::<Peer>() {
-            return Ok(stated.clone());
-        }
-        let certificates = request.peer_certs().unwrap_or_default();
-        let leaf = certificates.first().ok_or(PeerError::NoCertificate);
-        leaf.and_then(|leaf| Peer::of_certificate(leaf))
-            .map_err(|e| Reason::Unauthenticated.status(e.to_string()))
+        let issuer = certificate.issuer().iter_common_name().find_map(|name| name.as_str().ok());
+        let ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000);
+        Ok(Certificate {
+            peer: uri.ok_or(PeerError::MissingIdentity)?.parse()?,
+            key: PublicKey(certificate.public_key().subject_public_key.data.to_vec()),
+            issuer: issuer.unwrap_or_default().into(),
+            starts_ms: ms(certificate.validity().not_before),
+            expires_ms: ms(certificate.validity().not_after),
+        })
     }
 }
 
-/// Paths of a process's TLS certificate files.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CertificateFiles {
-    /// The cluster CA's certificate, PEM.
-    pub ca: PathBuf,
-    /// The process's own certificate, PEM.
-    pub cert: PathBuf,
-    /// The process's private key, PEM.
-    pub key: PathBuf,
+pub(crate) fn certificate_pem(der: &[u8]) -> String {
+    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    pem::encode_config(&pem::Pem::new("CERTIFICATE", der), config)
 }
 
-/// Failure to read a certificate or key file.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to read {path}")]
-pub struct CertificateFileError {
-    path: PathBuf,
-    #[source]
-    cause: std::io::Error,
-}
-
-/// A process's TLS credentials: its certificate and private key, and the CA that it trusts.
-#[derive(Clone)]
-pub struct Credentials {
-    pub(crate) ca: Vec<u8>,
-    pub(crate) cert: Vec<u8>,
-    pub(crate) key: Vec<u8>,
-}
-
-impl fmt::Debug for Credentials {
-    /// Omits all fields, so that the private key never appears in logs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").finish_non_exhaustive()
-    }
-}
-
-impl Credentials {
-    /// Reads the CA certificate, the process's certificate and its private key from disk.
-    pub fn load(files: &CertificateFiles) -> Result<Credentials, CertificateFileError> {
-        let read = |path: &Path| {
-            std::fs::read(path).map_err(|cause| CertificateFileError { path: path.into(), cause })
-        };
-        Ok(Credentials { ca: read(&files.ca)?, cert: read(&files.cert)?, key: read(&files.key)? })
-    }
-
-    /// Returns credentials without a certificate, for a client that authenticates with a token. `ca` is PEM.
-    pub fn anonymous(ca: Vec<u8>) -> Credentials {
-        Credentials { ca, cert: Vec::new(), key: Vec::new() }
-    }
-
-    /// Returns the certificates of the trusted CAs, as PEM.
-    pub fn ca(&self) -> String {
-        String::from_utf8_lossy(&self.ca).into_owned()
-    }
-
-    /// Returns the identity in the process's own certificate.
-    pub fn identity(&self) -> Result<Peer, PeerError> {
-        Peer::of_certificate(&CertificateDer::from_pem_slice(&self.cert).map_err(|_| PeerError::Malformed)?)
-    }
+/// Creates the directory of `file`, for its owner only.
+pub(crate) fn ensure_private_parent(file: &Path) -> io::Result<()> {
+    file.parent().map_or(Ok(()), |dir| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir))
 }
 
 /// Installs the process-wide rustls crypto provider. Call once at startup.
 pub fn install_crypto() {
-    let mut provider = ring::default_provider();
+    let mut provider = rustls::crypto::ring::default_provider();
     // Prefer SHA-256: CPUs accelerate it but not SHA-384, which accounts for a third of a handshake's time.
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     // Fails only if a provider is already installed, which is harmless.
@@ -179,10 +168,8 @@ mod tests {
 
     #[test]
     fn request_without_certificate_is_unauthenticated() {
-        let mut request = tonic::Request::new(());
+        let request = tonic::Request::new(());
         assert_eq!(Peer::of_request(&request).unwrap_err().code(), tonic::Code::Unauthenticated);
-        request.extensions_mut().insert(Peer::User("ann".into()));
-        assert_eq!(Peer::of_request(&request).unwrap(), Peer::User("ann".into()));
     }
 
     #[test]

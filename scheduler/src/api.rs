@@ -18,6 +18,7 @@ pub mod error;
 mod events;
 mod image_progress;
 mod images;
+mod join;
 mod kind;
 pub mod limits;
 mod logs;
@@ -34,6 +35,7 @@ mod registries;
 mod secrets;
 mod stream;
 mod tasks;
+mod trust;
 mod users;
 mod volumes;
 mod watch;
@@ -71,8 +73,6 @@ pub struct Api {
     agents: AgentChannels,
     transfers: ProgressTracker,
     audit: AuditLog,
-    /// The certificate of the cluster's CA, as PEM.
-    ca: Arc<str>,
     /// The user whose request is being served. `None` in the scheduler's own work, and for nodes.
     caller: Option<Arc<Caller>>,
 }
@@ -85,11 +85,11 @@ impl Api {
         transfers: ProgressTracker,
         audit: AuditLog,
     ) -> Api {
-        let ca = credentials.ca().into();
-        Api { cluster, agents: AgentChannels::new(credentials), transfers, audit, ca, caller: None }
+        Api { cluster, agents: AgentChannels::new(credentials), transfers, audit, caller: None }
     }
 
-    /// Registers all API services. Only users may call them, except `NodeSecretService`, which only nodes may call.
+    /// Registers all API services. Only users may call them, except `NodeSecretService`, which is for nodes, and
+    /// `JoinService`, which is for new machines.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
             ($($module:ident::$server:ident),+) => {$(
@@ -113,6 +113,7 @@ impl Api {
             registry_service_server::RegistryServiceServer,
             secret_service_server::SecretServiceServer,
             task_service_server::TaskServiceServer,
+            trust_service_server::TrustServiceServer,
             user_service_server::UserServiceServer,
             volume_service_server::VolumeServiceServer,
             workload_service_server::WorkloadServiceServer
@@ -120,6 +121,7 @@ impl Api {
         let secrets =
             NodeSecretServiceServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(secrets, nodes_only));
+        routes.add_service(join::server(self.clone()));
     }
 
     /// Returns the cluster state with all writes that were acknowledged before the call. Copies no table.

@@ -17,10 +17,8 @@ use crate::session_registry::SessionRegistry;
 use crate::telemetry::raft_logger;
 use crate::transfers::{self, ProgressTracker};
 use crate::vault::Vault;
-use crate::{health, membership, notifier, state_backup, upgrade};
-use anyhow::{Context, Result, anyhow, bail};
-use dray_proto::authority::SECRETS_KEY_FILE;
-use dray_proto::tls::{Credentials, Peer};
+use crate::{health, membership, notifier, state_backup, trust, upgrade};
+use anyhow::{Context, Result, anyhow};
 use scheduler_core::{Replica, replica};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -47,17 +45,14 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 /// # Errors
 /// Fails if the scheduler can't start, or if the Raft replica fails.
 pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
-    let credentials = Credentials::load(&config.tls)?;
-    let vault = Vault::load(&config.tls.key.with_file_name(SECRETS_KEY_FILE))?;
-    let liveness = config.timing.liveness();
-    let Ok(Peer::Scheduler(id)) = credentials.identity() else {
-        bail!("tls.cert: {} is not the certificate of a scheduler", config.tls.cert.display());
-    };
+    let vault = Vault::load(&config.key_file)?;
+    let credentials = trust::own_credentials(&config, &vault)?;
     let peers = Peers::new(credentials.clone(), raft_runtime.clone());
-    let (handle, failure) = start_replica(&config, id, peers.clone()).await?;
-    let cluster = Cluster::new(handle, peers, config.advertise, liveness, vault);
+    let (handle, failure) = start_replica(&config, peers.clone()).await?;
+    let cluster = Cluster::new(handle, peers, &config, vault);
+    let renewing = trust::renew_own(cluster.clone(), credentials.clone())?;
     membership::check_start(&cluster, &config.data_dir).await?;
-    let sessions = SessionRegistry::new(liveness);
+    let sessions = SessionRegistry::new(config.timing.liveness());
     let stop = CancellationToken::new();
     // Also stops the servers if startup fails.
     let _stop_on_drop = stop.drop_guard_ref();
@@ -84,13 +79,15 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.spawn(notifier::run(cluster.clone(), sessions.clone()));
     background.spawn(upgrade::run(cluster.clone(), sessions.clone()));
     background.spawn(sessions.clone().observe_leaders(cluster.clone()));
+    background.spawn(renewing);
+    background.spawn(trust::finish_rotations(cluster.clone()));
     background.spawn(endpoints.run());
     background.spawn(health::report(cluster.clone(), services.health.clone()));
     background.spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
     background.spawn(state_backup::run(cluster.clone(), config.state_backup.clone()));
     let planning = config.planning();
     background.spawn(Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run());
-    tracing::info!(id, listen = %config.listen, "serving");
+    tracing::info!(id = config.id, listen = %config.listen, "serving");
     let ended = tokio::select! {
         ended = wait_for_shutdown(failure) => ended,
         removed = membership::announce(&cluster) => Err(removed.into()),
@@ -109,7 +106,6 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
 /// Starts the Raft replica, and waits until it has replayed the committed part of its log.
 async fn start_replica(
     config: &Config,
-    id: u64,
     peers: Peers,
 ) -> Result<(host::RaftHandle, oneshot::Receiver<HostError>)> {
     let (log, recovered) = RaftLog::open(&config.data_dir).context("failed to open the Raft log")?;
@@ -118,7 +114,7 @@ async fn start_replica(
         .context("failed to generate a random nonce")?;
     let nonce = u64::from_ne_bytes(nonce.expose());
     let setup = replica::ReplicaConfig {
-        id,
+        id: config.id,
         cidr: config.cluster_cidr,
         election_ticks: config.timing.election_ticks,
         heartbeat_ticks: config.timing.heartbeat_ticks,

@@ -8,6 +8,8 @@
 //! | EndpointService | no | yes | no |
 //! | NodeSecretService | no | secrets that its tasks use | no |
 //! | RaftService | no | no | unless removed |
+//!
+//! `JoinService` takes no certificate, but a join token.
 
 pub mod user;
 

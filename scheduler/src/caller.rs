@@ -59,6 +59,10 @@ impl Caller {
         &self.identity
     }
 
+    pub fn credential(&self) -> &Credential {
+        &self.claim.credential
+    }
+
     /// Checks that the user may make the call, in at least one namespace.
     pub fn check_call(&self) -> Result<(), Status> {
         self.require(self.claim.right, None, &format!("call {}", self.claim.call))

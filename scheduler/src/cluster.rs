@@ -4,6 +4,7 @@
 //! A write rejected by a non-leader was never proposed, so it is always retried. A write with an unknown
 //! outcome is retried too, because its request ID deduplicates it.
 
+use crate::config::{Config, Timing};
 use crate::raft::error::{ProposeError, ReadError};
 use crate::raft::host::RaftHandle;
 use crate::raft::peers::Peers;
@@ -16,7 +17,6 @@ use dray_proto::status::{Reason, not_leader};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use scheduler_core::codec::{decode_result, encode_command};
-use scheduler_core::liveness::HeartbeatTiming;
 use scheduler_core::load::Metrics;
 use scheduler_core::replica::AppliedProposal;
 use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
@@ -58,7 +58,8 @@ pub struct Cluster {
     id: u64,
     /// The address at which others reach this scheduler.
     address: SocketAddr,
-    timing: HeartbeatTiming,
+    timing: Timing,
+    certificate_lifetime: Duration,
     vault: Vault,
     /// Counter for request IDs. Seeded with the start time, so that IDs stay unique across restarts.
     serial: Arc<AtomicU64>,
@@ -74,20 +75,15 @@ pub struct Cluster {
 
 impl Cluster {
     /// Creates the cluster handle for the scheduler that runs `handle`.
-    pub fn new(
-        handle: RaftHandle,
-        peers: Peers,
-        address: SocketAddr,
-        timing: HeartbeatTiming,
-        vault: Vault,
-    ) -> Cluster {
+    pub fn new(handle: RaftHandle, peers: Peers, config: &Config, vault: Vault) -> Cluster {
         let serial = dray_linux::clock::unix_us();
         Cluster {
             id: handle.config().id,
             handle,
             peers,
-            address,
-            timing,
+            address: config.advertise,
+            timing: config.timing,
+            certificate_lifetime: config.certificate_lifetime,
             vault,
             serial: Arc::new(AtomicU64::new(serial)),
             refused: Arc::default(),
@@ -100,6 +96,20 @@ impl Cluster {
     /// Returns the vault that encrypts and decrypts secrets.
     pub fn vault(&self) -> &Vault {
         &self.vault
+    }
+
+    pub fn timing(&self) -> Timing {
+        self.timing
+    }
+
+    /// Returns how long the certificates that this scheduler issues to daemons are valid.
+    pub fn certificate_lifetime(&self) -> Duration {
+        self.certificate_lifetime
+    }
+
+    /// Returns the cluster's time in Unix milliseconds.
+    pub fn now_ms(&self) -> u64 {
+        self.handle.view(|state| self.handle.now_ms(state))
     }
 
     /// Returns the handle to this scheduler's Raft replica.
@@ -158,7 +168,7 @@ impl Cluster {
             cluster_version: config.max_version.number(),
             lease_ms: self.timing.lease_ms,
             loss_ms: self.timing.loss_ms,
-            secrets_key_id: self.vault.key_id(),
+            key_number: self.vault.key().number(),
             cluster_id: self.cluster_id(),
             nonce: config.nonce,
             cluster_cidr: config.cidr.to_string(),

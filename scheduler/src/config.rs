@@ -1,11 +1,12 @@
 //! The scheduler's configuration file: schema, defaults and validation. The only I/O is reading that file.
 
 use anyhow::{Context as _, anyhow};
-use dray_model::{ClusterCidr, NodeName};
-use dray_proto::tls;
+use dray_model::{ClusterCidr, NodeName, installed};
+use dray_proto::authority::CERTIFICATE_LIFETIME;
 use scheduler_core::ClusterVersion;
+use scheduler_core::trust::CERTIFICATE_LIFETIME_MAX_MS;
 use scheduler_core::{liveness, plan};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,6 +15,8 @@ use std::time::Duration;
 /// The validated configuration of one scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
+    /// The scheduler's Raft ID. IDs are never reused.
+    pub id: u64,
     /// Directory for the Raft log and snapshots.
     pub data_dir: PathBuf,
     /// Address on which to serve users, agents and the other schedulers.
@@ -24,8 +27,10 @@ pub struct Config {
     pub unix_socket: PathBuf,
     /// The overlay network's address range for tasks and nodes.
     pub cluster_cidr: ClusterCidr,
-    /// Paths of the CA certificate and of this scheduler's certificate and key.
-    pub tls: tls::CertificateFiles,
+    /// The cluster key, which a rotation rewrites.
+    pub key_file: PathBuf,
+    /// How long the certificates that this scheduler issues to daemons are valid.
+    pub certificate_lifetime: Duration,
     /// Raft and node liveness timing.
     pub timing: Timing,
     /// Limits on concurrent migrations.
@@ -95,7 +100,7 @@ impl MigrationLimits {
 }
 
 /// Raft and node liveness timing: the `[timing]` section.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Timing {
     /// Duration of a Raft tick, in milliseconds.
@@ -168,12 +173,15 @@ impl Timing {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ConfigFile {
-    data_dir: PathBuf,
+    id: u64,
+    data_dir: Option<PathBuf>,
     listen: SocketAddr,
     advertise: Option<SocketAddr>,
-    unix_socket: PathBuf,
+    unix_socket: Option<PathBuf>,
     cluster_cidr: String,
-    tls: TlsFiles,
+    key_file: Option<PathBuf>,
+    #[serde(default = "default_lifetime", with = "dray_model::duration")]
+    certificate_lifetime: Duration,
     #[serde(default)]
     timing: Timing,
     #[serde(default)]
@@ -185,12 +193,8 @@ struct ConfigFile {
     cluster_version_max: Option<u32>,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TlsFiles {
-    ca: PathBuf,
-    cert: PathBuf,
-    key: PathBuf,
+fn default_lifetime() -> Duration {
+    CERTIFICATE_LIFETIME
 }
 
 impl Config {
@@ -206,21 +210,19 @@ impl Config {
     }
 
     fn from_file(file: ConfigFile) -> Result<Config, String> {
+        let path =
+            |key, given: Option<PathBuf>, default: &str| absolute(key, given.unwrap_or(default.into()));
+        let data_dir = path("data_dir", file.data_dir, installed::SCHEDULER_DATA_DIR)?;
         let config = Config {
-            state_backup: StateBackup {
-                dir: file.data_dir.join(&file.state_backup.dir),
-                ..file.state_backup
-            },
-            data_dir: absolute("data_dir", file.data_dir)?,
+            id: file.id,
+            state_backup: StateBackup { dir: data_dir.join(&file.state_backup.dir), ..file.state_backup },
+            data_dir,
             listen: file.listen,
             advertise: file.advertise.unwrap_or(file.listen),
-            unix_socket: absolute("unix_socket", file.unix_socket)?,
+            unix_socket: path("unix_socket", file.unix_socket, installed::SCHEDULER_SOCKET)?,
             cluster_cidr: file.cluster_cidr.parse().map_err(|e| format!("cluster_cidr: {e}"))?,
-            tls: tls::CertificateFiles {
-                ca: absolute("tls.ca", file.tls.ca)?,
-                cert: absolute("tls.cert", file.tls.cert)?,
-                key: absolute("tls.key", file.tls.key)?,
-            },
+            key_file: path("key_file", file.key_file, installed::CLUSTER_KEY)?,
+            certificate_lifetime: file.certificate_lifetime,
             timing: file.timing,
             migrations: file.migrations,
             backup_dirs: file
@@ -232,6 +234,16 @@ impl Config {
         };
         config.timing.check()?;
         config.migrations.check()?;
+        if config.id == 0 {
+            return Err("id: must be at least 1".into());
+        }
+        let lifetimes = [config.timing.heartbeat_ms.saturating_mul(3), CERTIFICATE_LIFETIME_MAX_MS];
+        let [shortest, longest] = lifetimes.map(Duration::from_millis);
+        if !(shortest..=longest).contains(&config.certificate_lifetime) {
+            return Err(
+                "certificate_lifetime: must be between three times timing.heartbeat_ms and 30 days".into()
+            );
+        }
         if config.state_backup.interval < Duration::from_secs(1) {
             return Err("state_backup.interval: must be at least 1s".into());
         }
@@ -285,10 +297,7 @@ mod tests {
         listen = "10.77.0.2:7000"
         unix_socket = "/d/api.sock"
         cluster_cidr = "10.88.0.0/16"
-        [tls]
-        ca = "/t/ca.pem"
-        cert = "/t/cert.pem"
-        key = "/t/key.pem"
+        id = 7
         [timing]
         tick_ms = 100
         [migrations]
@@ -325,7 +334,9 @@ mod tests {
             ("node-3 = 1", "node-3 = 0", "migrations.nodes.node-3"),
             ("per_link = 3", "per_link = 0", "migrations.per_link"),
             ("node-3 = 1", "Node = 1", "not a valid name"),
-            ("[tls]", "backup_dirs = [\"b\"]\n[tls]", "backup_dirs"),
+            ("id = 7", "id = 7\nbackup_dirs = [\"b\"]", "backup_dirs"),
+            ("id = 7", "id = 7\ncertificate_lifetime = \"2s\"", "certificate_lifetime"),
+            ("id = 7", "id = 0", "id"),
             ("listen =", "advertise =", "listen"),
         ] {
             let error = check(&GOOD.replace(from, to)).unwrap_err();

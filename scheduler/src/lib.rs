@@ -23,6 +23,7 @@
 //! notifier          wakes the agent sessions that a state change affects
 //! upgrade           raises the cluster version once all schedulers and agents support it
 //! membership        announces this scheduler to the others, and notices its removal
+//! trust             renews certificates, and rotates the cluster key
 //! health            whether this scheduler can serve the API
 //! transfers         progress of running migrations, shown to users
 //! usage             gives every scheduler access to the leader's usage metrics
@@ -31,7 +32,7 @@
 //! caller            the user behind a call: rights, revocation and audit entries
 //! cluster           reads and writes the replicated state, forwarding to the leader
 //! raft              the Raft voter: on-disk log, host thread and peer transport
-//! vault             encrypts and decrypts secret values
+//! vault             has the cluster key, and encrypts and decrypts secret values
 //! audit             the audit log
 //! auth              authenticates users and daemons
 //! config            the configuration file
@@ -63,6 +64,7 @@ pub mod session_registry;
 pub mod state_backup;
 pub mod telemetry;
 pub mod transfers;
+pub mod trust;
 pub mod upgrade;
 mod usage;
 pub mod vault;

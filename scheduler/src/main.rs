@@ -15,8 +15,11 @@ use tokio::runtime::{Builder, Runtime};
 #[command(version)]
 struct Args {
     /// Path to the TOML configuration file.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", default_value = dray_model::installed::SCHEDULER_CONFIG)]
     config: PathBuf,
+    /// Only validate the configuration file.
+    #[arg(long)]
+    check: bool,
 }
 
 /// Number of worker threads for Raft traffic between schedulers. One of them may be busy with a Raft
@@ -33,6 +36,9 @@ fn main() -> anyhow::Result<ExitCode> {
     // A core dump would contain the key that encrypts all secrets.
     set_dumpable_behavior(DumpableBehavior::NotDumpable).context("failed to disable core dumps")?;
     let config = Config::load(&args.config)?;
+    if args.check {
+        return Ok(ExitCode::SUCCESS);
+    }
     let raft_runtime = Builder::new_multi_thread()
         .worker_threads(RAFT_THREADS)
         .thread_name("links")

@@ -21,7 +21,9 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The error with which a scheduler exits once the cluster has removed it.
 #[derive(Debug, thiserror::Error)]
-#[error("this scheduler was removed from the cluster; disable its service and delete its data directory")]
+#[error(
+    "this scheduler was removed from the cluster; `clusterctl leave --only scheduler` on its machine deletes its data and the cluster key"
+)]
 pub struct Removed;
 
 /// Checks a starting scheduler against those that run.
@@ -44,7 +46,7 @@ pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
     if logged.is_none() && !own.cluster_id.is_empty() {
         let ids: Vec<_> = members.current().keys().collect();
         tracing::warn!(
-            "the data lists schedulers {ids:?}, but the certificate is for {}; see docs/recovery.md",
+            "the data lists schedulers {ids:?}, but the configured ID is {}; see docs/recovery.md",
             own.id
         );
     }

@@ -1,5 +1,5 @@
 //! The scheduler's listeners: TCP with TLS for all clients, and a Unix socket for the machine's root user. Both
-//! serve gRPC and REST. A client with neither a certificate nor a token gets only the health checks.
+//! serve gRPC and REST. A client with neither a certificate nor a token gets only the health checks, and may join.
 
 mod connections;
 mod drain;
@@ -20,7 +20,7 @@ use axum::Router;
 use axum::middleware::{from_fn, from_fn_with_state, map_request};
 use connections::{Connections, Origin};
 use dray_proto::COMMENTED_DESCRIPTORS;
-use dray_proto::accept::{ACCEPT_RETRY_DELAY, AcceptQueues, AcceptedConnection, peer_of};
+use dray_proto::accept::{ACCEPT_RETRY_DELAY, AcceptQueues, AcceptedConnection};
 use dray_proto::tls::Credentials;
 use gate::Gate;
 use std::fs::Permissions;
@@ -74,7 +74,7 @@ impl Services {
         let (others, from_others) = mpsc::channel(1);
         let queues = AcceptQueues { schedulers, others, is_public: true };
         let listener = listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
-        let accepting = self.credentials.accept(listener, queues).context("failed to set up TLS")?;
+        let accepting = self.credentials.clone().accept(listener, queues);
         let mut builder = self.user_routes()?;
         let (cluster, transfers) = (|| self.cluster.clone(), || self.transfers.clone());
         let sessions =
@@ -90,8 +90,8 @@ impl Services {
             async move {
                 while let Some(Ok(stream)) = connections.until_stopped(accepted.recv()).await.flatten() {
                     // This fails only if the client has already disconnected.
-                    let Ok(address) = stream.get_ref().0.peer_addr() else { continue };
-                    let origin = Origin::tls(address, peer_of(&stream));
+                    let Ok(address) = stream.peer_addr() else { continue };
+                    let origin = Origin::tls(address, stream.peer().clone());
                     connections.serve(stream, router.clone(), origin);
                 }
                 connections.close().await;

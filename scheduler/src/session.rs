@@ -15,6 +15,7 @@ use crate::cluster::{Cluster, RpcResult};
 use crate::raft::host::RaftStatus;
 use crate::session_registry::{SessionRegistry, SessionSignals};
 use crate::transfers::ProgressTracker;
+use crate::trust::Renewer;
 use crate::upgrade::{ProtocolRange, check_agent};
 use attached::ActiveSession;
 use dray_model::node::NodeInfo;
@@ -22,6 +23,7 @@ use dray_model::volume::StoredVolume;
 use dray_model::{NodeName, VolumeDir};
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
+use dray_proto::tls::Certificate;
 use prost::Message as _;
 use scheduler_core::apply::plan_record_volumes;
 use scheduler_core::state::HeldNode;
@@ -72,6 +74,14 @@ impl SessionService {
         // On timeout, the check below returns the error.
         let _ = timeout(ELECTION_WAIT, raft_status.wait_for(is_decided)).await;
         if self.cluster.handle().status().is_leader { Ok(()) } else { Err(self.cluster.not_leader()) }
+    }
+
+    /// Records what a node claims, if that is new. Fails if its key was revoked.
+    async fn record_claims(&self, name: &NodeName, key: &str, info: &NodeInfo) -> Result<(), Status> {
+        if let Some(change) = self.cluster.handle().view(|state| state.trust().plan_claim(name, key, info)) {
+            self.cluster.propose_as_leader(Op::ChangeTrust(change)).await?;
+        }
+        Ok(())
     }
 
     /// Registers a node in the Raft log and in the session registry.
@@ -134,7 +144,7 @@ impl session_service_server::SessionService for SessionService {
     type AttachStream = ReceiverStream<Result<wire::SchedulerMessage, Status>>;
 
     async fn attach(&self, request: Request<Streaming<wire::AgentMessage>>) -> RpcResult<Self::AttachStream> {
-        let holder = auth::node(&request)?;
+        let (holder, certificate) = (auth::node(&request)?, Certificate::of_request(&request)?);
         let mut messages = request.into_inner();
         let mut hello = hello(&mut messages).await?;
         let (volumes, assignment) =
@@ -144,12 +154,15 @@ impl session_service_server::SessionService for SessionService {
         if name != holder {
             return Err(auth::denied(format!("the certificate of {holder} is not valid for node {name}")));
         }
+        let key = certificate.key.id();
         if let Some(assignment) = assignment.filter(|_| self.cluster.handle().status().is_leader) {
+            self.record_claims(&name, &key, &info).await?;
             let report =
                 HeldNode { info: info.clone(), assignment: assignment.try_into()?, volumes: volumes.clone() };
             self.record_held_node(&name, report).await?;
         }
         self.admit(&name, seen).await?;
+        self.record_claims(&name, &key, &info).await?;
         let Attachment { session, cluster_version, welcome, signals } =
             self.register(&name, info, protocol).await?;
         self.record_unknown_volumes(&name, volumes).await?;
@@ -158,7 +171,12 @@ impl session_service_server::SessionService for SessionService {
         let welcome = wire::SchedulerMessage { message: Some(Message::Welcome(welcome)) };
         // This can't fail: the queue is empty and its receiver is still in scope.
         let _ = queue.try_send(Ok(welcome));
-        let attached = ActiveSession::new((name, session, cluster_version), self.clone(), queue);
+        let attached = ActiveSession::new(
+            (name, session, cluster_version),
+            self.clone(),
+            queue,
+            Renewer::new(&certificate),
+        );
         tokio::spawn(attached.run(messages, signals));
         Ok(Response::new(ReceiverStream::new(responses)))
     }

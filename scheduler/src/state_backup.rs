@@ -20,13 +20,13 @@ const EXTENSION: &str = ".backup";
 /// Returns a backup file of this scheduler's state. Blocks for as long as a Raft snapshot takes.
 ///
 /// # Errors
-/// Fails if the scheduler has no data or no key.
+/// Fails if the scheduler has no data.
 pub fn create(cluster: &Cluster) -> Result<Vec<u8>> {
-    let (key, draft) = (cluster.vault().backup_key()?, cluster.handle().draft());
+    let (key, draft) = (cluster.vault().key(), cluster.handle().draft());
     let summary = cluster.handle().view(summarize).context("this scheduler has no data")?;
     let contents =
         zstd::encode_all(&draft.finish()?.bytes[..], 0).context("failed to compress the backup")?;
-    Ok(key.seal(summary, contents)?)
+    Ok(key.seal_backup(summary, contents)?)
 }
 
 /// Decrypts and decodes a backup file. Blocks.
@@ -34,7 +34,7 @@ pub fn create(cluster: &Cluster) -> Result<Vec<u8>> {
 /// # Errors
 /// Fails if this scheduler can't restore the file.
 pub fn open(cluster: &Cluster, file: &mut [u8]) -> Result<(Summary, Backup)> {
-    let (summary, contents) = cluster.vault().backup_key()?.open(file)?;
+    let (summary, contents) = cluster.vault().key().open_backup(file)?;
     let snapshot = zstd::decode_all(contents).context("failed to decompress the backup")?;
     let backup = Backup::decode(&snapshot, &cluster.handle().config());
     let backup = backup.with_context(|| {

@@ -1,158 +1,181 @@
-//! Encrypts secret values before they are written to the Raft log, and decrypts them for authorized callers.
+//! Has the cluster key. Encrypts secret values before they are written to the Raft log, and decrypts them for
+//! authorized callers.
 //!
 //! The cipher is AES-256-GCM. A value's path (`secret/shop/password`) is the associated data, so a ciphertext
 //! can't be moved to another path. The nonce is an HMAC of path and value, like the synthetic IV of RFC 5297.
 //! Encryption is therefore deterministic, which lets the state machine detect a changed value without the
 //! key.
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use dray_model::secret::{SealedValue, SealedValues, SecretEntries, SecretId, fits_variable};
-use dray_proto::backup::BackupKey;
+use dray_model::secret::{SealedValue, SealedValues, Secret, SecretEntries, SecretId, fits_variable};
+use dray_proto::authority::ClusterKey;
 use dray_proto::status::Reason;
+use parking_lot::Mutex;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
+use scheduler_core::State;
+use scheduler_core::trust::TrustChange;
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use tonic::Status;
 
-/// Minimum length of the key in `secrets.key`.
-const KEY_BYTES_MIN: usize = 32;
+/// The path under which a new cluster key is encrypted. No secret has it.
+const KEY_PATH: &str = "cluster.key";
 
-/// Encrypts and decrypts secret values with this scheduler's key, if it has one. Cheap to clone.
-#[derive(Debug, Clone, Default)]
-pub struct Vault(Option<Arc<Keys>>);
+/// This scheduler's copy of the cluster key. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Vault {
+    file: Arc<Path>,
+    keys: Arc<Mutex<Arc<Keys>>>,
+}
 
-/// The subkeys derived from `secrets.key`. Safe to debug-print: ring's keys show only their algorithm.
+/// Safe to debug-print: ring's keys show only their algorithm.
 #[derive(Debug)]
 struct Keys {
-    cipher: LessSafeKey,
-    nonces: hmac::Key,
-    backups: BackupKey,
-    id: u64,
+    cluster: Arc<ClusterKey>,
+    /// The keys for values and for nonces, by key number.
+    derived: BTreeMap<u32, (LessSafeKey, hmac::Key)>,
 }
 
-/// An error encrypting or decrypting secret values.
+/// This scheduler's `cluster.key` lacks the key for the value at this path, such as `secret/shop/password`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum VaultError {
-    /// The `secrets.key` file is missing or empty.
-    #[error(
-        "this scheduler has no encryption key for secrets; put the cluster's secrets.key next to its key.pem and restart it (see docs/secrets.md)"
-    )]
-    NoKey,
-    /// The secret value at this path (such as `secret/shop/password`) can't be decrypted with this
-    /// scheduler's key.
-    #[error(
-        "failed to decrypt {0} with this scheduler's secrets.key; restore the key that encrypted it, or set the value again"
-    )]
-    WrongKey(String),
-}
+#[error(
+    "this scheduler's cluster.key lacks the key for {0}; replace the file with the newest one of this cluster, and \
+     restart the scheduler"
+)]
+pub struct VaultError(String);
 
 impl From<VaultError> for Status {
     fn from(error: VaultError) -> Status {
-        Reason::SecretsKey.status(error.to_string())
+        Reason::ClusterKey.status(error.to_string())
     }
 }
 
 impl Vault {
-    /// Loads the encryption key for secrets from `file`. If the file is missing or empty, all encryption and
-    /// decryption fails.
-    ///
-    /// # Errors
-    /// Fails if the file is unreadable or the key is too short.
     pub fn load(file: &Path) -> anyhow::Result<Vault> {
-        let key = match std::fs::read(file) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            read => read.with_context(|| format!("failed to read {}", file.display()))?,
-        };
-        match key.trim_ascii() {
-            [] => Ok(Vault::default()),
-            key => Vault::new(key).with_context(|| format!("invalid key in {}", file.display())),
-        }
+        let key = ClusterKey::load(file)
+            .context("key_file: a scheduler needs the cluster key (docs/schedulers.md)")?;
+        Ok(Vault { file: file.into(), keys: Arc::new(Mutex::new(Keys::new(key)?)) })
     }
 
-    fn new(key: &[u8]) -> anyhow::Result<Vault> {
-        ensure!(key.len() >= KEY_BYTES_MIN, "the key must be at least {KEY_BYTES_MIN} bytes long");
-        let derive = |purpose: &str| hmac::sign(&hmac::Key::new(HMAC_SHA256, key), purpose.as_bytes());
-        let cipher = UnboundKey::new(&AES_256_GCM, derive("cipher").as_ref())
-            .map_err(|_| anyhow!("failed to initialize AES-256-GCM"))?;
-        let nonces = hmac::Key::new(HMAC_SHA256, derive("nonces").as_ref());
-        let id = u64::from_le_bytes(prefix(&derive("id")));
-        Ok(Vault(Some(Arc::new(Keys {
-            cipher: LessSafeKey::new(cipher),
-            nonces,
-            backups: BackupKey::new(key),
-            id,
-        }))))
+    pub fn key(&self) -> Arc<ClusterKey> {
+        self.keys().cluster.clone()
     }
 
-    /// Returns a non-secret identifier of the encryption key for secrets, or zero if there is no key.
-    pub fn key_id(&self) -> u64 {
-        self.0.as_ref().map_or(0, |keys| keys.id)
-    }
-
-    /// Returns the key for backups of the cluster's state.
-    ///
-    /// # Errors
-    /// Fails if the vault has no key.
-    pub fn backup_key(&self) -> Result<&BackupKey, VaultError> {
-        self.0.as_ref().map(|keys| &keys.backups).ok_or(VaultError::NoKey)
-    }
-
-    /// Encrypts the values of a secret.
-    ///
-    /// # Errors
-    /// Fails if the vault has no key.
-    pub fn seal(&self, id: &SecretId, entries: &SecretEntries) -> Result<SealedValues, VaultError> {
-        self.map_values(id, entries, |keys, path, value| keys.seal(path, value))
-    }
-
-    /// Decrypts the values of a secret.
-    ///
-    /// # Errors
-    /// Fails if the vault has no key, or if a value was encrypted with a different key.
-    pub fn open(&self, id: &SecretId, values: &SealedValues) -> Result<SecretEntries, VaultError> {
-        self.map_values(id, values, Keys::open)
-    }
-
-    fn map_values<A, B>(
+    /// Encrypts the values of a secret with the key in use. A value that `state` already has keeps its fingerprint,
+    /// which may be from an earlier key, so that applying it again restarts nothing.
+    pub fn seal(
         &self,
+        state: &State,
         id: &SecretId,
-        values: &BTreeMap<String, A>,
-        convert: impl Fn(&Keys, &str, &A) -> Option<B>,
-    ) -> Result<BTreeMap<String, B>, VaultError> {
-        let keys = self.0.as_ref().ok_or(VaultError::NoKey)?;
-        let one = |(key, value): (&String, &A)| {
+        entries: &SecretEntries,
+    ) -> Result<SealedValues, VaultError> {
+        let (keys, secret) = (self.keys(), state.secret(id));
+        let seal = |(key, value): (&String, &Vec<u8>)| {
             let path = format!("{id}/{key}");
-            Ok((key.clone(), convert(keys, &path, value).ok_or(VaultError::WrongKey(path))?))
+            let old = secret.and_then(|secret| secret.values.get(key));
+            let sealed = match old.filter(|old| keys.open(&path, old).is_ok_and(|old| old == *value)) {
+                Some(same) => SealedValue { changed_ms: 0, ..same.clone() },
+                None => keys.seal(state.trust().key_number(), &path, value)?,
+            };
+            Ok((key.clone(), sealed))
         };
-        values.iter().map(one).collect()
+        entries.iter().map(seal).collect()
+    }
+
+    pub fn open(&self, id: &SecretId, values: &SealedValues) -> Result<SecretEntries, VaultError> {
+        let keys = self.keys();
+        values
+            .iter()
+            .map(|(key, value)| Ok((key.clone(), keys.open(&format!("{id}/{key}"), value)?)))
+            .collect()
+    }
+
+    /// Returns the change that encrypts with key `key_number` one version of a secret that earlier keys have encrypted.
+    pub fn plan_reencrypt(
+        &self,
+        secret: &Secret,
+        key_number: u32,
+    ) -> Result<Option<TrustChange>, VaultError> {
+        let is_old = |value: &SealedValue| value.key_number < key_number;
+        let mut versions = secret.previous.iter().chain([&secret.values]);
+        let Some(values) = versions.find(|values| values.values().any(is_old)) else { return Ok(None) };
+        let keys = self.keys();
+        let reencrypt = |(key, old): (&String, &SealedValue)| {
+            let path = format!("{}/{key}", secret.id);
+            Ok((old.ciphertext.clone(), keys.seal(key_number, &path, &keys.open(&path, old)?)?.ciphertext))
+        };
+        let ciphertexts = values.iter().map(reencrypt).collect::<Result<_, _>>()?;
+        Ok(Some(TrustChange::Reencrypt { secret: secret.id.clone(), key_number, ciphertexts }))
+    }
+
+    /// Returns the next cluster key, encrypted with the newest one.
+    pub fn seal_next_key(&self) -> anyhow::Result<SealedValue> {
+        let keys = self.keys();
+        Ok(keys.seal(keys.cluster.number(), KEY_PATH, keys.cluster.rotated()?.text().as_bytes())?)
+    }
+
+    /// Switches to a key from [`Vault::seal_next_key`] once it is on disk, unless this vault has it. Blocks.
+    pub fn install(&self, next: &SealedValue) -> anyhow::Result<()> {
+        let keys = self.keys();
+        if next.key_number >= keys.cluster.number() {
+            let key = ClusterKey::parse(str::from_utf8(&keys.open(KEY_PATH, next)?)?)?;
+            key.save(&self.file)?;
+            *self.keys.lock() = Keys::new(key)?;
+        }
+        Ok(())
+    }
+
+    fn keys(&self) -> Arc<Keys> {
+        self.keys.lock().clone()
     }
 }
 
 impl Keys {
-    fn seal(&self, path: &str, value: &[u8]) -> Option<SealedValue> {
-        let hash = hmac::sign(&self.nonces, &[path.as_bytes(), b"\0", value].concat());
+    fn new(key: ClusterKey) -> anyhow::Result<Arc<Keys>> {
+        let mut derived = BTreeMap::new();
+        for ((number, cipher), nonces) in
+            (1..).zip(key.derive("secret cipher")).zip(key.derive("secret nonces"))
+        {
+            let cipher = UnboundKey::new(&AES_256_GCM, cipher.as_ref());
+            let cipher = cipher.map_err(|_| anyhow!("failed to initialize AES-256-GCM"))?;
+            derived.insert(number, (LessSafeKey::new(cipher), hmac::Key::new(HMAC_SHA256, nonces.as_ref())));
+        }
+        Ok(Arc::new(Keys { cluster: key.into(), derived }))
+    }
+
+    fn seal(&self, key_number: u32, path: &str, value: &[u8]) -> Result<SealedValue, VaultError> {
+        let (cipher, nonces) = self.derived.get(&key_number).ok_or_else(|| VaultError(path.into()))?;
+        let hash = hmac::sign(nonces, &[path.as_bytes(), b"\0", value].concat());
         let (nonce, mut bytes) = (prefix(&hash), value.to_vec());
-        self.cipher
+        cipher
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(path), &mut bytes)
-            .ok()?;
-        Some(SealedValue {
+            .map_err(|_| VaultError(path.into()))?;
+        Ok(SealedValue {
             ciphertext: BASE64.encode([&nonce[..], &bytes].concat()),
+            key_number,
             fingerprint: u64::from_le_bytes(prefix(&hash)),
             needs_file: !fits_variable(value),
             changed_ms: 0,
         })
     }
 
-    fn open(&self, path: &str, sealed: &SealedValue) -> Option<Vec<u8>> {
-        let mut bytes = BASE64.decode(&sealed.ciphertext).ok()?;
-        let (nonce, rest) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
-        let nonce = Nonce::assume_unique_for_key(*nonce);
-        Some(self.cipher.open_in_place(nonce, Aad::from(path), rest).ok()?.to_vec())
+    fn open(&self, path: &str, sealed: &SealedValue) -> Result<Vec<u8>, VaultError> {
+        let open = || {
+            let ((cipher, _), mut bytes) =
+                (self.derived.get(&sealed.key_number)?, BASE64.decode(&sealed.ciphertext).ok()?);
+            let (nonce, rest) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
+            Some(
+                cipher
+                    .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(path), rest)
+                    .ok()?
+                    .to_vec(),
+            )
+        };
+        open().ok_or_else(|| VaultError(path.into()))
     }
 }
 
@@ -163,22 +186,22 @@ fn prefix<const N: usize>(hash: &hmac::Tag) -> [u8; N] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_model::secret::SecretKind;
 
     #[test]
     fn decryption_requires_same_key_and_path() {
-        let id = |name: &str| SecretId { kind: SecretKind::Secret, name: name.into() };
-        let entries = |value: &str| SecretEntries::from([("password".into(), value.into())]);
-        let (vault, other) = (Vault::new(&[1; 32]).unwrap(), Vault::new(&[2; 32]).unwrap());
-        let seal = |name, value| vault.seal(&id(name), &entries(value)).unwrap();
+        let [keys, other] = [(); 2].map(|()| Keys::new(ClusterKey::generate().unwrap()).unwrap());
+        let seal = |path, value: &str| keys.seal(1, path, value.as_bytes()).unwrap();
         let sealed = seal("shop", "hunter2");
-        assert_eq!(vault.open(&id("shop"), &sealed), Ok(entries("hunter2")));
-        assert!(vault.open(&id("blog"), &sealed).is_err());
-        assert!(other.open(&id("shop"), &sealed).is_err());
-        assert_eq!(Vault::default().open(&id("shop"), &sealed), Err(VaultError::NoKey));
+        assert_eq!(keys.open("shop", &sealed).unwrap(), b"hunter2");
+        assert!(keys.open("blog", &sealed).is_err());
+        assert!(other.open("shop", &sealed).is_err());
         assert_eq!(seal("shop", "hunter2"), sealed);
         for another in [seal("shop", "hunter3"), seal("blog", "hunter2")] {
-            assert_ne!(another["password"].fingerprint, sealed["password"].fingerprint);
+            assert_ne!(another.fingerprint, sealed.fingerprint);
         }
+        let rotated = Keys::new(keys.cluster.rotated().unwrap()).unwrap();
+        assert_eq!(rotated.open("shop", &sealed).unwrap(), b"hunter2");
+        let newer = rotated.seal(2, "shop", b"hunter2").unwrap();
+        assert!(keys.open("shop", &SealedValue { key_number: 1, ..newer }).is_err());
     }
 }

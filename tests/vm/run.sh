@@ -35,7 +35,8 @@ for tier in "${tiers[@]}"; do
         run=(target/debug/dray-vm run kernel --tests target/vm/tests.json)
     else
         # Three emulated machines are slow even with a release build.
-        cargo build --locked --release -p dray-scheduler -p dray-node-agent -p clusterctl -p dray-vm
+        make dist
+        cargo build --locked --release --workspace --bin dray-vm
         run=(target/release/dray-vm run cluster)
     fi
     timeout --foreground "$limit" "${run[@]}" --repository "$PWD" "$@"

@@ -40,8 +40,8 @@ pub(crate) fn config(layout: &Layout, member: Member, choices: &ClusterSettings)
 
 /// Renders the configuration file of `dray-hollow`, which simulates `count` nodes for scalability tests.
 fn hollow(layout: &Layout, count: u32) -> String {
-    let (schedulers, authority) = (schedulers(layout), path(&layout.dir.join("ca")));
-    format!("schedulers = {schedulers}\nauthority = {authority}\ncount = {count}\n")
+    let (schedulers, key_file) = (schedulers(layout), path(&layout.cluster_key()));
+    format!("schedulers = {schedulers}\nkey_file = {key_file}\ncount = {count}\n")
 }
 
 fn schedulers(layout: &Layout) -> String {
@@ -51,14 +51,15 @@ fn schedulers(layout: &Layout) -> String {
 
 fn scheduler(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
     let top = entries([
+        ("id", member.number.to_string()),
+        ("key_file", path(&layout.key_file(member))),
         ("data_dir", path(&layout.data_dir(member))),
         ("listen", quoted(member.listen())),
         ("unix_socket", path(&layout.socket(member))),
         ("cluster_cidr", quoted(CLUSTER_CIDR)),
         ("backup_dirs", format!("[{}]", path(&layout.dir.join("backups")))),
     ]);
-    let (tls, timing) = (tls(layout, member), entries(choices.timing.clone()));
-    format!("{top}\n[tls]\n{tls}\n[timing]\n{timing}")
+    format!("{top}\n[timing]\n{}", entries(choices.timing.clone()))
 }
 
 /// Returns the schedulers' `timing` settings for a new local cluster: the user's overrides, plus a longer
@@ -124,7 +125,7 @@ mod tests {
         assert_eq!(table["unix_socket"].as_str(), Some("/tmp/a \"b\"/scheduler-2/api.sock"));
         assert_eq!(table["listen"].as_str(), Some("10.77.0.2:7000"));
         assert_eq!(table["timing"]["tick_ms"].as_integer(), Some(20));
-        assert_eq!(table["tls"]["key"].as_str(), Some("/tmp/a \"b\"/scheduler-2/tls/key.pem"));
+        assert_eq!(table["key_file"].as_str(), Some("/tmp/a \"b\"/scheduler-2/cluster.key"));
     }
 
     #[test]

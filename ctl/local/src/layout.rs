@@ -1,6 +1,7 @@
 //! The names, addresses and directories of a local cluster. All are derived from the cluster's directory and
 //! its scheduler and node counts, so `down` can find whatever a crashed `up` left behind.
 
+use dray_proto::authority::CLUSTER_KEY_FILE;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};
@@ -149,6 +150,16 @@ impl Layout {
     /// The `data_dir` of a scheduler or node agent of the local cluster.
     pub fn data_dir(&self, member: Member) -> PathBuf {
         self.member_dir(member).join("data")
+    }
+
+    /// The cluster key, which new schedulers get a copy of.
+    pub fn cluster_key(&self) -> PathBuf {
+        self.dir.join("ca").join(CLUSTER_KEY_FILE)
+    }
+
+    /// A scheduler's copy of the cluster key.
+    pub fn key_file(&self, member: Member) -> PathBuf {
+        self.member_dir(member).join(CLUSTER_KEY_FILE)
     }
 
     /// The API socket of a scheduler.

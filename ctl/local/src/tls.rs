@@ -1,36 +1,53 @@
-//! Issues the certificates of a local cluster from its own CA: one for each scheduler and node, and one for
-//! the admin. Existing certificates are kept.
-
-use anyhow::Result;
-use dray_proto::authority::{Authority, CertificateSubject};
-use dray_proto::tls::Peer;
+//! Creates the cluster key of a local cluster, and the first certificates of its nodes and its admin.
 
 use super::layout::{Layout, Member, Role};
+use anyhow::Result;
+use dray_model::object::user::FIRST_ADMIN;
+use dray_proto::authority::{CertificateSubject, ClusterKey};
+use dray_proto::tls::{CertificateFiles, Credentials, Peer};
+use std::time::Duration;
 
-/// Creates the CA and any missing certificates.
+/// The lifetime of the first certificates. The leader replaces the nodes' with shorter ones.
+const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// Creates the cluster key and any missing certificates.
 pub(crate) fn ensure_certificates(layout: &Layout) -> Result<()> {
-    let authority = Authority::ensure(&layout.dir.join("ca"))?;
-    for member in layout.members().into_iter().filter(|member| member.has_process()) {
-        authority.ensure_issued(&holder(member)?, &layout.member_dir(member).join("tls"))?;
+    let key = ensure_key(layout)?;
+    let issue =
+        |peer, files| anyhow::Ok(key.credentials(&CertificateSubject::new(peer, LIFETIME))?.save(&files)?);
+    for node in layout.members().into_iter().filter(|member| member.role == Role::Node) {
+        let files = CertificateFiles::in_dir(&layout.member_dir(node).join("tls"));
+        if !files.cert.exists() {
+            issue(Peer::Node(node.to_string().parse()?), files)?;
+        }
     }
-    let admin = CertificateSubject { peer: Peer::User("admin".to_owned()), addresses: Vec::new() };
-    authority.ensure_issued(&admin, &layout.dir.join("admin"))?;
+    let files = CertificateFiles::in_dir(&layout.dir.join("admin"));
+    let admin = Credentials::load(&files).ok().and_then(|credentials| credentials.certificate());
+    if admin.is_none_or(|admin| admin.issuer != key.issuer_name()) {
+        issue(Peer::User(FIRST_ADMIN.into()), files)?;
+    }
     Ok(())
 }
 
-fn holder(member: Member) -> Result<CertificateSubject> {
-    let peer = match member.role {
-        Role::Scheduler => Peer::Scheduler(member.number.into()),
-        Role::Node => Peer::Node(member.to_string().parse()?),
-        Role::Client => Peer::User(member.to_string()),
-    };
-    Ok(CertificateSubject { peer, addresses: vec![member.underlay().into()] })
+/// Returns the newest key, which after a rotation is a scheduler's, and gives it to the schedulers that have none.
+fn ensure_key(layout: &Layout) -> Result<ClusterKey> {
+    let mut newest = ClusterKey::ensure(&layout.cluster_key())?;
+    let files = (1..=layout.schedulers).map(|number| layout.key_file(Member::scheduler(number)));
+    let (present, missing): (Vec<_>, Vec<_>) = files.partition(|file| file.exists());
+    for file in present {
+        let key = ClusterKey::load(&file)?;
+        if key.number() > newest.number() {
+            key.save(&layout.cluster_key())?;
+            newest = key;
+        }
+    }
+    missing.iter().try_for_each(|file| newest.save(file))?;
+    Ok(newest)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_proto::tls::{CertificateFiles, Credentials};
     use std::fs;
 
     #[test]
@@ -40,12 +57,7 @@ mod tests {
         ensure_certificates(&layout).unwrap();
         let tls = layout.member_dir(Member::node(1)).join("tls");
         let file = |name: &str| tls.join(name);
-        Credentials::load(&CertificateFiles {
-            ca: file("ca.pem"),
-            cert: file("cert.pem"),
-            key: file("key.pem"),
-        })
-        .unwrap();
+        Credentials::load(&CertificateFiles::in_dir(&tls)).unwrap();
         let before = fs::read(file("cert.pem")).unwrap();
         ensure_certificates(&Layout { nodes: 2, ..layout.clone() }).unwrap();
         assert_eq!(fs::read(file("cert.pem")).unwrap(), before);

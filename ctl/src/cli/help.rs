@@ -6,13 +6,14 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory};
 
 /// The headings of the top-level `--help`, each with the space-separated subcommands listed under it.
-pub(super) const TOPICS: [(&str, &str); 8] = [
+pub(super) const TOPICS: [(&str, &str); 9] = [
     ("Deploy", "apply diff run edit scale restart rollout delete convert explain"),
     ("Inspect", "get describe logs top stats why wait"),
     ("Containers", "exec attach cp port-forward proxy pause unpause commit"),
     ("Live migration and load balancing", "migrate cancel drain rebalance balancer checkpoint"),
     ("Images, volumes and secrets", "image registry volume secret config"),
-    ("Nodes and clusters", "cordon uncordon label taint namespace scheduler backup cluster local debug"),
+    ("Nodes and clusters", "cordon uncordon label taint namespace backup local debug"),
+    ("Installation", "cluster node scheduler join-token join leave doctor"),
     ("Access", "user token auth audit"),
     ("Settings", "context completion version"),
 ];

@@ -52,8 +52,8 @@ mod tests {
     use super::*;
 
     /// Top-level commands whose arguments name nothing in a namespace.
-    const CLUSTER_WIDE: &str =
-        "image registry local context completion cluster scheduler namespace label taint user token auth";
+    const CLUSTER_WIDE: &str = "image registry local context completion cluster scheduler namespace label taint user token auth node join-token \
+        doctor";
 
     /// Placeholders of arguments that name nothing in a namespace.
     const NOT_NAMESPACED: &str = "NODE MIGRATION IMAGE NAME[:TAG] COMMAND PORT FILE";

@@ -10,7 +10,7 @@ use crate::stream::{download, upload};
 use anyhow::Context as _;
 use clap::Subcommand;
 use dray_client::{Client, RetryPolicy};
-use dray_proto::backup::BackupKey;
+use dray_proto::authority::ClusterKey;
 use dray_proto::time::WireTime as _;
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 use dray_proto::v1::restore_cluster_request::Message;
@@ -23,13 +23,13 @@ use tokio_stream::StreamExt as _;
 const EXAMPLES: &str = "\
 Examples:
   clusterctl backup create cluster.backup
-  clusterctl backup verify cluster.backup --secrets-key ca/secrets.key
+  clusterctl backup verify cluster.backup --cluster-key cluster.key
 
   # After all schedulers are lost: on one with an empty data directory
   clusterctl backup restore cluster.backup
 
 A backup has workloads, secrets, users and nodes, but no volumes: see `clusterctl volume backup`. It is
-encrypted with the cluster's secrets.key. Every scheduler also writes one each hour. A restore stops no
+encrypted with the cluster key. Every scheduler also writes one each hour. A restore stops no
 task: the cluster waits on hold for `clusterctl cluster resume`. See docs/recovery.md.";
 
 #[derive(Debug, clap::Args)]
@@ -52,9 +52,9 @@ enum Command {
     Verify {
         /// The backup
         file: PathBuf,
-        /// The cluster's secrets.key
+        /// The file that `clusterctl cluster key` prints
         #[arg(long, value_name = "FILE")]
-        secrets_key: PathBuf,
+        cluster_key: PathBuf,
         /// Output format
         #[arg(short, long, default_value = "table")]
         output: Format,
@@ -74,8 +74,8 @@ enum Command {
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create { file } => create(file, &connection.client()?, out).await,
-        Command::Verify { file, secrets_key, output } => {
-            verify(file, secrets_key, *output, out).map(|()| ExitCode::SUCCESS)
+        Command::Verify { file, cluster_key, output } => {
+            verify(file, cluster_key, *output, out).map(|()| ExitCode::SUCCESS)
         }
         Command::Restore { file, dry_run } => restore(file, *dry_run, &connection.client()?, out).await,
     }
@@ -99,7 +99,7 @@ fn verify(path: &Path, key: &Path, format: Format, out: &mut Printer) -> anyhow:
     let read =
         |path: &Path| std::fs::read(path).with_context(|| format!("failed to read {}", path.display()));
     let (summary, _) =
-        BackupKey::new(&read(key)?).open(&mut read(path)?).with_context(|| path.display().to_string())?;
+        ClusterKey::load(key)?.open_backup(&mut read(path)?).with_context(|| path.display().to_string())?;
     if let Format::Data(encoding) = format {
         let mut json = serde_json::to_value(&summary)?;
         json["cluster"] = summary.cluster.to_string().into();

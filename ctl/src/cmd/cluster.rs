@@ -1,6 +1,7 @@
-//! `cluster`: shows cluster status, bootstraps, recovers or resumes a cluster, and issues certificates.
+//! `cluster`: creates, recovers or resumes a cluster, shows its status, and handles its key.
 
-mod certificate;
+mod init;
+mod key;
 pub(super) mod recovery;
 
 use super::style;
@@ -38,12 +39,13 @@ const BOOTSTRAP_HELP: &str = "\
 Examples:
   clusterctl cluster bootstrap
 
-Run this once, on the first scheduler, and add the others with `clusterctl scheduler add`. A scheduler
-waits for it because an empty data directory could also mean a replaced disk. Running it again has no
-effect.";
+`clusterctl cluster init` does this for you. A scheduler waits for it because an empty data directory
+could also mean a replaced disk. Running it again has no effect.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Create a cluster on a machine, over ssh or on this one
+    Init(Box<init::Args>),
     /// Show the status of the schedulers and a health summary of nodes and tasks
     #[command(after_help = EXAMPLES)]
     Status {
@@ -62,10 +64,20 @@ enum Command {
     Recover(recovery::RecoverArgs),
     /// Show how the nodes differ from a cluster that is on hold, and adopt what they run
     Resume(recovery::ResumeArgs),
-    /// Create the certificate authority for a new cluster
-    Init(certificate::InitArgs),
-    /// Issue a certificate for a scheduler, node or user
-    Certificate(certificate::Args),
+    /// Print the cluster key, which a restore needs
+    #[command(after_help = key::KEY_HELP)]
+    Key,
+    /// Replace the CA and the keys for secrets and backups
+    RotateKey(key::RotateArgs),
+    /// Issue a client certificate for a user
+    Certificate(key::CertificateArgs),
+}
+
+impl Args {
+    /// Whether the command needs no cluster, and takes `--context` as the name of a new context.
+    pub(crate) fn is_init(&self) -> bool {
+        matches!(self.command, Command::Init(_))
+    }
 }
 
 /// Runs a `clusterctl cluster` subcommand.
@@ -75,8 +87,10 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         Command::Bootstrap { force } => bootstrap(*force, &connection.client()?, out).await,
         Command::Recover(args) => recovery::recover(args, &connection.client()?, out).await,
         Command::Resume(args) => recovery::resume(args, &connection.client()?, out).await,
-        Command::Init(args) => certificate::init(args, out),
-        Command::Certificate(args) => certificate::issue(args, out),
+        Command::Init(args) => init::run(args, connection.context.as_deref(), out).await,
+        Command::Key => key::print(&connection.client()?, out).await,
+        Command::RotateKey(args) => key::rotate(args, connection, out).await,
+        Command::Certificate(args) => key::issue(args, &connection.client()?, out).await,
     }
 }
 

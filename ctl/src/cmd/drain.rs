@@ -70,6 +70,13 @@ pub(crate) struct Args {
     dry_run: bool,
 }
 
+impl Args {
+    /// Returns the arguments of `clusterctl drain NODE`.
+    pub(super) fn of(node: &str) -> Args {
+        Args { node: node.into(), wait: WaitFlags::default(), connections: None, dry_run: false }
+    }
+}
+
 /// Runs `clusterctl drain`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let node = &bare_name(ObjectKind::Node, &args.node)?;

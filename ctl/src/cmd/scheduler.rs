@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use dray_client::{Client, request_id};
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
-use dray_proto::v1::{AddSchedulerRequest, RemoveSchedulerRequest};
+use dray_proto::v1::{AddSchedulerRequest, Cluster, RemoveSchedulerRequest};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -26,8 +26,8 @@ Examples:
   # Tell the cluster where a scheduler is, after all addresses have changed
   clusterctl scheduler add 198.51.100.2:7000
 
-The new scheduler is a learner until it has caught up, and then votes. Its ID is the one in its
-certificate, and must never have been used. Repeating the command does no harm.";
+The new scheduler is a learner until it has caught up, and then votes. Its ID must never have been used.
+Repeating the command does no harm. `clusterctl node add --scheduler` also sets up the machine.";
 
 const REMOVE_HELP: &str = "\
 Examples:
@@ -81,19 +81,33 @@ async fn add(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let client = connection.client()?;
-    let request = AddSchedulerRequest { address: address.clone(), validate_only: dry_run };
+    let request = AddSchedulerRequest { address, validate_only: dry_run };
     let add = async |channel| ClusterServiceClient::new(channel).add_scheduler(request.clone()).await;
     let id = client.call(add).await?.id;
     if dry_run {
         return Ok(out.line(format_args!("scheduler/{id} added{}", dry_suffix(true)))?);
     }
+    finish_adding(id, connection, out).await
+}
+
+/// Waits until a learner votes, and adds its address to the contexts.
+pub(super) async fn finish_adding(id: u64, connection: &Connection, out: &mut Printer) -> anyhow::Result<()> {
+    let client = connection.client()?;
     let promoted = async |out: &mut Printer| wait_for_promotion(&client, id, out).await;
     let voters = with_timeout(&client, "waiting for the scheduler to catch up", out, promoted).await?;
     out.line(format_args!("scheduler/{id} added; {}", fault_tolerance(voters)))?;
+    update_contexts(&cluster::best_status(&client).await?.1, connection, out)
+}
+
+/// Adds the addresses of all schedulers to the contexts.
+pub(super) fn update_contexts(
+    status: &Cluster,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     edit_contexts(connection, out, |servers| {
-        if !servers.contains(&address) {
-            servers.push(address.clone());
-        }
+        let all = status.schedulers.iter().map(|one| one.address.clone());
+        servers.extend(all.filter(|address| !servers.contains(address)).collect::<Vec<_>>());
     })
 }
 
@@ -122,13 +136,23 @@ async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyh
     }
 }
 
-async fn remove(id: u64, dry_run: bool, connection: &Connection, out: &mut Printer) -> anyhow::Result<()> {
+/// Removes a scheduler, and returns the number of remaining voters.
+pub(super) async fn request_removal(id: u64, validate_only: bool, client: &Client) -> anyhow::Result<usize> {
+    let request = RemoveSchedulerRequest { id, request_id: request_id(), validate_only };
+    let remove = async |channel| ClusterServiceClient::new(channel).remove_scheduler(request.clone()).await;
+    Ok(client.call(remove).await?.voters as usize)
+}
+
+pub(super) async fn remove(
+    id: u64,
+    dry_run: bool,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let client = connection.client()?;
     let (leaving, staying): (Vec<_>, Vec<_>) =
         cluster::best_status(&client).await?.1.schedulers.into_iter().partition(|one| one.id == id);
-    let request = RemoveSchedulerRequest { id, request_id: request_id(), validate_only: dry_run };
-    let remove = async |channel| ClusterServiceClient::new(channel).remove_scheduler(request.clone()).await;
-    let voters = client.call(remove).await?.voters as usize;
+    let voters = request_removal(id, dry_run, &client).await?;
     out.line(format_args!("scheduler/{id} removed{}; {}", dry_suffix(dry_run), fault_tolerance(voters)))?;
     if dry_run {
         return Ok(());

@@ -158,12 +158,11 @@ pub(super) async fn context_of(
         ca: Some(created.ca_certificate),
         ..ClusterContext::default()
     };
-    let name = format!("{user}@dray");
-    Ok(ClientConfig { current_context: Some(name.clone()), contexts: [(name, context)].into() })
+    Ok(ClientConfig::of(user, context))
 }
 
 /// Checks the range too, or `user add` would fail only after it has created the user.
-fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
+pub(super) fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
     let ttl = humantime::parse_duration(text)?;
     anyhow::ensure!(
         (Duration::from_secs(1)..=TOKEN_LIFETIME_MAX).contains(&ttl),

@@ -86,6 +86,13 @@ impl Spinner {
     }
 }
 
+/// Shows `doing` while `work` runs.
+pub(crate) async fn step<T>(out: &mut Printer, doing: String, work: impl Future<Output = T>) -> T {
+    let mut spinner = Spinner::new(out);
+    spinner.set_message(out, doing);
+    work.await
+}
+
 /// Counts the bytes of an upload or download, and shows them if stderr is a terminal.
 pub(crate) struct TransferProgress {
     bar: Option<LiveLine>,

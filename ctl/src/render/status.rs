@@ -1,6 +1,7 @@
 //! Renders the output of `clusterctl cluster status`.
 
 use crate::object::{Object, is_running};
+use crate::output::escape::printable;
 use crate::output::table::plain;
 use crate::output::{Format, PrintOptions, Printer};
 use dray_proto::v1::{Cluster, Liveness, SchedulerStatus};
@@ -22,6 +23,13 @@ pub(crate) struct StatusView<'a> {
     /// The nodes that the schedulers refuse to serve, each with the reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     refused_nodes: BTreeMap<&'a str, &'a str>,
+    /// The nodes that claim more than an admin has allowed, each with those claims.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    unapproved_nodes: &'a BTreeMap<String, String>,
+    key_number: u32,
+    /// What a rotation of the cluster key is waiting for.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    key_rotation: &'a str,
     cluster_cidr: &'a str,
     index: u64,
     cluster_version: u32,
@@ -85,6 +93,9 @@ impl<'a> StatusView<'a> {
             generation: status.generation,
             hold: status.hold.as_ref().map(|hold| &hold.nodes),
             refused_nodes: refused_nodes(status),
+            unapproved_nodes: &status.unapproved_nodes,
+            key_number: status.key_number,
+            key_rotation: &status.key_rotation,
             cluster_cidr: &status.cluster_cidr,
             index: status.index,
             cluster_version: status.cluster_version,
@@ -268,6 +279,13 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
             format!("scheduler {} can't back up the cluster's state: {}", one.id, one.backup_error)
         }),
     );
+    warnings.extend(view.unapproved_nodes.iter().map(|(node, claims)| {
+        let claims = printable(claims, "");
+        format!("{node} claims {claims}, which no admin has allowed; if that is right, run `clusterctl node approve {node}`")
+    }));
+    if !view.key_rotation.is_empty() {
+        warnings.push(format!("the cluster key is being rotated: {}", view.key_rotation));
+    }
     if let Some(hold) = &view.hold {
         let seen: Vec<String> =
             hold.iter().map(|(node, index)| format!("\n  {node} has seen entry {index}")).collect();

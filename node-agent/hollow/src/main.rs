@@ -12,7 +12,7 @@ mod report;
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use dray_proto::authority::{Authority, CertificateSubject};
+use dray_proto::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
 use dray_proto::tls::Peer;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ use tokio::sync::Semaphore;
     after_help = "Usually started by `clusterctl local up --hollow N`."
 )]
 struct Options {
-    /// Configuration file (TOML) with the keys `schedulers`, `authority` and `count`
+    /// Configuration file (TOML) with the keys `schedulers`, `key_file` and `count`
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
@@ -40,8 +40,8 @@ struct Options {
 #[serde(deny_unknown_fields)]
 struct Config {
     schedulers: Vec<SocketAddr>,
-    /// The directory of the cluster's CA, which signs a certificate for each node.
-    authority: PathBuf,
+    /// The cluster key, which signs a certificate for each node.
+    key_file: PathBuf,
     /// Number of hollow (simulated) nodes to run.
     count: u32,
 }
@@ -67,14 +67,14 @@ fn load(file: &Path) -> Result<Config> {
 }
 
 async fn run(config: Config) -> Result<()> {
-    let authority = Authority::load(&config.authority)?;
+    let key = ClusterKey::load(&config.key_file)?;
     let schedulers: Arc<[SocketAddr]> = config.schedulers.into();
     let mut terminate = signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_SEARCHES));
     for number in 1..=config.count {
         let name = format!("hollow-{number}");
-        let holder = CertificateSubject { peer: Peer::Node(name.parse()?), addresses: Vec::new() };
-        let credentials = authority.credentials(&holder)?;
+        let holder = CertificateSubject::new(Peer::Node(name.parse()?), CERTIFICATE_LIFETIME);
+        let credentials = key.credentials(&holder)?;
         tokio::spawn(node::run(name, number, schedulers.clone(), credentials, permits.clone()));
     }
     tracing::info!(nodes = config.count, "started all hollow nodes");

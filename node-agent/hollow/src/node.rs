@@ -74,7 +74,7 @@ async fn run_session(
                 match received?.and_then(|received| received.message) {
                     Some(FromScheduler::Full(full)) => assignment = full.try_into()?,
                     Some(FromScheduler::Diff(diff)) => assignment.apply(AssignmentDiff::try_from(diff)?)?,
-                    Some(FromScheduler::HeartbeatAck(_) | FromScheduler::Welcome(_) | FromScheduler::Histories(_)) => continue,
+                    Some(FromScheduler::HeartbeatAck(_) | FromScheduler::Welcome(_) | FromScheduler::Histories(_) | FromScheduler::Renewal(_)) => continue,
                     None => return Ok(()),
                 }
                 if let Some(report) = reported.next(&assignment) {

@@ -22,7 +22,8 @@ use dray_proto::discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
 use dray_proto::internal::agent_message::Message as ToScheduler;
 use dray_proto::internal::scheduler_message::Message as FromScheduler;
 use dray_proto::internal::{
-    AgentMessage, Heartbeat, Hello, Report, SchedulerMessage, TransferProgress, VolumeOnDisk, Welcome,
+    AgentMessage, Heartbeat, Hello, Renewal, Report, SchedulerMessage, TransferProgress, VolumeOnDisk,
+    Welcome,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
@@ -58,7 +59,7 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
                 tracing::warn!("disconnected from the leader: {ended:#}");
             }
             Err(error) => match error.downcast_ref().and_then(DiscoveryError::permanent_refusal) {
-                Some(message) if refusals.insert(message.to_owned()) => {
+                Some(message) if refusals.insert(message.clone()) => {
                     tracing::error!(
                         "a scheduler rejected this agent; leaving containers, images and volumes untouched: {message}"
                     );
@@ -223,6 +224,7 @@ impl Session {
             FromScheduler::Histories(histories) => {
                 usage::adopt(&self.sources.usage, histories_from_wire(&histories, unix_ms()))
             }
+            FromScheduler::Renewal(renewal) => self.renew(&renewal)?,
             // Renewing the lease thaws fenced containers, which must wait until the full assignment has
             // arrived.
             FromScheduler::HeartbeatAck(_) if self.assignment.generation == 0 => {}
@@ -235,6 +237,22 @@ impl Session {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Applies a renewal at once, and saves it in the background, so that a slow disk delays no heartbeat.
+    fn renew(&self, renewal: &Renewal) -> Result<()> {
+        let SessionContext { machine, node, .. } = self.agent.clone();
+        machine.credentials.renew(renewal).context("failed to renew the node's certificate")?;
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = machine.credentials.save(&machine.config.tls) {
+                let error = anyhow::Error::from(error);
+                node.warn(
+                    "CertificateNotSaved",
+                    format!("failed to save the renewed certificate: {error:#}"),
+                );
+            }
+        });
         Ok(())
     }
 

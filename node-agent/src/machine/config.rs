@@ -5,7 +5,8 @@ use anyhow::{Context, Result, ensure};
 use container_checkpoint::verify::VerifyMode;
 use dray_model::address::ID_RANGE;
 use dray_model::spec::Labels;
-use dray_model::{CpuMillis, MemoryBytes, NodeName};
+use dray_model::{CpuMillis, MemoryBytes, NodeName, installed};
+use dray_proto::tls::CertificateFiles;
 use serde::Deserialize;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -52,7 +53,9 @@ pub(crate) struct Config {
     /// Parent cgroup of all containers, relative to the agent's own cgroup.
     #[serde(default = "default_cgroup")]
     pub(crate) cgroup: PathBuf,
-    pub(crate) tls: Tls,
+    /// The CA certificates, and the node's certificate and key. The agent rewrites them when it renews.
+    #[serde(default = "default_tls")]
+    pub(crate) tls: CertificateFiles,
     /// Labels by which workloads select nodes.
     #[serde(default)]
     pub(crate) labels: Labels,
@@ -101,15 +104,6 @@ pub(crate) enum Encryption {
 /// Maximum number of network connections per migration. No network needs more to be saturated, and each uses
 /// up to 36 MiB of the agent's memory.
 const CONNECTIONS_MAX: u32 = 16;
-
-/// Paths of the CA certificate, node certificate and private key, all PEM-encoded.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Tls {
-    pub(crate) ca: PathBuf,
-    pub(crate) cert: PathBuf,
-    pub(crate) key: PathBuf,
-}
 
 /// Resources available to all tasks on the node combined, enforced by the kernel. Unset fields default to
 /// what the machine has.
@@ -171,11 +165,15 @@ impl Default for Vxlan {
 }
 
 fn default_data_dir() -> PathBuf {
-    "/var/lib/dray".into()
+    installed::AGENT_DATA_DIR.into()
 }
 
 fn default_run_dir() -> PathBuf {
-    "/run/dray".into()
+    installed::AGENT_RUN_DIR.into()
+}
+
+fn default_tls() -> CertificateFiles {
+    CertificateFiles::in_dir(installed::AGENT_CERTIFICATE_DIR.as_ref())
 }
 
 fn default_cgroup() -> PathBuf {

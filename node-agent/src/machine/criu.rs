@@ -29,7 +29,7 @@ fn check_version(version: &str, allowed: &[String]) -> Result<()> {
     let is_same = |name: &str| name == version || version.strip_suffix(".0") == Some(name);
     ensure!(
         tested.iter().copied().chain(allowed.iter().map(String::as_str)).any(is_same),
-        "CRIU {version} is not a tested version (tested: {}). Run deploy/setup-host.sh, or accept the risk with \
+        "CRIU {version} is not a tested version (tested: {}). Install the package dray-criu, or accept the risk with \
          `allow_untested_criu = [\"{version}\"]` in node-agent.toml",
         tested.join(", ")
     );

@@ -56,7 +56,8 @@ const TABLE: &[(Right, &str)] = &[
         Right::Cluster(Admin),
         "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode \
          BootstrapCluster AddScheduler RemoveScheduler CreateBackup RestoreCluster RecoverCluster ResumeCluster \
-         GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken ExportAuditLog",
+         GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken ExportAuditLog \
+         CreateJoinToken GetJoinTokens DeleteJoinToken ApproveNode RevokeNode GetClusterKey RotateClusterKey",
     ),
 ];
 

@@ -19,6 +19,7 @@ pub mod event;
 pub mod health;
 pub mod ids;
 pub mod image;
+pub mod installed;
 pub mod job;
 pub mod migration;
 pub mod multi_container;

@@ -95,6 +95,8 @@ pub enum PutMode {
 pub struct SealedValue {
     /// The nonce, the encrypted bytes and the authentication tag, in base64.
     pub ciphertext: String,
+    /// The number of the cluster key that has encrypted the value.
+    pub key_number: u32,
     /// A keyed hash of the secret value and of where it is stored. It distinguishes values without revealing
     /// them.
     pub fingerprint: u64,

@@ -126,8 +126,10 @@ reasons! {
     RecoveryRefused = "RECOVERY_REFUSED", FailedPrecondition;
     /// The request needs a newer cluster version. Finish the upgrade first.
     ClusterVersionTooOld = "CLUSTER_VERSION_TOO_OLD", FailedPrecondition;
-    /// A scheduler's `secrets.key` is missing or differs from the others'.
-    SecretsKey = "SECRETS_KEY", FailedPrecondition;
+    /// The scheduler's `cluster.key` is outdated, or the key can't be rotated by this caller.
+    ClusterKey = "CLUSTER_KEY", FailedPrecondition;
+    /// The cluster has too many join tokens, or doesn't accept a machine's token or name.
+    JoinRefused = "JOIN_REFUSED", FailedPrecondition;
 
     /// Over REST only: no call has this path.
     NoSuchRoute = "NO_SUCH_ROUTE", NotFound;
@@ -144,4 +146,6 @@ reasons! {
     AgentVersion = "AGENT_VERSION", FailedPrecondition;
     /// Between daemons only: the node has followed another cluster, or a newer log.
     LogMismatch = "LOG_MISMATCH", FailedPrecondition;
+    /// The node has an address that no admin has approved, or its key was revoked.
+    NodeNotApproved = "NODE_NOT_APPROVED", PermissionDenied;
 }

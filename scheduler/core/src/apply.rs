@@ -31,6 +31,7 @@ mod secrets;
 mod spec_diff;
 mod tasks;
 mod transaction;
+mod trust;
 mod unknown_volumes;
 mod updates;
 mod users;
@@ -225,6 +226,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::RecordHeldNode { node, report } => hold::record(state, node, report),
         Op::ResumeCluster { ignore_missing_nodes, etag } => hold::resume(state, *ignore_missing_nodes, *etag),
         Op::ChangeMembership(change) => membership::change(state, change),
+        Op::ChangeTrust(change) => trust::change(state, change),
         // Handled by the Raft replica; no effect on the state.
         Op::TakeSnapshot | Op::Compare { .. } => Ok(Reply::Done),
     }

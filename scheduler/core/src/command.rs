@@ -4,6 +4,7 @@
 use crate::membership::MembershipChange;
 use crate::outcome::{BlockedTask, Change};
 use crate::state::HeldNode;
+use crate::trust::TrustChange;
 use crate::version::ClusterVersion;
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport};
 use dray_model::balancer::{BalancerMode, QuietHours};
@@ -390,6 +391,8 @@ pub enum Op {
     },
     /// Adds, changes or removes a scheduler. Never part of another operation.
     ChangeMembership(MembershipChange),
+    /// Changes which machines or keys the cluster trusts.
+    ChangeTrust(TrustChange),
     /// Makes every scheduler snapshot its state at this entry, for [`Op::Compare`]. Proposed by
     /// [`crate::Replica`] itself.
     TakeSnapshot,

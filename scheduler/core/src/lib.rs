@@ -35,6 +35,7 @@ pub mod replication;
 pub mod state;
 #[cfg(test)]
 mod testing;
+pub mod trust;
 pub mod version;
 pub mod witness;
 

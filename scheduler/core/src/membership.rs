@@ -59,13 +59,13 @@ pub enum MembershipError {
     #[error("scheduler {id} not found; `clusterctl cluster status` lists the schedulers")]
     Unknown { id: u64 },
     #[error(
-        "scheduler {id} was removed, and IDs are never reused; give the machine an empty data directory and a \
-         certificate for an unused ID, such as {unused}"
+        "scheduler {id} was removed, and IDs are never reused; add the machine again with `clusterctl node add \
+         --scheduler`, or give it an empty data directory and an unused ID, such as {unused}"
     )]
     WasRemoved { id: u64, unused: u64 },
     #[error(
         "scheduler {id} is already a member, but has no data, so it could vote twice; if its disk is lost, run \
-         `clusterctl scheduler remove {id}`, and give the machine a certificate for an unused ID, such as {unused}"
+         `clusterctl scheduler remove {id}`, and give the machine an unused ID, such as {unused}"
     )]
     LostData { id: u64, unused: u64 },
     #[error("scheduler {id} is the only voting scheduler; add another one before you remove it")]
@@ -159,7 +159,7 @@ impl Members {
         Ok(())
     }
 
-    fn unused_id(&self) -> u64 {
+    pub(crate) fn unused_id(&self) -> u64 {
         self.current.keys().chain(&self.removed).max().map_or(1, |highest| highest.saturating_add(1))
     }
 

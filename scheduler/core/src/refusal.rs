@@ -2,6 +2,7 @@
 //! Their messages are shown to users.
 
 use crate::membership::MembershipError;
+use crate::trust::TrustError;
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::migration::MigrationPhase;
@@ -35,6 +36,8 @@ pub enum Refusal {
     ReportsChanged,
     #[error(transparent)]
     Membership(MembershipError),
+    #[error(transparent)]
+    Trust(#[from] TrustError),
     #[error("task {task} not found")]
     UnknownTask { task: TaskId },
     #[error("node {node} not found")]

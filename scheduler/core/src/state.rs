@@ -39,6 +39,7 @@ pub use volumes::Volumes;
 use crate::membership::Members;
 use crate::outcome::{AffectedNodes, Change};
 use crate::refusal::Refusal;
+use crate::trust::Trust;
 use crate::version::ClusterVersion;
 use crate::witness::WitnessSets;
 use dray_model::address::ClusterCidr;
@@ -66,6 +67,7 @@ pub struct StateTables {
     pub(crate) clock_ms: u64,
     pub(crate) identity: ClusterIdentity,
     pub(crate) members: Members,
+    pub(crate) trust: Trust,
     pub(crate) addresses: AddressPool,
     pub(crate) workloads: OrdMap<WorkloadName, Workload>,
     /// Each workload's task templates by revision: the current one, those that tasks still run, and the
@@ -120,6 +122,7 @@ impl State {
             clock_ms: 0,
             identity: ClusterIdentity::default(),
             members: Members::default(),
+            trust: Trust::default(),
             addresses: AddressPool::new(cidr),
             workloads: OrdMap::new(),
             templates: OrdMap::new(),
@@ -203,6 +206,11 @@ impl State {
     /// Returns the cluster's schedulers.
     pub fn members(&self) -> &Members {
         &self.tables.members
+    }
+
+    /// Returns the join tokens, the nodes' keys, and the number of the cluster key.
+    pub fn trust(&self) -> &Trust {
+        &self.tables.trust
     }
 
     /// Returns the cluster's IP address range.

@@ -11,6 +11,7 @@ use dray_api::access::Right;
 use dray_model::event::shorten;
 use dray_model::namespace;
 use futures::future::{Either, Ready, ready};
+use scheduler_core::trust::TrustChange;
 use scheduler_core::{Op, State};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -156,6 +157,12 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         | Op::Uncordon { node }
         | Op::Drain { node }
         | Op::DeleteNode { node, .. } => vec![format!("node/{node}")],
+        Op::ChangeTrust(TrustChange::Approve { node, .. } | TrustChange::Revoke { node }) => {
+            vec![format!("node/{node}")]
+        }
+        Op::ChangeTrust(TrustChange::CreateToken { id, .. } | TrustChange::DeleteToken { id }) => {
+            vec![format!("jointoken/{id}")]
+        }
         Op::ChangeMembership(change) => vec![format!("scheduler/{}", change.id())],
         Op::DeleteImage { reference } => vec![format!("image/{reference}")],
         // Whoever may apply a workload may have its image pulled. The calls about images audit their names.

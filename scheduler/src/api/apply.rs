@@ -148,9 +148,6 @@ impl Api {
         // Secrets come first, because other objects refer to them.
         let mut order: Vec<usize> = (0..items.len()).collect();
         order.sort_by_key(|i| !items[*i].is_secret());
-        if items.iter().any(Item::is_secret) {
-            self.check_keys().await?;
-        }
         let steps = order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
         let op = Op::Transaction { steps };
         // The pulls may have taken long.
@@ -241,7 +238,7 @@ impl Api {
             Checked::Secret(CheckedSecret { id, entries }) => {
                 let write = SecretWrite {
                     id: id.clone(),
-                    values: self.cluster.vault().seal(id, entries)?,
+                    values: self.cluster.vault().seal(&self.stale_snapshot(), id, entries)?,
                     mode: options.mode.unwrap_or(PutMode::Replace),
                     deferred: options.deferred.clone(),
                     project: options.project.clone(),
@@ -376,10 +373,10 @@ fn violations_of(status: &Status) -> Vec<Violation> {
 
 /// Whether an error is about the schedulers, whatever the documents say.
 fn is_about_cluster(status: &Status) -> bool {
-    use Reason::{ClusterOnHold, NoLeader, NotBootstrapped, OutcomeUnknown, Overloaded, SecretsKey};
+    use Reason::{ClusterKey, ClusterOnHold, NoLeader, NotBootstrapped, OutcomeUnknown, Overloaded};
     matches!(
         Reason::of(status),
-        Some(NoLeader | OutcomeUnknown | NotBootstrapped | Overloaded | ClusterOnHold | SecretsKey)
+        Some(NoLeader | OutcomeUnknown | NotBootstrapped | Overloaded | ClusterOnHold | ClusterKey)
     )
 }
 

@@ -4,6 +4,7 @@ use super::error::parse_field;
 use super::stream::ResponseStream;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
+use crate::trust::rotation_blocker;
 use dray_proto::internal::VoterStatus;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
@@ -19,6 +20,13 @@ impl ClusterService for Api {
     async fn get_cluster(&self, _: Request<wire::GetClusterRequest>) -> RpcResult<wire::Cluster> {
         let (statuses, state) = (self.cluster.statuses().await, self.stale_snapshot());
         Ok(Response::new(wire::Cluster {
+            key_number: state.trust().key_number(),
+            key_rotation: rotation_blocker(&state, &statuses, self.cluster.now_ms()).unwrap_or_default(),
+            unapproved_nodes: state
+                .trust()
+                .unapproved()
+                .map(|(node, claims)| (node.to_string(), claims))
+                .collect(),
             cluster_cidr: state.cidr().to_string(),
             index: state.applied(),
             schedulers: statuses.into_iter().map(|status| render_scheduler(&state, status)).collect(),

@@ -6,6 +6,7 @@ use dray_proto::convert::ValidationError;
 use dray_proto::status::{Reason, agent_error_message, not_leader, with_message};
 use scheduler_core::Refusal;
 use scheduler_core::membership::MembershipError;
+use scheduler_core::trust::TrustError;
 use std::fmt::Display;
 use std::str::FromStr;
 use tonic::Status;
@@ -81,6 +82,9 @@ fn reason(refusal: &Refusal) -> Reason {
         | R::VolumeUnavailable { .. }
         | R::VolumesOnDifferentNodes { .. } => Reason::VolumeUnavailable,
         R::NoAddress { .. } => Reason::NoAddress,
+        R::Trust(TrustError::NotApproved { .. } | TrustError::Revoked { .. }) => Reason::NodeNotApproved,
+        R::Trust(TrustError::ClaimsChanged { .. }) => Reason::EtagMismatch,
+        R::Trust(_) => Reason::JoinRefused,
         R::Membership(_) => Reason::MembershipRefused,
         R::ClusterOnHold => Reason::ClusterOnHold,
         R::ClusterNotOnHold => Reason::ClusterNotOnHold,

@@ -131,11 +131,6 @@ fn misfit(
         )
     } else if other.cluster_cidr != own.cluster_cidr {
         format!("scheduler {id} has cluster_cidr {}; set it to {}", other.cluster_cidr, own.cluster_cidr)
-    } else if other.secrets_key_id != own.secrets_key_id {
-        format!(
-            "scheduler {id} has another secrets.key; copy the file from scheduler {}, and restart it",
-            own.id
-        )
     } else if let Some(old) = upgrade_blocker(other, version) {
         format!("{old}, but the cluster is at version {version}; install the release that the others run")
     } else {
@@ -146,8 +141,8 @@ fn misfit(
 
 fn unreachable(address: SocketAddr, why: &Status) -> Status {
     Reason::SchedulerUnreachable.status(format!(
-        "no scheduler of this cluster responds at {address}: {}; check that it runs, with a certificate from this \
-         cluster's CA",
+        "no scheduler of this cluster responds at {address}: {}; check that it runs, with this \
+         cluster's newest key",
         cause(why)
     ))
 }
@@ -179,7 +174,6 @@ mod tests {
         check(|other| other.cluster_id = "d".into(), Some("belongs to cluster d"));
         check(|other| other.address = "10.0.0.3:7000".into(), Some("`advertise`"));
         check(|other| other.cluster_cidr = "10.1.0.0/16".into(), Some("cluster_cidr"));
-        check(|other| other.secrets_key_id = 7, Some("secrets.key"));
         check(|other| other.cluster_version = 0, Some("install the release"));
         check(|other| other.lease_ms = 7, Some("[timing]"));
     }

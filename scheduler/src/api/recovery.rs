@@ -27,7 +27,6 @@ const BACKUP_BYTES_MAX: usize = 1 << 30;
 impl Api {
     pub(super) async fn back_up(&self) -> Result<ResponseStream<wire::Chunk>, Status> {
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
-        self.cluster.vault().backup_key()?;
         match self.cluster.handle().status().leader {
             Some(_) => self.authorize(&[], "").await?,
             None => self.audit_without_leader(false).await?,

@@ -108,8 +108,7 @@ impl Api {
             Op::DeleteSecret { id }
         } else {
             check_violations(secret_violations(&id, &entries))?;
-            self.check_keys().await?;
-            let values = self.cluster.vault().seal(&id, &entries)?;
+            let values = self.cluster.vault().seal(&self.stale_snapshot(), &id, &entries)?;
             Op::PutSecret(SecretWrite {
                 id,
                 values,

@@ -204,20 +204,6 @@ impl Api {
         let entries = entries.into_iter().map(|(key, value)| (key, value.into())).collect();
         Ok(SecretContent { entries, changed_ms: changed_ms(&values) })
     }
-
-    /// Fails if another reachable scheduler has a different encryption key (`secrets.key`), and so couldn't
-    /// decrypt a secret that this one encrypts.
-    pub(super) async fn check_keys(&self) -> Result<(), Status> {
-        let (ours, all) = (self.cluster.vault().key_id(), self.cluster.statuses().await);
-        let Some(other) = all.iter().find(|other| other.reachable && other.secrets_key_id != ours) else {
-            return Ok(());
-        };
-        let (one, other) = (self.cluster.id(), other.id);
-        let message = format!(
-            "schedulers {one} and {other} have different secrets.key files; copy the same file to both and restart them (see docs/secrets.md)"
-        );
-        Err(Reason::SecretsKey.status(message))
-    }
 }
 
 /// Returns the secret that a request names.

@@ -68,7 +68,7 @@ impl UserService for Api {
         Ok(Response::new(wire::CreateTokenResponse {
             token: token.map(|token| render_token(&id, token)),
             text: if validate_only { String::new() } else { text },
-            ca_certificate: self.ca.to_string(),
+            ca_certificate: self.cluster.vault().key().root().into(),
         }))
     }
 

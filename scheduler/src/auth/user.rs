@@ -87,18 +87,14 @@ impl Credential {
 
 /// Returns the ID and the text of a new token.
 pub fn new_token(user: &str, random: [u8; 32]) -> (String, String) {
-    let (id, secret) = (hex(&random[..5]), hex(&random[5..]));
+    let (id, secret) = (hex::encode(&random[..5]), hex::encode(&random[5..]));
     let text = format!("{TOKEN_PREFIX}_{user}_{id}_{secret}");
     (id, text)
 }
 
 /// Returns what the cluster stores in place of a token's text. The text is random, so it needs no salt.
 pub fn hash(text: &str) -> String {
-    hex(digest(&SHA256, text.as_bytes()).as_ref())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(digest(&SHA256, text.as_bytes()))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::drain;
 use axum::Router;
-use dray_proto::tls::{Peer, PeerError};
+use dray_proto::tls::{Peer, PeerCertificate};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use std::collections::VecDeque;
@@ -32,8 +32,8 @@ const ANONYMOUS_MAX: usize = 256;
 const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(10);
 /// Maximum size of the headers of an HTTP/1.1 request.
 const HEADERS_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of concurrent gRPC health checks per connection. No other call of an anonymous client is read.
-const HEALTH_CHECKS_MAX: usize = 4;
+/// Maximum number of concurrent gRPC health checks and joins per connection. No other call of an anonymous client is read.
+const OPEN_CALLS_MAX: usize = 4;
 
 /// The connections of one listener.
 pub(super) struct Connections {
@@ -46,19 +46,20 @@ pub(super) struct Connections {
 /// What is known about the client of a connection. Every request has it in its extensions.
 pub(super) struct Origin {
     /// The client's address, and who its certificate says that it is. `None` on the Unix socket.
-    tls: Option<(SocketAddr, Result<Peer, PeerError>)>,
+    tls: Option<(SocketAddr, PeerCertificate)>,
     is_trusted: AtomicBool,
-    health_checks: Semaphore,
+    open_calls: Semaphore,
 }
 
 impl Origin {
     pub(super) fn socket() -> Origin {
-        Origin { tls: None, is_trusted: true.into(), health_checks: Semaphore::new(HEALTH_CHECKS_MAX) }
+        Origin { tls: None, is_trusted: true.into(), open_calls: Semaphore::new(OPEN_CALLS_MAX) }
     }
 
-    pub(super) fn tls(address: SocketAddr, peer: Result<Peer, PeerError>) -> Origin {
+    pub(super) fn tls(address: SocketAddr, peer: PeerCertificate) -> Origin {
         // A user's certificate may have been revoked.
-        let is_daemon = matches!(peer, Ok(Peer::Scheduler(_) | Peer::Node(_)));
+        let is_daemon =
+            peer.as_ref().is_ok_and(|client| matches!(client.peer, Peer::Scheduler(_) | Peer::Node(_)));
         Origin { is_trusted: is_daemon.into(), tls: Some((address, peer)), ..Origin::socket() }
     }
 
@@ -66,7 +67,7 @@ impl Origin {
         self.tls.as_ref().map(|(address, _)| *address)
     }
 
-    pub(super) fn peer(&self) -> Option<&Result<Peer, PeerError>> {
+    pub(super) fn peer(&self) -> Option<&PeerCertificate> {
         self.tls.as_ref().map(|(_, peer)| peer)
     }
 
@@ -75,8 +76,8 @@ impl Origin {
         self.is_trusted.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn health_check_slot(&self) -> Option<SemaphorePermit<'_>> {
-        self.health_checks.try_acquire().ok()
+    pub(super) fn open_call_slot(&self) -> Option<SemaphorePermit<'_>> {
+        self.open_calls.try_acquire().ok()
     }
 
     fn is_anonymous(&self) -> bool {
@@ -146,7 +147,7 @@ async fn run(
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20);
     let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-        if let Some(Ok(peer)) = origin.peer() {
+        if let Some(peer) = origin.peer() {
             request.extensions_mut().insert(peer.clone());
         }
         request.extensions_mut().insert(origin.clone());
@@ -179,7 +180,7 @@ mod tests {
             connections.serve(
                 server,
                 router.clone(),
-                Origin::tls(([127, 0, 0, 1], 1).into(), Err(PeerError::NoCertificate)),
+                Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_proto::tls::PeerError::NoCertificate)),
             );
             client
         };

@@ -53,13 +53,13 @@ pub(super) async fn admit(
     next: Next,
 ) -> Response {
     let path = if scheduler_rest::is_grpc(&request) { request.uri().path() } else { "" };
-    if path.starts_with("/dray.internal.") {
+    if ["/grpc.health.v1.Health/Check", "/dray.internal.v1.JoinService/Join"].contains(&path) {
+        let Some(_slot) = origin.open_call_slot() else {
+            return Status::resource_exhausted("too many calls on one connection").into_http();
+        };
         return next.run(request).await;
     }
-    if path == "/grpc.health.v1.Health/Check" {
-        let Some(_slot) = origin.health_check_slot() else {
-            return Status::resource_exhausted("too many health checks on one connection").into_http();
-        };
+    if path.starts_with("/dray.internal.") {
         return next.run(request).await;
     }
     match gate.admit(claim(&request, &origin), &origin).await {
@@ -127,7 +127,7 @@ fn credential(headers: &HeaderMap, origin: &Origin) -> Result<Credential, Status
         let parsed = Credential::of_header(header.to_str().unwrap_or_default());
         return parsed.map_err(|error| Reason::Unauthenticated.status(error.to_string()));
     }
-    match origin.peer() {
+    match origin.peer().map(|client| client.as_ref().map(|certificate| &certificate.peer)) {
         None => Ok(Credential::Socket),
         Some(Ok(Peer::User(name))) => Ok(Credential::Certificate(name.clone())),
         Some(Ok(daemon)) => Err(denied(format!("{daemon} is not a user, and may not call the API"))),

@@ -8,6 +8,7 @@ use crate::cluster::Cluster;
 use crate::raft::error::ProposeError;
 use crate::session_registry::{SessionRegistry, SessionSignals};
 use crate::transfers::ProgressTracker;
+use crate::trust::Renewer;
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
 use dray_proto::convert::{histories_to_wire, report_from_wire};
@@ -58,6 +59,7 @@ pub(super) struct ActiveSession {
     /// Sequence number of the node's latest heartbeat, if the Raft leadership check that must precede its
     /// acknowledgment hasn't started.
     unconfirmed: Option<u64>,
+    renewer: Renewer,
 }
 
 /// The error to send to the agent when its session ends, or `None` if the agent disconnected.
@@ -68,6 +70,7 @@ impl ActiveSession {
         (name, session, cluster_version): (NodeName, u64, ClusterVersion),
         SessionService { cluster, sessions, transfers }: SessionService,
         queue: ResponseSender,
+        renewer: Renewer,
     ) -> ActiveSession {
         ActiveSession {
             pending_reports: PendingReports::new(name.clone(), session),
@@ -83,6 +86,7 @@ impl ActiveSession {
             proposals: FuturesUnordered::new(),
             confirming: FuturesUnordered::new(),
             unconfirmed: None,
+            renewer,
         }
     }
 
@@ -142,11 +146,22 @@ impl ActiveSession {
                     HeartbeatAction::Acknowledge => self.unconfirmed = Some(sequence),
                     HeartbeatAction::Close => return Err(self.superseded()),
                 }
+                self.renew()?;
             }
             Some(Progress(progress)) => self.record_progress(progress)?,
             Some(Usage(report)) => self.record_usage(&report),
             Some(Hello(_)) => return Err(invalid("hello", "must be sent only once")),
             None => return Err(invalid("message", "is required")),
+        }
+        Ok(())
+    }
+
+    /// Sends the node a new certificate or a change of trust, if one is due and the queue has room.
+    fn renew(&mut self) -> Result<(), Status> {
+        if let Ok(permit) = self.queue.try_reserve()
+            && let Some(renewal) = self.renewer.next(&self.cluster)?
+        {
+            permit.send(Ok(wire::SchedulerMessage { message: Some(Message::Renewal(renewal)) }));
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 use crate::lab::{TEST_TIMEOUT, TestCluster, list, until, workload, workload_names};
 use dray_api::Object;
 use dray_client::{Channel, Kind, Selection};
+use dray_proto::authority::{CERTIFICATE_LIFETIME, CertificateSubject};
 use dray_proto::connect::ExpectedPeer;
 use dray_proto::status::Reason;
 use dray_proto::tls::{Credentials, Peer};
@@ -43,8 +44,12 @@ async fn user_api_rejects_non_users() {
         let refused = client.apply_workload(workload("redis", 1)).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}");
     }
-    let refused = list::<wire::Workload>(lab.channel_as("https://example.org", leader)).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unauthenticated);
+    // The CA has signed this certificate, but it names nobody.
+    let nobody = CertificateSubject::new(Peer::User(String::new()), CERTIFICATE_LIFETIME);
+    let address = lab.addresses[&leader].to_string();
+    let channel =
+        lab.key.credentials(&nobody).unwrap().channel_to(&address, ExpectedPeer::AnyScheduler).unwrap();
+    list::<wire::Workload>(channel.into()).await.unwrap_err();
     let stranger = TestCluster::prepare(1, 500);
     let files = stranger.certificate("dray://user/admin");
     let credentials = Credentials::load(&files).unwrap();

@@ -1,6 +1,7 @@
 //! A fake node agent that speaks the session protocol but runs no containers.
 
 use crate::lab::{TEST_TIMEOUT, TestCluster};
+use dray_client::Channel;
 use dray_model::assignment::{Assignment, AssignmentDiff};
 use dray_proto::{internal, v1 as wire};
 use internal::agent_message::Message as ToScheduler;
@@ -57,9 +58,13 @@ impl FakeAgent {
         holder: &str,
         hello: internal::Hello,
     ) -> Result<FakeAgent, Status> {
+        FakeAgent::attach_over(lab.channel_as(holder, scheduler), hello).await
+    }
+
+    pub(crate) async fn attach_over(channel: Channel, hello: internal::Hello) -> Result<FakeAgent, Status> {
         let (outgoing, outgoing_rx) = mpsc::channel(16);
         outgoing.send(internal::AgentMessage { message: Some(ToScheduler::Hello(hello)) }).await.unwrap();
-        let mut client = SessionServiceClient::new(lab.channel_as(holder, scheduler));
+        let mut client = SessionServiceClient::new(channel);
         let incoming = client.attach(ReceiverStream::new(outgoing_rx)).await?.into_inner();
         let mut agent =
             FakeAgent { outgoing, incoming, welcome: Default::default(), assignment: Default::default() };
@@ -123,6 +128,7 @@ impl FakeAgent {
                 FromScheduler::HeartbeatAck(_)
                 | FromScheduler::Welcome(_)
                 | FromScheduler::Full(_)
+                | FromScheduler::Renewal(_)
                 | FromScheduler::Histories(_) => {}
             }
         }

@@ -68,6 +68,9 @@ const CLUSTER: Tests = &[
     ("relays::imported_image_is_listed_immediately", "ImportImage DeleteImage"),
     ("relays::logs_stream_closes_when_client_disconnects", "Logs"),
     ("secrets::values_are_encrypted_at_rest_and_denied_to_idle_nodes", "RevealSecret"),
+    ("trust::join_token_admits_one_machine", "CreateJoinToken GetJoinTokens DeleteJoinToken"),
+    ("trust::node_is_limited_approved_and_revoked", "ApproveNode RevokeNode"),
+    ("trust::rotation_shuts_out_the_old_key_and_keeps_secrets", "GetClusterKey RotateClusterKey"),
     ("users::audit_log_merges_the_schedulers_and_has_no_secrets", "ExportAuditLog"),
     (
         "users::revocation_ends_open_calls",

@@ -1,10 +1,9 @@
 //! Tests of backups, restores and the recovery of a lost quorum.
 
 use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, until, workload_names};
+use crate::lab::{TestCluster, assert_refused, until, workload_names};
 use crate::operator_errors::{apply, wipe};
-use dray_proto::authority::SECRETS_KEY_FILE;
-use dray_proto::backup::BackupKey;
+use dray_proto::authority::ClusterKey;
 use dray_proto::status::Reason;
 use dray_proto::{internal, v1 as wire};
 use futures::TryStreamExt;
@@ -12,14 +11,6 @@ use std::fs;
 use tonic::{Response, Status};
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::restore_cluster_request::Message;
-
-const KEY: [u8; 64] = [b'a'; 64];
-
-fn start_with_key(voters: u64) -> TestCluster {
-    let lab = TestCluster::prepare(voters, 500);
-    fs::write(lab.path(SECRETS_KEY_FILE), KEY).unwrap();
-    lab.started()
-}
 
 async fn back_up(lab: &TestCluster, id: u64) -> Vec<u8> {
     let chunks = ClusterServiceClient::new(lab.admin(id)).create_backup(wire::CreateBackupRequest {}).await;
@@ -47,14 +38,9 @@ async fn resume(lab: &TestCluster, id: u64, ignore_missing_nodes: bool) -> Resul
 }
 
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, reason: Reason, text: &str) {
-    let refusal = result.unwrap_err();
-    assert!(Reason::of(&refusal) == Some(reason) && refusal.message().contains(text), "{refusal}");
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_is_restored_only_where_that_is_safe() {
-    let mut lab = start_with_key(2);
+    let mut lab = TestCluster::prepare(2, 500).started();
     apply(&lab, "kept").await;
     let position = FakeAgent::attach(&lab, "node-1").await.welcome.position.unwrap();
     let file = back_up(&lab, 2).await;
@@ -66,8 +52,8 @@ async fn backup_is_restored_only_where_that_is_safe() {
     assert_refused(restore(&lab, 1, &file).await, Reason::RecoveryRefused, "still has the cluster's data");
     lab.kill(2);
     assert_refused(restore(&lab, 1, &file[..file.len() - 1]).await, Reason::BackupUnusable, "damaged");
-    let (summary, _) = BackupKey::new(&KEY).open(&mut file.clone()).unwrap();
-    let foreign = BackupKey::new(b"other").seal(summary, Vec::new()).unwrap();
+    let (summary, _) = lab.key.open_backup(&mut file.clone()).unwrap();
+    let foreign = ClusterKey::generate().unwrap().seal_backup(summary, Vec::new()).unwrap();
     assert_refused(restore(&lab, 1, &foreign).await, Reason::BackupUnusable, "another key");
     let connect = async |seen| {
         let hello = internal::Hello { seen: Some(seen), ..hello("node-1") };
@@ -93,7 +79,7 @@ async fn backup_is_restored_only_where_that_is_safe() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn survivor_recovers_and_shuts_out_the_old_voters() {
-    let mut lab = start_with_key(5);
+    let mut lab = TestCluster::prepare(5, 500).started();
     assert_refused(recover(&lab, 1).await, Reason::RecoveryRefused, "has its quorum");
     [1, 2].into_iter().for_each(|id| lab.kill(id));
     // With three of five, every voter has the entry before it is acknowledged.
@@ -118,7 +104,7 @@ async fn survivor_recovers_and_shuts_out_the_old_voters() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduled_backups_are_rotated_and_failures_are_shown() {
-    let mut lab = start_with_key(1);
+    let mut lab = TestCluster::prepare(1, 500).started();
     let (config, dir) = (lab.path("1.toml"), lab.data_dir(1).join("backups"));
     lab.kill(1);
     fs::write(
@@ -140,5 +126,5 @@ async fn scheduled_backups_are_rotated_and_failures_are_shown() {
     let kept = until("the rotation", || async { Some(files()).filter(|files| files.len() == 3) }).await;
     assert!(kept.contains(&dir.join("other.backup")));
     let newest = kept.iter().filter(|path| !path.ends_with("other.backup")).max().unwrap();
-    BackupKey::new(&KEY).open(&mut fs::read(newest).unwrap()).unwrap();
+    lab.key.open_backup(&mut fs::read(newest).unwrap()).unwrap();
 }

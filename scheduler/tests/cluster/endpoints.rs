@@ -110,6 +110,13 @@ async fn subscription_tracks_address_through_task_lifecycle() {
 
     drop(agent);
     let moved = internal::Hello { underlay_ip: underlay(5).to_string(), ..hello("node-1") };
+    let leader = lab.leader().await;
+    assert!(FakeAgent::attach_as(&lab, leader, "dray://node/node-1", moved.clone()).await.is_err());
+    let approve = wire::ApproveNodeRequest { name: "node-1".into(), ..Default::default() };
+    wire::trust_service_client::TrustServiceClient::new(lab.admin(leader))
+        .approve_node(approve)
+        .await
+        .unwrap();
     let mut agent = FakeAgent::attach_with(&lab, moved).await;
     follower.until(node, Some(underlay(5))).await;
     follower.until(task, Some(underlay(5))).await;

@@ -2,12 +2,13 @@
 
 use dray_api::Object;
 use dray_client::{Channel, Kind, Selection};
-use dray_proto::authority::SECRETS_KEY_FILE;
+use dray_proto::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
 use dray_proto::connect::ExpectedPeer;
+use dray_proto::status::Reason;
 use dray_proto::tls::{CertificateFiles, Credentials, SERVER_NAME};
 use dray_proto::v1 as wire;
 use dray_scheduler::config::Timing;
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::future::Future;
@@ -25,7 +26,7 @@ pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A test cluster. Dropping it kills its processes and removes its files.
 pub(crate) struct TestCluster {
     directory: tempfile::TempDir,
-    issuer: Issuer<'static, KeyPair>,
+    pub(crate) key: ClusterKey,
     pub(crate) addresses: BTreeMap<u64, SocketAddr>,
     processes: BTreeMap<u64, Child>,
     snapshot_entries: u64,
@@ -37,11 +38,9 @@ impl TestCluster {
         TestCluster::prepare(3, 500).started()
     }
 
-    /// Starts a single scheduler with a key for secrets, and returns the channel of the user `admin`.
+    /// Starts a single scheduler and returns the channel of the user `admin`.
     pub(crate) async fn start_single() -> (TestCluster, Channel) {
-        let lab = TestCluster::prepare(1, 500);
-        fs::write(lab.path(SECRETS_KEY_FILE), [b'a'; 64]).unwrap();
-        let lab = lab.started();
+        let lab = TestCluster::prepare(1, 500).started();
         let admin = lab.admin(lab.leader().await);
         (lab, admin)
     }
@@ -55,14 +54,10 @@ impl TestCluster {
     pub(crate) fn prepare(voters: u64, snapshot_entries: u64) -> TestCluster {
         dray_proto::tls::install_crypto();
         let directory = tempfile::tempdir().unwrap();
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let ca = params.clone().self_signed(&key).unwrap();
-        fs::write(directory.path().join("ca.pem"), ca.pem()).unwrap();
-        let issuer = Issuer::new(params, key);
+        let key = ClusterKey::generate().unwrap();
+        fs::write(directory.path().join("ca.pem"), key.root()).unwrap();
         let (addresses, processes) = Default::default();
-        let mut lab = TestCluster { directory, issuer, addresses, processes, snapshot_entries };
+        let mut lab = TestCluster { directory, key, addresses, processes, snapshot_entries };
         (1..=voters).for_each(|id| lab.change_address(id));
         lab
     }
@@ -167,38 +162,37 @@ impl TestCluster {
         self.path(&format!("api-{id}.sock"))
     }
 
+    pub(crate) fn key_file(&self, id: u64) -> PathBuf {
+        self.path(&format!("{id}.key"))
+    }
+
     fn configure(&self, id: u64) {
         let snapshot_entries = self.snapshot_entries;
         fs::create_dir_all(self.data_dir(id)).unwrap();
-        let files = self.certificate(&format!("dray://scheduler/{id}"));
+        if !self.key_file(id).exists() {
+            self.key.save(&self.key_file(id)).unwrap();
+        }
         let text = format!(
-            "data_dir = {data:?}\nlisten = \"{listen}\"\nunix_socket = {socket:?}\n\
-             cluster_cidr = \"10.88.0.0/16\"\n[tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\
+            "id = {id}\ndata_dir = {data:?}\nlisten = \"{listen}\"\nunix_socket = {socket:?}\n\
+             cluster_cidr = \"10.88.0.0/16\"\nkey_file = {key:?}\n\
              [timing]\nheartbeat_ms = 200\nlease_ms = 1000\nloss_ms = 2000\nsnapshot_entries = {snapshot_entries}\n",
             data = self.data_dir(id),
             listen = self.addresses[&id],
             socket = self.unix_socket(id),
-            ca = files.ca,
-            cert = files.cert,
-            key = files.key,
+            key = self.key_file(id),
         );
         fs::write(self.path(&format!("{id}.toml")), text).unwrap();
     }
 
-    /// Issues a certificate for a `dray://` URI and returns its files.
+    /// Returns the files of the certificate for a `dray://` URI, which is issued once for each cluster key.
     pub(crate) fn certificate(&self, uri: &str) -> CertificateFiles {
-        let name = uri.replace(['/', ':'], "_");
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::new(vec!["dray".to_owned()]).unwrap();
-        params.subject_alt_names.push(SanType::URI(uri.try_into().unwrap()));
-        let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        let files = CertificateFiles {
-            ca: self.path("ca.pem"),
-            cert: self.path(&format!("{name}.pem")),
-            key: self.path(&format!("{name}-key.pem")),
-        };
-        fs::write(&files.cert, certificate.pem()).unwrap();
-        fs::write(&files.key, key.serialize_pem()).unwrap();
+        static ISSUING: Mutex<()> = Mutex::new(());
+        let (_issuing, name) = (ISSUING.lock(), uri.replace(['/', ':'], "_"));
+        let files = CertificateFiles::in_dir(&self.path(&format!("{name}-{}", self.key.number())));
+        if !files.cert.exists() {
+            let subject = CertificateSubject::new(uri.parse().unwrap(), CERTIFICATE_LIFETIME);
+            self.key.credentials(&subject).unwrap().save(&files).unwrap();
+        }
         files
     }
 
@@ -315,6 +309,12 @@ impl Drop for TestCluster {
             }
         }
     }
+}
+
+#[track_caller]
+pub(crate) fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, reason: Reason, text: &str) {
+    let refusal = result.unwrap_err();
+    assert!(Reason::of(&refusal) == Some(reason) && refusal.message().contains(text), "{refusal}");
 }
 
 pub(crate) fn free_address() -> SocketAddr {

@@ -20,6 +20,7 @@ mod relays;
 mod secrets;
 mod sessions;
 mod speed;
+mod trust;
 mod users;
 
 use dray_proto::status::{Reason, violations};

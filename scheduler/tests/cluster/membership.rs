@@ -1,6 +1,8 @@
 //! Schedulers are added, removed and moved while the cluster runs.
 
-use crate::lab::{TEST_TIMEOUT, TestCluster, free_address, list, until, workload, workload_names};
+use crate::lab::{
+    TEST_TIMEOUT, TestCluster, assert_refused, free_address, list, until, workload, workload_names,
+};
 use crate::operator_errors::copy;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::status::Reason;
@@ -9,7 +11,6 @@ use futures::stream;
 use std::fs;
 use std::time::Duration;
 use tokio_stream::StreamExt as _;
-use tonic::Status;
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 
@@ -18,11 +19,6 @@ async fn apply(lab: &TestCluster, through: u64, name: &str) {
 }
 
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, reason: Reason, text: &str) {
-    let refused = result.unwrap_err();
-    assert!(Reason::of(&refused) == Some(reason) && refused.message().contains(text), "{refused}");
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn every_scheduler_is_replaced_without_a_failed_write() {
     let mut lab = TestCluster::start();

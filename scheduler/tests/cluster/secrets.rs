@@ -2,7 +2,6 @@
 
 use crate::lab::TestCluster;
 use dray_api::Object;
-use dray_proto::authority::SECRETS_KEY_FILE;
 use dray_proto::{internal, v1 as wire};
 use internal::node_secret_service_client::NodeSecretServiceClient;
 use std::fs;
@@ -20,23 +19,9 @@ async fn put(lab: &TestCluster, value: &str) -> Result<(), Status> {
     SecretServiceClient::new(lab.admin(lab.leader().await)).put_secret(password(value)).await.map(drop)
 }
 
-/// Retries storing a secret until the result satisfies `is_expected_warning`.
-async fn until_put(lab: &TestCluster, is_expected: fn(&Result<(), Status>) -> bool) {
-    for _ in 0..200 {
-        if is_expected(&put(lab, "hunter2").await) {
-            return;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
-    panic!("{:?}", put(lab, "hunter2").await);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
-    let lab = TestCluster::prepare(3, 100);
-    fs::write(lab.path(SECRETS_KEY_FILE), [b'a'; 64]).unwrap();
-    let mut lab = lab.started();
-    until_put(&lab, Result::is_ok).await;
+    let mut lab = TestCluster::prepare(3, 100).started();
     for number in 0..150 {
         put(&lab, &format!("hunter2-{number}")).await.unwrap();
     }
@@ -67,17 +52,10 @@ async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
     for form in ["hunter2", "aHVudGVy", "104,117,110,116"] {
         assert!(!disk.contains(form), "found the plaintext {form} on disk");
     }
-
-    fs::write(lab.path(SECRETS_KEY_FILE), [b'b'; 64]).unwrap();
-    lab.run(3);
-    until_put(&lab, |put| {
-        put.as_ref().is_err_and(|refused| refused.message().contains("different secrets.key"))
-    })
-    .await;
 }
 
 /// Returns the contents of all files under `path` as text, including decompressed zstd data.
-fn text_below(path: &std::path::Path) -> String {
+pub(crate) fn text_below(path: &std::path::Path) -> String {
     const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
     if path.is_dir() {
         return fs::read_dir(path).unwrap().map(|entry| text_below(&entry.unwrap().path())).collect();

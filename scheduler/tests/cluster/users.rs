@@ -5,7 +5,6 @@ use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, names, until, workload, w
 use dray_api::access::{self, Right};
 use dray_api::route::{self, Route};
 use dray_client::{Channel, Kind, Selection};
-use dray_proto::authority::SECRETS_KEY_FILE;
 use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use futures::future::join_all;
@@ -279,7 +278,6 @@ async fn audit_entry_of_a_huge_request_stays_small_enough_to_export() {
 #[tokio::test(flavor = "multi_thread")]
 async fn audit_log_merges_the_schedulers_and_has_no_secrets() {
     let lab = TestCluster::prepare(3, 500);
-    std::fs::write(lab.path(SECRETS_KEY_FILE), [b'a'; 64]).unwrap();
     let mut lab = lab.started();
     let token = lab.put_user("ann", &["operator:default"]).await.text;
     let [one, two, three] = [1, 2, 3].map(|id| lab.anonymous(id).with_token(&token).unwrap());

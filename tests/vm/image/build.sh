@@ -14,7 +14,8 @@ readonly release=bookworm
 readonly guest_packages=(
     systemd systemd-sysv udev dbus kmod qemu-guest-agent
     iproute2 iputils-ping nftables wireguard-tools busybox-static procps
-    ca-certificates debian-archive-keyring xz-utils zstd tini restic # required by setup-host.sh; the VMs cannot download them
+    openssh-server openssh-client
+    ca-certificates tini restic # the packages depend on them, and the VMs cannot download them
 )
 
 . "$root/deploy/host/apt.sh"

@@ -1,5 +1,4 @@
-//! A Dray cluster of VMs, installed with `deploy/install.sh` and configured as described in
-//! `docs/install.md`.
+//! A Dray cluster of VMs, installed from the packages over ssh, as `docs/install.md` describes.
 
 use crate::guest::Guest;
 use crate::machine::{Kernel, Machine, VmPaths, VmSpec};
@@ -9,8 +8,6 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use dray_e2e::view::{List, Migration, Node, Task};
 use dray_e2e::wait;
 use serde::de::DeserializeOwned;
-use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Timeout for operations that take seconds on real hardware.
@@ -20,25 +17,22 @@ pub const SHORT_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Relaxed scheduler timing. Emulated VMs on shared CPUs are many times slower, and must not be declared lost
 /// because of that.
-const TIMING: &str = "[timing]\ntick_ms = 250\nheartbeat_ms = 2000\nlease_ms = 24000\nloss_ms = 32000\n";
+const TIMING: &str = "timing={tick_ms=250,heartbeat_ms=2000,lease_ms=24000,loss_ms=32000}";
 
-/// The cluster's VMs and its certificate authority.
+/// The cluster's VMs.
 #[derive(Debug)]
 pub struct VmCluster {
     /// The VMs, ordered by number.
     pub machines: Vec<Machine>,
-    clusterctl: std::path::PathBuf,
-    ca_dir: std::path::PathBuf,
 }
 
 impl VmCluster {
     /// Boots the VMs, without installing Dray.
-    pub fn boot(paths: &VmPaths, clusterctl: &Path, size: VmSpec) -> Result<VmCluster> {
+    pub fn boot(paths: &VmPaths, size: VmSpec) -> Result<VmCluster> {
         let machines: Vec<Machine> =
             (1..=size.machines).map(|number| Machine::new(number, size, paths)).collect::<Result<_>>()?;
         switch::connect(&machines.iter().map(Machine::socket).collect::<Vec<_>>())?;
-        let ca_dir = paths.run.join("authority");
-        let mut cluster = VmCluster { machines, clusterctl: clusterctl.to_owned(), ca_dir };
+        let mut cluster = VmCluster { machines };
         cluster.machines.iter_mut().try_for_each(|machine| machine.power_on(Kernel::Stable))?;
         cluster.machines.iter().try_for_each(Machine::await_boot)?;
         Ok(cluster)
@@ -75,71 +69,34 @@ impl VmCluster {
         self.machines.iter().try_for_each(prepare)
     }
 
-    /// Installs Dray on all VMs in parallel, and bootstraps the cluster.
+    /// Makes the VMs a cluster with the three commands of `docs/install.md`. The first VM is also the admin's machine.
     pub fn install(&self) -> Result<()> {
-        self.run_on_host(&["init"])?;
-        std::thread::scope(|scope| {
-            let installing: Vec<_> =
-                self.machines.iter().map(|machine| scope.spawn(|| self.install_on(machine))).collect();
-            installing
-                .into_iter()
-                .try_for_each(|thread| thread.join().map_err(|_| anyhow!("install thread panicked"))?)
-        })?;
-        // A scheduler may still be starting.
-        let until = |command: &str| {
-            self.machines[0]
-                .guest()
-                .run(&format!("until clusterctl {command}; do sleep 1; done"), LONG_TIMEOUT)
-        };
-        until("cluster bootstrap")?;
+        self.prepare_all()?;
+        let admin = self.guest(1)?;
+        let key =
+            admin.run("ssh-keygen -q -t ed25519 -N '' -f /root/key && cat /root/key.pub", SHORT_TIMEOUT)?;
+        for guest in self.machines.iter().map(Machine::guest) {
+            guest.put("/root/.ssh/authorized_keys", key.as_bytes())?;
+            // The only deviation from a production install: enable failpoints in the agents.
+            let switches = format!("[Service]\nEnvironment=DRAY_FAILPOINTS={FAILPOINTS_DIR}\n");
+            guest
+                .put("/etc/systemd/system/dray-node-agent.service.d/failpoints.conf", switches.as_bytes())?;
+        }
+        admin.run(&format!("dpkg -i {MOUNT}/packages/clusterctl_*.deb"), LONG_TIMEOUT)?;
+        let first = &self.machines[0].address;
+        self.as_admin(&format!("cluster init root@{first} --scheduler-setting '{TIMING}'"))?;
         for Machine { address, .. } in &self.machines[1..] {
-            until(&format!("scheduler add {address}:7000"))?;
+            self.as_admin(&format!("node add root@{address}"))?;
         }
-        until("balancer --mode off").map(drop)
+        self.as_admin("balancer --mode off").map(drop)
     }
 
-    fn install_on(&self, machine: &Machine) -> Result<()> {
-        let guest = machine.guest();
-        let Machine { name, address, .. } = machine;
-        let number = &name[name.len() - 1..];
-        self.run_on_host(&["certificate", "--scheduler", number, "--address", address])?;
-        self.run_on_host(&["certificate", "--node", name, "--address", address])?;
-        prepare(machine)?;
-        for (role, holder) in [("scheduler", number), ("node", name)] {
-            let secrets_key = (role == "scheduler").then_some("secrets.key");
-            for file in ["ca.pem", "cert.pem", "key.pem"].into_iter().chain(secrets_key) {
-                let content = std::fs::read(self.ca_dir.join(role).join(holder).join(file))?;
-                guest.put(&format!("/etc/dray/{role}/{file}"), &content)?;
-            }
-        }
-        let adapt = |file: &str, change: &str| {
-            format!("sed -E '{change}' {MOUNT}/deploy/config/{file} >/etc/dray/{file}")
-        };
-        // In the example configs, addresses end in the scheduler's number, or in 10 plus the node's number.
-        let scheduler = format!("s/192\\.0\\.2\\.1/{address}/");
-        let agent =
-            format!("s/\"node-1\"/\"{name}\"/; s/192\\.0\\.2\\.11/{address}/; s/192\\.0\\.2\\./10.99.0./g");
-        guest.run(&adapt("scheduler.toml", &scheduler), SHORT_TIMEOUT)?;
-        guest.run(&format!("cat >>/etc/dray/scheduler.toml <<'END'\n{TIMING}END"), SHORT_TIMEOUT)?;
-        guest.run(&adapt("node-agent.toml", &agent), SHORT_TIMEOUT)?;
-        // The only deviation from a production install: enable failpoints in the agents.
-        let switches = format!("[Service]\nEnvironment=DRAY_FAILPOINTS={}\n", FAILPOINTS_DIR);
-        guest.put("/etc/systemd/system/dray-node-agent.service.d/failpoints.conf", switches.as_bytes())?;
-        guest.run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin"), LONG_TIMEOUT)?;
-        Ok(())
-    }
-
-    /// Runs `clusterctl cluster ...` on the host, as an administrator would.
-    fn run_on_host(&self, arguments: &[&str]) -> Result<()> {
-        let output = Command::new(&self.clusterctl)
-            .arg("cluster")
-            .args(arguments)
-            .arg("--dir")
-            .arg(&self.ca_dir)
-            .output()
-            .context("failed to run clusterctl")?;
-        ensure!(output.status.success(), "clusterctl: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(())
+    /// Runs `clusterctl` with the admin's context, ssh key and packages.
+    pub fn as_admin(&self, arguments: &str) -> Result<String> {
+        let ssh = "ssh -i /root/key -o StrictHostKeyChecking=accept-new";
+        let variables =
+            format!("DRAY_CONFIG=/root/dray.yaml DRAY_SSH='{ssh}' DRAY_PACKAGES={MOUNT}/packages");
+        self.guest(1)?.run(&format!("{variables} clusterctl {arguments}"), 2 * LONG_TIMEOUT)
     }
 
     /// Runs `clusterctl` in the first powered-on VM, and returns its output.
@@ -216,7 +173,7 @@ impl VmCluster {
 /// Configures a freshly booted VM: sets its clock, hostname and address, and mounts the payload disk.
 fn prepare(machine: &Machine) -> Result<()> {
     let Machine { name, address, .. } = machine;
-    // The VM's clock may be minutes behind, which would make new certificates not yet valid.
+    // The VM's clock may be minutes behind.
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let script = format!(
         "set -e\n\
@@ -225,10 +182,9 @@ fn prepare(machine: &Machine) -> Result<()> {
          echo '127.0.0.1 localhost {name}' >/etc/hosts\n\
          printf '[Match]\\nName=eth0\\n[Network]\\nAddress={address}/24\\nLinkLocalAddressing=no\\n' >/etc/systemd/network/eth0.network\n\
          systemctl enable --now systemd-networkd\n\
-         mkdir -p {MOUNT} /opt/dray\n\
+         mkdir -p {MOUNT}\n\
          echo '/dev/vdb {MOUNT} ext4 ro,nofail 0 0' >>/etc/fstab\n\
-         mount {MOUNT}\n\
-         cp -a {MOUNT}/criu /opt/dray/criu\n"
+         mount {MOUNT}\n"
     );
     machine.guest().run(&script, LONG_TIMEOUT).map(drop)
 }

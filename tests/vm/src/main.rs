@@ -144,12 +144,12 @@ fn prepare(size: VmSpec, repository: &Path, tests: Option<&Path>, run: &Path) ->
     let paths = VmPaths { images: images.clone(), payload: run.join("payload"), run: run.to_owned() };
     let contents = PayloadContents {
         repository: repository.to_owned(),
-        binaries_dir: programs.clone(),
+        binaries_dir: programs,
         criu: "/opt/dray/criu".into(),
         tests: tests.clone(),
     };
     payload::build(&contents, &paths.payload)?;
-    let cluster = VmCluster::boot(&paths, &programs.join("clusterctl"), size)?;
+    let cluster = VmCluster::boot(&paths, size)?;
     Ok(VmTestEnv { cluster, tests, images, repository: repository.to_owned() })
 }
 

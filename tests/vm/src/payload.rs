@@ -1,4 +1,4 @@
-//! Builds the payload disk with everything that the VMs install and run: binaries, deploy scripts, CRIU and
+//! Builds the payload disk with everything that the VMs install and run: packages, binaries, CRIU and
 //! tests.
 //!
 //! The files are collected in a directory, from which `mke2fs` creates a filesystem without a loop device.
@@ -13,9 +13,9 @@ use std::process::Command;
 /// Mount point of the payload disk inside the VMs.
 pub const MOUNT: &str = "/mnt/dray";
 
-/// The binaries that `deploy/install.sh` installs.
-const INSTALLED: [&str; 3] = ["dray-scheduler", "dray-node-agent", "clusterctl"];
-const FILES: [&str; 3] = ["deploy", "docs", "examples"];
+/// The binaries that the kernel tier runs without installing them.
+const BINARIES: [&str; 3] = ["dray-scheduler", "dray-node-agent", "clusterctl"];
+const FILES: [&str; 2] = ["deploy", "examples"];
 const IMAGE_BYTES: u64 = 1 << 30;
 
 /// The sources of the payload disk's files.
@@ -86,14 +86,19 @@ pub fn build(contents: &PayloadContents, image: &Path) -> Result<()> {
     let tree = tempfile::tempdir_in(image.parent().unwrap_or(Path::new("/")))
         .context("failed to create a temporary directory")?;
     let at = |path: &str| tree.path().join(path);
-    for dir in ["bin", "tests"] {
+    for dir in ["bin", "tests", "packages"] {
         fs::create_dir(at(dir))?;
     }
-    for program in INSTALLED.into_iter().chain(["dray-vm"]) {
+    for program in BINARIES.into_iter().chain(["dray-vm"]) {
         copy_stripped(&contents.binaries_dir.join(program), &at("bin").join(program))?;
     }
     for test in &contents.tests {
         copy_stripped(&test.path, &at("tests").join(&test.name))?;
+    }
+    for entry in fs::read_dir(contents.repository.join("target/dist")).into_iter().flatten().flatten() {
+        if entry.path().extension().is_some_and(|extension| extension == "deb") {
+            copy_tree(&entry.path(), &at("packages"))?;
+        }
     }
     for file in FILES {
         copy_tree(&contents.repository.join(file), &at(file))?;

@@ -37,11 +37,11 @@ pub struct TestStep {
 
 /// The steps of the cluster tier, including an upgrade to a simulated next release. Machine 3 is the one that
 /// loses power; the first time, it reboots into the newer kernel.
-pub const STEPS: [TestStep; 11] = [
+pub const STEPS: [TestStep; 12] = [
     TestStep { name: kernel::ENVIRONMENT_STEP, run: kernel::check_environment },
-    TestStep { name: "deploy/install.sh creates a cluster of three machines", run: installs },
+    TestStep { name: "three commands create a cluster from the packages", run: installs },
     TestStep { name: "an image is imported and Redis runs", run: starts_redis },
-    TestStep { name: "a rolling upgrade keeps a client connected", run: upgrade::upgrades },
+    TestStep { name: "a package upgrade keeps a client connected", run: upgrade::upgrades },
     TestStep {
         name: "Redis migrates back and forth under load, with soft-dirty bits",
         run: migrates_back_and_forth,
@@ -55,6 +55,7 @@ pub const STEPS: [TestStep; 11] = [
     },
     TestStep { name: "the source loses power during two migrations", run: power::source_loses_power },
     TestStep { name: "the cluster recovers from a reboot of all machines", run: power::all_reboot },
+    TestStep { name: "a rotation, a removal and a purge leave nothing behind", run: purges },
 ];
 
 /// The task that the steps migrate.
@@ -67,10 +68,10 @@ fn installs(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.install()?;
     lab.cluster.await_nodes(3)?;
     let guest = lab.cluster.guest(2)?;
-    let keys = "stat -c '%a %U' /etc/dray/*/key.pem | sort -u";
+    let keys = "stat -c %a /etc/dray/node/key.pem /var/lib/dray-scheduler-key/cluster.key | sort -u";
     ensure!(
-        guest.run(keys, SHORT_TIMEOUT)? == "600 root\n",
-        "private keys must have mode 600 and owner root, found: {}",
+        guest.run(keys, SHORT_TIMEOUT)? == "600\n",
+        "private keys must have mode 600, found: {}",
         guest.run(keys, SHORT_TIMEOUT)?
     );
     let user = guest.run("ps -o user= -C dray-scheduler", SHORT_TIMEOUT)?;
@@ -78,11 +79,30 @@ fn installs(lab: &mut VmTestEnv) -> Result<String> {
         user.trim() != "root" && !user.trim().is_empty(),
         "scheduler must run as an unprivileged user, but runs as {user}"
     );
-    guest
-        .run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin --no-setup"), LONG_TIMEOUT)
-        .context("failed to run install.sh a second time")?;
+    lab.cluster.as_admin(&format!("node add root@{}", lab.cluster.machines[1].address))?;
     lab.cluster.await_nodes(3)?;
-    Ok(String::from("schedulers run unprivileged, and only root can read the keys"))
+    Ok(String::from("schedulers run unprivileged, and only their owners can read the keys"))
+}
+
+/// Removes machine 3 from the cluster, and purges the packages on machine 2 while it runs a container.
+fn purges(lab: &mut VmTestEnv) -> Result<String> {
+    lab.cluster.ensure_on()?;
+    let cluster = &lab.cluster;
+    // The schedulers rewrite their key from within their sandbox.
+    cluster.as_admin("cluster rotate-key")?;
+    cluster.as_admin(&format!("node remove root@{}", cluster.machines[2].address))?;
+    if cluster.await_running(TASK, None)?.node != "machine-2" {
+        cluster.migrate(TASK, "machine-2")?;
+    }
+    cluster.guest(2)?.run("dpkg --purge dray dray-criu clusterctl", LONG_TIMEOUT)?;
+    let find = "find /etc /usr /var/lib /run -xdev \\( -path /run/systemd -o -name '*.service.d' \\) -prune -o \
+            \\( -name '*dray*' -o -name 'clusterctl*' \\) -print
+        pgrep -l 'dray|redis|shim'; nft list tables; ip -o link | grep -E 'dray|: dv'; grep /dray/ /proc/mounts; true";
+    for number in [2, 3] {
+        let left = cluster.guest(number)?.run(find, SHORT_TIMEOUT)?;
+        ensure!(left.is_empty(), "left on machine {number}: {left}");
+    }
+    Ok(String::from("no file, process, mount, link or firewall table is left"))
 }
 
 /// Starts Redis with a relaxed downtime budget. An emulated VM needs seconds where real hardware needs 60 ms,

@@ -14,8 +14,9 @@ use dray_linux::error::OsContext;
 /// Environment variable with the path of the CRIU binary. It overrides all other search locations.
 pub const CRIU_PATH_ENV: &str = "DRAY_CRIU";
 
-/// The path at which `deploy/setup-host.sh` installs CRIU.
-const CRIU_INSTALL_PATH: &str = "/opt/dray/criu/criu";
+/// Where the package, the tarball and `deploy/setup-host.sh` install CRIU.
+const CRIU_INSTALL_PATHS: [&str; 3] =
+    ["/usr/lib/dray/criu/criu", "/usr/local/lib/dray/criu/criu", "/opt/dray/criu/criu"];
 
 /// The oldest CRIU version with the notifications and options that this crate uses.
 const CRIU_VERSION_MIN: CriuVersion = CriuVersion { major: 4, minor: 0, sublevel: 0 };
@@ -62,7 +63,7 @@ impl fmt::Display for CriuVersion {
 }
 
 impl Criu {
-    /// Locates the CRIU binary: the path in `DRAY_CRIU` if set, otherwise `/opt/dray/criu/criu`, then `PATH`.
+    /// Locates the CRIU binary: the path in `DRAY_CRIU` if set, otherwise the one that Dray has installed, then `PATH`.
     pub fn find() -> Result<Self, CriuError> {
         let mut tried = Vec::new();
         for program in candidates() {
@@ -147,5 +148,5 @@ fn candidates() -> Vec<PathBuf> {
     }
     let path = env::var_os("PATH").unwrap_or_default();
     let searched = env::split_paths(&path).map(|dir| dir.join("criu"));
-    [PathBuf::from(CRIU_INSTALL_PATH)].into_iter().chain(searched).collect()
+    CRIU_INSTALL_PATHS.into_iter().map(PathBuf::from).chain(searched).collect()
 }

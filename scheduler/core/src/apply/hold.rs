@@ -35,6 +35,7 @@ pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
                 | Op::RecordHeldNode { .. }
                 | Op::ResumeCluster { .. }
                 | Op::ChangeMembership(_)
+                | Op::ChangeTrust(_)
                 | Op::RecordEvent { .. }
                 | Op::TakeSnapshot
                 | Op::Compare { .. }
@@ -64,17 +65,18 @@ pub fn plan_record_held_node(state: &State, node: &NodeName, report: HeldNode) -
     (is_new && is_acceptable).then(|| Op::RecordHeldNode { node: node.clone(), report: report.into() })
 }
 
-pub(super) fn record(state: &mut State, node: &NodeName, report: &Arc<HeldNode>) -> OpResult {
+pub(super) fn record(state: &mut State, node: &NodeName, report: &HeldNode) -> OpResult {
     let ahead = match state.identity().check_contains(report.assignment.position.as_ref()) {
         Ok(()) => None,
         Err(LogMismatch::Behind { seen }) => Some(seen),
         Err(mismatch) => return Err(Refusal::invalid("assignment", mismatch.to_string())),
     };
+    let report = HeldNode { info: state.trust().limit(node, &report.info)?, ..report.clone() };
     let index = state.applied();
     let hold = state.identity_mut().hold_mut().ok_or(Refusal::ClusterNotOnHold)?;
     *hold.report_counts.entry(node.clone()).or_default() += 1;
     hold.etag = index;
-    hold.reports.insert(node.clone(), report.clone());
+    hold.reports.insert(node.clone(), Arc::new(report));
     // The log position of a node that has rebooted may be ahead of its assignment.
     if let Some(seen) = LogPosition::latest([ahead, hold.nodes.get(node).copied()]) {
         hold.nodes.insert(node.clone(), seen);

@@ -4,7 +4,7 @@
 //! for it. It also still counts toward the cluster's size, and the leader declares a node lost only while it
 //! hears from half of all nodes.
 
-use super::{checkpoints, daemons, images, report, volumes};
+use super::{checkpoints, daemons, images, report, trust, volumes};
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
@@ -64,6 +64,7 @@ pub(super) fn remove(state: &mut State, name: &NodeName) -> OpResult {
     checkpoints::forget_holder(state, &node);
     volumes::forget_node(state, name);
     state.remove_node(&node);
+    trust::mark_deleted(state, name);
     daemons::reassign_slots(state);
     state.info(name, "Deleted", "node removed; a machine with the same name will register as a new node");
     Ok(Reply::Done)

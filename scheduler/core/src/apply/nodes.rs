@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 /// Registers a node agent's new session with the leader. The node keeps the tasks it owns; if it was declared
 /// lost since its last session, some may have been reassigned.
 pub(super) fn register(state: &mut State, name: &NodeName, info: &NodeInfo) -> OpResult {
+    let info = &state.trust().limit(name, info)?;
     check_addresses(state, name, info)?;
     match state.node(name).cloned() {
         Some(old) => reregister(state, old, info),

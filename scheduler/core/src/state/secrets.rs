@@ -7,6 +7,7 @@ use dray_model::secret::{SealedValues, Secret, SecretId, SecretRef};
 use dray_model::spec::Template;
 use dray_model::{Task, TaskPhase, Workload};
 use imbl::OrdMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl State {
@@ -73,6 +74,23 @@ impl State {
         }
         self.tables.secrets.insert(id.to_string(), secret);
         self.changes.push(Change::Secret(id.clone()));
+    }
+
+    /// Replaces ciphertexts of a secret. Fingerprints stay, so no workload notices.
+    pub(crate) fn reencrypt_secret(
+        &mut self,
+        id: &SecretId,
+        key_number: u32,
+        new: &BTreeMap<String, String>,
+    ) {
+        let Some(secret) = self.tables.secrets.get_mut(&id.to_string()) else { return };
+        for value in
+            secret.previous.iter_mut().chain([&mut secret.values]).flat_map(|values| values.values_mut())
+        {
+            if let Some(ciphertext) = new.get(&value.ciphertext) {
+                (value.ciphertext, value.key_number) = (ciphertext.clone(), key_number);
+            }
+        }
     }
 
     pub(crate) fn remove_secret(&mut self, id: &SecretId) {

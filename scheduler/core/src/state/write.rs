@@ -6,6 +6,7 @@ use super::events::EventObject;
 use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State, StateTables};
 use crate::membership::Members;
 use crate::outcome::{AffectedNodes, Change};
+use crate::trust::Trust;
 use crate::version::ClusterVersion;
 use crate::witness::WitnessSets;
 use dray_model::balancer::BalancerSettings;
@@ -69,6 +70,10 @@ impl State {
     pub(crate) fn set_members(&mut self, members: Members) {
         self.tables.members = members;
         self.affected.all = true;
+    }
+
+    pub(crate) fn trust_mut(&mut self) -> &mut Trust {
+        &mut self.tables.trust
     }
 
     pub(crate) fn set_balancer(&mut self, settings: BalancerSettings) {

@@ -182,8 +182,6 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
         let mut node = cluster.wait_running("redis-0")?.node;
         cluster.wait_running("deleted-0")?;
         let client = cluster.start_counter("redis-0", &node)?;
-        let key = cluster.layout().member_dir(cluster.member("scheduler-1")?).join("tls/secrets.key");
-        fs::copy(key, cluster.dir().join("secrets.key"))?;
         follow_runbook(cluster, "Back up the cluster's state")?;
 
         for _ in 0..3 {
@@ -233,6 +231,7 @@ fn follow_runbook(cluster: &Cluster, heading: &str) -> Result<String> {
     let section =
         page.split("\n## ").find(|section| section.starts_with(heading)).context("no such section")?;
     let mut printed = String::new();
+    fs::copy(cluster.layout().cluster_key(), cluster.dir().join("cluster.key"))?;
     for line in section.lines().filter_map(|line| line.strip_prefix("    clusterctl ")) {
         let code = printed.rsplit("--confirm ").next().and_then(|rest| rest.split('`').next());
         let line = line.replace("CODE", code.unwrap_or_default());

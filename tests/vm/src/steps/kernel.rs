@@ -16,7 +16,7 @@ pub(crate) const ENVIRONMENT_STEP: &str = "the VM runs Debian's stock kernel, sy
 /// The steps of the single-VM tier, in order.
 pub const STEPS: [TestStep; 6] = [
     TestStep { name: ENVIRONMENT_STEP, run: check_environment },
-    TestStep { name: "deploy/setup-host.sh finds all runtime requirements", run: check_host_setup },
+    TestStep { name: "clusterctl doctor finds all runtime requirements", run: check_host_setup },
     TestStep { name: "the kernel crates' own tests pass on this kernel", run: kernel_tests },
     TestStep {
         name: "pre-copy with soft-dirty bits migrates 16 MiB and 256 MiB",
@@ -55,8 +55,11 @@ pub(crate) fn check_environment(lab: &mut VmTestEnv) -> Result<String> {
 
 fn check_host_setup(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.prepare_all()?;
-    let output =
-        lab.cluster.guest(1)?.run(&format!("{MOUNT}/deploy/setup-host.sh --runtime"), LONG_TIMEOUT)?;
+    let script = format!(
+        "set -e; mkdir -p /opt/dray; cp -a {MOUNT}/criu /opt/dray/criu; sysctl -p {MOUNT}/deploy/systemd/dray-sysctl.conf
+        PATH=$PATH:{MOUNT}/bin clusterctl doctor"
+    );
+    let output = lab.cluster.guest(1)?.run(&script, LONG_TIMEOUT)?;
     link_helper_binaries(lab)?;
     Ok(output.lines().find(|line| line.starts_with("criu")).unwrap_or_default().to_owned())
 }

@@ -25,8 +25,8 @@ pub(crate) fn upgrades(lab: &mut VmTestEnv) -> Result<String> {
                 .guest(machine)?
                 .put(&drop_in, format!("[Service]\nEnvironment={name}={value}\n").as_bytes())?;
         }
-        let install = format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin --no-setup");
-        cluster.guest(machine)?.run(&install, LONG_TIMEOUT)?;
+        // dpkg treats a reinstallation as an upgrade.
+        cluster.guest(machine)?.run(&format!("dpkg -i {MOUNT}/packages/*.deb"), LONG_TIMEOUT)?;
         cluster.await_nodes(3)?;
         for target in way {
             moves.extend(

@@ -4,8 +4,8 @@
 use crate::report::BaselineSamples;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::wait;
-use dray_proto::authority::{Authority, CertificateSubject};
-use dray_proto::tls::Peer;
+use dray_proto::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
+use dray_proto::tls::{CertificateFiles, Peer};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -97,9 +97,11 @@ impl EtcdCluster {
             peers.iter().enumerate().map(|(number, peer)| format!("m{number}={peer}")).collect();
         let mut members = EtcdCluster { processes: Vec::new(), endpoints: clients.to_vec(), dir, has_tls };
         if has_tls {
-            let holder =
-                CertificateSubject { peer: Peer::Scheduler(1), addresses: vec![Ipv4Addr::LOCALHOST.into()] };
-            Authority::ensure(&members.dir.path().join("ca"))?.issue(&holder, &members.certificates())?;
+            let mut holder = CertificateSubject::new(Peer::Scheduler(1), CERTIFICATE_LIFETIME);
+            holder.addresses.push(Ipv4Addr::LOCALHOST.into());
+            ClusterKey::generate()?
+                .credentials(&holder)?
+                .save(&CertificateFiles::in_dir(&members.certificates()))?;
         }
         for (number, (peer, client)) in peers.iter().zip(clients).enumerate() {
             let name = format!("m{number}");

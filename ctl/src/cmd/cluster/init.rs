@@ -1,0 +1,207 @@
+//! `cluster init`: creates a cluster on this machine, or runs itself on another one over ssh and saves a context.
+
+use super::key;
+use crate::cmd::join_token::{LabelFlags, with_token};
+use crate::cmd::node::add::wait_until_ready;
+use crate::cmd::node::resumable;
+use crate::connection::{Connection, Token};
+use crate::context::{ClientConfig, ClusterContext};
+use crate::machine::settings::Settings;
+use crate::machine::setup::Setup;
+use crate::machine::{InstallFlags, Machine, SshFlags};
+use crate::output::Printer;
+use crate::output::progress::step;
+use anyhow::{Context as _, Result, ensure};
+use dray_client::Client;
+use dray_model::installed::SCHEDULER_SOCKET;
+use dray_model::object::user::FIRST_ADMIN;
+use dray_proto::authority::ClusterKey;
+use dray_proto::time;
+use dray_proto::v1::cluster_service_client::ClusterServiceClient;
+use dray_proto::v1::user_service_client::UserServiceClient;
+use dray_proto::v1::{BootstrapClusterRequest, CreateTokenRequest, JoinTokenKind};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+const FIRST_SCHEDULER: &str = "id = 1\ncluster_cidr = '10.88.0.0/16'";
+const ADMIN_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
+const DEFAULT_CONTEXT: &str = "dray";
+/// Timeout for finding out whether this machine reaches the new scheduler at an address.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+const EXAMPLES: &str = "\
+Examples:
+  # Create a cluster of three machines
+  clusterctl cluster init root@192.0.2.1 --packages target/dist
+  clusterctl node add root@192.0.2.2 --packages target/dist
+  clusterctl node add root@192.0.2.3 --packages target/dist
+
+  # Choose the context's name and the tasks' addresses, and encrypt their traffic
+  clusterctl cluster init root@192.0.2.1 --context prod \\
+    --scheduler-setting cluster_cidr=10.64.0.0/16 --node-setting encryption=wireguard
+
+  # Create a cluster on this machine
+  sudo clusterctl cluster init
+
+Repeating the command does no harm. Over ssh, it also renews the context's token, which lasts a year.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    /// The first machine, as ssh names it (default: this one)
+    #[arg(value_name = "[USER@]HOST")]
+    machine: Option<String>,
+    /// Only start an empty scheduler with this cluster key, for `clusterctl backup restore`
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["machine", "print_context"])]
+    for_restore: Option<PathBuf>,
+    /// Print a context for the user `admin`, for `clusterctl context import`
+    #[arg(long, conflicts_with = "machine")]
+    print_context: bool,
+    #[command(flatten)]
+    labels: LabelFlags,
+    #[command(flatten)]
+    settings: Settings,
+    #[command(flatten)]
+    install: InstallFlags,
+    #[command(flatten)]
+    ssh: SshFlags,
+}
+
+pub(super) async fn run(args: &Args, context: Option<&str>, out: &mut Printer) -> Result<ExitCode> {
+    let steps = async |out: &mut Printer| {
+        let machine = Machine::open(args.machine.as_deref(), &args.ssh).await?;
+        if machine.scheduler.is_none() && args.for_restore.is_none() {
+            machine.check_cluster(None)?;
+        }
+        machine.prepare(&args.install, out).await?;
+        match &args.machine {
+            Some(destination) => over_ssh(args, (&machine, destination), context, out).await,
+            None => on_this_machine(args, &machine, out).await,
+        }
+    };
+    resumable(steps, out).await
+}
+
+async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> Result<()> {
+    let setup = Setup::new(machine, &args.settings, None)?;
+    if let Some(file) = &args.for_restore {
+        let advice = "if its data is lost, run `clusterctl leave --only scheduler` first";
+        ensure!(machine.scheduler.is_none(), "this machine has a scheduler; {advice}");
+        let address =
+            setup.start_scheduler(Some((FIRST_SCHEDULER.parse()?, ClusterKey::load(file)?))).await?;
+        return Ok(out.line(format_args!(
+            "the scheduler at {address} is ready for `clusterctl backup restore FILE`"
+        ))?);
+    }
+    setup.check_node().await?;
+    let new = Some((FIRST_SCHEDULER.parse()?, ClusterKey::generate()?));
+    step(out, "starting the scheduler".into(), setup.start_scheduler(new)).await?;
+    let client = &Client::with_sockets(&[SCHEDULER_SOCKET.into()])?;
+    let cluster_id = bootstrap(machine, client).await?;
+    machine.check_cluster(Some(&cluster_id))?;
+    let join = async |token: String| setup.join(&token.parse()?).await;
+    step(out, "starting the node".into(), with_token(client, JoinTokenKind::Node, &args.labels.labels, join))
+        .await?;
+    step(out, format!("waiting for node/{}", setup.name), wait_until_ready(setup.name.as_str(), client))
+        .await?;
+    if args.print_context {
+        return out.yaml(&admin_context(client).await?);
+    }
+    out.line(format_args!(
+        "cluster {cluster_id} is ready; add machines with `clusterctl node add root@HOST`"
+    ))?;
+    out.note("A restore needs the cluster key. Save `clusterctl cluster key` on another machine");
+    Ok(())
+}
+
+/// Returns the cluster's ID. An empty scheduler on a machine that has joined a cluster has lost its data.
+async fn bootstrap(machine: &Machine, client: &Client) -> Result<String> {
+    let is_new = machine.cluster.is_none() && machine.scheduler_id().is_none_or(|id| id == 1);
+    let request = BootstrapClusterRequest { force: false, validate_only: !is_new };
+    let done = client
+        .call(async |channel| ClusterServiceClient::new(channel).bootstrap_cluster(request).await)
+        .await?;
+    ensure!(
+        is_new || !done.created,
+        "this machine belongs to a cluster, but its scheduler has no data; see docs/recovery.md"
+    );
+    Ok(done.cluster_id)
+}
+
+async fn admin_context(client: &Client) -> Result<ClientConfig> {
+    let request = CreateTokenRequest {
+        name: FIRST_ADMIN.into(),
+        lifetime: time::duration(ADMIN_TOKEN_LIFETIME),
+        description: "cluster init".into(),
+        validate_only: false,
+    };
+    let created = client
+        .call(async |channel| UserServiceClient::new(channel).create_token(request.clone()).await)
+        .await?;
+    let servers = super::status(client).await?.schedulers.into_iter().map(|one| one.address).collect();
+    let (token, ca) = (Some(Token(created.text)), Some(created.ca_certificate));
+    Ok(ClientConfig::of(FIRST_ADMIN, ClusterContext { servers, token, ca, ..Default::default() }))
+}
+
+async fn over_ssh(
+    args: &Args,
+    (machine, destination): (&Machine, &str),
+    name: Option<&str>,
+    out: &mut Printer,
+) -> Result<()> {
+    let mut settings = args.settings.clone();
+    settings.address = settings.address.or(machine.ssh_address.filter(|_| machine.scheduler.is_none()));
+    let mut command = ["cluster", "init", "--print-context", "--skip-checks"].map(String::from).to_vec();
+    command.extend(args.labels.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
+    command.extend(settings.to_flags());
+    let output =
+        step(out, format!("creating the cluster on {machine}"), machine.clusterctl(&command, "")).await?;
+    let printed = ClientConfig::parse(&output).ok().and_then(|file| file.get(file.current()).ok());
+    // The machine doesn't get to name files on this one.
+    let ClusterContext { servers, token, ca, .. } = printed.context("the machine has printed no context")?;
+    let mut context = ClusterContext { servers, token, ca, ..Default::default() };
+    let reached = reach(&mut context, destination).await;
+    let name = save_context(context, name)?;
+    let client = reached.with_context(|| {
+        format!("the cluster is ready, and context/{name} was saved, but this machine can't reach the scheduler's port")
+    })?;
+    let cluster_id = super::status(&client).await?.cluster_id;
+    out.line(format_args!("cluster {cluster_id} is ready; switched to context/{name}"))?;
+    key::save_copy(&cluster_id, &client, out).await
+}
+
+/// Returns a client for the context. If the scheduler is behind NAT, makes the context use the host name of ssh.
+async fn reach(context: &mut ClusterContext, destination: &str) -> Result<Client> {
+    let connect = async |server: Vec<String>| {
+        let (token, saved_ca) = (context.token.clone(), context.ca.clone());
+        let client =
+            Connection { server, token, saved_ca, timeout: Some(PROBE_TIMEOUT), ..Default::default() }
+                .client()?;
+        super::status(&client).await?;
+        anyhow::Ok(client)
+    };
+    let error = match connect(context.servers.clone()).await {
+        Ok(client) => return Ok(client),
+        Err(error) => error,
+    };
+    let host =
+        destination.trim_start_matches("ssh://").rsplit('@').next().and_then(|host| host.split(':').next());
+    let port = context.servers.first().and_then(|server| server.rsplit(':').next());
+    let servers = vec![format!("{}:{}", host.unwrap_or_default(), port.unwrap_or_default())];
+    let client = connect(servers.clone()).await.map_err(|_| error)?;
+    context.servers = servers;
+    Ok(client)
+}
+
+/// Saves a context as the current one, and returns its name. It replaces only a context of the same cluster.
+fn save_context(new: ClusterContext, name: Option<&str>) -> Result<String> {
+    let (mut config, name) = (ClientConfig::load()?, name.unwrap_or(DEFAULT_CONTEXT));
+    let names = (1..).map(|number| if number == 1 { name.to_owned() } else { format!("{name}-{number}") });
+    let is_usable = |name: &String| config.get(name).ok().is_none_or(|old| old.ca == new.ca);
+    let name = names.into_iter().find(is_usable).context("no name is free")?;
+    let namespace = config.contexts.get(&name).and_then(|old| old.namespace.clone());
+    config.contexts.insert(name.clone(), ClusterContext { namespace, ..new });
+    config.current_context = Some(name.clone());
+    config.save().map(|()| name)
+}

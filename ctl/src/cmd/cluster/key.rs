@@ -1,0 +1,146 @@
+//! `cluster key`, `cluster rotate-key` and `cluster certificate`.
+
+use super::best_status;
+use crate::connection::Connection;
+use crate::context::{ClientConfig, key_path};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use crate::wait::{WaitFlags, with_timeout};
+use anyhow::{Result, ensure};
+use dray_client::Client;
+use dray_model::ids::is_label;
+use dray_proto::authority::{CertificateSubject, ClusterKey};
+use dray_proto::tls::{CertificateFiles, Peer};
+use dray_proto::v1::trust_service_client::TrustServiceClient;
+use dray_proto::v1::{GetClusterKeyRequest, RotateClusterKeyRequest};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) const KEY_HELP: &str = "\
+Examples:
+  (umask 077 && clusterctl cluster key > cluster.key)
+
+The cluster key is the CA, and encrypts secrets and backups. Whoever has it controls the cluster. The
+newest key opens all earlier backups.";
+
+const ROTATE_HELP: &str = "\
+Examples:
+  clusterctl cluster rotate-key
+
+Tasks and their connections aren't affected, and tokens stay valid. Users' certificates stop working.
+Later backups need the new key. See docs/certificates.md.";
+
+const CERTIFICATE_HELP: &str = "\
+Examples:
+  clusterctl user set alice --allow-certificate
+  clusterctl cluster certificate --user alice --dir alice
+
+A certificate is for clients that can't send a token. It is valid until the cluster key is rotated.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = ROTATE_HELP)]
+pub(crate) struct RotateArgs {
+    #[command(flatten)]
+    wait: WaitFlags,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = CERTIFICATE_HELP)]
+pub(crate) struct CertificateArgs {
+    /// Name of the user
+    #[arg(long, value_name = "NAME", value_parser = parse_user_name)]
+    user: String,
+    /// Directory for ca.pem, cert.pem and key.pem
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// How long the certificate is valid
+    #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = crate::cmd::token::parse_ttl)]
+    ttl: Duration,
+}
+
+pub(super) async fn print(client: &Client, out: &mut Printer) -> Result<ExitCode> {
+    out.bytes(fetch(client).await?.text().as_bytes())?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn issue(args: &CertificateArgs, client: &Client, out: &mut Printer) -> Result<ExitCode> {
+    let subject = CertificateSubject::new(Peer::User(args.user.clone()), args.ttl);
+    fetch(client).await?.credentials(&subject)?.save(&CertificateFiles::in_dir(&args.dir))?;
+    out.line(format_args!("{} has the certificate and key of user/{}", args.dir.display(), args.user))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn rotate(
+    args: &RotateArgs,
+    connection: &Connection,
+    out: &mut Printer,
+) -> Result<ExitCode> {
+    let (client, request) = (&connection.client()?, RotateClusterKeyRequest { validate_only: false });
+    let cluster_id = best_status(client).await?.1.cluster_id;
+    let started = client
+        .call(async |channel| TrustServiceClient::new(channel).rotate_cluster_key(request).await)
+        .await?;
+    // The same scheduler responds, which has the new key. Backups use it from now on.
+    save_copy(&cluster_id, client, out).await?;
+    if !args.wait.is_enabled() {
+        out.line(format_args!(
+            "rotating to cluster key {}; `clusterctl cluster status` shows the progress",
+            started.number
+        ))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    with_timeout(client, "waiting for the rotation", out, async |out| {
+        wait(started.number, client, out).await
+    })
+    .await?;
+    out.line(format_args!("cluster key {} is in use", started.number))?;
+    let mut config = ClientConfig::load()?;
+    let stale = config
+        .contexts
+        .values_mut()
+        .filter(|context| context.ca.is_some() && context.ca == connection.saved_ca);
+    if stale.map(|context| context.ca = Some(started.ca_certificate.clone())).count() > 0 {
+        config.save()?;
+    }
+    out.note(
+        "Other users' contexts still work, but also trust the old key. Give them new ones if it was stolen",
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn wait(number: u32, client: &Client, out: &mut Printer) -> Result<()> {
+    let mut waiting = Spinner::new(out);
+    loop {
+        let status = best_status(client).await?.1;
+        if status.key_number >= number {
+            return Ok(());
+        }
+        if !status.key_rotation.is_empty() {
+            waiting.set_message(out, status.key_rotation);
+        }
+        tokio::time::sleep(ROTATION_POLL_INTERVAL).await;
+    }
+}
+
+/// Saves the cluster key next to the contexts, so that it survives the loss of all schedulers.
+pub(super) async fn save_copy(cluster_id: &str, client: &Client, out: &mut Printer) -> Result<()> {
+    ensure!(cluster_id.chars().all(|c| c.is_ascii_hexdigit()), "invalid cluster ID {cluster_id:?}");
+    let (path, key) = (key_path(cluster_id)?, fetch(client).await?);
+    if ClusterKey::load(&path).ok().is_none_or(|old| old.number() <= key.number()) {
+        key.save(&path)?;
+    }
+    out.note(format_args!("The cluster key is in {}. Keep it safe: a restore needs it", path.display()));
+    Ok(())
+}
+
+async fn fetch(client: &Client) -> Result<ClusterKey> {
+    let get = async |channel| TrustServiceClient::new(channel).get_cluster_key(GetClusterKeyRequest {}).await;
+    Ok(ClusterKey::parse(&client.call(get).await?.text)?)
+}
+
+fn parse_user_name(text: &str) -> Result<String, &'static str> {
+    is_label(text).then(|| text.to_owned()).ok_or("must be 1 to 63 characters of a-z, 0-9 and '-'")
+}

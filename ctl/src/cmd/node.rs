@@ -1,0 +1,118 @@
+//! `node`: adds and removes machines, approves what a node claims, and revokes its key.
+
+pub(super) mod add;
+mod remove;
+
+use super::{EXIT_INTERRUPTED, dry_suffix};
+use crate::connection::Connection;
+use crate::object::{ObjectKind, bare_name};
+use crate::output::Printer;
+use crate::output::escape::printable;
+use crate::wait::unless_interrupted;
+use dray_client::{CallError, Client, request_id};
+use dray_proto::v1::trust_service_client::TrustServiceClient;
+use dray_proto::v1::{ApproveNodeRequest, RevokeNodeRequest};
+use std::process::ExitCode;
+
+const APPROVE_HELP: &str = "\
+Examples:
+  # Show what the node claims
+  clusterctl node approve node-1 --dry-run
+
+  clusterctl node approve node-1
+
+A node keeps the labels, capacity and address that it has joined with until an admin approves others,
+so a compromised node can't attract other tasks or their traffic.";
+
+const REVOKE_HELP: &str = "\
+Examples:
+  clusterctl node revoke node-1
+
+Within seconds, the schedulers and the other nodes end their connections with the node. It is then
+lost, but its containers may still run. To admit the machine with a new key, use `clusterctl node add`.";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Install Dray on a machine over ssh, and add it to the cluster
+    Add(Box<add::Args>),
+    /// Migrate a node's tasks, remove it from the cluster, and erase Dray from its machine
+    #[command(visible_alias = "rm")]
+    Remove(remove::Args),
+    /// Allow a node the labels, capacity and address that it claims
+    #[command(after_help = APPROVE_HELP)]
+    Approve {
+        /// Name of the node
+        #[arg(value_name = "NODE")]
+        node: String,
+        /// Fail unless the node claims exactly this, in the words of --dry-run
+        #[arg(long, value_name = "TEXT")]
+        claims: Option<String>,
+        /// Only show the claims
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Revoke a node's key, because it may be stolen
+    #[command(after_help = REVOKE_HELP)]
+    Revoke {
+        /// Name of the node
+        #[arg(value_name = "NODE")]
+        node: String,
+    },
+}
+
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+    match &args.command {
+        Command::Add(args) => return resumable(async |out| add::run(args, connection, out).await, out).await,
+        Command::Remove(args) => {
+            return resumable(async |out| remove::run(args, connection, out).await, out).await;
+        }
+        Command::Approve { node, claims, dry_run } => {
+            let (name, claims) = (bare_name(ObjectKind::Node, node)?, claims.clone().unwrap_or_default());
+            let request = ApproveNodeRequest { name: name.clone(), claims, validate_only: *dry_run };
+            match &*printable(&approve(&connection.client()?, request).await?, "") {
+                "" => out.line(format_args!("node/{name} claims nothing that needs approval"))?,
+                claims => out.line(format_args!("node/{name} approved{}: {claims}", dry_suffix(*dry_run)))?,
+            }
+        }
+        Command::Revoke { node } => {
+            let name = bare_name(ObjectKind::Node, node)?;
+            revoke(&connection.client()?, &name).await?;
+            out.line(format_args!("node/{name} revoked"))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs steps that are safe to repeat, and cleans up after Ctrl-C.
+pub(super) async fn resumable(
+    steps: impl AsyncFnOnce(&mut Printer) -> anyhow::Result<()>,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    if unless_interrupted(steps(out)).await?.is_some() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    out.note("interrupted; repeat the command to continue");
+    Ok(EXIT_INTERRUPTED.into())
+}
+
+/// Returns what was approved.
+async fn approve(client: &Client, request: ApproveNodeRequest) -> anyhow::Result<String> {
+    Ok(client
+        .call(async |channel| TrustServiceClient::new(channel).approve_node(request.clone()).await)
+        .await?
+        .claims)
+}
+
+async fn revoke(client: &Client, name: &str) -> Result<(), CallError> {
+    let request = RevokeNodeRequest { name: name.into(), request_id: request_id(), validate_only: false };
+    client
+        .call(async |channel| TrustServiceClient::new(channel).revoke_node(request.clone()).await)
+        .await
+        .map(drop)
+}

@@ -1,0 +1,266 @@
+//! Checks, installs and removes Dray on a machine, which is this one or one that ssh reaches. Every step can be
+//! repeated. [`setup`] has the steps that only the machine itself can take.
+
+pub(crate) mod settings;
+pub(crate) mod setup;
+mod shell;
+
+pub(crate) use shell::SshFlags;
+
+use crate::connection::variable;
+use crate::output::Printer;
+use crate::output::progress::step;
+use anyhow::{Context as _, Result, bail, ensure};
+use dray_model::installed::{
+    AGENT_CERTIFICATE_DIR, AGENT_CONFIG, AGENT_DATA_DIR, AGENT_RUN_DIR, CLUSTER_KEY, SCHEDULER_CONFIG,
+    SCHEDULER_DATA_DIR,
+};
+use serde::Serialize;
+use shell::{Shell, quote};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use toml::Table;
+
+/// The Debian packages, each before those that it depends on.
+const PACKAGES: [&str; 3] = ["dray", "dray-criu", "clusterctl"];
+/// The file next to a node's certificate that names its cluster.
+const CLUSTER_ID_FILE: &str = "cluster-id";
+
+macro_rules! host_scripts {
+    ($($name:literal),+) => { [$(($name, include_str!(concat!("../../deploy/host/", $name)))),+] };
+}
+const DOCTOR_FILES: [(&str, &str); 6] = host_scripts!(
+    "doctor.sh",
+    "kernel.sh",
+    "criu.sh",
+    "criu-versions.txt",
+    "probe-criu.sh",
+    "probe-kernel.pl"
+);
+const LEAVE_SCRIPT: &str = include_str!("../../deploy/host/leave.sh");
+
+/// A machine, as it was when it was opened.
+pub(crate) struct Machine {
+    shell: Shell,
+    /// The ID of the cluster that the machine has joined.
+    pub(crate) cluster: Option<String>,
+    /// The contents of `node-agent.toml` and `scheduler.toml`.
+    pub(crate) node: Option<Table>,
+    pub(crate) scheduler: Option<Table>,
+    /// The machine's end of the ssh connection.
+    pub(crate) ssh_address: Option<Ipv4Addr>,
+    has_systemd: bool,
+    is_installed: bool,
+    /// Debian's name of the architecture, or empty without dpkg.
+    architecture: String,
+}
+
+/// One line of what `doctor` prints.
+#[derive(Debug, Serialize)]
+pub(crate) struct Finding {
+    /// `PROBLEM`, `note`, or the topic of a check that has passed.
+    pub(crate) topic: String,
+    pub(crate) message: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Role {
+    Node,
+    Scheduler,
+}
+
+/// The flags of the commands that install Dray on a machine.
+#[derive(Debug, clap::Args)]
+pub(crate) struct InstallFlags {
+    /// Directory with the .deb files, for a machine that doesn't have Dray yet [env: DRAY_PACKAGES]
+    #[arg(long, value_name = "DIR")]
+    packages: Option<PathBuf>,
+    /// Continue although `clusterctl doctor` would report problems
+    #[arg(long)]
+    skip_checks: bool,
+}
+
+impl Machine {
+    /// Opens the machine at an ssh destination, or this one.
+    pub(crate) async fn open(destination: Option<&str>, ssh: &SshFlags) -> Result<Machine> {
+        let shell = Shell::new(destination, ssh)?;
+        let read = |path: &str| format!("[ ! -e {path} ] || cat {path}");
+        let questions = [
+            read(&format!("{AGENT_CERTIFICATE_DIR}/{CLUSTER_ID_FILE}")),
+            read(AGENT_CONFIG),
+            read(SCHEDULER_CONFIG),
+            "echo \"$ssh_connection\"".into(),
+            "[ ! -d /run/systemd/system ] || echo yes".into(),
+            "! command -v clusterctl >/dev/null || command -v dray-node-agent || true".into(),
+            "dpkg --print-architecture 2>/dev/null || true".into(),
+        ];
+        // The first separator skips what a login script prints.
+        let script: String = questions.iter().map(|question| format!("printf '\\0'; {question}\n")).collect();
+        let output = shell.run(&script, b"").await?;
+        let answers: Vec<&str> = output.split('\0').skip(1).map(str::trim).collect();
+        let [cluster, node, scheduler, connection, systemd, installed, architecture] = answers[..] else {
+            bail!("unexpected output from {shell}");
+        };
+        let parse = |text: &str, path| {
+            let table = (!text.is_empty()).then(|| text.parse::<Table>()).transpose();
+            table.with_context(|| format!("failed to parse {path} on {shell}"))
+        };
+        let ssh_address = connection.split(' ').nth(2).and_then(|address| address.parse::<Ipv4Addr>().ok());
+        Ok(Machine {
+            cluster: (!cluster.is_empty()).then(|| cluster.into()),
+            node: parse(node, AGENT_CONFIG)?,
+            scheduler: parse(scheduler, SCHEDULER_CONFIG)?,
+            ssh_address: ssh_address.filter(|address| !address.is_loopback()),
+            has_systemd: !systemd.is_empty(),
+            is_installed: !installed.is_empty(),
+            architecture: architecture.into(),
+            shell,
+        })
+    }
+
+    pub(crate) async fn this() -> Result<Machine> {
+        Machine::open(None, &SshFlags::default()).await
+    }
+
+    pub(crate) fn node_name(&self) -> Option<&str> {
+        self.node.as_ref()?.get("name")?.as_str()
+    }
+
+    pub(crate) fn node_address(&self) -> Option<&str> {
+        self.node.as_ref()?.get("listen")?.as_str()
+    }
+
+    pub(crate) fn scheduler_id(&self) -> Option<u64> {
+        self.scheduler.as_ref()?.get("id")?.as_integer()?.try_into().ok()
+    }
+
+    /// Fails if the machine is a node of any cluster but this one.
+    pub(crate) fn check_cluster(&self, cluster: Option<&str>) -> Result<()> {
+        let other = match (&self.cluster, &self.node) {
+            (Some(own), _) if Some(own.as_str()) != cluster => format!("cluster {own}"),
+            (None, Some(_)) => format!("a cluster: it has {AGENT_CONFIG}"),
+            _ => return Ok(()),
+        };
+        bail!(
+            "{self} already belongs to {other}; remove it from there with `clusterctl node remove`, or run `clusterctl \
+             leave` on it"
+        )
+    }
+
+    /// Installs Dray unless the machine has it, and checks a machine that has yet to join.
+    pub(crate) async fn prepare(&self, flags: &InstallFlags, out: &mut Printer) -> Result<()> {
+        ensure!(self.has_systemd, "{self} doesn't run systemd, which Dray needs");
+        if !self.is_installed {
+            let dir = flags.packages.clone().or_else(|| variable("DRAY_PACKAGES").map(PathBuf::from));
+            let dir = dir.with_context(|| {
+                format!(
+                    "Dray isn't installed on {self}; add --packages DIR, with the .deb files of `make dist`"
+                )
+            })?;
+            step(out, format!("installing the packages on {self}"), self.install(&dir)).await?;
+        }
+        if flags.skip_checks || self.node.is_some() {
+            return Ok(());
+        }
+        let findings = step(out, format!("checking {self}"), self.doctor()).await?;
+        let problems = findings.iter().filter(|one| one.is_problem());
+        let problems: String = problems.map(|one| format!("\n  {}", one.message)).collect();
+        ensure!(
+            problems.is_empty(),
+            "{self} lacks what Dray needs; fix this, or add --skip-checks:{problems}"
+        );
+        Ok(())
+    }
+
+    async fn install(&self, dir: &Path) -> Result<()> {
+        ensure!(!self.architecture.is_empty(), "{self} has no dpkg; install the tarball (docs/install.md)");
+        let mut files = Vec::new();
+        for package in PACKAGES {
+            let path = find_package(dir, package, &self.architecture)?;
+            let bytes = std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
+            files.push((format!("{package}.deb"), bytes));
+        }
+        let script = "export DEBIAN_FRONTEND=noninteractive
+            install() { apt-get -qq --yes -o DPkg::Lock::Timeout=120 --no-install-recommends install ./*.deb >&2; }
+            install 2>/dev/null || { dpkg --configure -a >&2; apt-get -qq update >&2; install; }";
+        self.shell.run_with_files(script, files).await.map(drop)
+    }
+
+    pub(crate) async fn uninstall(&self) -> Result<()> {
+        let packages = PACKAGES.join(" ");
+        self.shell
+            .run(&format!("! dpkg -s dray >/dev/null 2>&1 || dpkg --purge {packages} >&2"), b"")
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn doctor(&self) -> Result<Vec<Finding>> {
+        let output = self.shell.run_with_files("bash doctor.sh", DOCTOR_FILES).await?;
+        let finding =
+            |(topic, message): (&str, &str)| Finding { topic: topic.into(), message: message.trim().into() };
+        Ok(output.lines().filter_map(|line| line.split_once(':')).map(finding).collect())
+    }
+
+    /// Runs `clusterctl` as the machine's root user, and returns its output. Secrets belong in `input`.
+    pub(crate) async fn clusterctl(&self, arguments: &[String], input: &str) -> Result<String> {
+        let arguments = arguments.iter().map(|one| quote(one)).collect::<Result<Vec<_>>>()?;
+        self.shell.run(&format!("clusterctl {}", arguments.join(" ")), input.as_bytes()).await
+    }
+
+    /// Returns the directory with a role's data.
+    pub(crate) fn data_dir(&self, role: Role) -> &str {
+        match role {
+            Role::Node => path_in(&self.node, "data_dir", AGENT_DATA_DIR),
+            Role::Scheduler => path_in(&self.scheduler, "data_dir", SCHEDULER_DATA_DIR),
+        }
+    }
+
+    /// Stops a role. For a node, that includes its containers, mounts and network.
+    pub(crate) async fn stop(&self, role: Role) -> Result<()> {
+        self.leave_step(if role == Role::Node { "stop_node" } else { "stop_scheduler" }).await
+    }
+
+    /// Stops a role, and deletes its configuration, keys and data.
+    pub(crate) async fn erase(&self, role: Role) -> Result<()> {
+        self.stop(role).await?;
+        self.leave_step(if role == Role::Node { "erase_node" } else { "erase_scheduler" }).await
+    }
+
+    async fn leave_step(&self, function: &str) -> Result<()> {
+        let paths = [
+            ("node_data", self.data_dir(Role::Node)),
+            ("node_run", path_in(&self.node, "run_dir", AGENT_RUN_DIR)),
+            ("scheduler_data", self.data_dir(Role::Scheduler)),
+            ("key_file", path_in(&self.scheduler, "key_file", CLUSTER_KEY)),
+        ];
+        let assign = |(name, path): (&str, &str)| anyhow::Ok(format!("{name}={}\n", quote(path)?));
+        let paths: String = paths.into_iter().map(assign).collect::<Result<_>>()?;
+        self.shell.run(&format!("{paths}{LEAVE_SCRIPT}{function}"), b"").await.map(drop)
+    }
+}
+
+impl std::fmt::Display for Machine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.shell.fmt(f)
+    }
+}
+
+impl Finding {
+    pub(crate) fn is_problem(&self) -> bool {
+        self.topic == "PROBLEM"
+    }
+}
+
+fn path_in<'a>(config: &'a Option<Table>, key: &str, default: &'a str) -> &'a str {
+    config.as_ref().and_then(|config| config.get(key)?.as_str()).unwrap_or(default)
+}
+
+fn find_package(dir: &Path, package: &str, architecture: &str) -> Result<PathBuf> {
+    let (prefix, suffix) = (format!("{package}_"), format!("_{architecture}.deb"));
+    let entries = std::fs::read_dir(dir).with_context(|| format!("failed to list {}", dir.display()))?;
+    let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    match &names.filter(|name| name.starts_with(&prefix) && name.ends_with(&suffix)).collect::<Vec<_>>()[..] {
+        [only] => Ok(dir.join(only)),
+        all => bail!("{} must have one {prefix}*{suffix}, but has {}", dir.display(), all.len()),
+    }
+}

@@ -1,0 +1,265 @@
+//! Makes this machine a node or a scheduler: writes its keys and configuration, and starts its services.
+//!
+//! A configuration file is written last, so a machine that has one has all that belongs to it.
+
+use super::settings::{Settings, advertised};
+use super::{CLUSTER_ID_FILE, Machine};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use dray_client::Client;
+use dray_linux::file::replace_file_durably;
+use dray_model::NodeName;
+use dray_model::installed::{AGENT_CERTIFICATE_DIR, AGENT_CONFIG, CLUSTER_KEY, SCHEDULER_CONFIG};
+use dray_proto::authority::{ClusterKey, PrivateKey};
+use dray_proto::internal::join_service_client::JoinServiceClient;
+use dray_proto::internal::{JoinRequest, JoinResponse};
+use dray_proto::join::JoinToken;
+use dray_proto::status::Reason;
+use dray_proto::tls::{CertificateFiles, Credentials};
+use std::fs::{self, File, Permissions};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use toml::Table;
+
+/// Timeout for a service to start, and to connect to the leader. Generous, for slow machines.
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Any address outside of the local networks. Nothing is sent to it.
+const OUTSIDE: &str = "192.0.2.1:9";
+
+struct Service {
+    /// The name of the binary and of the unit.
+    name: &'static str,
+    config: &'static str,
+}
+
+const AGENT: Service = Service { name: "dray-node-agent", config: AGENT_CONFIG };
+const SCHEDULER: Service = Service { name: "dray-scheduler", config: SCHEDULER_CONFIG };
+
+/// This machine while it is set up.
+pub(crate) struct Setup<'a> {
+    machine: &'a Machine,
+    settings: &'a Settings,
+    pub(crate) name: NodeName,
+    address: Ipv4Addr,
+    _lock: File,
+}
+
+impl<'a> Setup<'a> {
+    /// `scheduler` is the address of one, if the cluster exists.
+    pub(crate) fn new(
+        machine: &'a Machine,
+        settings: &'a Settings,
+        scheduler: Option<&str>,
+    ) -> Result<Setup<'a>> {
+        let name = match (&settings.name, machine.node_name()) {
+            (Some(name), _) => name.clone(),
+            (None, Some(name)) => name.parse()?,
+            (None, None) => host_name()?,
+        };
+        let configured =
+            machine.node.iter().chain(&machine.scheduler).find_map(|config| ipv4(advertised(config)?));
+        let address = match settings.address.or(configured) {
+            Some(address) => address,
+            None => source_address(scheduler.unwrap_or(OUTSIDE))?,
+        };
+        TcpListener::bind((address, 0))
+            .with_context(|| format!("this machine has no address {address}; use --address"))?;
+        let dir = Path::new(AGENT_CONFIG).with_file_name("");
+        // The scheduler's user must be able to read its configuration, whatever the umask.
+        let lock =
+            fs::create_dir_all(&dir).and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o755)));
+        let lock = lock
+            .and_then(|()| File::open(&dir))
+            .with_context(|| format!("failed to create {}", dir.display()))?;
+        lock.try_lock().map_err(|_| anyhow!("another clusterctl is setting up this machine; try again"))?;
+        Ok(Setup { machine, settings, name, address, _lock: lock })
+    }
+
+    /// Validates the configuration that this machine would get as a node, before the cluster hears of it.
+    pub(crate) async fn check_node(&self) -> Result<()> {
+        self.check(&AGENT, self.machine.node.as_ref(), &self.node_config(&[OUTSIDE.into()])?).await
+    }
+
+    /// Joins as a node, and as a scheduler if the token says so. Returns the time of the node's certificate if the
+    /// agent has yet to connect.
+    pub(crate) async fn join(&self, token: &JoinToken) -> Result<Option<u64>> {
+        self.check_node().await?;
+        let files = CertificateFiles::in_dir(AGENT_CERTIFICATE_DIR.as_ref());
+        let mut key = PrivateKey::ensure(&files.key)?;
+        let mut joined = self.call(token, &key, None).await;
+        let is_revoked = joined.as_ref().is_err_and(|error| has_reason(error, Reason::NodeNotApproved));
+        if is_revoked {
+            // The agent must not save its old key again.
+            self.systemctl("stop", &AGENT).await?;
+            fs::remove_file(&files.key)
+                .with_context(|| format!("failed to remove {}", files.key.display()))?;
+            key = PrivateKey::ensure(&files.key)?;
+            joined = self.call(token, &key, None).await;
+        }
+        let JoinResponse { schedulers, credentials, labels, scheduler, encrypted } = joined?;
+        let renewal = credentials.context("the cluster sent no certificate")?;
+        let credentials = Credentials::new(&renewal.roots, &renewal.certificate, &key.text())?;
+        credentials.renew(&renewal)?;
+        credentials.save(&files)?;
+        write(&files.key.with_file_name(CLUSTER_ID_FILE), token.cluster_id())?;
+
+        let mut config = self.node_config(&schedulers)?;
+        if !labels.is_empty() {
+            config.entry("labels").or_insert(labels.into());
+        }
+        if encrypted {
+            config.entry("encryption").or_insert("wireguard".into());
+        }
+        let is_starting = self.start(&AGENT, self.machine.node.as_ref(), &config).await?;
+        let scheduler_address = match (scheduler, &self.machine.scheduler) {
+            (Some(new), _) => {
+                let base = format!("id = {}\n{}", new.id, new.settings).parse()?;
+                Some(self.start_scheduler(Some((base, ClusterKey::parse(&new.cluster_key)?))).await?)
+            }
+            (None, Some(old)) if self.settings.scheduler(old.clone(), self.address) != *old => {
+                self.start_scheduler(None).await.map(|_| None)?
+            }
+            (None, _) => None,
+        };
+        if scheduler_address.is_some() {
+            self.call(token, &key, scheduler_address).await?;
+        }
+        Ok(is_starting.then_some(renewal.time_ms))
+    }
+
+    /// Waits until the agent has saved a renewal that is later than `time_ms`, which only the leader sends.
+    pub(crate) async fn wait_for_agent(&self, time_ms: u64) -> Result<()> {
+        let files = CertificateFiles::in_dir(AGENT_CERTIFICATE_DIR.as_ref());
+        self.wait(&AGENT, "connect to the leader", || {
+            Credentials::load(&files).is_ok_and(|now| now.time_ms() > time_ms)
+        })
+        .await
+    }
+
+    /// Starts the scheduler and returns its address. Unless the machine has one, `new` is its settings and its key.
+    pub(crate) async fn start_scheduler(&self, new: Option<(Table, ClusterKey)>) -> Result<SocketAddr> {
+        let old = self.machine.scheduler.as_ref();
+        let (base, key) = new.filter(|_| old.is_none()).unzip();
+        let config = self.settings.scheduler(base.or(old.cloned()).unwrap_or_default(), self.address);
+        self.check(&SCHEDULER, old, &config).await?;
+        if let Some(key) = key {
+            let (data_dir, key_file) =
+                (self.machine.data_dir(super::Role::Scheduler), Path::new(CLUSTER_KEY));
+            let has_data = fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some());
+            ensure!(
+                !has_data,
+                "{data_dir} has a scheduler's data, but {SCHEDULER_CONFIG} is missing; restore that file, or delete the \
+                 data with `clusterctl leave --only scheduler`"
+            );
+            key.save(config.get("key_file").and_then(|path| path.as_str()).map_or(key_file, Path::new))?;
+        }
+        self.start(&SCHEDULER, old, &config).await?;
+        let address = advertised(&config).context("the scheduler has no address")?;
+        self.wait(&SCHEDULER, "start", || {
+            std::net::TcpStream::connect_timeout(&address, POLL_INTERVAL).is_ok()
+        })
+        .await?;
+        Ok(address)
+    }
+
+    fn node_config(&self, schedulers: &[String]) -> Result<Table> {
+        self.settings.node(self.machine.node.as_ref(), (&self.name, self.address), schedulers)
+    }
+
+    async fn call(
+        &self,
+        token: &JoinToken,
+        key: &PrivateKey,
+        scheduler: Option<SocketAddr>,
+    ) -> Result<JoinResponse> {
+        let request = JoinRequest {
+            secret: token.secret().clone(),
+            name: self.name.to_string(),
+            request: key.request()?,
+            scheduler_address: scheduler.map(|address| address.to_string()).unwrap_or_default(),
+        };
+        let client = Client::with_servers(token.schedulers(), &token.credentials()?)?;
+        match client.call(async |channel| JoinServiceClient::new(channel).join(request.clone()).await).await {
+            Err(dray_client::CallError::Unreachable { tried }) => {
+                let tried: String =
+                    tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect();
+                bail!(
+                    "no scheduler of the token's cluster responds; check the firewalls, or create a new token:{tried}"
+                )
+            }
+            response => Ok(response?),
+        }
+    }
+
+    /// Has the daemon validate a configuration, and checks that a new port is free.
+    async fn check(&self, service: &Service, old: Option<&Table>, new: &Table) -> Result<()> {
+        let listen = |config: &Table| config.get("listen")?.as_str()?.parse::<SocketAddr>().ok();
+        if let Some(address) = listen(new).filter(|new| Some(*new) != old.and_then(listen)) {
+            TcpListener::bind(address)
+                .with_context(|| format!("{} can't listen on {address}", service.name))?;
+        }
+        let script = format!("{} --check --config settings", service.name);
+        let checked = self.machine.shell.run_with_files(&script, [("settings", new.to_string())]).await;
+        checked.map(drop).with_context(|| format!("{} refuses its configuration", service.name))
+    }
+
+    /// Writes a service's configuration, and restarts the service if that matters. Returns whether it is starting.
+    async fn start(&self, service: &Service, old: Option<&Table>, new: &Table) -> Result<bool> {
+        // An agent learns of new schedulers from the leader.
+        let essence = |config: &Table| {
+            config.clone().into_iter().filter(|(key, _)| key != "schedulers").collect::<Table>()
+        };
+        let is_current =
+            old.map(essence) == Some(essence(new)) && self.systemctl("is-active", service).await.is_ok();
+        if !is_current {
+            write(service.config.as_ref(), &new.to_string())?;
+            self.systemctl("enable", service).await?;
+            self.systemctl("restart", service).await?;
+        }
+        Ok(!is_current)
+    }
+
+    async fn systemctl(&self, verb: &str, service: &Service) -> Result<()> {
+        self.machine.shell.run(&format!("systemctl --quiet {verb} {}", service.name), b"").await.map(drop)
+    }
+
+    async fn wait(&self, service: &Service, what: &str, is_done: impl Fn() -> bool) -> Result<()> {
+        let started = Instant::now();
+        while !is_done() {
+            let name = service.name;
+            ensure!(started.elapsed() < START_TIMEOUT, "{name} failed to {what}; see `journalctl -u {name}`");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+fn has_reason(error: &anyhow::Error, reason: Reason) -> bool {
+    error.downcast_ref::<dray_client::CallError>().is_some_and(|error| error.has_reason(reason))
+}
+
+fn host_name() -> Result<NodeName> {
+    let full = fs::read_to_string("/proc/sys/kernel/hostname").context("failed to read the host name")?;
+    let short = full.trim().split('.').next().unwrap_or_default().to_lowercase();
+    short.parse().with_context(|| format!("the host name {short:?} can't be a node's name; use --name"))
+}
+
+/// Returns the address from which this machine reaches `destination`.
+fn source_address(destination: &str) -> Result<Ipv4Addr> {
+    let socket = UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.connect(destination).map(|()| socket));
+    let address = socket.and_then(|socket| socket.local_addr()).ok().and_then(ipv4);
+    address.context("failed to detect this machine's IPv4 address; use --address")
+}
+
+fn ipv4(address: SocketAddr) -> Option<Ipv4Addr> {
+    if let IpAddr::V4(address) = address.ip() { Some(address) } else { None }
+}
+
+/// Writes a file that has no secrets.
+fn write(path: &Path, text: &str) -> Result<()> {
+    let written = replace_file_durably(path, text.as_bytes());
+    let readable = written.and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o644)));
+    readable.with_context(|| format!("failed to write {}", path.display()))
+}

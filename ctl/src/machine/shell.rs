@@ -1,0 +1,143 @@
+//! Runs shell scripts as root, on this machine or over the system's `ssh`, with the user's keys and configuration.
+
+use crate::connection::variable;
+use crate::error::bail_usage;
+use anyhow::{Context as _, Result, bail, ensure};
+use std::process::Stdio;
+use tempfile::TempDir;
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
+
+/// The exit code with which ssh reports its own errors.
+const SSH_FAILED: i32 = 255;
+/// Number of lines of a failed script's output that the error shows.
+const ERROR_LINES_MAX: usize = 15;
+const SSH_OPTIONS: [&str; 5] = [
+    "ConnectTimeout=15",
+    "ServerAliveInterval=15",
+    "ControlMaster=auto",
+    "ControlPersist=10",
+    "RequestTTY=no",
+];
+
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct SshFlags {
+    /// The ssh command, e.g. 'ssh -i KEY -p 2222' [env: DRAY_SSH]
+    #[arg(long, value_name = "COMMAND")]
+    ssh: Option<String>,
+}
+
+pub(super) enum Shell {
+    Local,
+    Ssh {
+        command: Vec<String>,
+        destination: String,
+        /// Has the socket through which all scripts share one connection, so that ssh asks for a password only once.
+        control: TempDir,
+    },
+}
+
+impl Shell {
+    pub(super) fn new(destination: Option<&str>, flags: &SshFlags) -> Result<Shell> {
+        let Some(destination) = destination else {
+            ensure!(rustix::process::geteuid().is_root(), "this command must run as root; use sudo");
+            return Ok(Shell::Local);
+        };
+        let command = flags.ssh.clone().or_else(|| variable("DRAY_SSH")).unwrap_or_else(|| "ssh".into());
+        let Some(command) = shlex::split(&command).filter(|words| !words.is_empty()) else {
+            bail_usage!("invalid ssh command {command:?}");
+        };
+        let control = tempfile::tempdir().context("failed to create a temporary directory")?;
+        Ok(Shell::Ssh { command, destination: destination.into(), control })
+    }
+
+    /// Runs a script until its first error, and returns its standard output.
+    pub(super) async fn run(&self, script: &str, input: &[u8]) -> Result<String> {
+        let mut command = self.command(&format!("set -eu\nssh_connection=$1\n{script}"))?;
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let program = command.as_std().get_program().display().to_string();
+        let mut child = command.spawn().with_context(|| format!("failed to run {program}"))?;
+        let mut stdin = child.stdin.take().context("the script has no input")?;
+        // A script that doesn't read its input has failed, and says why.
+        let (_, output) = tokio::join!(async move { stdin.write_all(input).await }, child.wait_with_output());
+        let output = output.with_context(|| format!("failed to wait for {program}"))?;
+        if output.status.success() {
+            return Ok(String::from_utf8_lossy(&output.stdout).into());
+        }
+        let errors = String::from_utf8_lossy(&output.stderr);
+        // What `clusterctl` prints before its error is progress.
+        let lines: Vec<&str> =
+            errors.rsplit_once("\nerror: ").map_or(&*errors, |(_, last)| last).lines().collect();
+        let errors = lines[lines.len().saturating_sub(ERROR_LINES_MAX)..].join("\n");
+        match (self, output.status.code()) {
+            (Shell::Ssh { .. }, Some(SSH_FAILED)) => {
+                bail!(
+                    "ssh to {self} failed: {errors}\nrepeating the command is safe, and continues where it stopped"
+                )
+            }
+            _ if errors.is_empty() => bail!("on {self}: a script failed with {}", output.status),
+            _ => bail!("on {self}: {}", errors.trim_start_matches("error: ")),
+        }
+    }
+
+    /// Runs a script in a temporary directory with these files.
+    pub(super) async fn run_with_files(
+        &self,
+        script: &str,
+        files: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<[u8]>)>,
+    ) -> Result<String> {
+        let mut archive = tar::Builder::new(Vec::new());
+        for (name, bytes) in files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(bytes.as_ref().len() as u64);
+            header.set_mode(0o755);
+            archive.append_data(&mut header, name.as_ref(), bytes.as_ref())?;
+        }
+        // apt reads packages as another user.
+        let enter = "dir=$(mktemp -d /var/tmp/dray.XXXXXX); trap 'rm -rf \"$dir\"' EXIT; trap 'exit 1' HUP INT PIPE TERM
+            cd \"$dir\"; tar -xmo; chmod 755 .";
+        self.run(&format!("{enter}\n{script}"), &archive.into_inner()?).await
+    }
+
+    fn command(&self, script: &str) -> Result<Command> {
+        let Some(ssh) = self.ssh(&[]) else {
+            let mut command = Command::new("sh");
+            command.args(["-c", script, "sh", ""]);
+            return Ok(command);
+        };
+        let mut command = Command::from(ssh);
+        command.arg(format!(
+            "$([ \"$(id -u)\" = 0 ] || echo sudo -n) sh -c {} sh \"$SSH_CONNECTION\"",
+            quote(script)?
+        ));
+        Ok(command)
+    }
+
+    fn ssh(&self, arguments: &[&str]) -> Option<std::process::Command> {
+        let Shell::Ssh { command, destination, control } = self else { return None };
+        let mut ssh = std::process::Command::new(command.first()?);
+        ssh.args(&command[1..]).args(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]));
+        ssh.arg("-S").arg(control.path().join("ssh")).args(arguments).args(["--", destination]);
+        Some(ssh)
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        // On failure, the shared connection times out.
+        let _ = self.ssh(&["-O", "exit"]).map(|mut ssh| ssh.output());
+    }
+}
+
+impl std::fmt::Display for Shell {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Shell::Local => f.write_str("this machine"),
+            Shell::Ssh { destination, .. } => f.write_str(destination),
+        }
+    }
+}
+
+pub(super) fn quote(word: &str) -> Result<String> {
+    Ok(shlex::try_quote(word)?.into())
+}

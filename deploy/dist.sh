@@ -1,0 +1,97 @@
+#!/bin/bash
+# Builds the Debian packages and the tarball in target/dist, and checks the packages with lintian. Run by `make dist`.
+# usage: dist.sh [CARGO_PROFILE]
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+. deploy/host/apt.sh
+. deploy/host/criu.sh
+umask 022
+
+readonly profile=${1:-release} dist=$PWD/target/dist
+readonly built=target/${profile/#dev/debug} stage=$dist/stage
+work=$(mktemp -d /var/tmp/dray-dist.XXXXXX)
+trap 'rm -rf "$work"' EXIT
+
+# Each package's files go into $stage/PACKAGE, laid out as below /usr.
+stage_clusterctl() {
+    local to=$stage/clusterctl name
+    install -D -s "$built/clusterctl" "$to/bin/clusterctl"
+    "$built/clusterctl" completion --man "$to/share/man/man1"
+    gzip -9n "$to"/share/man/man1/*
+    # Kubernetes' Cluster API also has a clusterctl.
+    ln -s clusterctl "$to/bin/dray"
+    ln -s clusterctl.1.gz "$to/share/man/man1/dray.1.gz"
+    for name in clusterctl dray; do
+        "$built/clusterctl" completion bash | put "$to/share/bash-completion/completions/$name"
+        "$built/clusterctl" completion fish | put "$to/share/fish/vendor_completions.d/$name.fish"
+    done
+    "$built/clusterctl" completion zsh | put "$to/share/zsh/vendor-completions/_clusterctl"
+}
+
+stage_dray() {
+    local to=$stage/dray
+    install -D -s -t "$to/bin" "$built"/dray-{scheduler,node-agent}
+    install -D -m 644 -t "$to/lib/systemd/system" deploy/systemd/*.service
+    put "$to/lib/modules-load.d/dray.conf" <deploy/systemd/dray-modules.conf
+    put "$to/lib/sysctl.d/60-dray.conf" <deploy/systemd/dray-sysctl.conf
+    install -D -m 644 -t "$to/share/doc/dray" docs/*.md
+    install -D -m 644 -t "$to/share/doc/dray/examples" deploy/config/*.toml
+    install -D -m 644 -t "$to/share/man/man8" deploy/man/*.8
+    gzip -9n "$to"/share/man/man8/*
+}
+
+# Takes CRIU from the first Debian release that has a tested version, with the libraries that it loads.
+stage_criu() {
+    local to=$stage/dray-criu suite from file deb
+    for suite in "${criu_suites[@]}" ''; do
+        [[ -n $suite ]] || { echo "no Debian release has a tested CRIU that works here" >&2 && return 1; }
+        from=$work/$suite
+        mkdir -p "$from/root"
+        unpack_criu "$suite" "$from/root" && write_launcher "$from" && probe_criu "$from/criu" >/dev/null && break
+    done
+    for file in "$from/criu" "$from/root/usr/sbin/criu" $(sed 's/ --library-path/ --list&/' "$from/criu" >"$from/list" &&
+        sh "$from/list" | grep -o "$from/[^ ]*"); do
+        install -D "$file" "$to/lib/dray/criu/${file#"$from"/}"
+    done
+    for deb in "$work/apt-$suite"/archives/*.deb; do
+        dpkg-deb --show --showformat '${Package} ${Version}, from the source package ${source:Package} of Debian\n' "$deb"
+        dpkg-deb --fsys-tarfile "$deb" | { tar -xO --wildcards './usr/share/doc/*/copyright' 2>/dev/null || true; }
+    done | gzip -9n | put "$to/share/doc/dray-criu/third-party.gz"
+}
+
+put() { install -D -m 644 /dev/stdin "$1"; }
+
+cargo build --locked --profile "$profile" --workspace --bin dray-scheduler --bin dray-node-agent --bin clusterctl
+version=$("$built/clusterctl" --version | cut -d ' ' -f 2)
+rm -rf "$dist"
+stage_clusterctl
+stage_dray
+stage_criu
+for package in clusterctl dray dray-criu; do
+    overrides=deploy/debian/$package/lintian-overrides
+    [[ ! -e $overrides ]] || put "$stage/$package/share/lintian/overrides/$package" <"$overrides"
+    gzip -9n <<END | put "$stage/$package/share/doc/$package/changelog.gz"
+$package ($version) unstable; urgency=medium
+
+  * Release $version. CHANGELOG.md in the source lists the changes.
+
+ -- The Dray authors <dray@example.org>  $(git log -1 --format=%cD 2>/dev/null || date -R)
+END
+    case $package in
+    clusterctl) selection=(-p clusterctl) ;;
+    dray) selection=(-p dray-node-agent) ;;
+    dray-criu) selection=(-p dray-node-agent --variant criu) ;;
+    esac
+    cargo deb --quiet --locked --no-build --no-strip "${selection[@]}" --output "$dist/" >/dev/null
+done
+tar -czf "$dist/dray-$version-linux-$(uname -m).tar.gz" --owner 0 --group 0 --exclude lintian \
+    -C "$stage/clusterctl" bin share -C "$stage/dray" bin lib share -C "$stage/dray-criu" lib share
+# cargo-deb's patterns must have put every file where it belongs.
+for package in clusterctl dray dray-criu; do
+    dpkg-deb --extract "$dist/${package}_"*.deb "$work/$package"
+    [[ ! -d $work/$package/lib ]] || cp -r "$work/$package/lib" "$work/$package/usr"
+    diff -r -x copyright "$stage/$package" "$work/$package/usr"
+done
+probe_criu "$work/dray-criu/usr/lib/dray/criu/criu"
+lintian --allow-root --fail-on error,warning "$dist"/*.deb
+ls -1sh "$dist"/*.*

@@ -1,0 +1,30 @@
+#!/bin/bash
+# Prints a line "TOPIC: RESULT" for each thing that Dray needs. Changes nothing. Compiled into `clusterctl doctor`.
+set -euo pipefail
+
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+. "$here/criu.sh"
+. "$here/kernel.sh"
+
+# program | Debian package | what needs it
+readonly programs='dray-node-agent|dray|the node
+nft|nftables|the firewall
+ip|iproute2|the network
+tini-static|tini|containers with `init`
+mke2fs|e2fsprogs|volumes
+busybox|busybox-static|the check of CRIU
+perl|perl-base|the check of the kernel'
+
+say machine "$(. /etc/os-release && echo "${PRETTY_NAME-unknown}"), $(uname -m), $(nproc) CPUs"
+[[ -d /run/systemd/system ]] || problem "systemd isn't running: Dray's services can't start"
+while IFS='|' read -r program package purpose; do
+    command -v "$program" >/dev/null || problem "no $program, for $purpose: install the package $package"
+done <<<"$programs"
+[[ $(timedatectl show --property NTPSynchronized --value 2>/dev/null) != no ]] ||
+    note "the clock isn't synchronized: timestamps and schedules may be off"
+# Without their tools, the probes would report that the kernel lacks everything.
+if command -v ip >/dev/null && command -v perl >/dev/null; then
+    check_kernel
+    check_limits
+fi
+check_criu

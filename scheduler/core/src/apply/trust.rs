@@ -1,0 +1,209 @@
+//! Admits, approves and revokes machines, and rotates the cluster key. See [`crate::trust`].
+
+use super::daemons;
+use crate::outcome::{OpResult, Reply};
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::trust::{
+    CERTIFICATE_LIFETIME_MAX_MS, Claims, Enrollment, JOIN_TOKENS_MAX, JoinToken, JoinTokenKind, Joined,
+    Rotation, TrustChange, TrustError,
+};
+use dray_model::NodeName;
+use dray_model::secret::SealedValue;
+use imbl::OrdMap;
+
+pub(super) fn change(state: &mut State, change: &TrustChange) -> OpResult {
+    match change {
+        TrustChange::CreateToken { id, token } => create_token(state, id, token)?,
+        TrustChange::DeleteToken { id } => delete_token(state, id)?,
+        TrustChange::Join { token, node, key } => join(state, token, node, key)?,
+        TrustChange::Claim { node, key, claims } => claim(state, node, key, claims)?,
+        TrustChange::Approve { node, claims } => approve(state, node, claims.as_deref())?,
+        TrustChange::Revoke { node } => revoke(state, node)?,
+        TrustChange::StartRotation { key } => start_rotation(state, key),
+        TrustChange::FinishRotation { number } => finish_rotation(state, *number),
+        TrustChange::Reencrypt { secret, key_number, ciphertexts } => {
+            state.reencrypt_secret(secret, *key_number, ciphertexts);
+        }
+    }
+    Ok(Reply::Done)
+}
+
+/// Records that a node was deleted: its certificate is no longer renewed unless it returns in time.
+pub(super) fn mark_deleted(state: &mut State, node: &NodeName) {
+    prune(state);
+    let now_ms = state.clock_ms();
+    if let Some(enrollment) = state.trust_mut().nodes.get_mut(node) {
+        enrollment.deleted_ms = Some(now_ms);
+    }
+}
+
+fn create_token(state: &mut State, id: &str, token: &JoinToken) -> Result<(), TrustError> {
+    if state.trust().tokens.values().filter(|one| one.expires_ms > state.clock_ms()).count()
+        >= JOIN_TOKENS_MAX
+    {
+        return Err(TrustError::TooManyTokens);
+    }
+    prune(state);
+    state.trust_mut().tokens.insert(id.into(), token.clone());
+    state.info(&format!("jointoken/{id}"), "Created", format!("kind: {:?}", token.kind));
+    Ok(())
+}
+
+fn delete_token(state: &mut State, id: &str) -> Result<(), Refusal> {
+    let key = format!("jointoken/{id}");
+    state.trust_mut().tokens.remove(id).ok_or_else(|| Refusal::UnknownObject { key: key.clone() })?;
+    state.info(&key, "Deleted", "the token was revoked");
+    Ok(())
+}
+
+fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), TrustError> {
+    let token = state.trust().tokens.get(id).filter(|token| token.expires_ms > state.clock_ms());
+    let mut token = token.ok_or(TrustError::UnknownToken)?.clone();
+    check_not_revoked(state, node, key)?;
+    let is_enrolled = state.trust().is_enrolled(node, key);
+    match &token.used_by {
+        Some(used) if is_enrolled && used.node == *node && used.key == key => return Ok(()),
+        Some(used) => return Err(TrustError::TokenUsed { node: used.node.clone() }),
+        None if is_enrolled => {}
+        None => enroll(state, &token, node, key)?,
+    }
+    state.info(node, "Joined", format!("joined with token {id}"));
+    if token.kind != JoinTokenKind::Reusable {
+        let scheduler_id = (token.kind == JoinTokenKind::Scheduler).then(|| next_scheduler_id(state));
+        token.used_by = Some(Joined { node: node.clone(), key: key.into(), scheduler_id });
+        state.trust_mut().tokens.insert(id.into(), token);
+    }
+    Ok(())
+}
+
+/// Whoever takes a node's name gets its tasks and their secrets, so a reusable token takes only unused names.
+fn enroll(state: &mut State, token: &JoinToken, node: &NodeName, key: &str) -> Result<(), TrustError> {
+    let is_held = state.trust().nodes.get(node).is_some_and(|other| other.deleted_ms.is_none());
+    if is_held && state.is_ready(node) {
+        return Err(TrustError::NameInUse { node: node.clone() });
+    }
+    if token.kind == JoinTokenKind::Reusable && (is_held || state.node(node).is_some()) {
+        return Err(TrustError::NameKnown { node: node.clone() });
+    }
+    let labels = token.labels.clone();
+    let new = Enrollment { key: key.into(), labels, machine: None, claims: None, deleted_ms: None };
+    if let Some(old) = state.trust_mut().nodes.insert(node.clone(), new).filter(|old| old.key != key) {
+        revoke_key(state, node, old.key);
+    }
+    Ok(())
+}
+
+fn next_scheduler_id(state: &mut State) -> u64 {
+    let id = state.members().unused_id().max(state.trust().last_scheduler_id.saturating_add(1));
+    state.trust_mut().last_scheduler_id = id;
+    id
+}
+
+/// A key that hasn't joined was certified by somebody who has the cluster key, or has joined after the backup that
+/// the cluster was restored from. Its first claims are allowed.
+fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Result<(), TrustError> {
+    check_not_revoked(state, node, key)?;
+    let old = state.trust().nodes.get(node).cloned();
+    if old.as_ref().is_some_and(|old| old.key != key) {
+        state.warn(node, "KeyChanged", "node connected with a new key, which the cluster's CA has certified");
+    }
+    let old = old.filter(|old| old.key == key);
+    let before = old.as_ref().and_then(Enrollment::unapproved);
+    let (labels, machine) =
+        old.map_or_else(|| (claims.labels.clone(), None), |old| (old.labels, old.machine));
+    let machine = machine.or_else(|| Some(claims.machine.clone()));
+    let new = Enrollment { key: key.into(), labels, machine, claims: Some(claims.clone()), deleted_ms: None };
+    if let Some(claims) = new.unapproved().filter(|now| before.as_ref() != Some(now)) {
+        state.warn(node, "NotApproved", TrustError::NotApproved { node: node.clone(), claims }.to_string());
+    }
+    state.trust_mut().nodes.insert(node.clone(), new);
+    Ok(())
+}
+
+fn check_not_revoked(state: &State, node: &NodeName, key: &str) -> Result<(), TrustError> {
+    if state.trust().revoked.contains_key(key) {
+        Err(TrustError::Revoked { node: node.clone() })
+    } else {
+        Ok(())
+    }
+}
+
+fn approve(state: &mut State, name: &NodeName, claims: Option<&Claims>) -> Result<(), Refusal> {
+    let old = require(state, name)?.clone();
+    if old.claims.as_ref() != claims {
+        return Err(TrustError::ClaimsChanged { node: name.clone() }.into());
+    }
+    let Some((claims, text)) = claims.zip(old.unapproved()) else { return Ok(()) };
+    let Claims { labels, machine } = claims.clone();
+    state.trust_mut().nodes.insert(name.clone(), Enrollment { labels, machine: Some(machine), ..old });
+    if let Some(mut node) = state.node(name).cloned() {
+        claims.clone().write_to(&mut node.info);
+        node.relabel();
+        state.put_node(node);
+        daemons::reassign_slots(state);
+    }
+    state.info(name, "Approved", text);
+    Ok(())
+}
+
+fn revoke(state: &mut State, node: &NodeName) -> Result<(), Refusal> {
+    let key = require(state, node)?.key.clone();
+    state.trust_mut().nodes.remove(node);
+    revoke_key(state, node, key);
+    Ok(())
+}
+
+fn revoke_key(state: &mut State, node: &NodeName, key: String) {
+    prune(state);
+    let now_ms = state.clock_ms();
+    state.warn(node, "Revoked", format!("key {key:.12} was revoked"));
+    state.trust_mut().revoked.insert(key, now_ms);
+}
+
+fn require<'s>(state: &'s State, node: &NodeName) -> Result<&'s Enrollment, Refusal> {
+    state.trust().nodes.get(node).ok_or_else(|| match state.node(node) {
+        Some(_) => TrustError::Revoked { node: node.clone() }.into(),
+        None => Refusal::UnknownNode { node: node.clone() },
+    })
+}
+
+fn start_rotation(state: &mut State, key: &SealedValue) {
+    let (number, since_ms) = (state.trust().key_number(), state.clock_ms());
+    if state.trust().rotation.is_none() && key.key_number == number {
+        state.trust_mut().rotation = Some(Rotation { key: key.clone(), since_ms });
+        state.info(&"cluster".to_owned(), "RotatingKey", format!("replacing cluster key {number}"));
+    }
+}
+
+fn finish_rotation(state: &mut State, number: u32) {
+    if number > state.trust().key_number() {
+        let trust = state.trust_mut();
+        (trust.rotations, trust.rotation) = (number - 1, None);
+        state.info(
+            &"cluster".to_owned(),
+            "KeyRotated",
+            format!("cluster key {number} is in use; earlier CAs aren't trusted"),
+        );
+    }
+}
+
+/// Forgets expired tokens, and the keys whose certificates have all expired.
+fn prune(state: &mut State) {
+    let now_ms = state.clock_ms();
+    // Nodes hear the time up to a third of a lifetime late.
+    let is_recent = |ms: u64| now_ms.saturating_sub(ms) <= 2 * CERTIFICATE_LIFETIME_MAX_MS;
+    let trust = state.trust_mut();
+    retain(&mut trust.tokens, |token| token.expires_ms > now_ms);
+    retain(&mut trust.revoked, |ms| is_recent(*ms));
+    retain(&mut trust.nodes, |node| node.deleted_ms.is_none_or(is_recent));
+}
+
+fn retain<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, keep: impl Fn(&V) -> bool) {
+    for (key, _) in map.clone().iter().filter(|(_, value)| !keep(value)) {
+        map.remove(key);
+    }
+}
+
+#[cfg(test)]
+mod tests;

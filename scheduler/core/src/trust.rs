@@ -1,0 +1,292 @@
+//! Which machines the cluster trusts, and with what. A certificate says who a node is; these records say whether it
+//! may connect, and what it may claim about itself.
+//!
+//! ```text
+//! join token --join--> enrolled --node is deleted--> deleted: can return until its certificate expires
+//!                         '--revoke, or another machine takes the name--> revoked
+//! ```
+
+use dray_model::NodeName;
+use dray_model::node::NodeInfo;
+use dray_model::placement::CountedResources;
+use dray_model::resources::{CpuMillis, MemoryBytes, ResourceAmounts};
+use dray_model::secret::{SealedValue, SecretId};
+use dray_model::spec::Labels;
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+
+/// The longest lifetime of a node's certificate, and so how long a revocation is remembered.
+pub const CERTIFICATE_LIFETIME_MAX_MS: u64 = 30 * 24 * 3_600_000;
+pub const JOIN_TOKENS_MAX: usize = 1_000;
+
+/// The join tokens, the nodes' keys, and the number of the cluster key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trust {
+    pub nodes: OrdMap<NodeName, Enrollment>,
+    /// When each key was revoked, by its ID.
+    pub revoked: OrdMap<String, u64>,
+    pub tokens: OrdMap<String, JoinToken>,
+    /// The highest ID that a joining scheduler was given.
+    pub(crate) last_scheduler_id: u64,
+    /// Number of finished rotations of the cluster key.
+    pub(crate) rotations: u32,
+    pub rotation: Option<Rotation>,
+}
+
+/// A node's key, and what the node may claim.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Enrollment {
+    /// The ID of the key.
+    pub key: String,
+    pub labels: Labels,
+    /// `None` until the node's first claim, which is allowed.
+    pub machine: Option<Machine>,
+    /// What the node has last claimed.
+    pub claims: Option<Claims>,
+    /// When the node was deleted. The record stays, so that a deletion doesn't let the node claim more.
+    pub deleted_ms: Option<u64>,
+}
+
+/// The part of what an agent reports that attracts tasks or traffic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claims {
+    pub labels: Labels,
+    pub machine: Machine,
+}
+
+/// A node's capacity and addresses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Machine {
+    capacity: ResourceAmounts,
+    counted: CountedResources,
+    peer_address: SocketAddr,
+    underlay_ip: Ipv4Addr,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinToken {
+    /// The hash of the token's secret.
+    pub hash: String,
+    pub kind: JoinTokenKind,
+    pub labels: Labels,
+    pub expires_ms: u64,
+    /// The machine that has used up a single-use token.
+    pub used_by: Option<Joined>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JoinTokenKind {
+    /// Admits one node.
+    Node,
+    /// Admits one machine that is a node and a scheduler.
+    Scheduler,
+    /// Admits any number of nodes.
+    Reusable,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Joined {
+    pub node: NodeName,
+    pub key: String,
+    pub scheduler_id: Option<u64>,
+}
+
+/// A rotation of the cluster key that is in progress. Both the old and the new CA are trusted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rotation {
+    /// The new `cluster.key`, encrypted with the old one.
+    pub key: SealedValue,
+    pub since_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TrustChange {
+    CreateToken {
+        id: String,
+        token: JoinToken,
+    },
+    DeleteToken {
+        id: String,
+    },
+    /// Enrolls a key. The proposer has checked the token's secret.
+    Join {
+        token: String,
+        node: NodeName,
+        key: String,
+    },
+    /// Records what a connecting node claims. The proposer has checked its certificate.
+    Claim {
+        node: NodeName,
+        key: String,
+        claims: Box<Claims>,
+    },
+    /// Allows a node these claims, if they are still its latest.
+    Approve {
+        node: NodeName,
+        claims: Option<Box<Claims>>,
+    },
+    Revoke {
+        node: NodeName,
+    },
+    /// Has no effect unless `key` is encrypted with the key in use, and no rotation is in progress.
+    StartRotation {
+        key: SealedValue,
+    },
+    /// Makes the key with this number the one in use. Every scheduler has it.
+    FinishRotation {
+        number: u32,
+    },
+    /// Replaces ciphertexts of a secret with those from another key.
+    Reencrypt {
+        secret: SecretId,
+        key_number: u32,
+        ciphertexts: BTreeMap<String, String>,
+    },
+}
+
+/// Why a machine is refused.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum TrustError {
+    #[error("the cluster has {JOIN_TOKENS_MAX} join tokens; delete some with `clusterctl join-token delete`")]
+    TooManyTokens,
+    #[error(
+        "the join token has expired, was deleted, or is for another cluster; create one with `clusterctl join-token \
+         create`"
+    )]
+    UnknownToken,
+    #[error("{node} has already used the join token; create another one with `clusterctl join-token create`")]
+    TokenUsed { node: NodeName },
+    #[error("another machine runs as node {node}; choose another name with --name")]
+    NameInUse { node: NodeName },
+    #[error(
+        "the cluster already has a node {node}, which a reusable token can't replace; choose another name with --name, \
+         or use a single-use token"
+    )]
+    NameKnown { node: NodeName },
+    #[error(
+        "the key of {node} was revoked; add the machine again with `clusterctl node add` or a new join token"
+    )]
+    Revoked { node: NodeName },
+    #[error(
+        "{node} claims {claims}, which no admin has allowed; if that is right, run `clusterctl node approve {node}`"
+    )]
+    NotApproved { node: NodeName, claims: String },
+    #[error("what {node} claims has changed; run `clusterctl node approve {node}` again")]
+    ClaimsChanged { node: NodeName },
+}
+
+impl Trust {
+    /// Returns the number of the cluster key with which secrets are encrypted.
+    pub fn key_number(&self) -> u32 {
+        self.rotations.saturating_add(1)
+    }
+
+    /// Whether the node may renew a certificate for this key, however old that is.
+    pub fn is_enrolled(&self, node: &NodeName, key: &str) -> bool {
+        self.nodes.get(node).is_some_and(|one| one.key == key && one.deleted_ms.is_none())
+    }
+
+    /// Returns the change that records a connecting node's claims, unless they are known.
+    pub fn plan_claim(&self, node: &NodeName, key: &str, info: &NodeInfo) -> Option<TrustChange> {
+        let claims = Claims::of(info);
+        let is_same = self.nodes.get(node).is_some_and(|one| one.claims.as_ref() == Some(&claims));
+        let change = || TrustChange::Claim { node: node.clone(), key: key.into(), claims: claims.into() };
+        (!is_same || !self.is_enrolled(node, key)).then(change)
+    }
+
+    /// Returns the nodes that claim more than is allowed, each with that excess.
+    pub fn unapproved(&self) -> impl Iterator<Item = (&NodeName, String)> {
+        let current = self.nodes.iter().filter(|(_, one)| one.deleted_ms.is_none());
+        current.filter_map(|(node, one)| Some((node, one.unapproved()?)))
+    }
+
+    /// Returns `info` with the allowed labels and at most the allowed capacity. Refuses other addresses.
+    pub(crate) fn limit(&self, node: &NodeName, info: &NodeInfo) -> Result<NodeInfo, TrustError> {
+        let mut info = info.clone();
+        let Some(Enrollment { labels, machine: Some(allowed), .. }) = self.nodes.get(node) else {
+            return Ok(info);
+        };
+        let claimed = Claims::of(&info).machine;
+        if let Some(claims) = claimed.other_address(allowed) {
+            return Err(TrustError::NotApproved { node: node.clone(), claims });
+        }
+        Claims { labels: labels.clone(), machine: claimed.at_most(allowed) }.write_to(&mut info);
+        Ok(info)
+    }
+}
+
+impl Enrollment {
+    /// Describes what the node claims beyond what is allowed.
+    pub fn unapproved(&self) -> Option<String> {
+        let (Claims { labels, machine }, allowed) = (self.claims.as_ref()?, self.machine.as_ref()?);
+        let added = labels.iter().filter(|(key, value)| self.labels.get(*key) != Some(value));
+        let removed = self.labels.keys().filter(|key| !labels.contains_key(*key));
+        let mut all: Vec<String> = machine.other_address(allowed).into_iter().collect();
+        all.extend(added.map(|(key, value)| format!("label {key}={value}")));
+        all.extend(removed.map(|key| format!("no label {key}")));
+        all.extend(machine.excess(allowed));
+        (!all.is_empty()).then(|| all.join(", "))
+    }
+}
+
+impl Claims {
+    pub(crate) fn of(info: &NodeInfo) -> Claims {
+        let machine = Machine {
+            capacity: info.allocatable(),
+            counted: info.capabilities.counted.clone(),
+            peer_address: info.peer_address,
+            underlay_ip: info.underlay_ip,
+        };
+        Claims { labels: info.labels.clone(), machine }
+    }
+
+    /// Sets the labels and the capacity. Addresses change only when the node registers.
+    pub(crate) fn write_to(self, info: &mut NodeInfo) {
+        let Machine { capacity, counted, .. } = self.machine;
+        let disk_bytes = if capacity.disk_bytes == u64::MAX { 0 } else { capacity.disk_bytes };
+        (info.labels, info.capabilities.counted) = (self.labels, counted);
+        info.capacity = ResourceAmounts { disk_bytes, ..capacity };
+    }
+}
+
+impl Machine {
+    fn other_address(&self, allowed: &Machine) -> Option<String> {
+        let Machine { peer_address, underlay_ip, .. } = self;
+        let differs = (peer_address, underlay_ip) != (&allowed.peer_address, &allowed.underlay_ip);
+        differs.then(|| match peer_address.ip() == *underlay_ip {
+            true => format!("the address {peer_address}"),
+            false => format!("the addresses {peer_address} and {underlay_ip}"),
+        })
+    }
+
+    fn at_most(mut self, allowed: &Machine) -> Machine {
+        self.capacity = self.capacity.minus(self.capacity.minus(allowed.capacity));
+        self.counted.retain(|name, _| allowed.counted.contains_key(name));
+        for (name, count) in &mut self.counted {
+            *count = allowed.counted.get(name).map_or(0, |most| (*count).min(*most));
+        }
+        self
+    }
+
+    /// Leaves out an excess of up to 5 %, which another kernel or file system can cause.
+    fn excess(&self, allowed: &Machine) -> Vec<String> {
+        let (own, most) = (self.capacity, allowed.capacity);
+        let disk = if own.disk_bytes == u64::MAX {
+            "unlimited".into()
+        } else {
+            MemoryBytes(own.disk_bytes).to_string()
+        };
+        let amounts = [
+            (own.cpu_millis, most.cpu_millis, format!("{} CPU", CpuMillis(own.cpu_millis))),
+            (own.memory_bytes, most.memory_bytes, format!("{} memory", MemoryBytes(own.memory_bytes))),
+            (own.pids, most.pids, format!("{} processes", own.pids)),
+            (own.disk_bytes, most.disk_bytes, format!("{disk} disk")),
+        ];
+        let most_of = |name| allowed.counted.get(name).copied().unwrap_or(0);
+        let counted = self.counted.iter().map(|(name, own)| (*own, most_of(name), format!("{own} {name}")));
+        let exceeds = |(own, most, _): &(u64, u64, String)| *own > most.saturating_add(most / 20);
+        amounts.into_iter().chain(counted).filter(exceeds).map(|(_, _, text)| text).collect()
+    }
+}

@@ -1,0 +1,83 @@
+//! `JoinService`, which anybody can call. Nothing is proposed before the caller has shown a token's secret.
+
+use super::error::{invalid, parse_field, refusal_status};
+use super::trust::addresses;
+use super::{Api, SHORT_REQUEST_BYTES_MAX, WriteOptions};
+use crate::cluster::RpcResult;
+use crate::trust::Renewer;
+use dray_model::NodeName;
+use dray_proto::authority::requested_key;
+use dray_proto::internal::join_service_server::{JoinService, JoinServiceServer};
+use dray_proto::internal::{JoinRequest, JoinResponse, SchedulerSetup};
+use dray_proto::join::identify;
+use dray_proto::status::Reason;
+use dray_proto::tls::Peer;
+use dray_proto::v1::AddSchedulerRequest;
+use scheduler_core::trust::{TrustChange, TrustError};
+use scheduler_core::{Op, State};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+/// Maximum number of calls with an unknown token that wait for this scheduler to catch up with the leader.
+const CATCH_UPS_MAX: usize = 16;
+
+pub(super) struct Joins {
+    api: Api,
+    catch_ups: Semaphore,
+}
+
+pub(super) fn server(api: Api) -> JoinServiceServer<Joins> {
+    let joins = Joins { api, catch_ups: Semaphore::new(CATCH_UPS_MAX) };
+    JoinServiceServer::new(joins).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX)
+}
+
+#[tonic::async_trait]
+impl JoinService for Joins {
+    async fn join(&self, request: Request<JoinRequest>) -> RpcResult<JoinResponse> {
+        let (cluster, JoinRequest { secret, name, request, scheduler_address }) =
+            (&self.api.cluster, request.into_inner());
+        let (id, hash) = identify(&secret);
+        let find = |state: &State| {
+            let token = state.trust().tokens.get(&id).filter(|token| token.hash == hash);
+            token.cloned().ok_or_else(|| refusal_status(TrustError::UnknownToken.into()))
+        };
+        if cluster.handle().view(find).is_err() {
+            let busy = |_| Reason::Overloaded.status("too many joins with unknown tokens; try again");
+            let _permit = self.catch_ups.try_acquire().map_err(busy)?;
+            find(&self.api.snapshot().await?)?;
+        }
+        let node: NodeName = parse_field(&name, "name")?;
+        let key = requested_key(&request).map_err(|_| invalid("request", "must be signed by a P-256 key"))?;
+        let join = TrustChange::Join { token: id.clone(), node: node.clone(), key: key.id() };
+        let (state, _) = self.api.write(Op::ChangeTrust(join), WriteOptions::default()).await?;
+        let labels = state.trust().nodes.get(&node).map(|own| own.labels.clone()).unwrap_or_default();
+        let scheduler = find(&state)?.used_by.and_then(|used| used.scheduler_id);
+        let scheduler = scheduler.map(|id| self.setup(&state, id)).transpose()?;
+        if scheduler.is_some() && !scheduler_address.is_empty() {
+            // The connection is anonymous, so it may be closed before a large state is sent.
+            let (api, request) =
+                (self.api.clone(), AddSchedulerRequest { address: scheduler_address, validate_only: false });
+            let added = tokio::spawn(async move { api.add(request).await }).await;
+            added.map_err(|error| Status::internal(error.to_string()))??;
+        }
+        Ok(Response::new(JoinResponse {
+            encrypted: state.nodes().values().any(|one| !one.info.capabilities.public_key.is_empty()),
+            schedulers: addresses(&state),
+            credentials: Renewer::without_certificate(Peer::Node(node), key).next(cluster)?,
+            labels,
+            scheduler,
+        }))
+    }
+}
+
+impl Joins {
+    fn setup(&self, state: &State, id: u64) -> Result<SchedulerSetup, Status> {
+        let cluster = &self.api.cluster;
+        let timing =
+            toml::to_string(&cluster.timing()).map_err(|error| Status::internal(error.to_string()))?;
+        let (cidr, lifetime) = (state.cidr(), humantime::format_duration(cluster.certificate_lifetime()));
+        let settings =
+            format!("cluster_cidr = \"{cidr}\"\ncertificate_lifetime = \"{lifetime}\"\n[timing]\n{timing}");
+        Ok(SchedulerSetup { id, cluster_key: cluster.vault().key().text(), settings })
+    }
+}

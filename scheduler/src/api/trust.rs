@@ -1,0 +1,189 @@
+//! `TrustService`.
+
+use super::error::{check_violations, invalid, parse_field, refusal_status};
+use super::{Api, WriteOptions};
+use crate::auth::user::Credential;
+use crate::cluster::RpcResult;
+use dray_model::NodeName;
+use dray_model::validate::label_violations;
+use dray_proto::join;
+use dray_proto::status::Reason;
+use dray_proto::time::{WireTime, from_ms};
+use dray_proto::v1 as wire;
+use ring::rand::{SystemRandom, generate};
+use scheduler_core::trust::{Enrollment, JoinToken, JoinTokenKind, TrustChange, TrustError};
+use scheduler_core::{Op, State};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tonic::{Request, Response, Status};
+use wire::trust_service_server::TrustService;
+
+const LIFETIME_DEFAULT_MS: u64 = 3_600_000;
+const LIFETIMES_MS: RangeInclusive<u64> = 1_000..=366 * 24 * 3_600_000;
+const LABELS_MAX: usize = 64;
+/// How long the start of a rotation waits for this scheduler to save the new key.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[tonic::async_trait]
+impl TrustService for Api {
+    async fn create_join_token(
+        &self,
+        request: Request<wire::CreateJoinTokenRequest>,
+    ) -> RpcResult<wire::CreateJoinTokenResponse> {
+        let wire::CreateJoinTokenRequest { kind, labels, lifetime, validate_only } = request.into_inner();
+        let kind = match wire::JoinTokenKind::try_from(kind).map_err(|_| invalid("kind", "is unknown"))? {
+            wire::JoinTokenKind::Unspecified | wire::JoinTokenKind::Node => JoinTokenKind::Node,
+            wire::JoinTokenKind::Scheduler => JoinTokenKind::Scheduler,
+            wire::JoinTokenKind::Reusable => JoinTokenKind::Reusable,
+        };
+        let lifetime_ms = lifetime.map_or(LIFETIME_DEFAULT_MS, |_| lifetime.ms());
+        if !LIFETIMES_MS.contains(&lifetime_ms) {
+            return Err(invalid("lifetime", "must be between 1 second and 1 year"));
+        }
+        if labels.len() > LABELS_MAX {
+            return Err(invalid("labels", format!("must have at most {LABELS_MAX} entries")));
+        }
+        check_violations(label_violations(&labels))?;
+        let secret =
+            generate(&SystemRandom::new()).map_err(|_| Status::internal("failed to generate a token"))?;
+        let (schedulers, key) = (addresses(&self.snapshot().await?), self.cluster.vault().key());
+        let text = join::JoinToken::new(self.cluster.cluster_id(), schedulers, key.root(), secret.expose());
+        let text = text.map_err(|error| Status::internal(error.to_string()))?;
+        let (id, hash) = join::identify(text.secret());
+        let token =
+            JoinToken { hash, kind, labels, expires_ms: self.cluster.now_ms() + lifetime_ms, used_by: None };
+        let shown = render_token(&id, &token);
+        self.change_trust(TrustChange::CreateToken { id, token }, WriteOptions::idempotent(validate_only))
+            .await?;
+        let text = if validate_only { String::new() } else { text.text() };
+        Ok(Response::new(wire::CreateJoinTokenResponse { token: Some(shown), text }))
+    }
+
+    async fn get_join_tokens(
+        &self,
+        _: Request<wire::GetJoinTokensRequest>,
+    ) -> RpcResult<wire::GetJoinTokensResponse> {
+        let (state, now_ms) = (self.snapshot().await?, self.cluster.now_ms());
+        let valid = state.trust().tokens.iter().filter(|(_, token)| token.expires_ms > now_ms);
+        let tokens = valid.map(|(id, token)| render_token(id, token)).collect();
+        Ok(Response::new(wire::GetJoinTokensResponse { tokens }))
+    }
+
+    async fn delete_join_token(
+        &self,
+        request: Request<wire::DeleteJoinTokenRequest>,
+    ) -> RpcResult<wire::DeleteJoinTokenResponse> {
+        let wire::DeleteJoinTokenRequest { id, request_id, validate_only } = request.into_inner();
+        // The text of a token must reach neither the audit log nor an error.
+        if id.len() != join::ID_CHARS {
+            return Err(invalid("id", "must be an ID that `clusterctl join-token list` shows"));
+        }
+        self.change_trust(TrustChange::DeleteToken { id }, WriteOptions { request_id, validate_only })
+            .await?;
+        Ok(Response::new(wire::DeleteJoinTokenResponse {}))
+    }
+
+    async fn approve_node(
+        &self,
+        request: Request<wire::ApproveNodeRequest>,
+    ) -> RpcResult<wire::ApproveNodeResponse> {
+        let wire::ApproveNodeRequest { name, claims: expected, validate_only } = request.into_inner();
+        let node: NodeName = parse_field(&name, "name")?;
+        let enrollment = self.read(|state| state.trust().nodes.get(&node).cloned()).await?;
+        let text = enrollment.as_ref().and_then(Enrollment::unapproved).unwrap_or_default();
+        if !expected.is_empty() && expected != text && enrollment.is_some() {
+            return Err(refusal_status(TrustError::ClaimsChanged { node }.into()));
+        }
+        let claims = enrollment.and_then(|one| one.claims).map(Box::new);
+        self.change_trust(TrustChange::Approve { node, claims }, WriteOptions::idempotent(validate_only))
+            .await?;
+        Ok(Response::new(wire::ApproveNodeResponse { claims: text }))
+    }
+
+    async fn revoke_node(
+        &self,
+        request: Request<wire::RevokeNodeRequest>,
+    ) -> RpcResult<wire::RevokeNodeResponse> {
+        let wire::RevokeNodeRequest { name, request_id, validate_only } = request.into_inner();
+        let change = TrustChange::Revoke { node: parse_field(&name, "name")? };
+        self.change_trust(change, WriteOptions { request_id, validate_only }).await?;
+        Ok(Response::new(wire::RevokeNodeResponse {}))
+    }
+
+    async fn get_cluster_key(
+        &self,
+        _: Request<wire::GetClusterKeyRequest>,
+    ) -> RpcResult<wire::ClusterKeyFile> {
+        self.authorize(&[], "").await?;
+        let key = self.cluster.vault().key();
+        Ok(Response::new(wire::ClusterKeyFile { text: key.text(), number: key.number() }))
+    }
+
+    async fn rotate_cluster_key(
+        &self,
+        request: Request<wire::RotateClusterKeyRequest>,
+    ) -> RpcResult<wire::RotateClusterKeyResponse> {
+        if self
+            .caller
+            .as_ref()
+            .is_some_and(|caller| matches!(caller.credential(), Credential::Certificate(_)))
+        {
+            return Err(Reason::ClusterKey.status(
+                "a rotation would invalidate the certificate that you use; use a token (`clusterctl token create`), or \
+                 a scheduler's Unix socket",
+            ));
+        }
+        let (validate_only, vault) = (request.get_ref().validate_only, self.cluster.vault());
+        let key = vault.seal_next_key().map_err(|error| Status::internal(format!("{error:#}")))?;
+        let state = self
+            .change_trust(TrustChange::StartRotation { key }, WriteOptions::idempotent(validate_only))
+            .await?;
+        if state.trust().rotation.is_none() {
+            return Err(
+                Reason::ClusterKey.status("the schedulers don't all use the newest key yet; try again")
+            );
+        }
+        let number = state.trust().key_number() + 1;
+        let installed = async {
+            while !validate_only && vault.key().number() < number {
+                sleep(INSTALL_TIMEOUT / 200).await;
+            }
+        };
+        let unsaved = |_| {
+            Reason::ClusterKey
+                .status("the rotation has started, but this scheduler failed to save the key; see its log")
+        };
+        timeout(INSTALL_TIMEOUT, installed).await.map_err(unsaved)?;
+        Ok(Response::new(wire::RotateClusterKeyResponse {
+            number,
+            ca_certificate: vault.key().roots_since(number),
+        }))
+    }
+}
+
+impl Api {
+    async fn change_trust(&self, change: TrustChange, options: WriteOptions) -> Result<State, Status> {
+        Ok(self.write(Op::ChangeTrust(change), options).await?.0)
+    }
+}
+
+/// Returns the addresses of all schedulers.
+pub(super) fn addresses(state: &State) -> Vec<String> {
+    state.members().current().values().map(|member| member.address.to_string()).collect()
+}
+
+fn render_token(id: &str, token: &JoinToken) -> wire::JoinToken {
+    let kind = match token.kind {
+        JoinTokenKind::Node => wire::JoinTokenKind::Node,
+        JoinTokenKind::Scheduler => wire::JoinTokenKind::Scheduler,
+        JoinTokenKind::Reusable => wire::JoinTokenKind::Reusable,
+    };
+    wire::JoinToken {
+        id: id.into(),
+        kind: kind.into(),
+        labels: token.labels.clone(),
+        expires_at: from_ms(token.expires_ms),
+        used_by: token.used_by.as_ref().map(|used| used.node.to_string()).unwrap_or_default(),
+    }
+}

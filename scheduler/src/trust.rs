@@ -1,0 +1,183 @@
+//! Renews the certificates of daemons, tells them whom to trust, and carries out rotations of the cluster key.
+//!
+//! ```text
+//! rotation starts -> every scheduler saves the new key -> daemons trust both CAs, and get certificates from the new
+//!                 -> rotation finishes: the old CA is dropped -> the leader encrypts the secrets with the new key
+//! ```
+//!
+//! A node that misses a rotation recognizes the schedulers by their cross-signed CA, and they recognize its key.
+
+use crate::cluster::Cluster;
+use crate::config::Config;
+use crate::vault::Vault;
+use anyhow::Context as _;
+use dray_proto::authority::CertificateSubject;
+use dray_proto::internal::{Renewal, VoterStatus};
+use dray_proto::tls::{Certificate, Credentials, Peer, PublicKey};
+use imbl::OrdMap;
+use scheduler_core::trust::TrustChange;
+use scheduler_core::{Op, State};
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tonic::Status;
+
+/// Interval at which a scheduler updates its own key and credentials.
+const RENEW_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which the leader checks whether a rotation can advance.
+const ROTATION_INTERVAL: Duration = Duration::from_secs(1);
+/// Time within which every connected daemon has a certificate from a new CA.
+const RENEWAL_MS: u64 = 5_000;
+
+/// Keeps one daemon's credentials current.
+#[derive(Debug)]
+pub struct Renewer {
+    subject: CertificateSubject,
+    key: PublicKey,
+    /// The name of the CA that has issued the daemon's certificate.
+    issuer: String,
+    /// The oldest and newest trusted CA and the revoked keys that the daemon was last sent.
+    sent: Option<(u32, u32, OrdMap<String, u64>)>,
+}
+
+impl Renewer {
+    pub fn new(current: &Certificate) -> Renewer {
+        let mut renewer = Renewer::without_certificate(current.peer.clone(), current.key.clone());
+        (renewer.subject.expires_ms, renewer.issuer) = (current.expires_ms, current.issuer.clone());
+        renewer
+    }
+
+    pub fn without_certificate(peer: Peer, key: PublicKey) -> Renewer {
+        let subject = CertificateSubject { peer, addresses: Vec::new(), expires_ms: 0 };
+        Renewer { subject, key, issuer: String::new(), sent: None }
+    }
+
+    /// Returns what the daemon must be sent now, if anything.
+    pub fn next(&mut self, cluster: &Cluster) -> Result<Option<Renewal>, Status> {
+        let (key, time_ms) = (cluster.vault().key(), cluster.now_ms());
+        let (oldest, revoked) = cluster
+            .handle()
+            .view(|state| (oldest_trusted(state, key.number()), state.trust().revoked.clone()));
+        let lifetime_ms = u64::try_from(cluster.certificate_lifetime().as_millis()).unwrap_or(u64::MAX);
+        // A certificate's expiry is rounded up to a second.
+        let is_fresh = (lifetime_ms / 3 * 2..=lifetime_ms + 1000)
+            .contains(&self.subject.expires_ms.saturating_sub(time_ms));
+        let is_due = !is_fresh || self.issuer != key.issuer_name();
+        let trusted = Some((oldest, key.number(), revoked.clone()));
+        if !is_due && self.sent == trusted {
+            return Ok(None);
+        }
+        let mut certificate = String::new();
+        if is_due {
+            let subject = CertificateSubject { expires_ms: time_ms + lifetime_ms, ..self.subject.clone() };
+            certificate =
+                key.issue(&subject, &self.key).map_err(|error| Status::internal(error.to_string()))?;
+            (self.subject, self.issuer) = (subject, key.issuer_name());
+        }
+        self.sent = trusted;
+        let revoked_keys = revoked.keys().cloned().collect();
+        Ok(Some(Renewal { certificate, roots: key.roots_since(oldest), revoked_keys, time_ms }))
+    }
+}
+
+/// Returns the number of the oldest trusted CA, given the newest one in this scheduler's file.
+///
+/// After a crash, the file may be ahead of the state, and the scheduler needs the others, which may not have the new
+/// key yet. A scheduler that is empty or was restored is also behind its file, but then the old key may be stolen.
+fn oldest_trusted(state: &State, newest: u32) -> u32 {
+    let (trust, identity) = (state.trust(), state.identity());
+    let may_be_rotating =
+        trust.rotation.is_some() || (identity.cluster().is_some() && identity.hold().is_none());
+    if may_be_rotating && trust.key_number() + 1 == newest { newest - 1 } else { newest }
+}
+
+/// Issues this scheduler's certificate. It and its key never leave memory.
+pub fn own_credentials(config: &Config, vault: &Vault) -> anyhow::Result<Credentials> {
+    let subject = CertificateSubject::new(Peer::Scheduler(config.id), config.certificate_lifetime);
+    Ok(vault.key().credentials(&CertificateSubject { addresses: vec![config.advertise.ip()], ..subject })?)
+}
+
+/// Updates this scheduler's credentials, and returns the loop that keeps them and its cluster key current.
+pub fn renew_own(cluster: Cluster, credentials: Credentials) -> anyhow::Result<impl Future<Output = ()>> {
+    let handle = cluster.handle().clone();
+    credentials.accept_enrolled(move |node, key| handle.view(|state| state.trust().is_enrolled(node, key)));
+    let mut renewer = Renewer::new(&credentials.certificate().context("the scheduler has no certificate")?);
+    renewer.subject.addresses.push(cluster.address().ip());
+    let mut renew = move |cluster: &Cluster| {
+        credentials.set_time(cluster.now_ms());
+        renewer.next(cluster)?.map_or(Ok(()), |renewal| anyhow::Ok(credentials.renew(&renewal)?))
+    };
+    renew(&cluster)?;
+    Ok(async move {
+        let mut last_error = None;
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            let error =
+                install_key(&cluster).await.and(renew(&cluster)).err().map(|error| format!("{error:#}"));
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+                tracing::error!("failed to update this scheduler's keys: {error}");
+            }
+            last_error = error;
+        }
+    })
+}
+
+async fn install_key(cluster: &Cluster) -> anyhow::Result<()> {
+    let (trust, vault) = (cluster.handle().view(|state| state.trust().clone()), cluster.vault().clone());
+    let (own, needed) = (vault.key().number(), trust.key_number());
+    anyhow::ensure!(
+        own >= needed,
+        "cluster.key has key {own}, but the cluster uses key {needed}; replace the file"
+    );
+    match trust.rotation.filter(|_| own == needed) {
+        Some(rotation) => spawn_blocking(move || vault.install(&rotation.key)).await?,
+        None => Ok(()),
+    }
+}
+
+/// Finishes rotations and encrypts secrets with the key in use, whenever this scheduler is the leader.
+pub async fn finish_rotations(cluster: Cluster) {
+    let mut raft_status = cluster.handle().subscribe_status();
+    while raft_status.wait_for(|raft_status| raft_status.is_leader).await.is_ok() {
+        if let Err(error) = advance_rotation(&cluster).await {
+            tracing::warn!("failed to finish the rotation of the cluster key; retrying: {error:#}");
+        }
+        sleep(ROTATION_INTERVAL).await;
+    }
+}
+
+async fn advance_rotation(cluster: &Cluster) -> anyhow::Result<()> {
+    let (state, number) = (cluster.handle().view(State::clone), cluster.vault().key().number());
+    // Also after a restore of a backup that is older than the key.
+    if number > state.trust().key_number() {
+        let statuses = cluster.statuses().await;
+        let all_have_it = statuses.iter().all(|one| one.key_number == number);
+        if all_have_it && rotation_blocker(&state, &statuses, cluster.now_ms()).is_none() {
+            cluster.propose_as_leader(Op::ChangeTrust(TrustChange::FinishRotation { number })).await?;
+        }
+        return Ok(());
+    }
+    for secret in state.secrets() {
+        if let Some(change) = cluster.vault().plan_reencrypt(secret, state.trust().key_number())? {
+            cluster.propose_as_leader(Op::ChangeTrust(change)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns what a rotation is waiting for, if one is in progress. Its end closes the connections that were opened with
+/// certificates from the old CA.
+pub fn rotation_blocker(state: &State, schedulers: &[VoterStatus], now_ms: u64) -> Option<String> {
+    let renewed_ms = state.trust().rotation.as_ref()?.since_ms + RENEWAL_MS;
+    if let Some(behind) = schedulers.iter().find(|one| one.key_number <= state.trust().key_number()) {
+        return Some(format!("waiting for scheduler {} to get the new key", behind.id));
+    }
+    if now_ms < renewed_ms + RENEWAL_MS {
+        return Some("waiting for the nodes to renew their certificates".into());
+    }
+    // No migration ends during a hold.
+    let mut running =
+        state.migrations().values().filter(|one| !one.is_finished() && state.identity().hold().is_none());
+    let earlier = running.find(|one| one.history.first().is_some_and(|first| first.at_ms < renewed_ms))?;
+    Some(format!("waiting for migration {} to end", earlier.id))
+}

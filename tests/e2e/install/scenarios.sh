@@ -1,0 +1,137 @@
+#!/bin/bash
+# The scenarios of tests/e2e/install.rs. They run in machines.sh, and take their commands from the docs.
+# usage: scenarios.sh NAME
+set -euo pipefail
+repository=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
+cd "$LAB"
+trap 'echo "line $LINENO failed: $BASH_COMMAND"' ERR
+trap '(($? == 0)) || { clusterctl cluster status || true; tail -n 15 "$LAB"/*-dray-*.log; }' EXIT
+set -E
+
+fail() { echo "$1" && return 1; }
+
+# Runs the indented commands of section $2 of docs/$1.
+follow() {
+    local commands
+    commands=$(awk -v heading="$2" '/^#/ { inside = (substr($0, index($0, " ") + 1) == heading) } inside && /^    [a-z(]/' "$repository/docs/$1")
+    [[ -n $commands ]] || fail "docs/$1 has no commands under $2"
+    eval "$commands"
+}
+
+# Expects command $2... to fail, and to print $1.
+refused() {
+    local output
+    ! output=$("${@:2}" 2>&1) || fail "succeeded: ${*:2}: $output"
+    [[ $output == *"$1"* ]] || fail "expected '$1' from ${*:2}: $output"
+}
+
+eventually() {
+    local deadline=$((SECONDS + 60))
+    until "$@" &>/dev/null; do ((SECONDS < deadline)) && sleep 0.2 || "$@"; done
+}
+
+shows() { clusterctl "${@:2}" | grep -E "$1"; }
+node_of() { clusterctl get task "$1" -o 'jsonpath={.node}'; }
+schedulers() { { clusterctl cluster status -o json || true; } | jq -c '[.schedulers[] | select(.member and (.learner | not)).id]'; }
+daemons() { for number; do ssh "root@192.0.2.$number" 'cat /run/dray-*.pid'; done; }
+
+# Starts Redis on node $1, and a client on machine a that counts over one connection until stop_client.
+start_client() {
+    clusterctl balancer --mode off
+    clusterctl image import "$repository/target/images/redis.tar"
+    clusterctl apply -f "$repository/examples/redis.yaml"
+    [[ $(node_of redis-0) == "$1" ]] || clusterctl migrate redis-0 --to "$1"
+    nsenter -t "$(<a.pid)" -n bash -ec 'exec 3<>"/dev/tcp/$0/6379"
+        for ((count = 1; ; count++)); do
+            [[ -e stop ]] && last=yes
+            printf "INCR counter\r\n" >&3 && read -r -t 60 -u 3 reply
+            [[ $reply == ":$count"? ]]
+            [[ -z ${last-} ]] || break
+            sleep 0.05
+        done' "$(clusterctl get task redis-0 -o 'jsonpath={.ip}')" &
+    client=$!
+}
+
+stop_client() { touch stop && wait "$client"; }
+
+# Fails if machine $1 has any file, mount, link or rule of Dray's.
+is_clean() {
+    local left
+    left=$(ssh "root@192.0.2.$1" "find /etc/dray /var/lib/dray* /run/dray 2>/dev/null; nft list tables
+        ip -o link | grep -Ev ': (lo|eth0|sit0|tunl0)[:@]'; ip rule | grep -Ev '^(0|32766|32767):'
+        awk '\$5 ~ /^\/(var\/lib|run)\/dray/' /proc/self/mountinfo; true")
+    [[ -z $left ]] || fail "left on machine $1: $left"
+}
+
+install() {
+    local started=$EPOCHREALTIME before
+    follow install.md 'Create a cluster'
+    echo "three machines became a cluster in $(awk "BEGIN { printf \"%.1f\", $EPOCHREALTIME - $started }") s"
+    [[ $(schedulers) == '[1,2,3]' ]]
+    start_client c
+    before=$(daemons 1 2 3)
+    follow install.md 'Create a cluster'
+    [[ $(daemons 1 2 3) == "$before" && $(schedulers) == '[1,2,3]' ]]
+
+    refused 'is no node of cluster' clusterctl node remove root@192.0.2.4
+    refused 'unknown field `typo`' clusterctl node add root@192.0.2.4 --node-setting typo=1
+    refused 'another machine runs as node a' clusterctl node add root@192.0.2.4 --name a
+    refused 'not a join token' ssh root@192.0.2.4 clusterctl join <<<drayjoin_x
+    follow install.md 'Join without ssh'
+    shows '^d ' get nodes -l disk=ssd
+    ssh root@192.0.2.4 clusterctl join <token
+    clusterctl cordon d
+    ssh root@192.0.2.4 clusterctl leave --yes
+    is_clean 4
+    refused 'has already used' ssh root@192.0.2.4 clusterctl join --name e <token
+    DRAY_CONFIG=other/config.yaml clusterctl cluster init root@192.0.2.4
+    refused 'already belongs to cluster' clusterctl node add root@192.0.2.4
+    refused 'is the only voting scheduler' env DRAY_CONFIG=other/config.yaml clusterctl node remove root@192.0.2.4
+    [[ -z $(grep -rl drayjoin_ ./*.log ./?/etc/dray || true) ]]
+
+    follow install.md 'Remove a machine'
+    is_clean 3
+    clusterctl node remove d --no-ssh
+    [[ $(schedulers) == '[1,2]' && $(node_of redis-0) != c ]]
+    # ssh fails after one call, then after two, and so on.
+    printf '%s\n' '#!/bin/bash' "[[ \$* == *'-O exit'* ]] || echo >>calls" \
+        "((\$(wc -l <calls) <= CALLS)) || { $DRAY_SSH \"\$@\" >/dev/null; exit 255; }" "exec $DRAY_SSH \"\$@\"" >flaky-ssh
+    export CALLS=0
+    until : >calls && clusterctl node add root@192.0.2.3 --ssh 'bash flaky-ssh'; do ((++CALLS < 6)); done
+    [[ $CALLS -gt 1 && $(schedulers) == '[1,2,4]' ]]
+    clusterctl migrate redis-0 --to c
+    stop_client
+}
+
+runbooks() {
+    follow install.md 'Create a cluster'
+    start_client b
+
+    destroy c && power_on c 3
+    eventually shows '^c +Lost' get nodes
+    follow schedulers.md 'Replace a dead scheduler'
+    [[ $(schedulers) == '[1,2,4]' ]]
+
+    follow certificates.md "A node's key is stolen"
+    follow certificates.md 'The cluster key is stolen'
+    clusterctl migrate redis-0 --to c
+    clusterctl migrate redis-0 --to b
+
+    nsenter -t "$(<c.pid)" -n sh -c 'ip address flush dev eth0 && ip address add 192.0.2.33/24 dev eth0'
+    follow install.md "Change a machine's address"
+    eventually clusterctl cluster status
+    clusterctl migrate redis-0 --to c
+
+    cp admin/cluster-*.key cluster.key
+    follow recovery.md "Back up the cluster's state"
+    clusterctl migrate redis-0 --to b
+    for number in 1 2 33; do ssh "root@192.0.2.$number" clusterctl leave --only scheduler --yes; done
+    follow recovery.md 'Set up a scheduler for a restore'
+    (clusterctl() { ssh root@192.0.2.1 "cd $LAB && clusterctl $*"; } && follow recovery.md 'Restore a backup')
+    clusterctl cluster resume --yes
+    clusterctl node add root@192.0.2.2
+    clusterctl migrate redis-0 --to a
+    stop_client
+}
+
+"$1"
