@@ -91,6 +91,11 @@ impl<'a> Adoption<'a> {
         Adoption { old, new: old.tables().clone(), reports, ahead, ahead_nodes, differences: Vec::new() }
     }
 
+    /// Whether a node has followed the former schedulers beyond an earlier resume.
+    fn is_late(&self, report: &Assignment) -> bool {
+        report.position.is_some_and(|seen| seen.generation < self.old.identity().generation())
+    }
+
     fn note(&mut self, object: &Change, change: impl Into<String>) {
         self.differences.push(Difference { object: object.to_string(), change: change.into() });
     }

@@ -24,8 +24,17 @@ pub(super) type Claims<'a> = BTreeMap<&'a TaskId, Claim<'a>>;
 
 impl<'a> Adoption<'a> {
     pub(super) fn choose_claims(&mut self) -> Claims<'a> {
-        let all: Vec<Claim<'a>> =
-            self.ahead.iter().flat_map(|(node, report)| self.claims_in(node, report)).collect();
+        let mut all = Vec::new();
+        for (node, report) in self.ahead.clone() {
+            let is_usable = |claim: &Claim<'_>| !self.is_late(report) || !self.reuses_revision(claim.task);
+            let (usable, conflicting): (Vec<_>, Vec<_>) = self.claims_in(node, report).partition(is_usable);
+            all.extend(usable);
+            for Claim { node, task } in conflicting {
+                let change =
+                    format!("will be stopped on {node}: the cluster has another revision {}", task.revision);
+                self.note(&Change::Task(task.task.clone()), change);
+            }
+        }
         let mut claims = Claims::new();
         for claim in all.iter().filter(|claim| self.is_plausible(claim) && !self.is_outranked_by_log(claim)) {
             let best = claims.entry(&claim.task.task).or_insert(*claim);
@@ -72,6 +81,12 @@ impl<'a> Adoption<'a> {
             .flat_map(|report| report.tasks.values())
             .filter(|task| !claims.contains_key(&task.task))
             .map(|task| task.ip)
+    }
+
+    /// Whether the log has another template under the number of a task's revision.
+    fn reuses_revision(&self, task: &TaskAssignment) -> bool {
+        let logged = self.old.template(&task.task.workload, task.revision);
+        logged.is_some_and(|logged| logged.without_pins() != task.template.without_pins())
     }
 
     fn is_plausible(&self, claim: &Claim<'_>) -> bool {

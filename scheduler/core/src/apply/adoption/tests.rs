@@ -271,6 +271,23 @@ fn late_node_undoes_nothing_of_the_resumed_cluster() {
 }
 
 #[test]
+fn late_node_keeps_no_revision_whose_number_was_reused() {
+    let mut live = start();
+    apply(&mut live, "web", 1, json!({}));
+    let mut resumed = live.clone();
+    resume(&mut resumed, reports(&live)).unwrap();
+    for (state, args) in [(&mut resumed, "new"), (&mut live, "lost")] {
+        apply(state, "web", 1, json!({"args": [args]}));
+        (0..3).for_each(|_| submit(state, Op::TakeSnapshot));
+    }
+    let web = "web".parse().unwrap();
+    let before = resumed.workload(&web).unwrap().spec.template.clone();
+    let differences = resume(&mut resumed, reports(&live)).unwrap();
+    assert!(differences.contains("the cluster has another revision 2"), "{differences}");
+    assert_eq!(resumed.workload(&web).unwrap().spec.template, before);
+}
+
+#[test]
 fn node_cannot_make_itself_a_replica() {
     let mut live = start();
     let mut backup = live.clone();

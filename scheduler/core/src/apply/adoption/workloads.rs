@@ -94,8 +94,12 @@ impl<'a> Adoption<'a> {
     fn settings_of(&self, name: &WorkloadName) -> Option<WorkloadSettings> {
         let (report, reported) =
             self.ahead.iter().find_map(|(_, report)| Some((report, report.workloads.get(name)?)))?;
-        let is_late = report.position.is_some_and(|seen| seen.generation < self.old.identity().generation());
-        Some(self.old.workload(name).filter(|_| is_late).map_or_else(|| reported.clone(), Workload::settings))
+        Some(
+            self.old
+                .workload(name)
+                .filter(|_| self.is_late(report))
+                .map_or_else(|| reported.clone(), Workload::settings),
+        )
     }
 
     /// A workload's name keeps its service IP, so only a new name takes the reported one.
