@@ -99,7 +99,8 @@ programs: setup ## migrate real applications under load, ten times each (docs/co
 		else cargo test --locked -p dray-e2e --test programs; fi
 
 lint: ## formatting, spelling, retired words, protos, clippy and rustdoc, with warnings denied
-	command -v typos >/dev/null || python3 -m pip install --quiet --target $(TOOLS) typos || cargo install --locked --root $(TOOLS) typos-cli
+	command -v typos >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet typos; } \
+		|| cargo install --locked --root $(TOOLS) typos-cli
 	typos
 	$(INSTALL_BUF)
 	buf lint proto

@@ -115,7 +115,8 @@ pub(crate) enum EndpointsError {
     /// No scheduler was specified, and none was found on this machine.
     #[error(
         "no cluster found: no local cluster in {local} and no scheduler at {SCHEDULER_SOCKET}\n\
-        start a local cluster with `clusterctl local up`, or specify a scheduler with --server HOST:PORT or --socket PATH"
+        start a local cluster with `clusterctl local up`, or specify a scheduler with --server HOST:PORT or --socket PATH\n\
+        for a cluster of machines, see `clusterctl cluster init` and `clusterctl context import`"
     )]
     NoCluster {
         /// The directory that was searched for a local cluster.

@@ -84,6 +84,14 @@ pub(crate) fn resolve_with(
     Ok(flags)
 }
 
+impl ClusterContext {
+    /// Whether `new` is for the same cluster. A rotation changes the CA, but not the addresses.
+    pub(crate) fn is_renewed_by(&self, new: &ClusterContext) -> bool {
+        let has_servers = !new.servers.is_empty() && new.servers.iter().all(|one| self.servers.contains(one));
+        self.ca.is_some() && (self.ca == new.ca || has_servers)
+    }
+}
+
 impl ClientConfig {
     /// Returns a file with one user's context, for `context import`.
     pub(crate) fn of(user: &str, context: ClusterContext) -> ClientConfig {

@@ -49,6 +49,8 @@ pub(crate) struct Machine {
     pub(crate) scheduler: Option<Table>,
     /// The machine's end of the ssh connection.
     pub(crate) ssh_address: Option<Ipv4Addr>,
+    /// The output of `ip address`.
+    addresses: String,
     has_systemd: bool,
     is_installed: bool,
     /// Debian's name of the architecture, or empty without dpkg.
@@ -90,6 +92,7 @@ impl Machine {
             read(AGENT_CONFIG),
             read(SCHEDULER_CONFIG),
             "echo \"$ssh_connection\"".into(),
+            "ip -o -4 address 2>/dev/null || true".into(),
             "[ ! -d /run/systemd/system ] || echo yes".into(),
             "! command -v clusterctl >/dev/null || command -v dray-node-agent || true".into(),
             "dpkg --print-architecture 2>/dev/null || true".into(),
@@ -98,7 +101,8 @@ impl Machine {
         let script: String = questions.iter().map(|question| format!("printf '\\0'; {question}\n")).collect();
         let output = shell.run(&script, b"").await?;
         let answers: Vec<&str> = output.split('\0').skip(1).map(str::trim).collect();
-        let [cluster, node, scheduler, connection, systemd, installed, architecture] = answers[..] else {
+        let [cluster, node, scheduler, connection, addresses, systemd, installed, architecture] = answers[..]
+        else {
             bail!("unexpected output from {shell}");
         };
         let parse = |text: &str, path| {
@@ -111,6 +115,7 @@ impl Machine {
             node: parse(node, AGENT_CONFIG)?,
             scheduler: parse(scheduler, SCHEDULER_CONFIG)?,
             ssh_address: ssh_address.filter(|address| !address.is_loopback()),
+            addresses: addresses.into(),
             has_systemd: !systemd.is_empty(),
             is_installed: !installed.is_empty(),
             architecture: architecture.into(),
@@ -126,12 +131,22 @@ impl Machine {
         self.node.as_ref()?.get("name")?.as_str()
     }
 
-    pub(crate) fn node_address(&self) -> Option<&str> {
-        self.node.as_ref()?.get("listen")?.as_str()
-    }
-
     pub(crate) fn scheduler_id(&self) -> Option<u64> {
         self.scheduler.as_ref()?.get("id")?.as_integer()?.try_into().ok()
+    }
+
+    pub(crate) fn has_address(&self, ip: &str) -> bool {
+        self.addresses.contains(&format!(" inet {ip}/"))
+    }
+
+    /// Whether the machine's disk has any volume or volume replica.
+    pub(crate) async fn has_volumes(&self) -> Result<bool> {
+        let dir = quote(&format!("{}/volumes", self.data_dir(Role::Node)))?;
+        Ok(self
+            .shell
+            .run(&format!("[ ! -d {dir} ] || [ -z \"$(ls {dir})\" ] || echo has volumes"), b"")
+            .await?
+            .contains("has volumes"))
     }
 
     /// Fails if the machine is a node of any cluster but this one.

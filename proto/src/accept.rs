@@ -6,6 +6,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -13,6 +14,8 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 
+/// How much a refused client may still send.
+const LINGER_BYTES: u64 = 64 << 10;
 /// Delay after an accept error that an immediate retry won't fix, such as too many open files.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout of a client's TLS handshake.
@@ -94,7 +97,15 @@ async fn handshake_and_dispatch(tcp: TcpStream, credentials: Credentials, queues
         tcp.set_nodelay(true)?;
         let changes = credentials.verifier().subscribe();
         let tls = TlsAcceptor::from(Arc::new(credentials.server_config(queues.is_public)?));
-        io::Result::Ok(Connection::new(tls.accept(tcp).await?.into(), changes))
+        match tls.accept(tcp).into_fallible().await {
+            Ok(stream) => Ok(Connection::new(stream.into(), changes)),
+            Err((error, mut tcp)) => {
+                // Closing a socket with unread data resets it, and the client would miss the alert that says why.
+                tcp.shutdown().await?;
+                let _ = tokio::io::copy(&mut tcp.take(LINGER_BYTES), &mut tokio::io::sink()).await;
+                Err(error)
+            }
+        }
     };
     match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(stream)) => queues.dispatch(stream).await,

@@ -7,7 +7,7 @@ use crate::connect::{ChannelError, ExpectedPeer};
 use crate::internal::agent_message::Message;
 use crate::internal::session_service_client::SessionServiceClient;
 use crate::internal::{AgentMessage, Hello, SchedulerMessage};
-use crate::status::{Reason, cause, leader_hint};
+use crate::status::{Reason, cause, is_distrust, leader_hint};
 use crate::tls::Credentials;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -70,13 +70,10 @@ impl DiscoveryError {
         if matches!(Reason::of(status), Some(AgentVersion | LogMismatch | ClusterOnHold | NodeNotApproved)) {
             return Some(status.message().into());
         }
-        // The layers between TLS and gRPC keep only the text of an alert.
         let cause = cause(status);
-        let is_distrust = ["Certificate", "certificate", "UnknownCA", "DecryptError"]
-            .iter()
-            .any(|word| cause.contains(word));
-        is_distrust.then(|| {
-            format!("{cause}; if the node was revoked or is in another cluster, add it again with `clusterctl node add`")
+        is_distrust(&cause).then(|| {
+            format!("{cause}; if the node was revoked or is in another cluster, add it again with `clusterctl node add --name`; \
+                after a restore, check that the scheduler has the newest cluster key")
         })
     }
 }

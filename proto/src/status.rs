@@ -101,6 +101,12 @@ pub fn cause(status: &Status) -> String {
     root_cause(status).unwrap_or_else(|| status.message().into())
 }
 
+/// Whether a [`cause`] says that one side of a TLS handshake has refused the other's certificate. The layers between TLS
+/// and gRPC keep only the text.
+pub fn is_distrust(cause: &str) -> bool {
+    ["received fatal alert", "invalid peer certificate"].iter().any(|text| cause.contains(text))
+}
+
 /// The error message for a failed call to an agent. Transport failures get a clearer message than the HTTP/2
 /// error alone.
 pub fn agent_error_message(status: &Status) -> String {

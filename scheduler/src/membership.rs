@@ -22,7 +22,7 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The error with which a scheduler exits once the cluster has removed it.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this scheduler was removed from the cluster; `clusterctl leave --only scheduler` on its machine deletes its data and the cluster key"
+    "this scheduler was removed from the cluster; `clusterctl leave --only scheduler --yes` on its machine deletes its data and the cluster key"
 )]
 pub struct Removed;
 

@@ -25,7 +25,7 @@ Examples:
   clusterctl backup create cluster.backup
   clusterctl backup verify cluster.backup --cluster-key cluster.key
 
-  # After all schedulers are lost: on one with an empty data directory
+  # After all schedulers are lost: on the machine of one with an empty data directory
   clusterctl backup restore cluster.backup
 
 A backup has workloads, secrets, users and nodes, but no volumes: see `clusterctl volume backup`. It is

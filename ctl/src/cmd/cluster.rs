@@ -168,5 +168,6 @@ async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Res
     let nodes = object::last_known(client, ObjectKind::Node, "").await?;
     let tasks = object::last_known(client, ObjectKind::Task, "").await?;
     render::status::print(out, &cluster, &nodes, &tasks, style(format))?;
+    key::check_copy(&cluster, out);
     Ok(if render::status::is_healthy(&cluster, &nodes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

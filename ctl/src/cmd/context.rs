@@ -76,9 +76,9 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
         Command::Import { name, file } => {
             let context = from_file(file)
                 .with_context(|| format!("failed to read a context from {}", file.display()))?;
-            match config.contexts.get_mut(name).filter(|old| old.ca.is_some() && old.ca == context.ca) {
+            match config.contexts.get_mut(name).filter(|old| old.is_renewed_by(&context)) {
                 Some(old) => {
-                    old.token = context.token;
+                    (old.token, old.ca) = (context.token, context.ca);
                     format!("context/{name} has a new token")
                 }
                 None => insert(&mut config, name, context)?,

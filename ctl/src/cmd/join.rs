@@ -41,7 +41,6 @@ pub(crate) struct Args {
     misplaced: Option<String>,
 }
 
-/// Prints the node's name, which `node add` reads.
 pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCode> {
     if args.misplaced.is_some() {
         bail_usage!("pass the token on standard input or with --token-file, because `ps` shows arguments");

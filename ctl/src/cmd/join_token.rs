@@ -8,7 +8,8 @@ use dray_client::{Client, request_id};
 use dray_proto::time::{self, WireTime as _};
 use dray_proto::v1::trust_service_client::TrustServiceClient;
 use dray_proto::v1::{
-    CreateJoinTokenRequest, DeleteJoinTokenRequest, GetJoinTokensRequest, JoinToken, JoinTokenKind,
+    CreateJoinTokenRequest, DeleteJoinTokenRequest, GetJoinTokensRequest, GetJoinTokensResponse, JoinToken,
+    JoinTokenKind,
 };
 use std::process::ExitCode;
 use std::time::Duration;
@@ -45,6 +46,9 @@ enum Command {
         /// Admit any number of nodes
         #[arg(long)]
         reusable: bool,
+        /// Admit only a machine with this name, which may replace a lost node
+        #[arg(long, value_name = "NAME", conflicts_with = "reusable")]
+        name: Option<String>,
         /// How long the token is valid
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
         ttl: Duration,
@@ -73,15 +77,23 @@ pub(super) struct LabelFlags {
     pub(super) labels: Vec<(String, String)>,
 }
 
+impl LabelFlags {
+    /// Returns the request for a token with these labels.
+    pub(super) fn request(&self, kind: JoinTokenKind, node: Option<&str>) -> CreateJoinTokenRequest {
+        let (labels, node) = (self.labels.iter().cloned().collect(), node.unwrap_or_default().into());
+        CreateJoinTokenRequest { kind: kind.into(), labels, node, ..Default::default() }
+    }
+}
+
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     match &args.command {
-        Command::Create { scheduler, reusable, ttl, labels } => {
+        Command::Create { scheduler, reusable, name, ttl, labels } => {
             let kind = match (scheduler, reusable) {
                 (true, _) => JoinTokenKind::Scheduler,
                 (_, true) => JoinTokenKind::Reusable,
                 _ => JoinTokenKind::Node,
             };
-            let (token, text) = create(client, kind, *ttl, &labels.labels).await?;
+            let (token, text) = create(client, labels.request(kind, name.as_deref()), *ttl).await?;
             out.note(format_args!("join token {} expires at {}", token.id, rfc3339(token.expires_at.ms())));
             out.line(text)?;
         }
@@ -97,29 +109,33 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 /// Returns a new token and its text.
 async fn create(
     client: &Client,
-    kind: JoinTokenKind,
+    request: CreateJoinTokenRequest,
     ttl: Duration,
-    labels: &[(String, String)],
 ) -> anyhow::Result<(JoinToken, String)> {
-    let (lifetime, labels) = (time::duration(ttl), labels.iter().cloned().collect());
-    let request = CreateJoinTokenRequest { kind: kind.into(), labels, lifetime, validate_only: false };
+    let request = CreateJoinTokenRequest { lifetime: time::duration(ttl), ..request };
     let create = async |channel| TrustServiceClient::new(channel).create_join_token(request.clone()).await;
     let created = client.call(create).await?;
     Ok((created.token.unwrap_or_default(), created.text))
 }
 
-/// Calls `join` with the text of a token that exists only until then.
-pub(super) async fn with_token<T>(
+/// Calls `join` with the text of a token that exists only until then. Returns the node that has used the token.
+pub(super) async fn with_token(
     client: &Client,
-    kind: JoinTokenKind,
-    labels: &[(String, String)],
-    join: impl AsyncFnOnce(String) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let (token, text) = create(client, kind, Duration::from_secs(600), labels).await?;
-    let joined = join(text).await;
+    request: CreateJoinTokenRequest,
+    join: impl AsyncFnOnce(String) -> anyhow::Result<()>,
+) -> anyhow::Result<String> {
+    let (token, text) = create(client, request, Duration::from_secs(600)).await?;
+    let (joined, all) = (join(text).await, get_all(client).await);
     // On failure, the token expires.
     let _ = delete(client, &token.id).await;
-    joined
+    let used = joined.and(all)?.tokens.into_iter().find(|one| one.id == token.id && !one.used_by.is_empty());
+    Ok(used.context("the machine hasn't used its join token; repeat the command")?.used_by)
+}
+
+async fn get_all(client: &Client) -> anyhow::Result<GetJoinTokensResponse> {
+    Ok(client
+        .call(async |channel| TrustServiceClient::new(channel).get_join_tokens(GetJoinTokensRequest {}).await)
+        .await?)
 }
 
 async fn delete(client: &Client, id: &str) -> anyhow::Result<()> {
@@ -131,8 +147,7 @@ async fn delete(client: &Client, id: &str) -> anyhow::Result<()> {
 }
 
 async fn list(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
-    let get = async |channel| TrustServiceClient::new(channel).get_join_tokens(GetJoinTokensRequest {}).await;
-    let all = client.call(get).await?;
+    let all = get_all(client).await?;
     let row = |token: &JoinToken| {
         let labels: Vec<String> = token.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let kind = format!("{:?}", token.kind()).to_lowercase();

@@ -3,7 +3,7 @@
 pub(super) mod add;
 mod remove;
 
-use super::{EXIT_INTERRUPTED, dry_suffix};
+use super::EXIT_INTERRUPTED;
 use crate::connection::Connection;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
@@ -16,10 +16,10 @@ use std::process::ExitCode;
 
 const APPROVE_HELP: &str = "\
 Examples:
-  # Show what the node claims
-  clusterctl node approve node-1 --dry-run
-
+  # Show what the node claims, and the command that approves exactly that
   clusterctl node approve node-1
+
+  clusterctl node approve node-1 --claims 'label disk=ssd'
 
 A node keeps the labels, capacity and address that it has joined with until an admin approves others,
 so a compromised node can't attract other tasks or their traffic.";
@@ -29,7 +29,7 @@ Examples:
   clusterctl node revoke node-1
 
 Within seconds, the schedulers and the other nodes end their connections with the node. It is then
-lost, but its containers may still run. To admit the machine with a new key, use `clusterctl node add`.";
+lost, but its containers may still run. To admit the machine with a new key, use `node add --name`.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -50,12 +50,12 @@ enum Command {
         /// Name of the node
         #[arg(value_name = "NODE")]
         node: String,
-        /// Fail unless the node claims exactly this, in the words of --dry-run
+        /// Approve exactly these claims
         #[arg(long, value_name = "TEXT")]
         claims: Option<String>,
-        /// Only show the claims
-        #[arg(long)]
-        dry_run: bool,
+        /// Approve whatever the node claims
+        #[arg(short, long, conflicts_with = "claims")]
+        yes: bool,
     },
     /// Revoke a node's key, because it may be stolen
     #[command(after_help = REVOKE_HELP)]
@@ -72,12 +72,21 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         Command::Remove(args) => {
             return resumable(async |out| remove::run(args, connection, out).await, out).await;
         }
-        Command::Approve { node, claims, dry_run } => {
+        Command::Approve { node, claims, yes } => {
             let (name, claims) = (bare_name(ObjectKind::Node, node)?, claims.clone().unwrap_or_default());
-            let request = ApproveNodeRequest { name: name.clone(), claims, validate_only: *dry_run };
+            let validate_only = claims.is_empty() && !yes;
+            let request = ApproveNodeRequest { name: name.clone(), claims, validate_only };
             match &*printable(&approve(&connection.client()?, request).await?, "") {
                 "" => out.line(format_args!("node/{name} claims nothing that needs approval"))?,
-                claims => out.line(format_args!("node/{name} approved{}: {claims}", dry_suffix(*dry_run)))?,
+                claims if validate_only => {
+                    out.line(format_args!("node/{name} claims {claims}"))?;
+                    let claims = shlex::try_quote(claims)?;
+                    out.note(format_args!(
+                        "To approve this, run `clusterctl node approve {name} --claims {claims}`"
+                    ));
+                    return Ok(ExitCode::FAILURE);
+                }
+                claims => out.line(format_args!("node/{name} approved: {claims}"))?,
             }
         }
         Command::Revoke { node } => {

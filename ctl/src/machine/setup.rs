@@ -17,7 +17,7 @@ use dray_proto::status::Reason;
 use dray_proto::tls::{CertificateFiles, Credentials};
 use std::fs::{self, File, Permissions};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use toml::Table;
@@ -64,8 +64,11 @@ impl<'a> Setup<'a> {
             Some(address) => address,
             None => source_address(scheduler.unwrap_or(OUTSIDE))?,
         };
-        TcpListener::bind((address, 0))
-            .with_context(|| format!("this machine has no address {address}; use --address"))?;
+        TcpListener::bind((address, 0)).with_context(|| {
+            format!(
+                "this machine has no address {address}; use --address, or `clusterctl leave` if it is a clone"
+            )
+        })?;
         let dir = Path::new(AGENT_CONFIG).with_file_name("");
         // The scheduler's user must be able to read its configuration, whatever the umask.
         let lock =
@@ -73,7 +76,9 @@ impl<'a> Setup<'a> {
         let lock = lock
             .and_then(|()| File::open(&dir))
             .with_context(|| format!("failed to create {}", dir.display()))?;
-        lock.try_lock().map_err(|_| anyhow!("another clusterctl is setting up this machine; try again"))?;
+        lock.try_lock().map_err(|_| {
+            anyhow!("another clusterctl is setting up this machine; try again in three minutes")
+        })?;
         Ok(Setup { machine, settings, name, address, _lock: lock })
     }
 
@@ -138,22 +143,29 @@ impl<'a> Setup<'a> {
         .await
     }
 
-    /// Starts the scheduler and returns its address. Unless the machine has one, `new` is its settings and its key.
+    /// Starts the scheduler and returns its address. `new` has the settings for a machine without any, and the key for one
+    /// whose key is missing or older.
     pub(crate) async fn start_scheduler(&self, new: Option<(Table, ClusterKey)>) -> Result<SocketAddr> {
         let old = self.machine.scheduler.as_ref();
-        let (base, key) = new.filter(|_| old.is_none()).unzip();
-        let config = self.settings.scheduler(base.or(old.cloned()).unwrap_or_default(), self.address);
+        let (base, key) = new.unzip();
+        let config = self.settings.scheduler(old.cloned().or(base).unwrap_or_default(), self.address);
         self.check(&SCHEDULER, old, &config).await?;
-        if let Some(key) = key {
-            let (data_dir, key_file) =
-                (self.machine.data_dir(super::Role::Scheduler), Path::new(CLUSTER_KEY));
-            let has_data = fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some());
-            ensure!(
-                !has_data,
-                "{data_dir} has a scheduler's data, but {SCHEDULER_CONFIG} is missing; restore that file, or delete the \
-                 data with `clusterctl leave --only scheduler`"
-            );
-            key.save(config.get("key_file").and_then(|path| path.as_str()).map_or(key_file, Path::new))?;
+        let data_dir = self.machine.data_dir(super::Role::Scheduler);
+        ensure!(
+            old.is_some() || !fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()),
+            "{data_dir} has a scheduler's data, but {SCHEDULER_CONFIG} is missing; restore that file, or delete the data \
+             with `clusterctl leave --only scheduler --yes`"
+        );
+        let file = Path::new(config.get("key_file").and_then(|path| path.as_str()).unwrap_or(CLUSTER_KEY));
+        let is_needed = |key: &ClusterKey| {
+            old.is_none() || ClusterKey::load(file).ok().is_none_or(|own| own.number() < key.number())
+        };
+        if let Some(key) = key.filter(is_needed) {
+            self.systemctl("stop", &SCHEDULER).await?;
+            key.save(file)?;
+            // systemd changes owners only if the directory's is wrong.
+            let dir = fs::metadata(file.with_file_name(""))?;
+            std::os::unix::fs::chown(file, Some(dir.uid()), Some(dir.gid()))?;
         }
         self.start(&SCHEDULER, old, &config).await?;
         let address = advertised(&config).context("the scheduler has no address")?;

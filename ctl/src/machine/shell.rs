@@ -5,19 +5,23 @@ use crate::error::bail_usage;
 use anyhow::{Context as _, Result, bail, ensure};
 use std::process::Stdio;
 use tempfile::TempDir;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
 /// The exit code with which ssh reports its own errors.
 const SSH_FAILED: i32 = 255;
 /// Number of lines of a failed script's output that the error shows.
 const ERROR_LINES_MAX: usize = 15;
-const SSH_OPTIONS: [&str; 5] = [
+/// Limits a script's output, because the machine may be compromised.
+const OUTPUT_BYTES_MAX: u64 = 1 << 20;
+const SSH_OPTIONS: [&str; 7] = [
     "ConnectTimeout=15",
     "ServerAliveInterval=15",
     "ControlMaster=auto",
     "ControlPersist=10",
     "RequestTTY=no",
+    "ForwardAgent=no",
+    "ForwardX11=no",
 ];
 
 #[derive(Debug, Default, clap::Args)]
@@ -59,23 +63,24 @@ impl Shell {
         let mut child = command.spawn().with_context(|| format!("failed to run {program}"))?;
         let mut stdin = child.stdin.take().context("the script has no input")?;
         // A script that doesn't read its input has failed, and says why.
-        let (_, output) = tokio::join!(async move { stdin.write_all(input).await }, child.wait_with_output());
-        let output = output.with_context(|| format!("failed to wait for {program}"))?;
-        if output.status.success() {
-            return Ok(String::from_utf8_lossy(&output.stdout).into());
+        let write = async move { anyhow::Ok(stdin.write_all(input).await.is_ok()) };
+        let (_, output, errors) =
+            tokio::try_join!(write, read(child.stdout.take()), read(child.stderr.take()))?;
+        let status = child.wait().await.with_context(|| format!("failed to wait for {program}"))?;
+        if status.success() {
+            return Ok(output);
         }
-        let errors = String::from_utf8_lossy(&output.stderr);
         // What `clusterctl` prints before its error is progress.
         let lines: Vec<&str> =
             errors.rsplit_once("\nerror: ").map_or(&*errors, |(_, last)| last).lines().collect();
         let errors = lines[lines.len().saturating_sub(ERROR_LINES_MAX)..].join("\n");
-        match (self, output.status.code()) {
+        match (self, status.code()) {
             (Shell::Ssh { .. }, Some(SSH_FAILED)) => {
                 bail!(
                     "ssh to {self} failed: {errors}\nrepeating the command is safe, and continues where it stopped"
                 )
             }
-            _ if errors.is_empty() => bail!("on {self}: a script failed with {}", output.status),
+            _ if errors.is_empty() => bail!("on {self}: a script failed with {status}"),
             _ => bail!("on {self}: {}", errors.trim_start_matches("error: ")),
         }
     }
@@ -136,6 +141,13 @@ impl std::fmt::Display for Shell {
             Shell::Ssh { destination, .. } => f.write_str(destination),
         }
     }
+}
+
+async fn read(from: Option<impl AsyncRead + Unpin>) -> Result<String> {
+    let mut bytes = Vec::new();
+    from.context("the script has no output")?.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes).await?;
+    ensure!((bytes.len() as u64) < OUTPUT_BYTES_MAX, "the machine prints too much");
+    Ok(String::from_utf8_lossy(&bytes).into())
 }
 
 pub(super) fn quote(word: &str) -> Result<String> {

@@ -233,7 +233,7 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
         text.push_str(
             "tasks keep running on nodes that can reach more than half of all nodes; on other nodes, tasks with a lease are frozen\n",
         );
-        text.push_str("showing the last known state\n");
+        text.push_str("showing the last known state; if the schedulers are lost for good, see `clusterctl cluster recover`\n");
     }
     let (nodes, tasks) = (view.nodes.unwrap_or_default(), view.tasks.unwrap_or_default());
     let agents: Vec<String> =

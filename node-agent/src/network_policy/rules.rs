@@ -34,7 +34,10 @@ pub(super) fn keys(catalog: &Catalog, own: Ipv4Addr) -> BTreeMap<Ipv4Addr, Strin
 /// the others.
 fn is_key(text: &str) -> bool {
     let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || b"+/".contains(&byte);
-    text.strip_suffix('=').is_some_and(|digits| digits.len() == 43 && digits.bytes().all(is_digit))
+    // The last two bits of the last digit must be zero.
+    let digits =
+        text.strip_suffix('=').filter(|digits| digits.ends_with(|last| "AEIMQUYcgkosw048".contains(last)));
+    digits.is_some_and(|digits| digits.len() == 43 && digits.bytes().all(is_digit))
 }
 
 /// Computes the node's firewall rules.

@@ -8,10 +8,9 @@ use tonic::{Code, Status};
 pub enum CallError {
     /// No scheduler responded.
     #[error(
-        "unable to connect to any scheduler; tried:{}\n\
-        if the schedulers are running, they may have lost quorum: see `clusterctl cluster status`\n\
-        check that the cluster is running (`clusterctl local status`), or specify another scheduler with --server HOST:PORT or --socket PATH",
-        .tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect::<String>()
+        "unable to connect to any scheduler; tried:{}\n{}",
+        .tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect::<String>(),
+        advice(.tried)
     )]
     Unreachable {
         /// The address of each scheduler tried, and its error.
@@ -41,6 +40,15 @@ impl From<Status> for CallError {
     fn from(status: Status) -> CallError {
         CallError::Refused(Box::new(status))
     }
+}
+
+fn advice(tried: &[(String, String)]) -> &'static str {
+    if tried.iter().any(|(_, error)| dray_proto::status::is_distrust(error)) {
+        return "one side doesn't accept the other's certificate: yours has expired or is from before a rotation of the \
+            cluster key, or this is another cluster; ask an admin for a new context or certificate";
+    }
+    "check that the cluster is running (for a local one, `clusterctl local status`), or specify another scheduler with \
+    --server HOST:PORT or --socket PATH\nif schedulers are lost for good, see docs/recovery.md"
 }
 
 /// Formats a gRPC error status from the cluster for users.

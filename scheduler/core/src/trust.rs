@@ -2,9 +2,11 @@
 //! may connect, and what it may claim about itself.
 //!
 //! ```text
-//! join token --join--> enrolled --node is deleted--> deleted: can return until its certificate expires
-//!                         '--revoke, or another machine takes the name--> revoked
+//! join token --join--> idle --connects--> enrolled --node is deleted--> idle
+//!                                             '--revoke, or another machine takes the name--> revoked
 //! ```
+//!
+//! Only an enrolled node, which `get nodes` shows, outlives its certificate.
 
 use dray_model::NodeName;
 use dray_model::node::NodeInfo;
@@ -45,8 +47,9 @@ pub struct Enrollment {
     pub machine: Option<Machine>,
     /// What the node has last claimed.
     pub claims: Option<Claims>,
-    /// When the node was deleted. The record stays, so that a deletion doesn't let the node claim more.
-    pub deleted_ms: Option<u64>,
+    /// When the node joined, if it has yet to connect, or when it was deleted. The record outlives the certificate,
+    /// or the node could claim anything.
+    pub idle_since_ms: Option<u64>,
 }
 
 /// The part of what an agent reports that attracts tasks or traffic.
@@ -70,6 +73,8 @@ pub struct JoinToken {
     /// The hash of the token's secret.
     pub hash: String,
     pub kind: JoinTokenKind,
+    /// The only name that the token admits. Without one, it admits only unused names.
+    pub node: Option<NodeName>,
     pub labels: Labels,
     pub expires_ms: u64,
     /// The machine that has used up a single-use token.
@@ -130,7 +135,7 @@ pub enum TrustChange {
     Revoke {
         node: NodeName,
     },
-    /// Has no effect unless `key` is encrypted with the key in use, and no rotation is in progress.
+    /// Deletes all join tokens. Has no effect unless `key` is encrypted with the key in use, and no rotation is in progress.
     StartRotation {
         key: SealedValue,
     },
@@ -158,16 +163,16 @@ pub enum TrustError {
     UnknownToken,
     #[error("{node} has already used the join token; create another one with `clusterctl join-token create`")]
     TokenUsed { node: NodeName },
+    #[error("the join token admits only node {node}; add `--name {node}`")]
+    OtherName { node: NodeName },
     #[error("another machine runs as node {node}; choose another name with --name")]
     NameInUse { node: NodeName },
     #[error(
-        "the cluster already has a node {node}, which a reusable token can't replace; choose another name with --name, \
-         or use a single-use token"
+        "the cluster already has a node {node}; if this machine is to replace it, add `--name {node}` to `node add` or \
+         `join-token create`, and otherwise choose another name"
     )]
     NameKnown { node: NodeName },
-    #[error(
-        "the key of {node} was revoked; add the machine again with `clusterctl node add` or a new join token"
-    )]
+    #[error("the key of {node} was revoked; add the machine again with `clusterctl node add --name {node}`")]
     Revoked { node: NodeName },
     #[error(
         "{node} claims {claims}, which no admin has allowed; if that is right, run `clusterctl node approve {node}`"
@@ -185,7 +190,7 @@ impl Trust {
 
     /// Whether the node may renew a certificate for this key, however old that is.
     pub fn is_enrolled(&self, node: &NodeName, key: &str) -> bool {
-        self.nodes.get(node).is_some_and(|one| one.key == key && one.deleted_ms.is_none())
+        self.nodes.get(node).is_some_and(|one| one.key == key && one.idle_since_ms.is_none())
     }
 
     /// Returns the change that records a connecting node's claims, unless they are known.
@@ -198,7 +203,7 @@ impl Trust {
 
     /// Returns the nodes that claim more than is allowed, each with that excess.
     pub fn unapproved(&self) -> impl Iterator<Item = (&NodeName, String)> {
-        let current = self.nodes.iter().filter(|(_, one)| one.deleted_ms.is_none());
+        let current = self.nodes.iter().filter(|(_, one)| one.idle_since_ms.is_none());
         current.filter_map(|(node, one)| Some((node, one.unapproved()?)))
     }
 

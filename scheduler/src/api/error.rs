@@ -19,6 +19,14 @@ pub fn refusal_status(refusal: Refusal) -> Status {
     }
 }
 
+fn trust_reason(error: &TrustError) -> Reason {
+    match error {
+        TrustError::NotApproved { .. } | TrustError::Revoked { .. } => Reason::NodeNotApproved,
+        TrustError::ClaimsChanged { .. } => Reason::EtagMismatch,
+        _ => Reason::JoinRefused,
+    }
+}
+
 fn reason(refusal: &Refusal) -> Reason {
     use Refusal as R;
     match refusal {
@@ -82,9 +90,7 @@ fn reason(refusal: &Refusal) -> Reason {
         | R::VolumeUnavailable { .. }
         | R::VolumesOnDifferentNodes { .. } => Reason::VolumeUnavailable,
         R::NoAddress { .. } => Reason::NoAddress,
-        R::Trust(TrustError::NotApproved { .. } | TrustError::Revoked { .. }) => Reason::NodeNotApproved,
-        R::Trust(TrustError::ClaimsChanged { .. }) => Reason::EtagMismatch,
-        R::Trust(_) => Reason::JoinRefused,
+        R::Trust(error) => trust_reason(error),
         R::Membership(_) => Reason::MembershipRefused,
         R::ClusterOnHold => Reason::ClusterOnHold,
         R::ClusterNotOnHold => Reason::ClusterNotOnHold,

@@ -60,8 +60,9 @@ impl JoinService for Joins {
             let added = tokio::spawn(async move { api.add(request).await }).await;
             added.map_err(|error| Status::internal(error.to_string()))??;
         }
+        let oldest = state.nodes().values().min_by_key(|one| one.registered_ms);
         Ok(Response::new(JoinResponse {
-            encrypted: state.nodes().values().any(|one| !one.info.capabilities.public_key.is_empty()),
+            encrypted: oldest.is_some_and(|one| !one.info.capabilities.public_key.is_empty()),
             schedulers: addresses(&state),
             credentials: Renewer::without_certificate(Peer::Node(node), key).next(cluster)?,
             labels,

@@ -1,6 +1,6 @@
 //! `TrustService`.
 
-use super::error::{check_violations, invalid, parse_field, refusal_status};
+use super::error::{check_violations, invalid, parse_field, parse_optional, refusal_status};
 use super::{Api, WriteOptions};
 use crate::auth::user::Credential;
 use crate::cluster::RpcResult;
@@ -31,12 +31,17 @@ impl TrustService for Api {
         &self,
         request: Request<wire::CreateJoinTokenRequest>,
     ) -> RpcResult<wire::CreateJoinTokenResponse> {
-        let wire::CreateJoinTokenRequest { kind, labels, lifetime, validate_only } = request.into_inner();
+        let wire::CreateJoinTokenRequest { kind, labels, lifetime, validate_only, node } =
+            request.into_inner();
         let kind = match wire::JoinTokenKind::try_from(kind).map_err(|_| invalid("kind", "is unknown"))? {
             wire::JoinTokenKind::Unspecified | wire::JoinTokenKind::Node => JoinTokenKind::Node,
             wire::JoinTokenKind::Scheduler => JoinTokenKind::Scheduler,
             wire::JoinTokenKind::Reusable => JoinTokenKind::Reusable,
         };
+        let node = parse_optional(&node, "node")?;
+        if node.is_some() && kind == JoinTokenKind::Reusable {
+            return Err(invalid("node", "must be empty for a reusable token"));
+        }
         let lifetime_ms = lifetime.map_or(LIFETIME_DEFAULT_MS, |_| lifetime.ms());
         if !LIFETIMES_MS.contains(&lifetime_ms) {
             return Err(invalid("lifetime", "must be between 1 second and 1 year"));
@@ -51,8 +56,14 @@ impl TrustService for Api {
         let text = join::JoinToken::new(self.cluster.cluster_id(), schedulers, key.root(), secret.expose());
         let text = text.map_err(|error| Status::internal(error.to_string()))?;
         let (id, hash) = join::identify(text.secret());
-        let token =
-            JoinToken { hash, kind, labels, expires_ms: self.cluster.now_ms() + lifetime_ms, used_by: None };
+        let token = JoinToken {
+            hash,
+            kind,
+            node,
+            labels,
+            expires_ms: self.cluster.now_ms() + lifetime_ms,
+            used_by: None,
+        };
         let shown = render_token(&id, &token);
         self.change_trust(TrustChange::CreateToken { id, token }, WriteOptions::idempotent(validate_only))
             .await?;
@@ -182,6 +193,7 @@ fn render_token(id: &str, token: &JoinToken) -> wire::JoinToken {
     wire::JoinToken {
         id: id.into(),
         kind: kind.into(),
+        node: token.node.as_ref().map(NodeName::to_string).unwrap_or_default(),
         labels: token.labels.clone(),
         expires_at: from_ms(token.expires_ms),
         used_by: token.used_by.as_ref().map(|used| used.node.to_string()).unwrap_or_default(),

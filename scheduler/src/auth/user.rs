@@ -31,7 +31,10 @@ pub struct Identity {
 /// Why a credential isn't accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthenticationError {
-    #[error("the Authorization header must be `Bearer TOKEN`, with a token from `clusterctl token create`")]
+    #[error(
+        "malformed token: DRAY_TOKEN, which overrides a context, or the header `Authorization: Bearer TOKEN` must have one \
+         from `clusterctl token create`"
+    )]
     Malformed,
     /// Doesn't say whether the user exists.
     #[error("the token is not valid: it was revoked, or belongs to another cluster")]

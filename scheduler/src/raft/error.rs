@@ -65,8 +65,9 @@ pub enum ReadError {
     NoLeader,
     /// This scheduler belongs to no cluster.
     #[error(
-        "this scheduler's data directory is empty. Run `clusterctl cluster bootstrap` for a new cluster, or \
-         `clusterctl scheduler add` on an existing one; if the scheduler had data before, see docs/recovery.md"
+        "this scheduler's data directory is empty. If it had data before, see docs/recovery.md: `clusterctl backup \
+         restore` must run on its machine. Otherwise, `clusterctl node add` adds it to a cluster, and `clusterctl cluster \
+         bootstrap` creates one"
     )]
     Uninitialized,
     #[error("this scheduler was removed from the cluster; use another one")]

@@ -166,7 +166,10 @@ async fn expired_certificate_is_renewed_only_for_an_enrolled_key() {
     assert!(attach(&lab, &expired, hello("node-1")).await.is_err());
 
     let (_, token) = new_token(&lab, wire::JoinTokenKind::Reusable).await;
-    join(lab.anonymous(1), &token, "node-1", &key).await.unwrap();
+    let issued = join(lab.anonymous(1), &token, "node-1", &key).await.unwrap().credentials.unwrap();
+    assert!(attach(&lab, &expired, hello("node-1")).await.is_err());
+    let current = Credentials::new(&issued.roots, &issued.certificate, &key.text()).unwrap();
+    attach(&lab, &current, hello("node-1")).await.unwrap();
     let renewal = next_renewal(&mut attach(&lab, &expired, hello("node-1")).await.unwrap()).await;
     expired.renew(&renewal).unwrap();
     assert!(expired.certificate().unwrap().expires_ms > renewal.time_ms);
@@ -210,6 +213,9 @@ async fn rotation_shuts_out_the_old_key_and_keeps_secrets() {
         stolen.credentials(&CertificateSubject::new(Peer::User("admin".into()), Duration::from_secs(99)));
     let forged = forged.unwrap();
     until("the refusal", || async { get::<wire::Secret>(channel(&lab, 1, &forged), "db").await.err() }).await;
+    let refused =
+        Client::with_servers(&servers[..1], &forged).unwrap().get::<wire::Secret>("db").await.unwrap_err();
+    assert!(refused.to_string().contains("doesn't accept"), "{refused}");
     // The node was offline throughout.
     let renewal = next_renewal(&mut attach(&lab, &node, hello("node-1")).await.unwrap()).await;
     assert!(renewal.roots == lab.key.root() && !renewal.certificate.is_empty());

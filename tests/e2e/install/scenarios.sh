@@ -73,20 +73,27 @@ install() {
     follow install.md 'Create a cluster'
     [[ $(daemons 1 2 3) == "$before" && $(schedulers) == '[1,2,3]' ]]
 
-    refused 'is no node of cluster' clusterctl node remove root@192.0.2.4
+    refused "isn't node b of this cluster" clusterctl node remove b --host root@192.0.2.3
+    refused 'is still ready' clusterctl node remove b --no-ssh
     refused 'unknown field `typo`' clusterctl node add root@192.0.2.4 --node-setting typo=1
     refused 'another machine runs as node a' clusterctl node add root@192.0.2.4 --name a
     refused 'not a join token' ssh root@192.0.2.4 clusterctl join <<<drayjoin_x
     follow install.md 'Join without ssh'
     shows '^d ' get nodes -l disk=ssd
     ssh root@192.0.2.4 clusterctl join <token
+    # A machine doesn't get the cluster key by posing as a scheduler that is down.
+    ssh root@192.0.2.3 systemctl stop dray-scheduler
+    ssh root@192.0.2.4 "printf 'id = 3\nlisten = \"192.0.2.4:7000\"' >/etc/dray/scheduler.toml"
+    clusterctl node add root@192.0.2.4
+    [[ ! -e d/lib/dray-scheduler-key ]]
+    clusterctl node add root@192.0.2.3
     clusterctl cordon d
     ssh root@192.0.2.4 clusterctl leave --yes
     is_clean 4
     refused 'has already used' ssh root@192.0.2.4 clusterctl join --name e <token
     DRAY_CONFIG=other/config.yaml clusterctl cluster init root@192.0.2.4
     refused 'already belongs to cluster' clusterctl node add root@192.0.2.4
-    refused 'is the only voting scheduler' env DRAY_CONFIG=other/config.yaml clusterctl node remove root@192.0.2.4
+    refused 'is the only voting scheduler' env DRAY_CONFIG=other/config.yaml clusterctl node remove d
     [[ -z $(grep -rl drayjoin_ ./*.log ./?/etc/dray || true) ]]
 
     follow install.md 'Remove a machine'
@@ -98,7 +105,7 @@ install() {
         "((\$(wc -l <calls) <= CALLS)) || { $DRAY_SSH \"\$@\" >/dev/null; exit 255; }" "exec $DRAY_SSH \"\$@\"" >flaky-ssh
     export CALLS=0
     until : >calls && clusterctl node add root@192.0.2.3 --ssh 'bash flaky-ssh'; do ((++CALLS < 6)); done
-    [[ $CALLS -gt 1 && $(schedulers) == '[1,2,4]' ]]
+    [[ $CALLS -gt 1 && $(schedulers) == \[1,2,?\] ]]
     clusterctl migrate redis-0 --to c
     stop_client
 }
@@ -108,9 +115,15 @@ runbooks() {
     start_client b
 
     destroy c && power_on c 3
+    refused 'which still runs' clusterctl cluster init root@192.0.2.3
     eventually shows '^c +Lost' get nodes
+    refused 'already has a node c' clusterctl node add root@192.0.2.3
     follow schedulers.md 'Replace a dead scheduler'
     [[ $(schedulers) == '[1,2,4]' ]]
+
+    ssh root@192.0.2.2 'systemctl stop dray-scheduler && rm /var/lib/dray-scheduler-key/cluster.key'
+    refused 'needs all schedulers' clusterctl cluster rotate-key
+    clusterctl node add root@192.0.2.2
 
     follow certificates.md "A node's key is stolen"
     follow certificates.md 'The cluster key is stolen'
@@ -122,7 +135,6 @@ runbooks() {
     eventually clusterctl cluster status
     clusterctl migrate redis-0 --to c
 
-    cp admin/cluster-*.key cluster.key
     follow recovery.md "Back up the cluster's state"
     clusterctl migrate redis-0 --to b
     for number in 1 2 33; do ssh "root@192.0.2.$number" clusterctl leave --only scheduler --yes; done
@@ -132,6 +144,26 @@ runbooks() {
     clusterctl node add root@192.0.2.2
     clusterctl migrate redis-0 --to a
     stop_client
+}
+
+# Neither a stopped agent, nor a wiped disk, nor a clone makes `node add` or `node remove` lose a volume or copy a task.
+accidents() {
+    clusterctl cluster init root@192.0.2.1 --scheduler-setting 'timing={lease_ms=6000,loss_ms=8000}'
+    clusterctl node add root@192.0.2.2 --no-scheduler --label has=data
+    clusterctl image import "$repository/target/images/redis.tar"
+    clusterctl apply -f - <<<'{ apiVersion: dray/v1, kind: Workload, metadata: { name: db }, spec: { template: {
+        nodeSelector: { has: data }, containers: [{ name: main, image: "redis:7", volumes: [{ name: data, mountPath: /data }] }] } } }'
+    refused "wasn't removed" clusterctl node remove b
+
+    cp -a b/etc/dray d/dray && ssh root@192.0.2.4 "mv $LAB/d/dray /etc"
+    refused "isn't node b" clusterctl node remove b --host root@192.0.2.4
+    ! timeout 5 clusterctl node add root@192.0.2.4 --address 192.0.2.4 || fail 'a clone was added'
+    eventually refused 'claims the address' clusterctl node approve b
+
+    ssh root@192.0.2.2 systemctl stop dray-node-agent
+    eventually shows '^b +Lost' get nodes
+    refused 'may be newer than any copy' clusterctl node remove b
+    refused 'lacks the volumes of node/b: db-0/data' clusterctl node add root@192.0.2.3 --name b
 }
 
 "$1"

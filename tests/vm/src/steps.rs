@@ -90,7 +90,7 @@ fn purges(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     // The schedulers rewrite their key from within their sandbox.
     cluster.as_admin("cluster rotate-key")?;
-    cluster.as_admin(&format!("node remove root@{}", cluster.machines[2].address))?;
+    cluster.as_admin("node remove machine-3")?;
     if cluster.await_running(TASK, None)?.node != "machine-2" {
         cluster.migrate(TASK, "machine-2")?;
     }

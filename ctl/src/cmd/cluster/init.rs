@@ -73,6 +73,7 @@ pub(super) async fn run(args: &Args, context: Option<&str>, out: &mut Printer) -
         let machine = Machine::open(args.machine.as_deref(), &args.ssh).await?;
         if machine.scheduler.is_none() && args.for_restore.is_none() {
             machine.check_cluster(None)?;
+            check_not_listed(&machine).await?;
         }
         machine.prepare(&args.install, out).await?;
         match &args.machine {
@@ -83,10 +84,25 @@ pub(super) async fn run(args: &Args, context: Option<&str>, out: &mut Printer) -
     resumable(steps, out).await
 }
 
+/// Refuses a machine that was reinstalled while its cluster goes on.
+async fn check_not_listed(machine: &Machine) -> Result<()> {
+    let is_here = |server: &String| server.rsplit_once(':').is_some_and(|(ip, _)| machine.has_address(ip));
+    for (name, context) in
+        ClientConfig::load()?.contexts.iter().filter(|(_, one)| one.servers.iter().any(is_here))
+    {
+        ensure!(
+            probe(context, context.servers.clone()).await.is_err(),
+            "{machine} was a scheduler of the cluster of context/{name}, which still runs; add it again with \
+             `clusterctl node add --name NAME`, or delete that context"
+        );
+    }
+    Ok(())
+}
+
 async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> Result<()> {
     let setup = Setup::new(machine, &args.settings, None)?;
     if let Some(file) = &args.for_restore {
-        let advice = "if its data is lost, run `clusterctl leave --only scheduler` first";
+        let advice = "if its data is lost, run `clusterctl leave --only scheduler --yes` first";
         ensure!(machine.scheduler.is_none(), "this machine has a scheduler; {advice}");
         let address =
             setup.start_scheduler(Some((FIRST_SCHEDULER.parse()?, ClusterKey::load(file)?))).await?;
@@ -95,14 +111,18 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
         ))?);
     }
     setup.check_node().await?;
-    let new = Some((FIRST_SCHEDULER.parse()?, ClusterKey::generate()?));
+    let new = machine
+        .scheduler
+        .is_none()
+        .then(|| anyhow::Ok((FIRST_SCHEDULER.parse()?, ClusterKey::generate()?)))
+        .transpose()?;
     step(out, "starting the scheduler".into(), setup.start_scheduler(new)).await?;
     let client = &Client::with_sockets(&[SCHEDULER_SOCKET.into()])?;
     let cluster_id = bootstrap(machine, client).await?;
     machine.check_cluster(Some(&cluster_id))?;
-    let join = async |token: String| setup.join(&token.parse()?).await;
-    step(out, "starting the node".into(), with_token(client, JoinTokenKind::Node, &args.labels.labels, join))
-        .await?;
+    let join = async |token: String| setup.join(&token.parse()?).await.map(drop);
+    let token = args.labels.request(JoinTokenKind::Node, Some(setup.name.as_str()));
+    step(out, "starting the node".into(), with_token(client, token, join)).await?;
     step(out, format!("waiting for node/{}", setup.name), wait_until_ready(setup.name.as_str(), client))
         .await?;
     if args.print_context {
@@ -162,7 +182,7 @@ async fn over_ssh(
     let ClusterContext { servers, token, ca, .. } = printed.context("the machine has printed no context")?;
     let mut context = ClusterContext { servers, token, ca, ..Default::default() };
     let reached = reach(&mut context, destination).await;
-    let name = save_context(context, name)?;
+    let name = save_context(context, name, reached.is_ok())?;
     let client = reached.with_context(|| {
         format!("the cluster is ready, and context/{name} was saved, but this machine can't reach the scheduler's port")
     })?;
@@ -173,15 +193,7 @@ async fn over_ssh(
 
 /// Returns a client for the context. If the scheduler is behind NAT, makes the context use the host name of ssh.
 async fn reach(context: &mut ClusterContext, destination: &str) -> Result<Client> {
-    let connect = async |server: Vec<String>| {
-        let (token, saved_ca) = (context.token.clone(), context.ca.clone());
-        let client =
-            Connection { server, token, saved_ca, timeout: Some(PROBE_TIMEOUT), ..Default::default() }
-                .client()?;
-        super::status(&client).await?;
-        anyhow::Ok(client)
-    };
-    let error = match connect(context.servers.clone()).await {
+    let error = match probe(context, context.servers.clone()).await {
         Ok(client) => return Ok(client),
         Err(error) => error,
     };
@@ -189,16 +201,26 @@ async fn reach(context: &mut ClusterContext, destination: &str) -> Result<Client
         destination.trim_start_matches("ssh://").rsplit('@').next().and_then(|host| host.split(':').next());
     let port = context.servers.first().and_then(|server| server.rsplit(':').next());
     let servers = vec![format!("{}:{}", host.unwrap_or_default(), port.unwrap_or_default())];
-    let client = connect(servers.clone()).await.map_err(|_| error)?;
+    let client = probe(context, servers.clone()).await.map_err(|_| error)?;
     context.servers = servers;
     Ok(client)
 }
 
-/// Saves a context as the current one, and returns its name. It replaces only a context of the same cluster.
-fn save_context(new: ClusterContext, name: Option<&str>) -> Result<String> {
+/// Returns a client for `server` if that accepts the context's credentials.
+async fn probe(context: &ClusterContext, server: Vec<String>) -> Result<Client> {
+    let ClusterContext { token, ca: saved_ca, cert_dir, .. } = context.clone();
+    let connection =
+        Connection { server, token, saved_ca, cert_dir, timeout: Some(PROBE_TIMEOUT), ..Default::default() };
+    let client = connection.client()?;
+    super::status(&client).await?;
+    Ok(client)
+}
+
+/// Saves a context as the current one, and returns its name. Only one that works replaces another.
+fn save_context(new: ClusterContext, name: Option<&str>, works: bool) -> Result<String> {
     let (mut config, name) = (ClientConfig::load()?, name.unwrap_or(DEFAULT_CONTEXT));
     let names = (1..).map(|number| if number == 1 { name.to_owned() } else { format!("{name}-{number}") });
-    let is_usable = |name: &String| config.get(name).ok().is_none_or(|old| old.ca == new.ca);
+    let is_usable = |name: &String| config.get(name).ok().is_none_or(|old| works && old.is_renewed_by(&new));
     let name = names.into_iter().find(is_usable).context("no name is free")?;
     let namespace = config.contexts.get(&name).and_then(|old| old.namespace.clone());
     config.contexts.insert(name.clone(), ClusterContext { namespace, ..new });

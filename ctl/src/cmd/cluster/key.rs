@@ -6,13 +6,13 @@ use crate::context::{ClientConfig, key_path};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::wait::{WaitFlags, with_timeout};
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use dray_client::Client;
 use dray_model::ids::is_label;
 use dray_proto::authority::{CertificateSubject, ClusterKey};
 use dray_proto::tls::{CertificateFiles, Peer};
 use dray_proto::v1::trust_service_client::TrustServiceClient;
-use dray_proto::v1::{GetClusterKeyRequest, RotateClusterKeyRequest};
+use dray_proto::v1::{Cluster, GetClusterKeyRequest, RotateClusterKeyRequest, User};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -30,8 +30,8 @@ const ROTATE_HELP: &str = "\
 Examples:
   clusterctl cluster rotate-key
 
-Tasks and their connections aren't affected, and tokens stay valid. Users' certificates stop working.
-Later backups need the new key. See docs/certificates.md.";
+Tasks and their connections aren't affected, and users' tokens stay valid. Their certificates and all
+join tokens stop working. Later backups need the new key. See docs/certificates.md.";
 
 const CERTIFICATE_HELP: &str = "\
 Examples:
@@ -67,6 +67,12 @@ pub(super) async fn print(client: &Client, out: &mut Printer) -> Result<ExitCode
 }
 
 pub(super) async fn issue(args: &CertificateArgs, client: &Client, out: &mut Printer) -> Result<ExitCode> {
+    let name = &args.user;
+    let is_allowed = client.get::<User>(name).await?.spec.is_some_and(|spec| spec.allow_certificate);
+    ensure!(
+        is_allowed,
+        "user/{name} may not use certificates; run `clusterctl user set {name} --allow-certificate`"
+    );
     let subject = CertificateSubject::new(Peer::User(args.user.clone()), args.ttl);
     fetch(client).await?.credentials(&subject)?.save(&CertificateFiles::in_dir(&args.dir))?;
     out.line(format_args!("{} has the certificate and key of user/{}", args.dir.display(), args.user))?;
@@ -79,12 +85,23 @@ pub(super) async fn rotate(
     out: &mut Printer,
 ) -> Result<ExitCode> {
     let (client, request) = (&connection.client()?, RotateClusterKeyRequest { validate_only: false });
-    let cluster_id = best_status(client).await?.1.cluster_id;
+    let Cluster { cluster_id, schedulers, key_rotation, .. } = best_status(client).await?.1;
+    if let Some(down) = schedulers.iter().find(|one| !one.reachable && key_rotation.is_empty()) {
+        bail!("a rotation needs all schedulers; start or remove scheduler {}", down.id);
+    }
     let started = client
         .call(async |channel| TrustServiceClient::new(channel).rotate_cluster_key(request).await)
         .await?;
     // The same scheduler responds, which has the new key. Backups use it from now on.
     save_copy(&cluster_id, client, out).await?;
+    let mut config = ClientConfig::load()?;
+    let stale = config
+        .contexts
+        .values_mut()
+        .filter(|context| context.ca.is_some() && context.ca == connection.saved_ca);
+    if stale.map(|context| context.ca = Some(started.ca_certificate.clone())).count() > 0 {
+        config.save()?;
+    }
     if !args.wait.is_enabled() {
         out.line(format_args!(
             "rotating to cluster key {}; `clusterctl cluster status` shows the progress",
@@ -97,16 +114,8 @@ pub(super) async fn rotate(
     })
     .await?;
     out.line(format_args!("cluster key {} is in use", started.number))?;
-    let mut config = ClientConfig::load()?;
-    let stale = config
-        .contexts
-        .values_mut()
-        .filter(|context| context.ca.is_some() && context.ca == connection.saved_ca);
-    if stale.map(|context| context.ca = Some(started.ca_certificate.clone())).count() > 0 {
-        config.save()?;
-    }
     out.note(
-        "Other users' contexts still work, but also trust the old key. Give them new ones if it was stolen",
+        "Client certificates and join tokens must be issued again. Other users' contexts work, but also trust the old key",
     );
     Ok(ExitCode::SUCCESS)
 }
@@ -129,11 +138,26 @@ async fn wait(number: u32, client: &Client, out: &mut Printer) -> Result<()> {
 pub(super) async fn save_copy(cluster_id: &str, client: &Client, out: &mut Printer) -> Result<()> {
     ensure!(cluster_id.chars().all(|c| c.is_ascii_hexdigit()), "invalid cluster ID {cluster_id:?}");
     let (path, key) = (key_path(cluster_id)?, fetch(client).await?);
-    if ClusterKey::load(&path).ok().is_none_or(|old| old.number() <= key.number()) {
-        key.save(&path)?;
-    }
+    let is_successor = ClusterKey::load(&path).ok().is_none_or(|old| key.text().starts_with(&old.text()));
+    ensure!(
+        is_successor,
+        "{} has a key that the cluster lacks; move it, and save `clusterctl cluster key`",
+        path.display()
+    );
+    key.save(&path)?;
     out.note(format_args!("The cluster key is in {}. Keep it safe: a restore needs it", path.display()));
     Ok(())
+}
+
+/// Warns if the saved copy of the cluster key is from before somebody else's rotation.
+pub(super) fn check_copy(status: &Cluster, out: &mut Printer) {
+    let Ok(path) = key_path(&status.cluster_id) else { return };
+    if ClusterKey::load(&path).is_ok_and(|key| key.number() < status.key_number) {
+        let path = path.display();
+        out.warning(format_args!(
+            "a restore needs a newer cluster key; run `clusterctl cluster key > {path}`"
+        ));
+    }
 }
 
 async fn fetch(client: &Client) -> Result<ClusterKey> {

@@ -1,4 +1,6 @@
 //! `node add`: runs `clusterctl join` on a machine over ssh, first as a node and then as a scheduler.
+//!
+//! The machine may be compromised, so which node and scheduler it is comes from the cluster and the flags, never from it.
 
 use crate::cmd::join_token::{LabelFlags, with_token};
 use crate::cmd::{cluster, scheduler};
@@ -10,25 +12,38 @@ use crate::output::Printer;
 use crate::output::progress::step;
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_api::Object as _;
-use dray_client::Client;
+use dray_client::{Client, Selection};
+use dray_linux::clock::unix_ms;
+use dray_model::NodeName;
 use dray_model::installed::AGENT_PORT;
-use dray_proto::v1::{ApproveNodeRequest, Cluster, JoinTokenKind, Liveness, Node, SchedulerStatus};
+use dray_proto::time::WireTime as _;
+use dray_proto::v1::{
+    ApproveNodeRequest, Cluster, CreateJoinTokenRequest, JoinTokenKind, Liveness, Node, SchedulerStatus,
+    Volume,
+};
 use std::net::Ipv4Addr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Number of machines that become schedulers by default.
 const SCHEDULERS: usize = 3;
+/// How long after its first registration a node counts as being added, and so may become a scheduler by default.
+const NEW_NODE_MS: u64 = 15 * 60_000;
+/// Time within which the leader misses the heartbeats of a node that has changed its address.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const EXAMPLES: &str = "\
 Examples:
   clusterctl node add root@192.0.2.2 --packages target/dist
   clusterctl node add admin@db-1 --label disk=ssd --no-scheduler
 
+  # Replace the lost node db-1, after its machine was reinstalled
+  clusterctl node add root@192.0.2.2 --name db-1
+
   # After a machine's address has changed
   clusterctl node add root@198.51.100.2 --address 198.51.100.2
 
-A user other than root needs sudo without a password. The first three machines become schedulers. A
-reinstalled machine takes the place of the lost node with its name. Repeating the command does no harm.";
+A user other than root needs sudo without a password. The first three machines become schedulers.
+Repeating the command does no harm.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -58,39 +73,80 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     ensure!(status.hold.is_none(), "the cluster is on hold; run `clusterctl cluster resume` first");
     let machine = Machine::open(Some(&args.machine), &args.ssh).await?;
     machine.check_cluster(Some(&status.cluster_id))?;
+    if let Some(name) = &args.settings.name {
+        check_volumes(name.as_str(), &machine, client).await?;
+    }
     machine.prepare(&args.install, out).await?;
-    let name =
-        step(out, format!("joining {machine}"), join(args, &machine, JoinTokenKind::Node, client)).await?;
+    let before = client.list::<Node>(&Selection::default()).await?;
+    let token = args.labels.request(JoinTokenKind::Node, args.settings.name.as_ref().map(NodeName::as_str));
+    let name = step(out, format!("joining {machine}"), join(&args.settings, &machine, token, client)).await?;
     let node = step(out, format!("waiting for node/{name}"), wait_until_ready(&name, client)).await?;
     out.line(format_args!("node/{name} is ready at {}", node.underlay_ip))?;
     let labels = &node.metadata().labels;
     if args.labels.labels.iter().any(|(key, value)| labels.get(key) != Some(value)) {
         out.warning(format_args!("--label applies only to a new node; use `clusterctl label node {name}`"));
     }
-    if args.no_scheduler { Ok(()) } else { add_scheduler(args, &machine, &node, connection, out).await }
+    if args.no_scheduler {
+        return Ok(());
+    }
+    let former = before.iter().find(|old| old.name() == name).and_then(|old| scheduler_at(&status, old));
+    let is_new = unix_ms().saturating_sub(node.metadata().created_at.ms()) < NEW_NODE_MS;
+    if args.scheduler || former.is_some() || (is_new && status.schedulers.len() < SCHEDULERS) {
+        add_scheduler(args, (&machine, &node), former.map(|one| one.id), connection, out).await?;
+    } else if status.schedulers.len() < SCHEDULERS {
+        out.note(format_args!(
+            "The cluster has fewer than {SCHEDULERS} schedulers; --scheduler adds one on this machine"
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses to replace a node with a machine that lacks its volumes: a ready node's volumes don't fail over.
+async fn check_volumes(name: &str, machine: &Machine, client: &Client) -> Result<()> {
+    let volumes = client.list::<Volume>(&Selection::default()).await?;
+    let own: Vec<&str> = volumes.iter().filter(|one| one.node == name).map(|one| one.name()).collect();
+    ensure!(
+        own.is_empty() || machine.has_volumes().await?,
+        "{machine} lacks the volumes of node/{name}: {}; mount their disk, or first run `clusterctl node remove {name} \
+         --no-ssh`, which fails over to their replicas",
+        own.join(", ")
+    );
+    Ok(())
 }
 
 /// Returns the node's name.
-async fn join(args: &Args, machine: &Machine, kind: JoinTokenKind, client: &Client) -> Result<String> {
+async fn join(
+    settings: &Settings,
+    machine: &Machine,
+    token: CreateJoinTokenRequest,
+    client: &Client,
+) -> Result<String> {
     let command = ["join", "--skip-checks"].map(String::from);
-    let command = [&command[..], &args.settings.to_flags()].concat();
+    let command = [&command[..], &settings.to_flags()].concat();
     // Cancel safe: both can be repeated.
     let join = async |token: String| {
         tokio::select! {
-            output = machine.clusterctl(&command, &token) => output,
-            Err(error) = approve_address(machine.node_name(), args.settings.address, client) => Err(error),
+            output = machine.clusterctl(&command, &token) => output.map(drop),
+            Err(error) = approve_address(machine.node_name(), settings.address, client) => Err(error),
         }
     };
-    let output = with_token(client, kind, &args.labels.labels, join).await?;
-    let name = output.lines().find_map(|line| line.strip_prefix("node/")?.strip_suffix(" joined"));
-    Ok(name.with_context(|| format!("unexpected output from clusterctl on {machine}"))?.into())
+    with_token(client, token, join).await
 }
 
-/// Waits until an existing node claims the address that the admin has given, and nothing else, and approves that.
+/// Waits until an existing node claims the address that the admin has given, and nothing else. Approves that once the
+/// node has gone silent at its old address, which the original of a cloned machine doesn't.
 async fn approve_address(name: Option<&str>, address: Option<Ipv4Addr>, client: &Client) -> Result<()> {
     let Some((name, address)) = name.zip(address) else { return Ok(()) };
     let claims = format!("the address {address}:{AGENT_PORT}");
     while cluster::status(client).await?.unapproved_nodes.get(name) != Some(&claims) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let started = Instant::now();
+    while client.find::<Node>(name).await?.as_ref().is_some_and(is_ready) {
+        ensure!(
+            started.elapsed() < SILENCE_TIMEOUT,
+            "node/{name} still runs at its old address; if this machine is a clone, run `clusterctl leave` on it first"
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     super::approve(client, ApproveNodeRequest { name: name.into(), claims, validate_only: false })
@@ -107,7 +163,7 @@ pub(crate) async fn wait_until_ready(name: &str, client: &Client) -> Result<Node
             bail!("node/{name} claims {claims}; if that is right, run `clusterctl node approve {name}`");
         }
         match client.find::<Node>(name).await? {
-            Some(node) if node.liveness() == Liveness::Ready && !node.silent => return Ok(node),
+            Some(node) if is_ready(&node) => return Ok(node),
             Some(_) | None => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
@@ -116,50 +172,42 @@ pub(crate) async fn wait_until_ready(name: &str, client: &Client) -> Result<Node
     )
 }
 
+/// `former` is the scheduler that the cluster has at the node's last address.
 async fn add_scheduler(
     args: &Args,
-    machine: &Machine,
-    node: &Node,
+    (machine, node): (&Machine, &Node),
+    former: Option<u64>,
     connection: &Connection,
     out: &mut Printer,
 ) -> Result<()> {
-    let client = &connection.client()?;
+    let (client, own) = (&connection.client()?, machine.scheduler_id());
     let status = cluster::best_status(client).await?.1;
-    let (own, predecessor) =
-        (machine.scheduler_id(), scheduler_at(&status, node).filter(|one| !one.reachable));
-    // A scheduler at the address of a machine that has none is gone for good.
-    let predecessor = predecessor.filter(|_| own.is_none());
-    let member = status.schedulers.iter().find(|one| Some(one.id) == own);
-    if let Some(member) = member.filter(|one| one.cluster_id == status.cluster_id && !one.learner) {
+    let former = status.schedulers.iter().find(|one| Some(one.id) == former);
+    if let Some(member) = former.filter(|one| one.cluster_id == status.cluster_id && !one.learner) {
         out.line(format_args!("scheduler/{} is ready at {}", member.id, member.address))?;
         return scheduler::update_contexts(&status, connection, out);
-    }
-    if !(args.scheduler
-        || member.is_some()
-        || status.schedulers.len() - usize::from(predecessor.is_some()) < SCHEDULERS)
-    {
-        return Ok(());
     }
     if let Some(id) = own.filter(|id| status.removed_schedulers.contains(id)) {
         bail!(
             "{machine} has the data of scheduler {id}, which was removed; to make it a scheduler again, run `clusterctl \
-             leave --only scheduler` on it, and repeat this command"
+             leave --only scheduler --yes` on it, and repeat this command"
         );
     }
-    if let Some(gone) = predecessor {
+    if let Some(gone) = former.filter(|_| own.is_none()) {
         scheduler::remove(gone.id, false, connection, out).await?;
     }
-    step(
-        out,
-        format!("starting a scheduler on {machine}"),
-        join(args, machine, JoinTokenKind::Scheduler, client),
-    )
-    .await?;
+    let token = args.labels.request(JoinTokenKind::Scheduler, Some(node.name()));
+    step(out, format!("starting a scheduler on {machine}"), join(&args.settings, machine, token, client))
+        .await?;
     let status = cluster::best_status(client).await?.1;
     let added =
-        status.schedulers.iter().find(|one| Some(one.id) == own).or_else(|| scheduler_at(&status, node));
+        scheduler_at(&status, node).or_else(|| status.schedulers.iter().find(|one| Some(one.id) == own));
     let added = added.with_context(|| format!("no scheduler is at the address of node/{}", node.name()))?;
     scheduler::finish_adding(added.id, connection, out).await
+}
+
+pub(super) fn is_ready(node: &Node) -> bool {
+    node.liveness() == Liveness::Ready && !node.silent
 }
 
 /// Returns the newest scheduler on a node's machine.

@@ -1,23 +1,25 @@
-//! `node remove`. The machine keeps its configuration until the last step, so that a repetition still finds its name.
+//! `node remove`. The machine may be compromised, so only the cluster says which node and scheduler it is.
 
-use super::add::scheduler_at;
+use super::add::{is_ready, scheduler_at};
 use crate::cmd::{cluster, drain, scheduler};
 use crate::connection::Connection;
 use crate::machine::{Machine, Role, SshFlags};
+use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::progress::step;
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use dray_api::Object as _;
 use dray_client::{Client, Selection, request_id};
 use dray_proto::status::Reason;
 use dray_proto::v1::node_service_client::NodeServiceClient;
-use dray_proto::v1::{DeleteNodeRequest, Liveness, Node, Volume};
+use dray_proto::v1::{Checkpoint, DeleteNodeRequest, Image, Node, Volume};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl node remove root@192.0.2.2
+  clusterctl node remove node-2
+  clusterctl node remove node-2 --host admin@gateway-2
 
   # Remove a machine that is gone for good
   clusterctl node remove node-2 --no-ssh
@@ -28,13 +30,16 @@ from the machine. Stops before anything is lost, unless --force is given. Repeat
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The machine, as ssh names it; with --no-ssh, the node's name
-    #[arg(value_name = "[USER@]HOST")]
-    machine: String,
-    /// Don't contact the machine. It must be off, or `clusterctl leave` must run on it afterwards
-    #[arg(long, conflicts_with = "ssh")]
+    /// Name of the node
+    #[arg(value_name = "NODE")]
+    node: String,
+    /// The machine, as ssh names it (default: root at the node's address)
+    #[arg(long, value_name = "[USER@]HOST")]
+    host: Option<String>,
+    /// Neither contact nor drain the machine. It must be off or revoked
+    #[arg(long, conflicts_with_all = ["ssh", "host"])]
     no_ssh: bool,
-    /// Continue although tasks can't migrate, or volumes exist only on the node. They are lost
+    /// Continue although this loses tasks that can't migrate, and data that no other node has
     #[arg(long)]
     force: bool,
     /// Leave the packages installed
@@ -47,32 +52,23 @@ pub(crate) struct Args {
 pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<()> {
     let client = &connection.client()?;
     let status = cluster::best_status(client).await?.1;
-    let machine = if args.no_ssh { None } else { Some(Machine::open(Some(&args.machine), &args.ssh).await?) };
-    let (node, scheduler) = match &machine {
-        Some(machine) => {
-            ensure!(
-                machine.cluster.as_ref() == Some(&status.cluster_id),
-                "{machine} is no node of cluster {}; to remove a node by its name, add --no-ssh",
-                status.cluster_id
-            );
-            let name =
-                machine.node_name().context("the machine has yet to join; run `clusterctl leave` on it")?;
-            let node = client.find::<Node>(name).await?;
-            // Another machine may have taken the name since.
-            let node = node.filter(|node| machine.node_address().is_some_and(|own| own == node.peer_address));
-            (node, machine.scheduler_id().filter(|id| status.schedulers.iter().any(|one| one.id == *id)))
-        }
-        None => {
-            let node: Node = client.get(&args.machine).await?;
-            let scheduler = scheduler_at(&status, &node).map(|one| one.id);
-            (Some(node), scheduler)
-        }
-    };
+    let name = bare_name(ObjectKind::Node, &args.node)?;
+    let node = if args.no_ssh { Some(client.get(&name).await?) } else { client.find::<Node>(&name).await? };
+    let machine =
+        if args.no_ssh { None } else { Some(open(args, &name, node.as_ref(), &status.cluster_id).await?) };
+    let scheduler = node.as_ref().and_then(|node| scheduler_at(&status, node)).map(|one| one.id);
     if let Some(id) = scheduler {
         scheduler::request_removal(id, true, client).await?;
     }
+    if let Some(machine) = machine.as_ref().filter(|_| !args.force && !node.as_ref().is_some_and(is_ready)) {
+        ensure!(
+            !machine.has_volumes().await?,
+            "{machine} has volumes that may be newer than any copy; start its agent, so that they can migrate, or add \
+             --force"
+        );
+    }
     if let Some(node) = &node {
-        evacuate(node, args.force, client, out).await?;
+        evacuate(node, args, client, out).await?;
         if let Some(machine) = &machine {
             step(out, format!("stopping the node on {machine}"), machine.stop(Role::Node)).await?;
         }
@@ -84,6 +80,13 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     }
     match &machine {
         Some(machine) => {
+            let is_member =
+                |id: &u64| status.schedulers.iter().any(|one| one.id == *id) && Some(*id) != scheduler;
+            if let Some(id) = machine.scheduler_id().filter(is_member) {
+                bail!(
+                    "{machine} says that it is scheduler {id}; if so, run `clusterctl scheduler remove {id}`, and repeat this with --host"
+                );
+            }
             step(out, format!("erasing Dray from {machine}"), erase(machine, args.keep_packages)).await?
         }
         None if scheduler.is_some() => {
@@ -96,11 +99,31 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     Ok(())
 }
 
+/// Opens the node's machine, and checks that it is no other one.
+async fn open(args: &Args, name: &str, node: Option<&Node>, cluster_id: &str) -> Result<Machine> {
+    let host = args.host.clone().or_else(|| Some(format!("root@{}", node?.underlay_ip)));
+    let host =
+        host.with_context(|| format!("node {name} not found; to finish erasing its machine, add --host"))?;
+    let machine = Machine::open(Some(&host), &args.ssh).await;
+    let machine =
+        machine.context("failed to reach the machine; name it with --host, or add --no-ssh if it is gone")?;
+    ensure!(
+        machine.cluster.as_deref() == Some(cluster_id)
+            && machine.node_name() == Some(name)
+            && node.is_none_or(|node| machine.has_address(&node.underlay_ip)),
+        "{machine} isn't node {name} of this cluster; name its machine with --host, or add --no-ssh if that is gone"
+    );
+    Ok(machine)
+}
+
 /// Migrates all that can migrate, and fails if removing the node would lose anything.
-async fn evacuate(node: &Node, force: bool, client: &Client, out: &mut Printer) -> Result<()> {
-    let name = node.name();
-    if node.liveness() != Liveness::Ready || node.deleting {
-        return request_deletion(name, force || node.deleting, true, client).await;
+async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) -> Result<()> {
+    let (name, force) = (node.name(), args.force);
+    if node.deleting {
+        return Ok(());
+    }
+    if args.no_ssh || !is_ready(node) {
+        return request_deletion(name, force, true, client).await;
     }
     let drained = drain::run(&drain::Args::of(name), client, out).await?;
     ensure!(drained != crate::cmd::EXIT_INTERRUPTED.into(), "interrupted; repeat the command to continue");
@@ -108,15 +131,29 @@ async fn evacuate(node: &Node, force: bool, client: &Client, out: &mut Printer) 
         force || drained == ExitCode::SUCCESS,
         "node/{name} wasn't removed; --force stops its remaining tasks"
     );
-    let volumes = client.list::<Volume>(&Selection::default()).await?;
-    let left: Vec<&str> =
-        volumes.iter().filter(|volume| volume.node == name).map(|volume| volume.name()).collect();
+    let left = if force { Vec::new() } else { only_on(name, client).await? };
     ensure!(
-        force || left.is_empty(),
-        "node/{name} wasn't removed, because it has the volumes {}; use `clusterctl volume move`, or delete them",
+        left.is_empty(),
+        "node/{name} wasn't removed, because no other ready node has {}; move volumes with `clusterctl volume move`, wait \
+         for the rest to be copied, or delete them",
         left.join(", ")
     );
     Ok(())
+}
+
+/// Returns the volumes, checkpoints and images that the cluster would lose with a node.
+async fn only_on(name: &str, client: &Client) -> Result<Vec<String>> {
+    let all = &Selection::default();
+    let nodes = client.list::<Node>(all).await?;
+    let is_other =
+        |holder: &String| holder != name && nodes.iter().any(|one| one.name() == holder && is_ready(one));
+    let is_last = |holders: &[String]| holders.iter().any(|one| one == name) && !holders.iter().any(is_other);
+    let volumes = client.list::<Volume>(all).await?.into_iter().filter(|one| one.node == name);
+    let checkpoints = client.list::<Checkpoint>(all).await?.into_iter().filter(|one| is_last(&one.holders));
+    let images = client.list::<Image>(all).await?.into_iter().filter(|one| is_last(&one.nodes));
+    let volumes = volumes.map(|one| format!("volume/{}", one.name()));
+    let checkpoints = checkpoints.map(|one| format!("checkpoint/{}", one.name()));
+    Ok(volumes.chain(checkpoints).chain(images.map(|one| format!("image/{}", one.name()))).collect())
 }
 
 async fn delete(name: &str, client: &Client) -> Result<()> {

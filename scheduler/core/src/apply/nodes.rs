@@ -20,6 +20,7 @@ use std::collections::BTreeSet;
 pub(super) fn register(state: &mut State, name: &NodeName, info: &NodeInfo) -> OpResult {
     let info = &state.trust().limit(name, info)?;
     check_addresses(state, name, info)?;
+    check_public_key(state, name, info)?;
     match state.node(name).cloned() {
         Some(old) => reregister(state, old, info),
         None => join(state, name, info)?,
@@ -46,6 +47,17 @@ fn check_addresses(state: &State, name: &NodeName, new: &NodeInfo) -> Result<(),
         owner.name
     );
     Err(Refusal::invalid("address", problem))
+}
+
+/// WireGuard has one peer per key, so a copy of a node's key would cut that node off.
+fn check_public_key(state: &State, name: &NodeName, new: &NodeInfo) -> Result<(), Refusal> {
+    let key = &new.capabilities.public_key;
+    let has_it = |node: &Node| node.info.capabilities.public_key == *key;
+    if key.is_empty() || state.node(name).is_some_and(has_it) {
+        return Ok(());
+    }
+    let owner = state.nodes().values().find(|node| has_it(node));
+    owner.map_or(Ok(()), |owner| Err(Refusal::invalid("public_key", format!("belongs to {}", owner.name))))
 }
 
 fn reregister(state: &mut State, old: Node, info: &NodeInfo) {

@@ -34,7 +34,7 @@ pub(super) fn mark_deleted(state: &mut State, node: &NodeName) {
     prune(state);
     let now_ms = state.clock_ms();
     if let Some(enrollment) = state.trust_mut().nodes.get_mut(node) {
-        enrollment.deleted_ms = Some(now_ms);
+        enrollment.idle_since_ms = Some(now_ms);
     }
 }
 
@@ -61,12 +61,18 @@ fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), T
     let token = state.trust().tokens.get(id).filter(|token| token.expires_ms > state.clock_ms());
     let mut token = token.ok_or(TrustError::UnknownToken)?.clone();
     check_not_revoked(state, node, key)?;
-    let is_enrolled = state.trust().is_enrolled(node, key);
-    match &token.used_by {
-        Some(used) if is_enrolled && used.node == *node && used.key == key => return Ok(()),
-        Some(used) => return Err(TrustError::TokenUsed { node: used.node.clone() }),
-        None if is_enrolled => {}
-        None => enroll(state, &token, node, key)?,
+    let has_key = state.trust().nodes.get(node).is_some_and(|own| own.key == key);
+    // A removed scheduler must not get a later cluster key.
+    let is_removed =
+        |used: &Joined| used.scheduler_id.is_some_and(|id| state.members().removed().contains(&id));
+    match (&token.used_by, &token.node) {
+        (Some(used), _) if has_key && used.node == *node && used.key == key && !is_removed(used) => {
+            return Ok(());
+        }
+        (Some(used), _) => return Err(TrustError::TokenUsed { node: used.node.clone() }),
+        (None, Some(only)) if only != node => return Err(TrustError::OtherName { node: only.clone() }),
+        (None, _) if state.trust().is_enrolled(node, key) => {}
+        (None, _) => enroll(state, &token, node, key)?,
     }
     state.info(node, "Joined", format!("joined with token {id}"));
     if token.kind != JoinTokenKind::Reusable {
@@ -77,17 +83,20 @@ fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), T
     Ok(())
 }
 
-/// Whoever takes a node's name gets its tasks and their secrets, so a reusable token takes only unused names.
+/// Whoever takes a node's name gets its tasks and their secrets, so that takes a token for this name.
 fn enroll(state: &mut State, token: &JoinToken, node: &NodeName, key: &str) -> Result<(), TrustError> {
-    let is_held = state.trust().nodes.get(node).is_some_and(|other| other.deleted_ms.is_none());
-    if is_held && state.is_ready(node) {
+    let other = state.trust().nodes.get(node).filter(|other| other.key != key);
+    if other.is_some_and(|other| other.idle_since_ms.is_none()) && state.is_ready(node) {
         return Err(TrustError::NameInUse { node: node.clone() });
     }
-    if token.kind == JoinTokenKind::Reusable && (is_held || state.node(node).is_some()) {
+    let is_repeated = other.is_none() && state.trust().nodes.contains_key(node);
+    let is_taken =
+        other.is_some_and(|other| other.claims.is_none()) || (state.node(node).is_some() && !is_repeated);
+    if is_taken && token.node.is_none() {
         return Err(TrustError::NameKnown { node: node.clone() });
     }
-    let labels = token.labels.clone();
-    let new = Enrollment { key: key.into(), labels, machine: None, claims: None, deleted_ms: None };
+    let (labels, idle_since_ms) = (token.labels.clone(), Some(state.clock_ms()));
+    let new = Enrollment { key: key.into(), labels, machine: None, claims: None, idle_since_ms };
     if let Some(old) = state.trust_mut().nodes.insert(node.clone(), new).filter(|old| old.key != key) {
         revoke_key(state, node, old.key);
     }
@@ -113,7 +122,8 @@ fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Resu
     let (labels, machine) =
         old.map_or_else(|| (claims.labels.clone(), None), |old| (old.labels, old.machine));
     let machine = machine.or_else(|| Some(claims.machine.clone()));
-    let new = Enrollment { key: key.into(), labels, machine, claims: Some(claims.clone()), deleted_ms: None };
+    let new =
+        Enrollment { key: key.into(), labels, machine, claims: Some(claims.clone()), idle_since_ms: None };
     if let Some(claims) = new.unapproved().filter(|now| before.as_ref() != Some(now)) {
         state.warn(node, "NotApproved", TrustError::NotApproved { node: node.clone(), claims }.to_string());
     }
@@ -171,6 +181,8 @@ fn require<'s>(state: &'s State, node: &NodeName) -> Result<&'s Enrollment, Refu
 fn start_rotation(state: &mut State, key: &SealedValue) {
     let (number, since_ms) = (state.trust().key_number(), state.clock_ms());
     if state.trust().rotation.is_none() && key.key_number == number {
+        // A thief of the old key may have created some.
+        state.trust_mut().tokens.clear();
         state.trust_mut().rotation = Some(Rotation { key: key.clone(), since_ms });
         state.info(&"cluster".to_owned(), "RotatingKey", format!("replacing cluster key {number}"));
     }
@@ -196,7 +208,7 @@ fn prune(state: &mut State) {
     let trust = state.trust_mut();
     retain(&mut trust.tokens, |token| token.expires_ms > now_ms);
     retain(&mut trust.revoked, |ms| is_recent(*ms));
-    retain(&mut trust.nodes, |node| node.deleted_ms.is_none_or(is_recent));
+    retain(&mut trust.nodes, |node| node.idle_since_ms.is_none_or(is_recent));
 }
 
 fn retain<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, keep: impl Fn(&V) -> bool) {

@@ -21,3 +21,8 @@ fn machines_are_added_and_removed() -> Result<()> {
 fn runbooks_keep_a_client_connected() -> Result<()> {
     run("runbooks")
 }
+
+#[test]
+fn accidents_lose_no_volume() -> Result<()> {
+    run("accidents")
+}

@@ -231,7 +231,7 @@ fn follow_runbook(cluster: &Cluster, heading: &str) -> Result<String> {
     let section =
         page.split("\n## ").find(|section| section.starts_with(heading)).context("no such section")?;
     let mut printed = String::new();
-    fs::copy(cluster.layout().cluster_key(), cluster.dir().join("cluster.key"))?;
+    fs::write(cluster.dir().join("cluster.key"), cluster.ctl(&["cluster", "key"]).unwrap_or_default())?;
     for line in section.lines().filter_map(|line| line.strip_prefix("    clusterctl ")) {
         let code = printed.rsplit("--confirm ").next().and_then(|rest| rest.split('`').next());
         let line = line.replace("CODE", code.unwrap_or_default());

@@ -14,14 +14,15 @@ fn change(state: &mut State, change: TrustChange) -> Result<Reply, Refusal> {
     run(state, Op::ChangeTrust(change))
 }
 
-/// Returns a cluster with the tokens `node`, `node-2`, `scheduler`, `scheduler-2` and `reusable`.
+/// Returns a cluster with the tokens `node`, `node-2`, `scheduler`, `scheduler-2`, `reusable` and `for-a`.
 fn with_tokens() -> State {
     use JoinTokenKind::{Node, Reusable, Scheduler};
     let mut state = State::new("10.88.0.0/16".parse().unwrap());
     let kinds = [("node", Node), ("node-2", Node), ("scheduler", Scheduler), ("scheduler-2", Scheduler)];
-    for (id, kind) in kinds.into_iter().chain([("reusable", Reusable)]) {
+    for (id, kind) in kinds.into_iter().chain([("reusable", Reusable), ("for-a", Node)]) {
         let (labels, expires_ms) = ([("zone".into(), "a".into())].into(), state.clock_ms() + 3_600_000);
-        let token = JoinToken { hash: String::new(), kind, labels, expires_ms, used_by: None };
+        let node = id.strip_prefix("for-").map(name);
+        let token = JoinToken { hash: String::new(), kind, node, labels, expires_ms, used_by: None };
         change(&mut state, TrustChange::CreateToken { id: id.into(), token }).unwrap();
     }
     state
@@ -82,17 +83,40 @@ fn joining_schedulers_get_different_ids() {
 }
 
 #[test]
-fn only_a_single_use_token_replaces_a_node_and_only_a_lost_one() {
+fn only_a_token_for_its_name_replaces_a_node_and_only_a_lost_one() {
     let state = &mut with_tokens();
     join(state, "reusable", "a", "old").unwrap();
     assert_eq!(join(state, "reusable", "a", "new"), Err(TrustError::NameKnown { node: name("a") }.into()));
     attach(state, "old", &honest()).unwrap();
-    assert_eq!(join(state, "node", "a", "new"), Err(TrustError::NameInUse { node: name("a") }.into()));
+    assert_eq!(join(state, "for-a", "a", "new"), Err(TrustError::NameInUse { node: name("a") }.into()));
     lose(state);
-    assert_eq!(join(state, "reusable", "a", "new"), Err(TrustError::NameKnown { node: name("a") }.into()));
-    join(state, "node", "a", "new").unwrap();
+    for token in ["reusable", "node"] {
+        assert_eq!(join(state, token, "a", "new"), Err(TrustError::NameKnown { node: name("a") }.into()));
+    }
+    assert_eq!(join(state, "for-a", "b", "new"), Err(TrustError::OtherName { node: name("a") }.into()));
+    join(state, "for-a", "a", "new").unwrap();
     assert_eq!(attach(state, "old", &honest()), Err(TrustError::Revoked { node: name("a") }.into()));
     attach(state, "new", &node_info(2, 2048)).unwrap();
+}
+
+#[test]
+fn no_token_and_no_hidden_node_outlasts_a_rotation() {
+    let state = &mut with_tokens();
+    join(state, "reusable", "a", "key").unwrap();
+    let key = dray_model::secret::SealedValue { key_number: 1, ..Default::default() };
+    change(state, TrustChange::StartRotation { key }).unwrap();
+    assert!(state.trust().tokens.is_empty() && !state.trust().is_enrolled(&name("a"), "key"));
+}
+
+#[test]
+fn wireguard_key_belongs_to_one_node() {
+    let mut state = crate::testing::cluster(2);
+    let mut register = |number| {
+        let mut info = node_info(number, 1024);
+        info.capabilities.public_key = "key".into();
+        run(&mut state, Op::RegisterNode { name: name(&format!("node-{number}")), info: info.into() }).is_ok()
+    };
+    assert_eq!([register(1), register(2), register(1)], [true, false, true]);
 }
 
 #[test]
