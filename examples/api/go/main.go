@@ -1,7 +1,7 @@
 // Applies a workload, waits until it is ready, lists its tasks, and deletes it. It needs the image busybox:1.
 //
 //	examples/api/go/build.sh target/tour
-//	DRAY_SERVER=192.0.2.1:7000 DRAY_CERT_DIR=dray-authority/user/admin target/tour
+//	DRAY_SERVER=192.0.2.1:7000 DRAY_CERT_DIR=/var/lib/dray/local/admin target/tour
 package main
 
 import (

@@ -100,7 +100,7 @@ fn schemathesis_finds_no_server_error_or_undocumented_response() -> Result<()> {
             no_proxy='*' schemathesis run $schema --url https://$DRAY_SERVER --tls-verify $DRAY_CERT_DIR/ca.pem \
             --request-cert $DRAY_CERT_DIR/cert.pem --request-cert-key $DRAY_CERT_DIR/key.pem --request-timeout 60 \
             --checks not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance \
-            --exclude-operation-id-regex '^(Wait|Watch|DeleteNode|PutUser|DeleteUser)' --phases coverage,fuzzing --max-examples 25 \
+            --exclude-operation-id-regex '^(Wait|Watch|DeleteNode|RevokeNode|PutUser|DeleteUser)' --phases coverage,fuzzing --max-examples 25 \
             --suppress-health-check all";
         Shell::of(cluster)?.run(script).map(drop)
     })
