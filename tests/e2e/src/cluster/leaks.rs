@@ -50,7 +50,9 @@ impl ClusterMarkers {
         let is_in = |dir: &Path| resource.contains(&format!("{}/", dir.display()));
         // Every local cluster mounts its namespaces in its own directory.
         let is_clusters = is_in(&clusters_dir()) || resource.ends_with("/ns") || resource.contains("/ns/");
-        let is_anybodys = !resource.contains("dray-") && !resource.starts_with("cgroup ") && !is_clusters;
+        let is_installed = is_in(Path::new("/var/lib/dray/volumes"));
+        let is_anybodys =
+            !resource.contains("dray-") && !resource.starts_with("cgroup ") && !is_clusters && !is_installed;
         is_anybodys || is_in(&self.dir) || resource.contains(self.cgroup.trim_start_matches("dray-local-"))
     }
 
@@ -60,6 +62,7 @@ impl ClusterMarkers {
             || process.cgroups().iter().any(in_cgroup)
             // The kernel reuses the inode numbers of deleted namespaces, possibly for another cluster.
             || !belongs_to_any_cluster(process) && !process.namespaces().is_disjoint(&self.namespaces)
+                && !is_on_test_machine(process.pid)
     }
 }
 
@@ -71,6 +74,13 @@ fn belongs_to_any_cluster(process: &Process) -> bool {
         .flat_map(|path| path.iter())
         .any(|part| part.to_string_lossy().starts_with("dray-local"))
         || process.has_argument_under(&clusters_dir())
+}
+
+/// Returns whether a process descends from `tests/e2e/install/machines.sh`.
+fn is_on_test_machine(pid: i32) -> bool {
+    let read = |file| std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    let parent = read("status").lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());
+    read("cmdline").contains("install/machines.sh") || parent.is_some_and(is_on_test_machine)
 }
 
 impl HostSnapshot {
