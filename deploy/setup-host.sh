@@ -13,6 +13,7 @@ readonly running_packages=(
 )
 # Build: Rust's linker, C dependencies and protobuf. passt connects local clusters to the host; the tests use WireGuard.
 readonly building_packages=(gcc libc6-dev protobuf-compiler git passt wireguard-tools wireguard-go)
+readonly pipe_max_size=4194304
 readonly minimum_rust=1.95
 
 usage() {
@@ -92,6 +93,16 @@ ensure_pipe_size() {
         say sysctl "raised fs.pipe-max-size from $size to $pipe_max_size (persisted in /etc/sysctl.d/60-dray.conf)"
     else
         note "fs.pipe-max-size is $size and cannot be raised here: CRIU's lazy pages do not work"
+    fi
+}
+
+check_pipe_size() {
+    local size
+    size=$(</proc/sys/fs/pipe-max-size)
+    if ((size >= pipe_max_size)); then
+        say sysctl "fs.pipe-max-size is $size"
+    else
+        note "fs.pipe-max-size is $size, below $pipe_max_size: CRIU's lazy pages do not work"
     fi
 }
 

@@ -2,8 +2,6 @@
 # Reports missing kernel features that Dray uses, and the effect of each. Sourced by setup-host.sh and doctor.sh.
 # Changes nothing: every probe runs in temporary namespaces.
 
-readonly pipe_max_size=4194304
-
 problems=0
 say() { printf '%-9s %s\n' "$1:" "$2"; }
 note() { say note "$1"; }
@@ -71,16 +69,6 @@ check_kernel() {
     say kernel "$(uname -r): $present features present"
     layout=$(cgroup_layout)
     if [[ -n $layout ]]; then say cgroups "$layout"; else problem "no usable cgroup hierarchy: containers cannot start"; fi
-}
-
-check_pipe_size() {
-    local size
-    size=$(</proc/sys/fs/pipe-max-size)
-    if ((size >= pipe_max_size)); then
-        say sysctl "fs.pipe-max-size is $size"
-    else
-        note "fs.pipe-max-size is $size, below $pipe_max_size: CRIU's lazy pages do not work"
-    fi
 }
 
 check_limits() {

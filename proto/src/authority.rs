@@ -3,15 +3,14 @@
 //! Every scheduler has it in `cluster.key`: a CA certificate and its private key, as PEM. A rotation appends another
 //! pair. The pairs are numbered from 1, and none is ever dropped, so the newest file opens every backup.
 
-use crate::tls::{Credentials, CredentialsError, Peer, PublicKey, SERVER_NAME};
-use dray_linux::file::replace_file_durably;
+use crate::tls::{Credentials, CredentialsError, Peer, PublicKey, SERVER_NAME, write_private};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
 };
 use ring::hmac::{self, HMAC_SHA256};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 use std::{fmt, fs, io};
 
@@ -52,18 +51,6 @@ pub struct PrivateKey(KeyPair);
 /// Failure to read or write a key, or to issue a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    #[error("failed to read {path}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
-    #[error("failed to write {path}")]
-    Write {
-        path: PathBuf,
-        #[source]
-        cause: io::Error,
-    },
     #[error("not a cluster key: expected the PEM that `clusterctl cluster key` prints")]
     Malformed,
     #[error("invalid key or certificate")]
@@ -93,12 +80,12 @@ impl ClusterKey {
     pub fn load(file: &Path) -> Result<ClusterKey, AuthorityError> {
         let text = fs::read_to_string(file);
         let key = text.and_then(|text| ClusterKey::parse(&text).map_err(io::Error::other));
-        key.map_err(|cause| AuthorityError::Read { path: file.into(), cause })
+        key.map_err(|cause| CredentialsError::Read { path: file.into(), cause }.into())
     }
 
     /// Replaces `file` atomically, for its owner only.
     pub fn save(&self, file: &Path) -> Result<(), AuthorityError> {
-        write_private(file, &self.text())
+        Ok(write_private(file, &self.text())?)
     }
 
     pub fn parse(text: &str) -> Result<ClusterKey, AuthorityError> {
@@ -227,7 +214,7 @@ impl PrivateKey {
         }
         let text = fs::read_to_string(file);
         let key = text.and_then(|text| KeyPair::from_pem(&text).map_err(io::Error::other));
-        key.map(PrivateKey).map_err(|cause| AuthorityError::Read { path: file.into(), cause })
+        key.map(PrivateKey).map_err(|cause| CredentialsError::Read { path: file.into(), cause }.into())
     }
 
     /// Returns the key as PEM.
@@ -297,14 +284,6 @@ fn params(name: &str) -> CertificateParams {
     let random = ring::rand::generate::<[u8; 16]>(&ring::rand::SystemRandom::new());
     params.serial_number = random.ok().map(|random| rcgen::SerialNumber::from_slice(&random.expose()));
     params
-}
-
-fn write_private(file: &Path, text: &str) -> Result<(), AuthorityError> {
-    let write = || {
-        crate::tls::ensure_private_parent(file)?;
-        replace_file_durably(file, text.as_bytes())
-    };
-    write().map_err(|cause| AuthorityError::Write { path: file.into(), cause })
 }
 
 #[cfg(test)]

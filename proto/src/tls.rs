@@ -9,18 +9,16 @@ mod credentials;
 mod verifier;
 
 pub use connection::{Connection, PeerCertificate};
-pub(crate) use credentials::certificates;
 pub use credentials::{CertificateFiles, Credentials, CredentialsError};
+pub(crate) use credentials::{certificates, write_private};
 
 use crate::status::Reason;
 use dray_model::NodeName;
 use ring::digest::{SHA256, digest};
 use rustls::CipherSuite;
 use rustls::pki_types::CertificateDer;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::fmt;
 use std::sync::Arc;
-use std::{fmt, fs, io};
 use x509_parser::extensions::GeneralName;
 use x509_parser::time::ASN1Time;
 
@@ -146,11 +144,6 @@ impl Certificate {
 pub(crate) fn certificate_pem(der: &[u8]) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     pem::encode_config(&pem::Pem::new("CERTIFICATE", der), config)
-}
-
-/// Creates the directory of `file`, for its owner only.
-pub(crate) fn ensure_private_parent(file: &Path) -> io::Result<()> {
-    file.parent().map_or(Ok(()), |dir| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir))
 }
 
 /// Installs the process-wide rustls crypto provider. Call once at startup.

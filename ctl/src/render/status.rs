@@ -4,7 +4,7 @@ use crate::object::{Object, is_running};
 use crate::output::escape::printable;
 use crate::output::table::plain;
 use crate::output::{Format, PrintOptions, Printer};
-use dray_proto::v1::{Cluster, Liveness, SchedulerStatus};
+use dray_proto::v1::{Cluster, Liveness, Node, SchedulerStatus};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -101,7 +101,7 @@ impl<'a> StatusView<'a> {
             cluster_version: status.cluster_version,
             schedulers: status.schedulers.iter().map(|one| scheduler(status, one)).collect(),
             agents: agents(nodes.unwrap_or_default()),
-            nodes: nodes.map(|nodes| Counts::of(nodes, is_ready)),
+            nodes: nodes.map(|nodes| Counts::of(nodes, is_ready_node)),
             tasks: tasks.map(|tasks| Counts::of(tasks, runs)),
         }
     }
@@ -141,11 +141,16 @@ pub(crate) fn has_leader(status: &Cluster) -> bool {
 pub(crate) fn is_healthy(status: &Cluster, nodes: &[Object]) -> bool {
     let serves_all = status.hold.is_none() && refused_nodes(status).is_empty();
     let is_complete = status.schedulers.iter().all(|one| is_member(status, one));
-    has_leader(status) && serves_all && is_complete && nodes.iter().all(is_ready)
+    has_leader(status) && serves_all && is_complete && nodes.iter().all(is_ready_node)
 }
 
-fn is_ready(node: &Object) -> bool {
-    matches!(node, Object::Node(node) if node.liveness() == Liveness::Ready && !node.silent)
+fn is_ready_node(object: &Object) -> bool {
+    matches!(object, Object::Node(node) if is_ready(node))
+}
+
+/// Whether a node is neither lost nor missing heartbeats.
+pub(crate) fn is_ready(node: &Node) -> bool {
+    node.liveness() == Liveness::Ready && !node.silent
 }
 
 /// Prints the cluster status in the requested format.

@@ -1,7 +1,7 @@
 //! A process's certificate and private key, and whom it trusts. All but the key change while the process runs.
 
+use super::Certificate;
 use super::verifier::{Trust, Verifier};
-use super::{Certificate, ensure_private_parent};
 use crate::internal::Renewal;
 use dray_linux::file::replace_file_durably;
 use dray_model::NodeName;
@@ -14,6 +14,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs, io};
@@ -229,6 +230,13 @@ fn write(path: &Path, text: &str) -> Result<(), CredentialsError> {
     if fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());
     }
-    let written = ensure_private_parent(path).and_then(|()| replace_file_durably(path, text.as_bytes()));
+    write_private(path, text)
+}
+
+/// Replaces a file atomically and creates its directory, both for their owner only.
+pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), CredentialsError> {
+    let create = |dir| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    let written =
+        path.parent().map_or(Ok(()), create).and_then(|()| replace_file_durably(path, text.as_bytes()));
     written.map_err(|cause| CredentialsError::Write { path: path.into(), cause })
 }

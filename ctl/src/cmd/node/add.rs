@@ -10,6 +10,7 @@ use crate::machine::setup::{POLL_INTERVAL, START_TIMEOUT};
 use crate::machine::{InstallFlags, Machine, SshFlags};
 use crate::output::Printer;
 use crate::output::progress::step;
+use crate::render::status::is_ready;
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_api::Object as _;
 use dray_client::{Client, Selection};
@@ -18,8 +19,7 @@ use dray_model::NodeName;
 use dray_model::installed::AGENT_PORT;
 use dray_proto::time::WireTime as _;
 use dray_proto::v1::{
-    ApproveNodeRequest, Cluster, CreateJoinTokenRequest, JoinTokenKind, Liveness, Node, SchedulerStatus,
-    Volume,
+    ApproveNodeRequest, Cluster, CreateJoinTokenRequest, JoinTokenKind, Node, SchedulerStatus, Volume,
 };
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -204,10 +204,6 @@ async fn add_scheduler(
         scheduler_at(&status, node).or_else(|| status.schedulers.iter().find(|one| Some(one.id) == own));
     let added = added.with_context(|| format!("no scheduler is at the address of node/{}", node.name()))?;
     scheduler::finish_adding(added.id, connection, out).await
-}
-
-pub(super) fn is_ready(node: &Node) -> bool {
-    node.liveness() == Liveness::Ready && !node.silent
 }
 
 /// Returns the newest scheduler on a node's machine.

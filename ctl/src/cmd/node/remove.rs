@@ -1,12 +1,13 @@
 //! `node remove`. The machine may be compromised, so only the cluster says which node and scheduler it is.
 
-use super::add::{is_ready, scheduler_at};
+use super::add::scheduler_at;
 use crate::cmd::{cluster, drain, scheduler};
 use crate::connection::Connection;
 use crate::machine::{Machine, Role, SshFlags};
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::progress::step;
+use crate::render::status::is_ready;
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_api::Object as _;
 use dray_client::{Client, Selection, request_id};
