@@ -145,7 +145,7 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
             self.cluster.handle().view(|state| state.identity().check_contains(first.seen.as_ref()));
         contains.map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
         // A node whose own assignment is in the log may still know newer locations of other nodes' tasks.
-        if self.cluster.handle().view(|state| state.identity().hold().is_some()) {
+        if self.cluster.handle().view(|state| state.identity().is_on_hold()) {
             return Err(refusal_status(Refusal::ClusterOnHold));
         }
         let leaderless_timeout =

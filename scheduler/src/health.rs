@@ -17,7 +17,7 @@ pub fn problem(cluster: &Cluster) -> Option<&'static str> {
     if raft.status().leader.is_none() {
         return Some("this scheduler knows no leader");
     }
-    raft.view(|state| state.identity().hold().is_some()).then_some("the cluster is on hold")
+    raft.view(|state| state.identity().is_on_hold()).then_some("the cluster is on hold")
 }
 
 /// Returns the routes `/healthz`, which says that the process runs, and `/readyz`.

@@ -137,7 +137,7 @@ impl Leader {
 
     fn is_leading(&self, term: u64, raft_status: &mut watch::Receiver<RaftStatus>) -> bool {
         let raft_status = *raft_status.borrow_and_update();
-        let is_held = self.cluster.handle().view(|state| state.identity().hold().is_some());
+        let is_held = self.cluster.handle().view(|state| state.identity().is_on_hold());
         raft_status.is_leader && raft_status.term == term && !is_held
     }
 

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use dray_client::{Client, request_id};
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
-use dray_proto::v1::{AddSchedulerRequest, Cluster, RemoveSchedulerRequest};
+use dray_proto::v1::{AddSchedulerRequest, Cluster, RemoveSchedulerRequest, SchedulerStatus};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -105,10 +105,12 @@ pub(super) fn update_contexts(
     connection: &Connection,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    edit_contexts(connection, out, |servers| {
-        let all = status.schedulers.iter().map(|one| one.address.clone());
-        servers.extend(all.filter(|address| !servers.contains(address)).collect::<Vec<_>>());
-    })
+    edit_contexts(connection, out, |servers| add_addresses(servers, &status.schedulers))
+}
+
+fn add_addresses(servers: &mut Vec<String>, schedulers: &[SchedulerStatus]) {
+    let all = schedulers.iter().map(|one| one.address.clone());
+    servers.extend(all.filter(|address| !servers.contains(address)).collect::<Vec<_>>());
 }
 
 /// Waits until scheduler `id` votes, and returns the number of voters.
@@ -159,8 +161,7 @@ pub(super) async fn remove(
     }
     edit_contexts(connection, out, |servers| {
         if servers.extract_if(.., |server| leaving.iter().any(|one| one.address == *server)).count() > 0 {
-            let others = staying.iter().map(|one| one.address.clone());
-            servers.extend(others.filter(|other| !servers.contains(other)).collect::<Vec<_>>());
+            add_addresses(servers, &staying);
         }
     })
 }

@@ -96,7 +96,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
             let created = token.create(user, client, out).await?;
             match output {
                 Output::Token => out.line(created.text)?,
-                Output::Context => out.yaml(&context_of(user, created, connection).await?)?,
+                Output::Context => out.yaml(&context_of(user, created, client, &connection.server).await?)?,
                 Output::Json => out.json(&Json::of(&created))?,
             }
         }
@@ -144,11 +144,12 @@ impl TokenFlags {
 pub(super) async fn context_of(
     user: &str,
     created: CreateTokenResponse,
-    connection: &Connection,
+    client: &Client,
+    servers: &[String],
 ) -> anyhow::Result<ClientConfig> {
-    let (client, mut servers) = (connection.client()?, connection.server.clone());
+    let mut servers = servers.to_vec();
     if servers.is_empty() {
-        servers.extend(cluster::status(&client).await?.schedulers.into_iter().map(|one| one.address));
+        servers.extend(cluster::status(client).await?.schedulers.into_iter().map(|one| one.address));
     }
     let roles = client.get::<User>(user).await?.spec.unwrap_or_default().roles;
     let context = ClusterContext {

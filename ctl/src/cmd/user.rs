@@ -134,7 +134,9 @@ async fn add(
     if args.dry_run {
         return Ok(());
     }
-    let context = async { context_of(name, token.create(name, client, out).await?, connection).await }.await;
+    let context =
+        async { context_of(name, token.create(name, client, out).await?, client, &connection.server).await }
+            .await;
     out.yaml(&context.with_context(|| format!("user/{name} has no token yet; {another}"))?)
 }
 

@@ -153,3 +153,16 @@ async fn read(from: Option<impl AsyncRead + Unpin>) -> Result<String> {
 pub(super) fn quote(word: &str) -> Result<String> {
     Ok(shlex::try_quote(word)?.into())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Shell;
+
+    #[tokio::test]
+    async fn endless_output_is_an_error() {
+        for script in ["exec yes", "exec yes >&2"] {
+            let error = Shell::Local.run(script, b"").await.unwrap_err();
+            assert_eq!(error.to_string(), "the machine prints too much");
+        }
+    }
+}

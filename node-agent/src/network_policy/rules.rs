@@ -108,3 +108,13 @@ fn published(
         ))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn key_must_be_canonical_base64_of_32_bytes() {
+        let is_key = |digits: usize, end: &str| super::is_key(&("b".repeat(digits) + end));
+        assert!(is_key(42, "A=") && is_key(41, "/8="));
+        assert!(!(is_key(42, "B=") || is_key(42, "AA") || is_key(43, "A=") || is_key(41, "\nA=")));
+    }
+}

@@ -165,6 +165,12 @@ pub struct TaskId {
 }
 
 impl TaskId {
+    /// The IDs that a workload's tasks can have.
+    pub fn all_of(workload: &WorkloadName) -> std::ops::RangeInclusive<TaskId> {
+        let id = |slot| TaskId { workload: workload.clone(), slot };
+        id(0)..=id(u32::MAX)
+    }
+
     pub fn namespace(&self) -> &str {
         self.workload.namespace()
     }

@@ -5,7 +5,7 @@
 //! first, one at a time, each to completion.
 
 use crate::assignment::TaskAssignment;
-use crate::spec::{Container, Port, Template, VolumeMount};
+use crate::spec::{Container, Port, Protocol, Template, VolumeMount};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of containers in a task.
@@ -54,6 +54,11 @@ impl Template {
     /// The ports of all containers, each with its path in the manifest.
     pub fn port_fields(&self) -> impl Iterator<Item = (String, &Port)> {
         self.fields("ports", |container| &container.ports)
+    }
+
+    /// The ports that nodes publish, each with its path in the manifest.
+    pub fn published_ports(&self) -> impl Iterator<Item = (String, (Protocol, u16))> {
+        self.port_fields().filter_map(|(field, port)| Some((field, (port.protocol, port.publish?))))
     }
 
     /// The volume mounts of all containers, each with its path in the manifest.

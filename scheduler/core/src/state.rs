@@ -266,9 +266,7 @@ impl State {
 
     /// Returns a workload's tasks, ordered by slot (replica ordinal).
     pub fn tasks_of(&self, name: &WorkloadName) -> impl DoubleEndedIterator<Item = &Task> + use<'_> {
-        let from = TaskId { workload: name.clone(), slot: 0 };
-        let to = TaskId { workload: name.clone(), slot: u32::MAX };
-        self.tables.tasks.range(from..=to).map(|(_, task)| task)
+        self.tables.tasks.range(TaskId::all_of(name)).map(|(_, task)| task)
     }
 
     /// Returns the tasks that a node owns, including exited ones.

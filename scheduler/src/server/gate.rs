@@ -83,10 +83,12 @@ impl Gate {
             return Err(ReadError::Removed.into());
         }
         let authenticate = || Caller::authenticate(&self.cluster, &self.log, claim.clone());
-        let caller = match authenticate() {
-            Ok(caller) if caller.check_call().is_ok() => caller,
-            _ => self.catch_up().await.and_then(|()| authenticate())?,
-        };
+        if let Some(caller) = authenticate().ok().filter(|caller| caller.check_call().is_ok()) {
+            origin.trust();
+            return Ok(caller);
+        }
+        self.catch_up().await?;
+        let caller = authenticate()?;
         origin.trust();
         if let Err(status) = caller.check_call() {
             caller.audit_failure(&status).await;

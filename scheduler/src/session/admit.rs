@@ -32,7 +32,7 @@ impl SessionService {
         handle.cluster_id().ok_or(ReadError::Uninitialized)?;
         self.ensure_leader().await?;
         let term = handle.status().term;
-        let is_on_hold = || handle.view(|state| state.identity().hold().is_some());
+        let is_on_hold = || handle.view(|state| state.identity().is_on_hold());
         if let Err(mismatch @ LogMismatch::Behind { seen }) = check() {
             // Spawn a task, so that a node that cancels its RPC can't cause a hold without its position being
             // recorded.

@@ -75,7 +75,7 @@ fn repeat(
 
 fn take_over(world: &mut World, machine: u64, backup: Option<&[u8]>) -> Result<bool, InvariantViolation> {
     let mut replicas = world.schedulers.values().filter_map(Scheduler::durable_replica);
-    if replicas.any(|one| one.state().identity().hold().is_some()) {
+    if replicas.any(|one| one.state().identity().is_on_hold()) {
         return Ok(true);
     }
     let Some(scheduler) = world.schedulers.get_mut(&machine) else { return Ok(false) };

@@ -4,7 +4,8 @@ use super::key;
 use crate::cmd::join_token::{LabelFlags, with_token};
 use crate::cmd::node::add::wait_until_ready;
 use crate::cmd::node::resumable;
-use crate::connection::{Connection, Token};
+use crate::cmd::token::context_of;
+use crate::connection::Connection;
 use crate::context::{ClientConfig, ClusterContext};
 use crate::machine::settings::Settings;
 use crate::machine::setup::Setup;
@@ -159,9 +160,7 @@ async fn admin_context(client: &Client) -> Result<ClientConfig> {
     let created = client
         .call(async |channel| UserServiceClient::new(channel).create_token(request.clone()).await)
         .await?;
-    let servers = super::status(client).await?.schedulers.into_iter().map(|one| one.address).collect();
-    let (token, ca) = (Some(Token(created.text)), Some(created.ca_certificate));
-    Ok(ClientConfig::of(FIRST_ADMIN, ClusterContext { servers, token, ca, ..Default::default() }))
+    context_of(FIRST_ADMIN, created, client, &[]).await
 }
 
 async fn over_ssh(

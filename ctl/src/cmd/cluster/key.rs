@@ -13,7 +13,7 @@ use dray_proto::authority::{CertificateSubject, ClusterKey};
 use dray_proto::tls::{CertificateFiles, Peer};
 use dray_proto::v1::trust_service_client::TrustServiceClient;
 use dray_proto::v1::{Cluster, GetClusterKeyRequest, RotateClusterKeyRequest, User};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -137,16 +137,21 @@ async fn wait(number: u32, client: &Client, out: &mut Printer) -> Result<()> {
 /// Saves the cluster key next to the contexts, so that it survives the loss of all schedulers.
 pub(super) async fn save_copy(cluster_id: &str, client: &Client, out: &mut Printer) -> Result<()> {
     ensure!(cluster_id.chars().all(|c| c.is_ascii_hexdigit()), "invalid cluster ID {cluster_id:?}");
-    let (path, key) = (key_path(cluster_id)?, fetch(client).await?);
-    let is_successor = ClusterKey::load(&path).ok().is_none_or(|old| key.text().starts_with(&old.text()));
+    let path = key_path(cluster_id)?;
+    replace_predecessor(&path, &fetch(client).await?)?;
+    out.note(format_args!("The cluster key is in {}. Keep it safe: a restore needs it", path.display()));
+    Ok(())
+}
+
+/// Writes a key file, unless that would lose a key: another cluster may claim this one's ID.
+fn replace_predecessor(path: &Path, key: &ClusterKey) -> Result<()> {
+    let is_successor = ClusterKey::load(path).ok().is_none_or(|old| key.text().starts_with(&old.text()));
     ensure!(
         is_successor,
         "{} has a key that the cluster lacks; move it, and save `clusterctl cluster key`",
         path.display()
     );
-    key.save(&path)?;
-    out.note(format_args!("The cluster key is in {}. Keep it safe: a restore needs it", path.display()));
-    Ok(())
+    Ok(key.save(path)?)
 }
 
 /// Warns if the saved copy of the cluster key is from before somebody else's rotation.
@@ -167,4 +172,22 @@ async fn fetch(client: &Client) -> Result<ClusterKey> {
 
 fn parse_user_name(text: &str) -> Result<String, &'static str> {
     is_label(text).then(|| text.to_owned()).ok_or("must be 1 to 63 characters of a-z, 0-9 and '-'")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ClusterKey, replace_predecessor};
+
+    #[test]
+    fn only_a_later_key_of_the_same_cluster_replaces_the_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, first) = (&dir.path().join("key"), ClusterKey::generate().unwrap());
+        let second = first.rotated().unwrap();
+        replace_predecessor(path, &first).unwrap();
+        replace_predecessor(path, &second).unwrap();
+        for other in [first.rotated().unwrap(), first, ClusterKey::generate().unwrap()] {
+            replace_predecessor(path, &other).unwrap_err();
+        }
+        assert_eq!(ClusterKey::load(path).unwrap().text(), second.text());
+    }
 }

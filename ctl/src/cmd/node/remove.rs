@@ -146,15 +146,18 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
 async fn only_on(name: &str, client: &Client) -> Result<Vec<String>> {
     let all = &Selection::default();
     let nodes = client.list::<Node>(all).await?;
-    let is_other =
-        |holder: &String| holder != name && nodes.iter().any(|one| one.name() == holder && is_ready(one));
-    let is_last = |holders: &[String]| holders.iter().any(|one| one == name) && !holders.iter().any(is_other);
+    let ready: Vec<&str> = nodes.iter().filter(|one| is_ready(one)).map(|one| one.name()).collect();
+    let is_last = |holders: &[String]| is_last_holder(name, holders, &ready);
     let volumes = client.list::<Volume>(all).await?.into_iter().filter(|one| one.node == name);
     let checkpoints = client.list::<Checkpoint>(all).await?.into_iter().filter(|one| is_last(&one.holders));
     let images = client.list::<Image>(all).await?.into_iter().filter(|one| is_last(&one.nodes));
     let volumes = volumes.map(|one| format!("volume/{}", one.name()));
     let checkpoints = checkpoints.map(|one| format!("checkpoint/{}", one.name()));
     Ok(volumes.chain(checkpoints).chain(images.map(|one| format!("image/{}", one.name()))).collect())
+}
+
+fn is_last_holder(node: &str, holders: &[String], ready: &[&str]) -> bool {
+    holders.iter().any(|one| one == node) && holders.iter().all(|one| one == node || !ready.contains(&&**one))
 }
 
 async fn delete(name: &str, client: &Client) -> Result<()> {
@@ -184,4 +187,16 @@ async fn erase(machine: &Machine, keep_packages: bool) -> Result<()> {
     machine.erase(Role::Scheduler).await?;
     machine.erase(Role::Node).await?;
     if keep_packages { Ok(()) } else { machine.uninstall().await }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_a_copy_on_another_ready_node_counts() {
+        let is_last = |holders: &str| {
+            super::is_last_holder("a", &holders.split(' ').map(String::from).collect::<Vec<_>>(), &["a", "b"])
+        };
+        assert!(is_last("a") && is_last("a lost"));
+        assert!(!(is_last("a b") || is_last("b") || is_last("lost")));
+    }
 }

@@ -22,6 +22,7 @@ use crate::state::{HeldNode, State, StateTables};
 use dray_model::assignment::{Assignment, VolumeAction};
 use dray_model::{Liveness, LogPosition, Node, NodeName};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 /// Reported epochs, revisions and IDs above this are ignored, so that a malicious node can't exhaust a counter.
 const COUNTER_MAX: u64 = 1 << 53;
@@ -37,6 +38,8 @@ struct Adoption<'a> {
     ahead: Vec<(&'a NodeName, &'a Assignment)>,
     /// The nodes in `ahead`.
     ahead_nodes: BTreeSet<&'a NodeName>,
+    /// The service IPs of the workloads in `new`.
+    service_ips: BTreeSet<Ipv4Addr>,
     differences: Vec<Difference>,
 }
 
@@ -86,9 +89,18 @@ impl<'a> Adoption<'a> {
         };
         let mut ahead: Vec<_> =
             reports.iter().map(|(node, one)| (*node, *one)).filter(|(_, one)| is_ahead(one)).collect();
-        ahead.sort_by_key(|(_, one)| std::cmp::Reverse(one.position.as_ref().map(LogPosition::rank)));
+        ahead.sort_by_key(|(_, one)| std::cmp::Reverse(rank(one)));
         let ahead_nodes = ahead.iter().map(|(node, _)| *node).collect();
-        Adoption { old, new: old.tables().clone(), reports, ahead, ahead_nodes, differences: Vec::new() }
+        let service_ips = old.workloads().values().filter_map(|workload| workload.service_ip).collect();
+        Adoption {
+            old,
+            new: old.tables().clone(),
+            reports,
+            ahead,
+            ahead_nodes,
+            service_ips,
+            differences: Vec::new(),
+        }
     }
 
     /// Whether a node has followed the former schedulers beyond an earlier resume.
@@ -149,6 +161,11 @@ impl<'a> Adoption<'a> {
         node.relabel();
         Some(node)
     }
+}
+
+/// Orders reports by how recent their log position is.
+fn rank(report: &Assignment) -> Option<(u64, u64)> {
+    report.position.as_ref().map(LogPosition::rank)
 }
 
 fn describe_node(old: Option<&Node>, new: &Node) -> Option<String> {

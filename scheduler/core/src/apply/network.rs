@@ -5,7 +5,7 @@ use crate::state::State;
 use dray_model::Workload;
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::peer::Peer;
-use dray_model::spec::{Protocol, WorkloadSpec};
+use dray_model::spec::WorkloadSpec;
 use dray_model::validate::Violation;
 
 /// Refuses `node` as a workload name, because in a network policy's `allowFrom` it means the nodes' host
@@ -21,9 +21,10 @@ pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
 /// Refuses to publish a port that another workload has published.
 pub(super) fn check_ports(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Result<(), Refusal> {
     let mut violations = Vec::new();
-    for (field, (protocol, port)) in published(spec) {
+    for (field, (protocol, port)) in spec.template.published_ports() {
         let has = |other: &&Workload| {
-            other.name != *name && published(&other.spec).any(|(_, its)| its == (protocol, port))
+            other.name != *name
+                && other.spec.template.published_ports().any(|(_, its)| its == (protocol, port))
         };
         let Some(Workload { name: other, deleting, .. }) = state.workloads().values().find(has) else {
             continue;
@@ -38,11 +39,6 @@ pub(super) fn check_ports(state: &State, name: &WorkloadName, spec: &WorkloadSpe
         violations.push(Violation { field, problem: format!("{problem}; choose another port") });
     }
     Refusal::check_violations(violations)
-}
-
-/// The published ports of a workload, each with its path in the manifest.
-fn published(spec: &WorkloadSpec) -> impl Iterator<Item = (String, (Protocol, u16))> {
-    spec.template.port_fields().filter_map(|(field, port)| Some((field, (port.protocol, port.publish?))))
 }
 
 /// Returns a warning if a new workload's DNS name shadows a task of another workload.

@@ -85,6 +85,10 @@ impl ClusterIdentity {
         self.hold.as_ref()
     }
 
+    pub fn is_on_hold(&self) -> bool {
+        self.hold.is_some()
+    }
+
     /// Returns the Raft log position of the last applied command.
     pub fn position(&self) -> Option<LogPosition> {
         let Leadership { id, last_index } = self.leaderships.back().copied().unwrap_or_default();

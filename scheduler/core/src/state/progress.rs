@@ -65,9 +65,7 @@ impl ReconcileIndex {
     /// Recounts a workload's tasks, after the workload was written or one of its nodes changed liveness.
     pub(super) fn recount(&mut self, tables: &StateTables, name: &WorkloadName) {
         self.counts.remove(name);
-        let first = TaskId { workload: name.clone(), slot: 0 };
-        let last = TaskId { workload: name.clone(), slot: u32::MAX };
-        tables.tasks.range(first..=last).for_each(|(_, task)| self.count_task(tables, task));
+        tables.tasks.range(TaskId::all_of(name)).for_each(|(_, task)| self.count_task(tables, task));
         self.update_settled(tables, name);
     }
 

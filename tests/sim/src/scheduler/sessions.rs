@@ -47,7 +47,7 @@ impl Scheduler {
                     self.propose(op, Proposer::Nobody, fabric);
                 }
                 let (op, is_admitted) = (Op::RegisterNode { name, info }, self.admits(node, seen, fabric));
-                if self.state().is_some_and(|state| state.identity().hold().is_some()) {
+                if self.state().is_some_and(|state| state.identity().is_on_hold()) {
                     self.send_to_agent(id, node, ToNode::OnHold, fabric);
                 } else if is_admitted && self.leads() && self.propose(op, Proposer::Hello(id), fabric) {
                     self.sessions.insert(id, Session { node, number: None, sent: Assignment::default() });

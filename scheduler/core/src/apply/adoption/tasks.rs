@@ -2,13 +2,13 @@
 //!
 //! A migration that no node has seen committed is dropped. That is an abort: the target never ran the task.
 
-use super::{Adoption, COUNTER_MAX};
+use super::{Adoption, COUNTER_MAX, rank};
 use crate::outcome::Change;
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::Epoch;
 use dray_model::migration::{MigrationStats, PhaseTime, Side};
 use dray_model::task::TaskStatus;
-use dray_model::{DesiredState, LogPosition, Migration, MigrationPhase, NodeName, Task, TaskId, TaskPhase};
+use dray_model::{DesiredState, Migration, MigrationPhase, NodeName, Task, TaskId, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -225,10 +225,6 @@ impl<'a> Adoption<'a> {
             deadline_ms: None,
         });
     }
-}
-
-fn rank(report: &Assignment) -> Option<(u64, u64)> {
-    report.position.as_ref().map(LogPosition::rank)
 }
 
 fn committed(report: &Assignment) -> impl Iterator<Item = &MigrationAssignment> {

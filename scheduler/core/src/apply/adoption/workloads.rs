@@ -25,8 +25,9 @@ impl<'a> Adoption<'a> {
             let task = claim.task;
             running.entry(&task.task.workload).or_default().insert(task.revision, task.template.clone());
         }
+        let mut settings = self.newest_settings();
         for (name, templates) in running {
-            match check(name, self.settings_of(name), &templates) {
+            match check(name, settings.remove(name), &templates) {
                 Ok(settings) => self.adopt_workload(name, &settings, templates),
                 Err(problem) => {
                     self.note(
@@ -90,25 +91,29 @@ impl<'a> Adoption<'a> {
         self.new.workloads.insert(name.clone(), workload);
     }
 
-    /// Returns the newest settings of a workload. The log's are newer than those of an earlier generation.
-    fn settings_of(&self, name: &WorkloadName) -> Option<WorkloadSettings> {
-        let (report, reported) =
-            self.ahead.iter().find_map(|(_, report)| Some((report, report.workloads.get(name)?)))?;
-        Some(
-            self.old
-                .workload(name)
-                .filter(|_| self.is_late(report))
-                .map_or_else(|| reported.clone(), Workload::settings),
-        )
+    /// Returns the newest settings of each reported workload. The log's are newer than those of an earlier generation.
+    fn newest_settings(&self) -> BTreeMap<&'a WorkloadName, WorkloadSettings> {
+        let mut newest = BTreeMap::new();
+        for (_, report) in &self.ahead {
+            for (name, reported) in &report.workloads {
+                let logged = self.old.workload(name).filter(|_| self.is_late(report));
+                newest
+                    .entry(name)
+                    .or_insert_with(|| logged.map_or_else(|| reported.clone(), Workload::settings));
+            }
+        }
+        newest
     }
 
     /// A workload's name keeps its service IP, so only a new name takes the reported one.
     fn service_ip(&mut self, name: &WorkloadName, settings: &WorkloadSettings) -> Option<std::net::Ipv4Addr> {
         let reported = settings.service_ip?;
         self.old.workload(name).and_then(|old| old.service_ip).or_else(|| {
-            let is_free = self.new.workloads.values().all(|other| other.service_ip != Some(reported));
-            let pool = &mut self.new.service_addresses;
-            if is_free && pool.claim(reported) { Some(reported) } else { pool.allocate_for(name.as_str()) }
+            let (pool, is_free) = (&mut self.new.service_addresses, !self.service_ips.contains(&reported));
+            let ip =
+                if is_free && pool.claim(reported) { reported } else { pool.allocate_for(name.as_str())? };
+            self.service_ips.insert(ip);
+            Some(ip)
         })
     }
 
@@ -184,8 +189,7 @@ impl<'a> Adoption<'a> {
             // The name may have been reused since.
             workload.discards_volumes = false;
             // A later revision would get such a template instead of its own.
-            let first = TaskId { workload: workload.name.clone(), slot: 0 };
-            let tasks = self.new.tasks.range(first.clone()..=TaskId { slot: u32::MAX, ..first });
+            let tasks = self.new.tasks.range(TaskId::all_of(&workload.name));
             let used: BTreeSet<u64> = tasks.map(|(_, task)| task.revision).collect();
             if let Some(templates) = self.new.templates.get_mut(&workload.name) {
                 templates.retain(|revision, _| *revision <= workload.revision || used.contains(revision));
@@ -249,7 +253,7 @@ fn retire(workload: &mut Workload, ports_in_use: &BTreeSet<(Protocol, u16)>) -> 
 }
 
 fn published(workload: &Workload) -> impl Iterator<Item = (Protocol, u16)> {
-    workload.spec.template.port_fields().filter_map(|(_, port)| Some((port.protocol, port.publish?)))
+    workload.spec.template.published_ports().map(|(_, port)| port)
 }
 
 /// Returns a template as its user probably wrote it.

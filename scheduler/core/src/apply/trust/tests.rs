@@ -1,5 +1,6 @@
 //! Tests of joining, claims and revocation.
 
+use crate::membership::MembershipChange;
 use crate::testing::{node_info, run};
 use crate::trust::{CERTIFICATE_LIFETIME_MAX_MS, Claims, JoinToken, JoinTokenKind, TrustChange, TrustError};
 use crate::{Command, Op, Refusal, Reply, State};
@@ -80,6 +81,17 @@ fn joining_schedulers_get_different_ids() {
     };
     let ids = [id("scheduler", "a"), id("scheduler-2", "b"), id("scheduler", "a"), id("node", "c")];
     assert_eq!(ids, [Some(1), Some(2), Some(1), None]);
+}
+
+#[test]
+fn removed_scheduler_cannot_repeat_its_join() {
+    let state = &mut with_tokens();
+    join(state, "scheduler", "a", "key").unwrap();
+    let (id, address) = (1, "10.0.0.1:7000".parse().unwrap());
+    run(state, Op::ChangeMembership(MembershipChange::Add { id, address, nonce: 1 })).unwrap();
+    join(state, "scheduler", "a", "key").unwrap();
+    run(state, Op::ChangeMembership(MembershipChange::Remove { id, unavailable: [].into() })).unwrap();
+    assert_eq!(join(state, "scheduler", "a", "key"), Err(TrustError::TokenUsed { node: name("a") }.into()));
 }
 
 #[test]
