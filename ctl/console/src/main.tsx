@@ -1,0 +1,186 @@
+// The frame around every view: navigation, the login, and the health of the control plane.
+import { render } from "preact";
+import { useEffect, useErrorBoundary, useRef } from "preact/hooks";
+import type { Api } from "./api";
+import { plain } from "./format";
+import { type Loaded, reconnectWatches, usePoll } from "./live";
+import { Command, Empty, Page, Panel } from "./parts/basics";
+import { closeDialog, dialog, Modal } from "./parts/dialog";
+import { lazy } from "./parts/lazy";
+import { href, route, segments } from "./router";
+import { identity, logIn, logOut, refusal, token } from "./session";
+import type { Status } from "./status";
+import { theme, toggleTheme } from "./theme";
+import { Balancer } from "./views/balancer";
+import { Cluster } from "./views/cluster";
+import { AllEvents } from "./views/events";
+import { Migration, Migrations } from "./views/migrations";
+import { Node } from "./views/node";
+import { Task } from "./views/task";
+import { Volumes } from "./views/volumes";
+import { Workload, Workloads } from "./views/workloads";
+
+const Editor = lazy(() => import("./views/editor"));
+
+/** Each section's path and title, and the other paths that belong to it. */
+const SECTIONS = [
+  ["", "Cluster", "nodes"],
+  ["workloads", "Workloads", "tasks", "apply"],
+  ["migrations", "Migrations"],
+  ["balancer", "Balancer"],
+  ["volumes", "Volumes"],
+  ["events", "Events"],
+] as const;
+
+function view([section = "", name, tab]: string[]) {
+  if (section === "") return <Cluster />;
+  if (section === "nodes") return name ? <Node name={name} /> : <Cluster />;
+  if (section === "tasks" && name) return <Task name={name} tab={tab} />;
+  if (section === "workloads") return tab ? <Editor name={name} /> : name ? <Workload name={name} /> : <Workloads />;
+  if (section === "migrations") return name ? <Migration name={name} /> : <Migrations />;
+  if (section === "apply") return <Editor />;
+  if (section === "balancer") return <Balancer />;
+  if (section === "volumes") return <Volumes />;
+  if (section === "events") return <AllEvents />;
+  return (
+    <Page title="Not found">
+      <Panel>
+        <Empty title="The console has no such page">
+          <a href={href()}>Go to the cluster</a>
+        </Empty>
+      </Panel>
+    </Page>
+  );
+}
+
+/** Keeps a bug in one view from blanking the page. */
+function View() {
+  const [error] = useErrorBoundary(console.error);
+  return error ? (
+    <p class="notice bad" role="alert">
+      This view has failed: {String(error)}
+    </p>
+  ) : (
+    view(segments())
+  );
+}
+
+function App() {
+  const user = usePoll<Api<"Identity">>("identity", {}, 10_000).data;
+  const [section, path] = [segments()[0] ?? "", route.value.pathname];
+  useEffect(() => void (user && (identity.value = user)), [user]);
+  useEffect(closeDialog, [path]);
+  return (
+    <>
+      <header class="side">
+        <a class="brand" href={href()}>
+          <img src={document.querySelector<HTMLLinkElement>("link[rel=icon]")!.href} alt="" />
+          Dray
+        </a>
+        <nav aria-label="Sections">
+          {SECTIONS.map(([own, title, ...others]) => (
+            <a href={href(own)} aria-current={[own, ...others].some((one) => one === section) && "page"}>
+              {title}
+            </a>
+          ))}
+        </nav>
+        <div class="account">
+          {identity.value && (
+            <p>
+              <strong>{identity.value.user}</strong>{" "}
+              <span class="dim">{identity.value.roles.join(", ") || "no role"}</span>
+            </p>
+          )}
+          <button class="quiet" onClick={toggleTheme}>
+            {theme.value === "dark" ? "Light" : "Dark"} theme
+          </button>
+          <button class="quiet" onClick={logOut}>
+            Log out
+          </button>
+        </div>
+      </header>
+      <main tabIndex={-1}>
+        {token.value && <Health />}
+        {identity.value ? (
+          <View key={path} />
+        ) : (
+          <Page title="Dray">{token.value && <div class="skeleton" role="status" aria-label="Loading" />}</Page>
+        )}
+      </main>
+      {dialog.value}
+      {(!token.value || refusal.value) && <Login />}
+    </>
+  );
+}
+
+function Health() {
+  const cluster = usePoll<Api<"Cluster">>("cluster", {}, 1500);
+  const leaders = useRef(new Set<number>()).current;
+  const leader = cluster.data?.schedulers.find((one) => one.leader);
+  if (leader) leaders.add(leader.id);
+  const problem = problemOf(cluster, leaders);
+  const down = cluster.data?.schedulers.filter((one) => !one.reachable).length;
+  const state = useRef<string | undefined>(undefined);
+  useEffect(() => {
+    const next = cluster.error ? "down" : cluster.data && `${down}`;
+    if (state.current && state.current !== next) reconnectWatches();
+    state.current = next;
+  }, [!cluster.error, down]);
+  return <div role="status">{problem && <p class={`notice banner ${problem[0]}`}>{problem[1]}</p>}</div>;
+}
+
+/** `leaders` are the schedulers that this page has seen lead. */
+function problemOf({ data, error }: Loaded<Api<"Cluster">>, leaders: Set<number>): Status | undefined {
+  if (error)
+    return error.isTemporary && error.code !== 401
+      ? ["bad", "No scheduler responds. What you see may be out of date. Retrying…"]
+      : undefined;
+  if (!data) return undefined;
+  const leader = data.schedulers.find((one) => one.leader);
+  const down = data.schedulers
+    .filter((one) => !one.reachable)
+    .map(({ id }) => `Scheduler ${id}${leaders.has(id) ? ", which was the leader," : ""} is down. `)
+    .join("");
+  if (data.hold) return ["bad", "The cluster is on hold, and refuses changes. See `clusterctl cluster status`."];
+  if (!leader)
+    return ["bad", `${down}There is no leader. Tasks keep running, but nothing can change until one is elected.`];
+  return down ? ["warn", `${down}Scheduler ${leader.id} leads the cluster.`] : undefined;
+}
+
+/** Covers the view instead of replacing it, so that nothing is lost when a login expires. */
+function Login() {
+  const submit = (event: SubmitEvent) => {
+    event.preventDefault();
+    logIn(String(new FormData(event.target as HTMLFormElement).get("token")));
+  };
+  return (
+    <Modal title={identity.value ? "Log in again" : "Log in to Dray"}>
+      <form onSubmit={submit}>
+        {refusal.value && (
+          <p class="notice warn" role="alert">
+            {plain(refusal.value)}
+          </p>
+        )}
+        <label>
+          Token or link
+          <input name="token" type="password" autocomplete="off" required />
+        </label>
+        <p class="dim">
+          Paste the link that <code>clusterctl ui</code> has printed, or a token. An admin creates one:
+        </p>
+        <Command words={["token", "create", identity.value?.user ?? "USER", "--ttl", "8h"]} />
+        <footer>
+          <button class="primary">Log in</button>
+        </footer>
+      </form>
+    </Modal>
+  );
+}
+
+addEventListener("keydown", (event) => {
+  const search = document.querySelector<HTMLElement>("input[type=search]");
+  if (event.key !== "/" || !search || (event.target as Element).closest("input, textarea, dialog")) return;
+  event.preventDefault();
+  search.focus();
+});
+render(<App />, document.body);

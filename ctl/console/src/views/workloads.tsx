@@ -1,0 +1,290 @@
+import { useState } from "preact/hooks";
+import { type Api, pathOf, write } from "../api";
+import { duration, percent, plain, withoutDigest, words } from "../format";
+import { useObject, useWatch } from "../live";
+import {
+  Ago,
+  Badge,
+  Empty,
+  Facts,
+  labels,
+  Link,
+  matchesSearch,
+  NotFound,
+  Page,
+  Panel,
+  Search,
+  Show,
+} from "../parts/basics";
+import { Events, Tasks } from "../parts/details";
+import { Action, Confirm } from "../parts/dialog";
+import { Table } from "../parts/table";
+import { href } from "../router";
+import { mayOperate } from "../session";
+import { condition, workloadStatus } from "../status";
+
+type Workload = Api<"Workload">;
+
+const typeOf = ({ spec }: Workload) => spec?.type ?? "service";
+const imagesOf = ({ spec }: Workload) =>
+  spec?.template?.containers.map(({ image }) => withoutDigest(image)).join(", ") ?? "";
+const isJob = (workload: Workload) => ["job", "cron"].includes(typeOf(workload));
+const tasksOf = (workload: Workload) =>
+  `${workload.status?.[isJob(workload) ? "succeeded" : "ready"]} of ${workload.status?.wanted}`;
+
+export function Workloads() {
+  const workloads = useWatch("workloads");
+  const actions = (
+    <>
+      <Search label="Filter workloads" />
+      {mayOperate("*") && (
+        <a class="button primary" href={href("apply")}>
+          Apply a manifest
+        </a>
+      )}
+    </>
+  );
+  return (
+    <Page title="Workloads" actions={actions}>
+      <Panel flush>
+        <Show of={workloads}>
+          {(all) => (
+            <Table
+              label="Workloads"
+              rows={all.filter((one) => matchesSearch(one.metadata.name, imagesOf(one)))}
+              empty={
+                all.length ? (
+                  <Empty title="No workload matches the filter" />
+                ) : (
+                  <Empty title="No workloads yet">Apply a manifest to run one.</Empty>
+                )
+              }
+              columns={{
+                Name: (one) => <Link kind="workload" name={one.metadata.name} />,
+                Status: (one) => <Badge status={workloadStatus(one)} />,
+                ">Ready": tasksOf,
+                "?Type": (one) => words(typeOf(one)),
+                "?>Revision": (one) => one.status?.revision,
+                "?Image": (one) => <code>{plain(imagesOf(one))}</code>,
+                "?Created": (one) => <Ago at={one.metadata.createdAt} />,
+              }}
+            />
+          )}
+        </Show>
+      </Panel>
+    </Page>
+  );
+}
+
+export function Workload({ name }: { name: string }) {
+  const workload = useObject("workloads", name);
+  return (
+    <Show of={workload}>{(one) => (one ? <Details workload={one} /> : <NotFound kind="workload" name={name} />)}</Show>
+  );
+}
+
+function Details({ workload }: { workload: Workload }) {
+  const {
+    metadata: { name },
+    status,
+  } = workload;
+  const [tone, ready] = [workloadStatus(workload)[0], condition(status?.conditions, "Ready")];
+  const rolledBack = condition(status?.conditions, "RolledBack");
+  const problem = status?.rollout ? undefined : rolledBack?.status ? rolledBack : ready?.status ? undefined : ready;
+  return (
+    <Page title={name} kind="workload" status={workloadStatus(workload)} actions={<Actions workload={workload} />}>
+      {problem && <p class={`notice ${tone}`}>{plain(problem.message)}</p>}
+      {status?.rollout && <Rollout name={name} status={status} />}
+      <div class="columns">
+        <Panel title="Details">
+          <Facts
+            facts={{
+              Type: words(typeOf(workload)),
+              [isJob(workload) ? "Succeeded" : "Ready"]: tasksOf(workload),
+              Image: imagesOf(workload),
+              "Service IP": status?.serviceIp,
+              "Next run": status?.nextRunAt && new Date(status.nextRunAt).toLocaleString(),
+              Created: <Ago at={workload.metadata.createdAt} />,
+              Labels: labels(workload.metadata.labels),
+            }}
+          />
+        </Panel>
+        {status && (isJob(workload) ? <Runs runs={status.runs} /> : <History name={name} status={status} />)}
+      </div>
+      <Tasks of="workload" name={name} />
+      <Events object={`workload/${name}`} />
+    </Page>
+  );
+}
+
+function Actions({ workload }: { workload: Workload }) {
+  const { name } = workload.metadata;
+  const restart = (
+    <Confirm
+      title={`Restart ${name}`}
+      verb="Restart"
+      command={["restart", name]}
+      run={() => write(pathOf("workloads", name, "restart"))}
+    >
+      <p>
+        {isJob(workload)
+          ? "The job runs again."
+          : "A rolling update replaces all tasks. They lose their memory, and keep their volumes."}
+      </p>
+    </Confirm>
+  );
+  const remove = (
+    <Confirm
+      title={`Delete ${name}`}
+      verb="Delete"
+      danger
+      command={["delete", "workload", name]}
+      run={() => write(pathOf("workloads", name), {}, { method: "DELETE" })}
+    >
+      <p>All its tasks are stopped. Its volumes are kept.</p>
+    </Confirm>
+  );
+  return (
+    <>
+      <a class="button" href={href("workloads", name, "manifest")}>
+        {mayOperate(name) ? "Edit" : "Manifest"}
+      </a>
+      {typeOf(workload) === "service" && (
+        <Action on={name} opens={<Scale name={name} now={workload.status?.wanted ?? 1} />}>
+          Scale…
+        </Action>
+      )}
+      <Action on={name} opens={restart}>
+        Restart…
+      </Action>
+      <Action on={name} opens={remove}>
+        Delete…
+      </Action>
+    </>
+  );
+}
+
+function Scale({ name, now }: { name: string; now: number }) {
+  const [replicas, setReplicas] = useState(String(now));
+  const run = () => write(pathOf("workloads", name, "scale"), { replicas });
+  return (
+    <Confirm title={`Scale ${name}`} verb="Scale" command={["scale", name, "--replicas", replicas]} run={run}>
+      <label>
+        Replicas
+        <input
+          type="number"
+          min={0}
+          required
+          value={replicas}
+          onInput={(event) => setReplicas(event.currentTarget.value)}
+        />
+      </label>
+    </Confirm>
+  );
+}
+
+function Rollout({ name, status }: { name: string; status: Api<"WorkloadStatus"> }) {
+  const verb = status.rollout?.paused ? "Resume" : "Pause";
+  const run = () => write(pathOf("workloads", name, "pauseRollout"), { paused: verb === "Pause" });
+  const confirm = (
+    <Confirm
+      title={`${verb} the update of ${name}`}
+      verb={verb}
+      command={["rollout", verb.toLowerCase(), name]}
+      run={run}
+    />
+  );
+  return (
+    <Panel
+      title={`Updating to revision ${status.revision}`}
+      actions={
+        <Action on={name} opens={confirm}>
+          {verb}…
+        </Action>
+      }
+    >
+      <div class="bar">
+        <div class="used busy" style={{ width: percent(Math.min(status.updated / (status.wanted || 1), 1)) }} />
+      </div>
+      <p class="dim">{plain(condition(status.conditions, "Ready")?.message ?? "")}</p>
+    </Panel>
+  );
+}
+
+const Failure = ({ failure }: { failure?: Api<"TaskFailure"> }) =>
+  failure ? (
+    <details>
+      <summary>{plain(`${failure.task}: ${failure.reason}`)}</summary>
+      <pre>{plain(failure.lastLogs)}</pre>
+    </details>
+  ) : null;
+
+function History({ name, status }: { name: string; status: Api<"WorkloadStatus"> }) {
+  const undo = ({ number, image }: Api<"Revision">) => (
+    <Confirm
+      title={`Roll back ${name}`}
+      verb="Roll back"
+      command={["rollout", "undo", name, "--to", number]}
+      run={() => write(pathOf("workloads", name, "undo"), { to: number })}
+    >
+      <p>
+        A rolling update replaces the tasks with those of revision {number}, which runs{" "}
+        <code>{withoutDigest(image)}</code>.
+      </p>
+    </Confirm>
+  );
+  return (
+    <Panel title="History" flush>
+      <Table
+        label="History"
+        page="history"
+        rows={status.revisions.toReversed()}
+        empty={<Empty title="No revisions" />}
+        columns={{
+          Revision: (one) => one.number,
+          Cause: (one) => (
+            <>
+              {words(one.origin)}
+              {one.copyOf > 0 && ` to ${one.copyOf}`}
+              <Failure failure={one.failure} />
+            </>
+          ),
+          "?Image": (one) => <code>{plain(withoutDigest(one.image))}</code>,
+          "?Created": (one) => <Ago at={one.createdAt} />,
+          ">Action": (one) =>
+            one.number === status.revision ? (
+              <Badge status={["good", "Current"]} />
+            ) : (
+              <Action on={name} opens={undo(one)}>
+                Roll back…
+              </Action>
+            ),
+        }}
+      />
+    </Panel>
+  );
+}
+
+const Runs = ({ runs }: { runs: Api<"JobRun">[] }) => (
+  <Panel title="Runs" flush>
+    <Table
+      label="Runs"
+      page="runs"
+      rows={runs.toReversed()}
+      empty={<Empty title="No runs yet" />}
+      columns={{
+        Run: (run) => run.number,
+        Result: (run) => (
+          <>
+            <Badge
+              status={run.failure ? ["bad", "Failed"] : run.endedAt ? ["good", "Succeeded"] : ["busy", "Running"]}
+            />
+            <Failure failure={run.failure} />
+          </>
+        ),
+        Started: (run) => <Ago at={run.startedAt} />,
+        ">Took": (run) => (run.endedAt ? duration(Date.parse(run.endedAt) - Date.parse(run.startedAt)) : "–"),
+      }}
+    />
+  </Panel>
+);
