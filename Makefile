@@ -8,7 +8,7 @@ MAKEFLAGS += --no-builtin-rules
 TOOLS := $(CURDIR)/target/tools
 # A Python environment with the clients that test the API.
 API_TOOLS := $(TOOLS)/api
-export PATH := $(PATH):$(TOOLS)/bin:$(API_TOOLS)/bin
+export PATH := $(TOOLS)/node/bin:$(PATH):$(TOOLS)/bin:$(API_TOOLS)/bin
 INSTALL_VENV := test -x $(API_TOOLS)/bin/pip || python3 -m venv $(API_TOOLS) \
 	|| { deploy/host/install-tools.sh python3-venv && python3 -m venv $(API_TOOLS); }
 INSTALL_BUF := command -v buf >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet buf-bin==1.75.0; }
@@ -21,7 +21,7 @@ BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup api-tools images demo dist sim soak fuzz test test-all campaigns test-api test-upgrade test-vm programs lint check bench replay book clean
+.PHONY: help setup api-tools console console-tools images demo dist sim soak fuzz test test-all campaigns test-api test-upgrade test-vm programs lint check bench replay book clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -39,15 +39,25 @@ api-tools: ## install the clients that test the API: curl, buf, grpcurl and clie
 		|| { echo 'install grpcurl, micromamba or Go 1.21 or newer, and try again' >&2; exit 1; }
 	$(API_TOOLS)/bin/pip install --quiet ./clients/python
 
+console: ## build the web console in target/share/dray/console; needs Node.js 18 or newer
+	deploy/host/install-tools.sh node:nodejs npm
+	cd ctl/console && { [ node_modules/.package-lock.json -nt package-lock.json ] || npm ci --loglevel error; } && node build.mjs
+
+console-tools: console ## install what the tests of the console need: Chromium, and Node.js 20 or newer
+	deploy/host/install-tools.sh chromium
+	node -e 'process.exit(+(parseInt(process.versions.node) < 20))' \
+		|| { micromamba create --quiet --yes --prefix $(TOOLS)/node --channel conda-forge nodejs; } \
+		|| { echo 'install Node.js 20 or newer, or micromamba, and try again' >&2; exit 1; }
+
 images: setup ## build the example images in target/images
 	examples/images/build.sh
 	examples/images/build.sh python
 
-demo: images ## load balancing, live migration of Redis and PostgreSQL under load, and a leader failover (RELEASE=1 for an optimized build)
+demo: images console ## load balancing, live migration of Redis and PostgreSQL under load, and a leader failover (RELEASE=1 optimizes, KEEP=1 leaves the cluster up)
 	cargo build --locked $(if $(RELEASE),--release) --workspace $(DEMO)
-	target/$(if $(RELEASE),release,debug)/dray-demo
+	target/$(if $(RELEASE),release,debug)/dray-demo $(if $(KEEP),--keep)
 
-dist: setup ## Debian packages and a tarball in target/dist, checked with lintian (PROFILE=dev for a quick build)
+dist: setup console ## Debian packages and a tarball in target/dist, checked with lintian (PROFILE=dev for a quick build)
 	command -v cargo-deb >/dev/null || cargo install --locked --root $(TOOLS) cargo-deb
 	deploy/host/install-tools.sh lintian dpkg-shlibdeps:dpkg-dev
 	deploy/dist.sh $(PROFILE)
@@ -64,8 +74,8 @@ fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS
 	command -v cargo-fuzz >/dev/null || cargo install --locked --root $(TOOLS) cargo-fuzz
 	tests/fuzz/run.sh $(or $(MINUTES),2) $(TARGETS)
 
-test: images api-tools ## unit, simulation and end-to-end tests, with a short run of each campaign
-	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl sshd:openssh-server htpasswd:apache2-utils
+test: images api-tools console-tools ## unit, simulation and end-to-end tests, with a short run of each campaign
+	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl sshd:openssh-server htpasswd:apache2-utils prometheus journalctl:systemd
 	tests/run.sh
 
 # `make test` runs few repetitions of the tests that repeat. These variables make it run them all.
@@ -73,7 +83,7 @@ test-all: export DRAY_FULL_TESTS := 1
 test-all: export PROPTEST_CASES := 256
 test-all: test test-api test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
 
-campaigns: images ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; fault coverage of the simulation
+campaigns: images console-tools ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; fault coverage of the simulation
 	CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --locked -p dray-sim --test seeds -- --ignored campaign_
 	cargo build --locked --release $(BINARIES)
 	cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_
@@ -98,12 +108,13 @@ programs: setup ## migrate real applications under load, ten times each (docs/co
 		then cargo nextest run --locked -p dray-e2e --profile programs --no-fail-fast; \
 		else cargo test --locked -p dray-e2e --test programs; fi
 
-lint: ## formatting, spelling, retired words, protos, clippy and rustdoc, with warnings denied
+lint: console ## formatting, spelling, retired words, protos, TypeScript, clippy and rustdoc, with warnings denied
 	command -v typos >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet typos; } \
 		|| cargo install --locked --root $(TOOLS) typos-cli
 	typos
 	$(INSTALL_BUF)
 	buf lint proto
+	cd ctl/console && npm run --silent check
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' cargo doc --locked --workspace --no-deps --document-private-items

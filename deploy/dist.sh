@@ -18,6 +18,7 @@ stage_clusterctl() {
     install -D -s "$built/clusterctl" "$to/bin/clusterctl"
     "$built/clusterctl" completion --man "$to/share/man/man1"
     gzip -9n "$to"/share/man/man1/*
+    install -D -m 644 -t "$to/share/dray/console" target/share/dray/console/*
     # Kubernetes' Cluster API also has a clusterctl.
     ln -s clusterctl "$to/bin/dray"
     ln -s clusterctl.1.gz "$to/share/man/man1/dray.1.gz"
@@ -36,6 +37,7 @@ stage_dray() {
     put "$to/lib/sysctl.d/60-dray.conf" <deploy/systemd/dray-sysctl.conf
     install -D -m 644 -t "$to/share/doc/dray" docs/*.md
     install -D -m 644 -t "$to/share/doc/dray/examples" deploy/config/*.toml
+    install -D -m 644 -t "$to/share/doc/dray/examples/monitoring" deploy/monitoring/*
     install -D -m 644 -t "$to/share/man/man8" deploy/man/*.8
     gzip -9n "$to"/share/man/man8/*
 }

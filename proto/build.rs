@@ -34,6 +34,7 @@ fn main() -> Result<()> {
             ".dray.internal.v1.JoinTokenContents",
             ".dray.internal.v1.JoinRequest",
             ".dray.internal.v1.SchedulerSetup",
+            ".dray.internal.v1.UserCredential",
         ])
         .compile_fds_with_config(all, config)?;
     Ok(())

@@ -11,8 +11,8 @@ use crate::cmd::{
     apply, attach, audit, auth, backup, balancer, checkpoint, cluster, commit, completion, convert, cordon,
     cp, debug, delete, describe, diff, doctor, drain, edit, exec, explain, get, image, join, join_token,
     label, leave, local, logs, migrate, namespace, node, pause, port_forward, proxy, rebalance, registry,
-    restart, rollout, run, scale, scheduler, secret, stats, taint, token, top, user, version, volume, wait,
-    why,
+    restart, rollout, run, scale, scheduler, secret, stats, taint, token, top, ui, user, version, volume,
+    wait, why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
@@ -130,6 +130,8 @@ pub(crate) enum Command {
     PortForward(port_forward::Args),
     /// Run a SOCKS proxy for reaching tasks and workloads by name
     Proxy(proxy::Args),
+    /// Open the web console
+    Ui(ui::Args),
     /// Live-migrate running tasks to another node
     Migrate(migrate::Args),
     /// Cancel a migration, leaving the task on its current node
@@ -247,6 +249,7 @@ async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) 
         Command::Edit(args) => edit::run(&args, connection, out).await,
         Command::PortForward(args) => port_forward::run(&args, client()?, out).await,
         Command::Proxy(args) => proxy::run(&args, client()?, namespace, out).await,
+        Command::Ui(args) => ui::run(&args, client()?, out).await,
         Command::Migrate(args) => migrate::run(&args, &client()?, namespace, out).await,
         Command::Cancel(args) => migrate::cancel(&args, &client()?, out).await,
         Command::Checkpoint(args) => checkpoint::run(&args, &client()?, namespace, out).await,

@@ -50,6 +50,7 @@ pub(crate) mod stats;
 pub(crate) mod taint;
 pub(crate) mod token;
 pub(crate) mod top;
+pub(crate) mod ui;
 pub(crate) mod user;
 pub(crate) mod version;
 pub(crate) mod volume;

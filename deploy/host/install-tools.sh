@@ -17,6 +17,7 @@ if [[ -d /run/systemd/system ]]; then
         case $package in
         docker-registry) units+=(docker-registry.service) ;;
         openssh-server) units+=(ssh.service ssh.socket) ;;
+        prometheus) units+=(prometheus.service) ;;
         docker.io) units+=(docker.service docker.socket) ;;
         esac
     done

@@ -4,6 +4,7 @@
 //! removes resources. Running and migrating containers is the job of `lifecycle`, `send` and `receive`.
 
 mod containers;
+mod counters;
 mod disk_usage;
 mod dump;
 mod generation;
@@ -19,6 +20,7 @@ pub(crate) use containers::{
     ContainerName, InstanceContainer, active_containers, exit_cause, instance_of, list_containers,
     record_exit_cause, remove_container_list, write_container_list,
 };
+pub(crate) use counters::{Links, continue_totals, read_totals};
 pub(crate) use disk_usage::{TaskDemand, written_bytes};
 pub(crate) use dump::{criu_logs, dump_dir, dump_free_bytes, recreate_dir, remove_dump};
 pub(crate) use generation::{first_generation, next_generation};

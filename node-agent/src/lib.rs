@@ -16,6 +16,7 @@
 //! ```text
 //! leader            the session with the leading scheduler; lease extension while there is no leader
 //! serve             the gRPC services that other agents and the schedulers call
+//! metrics           `/metrics` for Prometheus
 //! node              the node actor: reconciles the observed state with the assignment
 //! receive           migration target: receives, restores and resumes a container
 //! lifecycle         creates, starts, watches, stops and removes containers
@@ -40,7 +41,6 @@
 //! files             file operations whose errors name the file
 //! failpoint         fault injection for tests
 //! clock             a stopwatch for the steps of a migration
-//! telemetry         the agent's logging setup
 //! ```
 
 mod catalog;
@@ -57,6 +57,7 @@ mod instance;
 mod leader;
 mod lifecycle;
 mod machine;
+mod metrics;
 mod network_policy;
 mod node;
 mod pending_imports;
@@ -66,7 +67,6 @@ mod rpc;
 mod secrets;
 mod send;
 mod serve;
-pub mod telemetry;
 mod transfer;
 mod usage;
 mod volumes;
@@ -155,7 +155,8 @@ async fn serve(config: Config) -> Result<()> {
     checkpoint::scan_store(&checkpoints).await?;
     let volumes = VolumeService::new(&machine, &node);
     let usage = tokio::sync::watch::Sender::default();
-    let measuring = usage::run_sampler(machine.clone(), node.clone(), usage.clone());
+    let samples = usage::RecentSamples::default();
+    let measuring = usage::run_sampler(machine.clone(), node.clone(), usage.clone(), samples.clone());
     let report_sources = ReportSources {
         reports: actor.reports(),
         images: images.watch(),
@@ -177,8 +178,18 @@ async fn serve(config: Config) -> Result<()> {
     let policy_sync = policy.run(machine.clone(), node.clone());
     let probes = probe::run_probes(prober, actor.runs());
     let ActionContext { source, target, probe_locks, .. } = parts;
-    let agent =
-        AgentService { machine, node, contact, images, checkpoints, volumes, source, target, probe_locks };
+    let agent = AgentService {
+        machine,
+        node,
+        contact,
+        images,
+        checkpoints,
+        volumes,
+        source,
+        target,
+        probe_locks,
+        samples,
+    };
     // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the agent
     // exits. Unlike `select!`, this polls only the future that was woken.
     let mut loops = FuturesUnordered::from_iter([

@@ -16,6 +16,7 @@ mod stop;
 mod watch;
 mod workers;
 
+pub(crate) use bundle::CPU_PERIOD_US;
 pub(crate) use check::check;
 pub(crate) use lease::{lease, renew};
 pub(crate) use multi_container::{kill_sidecars, observe_containers, watch_sidecar, watch_sidecars};

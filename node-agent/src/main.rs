@@ -1,7 +1,7 @@
 //! Dray's node agent.
 
 use clap::Parser;
-use dray_node_agent::{Options, run, telemetry};
+use dray_node_agent::{Options, run};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
@@ -11,7 +11,8 @@ fn main() -> ExitCode {
         return code;
     }
     container_runtime::limit_malloc_arenas();
-    telemetry::start();
+    // At `info`, the DNS server would log every query.
+    dray_telemetry::install("info,hickory_server=warn");
     match run(&Options::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

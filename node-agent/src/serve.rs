@@ -22,10 +22,12 @@ use crate::images::Images;
 use crate::instance::InstanceContainer;
 use crate::lifecycle;
 use crate::machine::Machine;
+use crate::metrics;
 use crate::probe::ProbeLocks;
 use crate::receive::{self, MigrationTarget};
 use crate::rpc::{self, ResponseStream};
 use crate::send::{self, MigrationSource};
+use crate::usage::RecentSamples;
 use crate::volumes::{self, VolumeService};
 use anyhow::{Context as _, Result};
 use dray_model::NodeName;
@@ -69,6 +71,7 @@ pub(crate) struct AgentService {
     pub(crate) source: MigrationSource,
     pub(crate) target: MigrationTarget,
     pub(crate) probe_locks: ProbeLocks,
+    pub(crate) samples: RecentSamples,
 }
 
 /// Runs the gRPC server for the lifetime of the agent.
@@ -76,12 +79,12 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
     let listen = agent.machine.config.listen;
     let listener =
         TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
-    let callers = agent.machine.credentials.incoming(listener);
+    let (daemons, others) = agent.machine.credentials.incoming(listener);
+    tokio::spawn(metrics::serve(agent.machine.clone(), agent.node.clone(), agent.contact.clone(), others));
     let service = PeerServiceServer::new(agent.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     tonic::transport::Server::builder()
-        .layer(tonic::service::InterceptorLayer::new(daemons_only))
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
         .http2_keepalive_interval(Some(Duration::from_secs(3)))
         .http2_keepalive_timeout(Some(Duration::from_secs(5)))
@@ -90,20 +93,12 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
         .add_service(service)
         .add_service(NodeImageServiceServer::new(agent.clone()))
         .add_service(NodeContainerServiceServer::new(agent))
-        .serve_with_incoming(callers)
+        .serve_with_incoming(daemons)
         .await
         .with_context(|| format!("gRPC server on {listen} failed"))
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
-
-/// Rejects all callers except schedulers and agents, before the request body is read.
-fn daemons_only(request: Request<()>) -> Result<Request<()>, Status> {
-    match Caller::of_request(&request)? {
-        Caller::Scheduler(_) | Caller::Node(_) => Ok(request),
-        user @ Caller::User(_) => Err(refuse(&user)),
-    }
-}
 
 /// Fails unless the caller is a scheduler.
 fn require_scheduler<T>(request: &Request<T>) -> Result<(), Status> {

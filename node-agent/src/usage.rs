@@ -1,7 +1,7 @@
 //! Measures the resource usage of tasks and of other processes on the machine. The leader uses it to decide
 //! which tasks to migrate to balance load.
 //!
-//! The agent also keeps each task's usage history, solely so that it can hand it to a new leader.
+//! The agent also keeps each task's usage history, to hand it to a new leader, and its recent samples, for charts.
 
 use crate::handle::NodeHandle;
 use crate::instance::InstanceContainer;
@@ -10,11 +10,13 @@ use anyhow::{Context as _, Result};
 use container_runtime::CgroupUsage;
 use dray_linux::clock::{boot_ms, unix_ms};
 use dray_model::assignment::Assignment;
-use dray_model::ids::InstanceId;
+use dray_model::ids::{InstanceId, TaskId};
 use dray_model::spec::Container;
 use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories};
+use parking_lot::Mutex;
 use procfs::{Current, CurrentSI, KernelStats, Meminfo};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -25,6 +27,8 @@ const FAST_INTERVAL_MS: u64 = 2_000;
 const HIGH_MEMORY_PERCENT: u64 = 60;
 /// Share of its CPU limit, in percent, from which a container counts as running at its limit.
 const AT_LIMIT_PERCENT: u64 = 90;
+const SAMPLES_KEPT_MS: u64 = 3_600_000;
+const ALL_SAMPLES_KEPT_MS: u64 = 300_000;
 
 /// A sample of the kernel's CPU and memory usage counters, for the machine and for each container.
 #[derive(Debug, Default)]
@@ -38,11 +42,42 @@ struct Counters {
     available_bytes: u64,
 }
 
-/// Samples resource usage into `histories` for the lifetime of the agent.
+/// The node's usage reports of the last hour, for charts. Each has its time in Unix milliseconds.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RecentSamples(Arc<Mutex<VecDeque<(u64, NodeUsage)>>>);
+
+impl RecentSamples {
+    /// Returns the samples of a task, or of the whole node.
+    pub(crate) fn of(&self, task: Option<&TaskId>) -> Vec<(u64, TaskUsage)> {
+        let select =
+            |usage: &NodeUsage| task.map_or_else(|| Some(usage.total()), |id| usage.tasks.get(id).copied());
+        self.0.lock().iter().filter_map(|(at_ms, usage)| Some((*at_ms, select(usage)?))).collect()
+    }
+
+    fn push(&self, usage: NodeUsage, now_ms: u64) {
+        let mut samples = self.0.lock();
+        // Samples at the fast interval are thinned out as they age.
+        let mut kept_ms = 0;
+        samples.retain(|(at_ms, _)| {
+            let is_needed = |age_ms| {
+                age_ms < ALL_SAMPLES_KEPT_MS || *at_ms >= kept_ms + REPORT_INTERVAL_MS - FAST_INTERVAL_MS
+            };
+            let keeps = now_ms
+                .checked_sub(*at_ms)
+                .is_some_and(|age_ms| age_ms < SAMPLES_KEPT_MS && is_needed(age_ms));
+            kept_ms = if keeps { *at_ms } else { kept_ms };
+            keeps
+        });
+        samples.push_back((now_ms, usage));
+    }
+}
+
+/// Samples resource usage into `histories` and `samples` for the lifetime of the agent.
 pub(crate) async fn run_sampler(
     machine: Machine,
     node: NodeHandle,
     histories: watch::Sender<UsageHistories>,
+    samples: RecentSamples,
 ) {
     let (mut before, mut has_new_tasks) = (Counters::default(), true);
     loop {
@@ -64,6 +99,7 @@ pub(crate) async fn run_sampler(
                     let is_migrating = !node.assignment().migrations.is_empty();
                     histories
                         .send_modify(|histories| record(&machine, histories, (&before, &now), is_migrating));
+                    samples.push(histories.borrow().last(), unix_ms());
                 }
                 before = now;
             }

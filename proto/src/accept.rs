@@ -31,21 +31,19 @@ const HANDSHAKES_MAX: usize = 8192;
 /// A connection from a client whose certificate, if it has one, is trusted.
 pub type AcceptedConnection = io::Result<Connection>;
 
-/// The queues for accepted connections, which keep schedulers separate from all other clients.
+/// The queues for accepted connections, by kind of client.
 #[derive(Debug, Clone)]
 pub struct AcceptQueues {
-    /// Receives connections from schedulers.
     pub schedulers: mpsc::Sender<AcceptedConnection>,
-    /// Receives all other connections.
+    pub nodes: mpsc::Sender<AcceptedConnection>,
+    /// Receives users, and clients without a certificate, such as health checks.
     pub others: mpsc::Sender<AcceptedConnection>,
-    /// Whether `others` also gets HTTP/1.1 clients, and clients without a certificate, such as health checks.
-    pub is_public: bool,
 }
 
 impl Credentials {
-    /// Accepts TLS connections forever, and sends each to the queue for its kind of client: schedulers, or all others.
+    /// Accepts TLS connections forever, and sends each to the queue for its kind of client.
     pub async fn accept(self, listener: TcpListener, queues: AcceptQueues) {
-        let mut handshakes = Handshakes::default();
+        let mut handshakes = UntrustedClients::default();
         loop {
             match listener.accept().await {
                 Ok((tcp, from)) => {
@@ -59,23 +57,26 @@ impl Credentials {
         }
     }
 
-    /// Accepts TLS connections in a background task, for a server that treats all clients alike.
-    pub fn incoming(&self, listener: TcpListener) -> ReceiverStream<AcceptedConnection> {
-        let (queue, connections) = mpsc::channel(1);
-        let queues = AcceptQueues { schedulers: queue.clone(), others: queue, is_public: false };
-        tokio::spawn(self.clone().accept(listener, queues));
-        ReceiverStream::new(connections)
+    /// Accepts TLS connections in a background task. Returns those of daemons, and all others.
+    pub fn incoming(
+        &self,
+        listener: TcpListener,
+    ) -> (ReceiverStream<AcceptedConnection>, mpsc::Receiver<AcceptedConnection>) {
+        let ((nodes, daemons), (others, from_others)) = (mpsc::channel(1), mpsc::channel(1));
+        tokio::spawn(
+            self.clone().accept(listener, AcceptQueues { schedulers: nodes.clone(), nodes, others }),
+        );
+        (ReceiverStream::new(daemons), from_others)
     }
 }
 
-/// The pending TLS handshakes, oldest first.
+/// The tasks that serve clients who may be anybody, such as pending TLS handshakes. Oldest first.
 #[derive(Default)]
-struct Handshakes(VecDeque<(IpAddr, AbortHandle)>);
+pub struct UntrustedClients(VecDeque<(IpAddr, AbortHandle)>);
 
-impl Handshakes {
-    /// Spawns a TLS handshake task. If too many are pending, aborts the oldest one, which closes its
-    /// connection.
-    fn spawn(&mut self, from: IpAddr, handshake: impl Future<Output = ()> + Send + 'static) {
+impl UntrustedClients {
+    /// Spawns a client's task. If there are too many, aborts the oldest one, which closes its connection.
+    pub fn spawn(&mut self, from: IpAddr, serve: impl Future<Output = ()> + Send + 'static) {
         self.0.retain(|(_, task)| !task.is_finished());
         let same = |(address, _): &(IpAddr, _)| *address == from;
         let oldest = if self.0.iter().filter(|caller| same(caller)).count() >= HANDSHAKES_PER_ADDRESS {
@@ -84,10 +85,10 @@ impl Handshakes {
             (self.0.len() >= HANDSHAKES_MAX).then_some(0)
         };
         if let Some((address, task)) = oldest.and_then(|at| self.0.remove(at)) {
-            tracing::debug!(%address, "dropping a connection: too many pending TLS handshakes");
+            tracing::debug!(%address, "dropping a connection: too many unauthenticated clients");
             task.abort();
         }
-        self.0.push_back((from, tokio::spawn(handshake).abort_handle()));
+        self.0.push_back((from, tokio::spawn(serve).abort_handle()));
     }
 }
 
@@ -96,7 +97,7 @@ async fn handshake_and_dispatch(tcp: TcpStream, credentials: Credentials, queues
     let handshake = async {
         tcp.set_nodelay(true)?;
         let changes = credentials.verifier().subscribe();
-        let tls = TlsAcceptor::from(Arc::new(credentials.server_config(queues.is_public)?));
+        let tls = TlsAcceptor::from(Arc::new(credentials.server_config()?));
         match tls.accept(tcp).into_fallible().await {
             Ok(stream) => Ok(Connection::new(stream.into(), changes)),
             Err((error, mut tcp)) => {
@@ -116,9 +117,11 @@ async fn handshake_and_dispatch(tcp: TcpStream, credentials: Credentials, queues
 
 impl AcceptQueues {
     async fn dispatch(&self, stream: Connection) {
-        let is_scheduler =
-            stream.peer().as_ref().is_ok_and(|client| matches!(client.peer, Peer::Scheduler(_)));
-        let queue = if is_scheduler { &self.schedulers } else { &self.others };
+        let queue = match stream.peer().as_ref().map(|client| &client.peer) {
+            Ok(Peer::Scheduler(_)) => &self.schedulers,
+            Ok(Peer::Node(_)) => &self.nodes,
+            Ok(Peer::User(_)) | Err(_) => &self.others,
+        };
         // The receiver is gone only while the process shuts down.
         let _ = queue.send(Ok(stream)).await;
     }
@@ -130,7 +133,7 @@ mod tests {
 
     #[tokio::test]
     async fn pending_handshakes_evict_oldest() {
-        let mut handshakes = Handshakes::default();
+        let mut handshakes = UntrustedClients::default();
         let (connection, closed) = tokio::sync::oneshot::channel::<()>();
         handshakes.spawn([127, 0, 0, 0].into(), async move {
             let _open = connection;

@@ -197,6 +197,9 @@ impl CertificateSubject {
             names.push(SanType::DnsName(SERVER_NAME.try_into()?));
             names.push(SanType::DnsName(self.name().try_into()?));
         }
+        if matches!(self.peer, Peer::Node(_)) {
+            names.push(SanType::DnsName(crate::tls::NODE_SERVER_NAME.try_into()?));
+        }
         names.extend(self.addresses.iter().copied().map(SanType::IpAddress));
         Ok(names)
     }

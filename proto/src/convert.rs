@@ -13,7 +13,9 @@ mod usage;
 
 pub use checkpoint::subject_from_json;
 
-pub use usage::{histories_from_wire, histories_to_wire, report_from_wire, report_with_histories};
+pub use usage::{
+    histories_from_wire, histories_to_wire, report_from_wire, report_with_histories, usage_sample,
+};
 
 use bytes::Bytes;
 use dray_model::validate::Violation;

@@ -24,6 +24,8 @@ use x509_parser::time::ASN1Time;
 
 /// The DNS name in every scheduler's certificate, for standard clients. Dray's own check the URI SAN.
 pub const SERVER_NAME: &str = "dray";
+/// The DNS name in every node's certificate, for Prometheus.
+pub const NODE_SERVER_NAME: &str = "dray-node";
 
 /// The identity that a TLS certificate asserts: a scheduler, a node or a user.
 #[derive(Debug, Clone, PartialEq, Eq)]

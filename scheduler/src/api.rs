@@ -36,6 +36,7 @@ mod secrets;
 mod stream;
 mod tasks;
 mod trust;
+mod usage;
 mod users;
 mod volumes;
 mod watch;
@@ -50,6 +51,7 @@ use crate::raft::error::ProposeError;
 use crate::transfers::ProgressTracker;
 use access::{PerUser, objects_of};
 use dray_linux::clock::unix_ms;
+use dray_proto::internal::access_service_server::AccessServiceServer;
 use dray_proto::internal::node_secret_service_server::NodeSecretServiceServer;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
@@ -88,8 +90,8 @@ impl Api {
         Api { cluster, agents: AgentChannels::new(credentials), transfers, audit, caller: None }
     }
 
-    /// Registers all API services. Only users may call them, except `NodeSecretService`, which is for nodes, and
-    /// `JoinService`, which is for new machines.
+    /// Registers all API services. Only users may call them, except `NodeSecretService` and `AccessService`, which are
+    /// for nodes, and `JoinService`, which is for new machines.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
             ($($module:ident::$server:ident),+) => {$(
@@ -121,6 +123,9 @@ impl Api {
         let secrets =
             NodeSecretServiceServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(secrets, nodes_only));
+        let access =
+            AccessServiceServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
+        routes.add_service(InterceptedService::new(access, nodes_only));
         routes.add_service(join::server(self.clone()));
     }
 

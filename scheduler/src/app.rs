@@ -8,6 +8,7 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::endpoints::EndpointsService;
 use crate::leader::Leader;
+use crate::metrics::Exporter;
 use crate::raft::error::ReadError;
 use crate::raft::host::{self, HostError};
 use crate::raft::log::RaftLog;
@@ -67,6 +68,12 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         sessions: sessions.clone(),
         transfers: transfers.clone(),
         endpoints: endpoints.clone(),
+        metrics: Exporter {
+            cluster: cluster.clone(),
+            credentials: credentials.clone(),
+            backups: config.state_backup.clone(),
+        }
+        .router(),
         credentials,
         audit,
         health: HealthReporter::new(),

@@ -119,6 +119,11 @@ impl Caller {
         self.is_confirmed.load(Ordering::Relaxed)
     }
 
+    /// Records the call in the scheduler's metrics.
+    pub fn record(&self, code: Code, took: Duration) {
+        self.cluster.handle().instruments().record_call(self.claim.call, code, took);
+    }
+
     /// Waits until the call must end, and returns why.
     pub async fn revoked(self: Arc<Caller>) -> Status {
         loop {

@@ -112,6 +112,7 @@ impl Leader {
                 let planned = self.plan(state, &planning).into_iter();
                 steps.extend(planned.filter_map(|step| prepulls.admit(state, step)));
             });
+            self.cluster.handle().instruments().planning.observe(started.elapsed().as_secs_f64());
             // Balancing needs an up-to-date state, so a round runs only when no other steps are pending, or
             // when it is overdue.
             if next_round + BALANCE_INTERVAL * u32::from(!steps.is_empty()) <= started {
@@ -155,6 +156,7 @@ impl Leader {
         }));
         let handle = self.cluster.handle();
         let ops = handle.view(|state| balancer.round(state, &planning.loads, handle.now_ms(state)));
+        handle.instruments().balancing.observe(started.elapsed().as_secs_f64());
         tracing::debug!(
             took_ms = started.elapsed().as_millis(),
             tasks = planning.loads.tasks.len(),

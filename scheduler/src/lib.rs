@@ -13,6 +13,7 @@
 //! ```text
 //! app               startup, wiring and graceful shutdown
 //! server            the TCP and Unix socket listeners
+//! metrics           `/metrics` and service discovery for Prometheus
 //! session           agent sessions: status reports in, assignments out
 //! endpoints         streams endpoint locations and the catalog to nodes
 //! backups           runs the backups of backup schedules on the leader
@@ -36,7 +37,8 @@
 //! audit             the audit log
 //! auth              authenticates users and daemons
 //! config            the configuration file
-//! telemetry         logging setup
+//! instruments       the metrics that are recorded between scrapes
+//! telemetry         the Raft library's logger
 //! ```
 
 #![forbid(unsafe_code)]
@@ -52,8 +54,10 @@ pub mod cluster;
 pub mod config;
 pub mod endpoints;
 pub mod health;
+pub mod instruments;
 pub mod leader;
 pub mod membership;
+pub mod metrics;
 pub mod notifier;
 pub mod prepull;
 pub mod raft;

@@ -2,9 +2,9 @@
 
 use anyhow::Context as _;
 use clap::Parser;
+use dray_scheduler::app;
 use dray_scheduler::config::Config;
 use dray_scheduler::membership::Removed;
-use dray_scheduler::{app, telemetry};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -31,7 +31,7 @@ const REMOVED_EXIT_CODE: u8 = 3;
 
 fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
-    telemetry::install();
+    dray_telemetry::install("info,raft=warn");
     dray_proto::tls::install_crypto();
     // A core dump would contain the key that encrypts all secrets.
     set_dumpable_behavior(DumpableBehavior::NotDumpable).context("failed to disable core dumps")?;

@@ -1,5 +1,6 @@
 //! The scheduler's listeners: TCP with TLS for all clients, and a Unix socket for the machine's root user. Both
-//! serve gRPC and REST. A client with neither a certificate nor a token gets only the health checks, and may join.
+//! serve gRPC and REST. A client with neither a certificate nor a token gets only the health checks and the
+//! console's files, and may join.
 
 mod connections;
 mod drain;
@@ -56,6 +57,8 @@ pub struct Services {
     pub credentials: Credentials,
     /// The status that the gRPC health service returns.
     pub health: HealthReporter,
+    /// The routes of [`crate::metrics`].
+    pub metrics: Router,
 }
 
 impl Services {
@@ -72,7 +75,7 @@ impl Services {
     ) -> Result<impl Future<Output = Result<()>> + Send + 'static> {
         let (schedulers, from_schedulers) = mpsc::channel(1);
         let (others, from_others) = mpsc::channel(1);
-        let queues = AcceptQueues { schedulers, others, is_public: true };
+        let queues = AcceptQueues { schedulers, nodes: others.clone(), others };
         let listener = listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
         let accepting = self.credentials.clone().accept(listener, queues);
         let mut builder = self.user_routes()?;
@@ -154,8 +157,9 @@ impl Services {
         let grpc = grpc.routes().into_axum_router();
         let grpc = grpc.layer(map_request(limits::check_request)).layer(from_fn(gate::supervise));
         let gate = Gate::new(self.cluster.clone(), self.audit.clone());
-        let api = scheduler_rest::router(grpc.into()).layer(from_fn_with_state(gate, gate::admit));
-        health::router(self.cluster.clone()).merge(api)
+        let api = scheduler_rest::router(grpc.into()).merge(self.metrics.clone());
+        let public = health::router(self.cluster.clone()).merge(scheduler_rest::console::router());
+        public.merge(api.layer(from_fn_with_state(gate, gate::admit)))
     }
 }
 

@@ -74,12 +74,10 @@ pub async fn run(cluster: Cluster, settings: StateBackup) {
 
 fn write_if_due(cluster: &Cluster, StateBackup { dir, interval, keep }: &StateBackup) -> Result<()> {
     // A state on hold may be outdated, and must not displace better backups.
-    let identity = cluster
-        .handle()
-        .view(|state| state.identity().cluster().filter(|_| state.identity().hold().is_none()));
-    let Some(id) = identity else { return Ok(()) };
-    // Files of other clusters and schedulers in the same directory are left alone.
-    let prefix = format!("{id}-scheduler-{}-", cluster.id());
+    if cluster.handle().view(|state| state.identity().cluster().is_none() || state.identity().is_on_hold()) {
+        return Ok(());
+    }
+    let prefix = prefix(cluster);
     let mut files = list(dir, &prefix).with_context(|| format!("failed to list {}", dir.display()))?;
     if files.iter().any(|(written, _)| written.elapsed().is_ok_and(|age| age < *interval)) {
         return Ok(());
@@ -94,6 +92,16 @@ fn write_if_due(cluster: &Cluster, StateBackup { dir, interval, keep }: &StateBa
         std::fs::remove_file(old).with_context(|| format!("failed to remove {}", old.display()))?;
     }
     Ok(())
+}
+
+/// Returns when this scheduler's newest scheduled backup was written.
+pub fn newest(cluster: &Cluster, settings: &StateBackup) -> Option<SystemTime> {
+    Some(list(&settings.dir, &prefix(cluster)).ok()?.pop()?.0)
+}
+
+/// Files of other clusters and schedulers in the same directory are left alone.
+fn prefix(cluster: &Cluster) -> String {
+    format!("{}-scheduler-{}-", cluster.cluster_id(), cluster.id())
 }
 
 /// Returns the backups whose names start with `prefix`, oldest first.

@@ -1,22 +1,7 @@
-//! Logging to stderr, filtered by `RUST_LOG`. The default level is `info`, and `warn` for the `raft` target.
+//! Bridges the `raft` crate's logs to `tracing`.
 
 use slog::{Drain, Filter, Logger, Record};
-use std::io::IsTerminal;
 use tracing_slog::TracingSlogDrain;
-use tracing_subscriber::EnvFilter;
-
-/// Installs the global tracing subscriber. Call once, at startup.
-pub fn install() {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,raft=warn"));
-    let ansi = std::io::stderr().is_terminal();
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(ansi)
-        // Write errors, such as a full disk, would be reported to stderr too, which would panic.
-        .log_internal_errors(false)
-        .init();
-}
 
 /// Returns the slog logger for the `raft` crate. Filters by level, because the bridge to `tracing` doesn't.
 pub fn raft_logger() -> Logger {

@@ -2,12 +2,14 @@
 //! request.
 
 use crate::cluster::Cluster;
+use dray_model::NodeName;
 use dray_model::usage::NodeUsage;
 use dray_proto::convert::{report_from_wire, report_with_histories};
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{NodeUsageReport, UsageRequest};
 use scheduler_core::State;
 use scheduler_core::load::{ClusterLoad, Metrics};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -16,17 +18,19 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The level of detail of the usage metrics that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UsageDetail {
+pub(crate) enum UsageDetail<'a> {
     /// Only each node's total resource usage ([`Metrics::total`]), without per-task histories.
     Totals,
     Histories,
+    /// The histories of these nodes, or of all if there are none.
+    HistoriesOf(&'a BTreeSet<NodeName>),
 }
 
 /// Calls `read` with the cluster state, the Raft leader's resource usage metrics and the current time. The
 /// metrics are empty if the leader doesn't respond.
 pub(crate) async fn with_metrics<T>(
     cluster: &Cluster,
-    detail: UsageDetail,
+    detail: UsageDetail<'_>,
     read: impl FnOnce(&State, &Metrics, u64) -> T,
 ) -> T {
     let Some(leader) = cluster.leader_channel() else {
@@ -53,8 +57,10 @@ pub(crate) async fn loads(cluster: &Cluster) -> ClusterLoad {
     with_metrics(cluster, UsageDetail::Histories, |state, metrics, now_ms| metrics.loads(state, now_ms)).await
 }
 
-async fn fetch(leader: Channel, detail: UsageDetail) -> Result<Vec<NodeUsageReport>, Status> {
-    let request = UsageRequest { totals_only: detail == UsageDetail::Totals };
+async fn fetch(leader: Channel, detail: UsageDetail<'_>) -> Result<Vec<NodeUsageReport>, Status> {
+    let nodes = if let UsageDetail::HistoriesOf(nodes) = detail { nodes } else { &BTreeSet::new() };
+    let nodes = nodes.iter().map(NodeName::to_string).collect();
+    let request = UsageRequest { totals_only: detail == UsageDetail::Totals, nodes };
     let (mut stream, mut all) =
         (RaftServiceClient::new(leader).usage(request).await?.into_inner(), Vec::new());
     while let Some(node) = stream.message().await? {
@@ -65,6 +71,7 @@ async fn fetch(leader: Channel, detail: UsageDetail) -> Result<Vec<NodeUsageRepo
 
 /// Builds the Raft leader's response to a follower's request for the nodes' resource usage metrics.
 pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<NodeUsageReport> {
+    let wanted: BTreeSet<&str> = request.nodes.iter().map(String::as_str).collect();
     cluster.with_metrics(|state, metrics, now_ms| {
         let report = |node| match request.totals_only {
             true => Some((&NodeUsage { other: metrics.total(node, now_ms)?, ..NodeUsage::default() }).into()),
@@ -73,6 +80,7 @@ pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<No
         state
             .nodes()
             .keys()
+            .filter(|node| wanted.is_empty() || wanted.contains(node.as_str()))
             .filter_map(|node| Some(NodeUsageReport { usage: Some(report(node)?), node: node.to_string() }))
             .collect()
     })

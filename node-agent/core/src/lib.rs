@@ -20,6 +20,7 @@ pub mod backoff;
 pub mod compression;
 pub mod connections;
 pub mod converge;
+pub mod counters;
 pub mod disk;
 pub mod fence;
 pub mod health;

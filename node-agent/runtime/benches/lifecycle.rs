@@ -72,6 +72,7 @@ fn bundle(runtime: &Runtime, cgroups: &CgroupRoot, image: &Path, round: usize) -
         secret_env: None,
         role: container_runtime::ContainerRole::Standalone,
         logs: LogLimits::default(),
+        journal: None,
         files: Vec::new(),
         instance,
     })

@@ -166,6 +166,8 @@ pub struct Bundle {
     pub cgroup: Cgroup,
     pub role: ContainerRole,
     pub logs: LogLimits,
+    /// If set, the container's output also goes to journald, with these fields.
+    pub journal: Option<std::collections::BTreeMap<String, String>>,
     /// Files to write into the container's root filesystem before its first start.
     pub files: Vec<SeedFile>,
     /// The container's host-side network interface. It is set down while the container is frozen because its

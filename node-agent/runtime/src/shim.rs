@@ -9,6 +9,7 @@
 pub(crate) mod attached;
 mod create;
 mod input;
+mod journal;
 mod lifecycle;
 pub(crate) mod log;
 mod output;

@@ -26,7 +26,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 /// The period of CPU quotas, in µs. This is the kernel's default.
-const CPU_PERIOD_US: u64 = 100_000;
+pub(crate) const CPU_PERIOD_US: u64 = 100_000;
 /// Path on the node of the init binary that containers with `init: true` run, from Debian's package `tini`.
 /// Docker uses the same one.
 const HOST_INIT: &str = "/usr/bin/tini-static";
@@ -86,6 +86,7 @@ pub(super) async fn bundle(
             cgroup,
             role: ContainerRole::Standalone,
             logs: LogLimits::default(),
+            journal: machine.config.journald.then(|| journal_fields(&own_id, &container)),
             link: Some(host_end_name(&own_id.to_string())),
             files,
             secret_env: provided.env,
@@ -93,6 +94,20 @@ pub(super) async fn bundle(
         })
     };
     lifecycle.run_tracked(id, make).await
+}
+
+/// Returns the fields of a container's records in the journal. Those without `DRAY_` are the ones that Docker sets.
+fn journal_fields(id: &InstanceId, container: &Container) -> std::collections::BTreeMap<String, String> {
+    let task = &id.task;
+    let fields = [
+        ("SYSLOG_IDENTIFIER", task.to_string()),
+        ("CONTAINER_NAME", container.name.clone()),
+        ("IMAGE_NAME", dray_model::image::name(&container.image).into()),
+        ("DRAY_NAMESPACE", task.namespace().into()),
+        ("DRAY_WORKLOAD", task.workload.to_string()),
+        ("DRAY_TASK", task.to_string()),
+    ];
+    fields.into_iter().map(|(name, value)| (name.into(), value)).collect()
 }
 
 /// Makes the container's command run under the init process tini. Returns the tini binary as a file to copy

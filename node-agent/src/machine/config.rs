@@ -87,6 +87,9 @@ pub(crate) struct Config {
     /// Whether this node's tasks may connect to non-Dray services on the cluster's nodes, such as a database.
     #[serde(default)]
     pub(crate) open_nodes: bool,
+    /// Whether the output of containers also goes to journald.
+    #[serde(default)]
+    pub(crate) journald: bool,
     /// Untested CRIU versions that this node is allowed to use anyway.
     #[serde(default)]
     pub(crate) allow_untested_criu: Vec<String>,

@@ -4,7 +4,9 @@ use super::MigrationTarget;
 use super::fetch::fetch;
 use super::inbox::ReceivedTask;
 use crate::clock::Stopwatch;
-use crate::instance::{FreezePriority, InstanceContainer, active_containers, list_containers, live};
+use crate::instance::{
+    FreezePriority, InstanceContainer, active_containers, continue_totals, list_containers, live,
+};
 use crate::lifecycle::{
     PacketBuffers, allow_ping, connect, init_of, netns_of, return_packets, watch_after, watch_sidecar,
 };
@@ -12,6 +14,7 @@ use crate::machine::{Machine, blocking};
 use crate::probe::{save_health, task_health};
 use crate::transfer::TaskMetadata;
 use agent_core::InstanceEvent;
+use agent_core::counters::Totals;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use container_checkpoint::criu::FastCgroupAttach;
 use container_checkpoint::sockets::wake_local_senders;
@@ -175,6 +178,7 @@ impl PreparedRestore {
         resolve_peers(&target.machine, pid);
         wake_senders(&target.machine, id);
         tokio::spawn(allow_ping(init));
+        self.continue_totals(received.metadata.totals);
         if let Some(health) = received.metadata.health {
             save_health(&target.machine, id, &health);
             let all = if self.sidecars.is_empty() { health.status } else { task_health(&target.machine, id) };
@@ -184,6 +188,19 @@ impl PreparedRestore {
         let packets = PacketBuffers { incoming, outgoing, frozen_us: received.metadata.frozen_us };
         target.lifecycle.packets.put(id, packets);
         Ok(())
+    }
+
+    /// Runs before the commit, so that no scrape sees the counters start from zero.
+    fn continue_totals(&self, mut totals: BTreeMap<u32, Totals>) {
+        let main = InstanceContainer::main(&self.id);
+        for member in self.sidecars.iter().map(|sidecar| &sidecar.member).chain([&main]) {
+            let carried = totals.remove(&member.number);
+            if let Some(Err(error)) =
+                carried.map(|carried| continue_totals(&self.target.machine, member, carried))
+            {
+                tracing::warn!(instance = %member, "the container's metrics start from zero: {error:#}");
+            }
+        }
     }
 
     /// Applies the migration source's metadata about the task's sidecars and init containers, and starts

@@ -7,10 +7,11 @@ use super::stream::MigrationStream;
 use super::task::DumpCandidate;
 use super::trees::{self, SentFiles};
 use crate::clock::{micros, step};
-use crate::instance::{InstanceContainer, list_containers};
+use crate::instance::{InstanceContainer, Links, list_containers, read_totals};
 use crate::machine::Machine;
 use crate::probe::load_health;
 use crate::transfer::{Archive, OutboxItem, SidecarMetadata, TaskMetadata};
+use agent_core::counters::Totals;
 use anyhow::{Context as _, Result};
 use container_checkpoint::criu::image::has_link_remaps;
 use container_checkpoint::dump::DumpPhases;
@@ -33,16 +34,17 @@ pub(super) async fn send_final_state(
 ) -> Result<MigrationStats> {
     let (began_us, started) = (unix_us(), Instant::now());
     let id = &candidate.member.instance;
-    let flows = external_flows(source, id);
+    let (flows, totals) = (external_flows(source, id), final_totals(&source.machine, candidate));
     let SentFiles { mut trees, mut volumes, began_us: files_us, took: files } =
         (&mut dumped.trees).await.context("worker thread panicked")??;
     let memory_bytes = (&mut dumped.memory).await.context("worker thread panicked")?;
     let memory_bytes = memory_bytes.context("failed to send the remaining memory")?;
     source.frozen.record_wait(id, started.elapsed());
     let flows = flows.await.context("worker thread panicked")??;
+    let totals = totals.await.context("worker thread panicked")?;
     let secondary_containers = sidecar_metadata(&source.machine, id)?;
     let health = load_health(&source.machine, id);
-    let metadata = TaskMetadata { frozen_us: dumped.frozen_us, health, flows, secondary_containers };
+    let metadata = TaskMetadata { frozen_us: dumped.frozen_us, health, flows, secondary_containers, totals };
     let dumps: Vec<_> = candidate
         .all()
         .map(|one| (Archive::Checkpoint.for_container(one.member.secondary_name()), one.spec.images.clone()))
@@ -105,6 +107,19 @@ fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<Strin
 fn external_flows(source: &MigrationSource, id: &InstanceId) -> JoinHandle<Result<Vec<Flow>>> {
     let (machine, task) = (source.machine.clone(), source.node.task(id));
     tokio::task::spawn_blocking(move || Ok(machine.network()?.flows(task?.ip)?))
+}
+
+/// Reads the frozen containers' counters in the background. A migration doesn't fail for their sake.
+fn final_totals(machine: &Machine, candidate: &DumpCandidate) -> JoinHandle<BTreeMap<u32, Totals>> {
+    let (machine, members): (_, Vec<_>) =
+        (machine.clone(), candidate.all().map(|one| one.member.clone()).collect());
+    tokio::task::spawn_blocking(move || {
+        let links = Links::read();
+        members
+            .iter()
+            .filter_map(|one| Some((one.number, read_totals(&machine, one, &links).ok()?.1)))
+            .collect()
+    })
 }
 
 fn dump_steps(dumped: &CompletedDump) -> Vec<MigrationStep> {

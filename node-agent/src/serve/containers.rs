@@ -6,12 +6,15 @@ mod copy;
 mod usage;
 
 use super::{AgentService, RpcResult, require_scheduler};
-use crate::rpc::ResponseStream;
+use crate::rpc::{self, ResponseStream};
+use dray_proto::convert::usage_sample;
 use dray_proto::internal::StoredImage;
 use dray_proto::internal::node_container_service_server::NodeContainerService;
+use dray_proto::v1::get_usage_history_request::Subject;
 use dray_proto::v1::{
     AttachRequest, AttachResponse, CommitRequest, CopyInRequest, CopyInResponse, CopyOutRequest,
-    CopyOutResponse, DiffRequest, DiffResponse, StatsRequest, StatsResponse, TopRequest, TopResponse,
+    CopyOutResponse, DiffRequest, DiffResponse, GetUsageHistoryRequest, GetUsageHistoryResponse,
+    StatsRequest, StatsResponse, TopRequest, TopResponse,
 };
 use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
@@ -45,6 +48,21 @@ impl NodeContainerService for AgentService {
     async fn stats(&self, request: Request<StatsRequest>) -> RpcResult<StatsResponse> {
         require_scheduler(&request)?;
         usage::stats(self, &request.get_ref().names).await.map(Response::new)
+    }
+
+    async fn usage_history(
+        &self,
+        request: Request<GetUsageHistoryRequest>,
+    ) -> RpcResult<GetUsageHistoryResponse> {
+        require_scheduler(&request)?;
+        let task = match request.into_inner().subject {
+            Some(Subject::Task(name)) => Some(name.parse().map_err(rpc::invalid_argument)?),
+            Some(Subject::Node(_)) | None => None,
+        };
+        let samples = self.samples.of(task.as_ref()).into_iter();
+        let items =
+            samples.map(|(at_ms, usage)| usage_sample(at_ms, &self.machine.config.name, usage)).collect();
+        Ok(Response::new(GetUsageHistoryResponse { items }))
     }
 
     async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {

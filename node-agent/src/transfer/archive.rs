@@ -6,6 +6,7 @@
 
 use super::coding::decompress;
 use super::{CHUNK_BYTES, Outbox, OutboxItem};
+use agent_core::counters::Totals;
 use agent_core::health::HealthRecord;
 use agent_core::multi_container::ExitedContainer;
 use anyhow::{Result, bail};
@@ -32,6 +33,8 @@ pub(crate) struct TaskMetadata {
     /// The state of the task's sidecars and init containers, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) secondary_containers: BTreeMap<String, SidecarMetadata>,
+    /// The counters of each running container, by its number.
+    pub(crate) totals: BTreeMap<u32, Totals>,
 }
 
 /// The health and exit state of a sidecar or init container, which a migration's target needs.

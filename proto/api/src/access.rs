@@ -19,11 +19,14 @@ pub enum Right {
     Cluster(Role),
 }
 
+/// The right to scrape the schedulers and the nodes, and to discover targets.
+pub const METRICS: Right = Right::Cluster(Metrics);
+
 /// Each right, and the calls that require it.
 const TABLE: &[(Right, &str)] = &[
     (Right::User, "GetIdentity"),
-    (Right::Shared(Metrics), "GetCluster GetBalancer GetNode ListNodes WatchNodes WaitNode"),
-    (Right::Namespace(Metrics), "Stats ListTaskUsage"),
+    (Right::Shared(Metrics), "GetCluster GetBalancer GetNode ListNodes WatchNodes WaitNode ListNodeUsage"),
+    (Right::Namespace(Metrics), "Stats ListTaskUsage GetUsageHistory"),
     (Right::Shared(Viewer), "GetImage ListImages WatchImages InspectImage"),
     (
         Right::Namespace(Viewer),

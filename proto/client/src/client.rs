@@ -11,8 +11,11 @@ use dray_proto::tls::Credentials;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use tonic::body::Body;
+use tonic::codegen::http;
 use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
+use tower::ServiceExt as _;
 
 /// Request timeout unless another one is set.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -127,6 +130,29 @@ impl Client {
             Some((client, response.into_inner()))
         });
         futures::future::join_all(responses).await.into_iter().flatten().collect()
+    }
+
+    /// Passes an encoded request to one scheduler. It can't be repeated, so a failure only makes the next request go to
+    /// the next scheduler.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the scheduler is unreachable.
+    pub async fn forward(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+        let index = self.current.load(Ordering::Relaxed);
+        let SchedulerChannel { name, channel } = &self.schedulers[index];
+        let mut forwarded = http::Request::post(request.uri()).header("te", "trailers");
+        forwarded = forwarded.header(http::header::CONTENT_TYPE, "application/grpc");
+        let forwarded =
+            forwarded.body(request.into_body()).map_err(|error| Status::internal(error.to_string()))?;
+        let response = channel.clone().oneshot(forwarded).await;
+        let response = response.map_err(|_| Status::unavailable(format!("scheduler {name} is unreachable")));
+        let status = response
+            .as_ref()
+            .map_or_else(|status| Some(status.clone()), |ok| Status::from_header_map(ok.headers()));
+        if status.is_some_and(|status| Client::is_retryable(&status)) {
+            self.current.store((index + 1) % self.schedulers.len(), Ordering::Relaxed);
+        }
+        response
     }
 
     /// Like [`Client::call`], with an explicit retry policy and per-attempt timeout. If `attempt` is `None`,

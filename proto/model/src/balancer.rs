@@ -120,7 +120,7 @@ pub struct MigrationHistory {
     /// The freeze time of the last successful migration, or zero if there was none.
     pub freeze_ms: u64,
     /// How many migrations were aborted since the last successful one.
-    failures: u32,
+    pub failures: u32,
 }
 
 const HOUR_MS: u64 = 3_600_000;

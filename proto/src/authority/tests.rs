@@ -30,7 +30,8 @@ async fn connect(client: &Credentials, server: &Credentials) -> Option<(Connecti
     let channel = client.channel_to(&listener.local_addr().unwrap().to_string(), expected).unwrap();
     let mut raft = crate::internal::raft_service_client::RaftServiceClient::new(channel);
     let mut call = tokio::spawn(async move { raft.read_index(crate::internal::ReadIndexRequest {}).await });
-    let mut incoming = server.incoming(listener);
+    let (daemons, others) = server.incoming(listener);
+    let mut incoming = daemons.merge(tokio_stream::wrappers::ReceiverStream::new(others));
     tokio::select! {
         accepted = incoming.next() => Some((accepted?.ok()?, call)),
         _ = &mut call => None,
@@ -42,11 +43,13 @@ async fn accepts(client: &Credentials, server: &Credentials) -> bool {
 }
 
 #[test]
-fn only_a_scheduler_has_dns_names() {
+fn only_a_scheduler_has_its_dns_names() {
     let has_name = |uri: &str| {
         let names =
             CertificateSubject::new(uri.parse().unwrap(), Duration::ZERO).alternative_names().unwrap();
-        names.iter().any(|name| matches!(name, SanType::DnsName(_)))
+        names.iter().any(
+            |name| matches!(name, SanType::DnsName(name) if name.as_str() != crate::tls::NODE_SERVER_NAME),
+        )
     };
     assert!(has_name("dray://scheduler/1") && !has_name("dray://node/scheduler-1"));
 }

@@ -2,8 +2,19 @@
 //! are skipped, and the receiver caps the values at the node's capacity.
 
 use crate::{internal, v1 as wire};
-use dray_model::TaskId;
 use dray_model::usage::{NodeUsage, TaskUsage, UsageHistories, UsageHistory};
+use dray_model::{NodeName, TaskId};
+
+/// Converts what `node` has measured at a time in Unix milliseconds. Zero omits the time.
+pub fn usage_sample(at_ms: u64, node: &NodeName, usage: TaskUsage) -> wire::UsageSample {
+    let TaskUsage { cpu_millis, working_set_bytes, .. } = usage;
+    wire::UsageSample {
+        at: crate::time::from_ms(at_ms),
+        node: node.to_string(),
+        cpu_millis,
+        working_set_bytes,
+    }
+}
 
 impl From<TaskUsage> for wire::TaskUsage {
     fn from(usage: TaskUsage) -> Self {

@@ -177,16 +177,15 @@ impl Credentials {
         config
     }
 
-    /// A public server also accepts HTTP/1.1, and clients without a certificate.
-    pub(crate) fn server_config(&self, is_public: bool) -> io::Result<ServerConfig> {
+    /// A server also accepts clients without a certificate, which may have a token.
+    pub(crate) fn server_config(&self) -> io::Result<ServerConfig> {
         let own = self.certified().ok_or_else(|| io::Error::other("a server needs a certificate"))?;
         let mut config = ServerConfig::builder()
-            .with_client_cert_verifier(self.verifier.for_clients(is_public))
+            .with_client_cert_verifier(self.verifier.for_clients())
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        config.alpn_protocols.extend(is_public.then(|| b"http/1.1".to_vec()));
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(config)
     }
 

@@ -71,8 +71,8 @@ impl Verifier {
         self.is_enrolled.get_or_init(|| is_enrolled);
     }
 
-    pub(super) fn for_clients(self: &Arc<Verifier>, is_public: bool) -> Arc<dyn ClientCertVerifier> {
-        Arc::new(ClientVerifier { verifier: self.clone(), is_public })
+    pub(super) fn for_clients(self: &Arc<Verifier>) -> Arc<dyn ClientCertVerifier> {
+        Arc::new(ClientVerifier { verifier: self.clone() })
     }
 
     /// Starts to watch for changes of trust. Call it before the handshake, so that none is missed.
@@ -178,12 +178,11 @@ impl ServerCertVerifier for Verifier {
 #[derive(Debug)]
 struct ClientVerifier {
     verifier: Arc<Verifier>,
-    is_public: bool,
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        !self.is_public
+        false
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {

@@ -6,15 +6,12 @@
 //! turn.
 
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::state::{DRAIN_REASON_PREFIX, State};
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::OnTimeout;
 use dray_model::{Migration, MigrationPhase, Task};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Prefix of a migration's `reason` text that marks it as requested by a node drain.
-pub(crate) const DRAIN_REASON_PREFIX: &str = "drain of ";
 
 /// All members of a migration's group, including the migration itself.
 pub(crate) fn members_of(state: &State, id: MigrationId) -> Option<Vec<Migration>> {

@@ -17,7 +17,7 @@ pub mod waiting;
 pub(crate) use constraints::{Constraints, SoftRuleScore, mebibytes};
 pub use draining::{DrainPlan, plan_drain};
 pub(crate) use draining::{has_no_state_to_migrate, to_drain};
-pub use migration::{FeasibleMigration, MigrationRequest, check_migration, choose_targets};
+pub use migration::{FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets};
 pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};
 pub(crate) use params::{best_engine, checkpoint_params};
 pub(crate) use ranking::Ranking;

@@ -30,7 +30,11 @@ pub use epochs::{EpochGrant, EpochGrants};
 pub use events::EventLog;
 pub use identity::{ClusterHold, ClusterIdentity, HeldNode};
 pub use keepers::{CHECKPOINT_COPIES, IMAGE_COPIES};
-pub use migrations::{FINISHED_MIGRATIONS_KEPT, Migrations};
+pub(crate) use migrations::DRAIN_REASON_PREFIX;
+pub use migrations::{
+    FINISHED_MIGRATIONS_KEPT, FREEZE_BUCKETS_MS, MigrationResult, MigrationTotals, MigrationTrigger,
+    Migrations, USER_REASON,
+};
 pub use requests::{REQUESTS_KEPT, ReplyCache};
 pub use usage::{NodeAllocation, Reservation};
 pub(crate) use usage::{ResourceClaim, disk, effective_requests, has_stopped};

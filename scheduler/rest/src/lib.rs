@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod call;
+pub mod console;
 mod error;
 mod request;
 mod response;
@@ -21,7 +22,7 @@ mod websocket;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{Method, header};
+use axum::http::{HeaderMap, Method, header};
 use axum::response::{IntoResponse, Response};
 use call::Call;
 use dray_api::route::{self, Input, Mismatch};
@@ -48,6 +49,16 @@ pub fn router(grpc: Routes) -> axum::Router {
 /// Answers a request with an error, in the protocol that it uses, without reading its body.
 pub fn refuse(request: &Request, status: tonic::Status) -> Response {
     if is_grpc(request) { status.into_http() } else { Error::from(status).into_response() }
+}
+
+/// Returns the header `Authorization`, or its equivalent in a WebSocket's subprotocols: `bearer.TOKEN`. A browser can
+/// set no other header there.
+pub fn authorization(headers: &HeaderMap) -> Option<String> {
+    if headers.contains_key(header::AUTHORIZATION) {
+        return Some(request::text(headers, header::AUTHORIZATION).into());
+    }
+    let mut protocols = request::text(headers, header::SEC_WEBSOCKET_PROTOCOL).split(',');
+    protocols.find_map(|protocol| Some(format!("Bearer {}", protocol.trim().strip_prefix("bearer.")?)))
 }
 
 /// Whether a request is a gRPC call rather than REST.
@@ -77,7 +88,9 @@ async fn transcode(grpc: Routes, request: Request) -> Result<Response, Error> {
     let (first, rest) = request::read(route, captures, &head, body).await?;
     let form = response::Form::choose(route, &head.headers);
     let call = Call { grpc, route, head };
-    if route.input == Input::WebSocket {
+    // A browser opens at most six HTTP/1.1 connections to a server, but many more WebSockets.
+    let wants_socket = request::text(&call.head.headers, header::UPGRADE).eq_ignore_ascii_case("websocket");
+    if route.input == Input::WebSocket || (wants_socket && route.call.is_server_streaming()) {
         return websocket::serve(call, first).await;
     }
     form.respond(route, call.start(first, rest).await?).await

@@ -1,4 +1,4 @@
-//! Carries a call in which both sides stream over a WebSocket.
+//! Carries a call that streams over a WebSocket.
 //!
 //! The URL gives the first message. After it, a binary message is the content of the `(body)` field, and a text
 //! message is any other message as JSON. An empty text message ends the client's stream, while closing the socket
@@ -18,6 +18,8 @@ use prost_reflect::DynamicMessage;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
+/// The subprotocol that the server selects. A browser that offers its token as one needs the server to select another.
+const PROTOCOL: &str = "dray";
 /// Maximum size of a message from the client.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// How long a client may take to read the last messages and to close its side.
@@ -37,8 +39,12 @@ pub(crate) async fn serve(mut call: Call, first: DynamicMessage) -> Result<Respo
         let next: Option<DynamicMessage> = receiver.recv().await.ok_or_else(broken_request)?;
         Ok(next.map(|message| (message, receiver)))
     });
-    let responses = call.start(first, rest.boxed()).await?;
-    let upgrade = upgrade.max_message_size(MESSAGE_BYTES_MAX).max_frame_size(MESSAGE_BYTES_MAX);
+    let rest = if route.call.is_client_streaming() { rest.boxed() } else { stream::empty().boxed() };
+    // The subprotocols may have a token, which only the server in front of this crate needs.
+    call.head.headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
+    let responses = call.start(first, rest).await?;
+    let upgrade =
+        upgrade.protocols([PROTOCOL]).max_message_size(MESSAGE_BYTES_MAX).max_frame_size(MESSAGE_BYTES_MAX);
     Ok(upgrade.on_upgrade(move |socket| relay(socket, route, sender, responses)))
 }
 
@@ -60,6 +66,9 @@ async fn receive(source: &mut SplitStream<WebSocket>, route: &Route, sender: Sen
         |error| Error::http(StatusCode::BAD_REQUEST, format!("read from the WebSocket: {error}"));
     while let Some(message) = source.try_next().await.map_err(unreadable)? {
         let next = match message {
+            Message::Binary(_) | Message::Text(_) if !route.call.is_client_streaming() => {
+                return Err(Error::http(StatusCode::BAD_REQUEST, "this call takes no messages"));
+            }
             Message::Binary(bytes) => Some(route.chunk(bytes)),
             Message::Text(text) if text.is_empty() => None,
             Message::Text(text) => Some(route::read_message(&text, &route.call.input())?),

@@ -9,12 +9,14 @@ use crate::usage::{self, UsageDetail, with_metrics};
 use dray_model::resources::ResourceAmounts;
 use dray_model::usage::{UsageHistory, millis};
 use dray_model::{NodeName, TaskId, WorkloadName};
+use dray_proto::convert::usage_sample;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use scheduler_core::balance::{self, BalancePlan, MIGRATIONS_MAX, RebalanceTrigger};
 use scheduler_core::command::PlannedMigration;
 use scheduler_core::load::{ClusterLoad, Metrics, NodeLoad};
 use scheduler_core::{Op, State};
+use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
 use wire::balancer_service_server::BalancerService;
 use wire::explain_request::Subject;
@@ -72,14 +74,15 @@ impl BalancerService for Api {
         &self,
         request: Request<wire::ListTaskUsageRequest>,
     ) -> RpcResult<wire::ListTaskUsageResponse> {
-        let wire::ListTaskUsageRequest { workload, node } = request.into_inner();
+        let wire::ListTaskUsageRequest { workload, nodes } = request.into_inner();
         let workload: Option<WorkloadName> = parse_optional(&workload, "workload")?;
-        let node: Option<NodeName> = parse_optional(&node, "node")?;
+        let named: BTreeSet<NodeName> =
+            nodes.iter().map(|node| parse_field(node, "nodes")).collect::<Result<_, _>>()?;
         workload.iter().try_for_each(|name| self.check_object(&format!("workload/{name}")))?;
         let visible = self.namespaces();
         self.read_barrier().await?;
         let list = |state: &State, metrics: &Metrics, now_ms| {
-            let nodes = state.nodes().keys().filter(|name| node.as_ref().is_none_or(|node| node == *name));
+            let nodes = state.nodes().keys().filter(|name| named.is_empty() || named.contains(*name));
             let all =
                 nodes.flat_map(|node| metrics.tasks_on(state, node, now_ms).map(move |task| (node, task)));
             all.filter(|(_, (task, _))| workload.as_ref().is_none_or(|name| task.workload == *name))
@@ -87,8 +90,33 @@ impl BalancerService for Api {
                 .map(|(node, (task, history))| render_task(state, node, task, history))
                 .collect()
         };
-        let items = with_metrics(&self.cluster, UsageDetail::Histories, list).await;
+        let items = with_metrics(&self.cluster, UsageDetail::HistoriesOf(&named), list).await;
         Ok(Response::new(wire::ListTaskUsageResponse { items }))
+    }
+
+    async fn list_node_usage(
+        &self,
+        _: Request<wire::ListNodeUsageRequest>,
+    ) -> RpcResult<wire::ListNodeUsageResponse> {
+        self.read_barrier().await?;
+        let list = |state: &State, metrics: &Metrics, now_ms| {
+            state
+                .nodes()
+                .keys()
+                .filter_map(|node| Some(usage_sample(0, node, metrics.total(node, now_ms)?)))
+                .collect()
+        };
+        let items = with_metrics(&self.cluster, UsageDetail::Totals, list).await;
+        Ok(Response::new(wire::ListNodeUsageResponse { items }))
+    }
+
+    async fn get_usage_history(
+        &self,
+        request: Request<wire::GetUsageHistoryRequest>,
+    ) -> RpcResult<wire::GetUsageHistoryResponse> {
+        Ok(Response::new(wire::GetUsageHistoryResponse {
+            items: self.usage_history(request.into_inner()).await?,
+        }))
     }
 
     async fn explain(&self, request: Request<wire::ExplainRequest>) -> RpcResult<wire::ExplainResponse> {

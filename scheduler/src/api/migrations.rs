@@ -15,6 +15,7 @@ use dray_proto::time::{from_ms, from_us};
 use dray_proto::v1 as wire;
 use imbl::OrdMap;
 use scheduler_core::place::{ClusterSnapshot, choose_targets};
+use scheduler_core::state::{MigrationTrigger, USER_REASON};
 use scheduler_core::{BlockedTask, Change, Op, Refusal, Reply, State, conditions};
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Code, Request, Response, Status};
@@ -107,7 +108,7 @@ impl Api {
                 tasks: params.tasks.clone(),
                 target: params.target.clone(),
                 overrides: Box::new(params.overrides.clone()),
-                reason: "user".into(),
+                reason: USER_REASON.into(),
                 chosen: chosen.clone(),
             };
             let refused = match self.start_migrations(op, options.clone()).await {
@@ -201,6 +202,7 @@ impl Kind for wire::Migration {
             phase: wire::MigrationPhase::from(m.phase).into(),
             conditions: render_conditions(conditions::of_migration(migration)),
             reason: m.reason,
+            trigger: render_trigger(migration).into(),
             failure: m.failure.unwrap_or_default(),
             params: Some(m.params.into()),
             forced: m.forced,
@@ -233,6 +235,14 @@ impl Kind for wire::Migration {
     /// The progress of a transfer isn't replicated through Raft.
     fn is_volatile(_: &State, migration: &Migration, _: u64) -> bool {
         migration.has_progress()
+    }
+}
+
+fn render_trigger(migration: &Migration) -> wire::MigrationTrigger {
+    match MigrationTrigger::of(migration) {
+        MigrationTrigger::User => wire::MigrationTrigger::User,
+        MigrationTrigger::Drain => wire::MigrationTrigger::Drain,
+        MigrationTrigger::Balancer => wire::MigrationTrigger::Balancer,
     }
 }
 

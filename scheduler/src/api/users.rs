@@ -5,12 +5,17 @@ use super::kind::{Kind, View, created, reads};
 use super::objects::{changed, stored_as_object};
 use super::stream::ResponseStream;
 use super::{Api, WriteOptions};
-use crate::auth::user::{hash, new_token};
+use crate::auth::user::{Credential, hash, new_token};
+use crate::caller::{Caller, Claim};
 use crate::cluster::RpcResult;
+use crate::raft::error::ReadError;
 use dray_api::manifest::Definition;
 use dray_api::spec::Message as _;
 use dray_model::object::user::{TOKEN_LIFETIME_MAX, Token};
 use dray_model::object::{ObjectSpec, StoredObject};
+use dray_proto::internal::access_service_server::AccessService;
+use dray_proto::internal::{CheckMetricsAccessResponse, UserCredential, user_credential};
+use dray_proto::status::Reason;
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;
 use ring::rand::{SystemRandom, generate};
@@ -93,6 +98,25 @@ impl UserService for Api {
         request: Request<wire::ExportAuditLogRequest>,
     ) -> RpcResult<Self::ExportAuditLogStream> {
         Ok(self.merged_audit_logs(request.into_inner()))
+    }
+}
+
+#[tonic::async_trait]
+impl AccessService for Api {
+    async fn check_metrics_access(
+        &self,
+        request: Request<UserCredential>,
+    ) -> RpcResult<CheckMetricsAccessResponse> {
+        // An empty scheduler knows no user, which is no verdict.
+        self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
+        let credential = match required(request.into_inner().credential, "credential")? {
+            user_credential::Credential::Authorization(header) => Credential::of_header(&header),
+            user_credential::Credential::User(name) => Ok(Credential::Certificate(name)),
+        };
+        let credential = credential.map_err(|error| Reason::Unauthenticated.status(error.to_string()))?;
+        let claim = Claim { credential, address: None, call: "Metrics", right: dray_api::access::METRICS };
+        Caller::authenticate(&self.cluster, &self.audit, claim)?.check_call()?;
+        Ok(Response::new(CheckMetricsAccessResponse {}))
     }
 }
 

@@ -15,6 +15,7 @@ use super::peers::Peers;
 use super::ring::ChangeRing;
 use super::snapshot_file::StagedSnapshot;
 use super::transport::{LinkEvent, Transport};
+use crate::instruments::Instruments;
 use dray_linux::clock::unix_ms;
 use dray_model::ClusterId;
 use parking_lot::{Mutex, RwLock};
@@ -91,6 +92,7 @@ struct Shared {
     /// The nodes whose assignments may have changed through the Raft log entries applied since the last
     /// [`RaftHandle::take_affected`].
     affected: Mutex<AffectedNodes>,
+    instruments: Instruments,
 }
 
 impl Shared {
@@ -143,6 +145,7 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
         status: watch::Sender::new(RaftStatus::default()),
         applied: watch::Sender::new(applied),
         affected: Mutex::default(),
+        instruments: Instruments::default(),
     });
     let (drafts, drafted) = mpsc::channel(1);
     let mut host = Host {
@@ -227,6 +230,10 @@ impl RaftHandle {
     /// Fails if this scheduler is empty or knows a leader.
     pub async fn recover(&self, address: SocketAddr) -> Result<(), InitializeError> {
         self.initialize_with(Box::new(move |replica| replica.recover(address, unix_ms()))).await
+    }
+
+    pub fn instruments(&self) -> &Instruments {
+        &self.shared.instruments
     }
 
     /// Returns the term and the index of the last log entry.
@@ -422,7 +429,9 @@ impl Host {
         let Some(mut effects) = shared.0.ready()? else { return Ok(None) };
         self.send(std::mem::take(&mut effects.early), &mut shared.0);
         if !effects.persist.is_empty() {
+            let started = Instant::now();
             self.log.save(std::mem::take(&mut effects.persist))?;
+            parts.instruments.log_writes.observe(started.elapsed().as_secs_f64());
         }
         self.peers.set_members(shared.0.state().members());
         // This must follow the save, which may remove all other snapshot files.

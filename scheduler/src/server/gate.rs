@@ -10,12 +10,12 @@ use crate::auth::denied;
 use crate::auth::user::Credential;
 use crate::caller::{Caller, Claim};
 use crate::cluster::Cluster;
+use crate::metrics;
 use crate::raft::error::ReadError;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
-use axum::http::header::AUTHORIZATION;
 use axum::middleware::Next;
 use axum::response::Response;
 use bytes::Bytes;
@@ -28,7 +28,7 @@ use hyper::body::{Body as HttpBody, Frame};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -62,12 +62,25 @@ pub(super) async fn admit(
     if path.starts_with("/dray.internal.") {
         return next.run(request).await;
     }
-    match gate.admit(claim(&request, &origin), &origin).await {
+    let (started, (call, right)) = match requirement(&request) {
+        Ok(found) => (Instant::now(), found),
+        Err(status) => return scheduler_rest::refuse(&request, status),
+    };
+    let claim = credential(request.headers(), &origin).map(|credential| Claim {
+        credential,
+        address: origin.address(),
+        call,
+        right,
+    });
+    match gate.admit(claim, &origin).await {
         Ok(caller) => {
             request.extensions_mut().insert(Arc::new(caller));
             next.run(request).await
         }
-        Err(status) => scheduler_rest::refuse(&request, status),
+        Err(status) => {
+            gate.cluster.handle().instruments().record_call(call, status.code(), started.elapsed());
+            scheduler_rest::refuse(&request, status)
+        }
     }
 }
 
@@ -107,26 +120,28 @@ impl Gate {
     }
 }
 
-fn claim(request: &Request, origin: &Origin) -> Result<Claim, Status> {
-    let credential = credential(request.headers(), origin)?;
+/// Returns the name of a request's call, and the right that it requires.
+fn requirement(request: &Request) -> Result<(&'static str, Right), Status> {
     let path = request.uri().path();
+    if path.starts_with(metrics::PATH) {
+        return Ok(("Metrics", access::METRICS));
+    }
     let name = match scheduler_rest::is_grpc(request) {
         true => path.strip_prefix("/dray.v1.").map(|rest| rest.split_once('/').unwrap_or_default().1),
         false => {
             dray_api::route::find(request.method().as_str(), path).ok().map(|(route, _)| route.call.name())
         }
     };
-    let (call, right) = match name {
-        Some(name) => access::find(name).ok_or_else(|| Status::unimplemented("the API has no such call"))?,
-        None => ("", Right::User),
-    };
-    Ok(Claim { credential, address: origin.address(), call, right })
+    match name {
+        Some(name) => access::find(name).ok_or_else(|| Status::unimplemented("the API has no such call")),
+        None => Ok(("", Right::User)),
+    }
 }
 
 /// A token takes precedence over what the connection says.
 fn credential(headers: &HeaderMap, origin: &Origin) -> Result<Credential, Status> {
-    if let Some(header) = headers.get(AUTHORIZATION) {
-        let parsed = Credential::of_header(header.to_str().unwrap_or_default());
+    if let Some(header) = scheduler_rest::authorization(headers) {
+        let parsed = Credential::of_header(&header);
         return parsed.map_err(|error| Reason::Unauthenticated.status(error.to_string()));
     }
     match origin.peer().map(|client| client.as_ref().map(|certificate| &certificate.peer)) {
@@ -142,6 +157,7 @@ pub(super) async fn supervise(request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Arc<Caller>>().cloned() else {
         return next.run(request).await;
     };
+    let started = Instant::now();
     // The request needs its own check, because the response isn't polled while the client doesn't read it.
     let request = request.map(|body| Supervised::wrap(body, &caller, Direction::Request));
     // Cancel safe: handlers are cancelled whenever a client disconnects.
@@ -149,7 +165,9 @@ pub(super) async fn supervise(request: Request, next: Next) -> Response {
         response = next.run(request) => response,
         status = caller.clone().revoked() => status.into_http(),
     };
-    if let Some(status) = failure(response.headers()) {
+    let failed = failure(response.headers());
+    caller.record(failed.as_ref().map_or(Code::Ok, Status::code), started.elapsed());
+    if let Some(status) = failed {
         caller.audit_failure(&status).await;
         return response;
     }

@@ -78,10 +78,11 @@ const CLUSTER: Tests = &[
     ),
 ];
 
-/// The end-to-end tests of calls that need real nodes. They make the calls through `clusterctl`.
+/// The end-to-end tests of calls that need real nodes. They make the calls through `clusterctl` or the console.
 const END_TO_END: Tests = &[
     ("balancing::rebalances_hot_node_but_ignores_throttled_task", "ListTaskUsage"),
     ("checkpoints::restore_rolls_back_memory_and_files", "CreateCheckpoint RestoreCheckpoint"),
+    ("console::console_operates_a_cluster_under_a_client", "ListNodeUsage GetUsageHistory"),
     ("network::drain_waits_for_connections_until_interrupted", "ListConnections"),
     ("precopy::migration_group_is_atomic", "CreateMigrationGroup"),
     ("recovery::drain_and_rebalance_restart_no_task", "Rebalance"),

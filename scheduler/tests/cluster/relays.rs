@@ -57,7 +57,7 @@ impl FakePeer {
         let mut server = Server::builder();
         let served = server.add_service(PeerServiceServer::new(self.clone()));
         let served = served.add_service(NodeImageServiceServer::new(self.clone()));
-        tokio::spawn(served.serve_with_incoming(credentials.incoming(listener)));
+        tokio::spawn(served.serve_with_incoming(credentials.incoming(listener).0));
         internal::Hello { peer_address, ..hello(name) }
     }
 }

@@ -14,6 +14,7 @@
 //! The harness doesn't sleep for results: [`wait`] polls a condition until a deadline.
 
 pub mod app_fixture;
+pub mod background;
 pub mod churn;
 pub mod client;
 pub mod cluster;

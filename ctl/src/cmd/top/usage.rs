@@ -72,7 +72,10 @@ pub(crate) async fn fetch_task_usage(
     workload: &str,
     node: &str,
 ) -> anyhow::Result<Vec<MeasuredTask>> {
-    let request = ListTaskUsageRequest { workload: workload.into(), node: node.into() };
+    let request = ListTaskUsageRequest {
+        workload: workload.into(),
+        nodes: node.split_terminator(',').map(String::from).collect(),
+    };
     let list = async |channel| {
         BalancerServiceClient::new(channel)
             .max_decoding_message_size(RESPONSE_BYTES_MAX)

@@ -18,6 +18,14 @@ use dray_linux::error::OsContext;
 pub struct CgroupUsage {
     /// Cumulative CPU time across all CPUs, in microseconds.
     pub cpu_us: u64,
+    /// The part of `cpu_us` in user mode, as sampled at timer ticks.
+    pub user_us: u64,
+    /// The part of `cpu_us` in the kernel, as sampled at timer ticks.
+    pub system_us: u64,
+    /// Periods in which the CPU quota was enforced.
+    pub periods: u64,
+    /// Periods in which the CPU quota was used up.
+    pub throttled_periods: u64,
     /// Cumulative time throttled by the CPU quota, in microseconds.
     pub throttled_us: u64,
     /// Memory charged to the cgroup, including page cache.
@@ -26,6 +34,8 @@ pub struct CgroupUsage {
     pub working_set_bytes: u64,
     /// Charged memory minus all page cache. The kernel can free it only by killing processes.
     pub unreclaimable_bytes: u64,
+    pub anonymous_bytes: u64,
+    pub cache_bytes: u64,
     /// Number of processes and threads.
     pub pids: u64,
     /// Number of processes killed by the OOM killer.
@@ -65,14 +75,15 @@ impl Cgroup {
             ..CgroupUsage::default()
         };
         if let Some(hierarchy) = self.hierarchy(Controller::Cpu) {
-            usage.throttled_us = throttled_us(hierarchy)?;
+            usage.read_cpu_stat(hierarchy)?;
         }
-        if let Some(hierarchy) = self.hierarchy(Controller::Cpuacct) {
-            usage.cpu_us = cpu_us(hierarchy)?;
+        if let Some(hierarchy) =
+            self.hierarchy(Controller::Cpuacct).filter(|one| one.version == CgroupVersion::V1)
+        {
+            usage.read_cpuacct(&hierarchy.dir)?;
         }
         if let Some(hierarchy) = self.hierarchy(Controller::Memory) {
-            [usage.memory_bytes, usage.working_set_bytes, usage.unreclaimable_bytes] =
-                memory_bytes(hierarchy)?;
+            usage.read_memory(hierarchy)?;
         }
         if let Some(hierarchy) = self.hierarchy(Controller::Pids) {
             usage.pids = number(&hierarchy.dir, "pids.current")?;
@@ -127,30 +138,45 @@ impl Cgroup {
     }
 }
 
-fn throttled_us(hierarchy: &Hierarchy) -> Result<u64, CgroupError> {
-    match hierarchy.version {
-        CgroupVersion::V1 => Ok(keyed(&hierarchy.dir, "cpu.stat", "throttled_time")? / 1000),
-        CgroupVersion::V2 => keyed(&hierarchy.dir, "cpu.stat", "throttled_usec"),
+impl CgroupUsage {
+    fn read_cpu_stat(&mut self, hierarchy: &Hierarchy) -> Result<(), CgroupError> {
+        let stat = parsed(&hierarchy.dir, "cpu.stat", flat_keyed_to_hashmap)?;
+        let of = |key| value(&stat, key);
+        [self.periods, self.throttled_periods] = ["nr_periods", "nr_throttled"].map(of);
+        match hierarchy.version {
+            CgroupVersion::V1 => self.throttled_us = of("throttled_time") / 1000,
+            CgroupVersion::V2 => {
+                [self.cpu_us, self.user_us, self.system_us, self.throttled_us] =
+                    ["usage_usec", "user_usec", "system_usec", "throttled_usec"].map(of);
+            }
+        }
+        Ok(())
     }
-}
 
-fn cpu_us(hierarchy: &Hierarchy) -> Result<u64, CgroupError> {
-    match hierarchy.version {
-        CgroupVersion::V1 => Ok(number(&hierarchy.dir, "cpuacct.usage")? / 1000),
-        CgroupVersion::V2 => keyed(&hierarchy.dir, "cpu.stat", "usage_usec"),
+    fn read_cpuacct(&mut self, dir: &Path) -> Result<(), CgroupError> {
+        let ticks = parsed(dir, "cpuacct.stat", flat_keyed_to_hashmap)?;
+        [self.user_us, self.system_us] =
+            ["user", "system"].map(|key| value(&ticks, key) * 1_000_000 / procfs::ticks_per_second());
+        self.cpu_us = number(dir, "cpuacct.usage")? / 1000;
+        Ok(())
     }
-}
 
-/// Returns `[charged, working set, unreclaimable]` memory in bytes.
-fn memory_bytes(hierarchy: &Hierarchy) -> Result<[u64; 3], CgroupError> {
-    let (file, prefix) = match hierarchy.version {
-        CgroupVersion::V1 => ("memory.usage_in_bytes", "total_"),
-        CgroupVersion::V2 => ("memory.current", ""),
-    };
-    let (charged, stat) =
-        (number(&hierarchy.dir, file)?, parsed(&hierarchy.dir, "memory.stat", flat_keyed_to_hashmap)?);
-    let working_set = charged.saturating_sub(value(&stat, &format!("{prefix}inactive_file")));
-    Ok([charged, working_set, working_set.saturating_sub(value(&stat, &format!("{prefix}active_file")))])
+    fn read_memory(&mut self, hierarchy: &Hierarchy) -> Result<(), CgroupError> {
+        let (file, keys) = match hierarchy.version {
+            CgroupVersion::V1 => (
+                "memory.usage_in_bytes",
+                ["total_inactive_file", "total_active_file", "total_rss", "total_cache"],
+            ),
+            CgroupVersion::V2 => ("memory.current", ["inactive_file", "active_file", "anon", "file"]),
+        };
+        self.memory_bytes = number(&hierarchy.dir, file)?;
+        let stat = parsed(&hierarchy.dir, "memory.stat", flat_keyed_to_hashmap)?;
+        let [inactive, active, anonymous, cache] = keys.map(|key| value(&stat, key));
+        self.working_set_bytes = self.memory_bytes.saturating_sub(inactive);
+        self.unreclaimable_bytes = self.working_set_bytes.saturating_sub(active);
+        (self.anonymous_bytes, self.cache_bytes) = (anonymous, cache);
+        Ok(())
+    }
 }
 
 /// Sums I/O over all devices. `None` if the io controller is not delegated to this cgroup.

@@ -18,6 +18,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use humantime::format_rfc3339_micros;
 use serde::Serialize;
 
+use super::journal::Journal;
 use crate::bundle::LogLimits;
 
 /// Lists the log files in `dir`, keyed by starting offset. Empty if the directory does not exist.
@@ -62,6 +63,8 @@ pub(super) struct LogWriter {
     pending: Vec<u8>,
     /// Whether the last log record was a partial line (without a newline).
     within_line: bool,
+    /// Also gets every record.
+    pub(super) journal: Option<Journal>,
 }
 
 impl LogWriter {
@@ -83,12 +86,14 @@ impl LogWriter {
             written,
             pending: Vec::new(),
             within_line: false,
+            journal: None,
         })
     }
 
     /// Reopens the log after files from another node have been copied into its directory.
     pub(super) fn reopen(&mut self) -> io::Result<()> {
-        *self = Self::open(&self.dir, self.limits)?;
+        let files = Self::open(&self.dir, self.limits)?;
+        *self = Self { journal: self.journal.take(), ..files };
         Ok(())
     }
 
@@ -99,6 +104,7 @@ impl LogWriter {
 
     /// Buffers one log record until [`LogWriter::flush`].
     pub(super) fn push(&mut self, stream: &'static str, text: &[u8], is_partial: bool) -> io::Result<()> {
+        self.journal.iter_mut().for_each(|journal| journal.push(stream, text, is_partial));
         let b = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
         let m = str::from_utf8(text).unwrap_or_default();
         let before = self.pending.len();
@@ -111,7 +117,7 @@ impl LogWriter {
         self.within_line = is_partial;
         if self.written + self.pending.len() as u64 > most && self.written + before as u64 > 0 {
             let line = self.pending.split_off(before);
-            self.flush()?;
+            self.write_pending()?;
             self.rotate()?;
             self.pending = line;
         }
@@ -120,6 +126,11 @@ impl LogWriter {
 
     /// Writes the buffered records to the current log file.
     pub(super) fn flush(&mut self) -> io::Result<()> {
+        self.journal.iter_mut().for_each(Journal::end_batch);
+        self.write_pending()
+    }
+
+    fn write_pending(&mut self) -> io::Result<()> {
         let pending = std::mem::take(&mut self.pending);
         if let Err(cause) = self.file.write_all(&pending) {
             // Truncate a partial write (for example on a full disk), which would corrupt the next record.

@@ -121,7 +121,8 @@ impl Shim {
 
     /// Opens the log, creates the stdio pipes, and returns the container's ends.
     pub(super) fn open_output(&mut self) -> io::Result<ContainerEnds> {
-        let log = LogWriter::open(&self.dir.join("logs"), self.bundle.logs)?;
+        let mut log = LogWriter::open(&self.dir.join("logs"), self.bundle.logs)?;
+        log.journal = self.bundle.journal.as_ref().map(super::journal::Journal::new).transpose()?;
         let (mut output, mut ends) = ContainerIo::new(log, self.bundle.root_id())?;
         if self.bundle.has_input_pipe() {
             ends.stdin = Some(output.open_input(self.bundle.root_id())?);

@@ -63,6 +63,7 @@ impl Node {
             secret_env: None,
             role: container_runtime::ContainerRole::Standalone,
             logs: LogLimits::default(),
+            journal: None,
             files: Vec::new(),
             instance,
         }

@@ -2,13 +2,18 @@
 
 use super::volumes;
 use crate::migration_group;
-use crate::state::State;
+use crate::state::{MigrationResult, State};
 use dray_model::ids::MigrationId;
 use dray_model::{Migration, MigrationPhase, Task};
 
 /// Aborts a migration, and the others in its migration group, unless they are already committed or aborted.
 /// Returns whether it did. The source nodes keep ownership of the tasks.
-pub(super) fn abort_undecided(state: &mut State, id: MigrationId, failure: &str) -> bool {
+pub(super) fn abort_undecided(
+    state: &mut State,
+    id: MigrationId,
+    result: MigrationResult,
+    failure: &str,
+) -> bool {
     let members = migration_group::members_of(state, id).unwrap_or_default();
     // A group aborts atomically, just as it commits.
     if members.is_empty() || !members.iter().all(Migration::is_undecided) {
@@ -17,6 +22,7 @@ pub(super) fn abort_undecided(state: &mut State, id: MigrationId, failure: &str)
     for member in members {
         let failure =
             if member.id == id { failure.to_owned() } else { format!("group member {id} failed: {failure}") };
+        state.count_migration(&member, result);
         abort_one(state, member, failure);
     }
     true
@@ -48,15 +54,20 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
 /// Aborts the task's migration, if it has one that is neither committed nor aborted yet.
 pub(super) fn abort_of_task(state: &mut State, task: &Task, failure: &str) {
     if let Some(id) = task.migration {
-        abort_undecided(state, id, failure);
+        abort_undecided(state, id, MigrationResult::Cancelled, failure);
     }
 }
 
 /// Aborts all migrations that satisfy a condition and are neither committed nor aborted yet.
-pub(super) fn abort_where(state: &mut State, failure: &str, condition: impl Fn(&Migration) -> bool) {
+pub(super) fn abort_where(
+    state: &mut State,
+    result: MigrationResult,
+    failure: &str,
+    condition: impl Fn(&Migration) -> bool,
+) {
     let open = state.migrations().values().filter(|m| m.is_undecided() && condition(m));
     let ids: Vec<MigrationId> = open.map(|m| m.id).collect();
     for id in ids {
-        abort_undecided(state, id, failure);
+        abort_undecided(state, id, result, failure);
     }
 }

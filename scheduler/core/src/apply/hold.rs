@@ -96,7 +96,12 @@ pub(super) fn resume(state: &mut State, ignore_missing_nodes: bool, expected: Op
         return Err(Refusal::NodesMissing { nodes: named.join(", ") + more });
     }
     // Adoption reopens those that a node has seen committed.
-    abort_where(state, "the cluster was resumed from an old log", |_| true);
+    abort_where(
+        state,
+        crate::state::MigrationResult::Cancelled,
+        "the cluster was resumed from an old log",
+        |_| true,
+    );
     let differences = adopt(state);
     state.identity_mut().resume(ignore_missing_nodes);
     state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);

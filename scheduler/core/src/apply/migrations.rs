@@ -10,7 +10,7 @@ use crate::place::{
     ClusterSnapshot, FeasibleMigration, MigrationRequest, TargetSelection, check_migration, check_migrations,
 };
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::state::{MigrationResult, State};
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
 use dray_model::migration::{MigrationStats, PhaseTime};
 use dray_model::spec::MigrationOverrides;
@@ -144,6 +144,18 @@ pub(super) fn force(state: &mut State, id: MigrationId) -> OpResult {
 }
 
 pub(super) fn abort(state: &mut State, id: MigrationId, failure: &str) -> OpResult {
-    let phase = state.migration(id).ok_or(Refusal::UnknownMigration { id })?.phase;
-    abort_undecided(state, id, failure).then_some(Reply::Done).ok_or(Refusal::MigrationDecided { id, phase })
+    let migration = state.migration(id).ok_or(Refusal::UnknownMigration { id })?;
+    let phase = migration.phase;
+    let result = if state.user().is_some() {
+        MigrationResult::Cancelled
+    } else if phase == MigrationPhase::Requested {
+        MigrationResult::Infeasible
+    } else if state.is_ready(&migration.source) {
+        MigrationResult::TimedOut
+    } else {
+        MigrationResult::NodeLost
+    };
+    abort_undecided(state, id, result, failure)
+        .then_some(Reply::Done)
+        .ok_or(Refusal::MigrationDecided { id, phase })
 }

@@ -118,7 +118,7 @@ pub(super) fn check_session(state: &State, name: &NodeName, session: u64) -> Res
 /// The freeze timeout bounds that wait.
 fn abort_of_node(state: &mut State, name: &NodeName, failure: &str) {
     fail_where(state, &format!("{name} {failure}"), |checkpoint| checkpoint.node == *name);
-    abort_where(state, &format!("{name} {failure}"), |m| {
+    abort_where(state, crate::state::MigrationResult::NodeLost, &format!("{name} {failure}"), |m| {
         m.target == *name || (m.source == *name && m.phase < MigrationPhase::Prepared)
     });
     let now_ms = state.clock_ms();

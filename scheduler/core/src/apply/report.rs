@@ -7,7 +7,7 @@ use crate::command::NodeReport;
 use crate::migration_group;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
-use crate::state::{State, has_stopped};
+use crate::state::{MigrationResult, State, has_stopped};
 use dray_model::assignment::{MigrationReport, TaskReport};
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::{Milestone, Side};
@@ -161,7 +161,12 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
         (Side::Target, Milestone::Filled) => finish_postcopy(state, &migration),
         (Side::Source, Milestone::Cleaned) => mark_source_cleaned(state, migration),
         (Side::Source | Side::Target, Milestone::Failed { failure }) => {
-            abort_undecided(state, migration.id, &with_node_prefix(&migration, node, failure));
+            abort_undecided(
+                state,
+                migration.id,
+                MigrationResult::Failed,
+                &with_node_prefix(&migration, node, failure),
+            );
         }
         // Includes a target that cleaned up after an abort, which nothing waits for.
         (Side::Target, Milestone::Cleaned)
@@ -187,7 +192,12 @@ fn with_node_prefix(migration: &Migration, reporter: &NodeName, failure: &str) -
 
 /// Advances a migration's phase. No event is emitted, because the migration records the time of each phase.
 fn advance(state: &mut State, mut migration: Migration, to: MigrationPhase) {
+    // The report that ends this phase has the freeze time.
+    let was_committed = migration.phase == MigrationPhase::Committed;
     if migration.advance(to, state.clock_ms()) {
+        if was_committed {
+            state.count_migration(&migration, MigrationResult::Succeeded);
+        }
         state.put_migration(migration);
     }
 }

@@ -57,6 +57,15 @@ pub fn check_migration(
     Ok(FeasibleMigration { source: source.name.clone(), target: target.name.clone(), params })
 }
 
+/// Whether a task's manifest and node allow it to migrate, wherever to. Its processes may still have a blocker.
+pub fn can_migrate(state: &State, task: &Task) -> bool {
+    let (Some(node), Some(template)) = (state.node_of(task), state.template_of(task)) else { return false };
+    let mut paths = template.containers.iter().flat_map(|container| &container.host_paths);
+    policy(state, MigrationRequest::new(&task.id)).is_ok_and(|policy| policy.mode != MigrationMode::Never)
+        && check_can_dump(node).is_ok()
+        && paths.all(|host| node.info.capabilities.host_paths.get(&host.path) == Some(&true))
+}
+
 /// Returns the constraints on a task's target node, its effective migration policy, and its source node.
 ///
 /// # Errors

@@ -7,12 +7,12 @@
 use super::{Plan, PlannerConfig};
 use crate::command::Op;
 use crate::disruption_budget::DisruptionBudgets;
-use crate::migration_group::{DRAIN_REASON_PREFIX, drain_retries_exhausted, failed_since};
+use crate::migration_group::{drain_retries_exhausted, failed_since};
 use crate::place::{
     ClusterSnapshot, DrainPlan, MigrationRequest, check_migration, has_no_state_to_migrate, plan_drain,
     to_drain,
 };
-use crate::state::State;
+use crate::state::{DRAIN_REASON_PREFIX, State};
 use dray_model::ids::NodeName;
 use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node, Task};
 use std::collections::BTreeSet;

@@ -9,6 +9,11 @@ use std::collections::{BTreeSet, VecDeque};
 /// Number of finished migrations retained.
 pub const FINISHED_MIGRATIONS_KEPT: usize = 200;
 
+/// The reason of a migration that a user has asked for, before the user's name.
+pub const USER_REASON: &str = "user";
+/// Starts the reason of a drain's migrations.
+pub(crate) const DRAIN_REASON_PREFIX: &str = "drain of ";
+
 /// The table of in-progress and recently finished migrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migrations {
@@ -20,6 +25,77 @@ pub struct Migrations {
     /// Committed migrations whose source cleaned up before the target resumed the task. They finish when the
     /// target resumes it.
     pub(super) cleaned: BTreeSet<MigrationId>,
+    pub(super) totals: MigrationTotals,
+}
+
+/// Upper bounds of the histogram of freeze times.
+pub const FREEZE_BUCKETS_MS: [u64; 12] =
+    [25, 50, 75, 100, 150, 250, 500, 1_000, 2_500, 5_000, 10_000, 30_000];
+
+/// Statistics of all migrations that the cluster has finished. They are replicated, so they survive an election.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationTotals {
+    counts: [[u64; MigrationResult::ALL.len()]; MigrationTrigger::ALL.len()],
+    /// The freezes in each of [`FREEZE_BUCKETS_MS`], and the longer ones.
+    pub freezes: [u64; FREEZE_BUCKETS_MS.len() + 1],
+    pub freeze_us: u64,
+    pub sent_bytes: u64,
+}
+
+/// What has started a migration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MigrationTrigger {
+    User,
+    Drain,
+    Balancer,
+}
+
+/// How a migration has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MigrationResult {
+    Succeeded,
+    /// A node found a blocker, or a step failed.
+    Failed,
+    TimedOut,
+    NodeLost,
+    /// The migration became impossible while it was queued.
+    Infeasible,
+    /// By a user, or because the task was stopped.
+    Cancelled,
+}
+
+impl MigrationTrigger {
+    pub const ALL: [MigrationTrigger; 3] = [Self::User, Self::Drain, Self::Balancer];
+
+    pub fn of(migration: &Migration) -> MigrationTrigger {
+        match &migration.reason {
+            reason if reason.starts_with(USER_REASON) => MigrationTrigger::User,
+            reason if reason.starts_with(DRAIN_REASON_PREFIX) => MigrationTrigger::Drain,
+            _ => MigrationTrigger::Balancer,
+        }
+    }
+}
+
+impl MigrationResult {
+    pub const ALL: [MigrationResult; 6] =
+        [Self::Succeeded, Self::Failed, Self::TimedOut, Self::NodeLost, Self::Infeasible, Self::Cancelled];
+}
+
+impl MigrationTotals {
+    pub fn count(&self, trigger: MigrationTrigger, result: MigrationResult) -> u64 {
+        self.counts[trigger as usize][result as usize]
+    }
+
+    pub(super) fn record(&mut self, migration: &Migration, result: MigrationResult) {
+        self.counts[MigrationTrigger::of(migration) as usize][result as usize] += 1;
+        let stats = &migration.stats;
+        // A target that is lost after the commit reports no freeze time.
+        if result == MigrationResult::Succeeded && stats.freeze_us > 0 {
+            self.freezes[FREEZE_BUCKETS_MS.partition_point(|ms| ms * 1000 < stats.freeze_us)] += 1;
+            self.freeze_us = self.freeze_us.saturating_add(stats.freeze_us);
+            self.sent_bytes = self.sent_bytes.saturating_add(stats.bytes.total());
+        }
+    }
 }
 
 impl Migrations {
@@ -47,5 +123,15 @@ impl Migrations {
         let forgotten = self.finished.pop_front()?;
         self.records.remove(&forgotten);
         Some(forgotten)
+    }
+}
+
+impl super::State {
+    pub fn migration_totals(&self) -> &MigrationTotals {
+        &self.tables.migrations.totals
+    }
+
+    pub(crate) fn count_migration(&mut self, migration: &Migration, result: MigrationResult) {
+        self.tables.migrations.totals.record(migration, result);
     }
 }

@@ -80,6 +80,7 @@ impl Bench {
             secret_env: None,
             role: container_runtime::ContainerRole::Standalone,
             logs: LogLimits::default(),
+            journal: None,
             files: Vec::new(),
             instance,
         })

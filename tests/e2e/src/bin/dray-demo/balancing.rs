@@ -29,6 +29,7 @@ pub(crate) fn run(name: &str, log: &dyn Fn(&str)) -> Result<String> {
     log(&format!("clusterctl local up --node-cpu {NODE_CPU}: starting a cluster of 3 small nodes"));
     let mut summary = String::new();
     with_limits(name, ClusterSize { schedulers: 1, nodes: 3 }, (NODE_CPU, "512Mi"), |cluster| {
+        let _console = crate::scenario::serve_console(cluster, log)?;
         let timeline = record(cluster, &start(cluster, log)?, log)?;
         summary = summarize(&timeline)?;
         let file = repository().join("target/balancing.svg");

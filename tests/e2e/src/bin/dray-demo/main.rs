@@ -10,7 +10,7 @@ mod scenario;
 mod table;
 
 use anyhow::{Context, Result};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, ClusterSize, built_binaries_dir, with_cluster};
 use dray_e2e::interrupt;
 use scenario::ScenarioResult;
 use std::process::ExitCode;
@@ -42,13 +42,34 @@ fn run() -> Result<()> {
     log("clusterctl local up: starting a cluster of 3 schedulers and 3 nodes");
     let mut results = Vec::new();
     with_cluster(NAME, SIZE, |cluster| {
+        let console = scenario::serve_console(cluster, &log)?;
         results = run_migration_scenarios(cluster, &log)?;
+        drop(console);
+        if std::env::args().any(|argument| argument == "--keep") {
+            print_summary(&balanced, &results);
+            return exit_and_keep(cluster);
+        }
         Ok(())
     })?;
     log("cleaned up: no processes, namespaces, mounts, cgroups, network links or addresses are left behind");
+    print_summary(&balanced, &results);
+    Ok(())
+}
+
+fn print_summary(balanced: &str, results: &[ScenarioResult]) {
     println!("\nSummary (all checks passed):\n{balanced}");
     results.iter().for_each(|act| println!("{}", act.summary_item()));
-    Ok(())
+}
+
+/// Exits without the teardown, so that the cluster stays up.
+fn exit_and_keep(cluster: &Cluster) -> Result<()> {
+    cluster.ctl(&["balancer", "--mode", "auto"])?;
+    let (dir, binaries) = (cluster.dir().display(), built_binaries_dir()?);
+    println!("\nThe cluster is still up:\n  export DRAY_LOCAL_DIR={dir} PATH={}:$PATH", binaries.display());
+    println!(
+        "  clusterctl ui            # the web console\n  clusterctl local down    # removes the cluster"
+    );
+    std::process::exit(0)
 }
 
 /// Runs the Redis and PostgreSQL scenarios, prints their statistics and verifies the results.

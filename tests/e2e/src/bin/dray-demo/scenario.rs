@@ -1,7 +1,9 @@
 //! The results of one demo scenario: an application's migrations and what its clients observed.
 
 use anyhow::{Result, ensure};
+use dray_e2e::background::Background;
 use dray_e2e::client::{ClientStats, now_us};
+use dray_e2e::cluster::Cluster;
 use dray_e2e::view::Migration;
 use std::time::Duration;
 
@@ -79,4 +81,14 @@ impl ScenarioResult {
         }
         Ok(())
     }
+}
+
+/// Runs `clusterctl ui` until the result is dropped, and prints its link. The demo also works without the console.
+pub(crate) fn serve_console(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<Background> {
+    let mut ui = Background::spawn(&cluster.command(&["ui", "--no-browser"])?, std::process::Stdio::null())?;
+    match ui.first_line() {
+        Ok(link) => log(&format!("watch this cluster in the web console: {link}")),
+        Err(_) => log("no web console; `make console` builds it"),
+    }
+    Ok(ui)
 }

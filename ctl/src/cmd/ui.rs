@@ -1,0 +1,114 @@
+//! `ui`: serves the web console on loopback, and passes its calls to the schedulers with the user's credentials.
+//!
+//! The browser never gets those. It gets a random token that only this process accepts, and sends it in a header, so
+//! neither another user of the machine nor another page in the browser can use the port.
+
+use crate::output::Printer;
+use anyhow::{Context as _, Result, anyhow};
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::header::AUTHORIZATION;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use dray_client::Client;
+use dray_proto::status::Reason;
+use dray_proto::v1::GetIdentityRequest;
+use dray_proto::v1::user_service_client::UserServiceClient;
+use ring::digest::{SHA256, digest};
+use std::io::Write as _;
+use std::net::Ipv4Addr;
+use std::process::{ExitCode, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+use tempfile::NamedTempFile;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+
+const EXAMPLES: &str = "\
+Examples:
+  clusterctl ui
+
+  # On a machine without a browser, for `ssh -L 7070:localhost:7070`
+  clusterctl ui --port 7070 --no-browser
+
+The link logs in as you, until the command ends. Press Ctrl-C to stop it. The schedulers also serve the
+console, to anybody with a token: see docs/console.md.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    /// Local port to listen on (default: any free one)
+    #[arg(long)]
+    port: Option<u16>,
+    /// Only print the link
+    #[arg(long)]
+    no_browser: bool,
+    /// How long a link works. The command then prints a new one
+    #[arg(long, value_name = "DURATION", default_value = "8h", value_parser = crate::cmd::token::parse_ttl)]
+    ttl: Duration,
+}
+
+/// Runs `clusterctl ui` until Ctrl-C.
+pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> Result<ExitCode> {
+    scheduler_rest::console::dir().map_err(|message| anyhow!(message))?;
+    let identify = async |channel| UserServiceClient::new(channel).get_identity(GetIdentityRequest {}).await;
+    let user = client.call(identify).await?.user;
+    let port = args.port.unwrap_or(0);
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
+    let listener = listener.with_context(|| format!("failed to listen on port {port}"))?;
+    let (address, (tokens, token)) = (listener.local_addr()?, watch::channel(new_token()));
+    let link = || format!("http://{address}/ui/#token={}", *tokens.borrow());
+    let mut terminated = signal(SignalKind::terminate())?;
+    out.line(link())?;
+    out.note(format_args!("This link opens the console as user {user}. Press Ctrl-C to stop"));
+    let _page = if args.no_browser { None } else { open_browser(&link()) };
+    tokio::spawn(axum::serve(listener, router(client, token)).into_future());
+    loop {
+        tokio::select! {
+            _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
+            _ = terminated.recv() => return Ok(ExitCode::SUCCESS),
+            () = tokio::time::sleep(args.ttl) => tokens.send_replace(new_token()),
+        };
+        out.note("The link has expired. Paste this one into the console:");
+        out.line(link())?;
+    }
+}
+
+fn new_token() -> String {
+    uuid::Uuid::new_v4().simple().to_string()
+}
+
+fn router(client: Client, token: watch::Receiver<String>) -> Router {
+    let client = Arc::new(client);
+    let forward =
+        async move |request: Request| match client.forward(request.map(tonic::body::Body::new)).await {
+            Ok(response) => response.into_response(),
+            Err(status) => status.into_http(),
+        };
+    let api = scheduler_rest::router(Router::new().fallback(forward).into());
+    scheduler_rest::console::router().merge(api.layer(from_fn_with_state(token, admit)))
+}
+
+async fn admit(State(token): State<watch::Receiver<String>>, mut request: Request, next: Next) -> Response {
+    // The time that a comparison of hashes takes reveals nothing about the token.
+    let hash = |text: &str| digest(&SHA256, text.as_bytes()).as_ref().to_vec();
+    if scheduler_rest::authorization(request.headers()).map(|text| hash(&text))
+        != Some(hash(&format!("Bearer {}", *token.borrow())))
+    {
+        let status = Reason::Unauthenticated.status("use the latest link that `clusterctl ui` has printed");
+        return scheduler_rest::refuse(&request, status);
+    }
+    request.headers_mut().remove(AUTHORIZATION);
+    next.run(request).await
+}
+
+/// Opens a private file that redirects to the link, because `ps` would show an argument. Returns that file.
+fn open_browser(link: &str) -> Option<NamedTempFile> {
+    ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().find_map(crate::connection::variable)?;
+    let mut page = tempfile::Builder::new().prefix("dray-").suffix(".html").tempfile().ok()?;
+    write!(page, "<!doctype html><meta http-equiv=refresh content='0;url={link}'>").ok()?;
+    let mut open = tokio::process::Command::new("xdg-open");
+    open.arg(page.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?;
+    Some(page)
+}

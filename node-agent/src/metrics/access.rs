@@ -1,0 +1,104 @@
+//! Has a scheduler check who may read metrics. While none responds, the last verdicts hold, because that is when
+//! metrics are needed most.
+
+use super::Refusal;
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
+use dray_proto::connect::ExpectedPeer;
+use dray_proto::internal::UserCredential;
+use dray_proto::internal::access_service_client::AccessServiceClient;
+use dray_proto::internal::user_credential::Credential;
+use dray_proto::tls::{Peer, PeerCertificate, PeerError};
+use hyper::header::AUTHORIZATION;
+use hyper::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+use tokio::time::timeout;
+use tonic::Code;
+
+/// How long a credential is accepted without asking again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+const CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
+const ACCEPTED_MAX: usize = 64;
+
+pub(super) struct Access {
+    machine: Machine,
+    node: NodeHandle,
+    /// When each accepted credential was last checked.
+    accepted: Mutex<HashMap<Credential, Instant>>,
+    /// Held while an unknown credential is checked, so that strangers can't flood the schedulers through the nodes.
+    stranger: tokio::sync::Mutex<()>,
+}
+
+impl Access {
+    pub(super) fn new(machine: &Machine, node: &NodeHandle) -> Access {
+        Access {
+            machine: machine.clone(),
+            node: node.clone(),
+            accepted: Mutex::default(),
+            stranger: Default::default(),
+        }
+    }
+
+    pub(super) async fn check(&self, headers: &HeaderMap, peer: &PeerCertificate) -> Result<(), Refusal> {
+        let credential = match (headers.get(AUTHORIZATION), peer.as_ref().map(|client| &client.peer)) {
+            (Some(header), _) => Credential::Authorization(header.to_str().unwrap_or_default().into()),
+            (None, Ok(Peer::User(name))) => Credential::User(name.clone()),
+            (None, _) => return Err((StatusCode::UNAUTHORIZED, PeerError::NoCertificate.to_string())),
+        };
+        let checked = self.accepted.lock().get(&credential).copied();
+        let _turn = match checked {
+            Some(at) if at.elapsed() < RECHECK_INTERVAL => return Ok(()),
+            Some(_) => None,
+            None => Some(self.stranger.lock().await),
+        };
+        match self.ask_any(&credential).await {
+            Some(Err(refusal)) => {
+                self.accepted.lock().remove(&credential);
+                return Err(refusal);
+            }
+            None if checked.is_none() => {
+                return Err((
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "no scheduler responds to check the user".into(),
+                ));
+            }
+            Some(Ok(())) | None => self.accept(credential),
+        }
+        Ok(())
+    }
+
+    fn accept(&self, credential: Credential) {
+        let mut accepted = self.accepted.lock();
+        accepted.insert(credential, Instant::now());
+        if let Some(oldest) = accepted.values().min().copied().filter(|_| accepted.len() > ACCEPTED_MAX) {
+            accepted.retain(|_, at| *at > oldest);
+        }
+    }
+
+    /// Returns the verdict of the first scheduler that has one.
+    async fn ask_any(&self, credential: &Credential) -> Option<Result<(), Refusal>> {
+        for scheduler in self.node.schedulers(&self.machine.config.schedulers) {
+            if let Ok(Some(verdict)) = timeout(CHECK_TIMEOUT, self.ask(scheduler, credential)).await {
+                return Some(verdict);
+            }
+        }
+        None
+    }
+
+    async fn ask(&self, scheduler: SocketAddr, credential: &Credential) -> Option<Result<(), Refusal>> {
+        let channel =
+            self.machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler).ok()?;
+        let request = UserCredential { credential: Some(credential.clone()) };
+        let Err(status) = AccessServiceClient::new(channel).check_metrics_access(request).await else {
+            return Some(Ok(()));
+        };
+        match status.code() {
+            Code::Unauthenticated => Some(Err((StatusCode::UNAUTHORIZED, status.message().into()))),
+            Code::PermissionDenied => Some(Err((StatusCode::FORBIDDEN, status.message().into()))),
+            _ => None,
+        }
+    }
+}

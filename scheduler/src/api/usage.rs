@@ -1,0 +1,62 @@
+//! Collects a usage history from the nodes that have measured it.
+
+use super::Api;
+use super::error::{parse_field, refusal_status, relayed, required};
+use dray_model::{NodeName, TaskId};
+use dray_proto::internal::node_container_service_client::NodeContainerServiceClient;
+use dray_proto::time::WireTime as _;
+use dray_proto::v1::get_usage_history_request::Subject;
+use dray_proto::v1::{GetUsageHistoryRequest, UsageSample};
+use futures::future::join_all;
+use scheduler_core::State;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tonic::Status;
+
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of a task's latest migrations whose sources are asked.
+const MIGRATIONS_MAX: usize = 16;
+
+impl Api {
+    /// Omits the nodes that don't respond, and fails only if none does.
+    pub(super) async fn usage_history(
+        &self,
+        request: GetUsageHistoryRequest,
+    ) -> Result<Vec<UsageSample>, Status> {
+        let state = self.snapshot().await?;
+        let (nodes, since_ms) = match required(request.subject.as_ref(), "subject")? {
+            Subject::Node(name) => (BTreeSet::from([parse_field(name, "node")?]), 0),
+            Subject::Task(name) => {
+                self.check_object(&format!("task/{name}"))?;
+                let id: TaskId = parse_field(name, "task")?;
+                let task = state.require_task(&id).map_err(refusal_status)?;
+                let migrations = state.migrations().values().rev().filter(|one| one.task == id);
+                let sources = migrations.take(MIGRATIONS_MAX).map(|one| &one.source);
+                (sources.chain(&task.node).cloned().collect(), task.created_ms)
+            }
+        };
+        let responses =
+            join_all(nodes.iter().map(|node| self.history_on(&state, node, request.clone()))).await;
+        if let Some(Err(status)) = responses.first().filter(|_| responses.iter().all(Result::is_err)) {
+            return Err(status.clone());
+        }
+        let mut samples: Vec<UsageSample> = responses.into_iter().flatten().flatten().collect();
+        samples.retain(|sample| sample.at.ms() >= since_ms);
+        samples.sort_by_key(|sample| sample.at.ms());
+        Ok(samples)
+    }
+
+    async fn history_on(
+        &self,
+        state: &State,
+        node: &NodeName,
+        request: GetUsageHistoryRequest,
+    ) -> Result<Vec<UsageSample>, Status> {
+        let address = state.require_node(node).map_err(refusal_status)?.info.peer_address;
+        let mut agent = NodeContainerServiceClient::new(self.agents.channel(node, address)?);
+        let response = tokio::time::timeout(HISTORY_TIMEOUT, agent.usage_history(request)).await;
+        let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
+        let samples = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner().items;
+        Ok(samples.into_iter().map(|sample| UsageSample { node: node.to_string(), ..sample }).collect())
+    }
+}

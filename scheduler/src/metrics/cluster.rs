@@ -1,0 +1,160 @@
+//! The metrics that describe the replicated state, which only the leader exports.
+
+use dray_model::spec::WorkloadKind;
+use dray_model::usage::TaskUsage;
+use dray_model::{Task, TaskPhase, namespace};
+use dray_telemetry::{Scrape, seconds, task_labels};
+use heck::ToSnakeCase;
+use scheduler_core::place::can_migrate;
+use scheduler_core::replication::VolumeGroup;
+use scheduler_core::state::{FREEZE_BUCKETS_MS, MigrationResult, MigrationTrigger};
+use scheduler_core::{State, backups};
+use std::fmt::Debug;
+
+const PHASES: [TaskPhase; 9] = {
+    use TaskPhase::{BackOff, Exited, Failed, Pending, Preparing, Running, Stopped, Stopping, Unknown};
+    [Pending, Preparing, Running, BackOff, Stopping, Exited, Failed, Stopped, Unknown]
+};
+
+/// `usage` has an entry for each node, in order.
+pub(super) fn add(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>, now_ms: u64) {
+    add_nodes(scrape, state, usage);
+    add_workloads(scrape, state, now_ms);
+    add_migrations(scrape, state);
+    add_volumes(scrape, state, now_ms);
+}
+
+fn add_nodes(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>) {
+    let cores = |millis: u64| millis as f64 / 1000.0;
+    let nodes = state.nodes().values().zip(usage).map(|(node, used)| (node, state.used(&node.name), used));
+    scrape
+        .rows(nodes, |(node, ..)| vec![("node", node.name.to_string())])
+        .add("dray_node_ready", "Whether the node isn't lost", |(node, ..)| node.is_ready())
+        .add("dray_node_cordoned", "Whether the node gets no new tasks", |(node, ..)| node.cordoned)
+        .add("dray_node_disk_pressure", "Whether the node's disk is nearly full", |(node, ..)| {
+            node.disk_pressure
+        })
+        .add("dray_node_cpu_capacity_cores", "CPU that the node offers", |(node, ..)| {
+            cores(node.info.capacity.cpu_millis)
+        })
+        .add("dray_node_cpu_reserved_cores", "CPU that the node's tasks request", |(_, reserved, _)| {
+            cores(reserved.cpu_millis)
+        })
+        .add("dray_node_cpu_usage_cores", "CPU in use, as the balancer sees it", |(.., used)| {
+            used.map(|used| cores(used.cpu_millis))
+        })
+        .add("dray_node_memory_capacity_bytes", "Memory that the node offers", |(node, ..)| {
+            node.info.capacity.memory_bytes
+        })
+        .add("dray_node_memory_reserved_bytes", "Memory that the node's tasks request", |(_, reserved, _)| {
+            reserved.memory_bytes
+        })
+        .add("dray_node_memory_usage_bytes", "The working set of all that runs on the node", |(.., used)| {
+            used.map(|used| used.working_set_bytes)
+        });
+}
+
+fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
+    let services = state
+        .workloads()
+        .values()
+        .filter(|one| matches!(one.spec.kind, WorkloadKind::Service | WorkloadKind::Daemon));
+    scrape
+        .rows(services, |one| {
+            vec![("namespace", one.name.namespace().into()), ("workload", one.name.short().into())]
+        })
+        .add("dray_workload_replicas_desired", "Tasks that a service or daemon should have", |one| {
+            one.wanted()
+        })
+        .add("dray_workload_replicas_ready", "Ready tasks of a service or daemon", |one| {
+            state.tasks_of(&one.name).filter(|task| task.observed.is_ready()).count()
+        });
+    scrape.rows(PHASES, |phase| vec![("phase", spelled(phase))]).add(
+        "dray_tasks",
+        "Tasks in each phase",
+        |phase| state.tasks().values().filter(|task| task.observed.phase == *phase).count(),
+    );
+    let waiting_ms =
+        |task: &Task| state.is_waiting(task).then(|| now_ms.saturating_sub(task.observed.since_ms));
+    scrape
+        .rows(state.tasks().values(), |task| task_labels(&task.id))
+        .add("dray_task_restarts_total", "Restarts of the task's containers since it was placed", |task| {
+            task.observed.restarts
+        })
+        .add("dray_task_pending_seconds", "How long the task has been waiting for a node", |task| {
+            waiting_ms(task).map(seconds)
+        })
+        .add(
+            "dray_task_migratable",
+            "Whether the running task's manifest and node allow a live migration",
+            |task| (task.observed.phase == TaskPhase::Running).then(|| can_migrate(state, task)),
+        )
+        .add("dray_task_migration_failures", "Aborted migrations since the last successful one", |task| {
+            Some(task.migration_history.failures).filter(|failures| *failures > 0)
+        });
+}
+
+fn add_migrations(scrape: &mut Scrape, state: &State) {
+    let (totals, balancer) = (state.migration_totals(), state.balancer());
+    let mode = scrape.rows([balancer.mode], |mode| vec![("mode", spelled(mode))]);
+    mode.add("dray_balancer_info", "Always 1, labeled with the balancer's mode", |_| true);
+    let all = MigrationTrigger::ALL
+        .into_iter()
+        .flat_map(|trigger| MigrationResult::ALL.map(|result| (trigger, result)));
+    scrape
+        .rows(all, |(trigger, result)| vec![("trigger", spelled(trigger)), ("result", spelled(result))])
+        .add("dray_migrations_total", "Finished migrations", |(trigger, result)| {
+            totals.count(*trigger, *result)
+        });
+    let open = state.migrations().values().filter(|migration| !migration.is_finished()).count();
+    scrape.add("dray_migrations_in_progress", "Migrations that are queued or under way", open);
+    scrape.add(
+        "dray_migration_sent_bytes_total",
+        "Bytes that successful migrations have sent",
+        totals.sent_bytes,
+    );
+    let bounds = FREEZE_BUCKETS_MS.into_iter().map(seconds).chain([f64::INFINITY]);
+    scrape.add_histogram(
+        "dray_migration_freeze_seconds",
+        "How long migrated tasks were frozen",
+        totals.freeze_us as f64 / 1e6,
+        bounds.zip(totals.freezes).collect(),
+    );
+}
+
+fn add_volumes(scrape: &mut Scrape, state: &State, now_ms: u64) {
+    let replicated = VolumeGroup::all(state).filter_map(|group| Some((group.policy()?, group)));
+    scrape
+        .rows(replicated, |(_, group)| task_labels(&group.first().id.task))
+        .add(
+            "dray_volume_replica_lag_seconds",
+            "The period of writes that the replica of a task's volumes lacks. Without a replica, their age",
+            |(_, group)| match group.complete_replica() {
+                Some(replica) => VolumeGroup::lag(replica, now_ms).as_secs_f64(),
+                None => seconds(now_ms.saturating_sub(group.first().created_ms)),
+            },
+        )
+        .add(
+            "dray_volume_replica_max_lag_seconds",
+            "The lag above which no failover is automatic",
+            |(policy, _)| policy.max_lag.as_secs_f64(),
+        );
+    let labels = |backup: &backups::Backup| {
+        let name = backup.schedule.split_once('/').unwrap_or_default().1;
+        [task_labels(&backup.task), vec![("schedule", namespace::short(name))]].concat()
+    };
+    scrape
+        .rows(backups::active(state), labels)
+        .add(
+            "dray_volume_backup_last_success_timestamp_seconds",
+            "When the last stored backup of a task's volumes started, or 0",
+            |backup| seconds(backup.last.success_ms),
+        )
+        .add("dray_volume_backup_interval_seconds", "Time between backups of a task's volumes", |backup| {
+            backup.spec.interval.as_secs_f64()
+        });
+}
+
+fn spelled(variant: &impl Debug) -> String {
+    format!("{variant:?}").to_snake_case()
+}

@@ -1,0 +1,336 @@
+//! Metrics, alerts and logs, read by the real Prometheus and journald.
+
+use crate::{QUORUM, TWO_NODES};
+use anyhow::{Context, Result, ensure};
+use dray_e2e::background::Background;
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
+use dray_e2e::cluster::{Cluster, ClusterSize, built_binary, repository, with_cluster};
+use dray_e2e::manifest::shell;
+use dray_e2e::{short_or_full, wait};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const SCHEDULER: &str = "scheduler-1";
+/// Serves one metric, and one that isn't a task's to export.
+const EXPORTER: &str =
+    "printf 'orders_total 7\\ndray_cluster_on_hold 1\\n' >/tmp/metrics; exec httpd -f -p 9100 -h /tmp";
+
+fn output(command: &mut Command) -> Result<String> {
+    let done = command.output().with_context(|| format!("failed to run {command:?}"))?;
+    let (stdout, stderr) = (String::from_utf8(done.stdout)?, String::from_utf8_lossy(&done.stderr));
+    ensure!(done.status.success(), "{}: {stdout}{stderr}", command.get_program().display());
+    Ok(stdout)
+}
+
+fn on(cluster: &Cluster, member: &str, program: &str) -> Result<Command> {
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--net={}", cluster.netns(member)?.display())).arg(program);
+    Ok(command)
+}
+
+fn add_user(cluster: &Cluster, name: &str, role: &str) -> Result<String> {
+    cluster.ctl(&["user", "add", name, "--role", role])?;
+    Ok(cluster.ctl(&["token", "create", name])?.trim().into())
+}
+
+/// Gets `/metrics` from a daemon with curl, which verifies the server.
+fn scrape(cluster: &Cluster, daemon: &str, token: &str) -> Result<String> {
+    let name = if daemon.starts_with("node") { "dray-node" } else { "dray" };
+    let mut curl = on(cluster, "client", "curl")?;
+    curl.args(["--silent", "--show-error", "--fail-with-body", "--cacert"])
+        .arg(cluster.dir().join("admin/ca.pem"));
+    curl.arg("--connect-to").arg(format!("::{}", cluster.member(daemon)?.listen()));
+    curl.args((!token.is_empty()).then(|| ["--oauth2-bearer", token]).into_iter().flatten());
+    output(curl.arg(format!("https://{name}/metrics")))
+}
+
+fn samples(text: &str) -> BTreeMap<String, f64> {
+    let lines = text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
+    lines.filter_map(|(series, value)| Some((series.into(), value.parse().ok()?))).collect()
+}
+
+/// Debian's Prometheus on `node-1`, with the files of `deploy/monitoring`. Its alerts fire without delay.
+struct Prometheus<'a> {
+    cluster: &'a Cluster,
+    _process: Background,
+    _dir: tempfile::TempDir,
+}
+
+impl<'a> Prometheus<'a> {
+    fn start(cluster: &'a Cluster, token: &str) -> Result<Prometheus<'a>> {
+        let (dir, shipped) = (tempfile::tempdir()?, repository().join("deploy/monitoring"));
+        let config = fs::read_to_string(shipped.join("prometheus.yml"))?;
+        let config = config
+            .replace("192.0.2.", "10.77.0.")
+            .replace("15s", "1s")
+            .replace("{ url:", "{ refresh_interval: 2s, url:");
+        let rules = fs::read_to_string(shipped.join("alerts.yml"))?;
+        let rules: Vec<&str> = rules.lines().filter(|line| !line.contains(" for: ")).collect();
+        let ca = fs::read_to_string(cluster.dir().join("admin/ca.pem"))?;
+        for (name, text) in [
+            ("prometheus.yml", &*config),
+            ("alerts.yml", &rules.join("\n")),
+            ("dray-token", token),
+            ("dray-ca.pem", &ca),
+        ] {
+            fs::write(dir.path().join(name), text)?;
+        }
+        let mut command = on(cluster, "node-1", "prometheus")?;
+        command
+            .arg("--config.file")
+            .arg(dir.path().join("prometheus.yml"))
+            .arg("--storage.tsdb.path")
+            .arg(dir.path());
+        command.args(["--web.listen-address", "127.0.0.1:9090", "--log.level", "error"]);
+        Ok(Prometheus { cluster, _process: Background::spawn(&command, Stdio::inherit())?, _dir: dir })
+    }
+
+    fn query(&self, query: &str) -> Result<Vec<Value>> {
+        let mut curl = on(self.cluster, "node-1", "curl")?;
+        curl.args(["--silent", "--fail-with-body", "http://127.0.0.1:9090/api/v1/query", "--data-urlencode"]);
+        let mut response: Value = serde_json::from_str(&output(curl.arg(format!("query={query}")))?)?;
+        Ok(serde_json::from_value(response["data"]["result"].take())?)
+    }
+
+    fn wait_for(&self, query: &str) -> Result<()> {
+        wait::until_ok(query, WAIT_TIMEOUT, || {
+            let found = self.query(query)?;
+            ensure!(
+                found.iter().any(|one| one["value"][1] != "NaN"),
+                "no data; {:?}",
+                self.query("up == 0")?
+            );
+            Ok(())
+        })
+    }
+
+    /// Waits until exactly these alerts fire, apart from those that this machine's speed decides.
+    fn wait_for_alerts(&self, expected: &str) -> Result<()> {
+        let firing = r#"ALERTS{alertstate="firing", alertname!~"Dray(SlowRaftWrites|LongFreezes|NodeSaturated|ApiErrors|FrequentElections)"}"#;
+        wait::until_ok(&format!("the alerts {expected:?}"), WAIT_TIMEOUT, || {
+            let alerts = self.query(firing)?;
+            let names: BTreeSet<&str> =
+                alerts.iter().filter_map(|one| one["metric"]["alertname"].as_str()).collect();
+            ensure!(names == expected.split_whitespace().collect(), "firing: {names:?}");
+            Ok(())
+        })
+    }
+}
+
+#[test]
+fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
+    with_cluster("prometheus", QUORUM, |cluster| {
+        let prometheus = Prometheus::start(cluster, &add_user(cluster, "prometheus", "metrics")?)?;
+        let extra = "ports: [{ name: metrics, port: 9100 }]\n        \
+            volumes: [{ name: data, mountPath: /data, size: 16Mi, replicas: 2, replicationInterval: 5s }]\n        resources:";
+        cluster.import("busybox")?;
+        cluster.apply(&shell("shop", 1, EXPORTER).replace("resources:", extra))?;
+        prometheus.wait_for(r#"count(up == 1) == 7 and on () orders_total{pod="shop-0"} == 7"#)?;
+        for node in ["node-3", "node-2", "node-3"] {
+            if cluster.task("shop-0")?.node != node {
+                cluster.migrate_and_wait("shop-0", node)?;
+            }
+        }
+        let dashboard: Value =
+            serde_json::from_slice(&fs::read(repository().join("deploy/monitoring/dashboard.json"))?)?;
+        let panels = dashboard["panels"].as_array().context("no panels")?;
+        for target in panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten() {
+            let query = target["expr"].as_str().context("no query")?;
+            prometheus.wait_for(&query.replace("$__rate_interval", "1m").replace("$namespace", ".*"))?;
+        }
+        prometheus.wait_for("count(count_over_time(orders_total[5m])) == 1")?;
+        prometheus.wait_for_alerts("")?;
+
+        cluster.apply(&shell("crash", 1, "exit 1"))?;
+        cluster.apply(&shell("large", 4, "sleep 999").replace("cpu: 10m", "cpu: 1500m"))?;
+        for _ in 0..3 {
+            let _fault = cluster.failpoint("node-3", FaultPoint::SourceDumping, FaultAction::Fail)?;
+            cluster.wait_for_migration(&cluster.migrate("shop-0", "node-2")?)?;
+        }
+        let broken = "DrayTaskCrashLooping DrayTaskPending DrayWorkloadNotReady DrayMigrationsFailing";
+        prometheus.wait_for_alerts(broken)?;
+        prometheus.wait_for(r#"dray_migrations_total{trigger="user", result="failed"} == 3"#)?;
+
+        let leader = cluster.leader()?;
+        cluster.kill(&leader)?;
+        prometheus.wait_for_alerts(&format!("{broken} DraySchedulerDown"))?;
+        prometheus.wait_for(r#"dray_migrations_total{trigger="user", result="failed"} == 3"#)?;
+        cluster.kill("node-3")?;
+        prometheus.wait_for(r#"ALERTS{alertname="DrayNodeLost", node="node-3"}"#)?;
+        cluster.kill(&cluster.leader_after(&leader)?)?;
+        prometheus.wait_for_alerts("DraySchedulerDown DrayNoLeader DrayTaskCrashLooping")?;
+        cluster.up()?;
+        cluster.ctl(&["delete", "workload", "crash", "large"]).map(drop)
+    })
+}
+
+#[test]
+fn rules_pass_their_tests_and_have_runbooks() -> Result<()> {
+    let dir = repository().join("deploy/monitoring");
+    output(Command::new("promtool").args(["test", "rules", "alerts.test.yml"]).current_dir(&dir))?;
+    let (rules, tests) =
+        (fs::read_to_string(dir.join("alerts.yml"))?, fs::read_to_string(dir.join("alerts.test.yml"))?);
+    let runbooks = fs::read_to_string(repository().join("docs/alerts.md"))?;
+    for name in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+        let is_linked = rules.contains(&format!("alerts.md#{}\n", name.to_lowercase()));
+        ensure!(is_linked && runbooks.contains(&format!("## {name}\n")), "{name} has no runbook");
+        ensure!(tests.contains(&format!("alertname: {name}\n")), "{name} has no test");
+    }
+    Ok(())
+}
+
+#[test]
+fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
+    with_cluster("counters", TWO_NODES, |cluster| {
+        let token = add_user(cluster, "prometheus", "metrics")?;
+        let sidecar = "      - { name: side, image: 'busybox:1', command: [sh, -c, 'while usleep 20000; do :; done'] }\n    restart:";
+        cluster.import("busybox")?;
+        cluster
+            .apply(&shell("busy", 1, "while usleep 20000; do :; done").replace("    restart:", sidecar))?;
+        let mut node = cluster.wait_running("busy-0")?.node;
+        let read = |node: &str| {
+            let mut all = samples(&scrape(cluster, node, &token)?);
+            all.retain(|series, _| series.contains("_total{") || series.starts_with("container_start"));
+            anyhow::Ok(all)
+        };
+        for _ in 0..short_or_full(3, 50) {
+            let other = if node == "node-1" { "node-2" } else { "node-1" };
+            let before = read(&node)?;
+            cluster.migrate_and_wait("busy-0", other)?;
+            let after = read(other)?;
+            ensure!(read(&node)?.is_empty(), "the source still exports the task");
+            ensure!(
+                before.keys().eq(after.keys()) && before.len() > 10,
+                "the series differ: {before:?} {after:?}"
+            );
+            for (series, value) in before {
+                let is_right = if series.contains("_total{") {
+                    after[&series] >= value
+                } else {
+                    after[&series] == value
+                };
+                ensure!(is_right, "{series} went from {value} to {}", after[&series]);
+            }
+            node = other.into();
+        }
+        let all = check_metrics(cluster, &token)?;
+        ensure!(
+            all.contains("dray_migration_freeze_seconds_count ") && !all.contains("freeze_seconds_count 0"),
+            "{all}"
+        );
+        cluster.ctl(&["delete", "workload", "busy"]).map(drop)
+    })
+}
+
+/// Lints what both daemons export, and compares it with the reference. Returns the scheduler's text.
+fn check_metrics(cluster: &Cluster, token: &str) -> Result<String> {
+    let (node, scheduler) = (scrape(cluster, "node-1", token)?, scrape(cluster, SCHEDULER, token)?);
+    let mut tables = String::new();
+    for (title, text) in [("Schedulers", &scheduler), ("Nodes", &node)] {
+        let file = cluster.dir().join("metrics.txt");
+        fs::write(&file, text)?;
+        output(Command::new("promtool").args(["check", "metrics"]).stdin(File::open(&file)?))?;
+        let helps: BTreeMap<_, _> =
+            text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' ')).collect();
+        tables += &format!("\n## {title}\n\n| Metric | Meaning |\n| --- | --- |\n");
+        tables.extend(helps.iter().map(|(name, help)| format!("| `{name}` | {help} |\n")));
+    }
+    let path = repository().join("docs/metrics.md");
+    let old = fs::read_to_string(&path)?;
+    let new = old.split("\n## ").next().unwrap_or_default().to_owned() + &tables;
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        fs::write(path, &new)?;
+    } else {
+        ensure!(old == new, "docs/metrics.md is out of date; run this test with UPDATE_DOCS=1");
+    }
+    Ok(scheduler)
+}
+
+#[test]
+fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Result<()> {
+    with_cluster("metrics-access", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
+        cluster.ctl(&["namespace", "create", "shop"])?;
+        let (all, one) = (add_user(cluster, "all", "metrics")?, add_user(cluster, "one", "operator:shop")?);
+        let refused = |daemon, token: &str, code| {
+            let error = scrape(cluster, daemon, token).err().context("the scrape was allowed")?.to_string();
+            ensure!(error.contains(&format!("error: {code}")), "{daemon}: {error}");
+            Ok(())
+        };
+        for daemon in [SCHEDULER, "node-1"] {
+            scrape(cluster, daemon, &all)?;
+            for (token, code) in [("", 401), ("x", 401), (&format!("{all}0"), 401), (&one, 403)] {
+                refused(daemon, token, code)?;
+            }
+        }
+        cluster.kill(SCHEDULER)?;
+        refused("node-1", &one, 503)?;
+        // The node checks a token again after half a minute.
+        std::thread::sleep(Duration::from_secs(short_or_full(0, 31)));
+        scrape(cluster, "node-1", &all)?;
+        cluster.up()?;
+        ensure!(!cluster.log("node-1")?.contains(&all), "the token was logged");
+        if short_or_full(false, true) {
+            cluster.ctl(&["user", "delete", "all"])?;
+            wait::until_ok("the revocation", WAIT_TIMEOUT, || refused("node-1", &all, 401))?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn logs_of_tasks_and_daemons_reach_journald() -> Result<()> {
+    with_cluster("journald", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
+        cluster.configure("node-1", "journald = true")?;
+        let inside = |script: &str| {
+            let mut command = Command::new("nsenter");
+            command.args([
+                "--mount",
+                "--net",
+                "--target",
+                &cluster.pid("node-1")?.to_string(),
+                "sh",
+                "-ec",
+                script,
+            ]);
+            anyhow::Ok(command)
+        };
+        // A local node has its own /run.
+        let start = "mkdir -p /run/systemd/journald.conf.d /run/log/journal
+            printf '[Journal]\\nStorage=volatile\\nReadKMsg=no\\nAudit=\\n' >/run/systemd/journald.conf.d/test.conf
+            exec /lib/systemd/systemd-journald";
+        let journald = Background::spawn(&inside(start)?, Stdio::null())?;
+        wait::until_ok("journald", WAIT_TIMEOUT, || {
+            output(&mut inside("test -S /run/systemd/journal/socket")?).map(drop)
+        })?;
+        let find = |fields: &str| {
+            wait::until(fields, WAIT_TIMEOUT, || {
+                let found =
+                    output(&mut inside(&format!("journalctl -D /run/log/journal -o json {fields}"))?)?;
+                Ok(found.lines().next().map(serde_json::from_str::<Value>).transpose()?)
+            })
+        };
+        cluster.import("busybox")?;
+        cluster.apply(&shell(
+            "shop",
+            1,
+            "echo DRAY_TASK=other >&2; while echo tick; do usleep 100000; done",
+        ))?;
+        let record = find("DRAY_TASK=shop-0 PRIORITY=3")?;
+        ensure!(record["MESSAGE"] == "DRAY_TASK=other" && record["IMAGE_NAME"] == "busybox:1", "{record}");
+        let agent = built_binary("dray-node-agent")?;
+        inside(&format!("DRAY_LOG=journald {} --config /missing", agent.display()))?.status()?;
+        ensure!(find("TARGET=dray_node_agent PRIORITY=3")?["MESSAGE"].to_string().contains("/missing"));
+
+        // The task runs on while journald is gone, and the gap is reported.
+        let socket = "/run/systemd/journal/socket";
+        output(&mut inside(&format!("mv {socket} {socket}.away; sleep 0.5; mv {socket}.away {socket}"))?)?;
+        ensure!(find("DRAY_TASK=shop-0 PRIORITY=4")?["MESSAGE"].to_string().contains("were not sent"));
+        drop(journald);
+        ensure!(cluster.task("shop-0")?.restarts == 0);
+        Ok(())
+    })
+}
