@@ -249,7 +249,7 @@ async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) 
         Command::Edit(args) => edit::run(&args, connection, out).await,
         Command::PortForward(args) => port_forward::run(&args, client()?, out).await,
         Command::Proxy(args) => proxy::run(&args, client()?, namespace, out).await,
-        Command::Ui(args) => ui::run(&args, client()?, out).await,
+        Command::Ui(args) => ui::run(&args, connection, out).await,
         Command::Migrate(args) => migrate::run(&args, &client()?, namespace, out).await,
         Command::Cancel(args) => migrate::cancel(&args, &client()?, out).await,
         Command::Checkpoint(args) => checkpoint::run(&args, &client()?, namespace, out).await,

@@ -108,9 +108,10 @@ tests:
               runbook_url: file:///usr/share/doc/dray/alerts.md#draystatebackupoverdue
   - interval: 1m
     input_series:
-      - { series: 'dray_node_ready{node="a"}', values: 0x130 }
+      - { series: 'dray_node_ready{instance="old",node="a"}', values: 0x118 stale }
+      - { series: 'dray_node_ready{instance="new",node="a"}', values: _x120 0x10 }
       - { series: 'dray_node_ready{node="b"}', values: 0x130 }
-      - { series: 'dray_node_cordoned{node="b"}', values: 1x130 }
+      - { series: 'dray_node_drained{node="b"}', values: 1x130 }
     alert_rule_test:
       - { alertname: DrayNodeLost, eval_time: 0m }
       - alertname: DrayNodeLost
@@ -218,8 +219,10 @@ tests:
               runbook_url: file:///usr/share/doc/dray/alerts.md#draymigrationsfailing
   - interval: 1m
     input_series:
-      - { series: 'dray_migration_freeze_seconds_count', values: 0+1x130 }
-      - { series: 'dray_migration_freeze_seconds_bucket{le="2.5"}', values: 0+1x100 100+1x29 }
+      - { series: 'dray_migration_freeze_seconds_count{instance="a"}', values: 5x99 stale }
+      - { series: 'dray_migration_freeze_seconds_bucket{instance="a",le="2.5"}', values: 5x99 stale }
+      - { series: 'dray_migration_freeze_seconds_count{instance="b"}', values: _x100 6x30 }
+      - { series: 'dray_migration_freeze_seconds_bucket{instance="b",le="2.5"}', values: _x100 5x30 }
     alert_rule_test:
       - { alertname: DrayLongFreezes, eval_time: 0m }
       - alertname: DrayLongFreezes

@@ -1,4 +1,6 @@
 # Alerts for a Dray cluster. docs/alerts.md has their runbooks.
+#
+# Only the leader describes the cluster. `last_over_time` keeps an alert firing through an election.
 groups:
   - name: dray
     rules:
@@ -59,8 +61,8 @@ groups:
           summary: "{{ $labels.instance }} has stopped backing up the cluster's state."
           runbook_url: file:///usr/share/doc/dray/alerts.md#draystatebackupoverdue
       - alert: DrayNodeLost
-        expr: max by (node) (dray_node_ready) == 0 unless max by (node) (dray_node_cordoned) == 1
-        for: 2m
+        expr: max by (node) (last_over_time((dray_node_ready == 0 unless dray_node_drained == 1)[2m:15s]))
+        for: 3m
         labels: { severity: critical }
         annotations:
           summary: "Node {{ $labels.node }} is lost."
@@ -73,56 +75,56 @@ groups:
           summary: "Prometheus can't scrape node {{ $labels.node }}, although it is ready."
           runbook_url: file:///usr/share/doc/dray/alerts.md#draynodenotscraped
       - alert: DrayNodeDiskPressure
-        expr: max by (node) (dray_node_disk_pressure) == 1
+        expr: max by (node) (last_over_time(dray_node_disk_pressure[2m])) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "The disk of node {{ $labels.node }} is nearly full."
           runbook_url: file:///usr/share/doc/dray/alerts.md#draynodediskpressure
       - alert: DrayNodeSaturated
-        expr: max by (node) (dray_node_cpu_usage_cores / dray_node_cpu_capacity_cores > 0.95 or dray_node_memory_usage_bytes / dray_node_memory_capacity_bytes > 0.95)
+        expr: max by (node) (last_over_time((dray_node_cpu_usage_cores / dray_node_cpu_capacity_cores > 0.95 or dray_node_memory_usage_bytes / dray_node_memory_capacity_bytes > 0.95)[2m:15s]))
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.node }} is saturated, and the balancer hasn't relieved it."
           runbook_url: file:///usr/share/doc/dray/alerts.md#draynodesaturated
       - alert: DrayWorkloadNotReady
-        expr: max by (namespace, workload) (dray_workload_replicas_desired - dray_workload_replicas_ready) > 0
+        expr: max by (namespace, workload) (last_over_time((dray_workload_replicas_desired - dray_workload_replicas_ready)[2m:15s])) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "Workload {{ $labels.workload }}.{{ $labels.namespace }} lacks ready tasks."
           runbook_url: file:///usr/share/doc/dray/alerts.md#drayworkloadnotready
       - alert: DrayTaskPending
-        expr: max by (namespace, pod) (dray_task_pending_seconds) > 0
+        expr: max by (namespace, pod) (last_over_time(dray_task_pending_seconds[2m])) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "No node can take task {{ $labels.pod }}.{{ $labels.namespace }}."
           runbook_url: file:///usr/share/doc/dray/alerts.md#draytaskpending
       - alert: DrayTaskCrashLooping
-        expr: sum by (namespace, pod) (increase(dray_task_restarts_total[15m])) > 2
+        expr: increase(max by (namespace, pod) (dray_task_restarts_total)[15m:15s]) > 3.5
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "Task {{ $labels.pod }}.{{ $labels.namespace }} keeps restarting."
           runbook_url: file:///usr/share/doc/dray/alerts.md#draytaskcrashlooping
       - alert: DrayMigrationsFailing
-        expr: max by (namespace, pod) (dray_task_migration_failures) >= 3
+        expr: max by (namespace, pod) (last_over_time(dray_task_migration_failures[2m])) >= 3
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "The last migrations of task {{ $labels.pod }}.{{ $labels.namespace }} were all aborted."
           runbook_url: file:///usr/share/doc/dray/alerts.md#draymigrationsfailing
       - alert: DrayLongFreezes
-        expr: sum(increase(dray_migration_freeze_seconds_count[1h])) > sum(increase(dray_migration_freeze_seconds_bucket{le="2.5"}[1h]))
+        expr: increase(max(dray_migration_freeze_seconds_count - ignoring (le) dray_migration_freeze_seconds_bucket{le="2.5"})[1h:15s]) > 0
         for: 1m
         labels: { severity: info }
         annotations:
           summary: "A migration has frozen a task for more than 2.5 seconds."
           runbook_url: file:///usr/share/doc/dray/alerts.md#draylongfreezes
       - alert: DrayReplicaLagging
-        expr: max by (namespace, pod) (dray_volume_replica_lag_seconds > dray_volume_replica_max_lag_seconds)
+        expr: max by (namespace, pod) (last_over_time((dray_volume_replica_lag_seconds > dray_volume_replica_max_lag_seconds)[2m:15s]))
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -136,7 +138,7 @@ groups:
           summary: "Volume {{ $labels.volume }} of {{ $labels.pod }}.{{ $labels.namespace }} is more than 90% full."
           runbook_url: file:///usr/share/doc/dray/alerts.md#drayvolumefillingup
       - alert: DrayVolumeBackupOverdue
-        expr: max by (namespace, pod, schedule) (time() - dray_volume_backup_last_success_timestamp_seconds > 2 * dray_volume_backup_interval_seconds)
+        expr: max by (namespace, pod, schedule) (last_over_time((time() - dray_volume_backup_last_success_timestamp_seconds > 2 * dray_volume_backup_interval_seconds)[2m:15s]))
         for: 1h
         labels: { severity: warning }
         annotations:

@@ -70,7 +70,8 @@ impl Exporter {
         });
         let mut http = Builder::new(TokioExecutor::new());
         http.http1().max_buf_size(HEADERS_BYTES_MAX.into());
-        http.http2().max_concurrent_streams(1).max_header_list_size(HEADERS_BYTES_MAX.into());
+        let limit = u32::from(HEADERS_BYTES_MAX);
+        http.http2().max_concurrent_streams(1).max_header_list_size(limit).initial_stream_window_size(limit);
         let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
         if requested.run_until_cancelled(connection.as_mut()).await.is_none() {
             connection.as_mut().graceful_shutdown();

@@ -2,9 +2,8 @@
 import { render } from "preact";
 import { useEffect, useErrorBoundary, useRef } from "preact/hooks";
 import type { Api } from "./api";
-import { plain } from "./format";
 import { type Loaded, reconnectWatches, usePoll } from "./live";
-import { Command, Empty, Page, Panel } from "./parts/basics";
+import { Message, Command, Empty, hasNamespaces, Page, Panel } from "./parts/basics";
 import { closeDialog, dialog, Modal } from "./parts/dialog";
 import { lazy } from "./parts/lazy";
 import { href, route, segments } from "./router";
@@ -70,6 +69,8 @@ function App() {
   const [section, path] = [segments()[0] ?? "", route.value.pathname];
   useEffect(() => void (user && (identity.value = user)), [user]);
   useEffect(closeDialog, [path]);
+  const namespaces = usePoll<Api<"ListNamespacesResponse">>("namespaces", { pageSize: 2 }, 10_000).data;
+  useEffect(() => void (hasNamespaces.value = namespaces?.items.length !== 1), [namespaces]);
   return (
     <>
       <header class="side">
@@ -126,7 +127,15 @@ function Health() {
     if (state.current && state.current !== next) reconnectWatches();
     state.current = next;
   }, [!cluster.error, down]);
-  return <div role="status">{problem && <p class={`notice banner ${problem[0]}`}>{problem[1]}</p>}</div>;
+  return (
+    <div role="status">
+      {problem && (
+        <p class={`notice banner ${problem[0]}`}>
+          <Message text={problem[1]} />
+        </p>
+      )}
+    </div>
+  );
 }
 
 /** `leaders` are the schedulers that this page has seen lead. */
@@ -158,7 +167,7 @@ function Login() {
       <form onSubmit={submit}>
         {refusal.value && (
           <p class="notice warn" role="alert">
-            {plain(refusal.value)}
+            <Message text={refusal.value} />
           </p>
         )}
         <label>

@@ -1,6 +1,6 @@
 // The login. The token is in sessionStorage and never in a cookie, which a browser would also send to the other ports
 // of the same host.
-import { signal } from "@preact/signals";
+import { effect, signal } from "@preact/signals";
 
 const KEY = "dray-token";
 const ROLES = ["metrics", "viewer", "operator", "admin"];
@@ -44,9 +44,18 @@ export function mayOperate(name?: string): boolean {
 
 const namespaceOf = (name: string) => name.split("/")[0]?.split(".")[1] ?? "default";
 
+/** The token of a link. Anybody can send a link, so it doesn't replace a login that works. */
+const offered = signal("");
+effect(() => {
+  const link = offered.value;
+  if (!link || (token.value && !refusal.value)) return;
+  offered.value = "";
+  logIn(link);
+});
+
 function takeTokenFromLink() {
   if (!location.hash.startsWith("#token=")) return;
-  logIn(location.hash);
+  offered.value = location.hash;
   history.replaceState(null, "", location.pathname + location.search);
 }
 

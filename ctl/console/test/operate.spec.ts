@@ -27,7 +27,7 @@ test("a drain shows its plan first", async ({ page, open }) => {
   const source = nodeOf("redis-0");
   await open(`nodes/${source}`);
   await button(page, "Drain…").click();
-  await expect(page.getByRole("dialog")).toContainText("1 task will migrate to other nodes.redis-0");
+  await expect(page.getByRole("dialog")).toContainText("1 task will leave it. Running tasks migrate.redis-0");
   expect(JSON.parse(ctl(`get node ${source} -o json`)).cordoned).toBe(false);
   await button(page, "Drain").click();
   await expect(page.locator(".page-title")).toContainText("Drained");
@@ -55,6 +55,13 @@ test("an edit survives an expired login, shows its diff, and is rolled back", as
   await expect(editor).toHaveValue(edited);
   await button(page, "Review…").click();
   await expect(dialog.locator(".diff > .good")).toHaveText([/echo two/]);
+  // A change after the review isn't overwritten unseen.
+  ctl("scale web --replicas 2");
+  await button(page, "Apply").click();
+  await expect(dialog.getByRole("alert")).toBeVisible();
+  await button(page, "Close").click();
+  await button(page, "Review…").click();
+  await expect(dialog).toContainText("has changed since you began");
   await button(page, "Apply").click();
   await expect(page.getByRole("row", { name: /^2 Apply/ })).toContainText("Current");
   await button(page, "Roll back…").click();
@@ -96,6 +103,10 @@ test("a viewer can change nothing", async ({ page }) => {
   await page.getByLabel("Token or link").fill(token);
   await button(page, "Log in").click();
   await expect(tile(page, nodeOf("redis-0"), "redis-0")).toHaveAttribute("draggable", "false");
+  // A link neither replaces the login, nor puts its own text into a command.
+  ctl("namespace create shop");
+  await page.goto("https://10.77.0.1:7000/ui/tasks/redis-0/logs?container=%1Bx#token=other");
+  await expect(page.locator(".command code")).toHaveText("clusterctl logs redis-0 -n default --follow");
   for (const path of ["", "nodes/node-1", "workloads/redis", "tasks/redis-0", "balancer"]) {
     await page.goto(`https://10.77.0.1:7000/ui/${path}`);
     await expect(page.getByRole("button", { name: /…$/, disabled: true }).first()).toBeVisible();
@@ -130,12 +141,17 @@ test("another origin can't use the API, not even with the token", async ({ brows
   server.close();
 });
 
-test("the link of `clusterctl ui` expires", async () => {
-  const ui = await startUi("--ttl", "1s");
-  await ui.nextLink();
+test("the link of `clusterctl ui` expires, with its streams, and a fixed port gets a new origin", async () => {
+  const ui = await startUi("--ttl", "3s", "--port", "7070");
   const headers = { Authorization: `Bearer ${ui.link.hash.replace("#token=", "")}` };
-  const { status } = await fetch(`${ui.link.origin}/v1/nodes`, { headers }).finally(ui.stop);
-  expect(status).toBe(401);
+  try {
+    expect(ui.link.host).toMatch(/^\w+\.localhost:7070$/);
+    await (await fetch("http://127.0.0.1:7070/v1/nodes:watch", { headers })).text();
+    expect((await ui.nextLink()).hash).not.toBe(ui.link.hash);
+    expect((await fetch("http://127.0.0.1:7070/v1/nodes", { headers })).status).toBe(401);
+  } finally {
+    await ui.stop();
+  }
 });
 
 test("the page outlives the leader, and works with the keyboard", async ({ page, open }) => {

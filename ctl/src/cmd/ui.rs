@@ -3,6 +3,8 @@
 //! The browser never gets those. It gets a random token that only this process accepts, and sends it in a header, so
 //! neither another user of the machine nor another page in the browser can use the port.
 
+use crate::connection::Connection;
+use crate::error::bail_usage;
 use crate::output::Printer;
 use anyhow::{Context as _, Result, anyhow};
 use axum::Router;
@@ -14,6 +16,8 @@ use dray_client::Client;
 use dray_proto::status::Reason;
 use dray_proto::v1::GetIdentityRequest;
 use dray_proto::v1::user_service_client::UserServiceClient;
+use futures::StreamExt as _;
+use http_body_util::{BodyStream, StreamBody};
 use ring::digest::{SHA256, digest};
 use std::io::Write as _;
 use std::net::Ipv4Addr;
@@ -50,7 +54,11 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl ui` until Ctrl-C.
-pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> Result<ExitCode> {
+pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<ExitCode> {
+    if connection.namespace.is_some() {
+        bail_usage!("the console shows all of your namespaces, and takes no --namespace");
+    }
+    let client = connection.client()?;
     scheduler_rest::console::dir().map_err(|message| anyhow!(message))?;
     let identify = async |channel| UserServiceClient::new(channel).get_identity(GetIdentityRequest {}).await;
     let user = client.call(identify).await?.user;
@@ -58,7 +66,11 @@ pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> Resul
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.with_context(|| format!("failed to listen on port {port}"))?;
     let (address, (tokens, token)) = (listener.local_addr()?, watch::channel(new_token()));
-    let link = || format!("http://{address}/ui/#token={}", *tokens.borrow());
+    // Whatever has used a fixed port before, such as a forwarded task, may have left a service worker on its origin.
+    let host = args
+        .port
+        .map_or(address.to_string(), |_| format!("{:.12}.localhost:{}", new_token(), address.port()));
+    let link = || format!("http://{host}/ui/#token={}", *tokens.borrow());
     let mut terminated = signal(SignalKind::terminate())?;
     out.line(link())?;
     out.note(format_args!("This link opens the console as user {user}. Press Ctrl-C to stop"));
@@ -80,12 +92,18 @@ fn new_token() -> String {
 }
 
 fn router(client: Client, token: watch::Receiver<String>) -> Router {
-    let client = Arc::new(client);
-    let forward =
-        async move |request: Request| match client.forward(request.map(tonic::body::Body::new)).await {
-            Ok(response) => response.into_response(),
+    let (client, mut current) = (Arc::new(client), token.clone());
+    let forward = async move |request: Request| {
+        current.mark_unchanged();
+        // A call ends together with the token that has started it.
+        let expired = async move { drop(current.changed().await) };
+        match client.forward(request.map(tonic::body::Body::new)).await {
+            Ok(response) => response
+                .map(|body| StreamBody::new(BodyStream::new(body).take_until(expired)))
+                .into_response(),
             Err(status) => status.into_http(),
-        };
+        }
+    };
     let api = scheduler_rest::router(Router::new().fallback(forward).into());
     scheduler_rest::console::router().merge(api.layer(from_fn_with_state(token, admit)))
 }

@@ -21,6 +21,8 @@ use tonic::Code;
 /// How long a credential is accepted without asking again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The least time between two checks of unknown tokens.
+const STRANGER_DELAY: Duration = Duration::from_millis(100);
 const ACCEPTED_MAX: usize = 64;
 
 pub(super) struct Access {
@@ -28,7 +30,7 @@ pub(super) struct Access {
     node: NodeHandle,
     /// When each accepted credential was last checked.
     accepted: Mutex<HashMap<Credential, Instant>>,
-    /// Held while an unknown credential is checked, so that strangers can't flood the schedulers through the nodes.
+    /// Held while an unknown token is checked, so that strangers can't flood the schedulers through the nodes.
     stranger: tokio::sync::Mutex<()>,
 }
 
@@ -51,8 +53,12 @@ impl Access {
         let checked = self.accepted.lock().get(&credential).copied();
         let _turn = match checked {
             Some(at) if at.elapsed() < RECHECK_INTERVAL => return Ok(()),
-            Some(_) => None,
-            None => Some(self.stranger.lock().await),
+            None if matches!(credential, Credential::Authorization(_)) => {
+                let turn = self.stranger.lock().await;
+                tokio::time::sleep(STRANGER_DELAY).await;
+                Some(turn)
+            }
+            Some(_) | None => None,
         };
         match self.ask_any(&credential).await {
             Some(Err(refusal)) => {

@@ -85,7 +85,9 @@ async fn replay_and_restore(
     // There is no source to respond to, so responses are discarded.
     let (answer, _) = mpsc::channel(1);
     let mut clock = Stopwatch::start(Side::Target);
-    let received = receive_all(inbox, ready, ReceiverStream::new(messages), &answer, &mut clock).await?;
+    let mut received = receive_all(inbox, ready, ReceiverStream::new(messages), &answer, &mut clock).await?;
+    // Counters that go back to an earlier value would look like a reset and a leap.
+    received.metadata.totals.clear();
     reading.await.map_err(|_| anyhow!("worker thread panicked"))?;
     next_generation(machine, id)?;
     ready.restore(received, &mut clock).await

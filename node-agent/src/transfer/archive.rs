@@ -34,6 +34,7 @@ pub(crate) struct TaskMetadata {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) secondary_containers: BTreeMap<String, SidecarMetadata>,
     /// The counters of each running container, by its number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) totals: BTreeMap<u32, Totals>,
 }
 

@@ -120,7 +120,9 @@ pub struct MigrationHistory {
     /// The freeze time of the last successful migration, or zero if there was none.
     pub freeze_ms: u64,
     /// How many migrations were aborted since the last successful one.
-    pub failures: u32,
+    failures: u32,
+    /// How many of `failures` were neither cancelled nor caused by the state of the cluster.
+    pub faults: u32,
 }
 
 const HOUR_MS: u64 = 3_600_000;
@@ -174,7 +176,7 @@ impl MigrationHistory {
 
     /// Records that a migration succeeded.
     pub fn record_success(&mut self, freeze_ms: u64) {
-        (self.freeze_ms, self.failures) = (freeze_ms.min(FREEZE_MAX_MS), 0);
+        (self.freeze_ms, self.failures, self.faults) = (freeze_ms.min(FREEZE_MAX_MS), 0, 0);
     }
 }
 

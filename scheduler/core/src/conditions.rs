@@ -7,7 +7,7 @@ mod node;
 mod task;
 mod workload;
 
-pub use node::of_node;
+pub use node::{DRAINED, of_node};
 pub use task::of_task;
 pub use workload::{has_succeeded, next_run_ms, of_workload};
 

@@ -8,7 +8,10 @@ use axum::http::header::{
 };
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
-use std::path::PathBuf;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use tokio::sync::Mutex;
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
@@ -47,7 +50,7 @@ async fn serve(request: Request) -> Result<Response, (StatusCode, String)> {
     let not_found = || (StatusCode::NOT_FOUND, "no such file; reload the page".to_owned());
     let (name, content_type) = file_of(request.uri().path()).ok_or_else(not_found)?;
     let dir = dir().map_err(|message| (StatusCode::NOT_FOUND, message))?;
-    let bytes = tokio::fs::read(dir.join(name)).await.map_err(|_| not_found())?;
+    let bytes = read(&dir, name).await.map_err(|_| not_found())?;
     // The other files have a hash in their names.
     let cache = if name == INDEX { "no-cache" } else { "max-age=31536000, immutable" };
     let headers = [
@@ -60,6 +63,17 @@ async fn serve(request: Request) -> Result<Response, (StatusCode, String)> {
     Ok((headers, [("cross-origin-opener-policy", "same-origin")], bytes).into_response())
 }
 
+/// All responses share one copy of a file, because anybody can ask for it a thousand times and read nothing. The small
+/// index is read each time, so that it names the files of the latest build.
+async fn read(dir: &Path, name: &str) -> std::io::Result<Bytes> {
+    static FILES: Mutex<BTreeMap<String, Bytes>> = Mutex::const_new(BTreeMap::new());
+    let mut files = FILES.lock().await;
+    if name == INDEX || !files.contains_key(name) {
+        files.insert(name.into(), tokio::fs::read(dir.join(name)).await?.into());
+    }
+    Ok(files[name].clone())
+}
+
 /// Returns the name and the media type of the file for a path. Every view is the same page.
 fn file_of(path: &str) -> Option<(&str, &'static str)> {
     let name = path.strip_prefix("/ui/assets/").unwrap_or(INDEX);
@@ -70,6 +84,13 @@ fn file_of(path: &str) -> Option<(&str, &'static str)> {
 
 #[cfg(test)]
 mod tests {
+    #[tokio::test]
+    async fn responses_share_a_file() {
+        let read = async || super::read(env!("CARGO_MANIFEST_DIR").as_ref(), "Cargo.toml").await.unwrap();
+        let (first, second) = (read().await, read().await);
+        assert_eq!(first.as_ptr(), second.as_ptr());
+    }
+
     #[test]
     fn no_path_leaves_the_directory() {
         let name = |path| super::file_of(path).map(|(name, _)| name);

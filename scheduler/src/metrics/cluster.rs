@@ -8,7 +8,7 @@ use heck::ToSnakeCase;
 use scheduler_core::place::can_migrate;
 use scheduler_core::replication::VolumeGroup;
 use scheduler_core::state::{FREEZE_BUCKETS_MS, MigrationResult, MigrationTrigger};
-use scheduler_core::{State, backups};
+use scheduler_core::{State, backups, conditions};
 use std::fmt::Debug;
 
 const PHASES: [TaskPhase; 9] = {
@@ -31,6 +31,12 @@ fn add_nodes(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>) 
         .rows(nodes, |(node, ..)| vec![("node", node.name.to_string())])
         .add("dray_node_ready", "Whether the node isn't lost", |(node, ..)| node.is_ready())
         .add("dray_node_cordoned", "Whether the node gets no new tasks", |(node, ..)| node.cordoned)
+        .add("dray_node_drained", "Whether a drain has emptied the node", |(node, ..)| {
+            node.draining
+                && conditions::of_node(state, node)
+                    .iter()
+                    .any(|one| one.kind == conditions::DRAINED && one.status)
+        })
         .add("dray_node_disk_pressure", "Whether the node's disk is nearly full", |(node, ..)| {
             node.disk_pressure
         })
@@ -63,9 +69,15 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
         .rows(services, |one| {
             vec![("namespace", one.name.namespace().into()), ("workload", one.name.short().into())]
         })
-        .add("dray_workload_replicas_desired", "Tasks that a service or daemon should have", |one| {
-            one.wanted()
-        })
+        .add(
+            "dray_workload_replicas_desired",
+            "Tasks that a service or daemon should have, except those that a user has paused or stopped",
+            |one| {
+                let stopped =
+                    state.tasks_of(&one.name).filter(|task| task.paused || task.suspended.is_some());
+                (one.wanted() as usize).saturating_sub(stopped.count())
+            },
+        )
         .add("dray_workload_replicas_ready", "Ready tasks of a service or daemon", |one| {
             state.tasks_of(&one.name).filter(|task| task.observed.is_ready()).count()
         });
@@ -74,12 +86,17 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
         "Tasks in each phase",
         |phase| state.tasks().values().filter(|task| task.observed.phase == *phase).count(),
     );
-    let waiting_ms =
-        |task: &Task| state.is_waiting(task).then(|| now_ms.saturating_sub(task.observed.since_ms));
+    let waiting_ms = |task: &Task| {
+        (state.is_waiting(task) && task.suspended.is_none())
+            .then(|| now_ms.saturating_sub(task.observed.since_ms.max(task.created_ms)))
+    };
     scrape
         .rows(state.tasks().values(), |task| task_labels(&task.id))
         .add("dray_task_restarts_total", "Restarts of the task's containers since it was placed", |task| {
             task.observed.restarts
+        })
+        .add("dray_task_last_exit_oom_killed", "Whether the task last exited for lack of memory", |task| {
+            task.observed.last_exit.map(|exit| exit.oom_killed)
         })
         .add("dray_task_pending_seconds", "How long the task has been waiting for a node", |task| {
             waiting_ms(task).map(seconds)
@@ -89,9 +106,11 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
             "Whether the running task's manifest and node allow a live migration",
             |task| (task.observed.phase == TaskPhase::Running).then(|| can_migrate(state, task)),
         )
-        .add("dray_task_migration_failures", "Aborted migrations since the last successful one", |task| {
-            Some(task.migration_history.failures).filter(|failures| *failures > 0)
-        });
+        .add(
+            "dray_task_migration_failures",
+            "Migrations that have failed or timed out since the last successful one",
+            |task| Some(task.migration_history.faults).filter(|faults| *faults > 0),
+        );
 }
 
 fn add_migrations(scrape: &mut Scrape, state: &State) {

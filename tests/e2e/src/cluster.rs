@@ -4,6 +4,7 @@ pub mod audit;
 pub mod disks;
 pub mod faults;
 pub mod leaks;
+mod scrape;
 
 use crate::client::{CounterClient, CounterConfig, REQUEST_INTERVAL};
 use crate::view::{Checkpoint, Event, List, Migration, Node, Task, Volume};

@@ -1,3 +1,4 @@
+import { signal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import type { ApiError } from "../api";
@@ -46,9 +47,20 @@ export const Empty = ({ title, children }: Parent & { title: string }) => (
   </div>
 );
 
+/** Shows a message of the cluster. Its commands are in backticks, and its further lines are from a log. */
+export function Message({ text = "" }: { text?: string }) {
+  const [first = "", ...log] = plain(text).split("\n");
+  return (
+    <>
+      {first.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : part))}
+      {log.length > 0 && <code class="lines">{log.join("\n")}</code>}
+    </>
+  );
+}
+
 export const Problem = ({ error }: { error: ApiError }) => (
   <p class={`notice ${error.code === 403 ? "idle" : "bad"}`} role="alert">
-    {plain(error.message)}
+    <Message text={error.message} />
   </p>
 );
 
@@ -91,7 +103,7 @@ export const Facts = ({ facts }: { facts: Record<string, ComponentChildren> }) =
       .map(([name, value]) => (
         <div key={name}>
           <dt>{name}</dt>
-          <dd>{typeof value === "string" ? plain(value) : value}</dd>
+          <dd>{typeof value === "string" ? <Message text={value} /> : value}</dd>
         </div>
       ))}
   </dl>
@@ -128,13 +140,19 @@ export function Meter(props: {
   );
 }
 
+/** Whether there is a namespace besides `default`, which a user's context might then select. */
+export const hasNamespaces = signal(false);
+
+/** Returns the arguments that name an object in any context. */
+export const named = (name: string) => (hasNamespaces.value && !name.includes(".") ? [name, "-n", "default"] : [name]);
+
 /** The `clusterctl` command that does the same as the console. */
 export function Command({ words }: { words: (string | number)[] }) {
   const [copied, setCopied] = useState("");
-  const line = ["clusterctl", ...words.map(String)].map(quoted).join(" ");
+  const line = plain(["clusterctl", ...words.map(String)].map(quoted).join(" ")).replace(/\s/g, " ");
   return (
     <div class="command">
-      <code>{plain(line)}</code>
+      <code>{line}</code>
       <button
         type="button"
         class="quiet"

@@ -65,7 +65,7 @@ function options(props: () => Props): Omit<uPlot.Options, "width" | "height"> {
     ms: 1,
     padding: [18, 24, 0, 0],
     cursor: { y: false, drag: { x: false } },
-    scales: { y: { range: (_, __, max) => [0, Math.max(max * 1.15, (props().limit ?? 0) * 1.3) || 1] } },
+    scales: { y: { range: (_, __, max) => [0, Math.max(max * 1.15, props().limit ? props().limit! * 1.3 : 10)] } },
     axes: [
       {
         ...axis,

@@ -3,7 +3,7 @@ import { type Api, pathOf } from "../api";
 import { bytes, cores, count, plain, words } from "../format";
 import { usePoll, useWatch } from "../live";
 import { taskStatus } from "../status";
-import { Ago, Badge, Command, Empty, Facts, Link, Panel, Show } from "./basics";
+import { named, Ago, Badge, Command, Empty, Facts, Link, Panel, Show } from "./basics";
 import { Chart, type Marker } from "./chart";
 import { Table } from "./table";
 
@@ -45,7 +45,7 @@ export function Why({ kind, name }: Subject) {
   return (
     <Panel title="Why">
       <Show of={explained}>{({ items }) => items.map(({ topic, text }) => <Facts facts={{ [topic]: text }} />)}</Show>
-      <Command words={["why", `${kind}/${name}`]} />
+      <Command words={["why", ...(kind === "task" ? named(name) : [`node/${name}`])]} />
     </Panel>
   );
 }

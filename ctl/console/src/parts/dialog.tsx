@@ -24,7 +24,9 @@ export function Modal({ title, onClose, children }: Parent & { title: string; on
   useLayoutEffect(() => void (element.current!.onclose = onClose ?? (() => element.current!.showModal())));
   return (
     <dialog ref={element} aria-labelledby={id}>
-      <h2 id={id}>{plain(title)}</h2>
+      <h2 id={id} tabIndex={-1} autofocus={!!onClose}>
+        {plain(title)}
+      </h2>
       {children}
     </dialog>
   );

@@ -5,6 +5,7 @@ import type { Api } from "../api";
 import { bytes, cores, count, percent, plural } from "../format";
 import { now, usePoll, useWatch } from "../live";
 import {
+  Message,
   Badge,
   Choice,
   Command,
@@ -22,7 +23,7 @@ import { Action, dialog } from "../parts/dialog";
 import { paged } from "../parts/table";
 import { href, param } from "../router";
 import { mayOperate } from "../session";
-import { hasSucceeded, isUnderWay, nodeStatus, shares, taskStatus } from "../status";
+import { condition, hasSucceeded, isUnderWay, nodeStatus, shares, taskStatus } from "../status";
 import { Rebalance } from "./balancer";
 import { Heatmap } from "./heatmap";
 import { Migrate } from "./migrate";
@@ -116,7 +117,7 @@ function Summary({ nodes, usage }: { nodes: Node[]; usage: NodeUsage }) {
         <strong class={contended ? "warn" : ""}>{count(contended)}</strong>
       </div>
       <div>
-        <span class="label">Tasks</span>
+        <span class="label">Tasks placed</span>
         <strong>{count(sum((node) => node.tasks))}</strong>
       </div>
       <Meter
@@ -256,6 +257,11 @@ function Card({ node, own, tasks, used, migrations }: CardProps) {
           <Action opens={<Drain name={name} />}>Drain…</Action>
         )}
       </header>
+      {status[1] === "Draining" && (
+        <p class="notice busy">
+          <Message text={condition(node.conditions, "Drained")?.message} />
+        </p>
+      )}
       <Meter
         label="CPU"
         format={cores}
@@ -311,7 +317,7 @@ function Tile({ task, used, share }: { task: Task; used?: Api<"TaskUsage">; shar
   const pressure = Math.max(used?.atLimit ? 0 : (used?.cpuPressurePermille ?? 0), used?.memoryPressurePermille ?? 0);
   const [tone, state] = taskStatus(task);
   const isWaiting = tone === "good" && pressure >= WAITING_PERMILLE;
-  const amount = used && (param("size") ? bytes(used.workingSetBytes) : cores(used.cpuMillis));
+  const amount = used && (param("size") ? bytes(used.workingSetBytes) : `${cores(used.cpuMillis)} CPU`);
   const detail =
     tone !== "good" || !amount ? state : isWaiting ? `${amount} · waits ${percent(pressure / 1000)}` : amount;
   const canMove = mayOperate(name) && task.phase === "running" && !task.pinned && !task.migration;

@@ -1,9 +1,9 @@
 // The manifest editor. The cluster validates, and a diff is shown before anything is applied.
 import { structuredPatch } from "diff";
 import { useState } from "preact/hooks";
-import { parseAllDocuments, stringify } from "yaml";
+import { isMap, parseAllDocuments, Scalar, stringify } from "yaml";
 import { type Api, type ApiError, asApiError, get, pathOf, post, write } from "../api";
-import { plain, words } from "../format";
+import { plain } from "../format";
 import { useLoad } from "../live";
 import { Badge, Page, Panel, Problem, Show } from "../parts/basics";
 import { Confirm, dialog, NEEDS_OPERATOR } from "../parts/dialog";
@@ -26,17 +26,32 @@ spec:
 const drafts = new Map<string, string>();
 addEventListener("beforeunload", (event) => drafts.size > 0 && event.preventDefault());
 
-function manifestOf({ apiVersion, kind, metadata: { name, labels, etag }, spec }: Api<"Workload">, withEtag = false) {
-  return stringify(
-    { apiVersion, kind, metadata: { name, labels, etag: withEtag ? etag : undefined }, spec },
-    { version: "1.1", lineWidth: 0 },
-  );
+/** Each workload's manifest when it was loaded into the editor. */
+const originals = new Map<string, string>();
+
+function manifestOf({ apiVersion, kind, metadata: { name, labels }, spec }: Api<"Workload">) {
+  return stringify({ apiVersion, kind, metadata: { name, labels }, spec }, { version: "1.1", lineWidth: 0 });
+}
+
+/** Adds the etags of the reviewed versions, so that the cluster refuses the change if its diff is out of date. */
+function withEtags(text: string, changes: Change[]) {
+  // This schema keeps every scalar as it was written.
+  const documents = parseAllDocuments(text, { schema: "failsafe" }).filter((document) => isMap(document.contents));
+  documents.forEach((document, index) => {
+    const etag = changes[index]?.etag;
+    if (etag) document.setIn(["metadata", "etag"], Object.assign(new Scalar(etag), { type: Scalar.QUOTE_DOUBLE }));
+  });
+  return documents.map((document) => document.toString({ directives: true, lineWidth: 0 })).join("");
 }
 
 /** Edits a workload, or without a name any manifests. */
 export default function Editor({ name = "" }: { name?: string }) {
   const [resets, setResets] = useState(0);
-  const load = async () => (name ? manifestOf(await get(pathOf("workloads", name)), true) : EXAMPLE);
+  const load = async () => {
+    const text = name ? manifestOf(await get(pathOf("workloads", name))) : EXAMPLE;
+    if (!drafts.has(name)) originals.set(name, text);
+    return text;
+  };
   const original = useLoad(`${name} ${resets}`, load);
   const discard = () => (drafts.delete(name), setResets(resets + 1));
   return (
@@ -58,7 +73,7 @@ function Form(props: { name: string; text: string; onDiscard: () => void }) {
   const review = async () => {
     setState([true]);
     try {
-      dialog.value = <Review name={name} text={text} changes={await preview(text)} />;
+      dialog.value = <Review name={name} text={text} changes={await preview(text, name)} />;
       setState([false]);
     } catch (failure) {
       setState([false, asApiError(failure)]);
@@ -105,10 +120,10 @@ function Form(props: { name: string; text: string; onDiscard: () => void }) {
   );
 }
 
-type Change = { object: string; change: Api<"Change">; diff: string[]; warnings: string[] };
+type Change = { object: string; change: Api<"Change">; diff: string[]; warnings: string[]; etag?: string };
 
 /** Applies manifests as a dry run. Only workloads get a diff: a secret's values aren't shown. */
-async function preview(text: string): Promise<Change[]> {
+async function preview(text: string, edited: string): Promise<Change[]> {
   const { results } = await post<Api<"ApplyResponse">>("manifests:apply", { validateOnly: true }, { body: text });
   return Promise.all(
     results.map(async ({ workload, secret, config, object }) => {
@@ -121,12 +136,16 @@ async function preview(text: string): Promise<Change[]> {
         return { object: name, change: (object ?? secret ?? config)!.change, diff: [], warnings: [] };
       }
       const [{ change, warnings }, { name }] = [workload, workload.workload.metadata];
-      const before = change === "created" ? "" : manifestOf(await get(pathOf("workloads", name)));
+      const current = change === "created" ? undefined : await get<Api<"Workload">>(pathOf("workloads", name));
+      const before = current ? manifestOf(current) : "";
+      if (name === edited && before !== originals.get(name))
+        warnings.push("The workload has changed since you began to edit it. The diff undoes that.");
       const { hunks } = structuredPatch("", "", before, manifestOf(workload.workload));
       return {
         object: `workload/${name}`,
         change,
         warnings,
+        etag: current?.metadata.etag,
         diff: hunks.flatMap(({ lines }, index) => (index ? [" …", ...lines] : lines)),
       };
     }),
@@ -135,7 +154,7 @@ async function preview(text: string): Promise<Change[]> {
 
 function Review({ name, text, changes }: { name: string; text: string; changes: Change[] }) {
   const run = async () => {
-    await write("manifests:apply", {}, { body: text });
+    await write("manifests:apply", {}, { body: withEtags(text, changes) });
     drafts.delete(name);
     const [, only] = (changes.length === 1 && changes[0]!.object.match(/^workload\/(.*)/)) || [];
     navigate(only ? href("workloads", only) : href("workloads"));
@@ -151,7 +170,13 @@ function Review({ name, text, changes }: { name: string; text: string; changes: 
       {changes.map(({ object, change, diff, warnings }) => (
         <>
           <p>
-            <strong>{object}</strong> <Badge status={[change === "unchanged" ? "idle" : "busy", words(change)]} />
+            <strong>{object}</strong>{" "}
+            <Badge
+              status={[
+                change === "unchanged" ? "idle" : "busy",
+                change === "unchanged" ? "Unchanged" : `Will be ${change}`,
+              ]}
+            />
           </p>
           {diff.length > 0 && (
             <pre class="diff">

@@ -2,7 +2,7 @@
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { type Api, type ApiError, asApiError, pathOf, type Query, sleep, stream } from "../api";
 import { count, plain } from "../format";
-import { Choice, Command, Empty, Panel, Problem, Search } from "../parts/basics";
+import { named, Choice, Command, Empty, Panel, Problem, Search } from "../parts/basics";
 import { param } from "../router";
 
 const LINES_KEPT = 10_000;
@@ -68,7 +68,9 @@ export function Logs({ task, container }: { task: string; container: string }) {
           <Empty title={search ? `None of the last ${count(log.lines.length)} lines matches` : "No output yet"} />
         )}
       </div>
-      <Command words={["logs", task, ...(container ? ["-c", container] : []), previous ? "--previous" : "--follow"]} />
+      <Command
+        words={["logs", ...named(task), ...(container ? ["-c", container] : []), previous ? "--previous" : "--follow"]}
+      />
     </Panel>
   );
 }
@@ -104,18 +106,26 @@ function useLog(task: string, query: Query): Log {
 async function follow(path: string, query: Query, log: Log, signal: AbortSignal) {
   let [start, id, pausedMs]: [Query, number, number] = [{ tailLines: LINES_KEPT }, 0, 0];
   do {
+    // A browser has only six connections to a server for all its tabs, so a hidden tab gives its own back.
+    const hidden = new AbortController();
+    document.onvisibilitychange = () => hidden.abort();
     try {
-      for await (const { lines, read } of stream<Api<"LogsResponse">>(path, { ...query, ...start }, signal)) {
-        log.error = undefined;
-        for (const line of lines) log.lines.push(Object.assign(line, { id: id++ }));
-        if (log.lines.length > 2 * LINES_KEPT) log.lines = log.lines.slice(-LINES_KEPT);
-        if (read) start = { "after.position": read.position, "after.atMs": read.atMs };
-        if (performance.now() - pausedMs > READ_TIME_MS)
-          pausedMs = await sleep(2 * READ_TIME_MS).then(() => performance.now());
-      }
+      if (!document.hidden)
+        for await (const { lines, read } of stream<Api<"LogsResponse">>(
+          path,
+          { ...query, ...start },
+          AbortSignal.any([signal, hidden.signal]),
+        )) {
+          log.error = undefined;
+          for (const line of lines) log.lines.push(Object.assign(line, { id: id++ }));
+          if (log.lines.length > 2 * LINES_KEPT) log.lines = log.lines.slice(-LINES_KEPT);
+          if (read) start = { "after.position": read.position, "after.atMs": read.atMs };
+          if (performance.now() - pausedMs > READ_TIME_MS)
+            pausedMs = await sleep(2 * READ_TIME_MS).then(() => performance.now());
+        }
     } catch (error) {
-      log.error = asApiError(error);
+      if (!hidden.signal.aborted) log.error = asApiError(error);
     }
     await sleep(2000);
-  } while (query.follow && !signal.aborted);
+  } while ((query.follow || id === 0) && !signal.aborted);
 }

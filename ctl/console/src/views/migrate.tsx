@@ -3,7 +3,7 @@ import { useState } from "preact/hooks";
 import { type Api, pathOf, post, write } from "../api";
 import { bytes, duration, plain, toMs, words } from "../format";
 import { useLoad, useObject, useWatch } from "../live";
-import { Badge, Facts, Link, Show } from "../parts/basics";
+import { Message, named, Badge, Facts, Link, Show } from "../parts/basics";
 import { closeDialog, Confirm, dialog, Modal } from "../parts/dialog";
 import { hasSucceeded, isUnderWay } from "../status";
 
@@ -19,15 +19,16 @@ export function Migrate({ task, to = "" }: { task: string; to?: string }) {
   const target = preflight.data?.target || wanted;
   const isBlocked = !preflight.data?.target || preflight.data.findings.some(({ severity }) => severity === "blocker");
   const run = async () => {
+    const own = dialog.value;
     const started = await write<Api<"Migration">>(pathOf("tasks", task, "migrate"), { target });
-    dialog.value = <Watching migration={started} />;
+    if (dialog.value === own) dialog.value = <Watching migration={started} />;
   };
   const names = new Set([to, ...nodes.slice(0, TARGETS_LISTED).map((node) => node.metadata.name)].filter(Boolean));
   return (
     <Confirm
       title={`Migrate ${task}`}
       verb="Migrate"
-      command={["migrate", task, ...(target ? ["--to", target] : [])]}
+      command={["migrate", ...named(task), ...(target ? ["--to", target] : [])]}
       run={run}
       disabled={isBlocked}
     >
@@ -61,7 +62,7 @@ export function Migrate({ task, to = "" }: { task: string; to?: string }) {
             )}
             {findings.map(({ severity, message }) => (
               <p class="message">
-                <Badge status={[TONES[severity], words(severity)]} /> {plain(message)}
+                <Badge status={[TONES[severity], words(severity)]} /> <Message text={message} />
               </p>
             ))}
           </>
@@ -118,7 +119,7 @@ export function Progress({ migration }: { migration: Api<"Migration"> }) {
         )}
         {phase === "aborted" && (
           <p class="notice bad">
-            The task stays on {migration.source}: {plain(migration.failure)}
+            The task stays on {migration.source}: <Message text={migration.failure} />
           </p>
         )}
       </div>

@@ -1,7 +1,7 @@
 import { type Api, pathOf, post, write } from "../api";
 import { bytes, cores, plain, plural } from "../format";
 import { useLoad, useObject } from "../live";
-import { Ago, Badge, Facts, labels, NotFound, Page, Panel, Show } from "../parts/basics";
+import { Message, Ago, Badge, Facts, labels, NotFound, Page, Panel, Show } from "../parts/basics";
 import { Events, Tasks, UsageCharts, Why } from "../parts/details";
 import { Action, Confirm } from "../parts/dialog";
 import { condition, nodeStatus } from "../status";
@@ -43,7 +43,11 @@ function Details({ node }: { node: Api<"Node"> }) {
   );
   return (
     <Page title={name} kind="node" status={nodeStatus(node)} actions={actions}>
-      {node.draining && !drained?.status && <p class="notice busy">{plain(drained?.message ?? "")}</p>}
+      {node.draining && !drained?.status && (
+        <p class="notice busy">
+          <Message text={drained?.message} />
+        </p>
+      )}
       <UsageCharts kind="node" name={name} />
       <div class="columns">
         <Panel title="Details">
@@ -82,7 +86,9 @@ export function Drain({ name }: { name: string }) {
       <Show of={plan}>
         {({ migrating, blocked }) => (
           <>
-            <p>The node is cordoned, and {plural(migrating.length, "task")} will migrate to other nodes.</p>
+            <p>
+              The node will be cordoned, and {plural(migrating.length, "task")} will leave it. Running tasks migrate.
+            </p>
             {migrating.length > 0 && (
               <p>
                 {migrating.map((task) => (

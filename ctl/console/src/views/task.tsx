@@ -1,7 +1,7 @@
 import type { Api } from "../api";
-import { plain, withoutDigest } from "../format";
+import { withoutDigest } from "../format";
 import { useObject, useWatch } from "../live";
-import { Ago, Choice, Facts, labels, Link, NotFound, Page, Panel, Show } from "../parts/basics";
+import { Message, Ago, Choice, Facts, labels, Link, NotFound, Page, Panel, Show } from "../parts/basics";
 import { Events, UsageCharts, Why } from "../parts/details";
 import { Action } from "../parts/dialog";
 import { lazy } from "../parts/lazy";
@@ -21,7 +21,8 @@ export function Task({ name, tab = "" }: { name: string; tab?: string }) {
 }
 
 function Details({ task, tab }: { task: Api<"Task">; tab: string }) {
-  const [{ name }, container, status] = [task.metadata, param("container"), taskStatus(task)];
+  const [{ name }, status] = [task.metadata, taskStatus(task)];
+  const container = task.containers.find((one) => one.name === param("container"))?.name ?? "";
   const migrate = (
     <Action on={name} opens={<Migrate task={name} />} disabled={task.phase !== "running" || task.pinned} primary>
       Migrate…
@@ -37,7 +38,11 @@ function Details({ task, tab }: { task: Api<"Task">; tab: string }) {
           </a>
         ))}
       </nav>
-      {task.message && <p class={`notice ${status[0]}`}>{plain(task.message)}</p>}
+      {task.message && (
+        <p class={`notice ${status[0]}`}>
+          <Message text={task.message} />
+        </p>
+      )}
       {tab && task.containers.length > 0 && <Choice name="container" label="Container" options={containers} />}
       {tab === "logs" ? (
         <Logs task={name} container={container} />

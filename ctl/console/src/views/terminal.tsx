@@ -3,7 +3,7 @@ import { Terminal } from "@xterm/xterm";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { pathOf, socket } from "../api";
 import { plain } from "../format";
-import { Command, Empty, Panel } from "../parts/basics";
+import { named, Command, Empty, Panel } from "../parts/basics";
 import { NEEDS_OPERATOR } from "../parts/dialog";
 import { mayOperate } from "../session";
 import { color } from "../theme";
@@ -40,7 +40,7 @@ export default function TaskTerminal({ task, container }: { task: string; contai
           {open}
         </Empty>
       )}
-      <Command words={["exec", "-it", task, ...(container ? ["-c", container] : []), "--", "sh"]} />
+      <Command words={["exec", "-it", ...named(task), ...(container ? ["-c", container] : []), "--", "sh"]} />
     </Panel>
   );
 }

@@ -1,8 +1,10 @@
 import { useState } from "preact/hooks";
-import { type Api, pathOf, write } from "../api";
-import { duration, percent, plain, withoutDigest, words } from "../format";
-import { useObject, useWatch } from "../live";
+import { type Api, pathOf, post, write } from "../api";
+import { duration, percent, plain, plural, withoutDigest, words } from "../format";
+import { useLoad, useObject, useWatch } from "../live";
 import {
+  Message,
+  named,
   Ago,
   Badge,
   Empty,
@@ -93,7 +95,11 @@ function Details({ workload }: { workload: Workload }) {
   const problem = status?.rollout ? undefined : rolledBack?.status ? rolledBack : ready?.status ? undefined : ready;
   return (
     <Page title={name} kind="workload" status={workloadStatus(workload)} actions={<Actions workload={workload} />}>
-      {problem && <p class={`notice ${tone}`}>{plain(problem.message)}</p>}
+      {problem && (
+        <p class={`notice ${tone}`}>
+          <Message text={problem.message} />
+        </p>
+      )}
       {status?.rollout && <Rollout name={name} status={status} />}
       <div class="columns">
         <Panel title="Details">
@@ -123,7 +129,7 @@ function Actions({ workload }: { workload: Workload }) {
     <Confirm
       title={`Restart ${name}`}
       verb="Restart"
-      command={["restart", name]}
+      command={["restart", ...named(name)]}
       run={() => write(pathOf("workloads", name, "restart"))}
     >
       <p>
@@ -138,7 +144,7 @@ function Actions({ workload }: { workload: Workload }) {
       title={`Delete ${name}`}
       verb="Delete"
       danger
-      command={["delete", "workload", name]}
+      command={["delete", "workload", ...named(name)]}
       run={() => write(pathOf("workloads", name), {}, { method: "DELETE" })}
     >
       <p>All its tasks are stopped. Its volumes are kept.</p>
@@ -166,9 +172,11 @@ function Actions({ workload }: { workload: Workload }) {
 
 function Scale({ name, now }: { name: string; now: number }) {
   const [replicas, setReplicas] = useState(String(now));
-  const run = () => write(pathOf("workloads", name, "scale"), { replicas });
+  const path = pathOf("workloads", name, "scale");
+  const plan = useLoad(replicas, () => post<Api<"ScaleWorkloadResponse">>(path, { replicas, validateOnly: true }));
+  const [run, more] = [() => write(path, { replicas }), Number(replicas) - now];
   return (
-    <Confirm title={`Scale ${name}`} verb="Scale" command={["scale", name, "--replicas", replicas]} run={run}>
+    <Confirm title={`Scale ${name}`} verb="Scale" command={["scale", ...named(name), "--replicas", replicas]} run={run}>
       <label>
         Replicas
         <input
@@ -179,24 +187,39 @@ function Scale({ name, now }: { name: string; now: number }) {
           onInput={(event) => setReplicas(event.currentTarget.value)}
         />
       </label>
+      <p>
+        {more < 0
+          ? `This stops ${plural(-more, "task")}. Memory is lost, and volumes are kept.`
+          : `This starts ${plural(more, "task")}.`}
+      </p>
+      {plan.data?.warnings.map((warning) => (
+        <p class="notice warn">
+          <Message text={warning} />
+        </p>
+      ))}
     </Confirm>
   );
 }
 
 function Rollout({ name, status }: { name: string; status: Api<"WorkloadStatus"> }) {
+  const latest = status.revisions.at(-1);
   const verb = status.rollout?.paused ? "Resume" : "Pause";
   const run = () => write(pathOf("workloads", name, "pauseRollout"), { paused: verb === "Pause" });
   const confirm = (
     <Confirm
       title={`${verb} the update of ${name}`}
       verb={verb}
-      command={["rollout", verb.toLowerCase(), name]}
+      command={["rollout", verb.toLowerCase(), ...named(name)]}
       run={run}
     />
   );
   return (
     <Panel
-      title={`Updating to revision ${status.revision}`}
+      title={
+        latest?.origin === "rollback"
+          ? `The release has failed. Rolling back to revision ${latest.copyOf}`
+          : `Updating to revision ${status.revision}`
+      }
       actions={
         <Action on={name} opens={confirm}>
           {verb}…
@@ -220,17 +243,18 @@ const Failure = ({ failure }: { failure?: Api<"TaskFailure"> }) =>
   ) : null;
 
 function History({ name, status }: { name: string; status: Api<"WorkloadStatus"> }) {
-  const undo = ({ number, image }: Api<"Revision">) => (
+  const undo = ({ number, image, failure }: Api<"Revision">) => (
     <Confirm
       title={`Roll back ${name}`}
       verb="Roll back"
-      command={["rollout", "undo", name, "--to", number]}
+      command={["rollout", "undo", ...named(name), "--to", number]}
       run={() => write(pathOf("workloads", name, "undo"), { to: number })}
     >
       <p>
         A rolling update replaces the tasks with those of revision {number}, which runs{" "}
         <code>{withoutDigest(image)}</code>.
       </p>
+      {failure && <p class="notice warn">This revision has failed before: {plain(failure.reason)}</p>}
     </Confirm>
   );
   return (
@@ -239,7 +263,7 @@ function History({ name, status }: { name: string; status: Api<"WorkloadStatus">
         label="History"
         page="history"
         rows={status.revisions.toReversed()}
-        empty={<Empty title="No revisions" />}
+        empty={<Empty title={`Revision ${status.revision} is the only one`} />}
         columns={{
           Revision: (one) => one.number,
           Cause: (one) => (

@@ -22,17 +22,17 @@ pub(super) fn abort_undecided(
     for member in members {
         let failure =
             if member.id == id { failure.to_owned() } else { format!("group member {id} failed: {failure}") };
-        state.count_migration(&member, result);
-        abort_one(state, member, failure);
+        abort_one(state, member, result, failure);
     }
     true
 }
 
-fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
+fn abort_one(state: &mut State, mut migration: Migration, result: MigrationResult, failure: String) {
     let had_started = migration.phase != MigrationPhase::Requested;
     if !migration.advance(MigrationPhase::Aborted, state.clock_ms()) {
         return;
     }
+    state.count_migration(&migration, result);
     let (id, task) = (migration.id, migration.task.clone());
     let reason = failure.lines().next().unwrap_or_default();
     let stays = format!("{task} stays on {}: {reason}", migration.source);
@@ -47,6 +47,8 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
     state.edit_task(&task, |task| {
         task.migration = None;
         task.migration_history.record_failure(now_ms);
+        task.migration_history.faults +=
+            u32::from(matches!(result, MigrationResult::Failed | MigrationResult::TimedOut));
     });
     state.warn(&id, "Aborted", stays);
 }

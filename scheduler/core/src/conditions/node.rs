@@ -6,7 +6,7 @@ use crate::place::{ClusterSnapshot, DrainPlan, plan_drain};
 use crate::state::State;
 use dray_model::{Condition, Migration, Node};
 
-const DRAINED: &str = "Drained";
+pub const DRAINED: &str = "Drained";
 
 /// Number of blocked tasks that the message of a failed drain names.
 const BLOCKED_TASKS_NAMED: usize = 5;

@@ -62,6 +62,7 @@ pub fn can_migrate(state: &State, task: &Task) -> bool {
     let (Some(node), Some(template)) = (state.node_of(task), state.template_of(task)) else { return false };
     let mut paths = template.containers.iter().flat_map(|container| &container.host_paths);
     policy(state, MigrationRequest::new(&task.id)).is_ok_and(|policy| policy.mode != MigrationMode::Never)
+        && !task.paused
         && check_can_dump(node).is_ok()
         && paths.all(|host| node.info.capabilities.host_paths.get(&host.path) == Some(&true))
 }

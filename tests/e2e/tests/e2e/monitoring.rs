@@ -37,17 +37,6 @@ fn add_user(cluster: &Cluster, name: &str, role: &str) -> Result<String> {
     Ok(cluster.ctl(&["token", "create", name])?.trim().into())
 }
 
-/// Gets `/metrics` from a daemon with curl, which verifies the server.
-fn scrape(cluster: &Cluster, daemon: &str, token: &str) -> Result<String> {
-    let name = if daemon.starts_with("node") { "dray-node" } else { "dray" };
-    let mut curl = on(cluster, "client", "curl")?;
-    curl.args(["--silent", "--show-error", "--fail-with-body", "--cacert"])
-        .arg(cluster.dir().join("admin/ca.pem"));
-    curl.arg("--connect-to").arg(format!("::{}", cluster.member(daemon)?.listen()));
-    curl.args((!token.is_empty()).then(|| ["--oauth2-bearer", token]).into_iter().flatten());
-    output(curl.arg(format!("https://{name}/metrics")))
-}
-
 fn samples(text: &str) -> BTreeMap<String, f64> {
     let lines = text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
     lines.filter_map(|(series, value)| Some((series.into(), value.parse().ok()?))).collect()
@@ -61,24 +50,21 @@ struct Prometheus<'a> {
 }
 
 impl<'a> Prometheus<'a> {
-    fn start(cluster: &'a Cluster, token: &str) -> Result<Prometheus<'a>> {
+    fn start(cluster: &'a Cluster) -> Result<Prometheus<'a>> {
         let (dir, shipped) = (tempfile::tempdir()?, repository().join("deploy/monitoring"));
         let config = fs::read_to_string(shipped.join("prometheus.yml"))?;
         let config = config
             .replace("192.0.2.", "10.77.0.")
             .replace("15s", "1s")
             .replace("{ url:", "{ refresh_interval: 2s, url:");
-        let rules = fs::read_to_string(shipped.join("alerts.yml"))?;
+        let rules =
+            fs::read_to_string(shipped.join("alerts.yml"))?.replace(":15s]", ":1s]").replace("[2m", "[5s");
         let rules: Vec<&str> = rules.lines().filter(|line| !line.contains(" for: ")).collect();
-        let ca = fs::read_to_string(cluster.dir().join("admin/ca.pem"))?;
-        for (name, text) in [
-            ("prometheus.yml", &*config),
-            ("alerts.yml", &rules.join("\n")),
-            ("dray-token", token),
-            ("dray-ca.pem", &ca),
-        ] {
-            fs::write(dir.path().join(name), text)?;
-        }
+        fs::write(dir.path().join("prometheus.yml"), config)?;
+        fs::write(dir.path().join("alerts.yml"), rules.join("\n"))?;
+        cluster.ctl(&["user", "add", "prometheus", "--role", "metrics", "--allow-certificate"])?;
+        let certificate = dir.path().join("dray").display().to_string();
+        cluster.ctl(&["cluster", "certificate", "--user", "prometheus", "--dir", &certificate])?;
         let mut command = on(cluster, "node-1", "prometheus")?;
         command
             .arg("--config.file")
@@ -124,7 +110,7 @@ impl<'a> Prometheus<'a> {
 #[test]
 fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
     with_cluster("prometheus", QUORUM, |cluster| {
-        let prometheus = Prometheus::start(cluster, &add_user(cluster, "prometheus", "metrics")?)?;
+        let prometheus = Prometheus::start(cluster)?;
         let extra = "ports: [{ name: metrics, port: 9100 }]\n        \
             volumes: [{ name: data, mountPath: /data, size: 16Mi, replicas: 2, replicationInterval: 5s }]\n        resources:";
         cluster.import("busybox")?;
@@ -140,7 +126,9 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
         let panels = dashboard["panels"].as_array().context("no panels")?;
         for target in panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten() {
             let query = target["expr"].as_str().context("no query")?;
-            prometheus.wait_for(&query.replace("$__rate_interval", "1m").replace("$namespace", ".*"))?;
+            prometheus.wait_for(
+                &query.replace("$__rate_interval", "1m").replace("$namespace", ".*").replace(":15s]", ":1s]"),
+            )?;
         }
         prometheus.wait_for("count(count_over_time(orders_total[5m])) == 1")?;
         prometheus.wait_for_alerts("")?;
@@ -193,7 +181,7 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
             .apply(&shell("busy", 1, "while usleep 20000; do :; done").replace("    restart:", sidecar))?;
         let mut node = cluster.wait_running("busy-0")?.node;
         let read = |node: &str| {
-            let mut all = samples(&scrape(cluster, node, &token)?);
+            let mut all = samples(&cluster.scrape(node, &token)?);
             all.retain(|series, _| series.contains("_total{") || series.starts_with("container_start"));
             anyhow::Ok(all)
         };
@@ -222,13 +210,29 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
             all.contains("dray_migration_freeze_seconds_count ") && !all.contains("freeze_seconds_count 0"),
             "{all}"
         );
+        // A checkpoint's counters are from the past, which a rate would take for a reset and a leap.
+        cluster.ctl(&["checkpoint", "create", "busy-0", "--name", "saved"])?;
+        let stopped = samples(&cluster.scrape(SCHEDULER, &token)?);
+        let is_wanted = |(series, value): (&String, &f64)| {
+            series.starts_with("dray_task_pending")
+                || (series.starts_with("dray_workload_replicas_desired") && *value > 0.0)
+        };
+        ensure!(!stopped.iter().any(is_wanted), "a stopped task counts as missing");
+        let stopped_s = (dray_e2e::client::now_us() / 1_000_000) as f64;
+        cluster.ctl(&["checkpoint", "restore", "saved"])?;
+        let restored = read(&cluster.wait_running("busy-0")?.node)?;
+        let started = restored.iter().find(|(series, _)| series.starts_with("container_start"));
+        ensure!(
+            started.is_some_and(|(_, at_s)| *at_s >= stopped_s - 1.0),
+            "{started:?} is from the checkpoint"
+        );
         cluster.ctl(&["delete", "workload", "busy"]).map(drop)
     })
 }
 
 /// Lints what both daemons export, and compares it with the reference. Returns the scheduler's text.
 fn check_metrics(cluster: &Cluster, token: &str) -> Result<String> {
-    let (node, scheduler) = (scrape(cluster, "node-1", token)?, scrape(cluster, SCHEDULER, token)?);
+    let (node, scheduler) = (cluster.scrape("node-1", token)?, cluster.scrape(SCHEDULER, token)?);
     let mut tables = String::new();
     for (title, text) in [("Schedulers", &scheduler), ("Nodes", &node)] {
         let file = cluster.dir().join("metrics.txt");
@@ -256,12 +260,12 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
         cluster.ctl(&["namespace", "create", "shop"])?;
         let (all, one) = (add_user(cluster, "all", "metrics")?, add_user(cluster, "one", "operator:shop")?);
         let refused = |daemon, token: &str, code| {
-            let error = scrape(cluster, daemon, token).err().context("the scrape was allowed")?.to_string();
+            let error = cluster.scrape(daemon, token).err().context("the scrape was allowed")?.to_string();
             ensure!(error.contains(&format!("error: {code}")), "{daemon}: {error}");
             Ok(())
         };
         for daemon in [SCHEDULER, "node-1"] {
-            scrape(cluster, daemon, &all)?;
+            cluster.scrape(daemon, &all)?;
             for (token, code) in [("", 401), ("x", 401), (&format!("{all}0"), 401), (&one, 403)] {
                 refused(daemon, token, code)?;
             }
@@ -270,7 +274,7 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
         refused("node-1", &one, 503)?;
         // The node checks a token again after half a minute.
         std::thread::sleep(Duration::from_secs(short_or_full(0, 31)));
-        scrape(cluster, "node-1", &all)?;
+        cluster.scrape("node-1", &all)?;
         cluster.up()?;
         ensure!(!cluster.log("node-1")?.contains(&all), "the token was logged");
         if short_or_full(false, true) {

@@ -21,6 +21,7 @@ mod replicas;
 mod report;
 mod resets;
 mod scale;
+mod scrapes;
 
 use anyhow::Result;
 use baselines::EngineBaselines;
@@ -45,7 +46,7 @@ struct Arguments {
     #[arg(long, default_value_t = 180)]
     budget: u64,
     /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or tracked,
-    /// resets, containers, replicas, copies, network, pulls, scale, api or peers
+    /// resets, containers, replicas, copies, network, pulls, scale, api, scrapes or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// Number of containers to run sequentially
@@ -113,6 +114,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     }
     if plan.includes("api") {
         api::measure(&mut report)?;
+    }
+    if plan.includes("scrapes") {
+        scrapes::measure(&mut report)?;
     }
     if plan.includes("containers") {
         containers::measure(arguments.containers, &mut report)?;

@@ -1,0 +1,40 @@
+//! Measures what a Prometheus scrape costs the agent of a full node.
+
+use crate::report::BenchReport;
+use anyhow::{Result, ensure};
+use dray_e2e::cluster::{ClusterSize, with_cluster};
+use dray_e2e::manifest::shell;
+use dray_e2e::wait;
+use std::time::Duration;
+
+const TASKS: u32 = 200;
+const SCRAPES: usize = 50;
+
+pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
+    with_cluster("bench", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
+        cluster.import("busybox")?;
+        cluster.apply(&shell("idle", TASKS, "exec sleep 999").replace("cpu: 10m", "cpu: 1m"))?;
+        cluster.ctl(&["user", "add", "prometheus", "--role", "metrics"])?;
+        let token = cluster.ctl(&["token", "create", "prometheus"])?;
+        let scrape = || {
+            let text = cluster.scrape("node-1", token.trim())?;
+            let count = text.matches("\ncontainer_last_seen{").count();
+            ensure!(count == TASKS as usize, "the node exports {count} containers");
+            Ok(text.len())
+        };
+        wait::until_ok("all tasks to run", Duration::from_secs(300), || scrape().map(drop))?;
+        let (agent, mut cpu_ms) = (cluster.pid("node-1")?, Vec::new());
+        for _ in 0..SCRAPES {
+            let before = cpu_time(agent)?;
+            scrape()?;
+            cpu_ms.push((cpu_time(agent)? - before).as_secs_f64() * 1000.0);
+        }
+        report.add_median(&format!("scrape.{TASKS}.cpu"), "ms", &cpu_ms);
+        report.add(&format!("scrape.{TASKS}.size"), "KiB", scrape()? as f64 / 1024.0);
+        Ok(())
+    })
+}
+
+fn cpu_time(pid: i32) -> Result<Duration> {
+    Ok(nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid))?.now()?.into())
+}
