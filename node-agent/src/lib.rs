@@ -75,6 +75,7 @@ use anyhow::{Context as _, Result};
 use catalog::Catalog;
 use checkpoint::Checkpoints;
 use contact::LeaderContact;
+use dray_model::usage::UsageHistories;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use handle::NodeHandle;
@@ -90,6 +91,7 @@ use send::MigrationSource;
 use serve::AgentService;
 use std::path::PathBuf;
 use std::sync::Arc;
+use tokio::sync::watch;
 use transfer::Transfers;
 use volumes::VolumeService;
 
@@ -154,19 +156,8 @@ async fn serve(config: Config) -> Result<()> {
     let actor = NodeActor::restore(parts.clone(), channels, &contact).await?;
     checkpoint::scan_store(&checkpoints).await?;
     let volumes = VolumeService::new(&machine, &node);
-    let usage = tokio::sync::watch::Sender::default();
-    let samples = usage::RecentSamples::default();
+    let (usage, samples) = (watch::Sender::default(), usage::RecentSamples::default());
     let measuring = usage::run_sampler(machine.clone(), node.clone(), usage.clone(), samples.clone());
-    let report_sources = ReportSources {
-        reports: actor.reports(),
-        images: images.watch(),
-        checkpoints: checkpoints.watch(),
-        transfers: transfers.watch(),
-        discarded_volumes: volumes.discarded.subscribe(),
-        replicated_volumes: volumes.replicated.subscribe(),
-        disk_pressure: volumes.disk_pressure.subscribe(),
-        usage,
-    };
     let session = leader::SessionContext {
         machine: machine.clone(),
         node: node.clone(),
@@ -190,6 +181,7 @@ async fn serve(config: Config) -> Result<()> {
         probe_locks,
         samples,
     };
+    let report_sources = report_sources(&actor, &agent, &transfers, usage);
     // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the agent
     // exits. Unlike `select!`, this polls only the future that was woken.
     let mut loops = FuturesUnordered::from_iter([
@@ -211,6 +203,24 @@ async fn serve(config: Config) -> Result<()> {
         terminated().boxed_local(),
     ]);
     loops.select_next_some().await
+}
+
+fn report_sources(
+    actor: &NodeActor,
+    agent: &AgentService,
+    transfers: &Transfers,
+    usage: watch::Sender<UsageHistories>,
+) -> ReportSources {
+    ReportSources {
+        reports: actor.reports(),
+        images: agent.images.watch(),
+        checkpoints: agent.checkpoints.watch(),
+        transfers: transfers.watch(),
+        discarded_volumes: agent.volumes.discarded.subscribe(),
+        replicated_volumes: agent.volumes.replicated.subscribe(),
+        disk_pressure: agent.volumes.disk_pressure.subscribe(),
+        usage,
+    }
 }
 
 /// Waits for SIGTERM or SIGINT.

@@ -133,7 +133,7 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
         prometheus.wait_for("count(count_over_time(orders_total[5m])) == 1")?;
         prometheus.wait_for_alerts("")?;
 
-        cluster.apply(&shell("crash", 1, "exit 1"))?;
+        cluster.apply(&shell("crash", 1, "exec tail /dev/zero"))?;
         cluster.apply(&shell("large", 4, "sleep 999").replace("cpu: 10m", "cpu: 1500m"))?;
         for _ in 0..3 {
             let _fault = cluster.failpoint("node-3", FaultPoint::SourceDumping, FaultAction::Fail)?;
@@ -141,6 +141,7 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
         }
         let broken = "DrayTaskCrashLooping DrayTaskPending DrayWorkloadNotReady DrayMigrationsFailing";
         prometheus.wait_for_alerts(broken)?;
+        prometheus.wait_for(r#"dray_task_last_exit_oom_killed{pod="crash-0"} == 1"#)?;
         prometheus.wait_for(r#"dray_migrations_total{trigger="user", result="failed"} == 3"#)?;
 
         let leader = cluster.leader()?;
@@ -210,6 +211,7 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
             all.contains("dray_migration_freeze_seconds_count ") && !all.contains("freeze_seconds_count 0"),
             "{all}"
         );
+        check_user_actions(cluster, &node, &token)?;
         // A checkpoint's counters are from the past, which a rate would take for a reset and a leap.
         cluster.ctl(&["checkpoint", "create", "busy-0", "--name", "saved"])?;
         let stopped = samples(&cluster.scrape(SCHEDULER, &token)?);
@@ -228,6 +230,22 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
         );
         cluster.ctl(&["delete", "workload", "busy"]).map(drop)
     })
+}
+
+/// What a user does to a task on purpose is no failure.
+fn check_user_actions(cluster: &Cluster, node: &str, token: &str) -> Result<()> {
+    let held = cluster.failpoint(node, FaultPoint::SourceDumping, FaultAction::Pause)?;
+    let migration = cluster.migrate("busy-0", if node == "node-1" { "node-2" } else { "node-1" })?;
+    held.wait_reached()?;
+    cluster.ctl(&["cancel", &migration])?;
+    drop(held);
+    cluster.ctl(&["pause", "busy-0"])?;
+    let all = samples(&cluster.scrape(SCHEDULER, token)?);
+    let value =
+        |prefix: &str| all.iter().find(|(series, _)| series.starts_with(prefix)).map(|(_, value)| *value);
+    ensure!(value(r#"dray_migrations_total{trigger="user",result="cancelled"}"#) == Some(1.0));
+    ensure!(value("dray_task_migration_failures").is_none() && value("dray_task_migratable") == Some(0.0));
+    cluster.ctl(&["unpause", "busy-0"]).map(drop)
 }
 
 /// Lints what both daemons export, and compares it with the reference. Returns the scheduler's text.
