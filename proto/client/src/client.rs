@@ -25,6 +25,8 @@ pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 pub const RESPONSE_BYTES_MAX: usize = 512 << 20;
 /// Delay before retrying a request after it has failed on every scheduler.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How many more rounds a request gets to find out why a scheduler closes the connection.
+const VAGUE_ROUNDS_MAX: u32 = 4;
 
 /// An API client for the schedulers of one cluster.
 pub struct Client {
@@ -289,7 +291,11 @@ impl RetryRound {
     /// Whether to stop retrying the request after this pass over all schedulers.
     fn is_last(&self, retry: RetryPolicy) -> bool {
         let temporary = self.tried.iter().any(|tried| tried.reason == RetryReason::Transient);
-        retry == RetryPolicy::FailFast && !temporary && self.number > 0
+        // TLS 1.3 refuses a client after its handshake. If that is before the request is sent, hyper drops the reason.
+        let is_vague = self.tried.iter().any(|tried| cause(&tried.status) == "connection closed");
+        retry == RetryPolicy::FailFast
+            && !temporary
+            && self.number > if is_vague { VAGUE_ROUNDS_MAX } else { 0 }
     }
 
     /// Returns the error to report: a scheduler's error response if there was one, otherwise that none

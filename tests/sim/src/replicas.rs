@@ -46,7 +46,9 @@ impl ReplicaCheck {
             let (complete, is_replicated) = (group.complete_replica().cloned(), group.policy().is_some());
             let written = complete.as_ref().and_then(|replica| read(nodes, &replica.node, &replica.dir));
             let now = SeenGroup { first: first.clone(), complete, written, is_replicated };
-            if let Some(before) = self.before.get(&first.id.task) {
+            // A user may have deleted the volume that was the first.
+            if let Some(before) = self.before.get(&first.id.task).filter(|before| before.first.id == first.id)
+            {
                 never_starts_empty(state, before, &now).map_err(broken)?;
                 complete_replica_stays(state, before, &now).map_err(broken)?;
                 if let Some(replica) = before.complete.as_ref().filter(|replica| replica.dir == first.dir) {
