@@ -74,11 +74,8 @@ function Overview({ task }: { task: Api<"Task"> }) {
         <Panel title="Details">
           <Facts
             facts={{
-              Workload: (
-                <>
-                  <Link kind="workload" name={task.workload} /> <span class="dim">revision {task.revision}</span>
-                </>
-              ),
+              Workload: <Link kind="workload" name={task.workload} />,
+              Revision: task.revision,
               Node: <Link kind="node" name={task.node} />,
               IP: task.ip,
               Image: withoutDigest(task.image),

@@ -18,7 +18,8 @@ fn machines_are_added_and_removed() -> Result<()> {
 }
 
 #[test]
-fn runbooks_keep_a_client_connected() -> Result<()> {
+#[ignore = "takes two minutes; run by `make campaigns`"]
+fn campaign_runbooks_keep_a_client_connected() -> Result<()> {
     run("runbooks")
 }
 
