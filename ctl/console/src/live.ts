@@ -147,10 +147,13 @@ export function useLoad<T>(key: string, load: () => Promise<T>, intervalMs?: num
       );
       if (isWanted)
         setState((old) => ({ data: old.key === key && next.error?.isTemporary ? old.data : undefined, ...next, key }));
+      return next.error?.code === 0;
     };
     void (async () => {
-      await update();
-      while (intervalMs && (await sleep(intervalMs), isWanted)) if (!document.hidden) await update();
+      let hasFailed = await update();
+      while (intervalMs && (await sleep(hasFailed ? RETRY_MS : intervalMs), isWanted)) {
+        if (!document.hidden) hasFailed = await update();
+      }
     })();
     return () => (isWanted = false);
   }, [key, token.value]);

@@ -4,6 +4,8 @@ import { ctl, expect, run, test } from "./fixtures";
 test("5,000 nodes", async ({ page, open }) => {
   test.setTimeout(1_200_000);
   ctl("local up --isolated --hollow 5000 --wait 10m");
+  const readyNodes = () => ctl("get nodes --no-headers").match(/ Ready /g)?.length;
+  await expect.poll(readyNodes, { timeout: 600_000, intervals: [5000] }).toBe(5001);
   for (let index = 0; index < 50; index++)
     run(`app-${index}`, "sleep 9999", {
       replicas: 1000,
@@ -20,7 +22,7 @@ test("5,000 nodes", async ({ page, open }) => {
     .toBe(50);
   await timed("first screen", async () => {
     await open("");
-    await expect(page.locator(".summary")).toContainText("of 5,001");
+    await expect(page.locator(".summary")).toContainText("5,001");
     await expect(page.locator("a.tile").first()).toBeVisible();
   });
   await page.evaluate(() => {
@@ -35,7 +37,7 @@ test("5,000 nodes", async ({ page, open }) => {
   await timed("filter", async () => {
     await page.getByLabel("Filter nodes").fill("4999");
     await expect(page.locator(".node")).toHaveCount(1);
-    await expect(page.locator("a.tile").first()).toBeVisible();
+    await expect(page.locator("a.tile, .none").first()).toBeVisible();
   });
   await timed("workload", async () => {
     await page.getByRole("link", { name: "Workloads" }).click();

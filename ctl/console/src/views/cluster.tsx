@@ -110,7 +110,8 @@ function Summary({ nodes, usage }: { nodes: Node[]; usage: NodeUsage }) {
     <div class="summary">
       <div>
         <span class="label">Nodes ready</span>
-        <strong>{count(ready.length)}</strong> <span class="dim">of {count(nodes.length)}</span>
+        <strong>{count(ready.length)}</strong>{" "}
+        {ready.length < nodes.length && <span class="dim">of {count(nodes.length)}</span>}
       </div>
       <div>
         <span class="label">Contended</span>
