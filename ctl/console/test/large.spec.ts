@@ -6,6 +6,7 @@ test("5,000 nodes", async ({ page, open }) => {
   ctl("local up --isolated --hollow 5000 --wait 10m");
   const readyNodes = () => ctl("get nodes --no-headers").match(/ Ready /g)?.length;
   await expect.poll(readyNodes, { timeout: 600_000, intervals: [5000] }).toBe(5001);
+  ctl("local status");
   for (let index = 0; index < 50; index++)
     run(`app-${index}`, "sleep 9999", {
       replicas: 1000,

@@ -197,7 +197,7 @@ async fn query_all(layout: &Layout) -> SchedulerResponses {
     let mut responses = SchedulerResponses::default();
     for number in 1..=layout.schedulers {
         let socket = layout.socket(Member::scheduler(number));
-        if let Ok(Ok((status, nodes))) = tokio::time::timeout(STATUS_TIMEOUT, query(&socket)).await {
+        if let Ok(Ok((status, nodes))) = tokio::time::timeout(STATUS_TIMEOUT, query(&socket, layout)).await {
             responses.status.insert(number, status);
             responses.nodes = nodes;
         }
@@ -206,12 +206,14 @@ async fn query_all(layout: &Layout) -> SchedulerResponses {
 }
 
 /// Queries one scheduler for the cluster status and the names of the ready nodes.
-async fn query(socket: &Path) -> Result<(Cluster, Vec<String>)> {
+async fn query(socket: &Path, layout: &Layout) -> Result<(Cluster, Vec<String>)> {
     let channel = connect(socket).await?;
     let status =
         ClusterServiceClient::new(channel.clone()).get_cluster(GetClusterRequest {}).await?.into_inner();
-    let nodes =
-        NodeServiceClient::new(channel).list_nodes(ListNodesRequest::default()).await?.into_inner().items;
+    // Hollow nodes would fill the first page.
+    let names: Vec<String> = layout.members().iter().map(Member::to_string).collect();
+    let request = ListNodesRequest { filter: format!("name in ({})", names.join(",")), ..Default::default() };
+    let nodes = NodeServiceClient::new(channel).list_nodes(request).await?.into_inner().items;
     let ready = nodes.into_iter().filter(|node| node.liveness() == Liveness::Ready);
     Ok((status, ready.filter_map(|node| Some(node.metadata?.name)).collect()))
 }
