@@ -77,9 +77,9 @@ async fn usage(client: &Client, object: &Object) -> Option<String> {
     const MAX_USAGE_ROWS: usize = 20;
     let (kind, name) = (object.kind(), object.name());
     let (workload, node) = match object {
-        Object::Task(task) => (task.workload.as_str(), task.node.as_str()),
-        Object::Workload(_) => (name.as_str(), ""),
-        Object::Node(_) => ("", name.as_str()),
+        Object::Task(task) => (task.workload.as_str(), Some(task.node.as_str())),
+        Object::Workload(_) => (name.as_str(), None),
+        Object::Node(_) => ("", Some(name.as_str())),
         _ => return None,
     };
     let mut tasks = fetch_task_usage(client, workload, node).await.ok()?;

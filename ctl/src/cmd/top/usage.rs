@@ -53,7 +53,7 @@ pub(super) async fn tasks(
     if let Some(name) = workload {
         object::get(client, ObjectKind::Workload, name).await?;
     }
-    let mut all = fetch_task_usage(client, workload.unwrap_or_default(), "").await?;
+    let mut all = fetch_task_usage(client, workload.unwrap_or_default(), None).await?;
     all.retain(|task| workload.is_some() || scope.contains(&task.task));
     match output {
         ReportFormat::Table if all.is_empty() => {
@@ -65,16 +65,16 @@ pub(super) async fn tasks(
     Ok(())
 }
 
-/// Fetches the resource usage of tasks, sorted by CPU usage in descending order. An empty `workload` or
-/// `node` matches all.
+/// Fetches the resource usage of tasks, sorted by CPU usage in descending order. An empty `workload`
+/// matches all.
 pub(crate) async fn fetch_task_usage(
     client: &Client,
     workload: &str,
-    node: &str,
+    node: Option<&str>,
 ) -> anyhow::Result<Vec<MeasuredTask>> {
     let request = ListTaskUsageRequest {
         workload: workload.into(),
-        nodes: node.split_terminator(',').map(String::from).collect(),
+        nodes: node.map(String::from).into_iter().collect(),
     };
     let list = async |channel| {
         BalancerServiceClient::new(channel)

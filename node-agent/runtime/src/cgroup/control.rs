@@ -1,7 +1,7 @@
 //! Creates, joins, freezes, kills and removes cgroups.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -215,15 +215,17 @@ pub(super) fn write_existing(path: &Path, value: &str) -> Result<bool, CgroupErr
 
 /// Reads a cgroup control file. Returns an empty string if the file or its cgroup does not exist.
 pub(super) fn read_existing(path: &Path) -> Result<String, CgroupError> {
-    match fs::read_to_string(path) {
+    let mut text = String::with_capacity(4096);
+    // A bare `File` would first ask for its size, which is always zero: two more system calls.
+    match File::open(path).and_then(|file| file.take(u64::MAX).read_to_string(&mut text)) {
         Err(cause) if is_gone(&cause) => Ok(String::new()),
-        text => Ok(text.path_context("read", path)?),
+        read => Ok(read.map(|_| text).path_context("read", path)?),
     }
 }
 
 /// Whether the error means the cgroup no longer exists. The kernel returns `ENODEV` if it was removed while
 /// the file was open or being opened.
-pub(super) fn is_gone(cause: &io::Error) -> bool {
+fn is_gone(cause: &io::Error) -> bool {
     cause.kind() == ErrorKind::NotFound || cause.raw_os_error() == Some(libc::ENODEV)
 }
 

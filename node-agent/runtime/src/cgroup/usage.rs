@@ -1,17 +1,12 @@
 //! Reads a container's resource usage from its cgroup.
 //!
-//! Only the file parsers of `cgroups-rs` are used. Its higher-level APIs (`memory_stat`, `blkio`) panic on a
-//! removed cgroup and on large device numbers, and don't support PSI.
+//! `cgroups-rs` isn't used here. Its `memory_stat` and `blkio` panic on a removed cgroup and on large device numbers, it
+//! doesn't support PSI, and its parsers allocate for each key, which dominates a scrape of a full node.
 
-use std::collections::HashMap;
-use std::fs::File;
 use std::path::Path;
 
-use cgroups_rs::{flat_keyed_to_hashmap, nested_keyed_to_hashmap};
-
-use super::control::{is_gone, read_existing};
-use super::{Cgroup, CgroupError, CgroupVersion, Controller, Hierarchy, system_error};
-use dray_linux::error::OsContext;
+use super::control::read_existing;
+use super::{Cgroup, CgroupError, CgroupVersion, Controller, Hierarchy};
 
 /// A snapshot of a container's resource usage. Values that the node does not account for are zero or `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -130,8 +125,8 @@ impl Cgroup {
         else {
             return Ok(None);
         };
-        let waited_us =
-            |file| nested(&tree.dir, file).map(|lines| lines.get("some").map(|some| value(some, "total")));
+        // The line for "some" comes first.
+        let waited_us = |file| read_existing(&tree.dir.join(file)).map(|text| fields(&text, "total").next());
         let all = (waited_us("cpu.pressure")?, waited_us("memory.pressure")?, waited_us("io.pressure")?);
         let (Some(cpu_us), Some(memory_us), Some(io_us)) = all else { return Ok(None) };
         Ok(Some(Pressure { cpu_us, memory_us, io_us }))
@@ -140,7 +135,7 @@ impl Cgroup {
 
 impl CgroupUsage {
     fn read_cpu_stat(&mut self, hierarchy: &Hierarchy) -> Result<(), CgroupError> {
-        let stat = parsed(&hierarchy.dir, "cpu.stat", flat_keyed_to_hashmap)?;
+        let stat = read_existing(&hierarchy.dir.join("cpu.stat"))?;
         let of = |key| value(&stat, key);
         [self.periods, self.throttled_periods] = ["nr_periods", "nr_throttled"].map(of);
         match hierarchy.version {
@@ -154,7 +149,7 @@ impl CgroupUsage {
     }
 
     fn read_cpuacct(&mut self, dir: &Path) -> Result<(), CgroupError> {
-        let ticks = parsed(dir, "cpuacct.stat", flat_keyed_to_hashmap)?;
+        let ticks = read_existing(&dir.join("cpuacct.stat"))?;
         [self.user_us, self.system_us] =
             ["user", "system"].map(|key| value(&ticks, key) * 1_000_000 / procfs::ticks_per_second());
         self.cpu_us = number(dir, "cpuacct.usage")? / 1000;
@@ -170,7 +165,7 @@ impl CgroupUsage {
             CgroupVersion::V2 => ("memory.current", ["inactive_file", "active_file", "anon", "file"]),
         };
         self.memory_bytes = number(&hierarchy.dir, file)?;
-        let stat = parsed(&hierarchy.dir, "memory.stat", flat_keyed_to_hashmap)?;
+        let stat = read_existing(&hierarchy.dir.join("memory.stat"))?;
         let [inactive, active, anonymous, cache] = keys.map(|key| value(&stat, key));
         self.working_set_bytes = self.memory_bytes.saturating_sub(inactive);
         self.unreclaimable_bytes = self.working_set_bytes.saturating_sub(active);
@@ -181,39 +176,29 @@ impl CgroupUsage {
 
 /// Sums I/O over all devices. `None` if the io controller is not delegated to this cgroup.
 fn io(hierarchy: &Hierarchy) -> Result<Option<IoUsage>, CgroupError> {
-    if !hierarchy.dir.join("io.stat").exists() {
+    let path = hierarchy.dir.join("io.stat");
+    if !path.exists() {
         return Ok(None);
     }
-    let devices = nested(&hierarchy.dir, "io.stat")?;
-    let sum = |key| devices.values().map(|device| value(device, key)).sum();
+    let devices = read_existing(&path)?;
+    let sum = |name| fields(&devices, name).sum();
     Ok(Some(IoUsage { read_bytes: sum("rbytes"), written_bytes: sum("wbytes") }))
 }
 
 /// Reads the value of `key` from a flat-keyed cgroup file (`key value` lines).
 fn keyed(dir: &Path, file: &str, key: &str) -> Result<u64, CgroupError> {
-    Ok(value(&parsed(dir, file, flat_keyed_to_hashmap)?, key))
+    Ok(value(&read_existing(&dir.join(file))?, key))
 }
 
-/// Reads a nested-keyed cgroup file (`key name=value name=value` lines).
-fn nested(dir: &Path, file: &str) -> Result<HashMap<String, HashMap<String, i64>>, CgroupError> {
-    parsed(dir, file, nested_keyed_to_hashmap)
+/// Returns the value of `key` in the text of a flat-keyed file, or zero.
+fn value(text: &str, key: &str) -> u64 {
+    text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.parse().ok()).unwrap_or(0)
 }
 
-/// Reads a cgroup file with `parse`. Returns the default value if the file or its cgroup does not exist.
-fn parsed<T: Default>(
-    dir: &Path,
-    file: &str,
-    parse: fn(File) -> cgroups_rs::error::Result<T>,
-) -> Result<T, CgroupError> {
-    let path = dir.join(file);
-    match File::open(&path).and_then(|file| parse(file).map_err(|error| system_error(&error))) {
-        Err(cause) if is_gone(&cause) => Ok(T::default()),
-        read => Ok(read.path_context("read", &path)?),
-    }
-}
-
-fn value(numbers: &HashMap<String, i64>, key: &str) -> u64 {
-    numbers.get(key).and_then(|number| u64::try_from(*number).ok()).unwrap_or(0)
+/// Returns each value of `name` in the text of a nested-keyed file (`key name=value name=value` lines).
+fn fields(text: &str, name: &str) -> impl Iterator<Item = u64> {
+    text.split_ascii_whitespace()
+        .filter_map(move |word| word.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
 }
 
 /// Reads a cgroup file that contains a single number.
@@ -226,6 +211,14 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn matches_whole_keys() {
+        let flat = "oom_kill_disable 1\nunder_oom 2\noom_kill 3\n";
+        assert_eq!(["oom_kill", "oom"].map(|key| value(flat, key)), [3, 0]);
+        let nested = "some avg10=0.50 total=70\nfull avg10=0.00 total=5\n";
+        assert_eq!(fields(nested, "total").collect::<Vec<_>>(), [70, 5]);
+    }
 
     #[test]
     fn sums_io_over_devices() {
