@@ -96,6 +96,26 @@ test("hostile output is text, and a flood of it doesn't hang the tab", async ({ 
   await expect(page.locator("main img")).toHaveCount(0);
 });
 
+test("a hidden tab closes its log stream, and resumes it without a gap or a repeat", async ({ page, open }) => {
+  run("ticker", "i=0; while usleep 100000; do echo $((i += 1)); done");
+  await open("tasks/ticker-0/logs");
+  const lines = page.getByRole("log").locator("div > span");
+  await expect(lines.first()).toHaveText("1");
+  const setHidden = (value: boolean) => {
+    Object.defineProperty(document, "hidden", { value, configurable: true });
+    document.dispatchEvent(new Event("visibilitychange"));
+  };
+  const closed = page.waitForEvent("requestfailed", (request) => request.url().includes("logs?"));
+  await page.evaluate(setHidden, true);
+  await closed;
+  const before = await lines.count();
+  await page.evaluate(setHidden, false);
+  await expect.poll(() => lines.count()).toBeGreaterThan(before + 10);
+  const shown = await lines.allTextContents();
+  expect(shown).toEqual(shown.map((_, index) => String(index + 1)));
+  ctl("delete workload ticker");
+});
+
 test("a viewer can change nothing", async ({ page }) => {
   ctl("user add viewer --role viewer");
   const token = ctl("token create viewer");

@@ -17,7 +17,7 @@ use dray_model::assignment::TaskAssignment;
 use dray_model::ids::{InstanceId, TaskId};
 use dray_proto::time::WireTime;
 use dray_proto::v1::{LogCursor, LogsRequest, LogsResponse};
-use files::{LogEntry, LogReader};
+use files::{LogEntry, LogReader, end_position};
 use selection::LogFilter;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -95,7 +95,10 @@ async fn send(
     let mut out =
         LogSender { responses, selection: LogFilter::new(since_ms, request.tail_lines), read: None };
     let after = request.after;
-    let mut log = out.catch_up(spawn_limited(move || LogReader::open(&dir, after)).await??).await?;
+    let (end, log) =
+        spawn_limited(move || anyhow::Ok((end_position(&dir)?, LogReader::open(&dir, after)?))).await??;
+    // A task may write faster than its log is read, so the end must be fixed beforehand.
+    let mut log = out.catch_up(log, end).await?;
     let tail = out.selection.take_tail();
     out.send(&tail).await?;
     // Send this even if there were no lines, so that a following client knows that all further lines are new.
@@ -103,7 +106,7 @@ async fn send(
     while request.follow && !responses.is_closed() {
         // Check before reading: if the log can't grow any more, this read gets all of it.
         let is_last = !spawn_limited(may_grow.clone()).await?;
-        log = out.catch_up(log).await?;
+        log = out.catch_up(log, u64::MAX).await?;
         if is_last {
             break;
         }
@@ -121,13 +124,14 @@ struct LogSender<'a> {
 }
 
 impl LogSender<'_> {
-    /// Reads the log to its current end and sends the selected entries.
-    async fn catch_up(&mut self, mut log: LogReader) -> Result<LogReader> {
+    /// Reads the log until its end, or a batch beyond position `until`, and sends the selected entries.
+    async fn catch_up(&mut self, mut log: LogReader, until: u64) -> Result<LogReader> {
         loop {
             let pieces;
             (pieces, log) =
                 spawn_limited(move || log.read(MAX_BATCH_ENTRIES).map(|pieces| (pieces, log))).await??;
-            let is_end = pieces.len() < MAX_BATCH_ENTRIES;
+            let is_end =
+                pieces.len() < MAX_BATCH_ENTRIES || pieces.iter().any(|(at, _)| at.position >= until);
             self.read = pieces.last().map(|(cursor, _)| *cursor).or(self.read);
             let selected: Vec<_> =
                 pieces.into_iter().filter_map(|piece| self.selection.pass(piece)).collect();
@@ -183,6 +187,21 @@ mod tests {
         let since = humantime::parse_rfc3339("2026-01-31T12:00:05.1Z").unwrap().elapsed().unwrap();
         let request = LogsRequest { since: dray_proto::time::duration(since), ..request };
         assert_eq!(sent(&request).await, ("6 7 8".into(), Some(8)));
+    }
+
+    #[tokio::test]
+    async fn request_ends_although_the_log_grows_faster_than_it_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut end = write(dir.path(), 0, 0..1000);
+        let ((answer, mut responses), path) = (mpsc::channel(1), dir.path().to_owned());
+        tokio::spawn(async move { send(path, &LogsRequest::default(), &answer, || true).await });
+        let mut lines = 0;
+        while let Some(response) = responses.recv().await {
+            lines += response.unwrap().lines.len();
+            assert!(lines <= 1000 + MAX_BATCH_ENTRIES, "the request follows the log");
+            end = write(dir.path(), end, 0..1000);
+        }
+        assert!(lines >= 1000);
     }
 
     #[tokio::test]

@@ -42,6 +42,12 @@ impl From<LogRecord> for LogLine {
     }
 }
 
+/// Returns the position at which the next entry of a container's log will be written.
+pub(super) fn end_position(dir: &Path) -> Result<u64> {
+    let last = log_files(dir)?.pop_last();
+    Ok(last.map_or(0, |(begins, path)| begins + path.metadata().map_or(0, |file| file.len())))
+}
+
 /// A reader over all files of one container's log.
 pub(super) struct LogReader {
     dir: PathBuf,
