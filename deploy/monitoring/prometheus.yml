@@ -34,6 +34,8 @@ scrape_configs:
 
   # The tasks that have a port named `metrics`.
   - job_name: dray-workload
+    # Prometheus 3 needs this line for tasks that send no Content-Type. Prometheus 2 rejects it.
+    # fallback_scrape_protocol: PrometheusText0.0.4
     follow_redirects: false
     sample_limit: 100000
     body_size_limit: 32MB

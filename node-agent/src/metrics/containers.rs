@@ -67,12 +67,14 @@ pub(super) fn add(scrape: &mut Scrape, machine: &Machine, assignment: &Assignmen
     let links = Links::read();
     let owned =
         assignment.tasks.values().flat_map(|task| InstanceContainer::containers(&task.instance(), task));
-    let owned =
-        owned.filter(|(member, _)| !(skips_frozen && machine.cgroup(member).is_frozen().unwrap_or(true)));
+    // A migration carries the counters as of its freeze, but they still creep up here, and would then go back.
+    let may_leave = |task| skips_frozen || assignment.migrations.values().any(|one| one.task.task == task);
     let samples = owned.filter_map(|(member, spec)| {
         let (usage, totals) =
             read_totals(machine, &member, &links).ok().filter(|(usage, _)| usage.pids > 0)?;
-        Some(Sample { labels: labels(&member, spec), spec, usage, totals })
+        let is_skipped =
+            may_leave(member.instance.task.clone()) && machine.cgroup(&member).is_frozen().unwrap_or(true);
+        (!is_skipped).then(|| Sample { labels: labels(&member, spec), spec, usage, totals })
     });
     let samples: Vec<Sample<'_>> = samples.collect();
     add_gauges(scrape, &samples);
@@ -127,12 +129,13 @@ pub(super) fn add_volumes(scrape: &mut Scrape, machine: &Machine, assignment: &A
         .add("dray_volume_available_bytes", "Free space in a volume", |(.., usage)| usage.free_bytes);
 }
 
-/// No label changes when the task migrates.
+/// Only `id` changes when the task migrates. Without that, a task that returns to a node would continue its old series,
+/// whose rate would then include what the task has counted elsewhere.
 fn labels(member: &InstanceContainer, spec: &Container) -> Labels {
     let task = &member.instance.task;
     let name = member.secondary_name().map_or_else(|| task.to_string(), |name| format!("{task}/{name}"));
     let own = [
-        ("id", format!("/dray/{name}")),
+        ("id", format!("/dray/{member}")),
         ("name", name),
         ("image", image::name(&spec.image).into()),
         ("container", spec.name.clone()),

@@ -189,19 +189,28 @@ impl<'a> VolumeGroup<'a> {
         Duration::from_secs(lag_ms.div_ceil(1000))
     }
 
+    /// The lag that decides about a failover. It stops growing when the primary's node is lost, because by then the node
+    /// has stopped the task on its own.
+    pub fn current_lag(&self, replica: &VolumeReplica, now_ms: u64) -> Duration {
+        Self::lag(replica, self.lost_since_ms().unwrap_or(now_ms))
+    }
+
+    fn lost_since_ms(&self) -> Option<u64> {
+        let primary = self.state.node(&self.first().node)?;
+        (primary.liveness == Liveness::Lost).then_some(primary.since_ms)
+    }
+
     /// Returns the volume replica that this volume group's task can fail over to automatically, or the reason
     /// why there is none.
     pub fn failover(&self) -> Result<&'a VolumeReplica, FailoverBlocker> {
-        let primary = &self.first().node;
-        let lost = self.state.node(primary).filter(|node| node.liveness == Liveness::Lost);
-        let lost = lost.ok_or_else(|| FailoverBlocker::PrimaryReady(primary.clone()))?;
+        let lost_ms =
+            self.lost_since_ms().ok_or_else(|| FailoverBlocker::PrimaryReady(self.first().node.clone()))?;
         let replica = self.complete_replica().ok_or(FailoverBlocker::NoCompleteReplica)?;
         let node = replica.node.clone();
         if !self.state.is_ready(&node) {
             return Err(FailoverBlocker::ReplicaLost(node));
         }
-        // By the time a node is declared lost, it has already stopped the task on its own.
-        let (lag, max_lag) = (Self::lag(replica, lost.since_ms), self.policy().unwrap_or_default().max_lag);
+        let (lag, max_lag) = (Self::lag(replica, lost_ms), self.policy().unwrap_or_default().max_lag);
         if lag > max_lag { Err(FailoverBlocker::TooFarBehind { node, lag, max_lag }) } else { Ok(replica) }
     }
 }

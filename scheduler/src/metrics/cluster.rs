@@ -81,10 +81,11 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
         .add("dray_workload_replicas_ready", "Ready tasks of a service or daemon", |one| {
             state.tasks_of(&one.name).filter(|task| task.observed.is_ready()).count()
         });
+    let phases: Vec<_> = state.tasks().values().map(|task| task.observed.phase).collect();
     scrape.rows(PHASES, |phase| vec![("phase", spelled(phase))]).add(
         "dray_tasks",
         "Tasks in each phase",
-        |phase| state.tasks().values().filter(|task| task.observed.phase == *phase).count(),
+        |phase| phases.iter().filter(|one| *one == phase).count(),
     );
     let waiting_ms = |task: &Task| {
         (state.is_waiting(task) && task.suspended.is_none())
@@ -149,7 +150,7 @@ fn add_volumes(scrape: &mut Scrape, state: &State, now_ms: u64) {
             "dray_volume_replica_lag_seconds",
             "The period of writes that the replica of a task's volumes lacks. Without a replica, their age",
             |(_, group)| match group.complete_replica() {
-                Some(replica) => VolumeGroup::lag(replica, now_ms).as_secs_f64(),
+                Some(replica) => group.current_lag(replica, now_ms).as_secs_f64(),
                 None => seconds(now_ms.saturating_sub(group.first().created_ms)),
             },
         )

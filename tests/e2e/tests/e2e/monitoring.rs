@@ -150,6 +150,8 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
         prometheus.wait_for(r#"dray_migrations_total{trigger="user", result="failed"} == 3"#)?;
         cluster.kill("node-3")?;
         prometheus.wait_for(r#"ALERTS{alertname="DrayNodeLost", node="node-3"}"#)?;
+        // The task has stopped writing, so its replica falls no further behind.
+        prometheus.wait_for("changes(dray_volume_replica_lag_seconds[8s]) == 0 and count_over_time(dray_volume_replica_lag_seconds[8s]) > 4")?;
         cluster.kill(&cluster.leader_after(&leader)?)?;
         prometheus.wait_for_alerts("DraySchedulerDown DrayNoLeader DrayTaskCrashLooping")?;
         cluster.up()?;
@@ -173,6 +175,20 @@ fn rules_pass_their_tests_and_have_runbooks() -> Result<()> {
 }
 
 #[test]
+fn prometheus_keeps_a_nodes_own_metrics_and_none_that_a_node_could_forge() -> Result<()> {
+    let config = fs::read_to_string(repository().join("deploy/monitoring/prometheus.yml"))?;
+    let kept = config.lines().find_map(|line| line.trim().strip_prefix("regex: ")).context("no filter")?;
+    let kept = regex::Regex::new(&format!("^{}$", kept.trim_matches('"')))?;
+    let reference = fs::read_to_string(repository().join("docs/metrics.md"))?;
+    let (of_schedulers, of_nodes) = reference.split_once("\n## Nodes").context("no metrics of nodes")?;
+    let rows = of_schedulers.lines().chain(of_nodes.lines());
+    for name in rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()) {
+        ensure!(kept.is_match(name) == of_nodes.contains(&format!("| `{name}`")), "{name} is misfiltered");
+    }
+    Ok(())
+}
+
+#[test]
 fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
     with_cluster("counters", TWO_NODES, |cluster| {
         let token = add_user(cluster, "prometheus", "metrics")?;
@@ -184,7 +200,16 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
         let read = |node: &str| {
             let mut all = samples(&cluster.scrape(node, &token)?);
             all.retain(|series, _| series.contains("_total{") || series.starts_with("container_start"));
-            anyhow::Ok(all)
+            // The ID tells the task's stays on a node apart.
+            let id = format!("@{}", cluster.task("busy-0")?.epoch);
+            ensure!(
+                all.keys().all(|series| !series.starts_with("container") || series.contains(&id)),
+                "{all:?}"
+            );
+            Ok(all
+                .into_iter()
+                .map(|(series, value)| (series.replace(&id, ""), value))
+                .collect::<BTreeMap<_, _>>())
         };
         for _ in 0..short_or_full(3, 50) {
             let other = if node == "node-1" { "node-2" } else { "node-1" };
@@ -237,6 +262,10 @@ fn check_user_actions(cluster: &Cluster, node: &str, token: &str) -> Result<()> 
     let held = cluster.failpoint(node, FaultPoint::SourceDumping, FaultAction::Pause)?;
     let migration = cluster.migrate("busy-0", if node == "node-1" { "node-2" } else { "node-1" })?;
     held.wait_reached()?;
+    ensure!(
+        !cluster.scrape(node, token)?.contains("busy-0"),
+        "the source exports counters that it won't send"
+    );
     cluster.ctl(&["cancel", &migration])?;
     drop(held);
     cluster.ctl(&["pause", "busy-0"])?;
@@ -288,8 +317,21 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
                 refused(daemon, token, code)?;
             }
         }
+        check_strangers_take_turns(|| refused("node-1", "x", 401))?;
+        cluster.import("busybox")?;
+        cluster.apply(&shell("idle", 2, "exec sleep 999"))?;
+        ["idle-0", "idle-1"].into_iter().try_for_each(|task| cluster.wait_running(task).map(drop))?;
+        cluster.ctl(&["pause", "idle-0"])?;
+        let exports = |count| {
+            let text = cluster.scrape("node-1", &all)?;
+            ensure!(text.matches("\ncontainer_last_seen{").count() == count, "{text}");
+            Ok(())
+        };
+        exports(2)?;
         cluster.kill(SCHEDULER)?;
         refused("node-1", &one, 503)?;
+        // Without a leader, a node can't know whether a frozen container has migrated.
+        wait::until_ok("the frozen container's series to end", WAIT_TIMEOUT, || exports(1))?;
         // The node checks a token again after half a minute.
         std::thread::sleep(Duration::from_secs(short_or_full(0, 31)));
         cluster.scrape("node-1", &all)?;
@@ -299,8 +341,19 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
             cluster.ctl(&["user", "delete", "all"])?;
             wait::until_ok("the revocation", WAIT_TIMEOUT, || refused("node-1", &all, 401))?;
         }
-        Ok(())
+        cluster.ctl(&["delete", "workload", "idle"]).map(drop)
     })
+}
+
+/// A node passes at most ten unknown tokens a second on to the schedulers. No slow machine can fail this bound.
+fn check_strangers_take_turns(scrape: impl Fn() -> Result<()> + Sync) -> Result<()> {
+    let started = std::time::Instant::now();
+    std::thread::scope(|scope| {
+        let strangers: Vec<_> = (0..10).map(|_| scope.spawn(&scrape)).collect();
+        strangers.into_iter().try_for_each(|one| one.join().ok().context("a client panicked")?)
+    })?;
+    ensure!(started.elapsed() >= Duration::from_secs(1), "the node checked ten tokens at once");
+    Ok(())
 }
 
 #[test]
