@@ -2,7 +2,9 @@
 
 use super::drain;
 use axum::Router;
+use axum::http::{HeaderValue, Version, header};
 use dray_proto::tls::{Peer, PeerCertificate};
+use futures::TryFutureExt;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use std::collections::VecDeque;
@@ -14,7 +16,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::AbortHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
@@ -28,7 +30,8 @@ const HEADERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of anonymous connections, which have presented neither a certificate nor a valid token. A new one
 /// evicts the oldest, so that idle clients can't lock health checks out.
 const ANONYMOUS_MAX: usize = 256;
-/// How long a connection may stay anonymous.
+/// How long a connection may stay anonymous. In the second half, a response ends it, so that a busy client isn't cut off in
+/// the middle of a request.
 const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(10);
 /// Maximum size of the headers of an HTTP/1.1 request.
 const HEADERS_BYTES_MAX: usize = 64 << 10;
@@ -103,7 +106,7 @@ impl Connections {
         origin: Origin,
     ) {
         let origin = Arc::new(origin);
-        let serving = run(stream, router, origin.clone(), self.stop.clone());
+        let serving = run(stream, router, origin.clone(), self.stop.child_token());
         if !origin.is_anonymous() {
             return drop(self.tasks.spawn(serving));
         }
@@ -146,12 +149,24 @@ async fn run(
         .keep_alive_timeout(KEEPALIVE)
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20);
+    let (opened, end) = (Instant::now(), stop.clone());
     let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         if let Some(peer) = origin.peer() {
             request.extensions_mut().insert(peer.clone());
         }
         request.extensions_mut().insert(origin.clone());
-        router.clone().oneshot(drain::on_drop(request))
+        let (origin, end, version) = (origin.clone(), end.clone(), request.version());
+        router.clone().oneshot(drain::on_drop(request)).map_ok(move |mut response| {
+            if origin.is_anonymous() && opened.elapsed() > ANONYMOUS_LIFETIME / 2 {
+                match version {
+                    Version::HTTP_2 => end.cancel(),
+                    _ => drop(
+                        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close")),
+                    ),
+                }
+            }
+            response
+        })
     });
     let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), service));
     let ended = match stop.run_until_cancelled(connection.as_mut()).await {
@@ -191,5 +206,25 @@ mod tests {
         assert!(response.ends_with("ok"), "{response}");
         let closed = timeout(ANONYMOUS_LIFETIME / 2, idle[0].read(&mut [0])).await;
         assert_eq!(closed.unwrap().unwrap(), 0);
+    }
+
+    #[tokio::test]
+    async fn busy_anonymous_client_is_told_to_reconnect_before_it_is_cut_off() {
+        let (mut client, server) = tokio::io::duplex(4096);
+        let origin = Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_proto::tls::PeerError::NoCertificate));
+        Connections::new(CancellationToken::new()).serve(
+            server,
+            Router::new().fallback(async || "ok"),
+            origin,
+        );
+        let mut response = String::new();
+        while !response.contains("connection: close") {
+            tokio::time::sleep(ANONYMOUS_LIFETIME / 100).await;
+            client.write_all(b"GET /healthz HTTP/1.1\r\n\r\n").await.unwrap();
+            let mut buffer = [0; 4096];
+            let length = client.read(&mut buffer).await.unwrap();
+            response = String::from_utf8_lossy(&buffer[..length]).into();
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        }
     }
 }

@@ -91,7 +91,8 @@ fn go_example_works() -> Result<()> {
     })
 }
 
-/// Waits and watches don't end by themselves, the audit needs all nodes, and the run needs its user.
+/// Waits and watches don't end by themselves, the audit needs all nodes, and the run needs its user. A generated
+/// token would replace the certificate, and no request would reach its handler.
 #[test]
 #[ignore = "takes minutes: make test-api"]
 fn schemathesis_finds_no_server_error_or_undocumented_response() -> Result<()> {
@@ -101,7 +102,7 @@ fn schemathesis_finds_no_server_error_or_undocumented_response() -> Result<()> {
             --request-cert $DRAY_CERT_DIR/cert.pem --request-cert-key $DRAY_CERT_DIR/key.pem --request-timeout 60 \
             --checks not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance \
             --exclude-operation-id-regex '^(Wait|Watch|DeleteNode|RevokeNode|PutUser|DeleteUser)' --phases coverage,fuzzing --max-examples 25 \
-            --suppress-health-check all";
+            --suppress-health-check all --generation-with-security-parameters false";
         Shell::of(cluster)?.run(script).map(drop)
     })
 }
