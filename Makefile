@@ -126,7 +126,7 @@ $(TOOLS)/bin/cargo-deny:
 	cargo install --locked --root $(TOOLS) cargo-deny
 
 bench: images ## benchmarks against plain CRIU, podman and runc (target/bench/report.json)
-	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base
+	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base etcd:etcd-server etcdctl:etcd-client
 	cargo build --locked --release $(BINARIES)
 	target/release/dray-bench
 	$(MAKE) replay

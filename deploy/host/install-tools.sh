@@ -18,6 +18,7 @@ if [[ -d /run/systemd/system ]]; then
         docker-registry) units+=(docker-registry.service) ;;
         openssh-server) units+=(ssh.service ssh.socket) ;;
         prometheus) units+=(prometheus.service) ;;
+        etcd-server) units+=(etcd.service) ;;
         docker.io) units+=(docker.service docker.socket) ;;
         esac
     done
