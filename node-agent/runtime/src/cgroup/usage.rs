@@ -1,7 +1,7 @@
 //! Reads a container's resource usage from its cgroup.
 //!
 //! `cgroups-rs` isn't used here. Its `memory_stat` and `blkio` panic on a removed cgroup and on large device numbers, it
-//! doesn't support PSI, and its parsers allocate for each key, which dominates a scrape of a full node.
+//! doesn't support PSI, and its parsers allocate for each key, which adds up in a scrape of a full node.
 
 use std::path::Path;
 
