@@ -227,4 +227,28 @@ mod tests {
             assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         }
     }
+
+    /// `run` itself never cuts a connection off, so only a graceful shutdown ends this one.
+    #[tokio::test]
+    async fn busy_anonymous_http2_connection_is_shut_down_gracefully() {
+        let (client, server) = tokio::io::duplex(4096);
+        let origin = Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_proto::tls::PeerError::NoCertificate));
+        tokio::spawn(run(
+            server,
+            Router::new().fallback(async || ()),
+            origin.into(),
+            CancellationToken::new(),
+        ));
+        let (mut sender, connection) =
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client)).await.unwrap();
+        tokio::spawn(connection);
+        let request = || hyper::Request::get("http://dray/healthz").body(axum::body::Body::empty()).unwrap();
+        sender.send_request(request()).await.unwrap();
+        let ended = timeout(6 * ANONYMOUS_LIFETIME, async {
+            while sender.send_request(request()).await.is_ok() {
+                tokio::time::sleep(ANONYMOUS_LIFETIME / 100).await;
+            }
+        });
+        ended.await.expect("the server keeps the connection open");
+    }
 }
