@@ -8,6 +8,7 @@ pub(crate) use outage::extend_leases;
 pub(crate) use session::run_sessions;
 
 use crate::contact::LeaderContact;
+use crate::deregistration::Deregistration;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
 use crate::node::StateStore;
@@ -50,4 +51,5 @@ pub(crate) struct SessionContext {
     pub(crate) node: NodeHandle,
     pub(crate) contact: Arc<LeaderContact>,
     pub(crate) store: Arc<StateStore>,
+    pub(crate) deregistration: Deregistration,
 }

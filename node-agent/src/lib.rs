@@ -31,6 +31,7 @@
 //! endpoints         resolves the IP addresses that local containers contact to the nodes that host them
 //! pending_imports   recent imports that may not be in the Raft log yet
 //! network_policy    programs the kernel's firewall, service IPs and published ports
+//! deregistration    takes a task out of service on all nodes before it is signaled
 //! catalog           this node's copy of the workload catalog
 //! instance          an instance's local resources: shim, files, logs, volumes
 //! transfer          the data streams of a migration
@@ -47,6 +48,7 @@ mod catalog;
 pub mod checkpoint;
 mod clock;
 mod contact;
+mod deregistration;
 mod dns;
 mod endpoints;
 mod failpoint;
@@ -163,6 +165,7 @@ async fn serve(config: Config) -> Result<()> {
         node: node.clone(),
         contact: contact.clone(),
         store: actor.store(),
+        deregistration: policy.deregistration.clone(),
     };
     let endpoint_resolver = endpoints::run_resolver(machine.clone(), node.clone(), catalog.clone());
     let dns_server = dns::run_server(machine.clone(), node.clone(), catalog.clone());

@@ -9,6 +9,7 @@ mod connections;
 mod rules;
 
 use crate::catalog::Catalog;
+use crate::deregistration::Deregistration;
 use crate::handle::NodeHandle;
 use crate::machine::{Encryption, Machine};
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -21,6 +22,7 @@ use dray_model::ids::{InstanceId, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -29,8 +31,8 @@ use tokio::time::{sleep, timeout};
 const FIREWALL_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks that the firewall rules are still installed in the kernel.
 const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a starting or stopping task waits for the cluster-wide catalog of tasks to reflect the change. It
-/// then waits [`CATALOG_PROPAGATION_DELAY`] for the other nodes.
+/// How long a starting task waits to appear in the cluster-wide catalog of tasks. It then waits
+/// [`CATALOG_PROPAGATION_DELAY`] for the other nodes.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
 const CATALOG_PROPAGATION_DELAY: Duration = Duration::from_millis(200);
 
@@ -56,11 +58,16 @@ struct AppliedState {
 pub(crate) struct PolicyEnforcer {
     catalog: Catalog,
     firewall: watch::Sender<FirewallStatus>,
+    pub(crate) deregistration: Deregistration,
 }
 
 impl PolicyEnforcer {
     pub(crate) fn new(catalog: &Catalog) -> PolicyEnforcer {
-        PolicyEnforcer { catalog: catalog.clone(), firewall: watch::Sender::default() }
+        PolicyEnforcer {
+            catalog: catalog.clone(),
+            firewall: watch::Sender::default(),
+            deregistration: Deregistration::new(catalog),
+        }
     }
 
     /// Waits until the firewall rules cover a task instance. If the firewall is unavailable, fails for tasks
@@ -89,29 +96,11 @@ impl PolicyEnforcer {
     /// the firewalls of their nodes must admit the task.
     async fn wait_for_catalog(&self, task: &TaskId) {
         let has_task = |service: &catalog::Service| service.tasks.contains_key(&task.slot);
-        self.wait_for_propagation(|catalog| catalog.services.get(&task.workload).is_some_and(has_task)).await;
-    }
-
-    /// Waits until this node's catalog reflects a change, and then for the other nodes to learn of it.
-    async fn wait_for_propagation(&self, is_reflected: impl Fn(&catalog::Catalog) -> bool) {
+        let is_known =
+            |catalog: &Arc<catalog::Catalog>| catalog.services.get(&task.workload).is_some_and(has_task);
         // Ignore a timeout: the catalog isn't updated while no scheduler is reachable.
-        let _ =
-            timeout(CATALOG_TIMEOUT, self.catalog.watch().wait_for(|catalog| is_reflected(catalog))).await;
+        let _ = timeout(CATALOG_TIMEOUT, self.catalog.watch().wait_for(is_known)).await;
         sleep(CATALOG_PROPAGATION_DELAY).await;
-    }
-
-    /// Waits until no node routes new connections to a task that is about to stop. Returns at once if no
-    /// other task is ready to serve.
-    pub(crate) async fn wait_for_deregistration(&self, task: &TaskId) {
-        let member = |catalog: &catalog::Catalog| {
-            Some(catalog.services.get(&task.workload)?.tasks.get(&task.slot)?.ready)
-        };
-        let has_others = |service: &catalog::Service| {
-            service.tasks.iter().any(|(slot, other)| *slot != task.slot && other.ready)
-        };
-        if self.catalog.current().services.get(&task.workload).is_some_and(has_others) {
-            self.wait_for_propagation(|catalog| member(catalog) != Some(true)).await;
-        }
     }
 
     /// Keeps the kernel's firewall, service IPs and published ports in sync with the node's assignment and
@@ -135,6 +124,7 @@ impl PolicyEnforcer {
             if applied.rules.as_ref() != Some(&wanted) {
                 applied.rules = self.apply_firewall(&machine, wanted).await;
             }
+            self.deregistration.record_applied(&catalog);
             connections::close_departed(&machine, assigned.clone(), applied.tasks.gone(&catalog)).await;
             if applied.nodes.as_ref() != Some(&catalog.nodes) {
                 sync_encryption(&machine, &catalog).await;

@@ -1,4 +1,4 @@
-//! Container health checks: runs readiness and liveness probes.
+//! Container health checks: runs readiness and liveness probes, and lifecycle hooks.
 //!
 //! ```text
 //! node actor --running containers--> probe loop --one async task each--> probe --> container
@@ -10,6 +10,7 @@
 
 mod check;
 mod command;
+mod hooks;
 mod http;
 mod locks;
 mod record;
@@ -17,6 +18,7 @@ mod record;
 mod tests;
 mod tls;
 
+pub(crate) use hooks::run_pre_stop;
 pub(crate) use locks::ProbeLocks;
 pub(crate) use record::{extend_start_period, load_health, save_health, task_health};
 
@@ -116,7 +118,10 @@ pub(crate) async fn init_container_health(
     own: &TaskAssignment,
 ) -> HealthStatus {
     let probes = probes(machine, own).await.unwrap_or_default();
-    record_result(machine, member, &HealthRecord::new(&ProbeResults::new(unix_ms()), &probes, false))
+    // The processes in a checkpoint have had their hook.
+    let results =
+        ProbeResults { post_start: own.restore.as_ref().map(|_| Ok(())), ..ProbeResults::new(unix_ms()) };
+    record_result(machine, member, &HealthRecord::new(&results, &probes, false))
 }
 
 /// Probes a container of a starting task until it is ready. Fails when the probe reaches its failure
@@ -126,7 +131,8 @@ pub(crate) async fn until_ready(
     member: &InstanceContainer,
     own: &TaskAssignment,
 ) -> Result<()> {
-    let probes = ContainerProbes { live: None, readiness_only: false, ..probes(&prober.machine, own).await? };
+    let probes =
+        ContainerProbes { ready: probes(&prober.machine, own).await?.ready, ..ContainerProbes::default() };
     let Some(probe) = &probes.ready else { return Ok(()) };
     let mut results = ProbeResults::new(unix_ms());
     loop {
@@ -201,6 +207,19 @@ async fn probe_container(prober: &Prober, id: &InstanceContainer, task: TaskAssi
     let separately = !id.is_main() && restarts_separately(&task.template.restart);
     let known = load_health(&prober.machine, id);
     let mut results = known.map_or_else(|| ProbeResults::resume(unix_ms()), |known| known.results);
+    let report = async |results: &ProbeResults| {
+        let status = record_result(&prober.machine, id, &HealthRecord::new(results, &probes, separately));
+        prober.node.send_event(&id.instance, InstanceEvent::HealthChanged(status)).await;
+    };
+    if let Some(hook) = probes.post_start.as_ref().filter(|_| results.post_start.is_none()) {
+        results.post_start =
+            Some(hooks::run_post_start(&prober.machine, &prober.locks, (id, &task), hook).await);
+        if id.finished(&prober.machine).is_some() {
+            return Ok(());
+        }
+        results.since_ms = unix_ms();
+        report(&results).await;
+    }
     let schedule = |kind| {
         let probe = probes.get(kind)?.clone();
         let at = Instant::now() + initial_delay(&id.instance, &results, kind, &probe);
@@ -223,9 +242,7 @@ async fn probe_container(prober: &Prober, id: &InstanceContainer, task: TaskAssi
         results.record(due.kind, &due.probe, result, unix_ms());
         due.at = asked_at + results.next_interval(due.kind, &due.probe, unix_ms());
         if results != before {
-            let health_status =
-                record_result(&prober.machine, id, &HealthRecord::new(&results, &probes, separately));
-            prober.node.send_event(&id.instance, InstanceEvent::HealthChanged(health_status)).await;
+            report(&results).await;
         }
     }
 }

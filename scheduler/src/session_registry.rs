@@ -48,6 +48,8 @@ struct OpenSession {
     changed: Arc<Notify>,
     /// The agent's protocol version.
     protocol: u32,
+    /// The Raft log index up to which the node has applied the catalog.
+    catalog_index: u64,
 }
 
 /// The result of evaluating node heartbeats.
@@ -141,8 +143,10 @@ impl SessionRegistry {
         term.tracker.as_mut()?.registered(node, session, now_ms);
         let (ends, ended) = oneshot::channel();
         let changed = Arc::new(Notify::new());
-        term.sessions
-            .insert(node.clone(), OpenSession { _end_on_drop: ends, changed: changed.clone(), protocol });
+        term.sessions.insert(
+            node.clone(),
+            OpenSession { _end_on_drop: ends, changed: changed.clone(), protocol, catalog_index: 0 },
+        );
         Some(SessionSignals { ended, changed })
     }
 
@@ -175,6 +179,20 @@ impl SessionRegistry {
         let term = self.term.lock();
         let knows = |node: &Node| term.sessions.get(&node.name).is_some_and(|open| open.protocol >= protocol);
         state.ready_nodes().all(knows)
+    }
+
+    /// Records up to which Raft log index a node has applied the catalog.
+    pub fn record_catalog_index(&self, node: &NodeName, index: u64) {
+        if let Some(open) = self.term.lock().sessions.get_mut(node) {
+            open.catalog_index = index;
+        }
+    }
+
+    /// Returns the Raft log index up to which all responsive nodes have applied the catalog.
+    pub fn confirmed_catalog_index(&self, state: &State) -> u64 {
+        let term = self.term.lock();
+        let index = |node: &Node| term.sessions.get(&node.name).map_or(0, |open| open.catalog_index);
+        state.ready_nodes().filter(|node| !node.silent).map(index).min().unwrap_or(0)
     }
 
     /// Records a node's heartbeat. `generation` identifies the version of the assignment that the node is

@@ -9,9 +9,10 @@
 //! A single probe decides both readiness (whether the container can serve requests) and liveness (whether it
 //! must be restarted). If the container also has a `livenessProbe`, that probe alone decides liveness.
 
-use dray_model::health::{Health, Probe};
+use dray_model::health::{Health, Hook, Probe};
 use dray_model::spec::Container;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::time::Duration;
 
 /// Initial probe interval for a container that has just started.
@@ -45,6 +46,8 @@ pub struct ContainerProbes {
     pub live: Option<Probe>,
     /// Whether failures of `ready` never restart the container.
     pub readiness_only: bool,
+    /// Must succeed before any probe runs.
+    pub post_start: Option<Hook>,
 }
 
 impl ContainerProbes {
@@ -54,10 +57,12 @@ impl ContainerProbes {
             Health::Off => None,
             Health::Probe(probe) => Some(probe.clone()),
         });
-        let live = container.liveness_probe.clone();
+        let (live, post_start) = (container.liveness_probe.clone(), container.lifecycle.post_start.clone());
         match container.readiness_probe.clone() {
-            None => ContainerProbes { ready: own.unwrap_or(image), live, readiness_only: false },
-            ready @ Some(_) => ContainerProbes { ready, live: live.or(own.flatten()), readiness_only: true },
+            None => ContainerProbes { ready: own.unwrap_or(image), live, readiness_only: false, post_start },
+            ready @ Some(_) => {
+                ContainerProbes { ready, live: live.or(own.flatten()), readiness_only: true, post_start }
+            }
         }
     }
 
@@ -88,6 +93,13 @@ pub struct ProbeFailure {
     pub output: String,
 }
 
+impl fmt::Display for ProbeFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = if self.output.is_empty() { "" } else { ": " };
+        write!(f, "{}{separator}{}", self.summary, self.output)
+    }
+}
+
 /// The accumulated results of one health probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeState {
@@ -108,6 +120,8 @@ pub struct ProbeResults {
     pub ready: ProbeState,
     /// State of the liveness probe, [`ContainerProbes::live`].
     pub live: ProbeState,
+    /// The outcome of the `postStart` hook, once it has ended.
+    pub post_start: Option<Result<(), ProbeFailure>>,
 }
 
 /// A container's persisted health. Survives agent restarts and migrates with the container.
@@ -164,7 +178,7 @@ impl ProbeResults {
     /// its probes have succeeded.
     pub fn resume(since_ms: u64) -> ProbeResults {
         let count = ProbeState { succeeded: true, ..ProbeState::default() };
-        ProbeResults { since_ms, ready: count.clone(), live: count }
+        ProbeResults { since_ms, ready: count.clone(), live: count, post_start: Some(Ok(())) }
     }
 
     /// Returns the state of the probe of the given kind.
@@ -197,6 +211,13 @@ impl ProbeResults {
 
     /// Derives the container's health status from its probe results.
     pub fn status(&self, probes: &ContainerProbes) -> HealthStatus {
+        match self.post_start.as_ref() {
+            None if probes.post_start.is_some() => {
+                return HealthStatus::Unready { reason: "postStart: running".into() };
+            }
+            Some(Err(failure)) => return HealthStatus::Unhealthy { reason: format!("postStart: {failure}") },
+            None | Some(Ok(())) => {}
+        }
         let role = if probes.live.is_some() || probes.readiness_only {
             ProbeKind::Liveness
         } else {
@@ -223,8 +244,7 @@ impl ProbeResults {
         };
         match &self.get(kind).failure {
             None => format!("{name}: no result yet"),
-            Some(ProbeFailure { summary, output }) if output.is_empty() => format!("{name}: {summary}"),
-            Some(ProbeFailure { summary, output }) => format!("{name}: {summary}: {output}"),
+            Some(failure) => format!("{name}: {failure}"),
         }
     }
 
@@ -272,7 +292,8 @@ mod tests {
 
     #[test]
     fn single_probe_decides_readiness_and_liveness() {
-        let probes = ContainerProbes { ready: probe(60), live: None, readiness_only: false };
+        let probes =
+            ContainerProbes { ready: probe(60), live: None, readiness_only: false, post_start: None };
         for (answers, expected) in [
             (".", "r"),
             ("xx.", "uur"),
@@ -284,7 +305,7 @@ mod tests {
             check(&probes, ProbeKind::Readiness, answers, expected);
         }
         check(
-            &ContainerProbes { ready: probe(0), live: None, readiness_only: false },
+            &ContainerProbes { ready: probe(0), live: None, readiness_only: false, post_start: None },
             ProbeKind::Readiness,
             "xxx",
             "uui",
@@ -293,11 +314,12 @@ mod tests {
 
     #[test]
     fn liveness_probe_alone_decides_restarts() {
-        let probes = ContainerProbes { ready: probe(0), live: probe(0), readiness_only: false };
+        let probes =
+            ContainerProbes { ready: probe(0), live: probe(0), readiness_only: false, post_start: None };
         check(&probes, ProbeKind::Readiness, "xxxxx.xxx", "uuuuurrru");
         check(&probes, ProbeKind::Liveness, "xxx", "uui");
         check(
-            &ContainerProbes { ready: None, live: probe(0), readiness_only: false },
+            &ContainerProbes { ready: None, live: probe(0), readiness_only: false, post_start: None },
             ProbeKind::Liveness,
             "xxx",
             "rri",
@@ -306,7 +328,7 @@ mod tests {
 
     #[test]
     fn reason_names_probe_and_ignores_output_changes() {
-        let probes = ContainerProbes { ready: probe(0), live: None, readiness_only: false };
+        let probes = ContainerProbes { ready: probe(0), live: None, readiness_only: false, post_start: None };
         let probe = probes.ready.clone().unwrap();
         let mut checkup = ProbeResults::new(0);
         assert_eq!(checkup.status(&probes).unready_reason(), Some("readiness: no result yet"));
@@ -342,5 +364,16 @@ mod tests {
         check(&ContainerProbes::of_container(&container, probe(0)), ProbeKind::Readiness, "xxxx", "uuuu");
         container.healthcheck = probe(0).map(Health::Probe);
         check(&ContainerProbes::of_container(&container, None), ProbeKind::Liveness, "xxx", "uui");
+    }
+
+    #[test]
+    fn post_start_hook_gates_readiness() {
+        let probes = ContainerProbes { post_start: Some(Hook::Sleep(Duration::ZERO)), ..Default::default() };
+        let status = |post_start| ProbeResults { post_start, ..ProbeResults::new(0) }.status(&probes);
+        let failure = ProbeFailure { summary: "`warm` exited with code 1".into(), output: "no cache".into() };
+        assert_eq!(status(None), HealthStatus::Unready { reason: "postStart: running".into() });
+        assert_eq!(status(Some(Ok(()))), HealthStatus::Ready);
+        let reason = "postStart: `warm` exited with code 1: no cache".into();
+        assert_eq!(status(Some(Err(failure))), HealthStatus::Unhealthy { reason });
     }
 }

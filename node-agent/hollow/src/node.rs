@@ -61,6 +61,9 @@ async fn run_session(
         tokio::time::interval_at(tokio::time::Instant::now() + period * (number % 100) / 100, period);
     samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut assignment, mut reported, mut sequence) = (Assignment::default(), Reported::default(), 0);
+    // A hollow node routes no traffic, so no stopping task needs to wait for it.
+    send(ToScheduler::CatalogApplied(wire::CatalogApplied { index: u64::MAX, wants_confirmation: false }))
+        .await?;
     loop {
         // Cancel-safe: every arm only waits, so canceling one loses nothing.
         tokio::select! {
@@ -74,7 +77,7 @@ async fn run_session(
                 match received?.and_then(|received| received.message) {
                     Some(FromScheduler::Full(full)) => assignment = full.try_into()?,
                     Some(FromScheduler::Diff(diff)) => assignment.apply(AssignmentDiff::try_from(diff)?)?,
-                    Some(FromScheduler::HeartbeatAck(_) | FromScheduler::Welcome(_) | FromScheduler::Histories(_) | FromScheduler::Renewal(_)) => continue,
+                    Some(_) => continue,
                     None => return Ok(()),
                 }
                 if let Some(report) = reported.next(&assignment) {

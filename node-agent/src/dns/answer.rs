@@ -10,9 +10,9 @@ use ipnet::Ipv4Net;
 use std::fmt::Display;
 use std::net::Ipv4Addr;
 
-/// TTL of cluster DNS records in seconds. It is short because tasks come and go, although service IPs are
-/// stable.
-const TTL_S: u32 = 5;
+/// TTL of cluster DNS records in seconds. A cached list of ready tasks would outlive their deregistration, and the
+/// server is on the client's own node.
+const TTL_S: u32 = 0;
 
 /// The cluster's address ranges for task IPs and service IPs.
 #[derive(Debug, Clone, Copy)]
@@ -163,7 +163,12 @@ mod tests {
     use dray_model::spec::Port;
 
     fn catalog() -> Catalog {
-        let member = |last, ready| ServiceTask { ip: Ipv4Addr::new(10, 88, 0, last), ready, gone: false };
+        let member = |last, ready| ServiceTask {
+            ip: Ipv4Addr::new(10, 88, 0, last),
+            ready,
+            gone: false,
+            stop_index: 0,
+        };
         let shop = Service {
             address: Some(Ipv4Addr::new(10, 89, 0, 2)),
             tasks: [(0, member(5, true)), (1, member(6, false)), (2, member(7, true))].into(),

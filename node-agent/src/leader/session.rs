@@ -5,7 +5,7 @@
 //! breaks. Each new session reports the full state again.
 
 use super::{ReportSources, SessionContext};
-use crate::handle::NodeMessage;
+use crate::handle::{NodeMessage, publish};
 use crate::instance::stored_volumes;
 use crate::machine::NodeAddressing;
 use crate::transfer::LiveProgress;
@@ -22,8 +22,8 @@ use dray_proto::discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
 use dray_proto::internal::agent_message::Message as ToScheduler;
 use dray_proto::internal::scheduler_message::Message as FromScheduler;
 use dray_proto::internal::{
-    AgentMessage, Heartbeat, Hello, Renewal, Report, SchedulerMessage, TransferProgress, VolumeOnDisk,
-    Welcome,
+    AgentMessage, CatalogApplied, Heartbeat, Hello, Renewal, Report, SchedulerMessage, TransferProgress,
+    VolumeOnDisk, Welcome,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
@@ -181,6 +181,9 @@ impl Session {
         let mut usage = self.sources.usage.subscribe();
         let mut has_sent_histories = false;
         usage.mark_changed();
+        let mut applied = self.agent.deregistration.applied.subscribe();
+        let mut confirmation_requests = self.agent.deregistration.requests.subscribe();
+        applied.mark_changed();
         loop {
             tokio::select! {
                 // All arms are cancel-safe: pending messages and changes are kept until polled again, and a
@@ -200,6 +203,8 @@ impl Session {
                 now = changed(&mut self.sources.checkpoints) => self.report_checkpoints(now?).await?,
                 now = changed(&mut self.sources.discarded_volumes) => self.report_volumes(now?).await?,
                 now = changed(&mut self.sources.replicated_volumes) => self.report_replicas(now?).await?,
+                _ = applied.changed() => self.report_catalog(false).await?,
+                _ = confirmation_requests.changed() => self.report_catalog(true).await?,
                 _ = usage.changed() => has_sent_histories |= self.report_usage(has_sent_histories).await?,
                 now = changed(&mut self.sources.disk_pressure) => {
                     self.send(ToScheduler::Report(Report { disk_pressure: now?, ..Report::default() })).await?;
@@ -225,6 +230,7 @@ impl Session {
                 usage::adopt(&self.sources.usage, histories_from_wire(&histories, unix_ms()))
             }
             FromScheduler::Renewal(renewal) => self.renew(&renewal)?,
+            FromScheduler::CatalogConfirmed(index) => publish(&self.agent.deregistration.confirmed, index),
             // Renewing the lease thaws fenced containers, which must wait until the full assignment has
             // arrived.
             FromScheduler::HeartbeatAck(_) if self.assignment.generation == 0 => {}
@@ -285,6 +291,11 @@ impl Session {
         self.pending_heartbeats.insert(self.sequence, now_ms);
         let generation = self.agent.node.assignment().generation;
         self.send(ToScheduler::Heartbeat(Heartbeat { sequence: self.sequence, generation })).await
+    }
+
+    async fn report_catalog(&self, wants_confirmation: bool) -> Result<()> {
+        let index = *self.agent.deregistration.applied.borrow();
+        self.send(ToScheduler::CatalogApplied(CatalogApplied { index, wants_confirmation })).await
     }
 
     async fn report_status(&mut self, now: Arc<StatusReports>) -> Result<()> {

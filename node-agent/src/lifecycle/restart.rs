@@ -69,8 +69,9 @@ pub(super) async fn restart_main(
 /// restart.
 pub(crate) async fn stop_sidecar(lifecycle: &Lifecycle, id: &InstanceId, name: &str) {
     let stop = async {
-        let (member, _) = InstanceContainer::named(id, &lifecycle.node.task(id)?, name)?;
+        let (member, own) = InstanceContainer::named(id, &lifecycle.node.task(id)?, name)?;
         let run = ContainerRun::current(lifecycle, &member)?;
+        probe::run_pre_stop(&lifecycle.machine, &lifecycle.node, (member.clone(), own)).await;
         // Don't use `run_tracked`: removing the instance must not wait for the grace period.
         blocking(move || run.stop(&[member])).await
     };

@@ -3,22 +3,27 @@
 use super::Lifecycle;
 use super::bundle::stop_signal;
 use super::pause::ensure_unpaused;
-use crate::instance::find;
+use crate::instance::{InstanceContainer, find};
 use crate::machine::Machine;
+use crate::probe::run_pre_stop;
 use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result};
 use container_runtime::Adopted;
 use dray_model::DesiredState;
-use dray_model::assignment::ImageAssignment;
+use dray_model::assignment::{ImageAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::signal::signal_number;
+use futures::future::join_all;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 /// Delay before retrying a failed container stop.
 const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// What a container has between the stop signal and SIGKILL if its `preStop` hook has used up the grace period.
+const GRACE_AFTER_HOOK_MIN: Duration = Duration::from_secs(2);
 
-/// Sends a container its stop signal and kills it after the grace period. Returns an event only on failure;
+/// Takes a task out of service, runs its `preStop` hooks, sends the stop signal, and kills the container after the
+/// grace period. Returns an event only on failure;
 /// the shim reports the exit itself.
 pub(crate) async fn stop(
     lifecycle: &Lifecycle,
@@ -28,10 +33,16 @@ pub(crate) async fn stop(
 ) -> Option<InstanceEvent> {
     // Take the task out of service only if it is stopping for good. A task that merely restarts keeps its
     // clients.
-    if lifecycle.node.assignment().tasks.get(&id.task).is_some_and(|task| task.desired == DesiredState::Stop)
+    let (task, deregistration) = (lifecycle.node.task(id).ok(), &lifecycle.policy.deregistration);
+    if task.as_ref().is_some_and(|task| task.desired == DesiredState::Stop)
+        && deregistration.has_substitute(&id.task)
     {
-        lifecycle.policy.wait_for_deregistration(&id.task).await;
+        deregistration.wait(&id.task).await;
     }
+    let grace = match task {
+        Some(task) => run_pre_stop_hooks(lifecycle, id, &task, grace).await,
+        None => grace,
+    };
     let started = Instant::now();
     loop {
         let grace_left = grace.saturating_sub(started.elapsed());
@@ -42,6 +53,25 @@ pub(crate) async fn stop(
         }
         tokio::time::sleep(STOP_RETRY_DELAY).await;
     }
+}
+
+/// Runs the `preStop` hooks of all of a task's containers, and returns what is left of the grace period.
+async fn run_pre_stop_hooks(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    grace: Duration,
+) -> Duration {
+    let (Lifecycle { machine, node, .. }, started) = (lifecycle, Instant::now());
+    // A failure to unpause is reported when the container is signaled.
+    if task.template.containers.iter().all(|container| container.lifecycle.pre_stop.is_none())
+        || machine.blocking_for(id, ensure_unpaused).await.is_err()
+    {
+        return grace;
+    }
+    join_all(InstanceContainer::all_of(id, task).into_iter().map(|one| run_pre_stop(machine, node, one)))
+        .await;
+    grace.saturating_sub(started.elapsed()).max(grace.min(GRACE_AFTER_HOOK_MIN))
 }
 
 async fn try_stop(

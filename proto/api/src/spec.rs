@@ -8,6 +8,7 @@ mod irregular;
 #[cfg(test)]
 mod tests;
 
+use dray_model::health::Lifecycle;
 use dray_model::job::{CronPolicy, JobPolicy};
 use dray_model::namespace::{self, NamespaceSpec, Quota};
 use dray_model::object::backup::BackupScheduleSpec;
@@ -140,6 +141,7 @@ structs! {
         healthcheck,
         readiness_probe,
         liveness_probe,
+        lifecycle,
         init,
         depends_on,
         stdin,
@@ -152,6 +154,7 @@ structs! {
         files,
         ; is_init
     }
+    Lifecycle { post_start, pre_stop, }
     Port { name, port, protocol, publish, }
     Resources { requests, limits, }
     Quantities { cpu, memory, pids, }

@@ -51,6 +51,8 @@ pub struct ServiceTask {
     /// Whether the task's container is gone and no replacement is running yet. Existing connections to it are
     /// dead.
     pub gone: bool,
+    /// The Raft log index at which the task was told to stop, or zero.
+    pub stop_index: u64,
 }
 
 impl Service {

@@ -1,4 +1,4 @@
-//! Container health checks.
+//! Container health checks and lifecycle hooks.
 //!
 //! A running process may still be unable to serve: it is starting up, has lost its database, or hangs. Probes
 //! detect this, and `agent-core` decides how to act on their results.
@@ -85,6 +85,25 @@ pub enum ProbeCheck {
         /// The service name to pass to the gRPC health check. Empty means the whole server.
         service: String,
     },
+}
+
+/// What runs after a container has started, and before it is signaled to stop.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Lifecycle {
+    /// The container is unready until this hook has succeeded, and restarts if it fails.
+    pub post_start: Option<Hook>,
+    /// Runs within the termination grace period.
+    pub pre_stop: Option<Hook>,
+}
+
+/// A lifecycle hook.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Hook {
+    /// A command or an HTTP request.
+    Action(ProbeCheck),
+    Sleep(#[serde(with = "duration")] Duration),
 }
 
 /// The URL scheme of an HTTP probe.

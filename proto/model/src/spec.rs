@@ -4,7 +4,7 @@
 //! `proto/dray/v1/manifest.proto`.
 
 use crate::duration;
-use crate::health::{Health, Probe};
+use crate::health::{Health, Lifecycle, Probe};
 use crate::image::PullPolicy;
 use crate::job::{CronPolicy, JobPolicy};
 use crate::namespace;
@@ -292,6 +292,7 @@ impl Template {
         for (container, to) in template.containers.iter_mut().zip(&to.containers) {
             container.resources = to.resources;
             container.ports.clone_from(&to.ports);
+            container.lifecycle.pre_stop.clone_from(&to.lifecycle.pre_stop);
             for volume in &mut container.volumes {
                 let is_same =
                     |to: &&VolumeMount| (&to.name, &to.mount_path) == (&volume.name, &volume.mount_path);
@@ -357,6 +358,8 @@ pub struct Container {
     /// The probe that decides whether the container is restarted, in place of `healthcheck`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub liveness_probe: Option<Probe>,
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub lifecycle: Lifecycle,
     /// Whether this is an init container, which runs to completion before the others start.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub is_init: bool,

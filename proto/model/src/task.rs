@@ -20,6 +20,9 @@ pub struct Task {
     pub epoch: Epoch,
     /// Whether the task should run or stop. Written by the planner.
     pub desired: DesiredState,
+    /// The Raft log index at which `desired` became `Stop`, or zero. Nodes confirm that they have seen it.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub stop_index: u64,
     /// The task's status, written from the owning node's reports.
     pub observed: TaskStatus,
     /// The migration in progress that currently holds this task, if any.

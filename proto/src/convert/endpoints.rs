@@ -77,11 +77,8 @@ impl From<CatalogChange> for internal::CatalogChange {
 }
 
 fn service_to_wire(name: WorkloadName, service: Service) -> internal::Service {
-    let task = |(slot, ServiceTask { ip, ready, gone }): (u32, ServiceTask)| internal::ServiceTask {
-        slot,
-        ip: ip.to_string(),
-        ready,
-        gone,
+    let task = |(slot, ServiceTask { ip, ready, gone, stop_index }): (u32, ServiceTask)| {
+        internal::ServiceTask { slot, ip: ip.to_string(), ready, gone, stop_index }
     };
     internal::Service {
         name: name.into(),
@@ -118,7 +115,10 @@ impl TryFrom<internal::Service> for Service {
     fn try_from(service: internal::Service) -> Result<Self, ValidationError> {
         let task = |task: &internal::ServiceTask| {
             let ip = parsed(&task.ip, "catalog.tasks.ip")?;
-            Ok((task.slot, ServiceTask { ip, ready: task.ready, gone: task.gone }))
+            Ok((
+                task.slot,
+                ServiceTask { ip, ready: task.ready, gone: task.gone, stop_index: task.stop_index },
+            ))
         };
         Ok(Service {
             address: optional(&service.address, "catalog.address")?,
@@ -170,7 +170,7 @@ mod tests {
         let gone = Ipv4Addr::new(10, 88, 1, 2);
         let service = Service {
             address: Some(Ipv4Addr::new(10, 89, 0, 2)),
-            tasks: [(3, ServiceTask { ip: task, ready: true, gone: true })].into(),
+            tasks: [(3, ServiceTask { ip: task, ready: true, gone: true, stop_index: 7 })].into(),
             ports: vec![Port { name: "web".into(), port: 80, protocol: Protocol::Udp, publish: Some(81) }],
             session_affinity: SessionAffinity::ClientIp,
         };

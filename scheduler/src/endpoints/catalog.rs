@@ -165,7 +165,7 @@ fn service(state: &State, name: &WorkloadName) -> Option<Service> {
 }
 
 fn member(task: &Task, ready: bool) -> ServiceTask {
-    ServiceTask { ip: task.ip, ready, gone: is_gone(&task.observed) }
+    ServiceTask { ip: task.ip, ready, gone: is_gone(&task.observed), stop_index: task.stop_index }
 }
 
 fn is_ready(task: &Task) -> bool {

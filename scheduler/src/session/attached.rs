@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use tonic::{Status, Streaming};
-use wire::agent_message::Message::{Heartbeat, Hello, Progress, Report, Usage};
+use wire::agent_message::Message::{CatalogApplied, Heartbeat, Hello, Progress, Report, Usage};
 use wire::scheduler_message::Message;
 
 type ResponseSender = mpsc::Sender<Result<wire::SchedulerMessage, Status>>;
@@ -150,10 +150,22 @@ impl ActiveSession {
             }
             Some(Progress(progress)) => self.record_progress(progress)?,
             Some(Usage(report)) => self.record_usage(&report),
+            Some(CatalogApplied(applied)) => self.record_catalog_index(applied),
             Some(Hello(_)) => return Err(invalid("hello", "must be sent only once")),
             None => return Err(invalid("message", "is required")),
         }
         Ok(())
+    }
+
+    fn record_catalog_index(&self, applied: wire::CatalogApplied) {
+        self.sessions.record_catalog_index(&self.name, applied.index);
+        if applied.wants_confirmation {
+            let index = self.cluster.handle().view(|state| self.sessions.confirmed_catalog_index(state));
+            // If the queue is full, the node asks again.
+            let _ = self
+                .queue
+                .try_send(Ok(wire::SchedulerMessage { message: Some(Message::CatalogConfirmed(index)) }));
+        }
     }
 
     /// Sends the node a new certificate or a change of trust, if one is due and the queue has room.

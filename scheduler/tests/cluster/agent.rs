@@ -129,6 +129,7 @@ impl FakeAgent {
                 | FromScheduler::Welcome(_)
                 | FromScheduler::Full(_)
                 | FromScheduler::Renewal(_)
+                | FromScheduler::CatalogConfirmed(_)
                 | FromScheduler::Histories(_) => {}
             }
         }

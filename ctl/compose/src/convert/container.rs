@@ -22,6 +22,7 @@ pub(super) const STEPS: &[ConvertStep] = &[
     namespaces,
     sysctls,
     health,
+    hooks,
 ];
 
 /// Compose keys that map directly to one manifest field. If two keys map to the same field, the later one
@@ -242,6 +243,21 @@ fn health(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
 }
 
 /// Returns the health check command, or `None` if the check is disabled.
+fn hooks(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
+    for (key, field) in
+        [("post_start", "lifecycle.postStart.exec.command"), ("pre_stop", "lifecycle.preStop.exec.command")]
+    {
+        match service.node.items_at(key)? {
+            [] => {}
+            [hook] => to.set(field, hook.with_texts(units::command_args(hook.required("command")?)?)),
+            [_, second, ..] => {
+                return Err(second.diagnostic("not supported: a second hook; join the commands with `sh -c`"));
+            }
+        }
+    }
+    Ok(())
+}
+
 fn health_command(test: &Node) -> Result<Option<Node>> {
     let in_shell = |line: &str| Some(test.with_texts(["/bin/sh", "-c", line]));
     if let Ok(line) = test.text() {

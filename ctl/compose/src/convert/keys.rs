@@ -18,7 +18,7 @@ const SUPPORTED: &[(&str, &str)] = &[
         "service",
         "attach blkio_config build cap_add cap_drop command configs container_name cpus depends_on deploy entrypoint env_file \
          environment expose extends external_links extra_hosts healthcheck hostname image init ipc labels links mem_limit \
-         mem_reservation network_mode networks pid pids_limit ports profiles pull_policy read_only restart scale secrets \
+         mem_reservation network_mode networks pid pids_limit ports post_start pre_stop profiles pull_policy read_only restart scale secrets \
          security_opt shm_size stdin_open stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes \
          volumes_from working_dir",
     ),
@@ -29,6 +29,8 @@ const SUPPORTED: &[(&str, &str)] = &[
     ("service.env_file.*", "path required format"),
     ("service.healthcheck", "test disable interval timeout retries start_period start_interval"),
     ("service.networks.*", "aliases"),
+    ("service.post_start.*", "command"),
+    ("service.pre_stop.*", "command"),
     ("service.ports.*", "target published host_ip protocol name mode app_protocol"),
     ("service.blkio_config", "device_read_bps device_write_bps device_read_iops device_write_iops"),
     ("service.ulimits", "nofile"),
@@ -99,6 +101,7 @@ const IGNORED: Reasons = &[
     ),
 ];
 
+const AS_CONTAINER: &str = "a hook has the user, directory and environment of its container";
 const NO_DEVICES: &str = "host devices cannot be migrated with a container";
 const NO_STATIC_ADDRESSES: &str = "addresses are assigned by the cluster; connect to the service by name";
 const NO_PLUGINS: &str = "Dray has no Docker API or Docker plugins";
@@ -119,7 +122,8 @@ const REFUSED: Reasons = &[
     ("service", "credential_spec models provider runtime use_api_socket", NO_PLUGINS),
     ("service", "group_add", "set `user: UID:GID`, or add the user to the group in the image"),
     ("service", "mac_address", NO_STATIC_ADDRESSES),
-    ("service", "post_start pre_stop", "Dray has no lifecycle hooks; run the command in the entrypoint"),
+    ("service.post_start.*", "user privileged working_dir environment", AS_CONTAINER),
+    ("service.pre_stop.*", "user privileged working_dir environment", AS_CONTAINER),
     (
         "service.build",
         "additional_contexts entitlements privileged secrets ssh",

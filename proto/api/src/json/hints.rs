@@ -94,7 +94,9 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("container", "networks", "remove it: all tasks share one network, and `spec.allowFrom` restricts access"),
     ("container", "logging terminationMessagePath terminationMessagePolicy", UNSUPPORTED),
     ("container", "depends_on", "use `dependsOn: [NAME]` for sidecars; for other services, apply the Compose file itself"),
-    ("container", "lifecycle", "hooks are not supported; use `initContainers`, `stopSignal` and `terminationGracePeriod`"),
+    ("container", "postStart preStop post_start pre_stop", "use `lifecycle: { preStop: { exec: { command: [PROGRAM] } } }`, or `postStart`"),
+    ("postStart", "httpGet", "use `http: { port: 8080, path: /started }`"),
+    ("preStop", "httpGet", "use `http: { port: 8080, path: /quit }`"),
     ("securityContext", "readOnlyRoot", "use `readOnlyRootFilesystem`"),
     ("securityContext", "addCapabilities", "use `capabilities: { add: [NAME] }`"),
     ("securityContext", "dropCapabilities", "use `capabilities: { drop: [NAME] }`"),
@@ -130,7 +132,7 @@ const FIELDS: &[(&str, &str, &str)] = &[
 ];
 
 /// The fields of a container that users also try on the workload or its template.
-const CONTAINER_FIELDS: &str = "image command args env ports resources user workingDir files tmpfs securityContext healthcheck readinessProbe livenessProbe";
+const CONTAINER_FIELDS: &str = "image command args env ports resources user workingDir files tmpfs securityContext healthcheck readinessProbe livenessProbe lifecycle";
 
 const UNSUPPORTED: &str = "remove it: Dray has no such setting";
 const RESTART: &str = "use `restart: { mode: MODE }` in `template`, where MODE is always, onFailure or never";

@@ -1,15 +1,17 @@
 //! The parts of a spec whose shape differs between the model and the API.
 
 use super::field::{Field, Message, Path, message_field};
-use dray_model::health::{Health, Probe, ProbeCheck};
+use dray_model::health::{Health, Hook, Probe, ProbeCheck};
 use dray_model::secret::{SecretFile, SecretKind, SecretRef};
 use dray_model::spec::{Container, EnvVar, Template};
 use dray_proto::v1 as wire;
+use wire::hook::Action;
 use wire::probe::Check;
 
 message_field!(Template);
 message_field!(Health);
 message_field!(Probe);
+message_field!(Hook);
 
 /// The model has one list of containers, with the init containers first.
 impl Message for Template {
@@ -90,16 +92,7 @@ impl Message for Probe {
 
     fn read(wire: wire::Probe, at: &mut Path) -> Option<Self> {
         let check = match wire.check {
-            Some(Check::Http(http)) => at.within("http", |at| {
-                let path = if http.path.is_empty() { "/".into() } else { http.path };
-                let scheme = at.read("scheme", http.scheme).unwrap_or_default();
-                Some(ProbeCheck::Http {
-                    port: at.read("port", http.port)?,
-                    path,
-                    scheme,
-                    headers: http.headers,
-                })
-            })?,
+            Some(Check::Http(http)) => read_http(http, at)?,
             Some(Check::Tcp(tcp)) => {
                 ProbeCheck::Tcp { port: at.within("tcp", |at| at.read("port", tcp.port))? }
             }
@@ -121,21 +114,57 @@ impl Message for Probe {
     }
 
     fn write(self) -> wire::Probe {
-        let check = match self.check {
-            ProbeCheck::Http { port, path, scheme, headers } => {
-                Check::Http(wire::HttpCheck { port: port.into(), path, scheme: scheme.into_field(), headers })
-            }
-            ProbeCheck::Tcp { port } => Check::Tcp(wire::TcpCheck { port: port.into() }),
-            ProbeCheck::Exec { command } => Check::Exec(wire::ExecCheck { command }),
-            ProbeCheck::Grpc { port, service } => Check::Grpc(wire::GrpcCheck { port: port.into(), service }),
-        };
         wire::Probe {
-            check: Some(check),
+            check: Some(write_check(self.check)),
             interval: self.interval.into_field(),
             timeout: self.timeout.into_field(),
             failure_threshold: Some(self.failure_threshold),
             start_period: self.start_period.into_field(),
         }
+    }
+}
+
+impl Message for Hook {
+    type Wire = wire::Hook;
+
+    fn read(wire: wire::Hook, at: &mut Path) -> Option<Self> {
+        match wire.action {
+            Some(Action::Exec(exec)) => Some(Hook::Action(ProbeCheck::Exec { command: exec.command })),
+            Some(Action::Http(http)) => read_http(http, at).map(Hook::Action),
+            Some(Action::Sleep(duration)) => at.read("sleep", Some(duration)).map(Hook::Sleep),
+            None => at.refuse("missing action; set one of exec, http, sleep"),
+        }
+    }
+
+    fn write(self) -> wire::Hook {
+        let action = match self {
+            Hook::Sleep(duration) => duration.into_field().map(Action::Sleep),
+            Hook::Action(check) => match write_check(check) {
+                Check::Exec(exec) => Some(Action::Exec(exec)),
+                Check::Http(http) => Some(Action::Http(http)),
+                Check::Tcp(_) | Check::Grpc(_) | Check::Disable(_) => None,
+            },
+        };
+        wire::Hook { action }
+    }
+}
+
+fn read_http(http: wire::HttpCheck, at: &mut Path) -> Option<ProbeCheck> {
+    at.within("http", |at| {
+        let path = if http.path.is_empty() { "/".into() } else { http.path };
+        let scheme = at.read("scheme", http.scheme).unwrap_or_default();
+        Some(ProbeCheck::Http { port: at.read("port", http.port)?, path, scheme, headers: http.headers })
+    })
+}
+
+fn write_check(check: ProbeCheck) -> Check {
+    match check {
+        ProbeCheck::Http { port, path, scheme, headers } => {
+            Check::Http(wire::HttpCheck { port: port.into(), path, scheme: scheme.into_field(), headers })
+        }
+        ProbeCheck::Tcp { port } => Check::Tcp(wire::TcpCheck { port: port.into() }),
+        ProbeCheck::Exec { command } => Check::Exec(wire::ExecCheck { command }),
+        ProbeCheck::Grpc { port, service } => Check::Grpc(wire::GrpcCheck { port: port.into(), service }),
     }
 }
 

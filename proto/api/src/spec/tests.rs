@@ -103,6 +103,10 @@ fn container() -> spec::Container {
         healthcheck: Some(healthcheck()),
         readiness_probe: Some(Probe::new(ProbeCheck::Tcp { port: 80 })),
         liveness_probe: Some(Probe::new(ProbeCheck::Exec { command: vec!["true".into()] })),
+        lifecycle: serde_saphyr::from_str(
+            "{postStart: {action: {exec: {command: [warm]}}}, preStop: {sleep: 5s}}",
+        )
+        .unwrap(),
     }
 }
 

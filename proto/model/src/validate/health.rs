@@ -1,7 +1,7 @@
-//! Validates a container's probes.
+//! Validates a container's probes and lifecycle hooks.
 
 use super::{DAY, HOUR, Violations};
-use crate::health::{Health, Probe, ProbeCheck};
+use crate::health::{Health, Hook, Probe, ProbeCheck};
 use crate::spec::Container;
 use humantime::format_duration;
 use std::collections::BTreeMap;
@@ -23,6 +23,16 @@ pub(super) fn check_health(found: &mut Violations<'_>, container: &Container) {
     }
     if let Some(probe) = &container.liveness_probe {
         check_probe(&mut found.within("livenessProbe"), probe);
+    }
+    let hooks = &container.lifecycle;
+    for (field, hook) in [("lifecycle.postStart", &hooks.post_start), ("lifecycle.preStop", &hooks.pre_stop)]
+    {
+        let found = &mut found.within(field);
+        match hook {
+            Some(Hook::Action(action)) => check_probe_action(found, action),
+            Some(Hook::Sleep(duration)) => found.check_duration("sleep", *duration, Duration::ZERO..=HOUR),
+            None => {}
+        }
     }
 }
 

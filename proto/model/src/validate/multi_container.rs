@@ -62,6 +62,7 @@ fn check_init(found: &mut Violations<'_>, container: &Container) {
         ("healthcheck", has_probe),
         ("readinessProbe", container.readiness_probe.is_some()),
         ("livenessProbe", container.liveness_probe.is_some()),
+        ("lifecycle", !crate::is_default(&container.lifecycle)),
         ("ports", !container.ports.is_empty()),
     ] {
         let problem = "is not allowed on an init container, which exits before the task serves traffic";

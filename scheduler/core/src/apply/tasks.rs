@@ -49,6 +49,7 @@ pub(super) fn put_new(
         node: None,
         epoch: Epoch(0),
         desired: DesiredState::Run,
+        stop_index: 0,
         observed: TaskStatus::pending(now_ms, ""),
         migration: None,
         created_ms: now_ms,

@@ -14,7 +14,9 @@ use dray_model::event::{Event, EventLevel};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
 use dray_model::spec::Template;
-use dray_model::{Checkpoint, Migration, Node, Task, TaskPhase, Volume, VolumeDir, VolumeId, Workload};
+use dray_model::{
+    Checkpoint, DesiredState, Migration, Node, Task, TaskPhase, Volume, VolumeDir, VolumeId, Workload,
+};
 use imbl::OrdMap;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -210,6 +212,11 @@ impl State {
     pub(crate) fn put_task(&mut self, mut task: Task) {
         let old = self.tables.tasks.get(&task.id).cloned();
         task.paused &= old.as_ref().is_some_and(|old| task.keeps_pause_of(old));
+        task.stop_index = match task.desired {
+            DesiredState::Stop if task.stop_index == 0 => self.tables.applied,
+            DesiredState::Stop => task.stop_index,
+            DesiredState::Run => 0,
+        };
         let turned_ms =
             old.as_ref().filter(|old| !is_transition(old, &task)).map(|old| old.observed.last_transition_ms);
         task.observed.last_transition_ms = turned_ms.unwrap_or(self.tables.clock_ms);

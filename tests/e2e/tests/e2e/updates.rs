@@ -152,3 +152,34 @@ fn limits_and_grace_period_update_in_place() -> Result<()> {
         Ok(())
     })
 }
+
+/// Each line of the log says what happened, in order.
+#[test]
+fn hooks_run_after_the_start_and_before_the_signal() -> Result<()> {
+    with_cluster("hooks", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        let release = |post_start: &str| {
+            let hooks = format!(
+                "        volumes: [{{ name: data, mountPath: /data, size: 16Mi }}]
+        lifecycle:
+          postStart: {{ exec: {{ command: [sh, -c, '{post_start}'] }} }}
+          preStop: {{ exec: {{ command: [sh, -c, 'sleep 1; echo preStop >>/data/log'] }} }}
+        resources:"
+            );
+            let script = "trap 'echo signal >>/data/log; exit 0' TERM; while sleep 0.1; do :; done";
+            let manifest = shell("web", 1, script).replace("        resources:", &hooks);
+            manifest.replace("terminationGracePeriod: 1s", "terminationGracePeriod: 20s")
+                + "  update: { minReady: 0s }\n"
+        };
+        let log = || cluster.ctl(&["exec", "web-0", "--", "cat", "/data/log"]);
+        apply_and_wait(cluster, &release("sleep 1; echo postStart >>/data/log"))?;
+        ensure!(log()? == "postStart\n", "the task was ready before its hook had ended");
+        let other = if cluster.task("web-0")?.node == "node-1" { "node-2" } else { "node-1" };
+        cluster.migrate_and_wait("web-0", other)?;
+        cluster.ctl(&["restart", "web", "--wait", "--timeout", "90s"])?;
+        ensure!(log()? == "postStart\npreStop\nsignal\npostStart\n", "{}", log()?);
+        let stderr = apply_failing(cluster, &release("echo no cache; exit 1"))?;
+        ensure!(stderr.contains("postStart: `sh` exited with code 1: no cache"), "{stderr}");
+        cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "60s"]).map(drop)
+    })
+}

@@ -156,6 +156,7 @@ impl<'a> Adoption<'a> {
             node: Some(node.clone()),
             epoch: assigned.epoch,
             desired: assigned.desired,
+            stop_index: 0,
             observed: status(assigned, same, now_ms),
             migration: None,
             created_ms: old.map_or(now_ms, |old| old.created_ms),
