@@ -21,6 +21,7 @@ mod backup_schedule;
 mod checkpoint;
 mod event;
 mod image;
+mod ip_pool;
 mod migration;
 mod namespace;
 mod node;
@@ -270,6 +271,7 @@ kinds![
     Image,
     Volume,
     BackupSchedule,
+    IpPool,
     Secret,
     Config,
     Namespace,

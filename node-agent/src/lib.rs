@@ -21,6 +21,7 @@
 //! receive           migration target: receives, restores and resumes a container
 //! lifecycle         creates, starts, watches, stops and removes containers
 //! send              migration source: pre-copies, freezes and sends a container; also takes checkpoints
+//! floating_ips      routes floating IPs, and answers ARP for them
 //! probe             container health checks
 //! usage             measures the tasks' resource usage for the load balancer
 //! checkpoint        the checkpoint file format, and this node's checkpoint store
@@ -53,6 +54,7 @@ mod dns;
 mod endpoints;
 mod failpoint;
 mod files;
+mod floating_ips;
 mod handle;
 mod images;
 mod instance;
@@ -78,6 +80,7 @@ use catalog::Catalog;
 use checkpoint::Checkpoints;
 use contact::LeaderContact;
 use dray_model::usage::UsageHistories;
+use floating_ips::FloatingIps;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use handle::NodeHandle;
@@ -169,6 +172,7 @@ async fn serve(config: Config) -> Result<()> {
     };
     let endpoint_resolver = endpoints::run_resolver(machine.clone(), node.clone(), catalog.clone());
     let dns_server = dns::run_server(machine.clone(), node.clone(), catalog.clone());
+    let floating_ips = FloatingIps { machine: machine.clone(), node: node.clone(), contact: contact.clone() };
     let policy_sync = policy.run(machine.clone(), node.clone());
     let probes = probe::run_probes(prober, actor.runs());
     let ActionContext { source, target, probe_locks, .. } = parts;
@@ -192,6 +196,7 @@ async fn serve(config: Config) -> Result<()> {
         endpoint_resolver.boxed_local(),
         dns_server.boxed_local(),
         policy_sync.boxed_local(),
+        floating_ips.run(catalog.clone()).boxed_local(),
         catalog.run_persist_loop().map(Ok).boxed_local(),
         serve::serve(agent.clone()).boxed_local(),
         leader::run_sessions(session.clone(), report_sources).map(Ok).boxed_local(),

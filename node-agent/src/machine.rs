@@ -101,6 +101,7 @@ impl Machine {
         let mut about = about(&config, &limits, &version.unwrap_or_default(), layout(&cgroups))?;
         let is_encrypted = config.encryption == Encryption::Wireguard;
         about.capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
+        about.capabilities.addresses = container_network::machine_addresses().await?;
         if is_encrypted {
             let encrypted = ensure_encryption(config.underlay_ip, config.vxlan.port).await;
             about.capabilities.public_key =

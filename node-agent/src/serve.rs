@@ -258,7 +258,14 @@ impl PeerService for AgentService {
 
     async fn connections(&self, request: Request<ConnectionsRequest>) -> RpcResult<ListConnectionsResponse> {
         require_scheduler(&request)?;
-        let passing = self.machine.blocking(|machine| Ok(machine.network()?.count_nat_flows()?)).await;
+        let count = |machine: &Machine| {
+            let mut passing = machine.network()?.count_nat_flows()?;
+            // Connections to a floating IP aren't tracked, so all that take the detour count as one.
+            passing
+                .extend(machine.network()?.forwarded_floating_ips()?.into_iter().map(|address| (address, 1)));
+            Ok(passing)
+        };
+        let passing = self.machine.blocking(count).await;
         let passing = passing.map_err(rpc::internal)?.into_iter();
         let items = passing.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
         Ok(Response::new(ListConnectionsResponse { items }))

@@ -18,6 +18,7 @@ pub mod error;
 mod events;
 mod image_progress;
 mod images;
+mod ip_pools;
 mod join;
 mod kind;
 pub mod limits;
@@ -109,6 +110,7 @@ impl Api {
             container_service_server::ContainerServiceServer,
             event_service_server::EventServiceServer,
             image_service_server::ImageServiceServer,
+            ip_pool_service_server::IpPoolServiceServer,
             migration_service_server::MigrationServiceServer,
             namespace_service_server::NamespaceServiceServer,
             node_service_server::NodeServiceServer,

@@ -50,7 +50,7 @@ pub(crate) async fn join(layout: &Layout, binaries: &Binaries) -> Result<()> {
     let wire = VirtualSwitch::ensure(&fabric).await?;
     wire.ensure_address(Ipv4Net::new(GATEWAY, UNDERLAY_PREFIX)?).await?;
     for member in layout.members() {
-        Netlink::open_in(&NetNs::open(&layout.netns(member))?)?.add_default_route(GATEWAY).await?;
+        Netlink::open_in(&NetNs::open(&layout.netns(member))?)?.add_default_route(GATEWAY, None).await?;
         if member.role == Role::Node {
             namespaces::inside(layout, member, || replace_resolvers(layout))?;
         }

@@ -29,7 +29,11 @@ impl ApiObject for wire::Task {
             status(self),
             self.restarts.to_string(),
             self.node.clone(),
-            self.ip.clone(),
+            if self.floating_ip.is_empty() {
+                self.ip.clone()
+            } else {
+                format!("{},{}", self.ip, self.floating_ip)
+            },
             age(self.created_ms(), now_ms),
         ];
         let more = vec![
@@ -66,6 +70,7 @@ impl ApiObject for wire::Task {
             ("Desired state", title(enum_name::of(self.desired()))),
             ("Node", if self.node.is_empty() { "<none>".into() } else { self.node.clone() }),
             ("IP", self.ip.clone()),
+            ("Floating IP", self.floating_ip.clone()),
             ("MAC", self.mac.clone()),
             ("Epoch", self.epoch.to_string()),
             ("Restarts", self.restarts.to_string()),

@@ -18,6 +18,8 @@ pub const HOST_END_PREFIX: &str = "dv";
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
+    pub(crate) const BROADCAST: Mac = Mac([0xff; 6]);
+
     /// Derives the MAC address for an IP address in the cluster network: `02:d7` followed by the four bytes
     /// of `ip`.
     pub fn of(ip: Ipv4Addr) -> Self {

@@ -18,9 +18,6 @@ const FRAME_BYTES: usize = 42;
 /// EtherType, hardware type, protocol type and address lengths of an ARP message for IPv4 over Ethernet.
 const ARP_IPV4_HEADER: [u8; 8] = [0x08, 0x06, 0, 1, 8, 0, 6, 4];
 
-const REQUEST: [u8; 2] = [0, 1];
-const REPLY: [u8; 2] = [0, 2];
-
 /// A gratuitous ARP announcement could not be sent.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to send gratuitous ARP for {address} on {BRIDGE}")]
@@ -30,7 +27,55 @@ pub struct AnnounceError {
     pub cause: io::Error,
 }
 
-/// A parsed ARP request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ArpOperation {
+    Request = 1,
+    Reply = 2,
+}
+
+/// An ARP message for IPv4 over Ethernet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ArpMessage {
+    pub(crate) operation: ArpOperation,
+    pub(crate) sender: (Mac, Ipv4Addr),
+    pub(crate) target: (Mac, Ipv4Addr),
+}
+
+impl ArpMessage {
+    /// Parses an Ethernet frame read from a packet socket.
+    pub(crate) fn parse(packet: &[u8]) -> Option<ArpMessage> {
+        let frame: &[u8; FRAME_BYTES] = packet.get(OFFLOAD_HEADER_BYTES..)?.first_chunk()?;
+        let operation = match frame[12..22].strip_prefix(&ARP_IPV4_HEADER)? {
+            [0, 1] => ArpOperation::Request,
+            [0, 2] => ArpOperation::Reply,
+            _ => return None,
+        };
+        let host = |at: usize| {
+            Some((Mac(*frame[at..].first_chunk()?), Ipv4Addr::from(*frame[at + 6..].first_chunk::<4>()?)))
+        };
+        Some(ArpMessage { operation, sender: host(22)?, target: host(32)? })
+    }
+
+    /// Builds the Ethernet frame, ready to send on a packet socket. A request is broadcast.
+    pub(crate) fn to_frame(self) -> Vec<u8> {
+        let ArpMessage { operation, sender: (mac, ip), target } = self;
+        let receiver = if operation == ArpOperation::Request { Mac::BROADCAST } else { target.0 };
+        let parts: [&[u8]; 9] = [
+            &[0; OFFLOAD_HEADER_BYTES],
+            &receiver.0,
+            &mac.0,
+            &ARP_IPV4_HEADER,
+            &[0, operation as u8],
+            &mac.0,
+            &ip.octets(),
+            &target.0.0,
+            &target.1.octets(),
+        ];
+        parts.concat()
+    }
+}
+
+/// An ARP request within the cluster network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ArpRequest {
     /// The IP address to resolve.
@@ -42,22 +87,21 @@ pub(crate) struct ArpRequest {
 impl ArpRequest {
     /// Parses an Ethernet frame read from a packet socket. Returns `None` unless it is an ARP request.
     pub(crate) fn parse(packet: &[u8]) -> Option<ArpRequest> {
-        let frame: &[u8; FRAME_BYTES] = packet.get(OFFLOAD_HEADER_BYTES..)?.first_chunk()?;
-        let (head, addresses) = (&frame[12..22], &frame[22..]);
-        let ip = |at: usize| Some(Ipv4Addr::from(*addresses[at..].first_chunk::<4>()?));
-        let is_request = head[..8] == ARP_IPV4_HEADER && head[8..] == REQUEST;
-        is_request
-            .then_some(ArpRequest { address: ip(16)?, sender: (Mac(*addresses.first_chunk()?), ip(6)?) })
+        let message =
+            ArpMessage::parse(packet).filter(|message| message.operation == ArpOperation::Request)?;
+        Some(ArpRequest { address: message.target.1, sender: message.sender })
     }
 
     /// Builds a broadcast ARP request for `address`, sent from the IP address `node`.
     pub(crate) fn build(node: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
-        message(REQUEST, node, Mac([0xff; 6]), (Mac([0; 6]), address))
+        let (sender, target) = ((Mac::of(node), node), (Mac([0; 6]), address));
+        ArpMessage { operation: ArpOperation::Request, sender, target }.to_frame()
     }
 
     /// Builds the ARP reply, ready to send on a packet socket.
     pub(crate) fn reply(&self) -> Vec<u8> {
-        message(REPLY, self.address, self.sender.0, self.sender)
+        let sender = (Mac::of(self.address), self.address);
+        ArpMessage { operation: ArpOperation::Reply, sender, target: self.sender }.to_frame()
     }
 }
 
@@ -72,25 +116,6 @@ impl NodeNetwork {
 /// Builds an ARP announcement (RFC 5227, section 3): a broadcast request for the sender's own address.
 fn announcement(address: Ipv4Addr) -> Vec<u8> {
     ArpRequest::build(address, address)
-}
-
-/// Builds an ARP frame from `sender` to `receiver`. The last argument fills the target hardware and protocol
-/// address fields.
-fn message(operation: [u8; 2], sender: Ipv4Addr, receiver: Mac, target: (Mac, Ipv4Addr)) -> Vec<u8> {
-    let (mac, ip) = (Mac::of(sender).0, sender.octets());
-    let no_offloads = [0; OFFLOAD_HEADER_BYTES];
-    let parts: [&[u8]; 9] = [
-        &no_offloads,
-        &receiver.0,
-        &mac,
-        &ARP_IPV4_HEADER,
-        &operation,
-        &mac,
-        &ip,
-        &target.0.0,
-        &target.1.octets(),
-    ];
-    parts.concat()
 }
 
 #[cfg(test)]

@@ -63,6 +63,16 @@ pub struct FirewallRules {
     pub allow_node_access: bool,
     /// Ports of this node that are forwarded to tasks.
     pub published: BTreeMap<(Transport, u16), PublishedPort>,
+    /// The floating IPs of all tasks in the cluster. Every node forwards them.
+    pub floating: BTreeMap<Ipv4Addr, FloatingIpRules>,
+}
+
+/// What the firewall must know about one floating IP. The address shares the network policy of its task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FloatingIpRules {
+    pub task: Ipv4Addr,
+    /// The ports that anybody may connect to.
+    pub ports: BTreeSet<(Transport, u16)>,
 }
 
 /// An error while applying or checking the firewall.
@@ -98,6 +108,18 @@ impl NodeNetwork {
             }
             flows::delete_stale_udp_entries(self.spec().underlay, &rules.published)
                 .map_err(FirewallError::Conntrack)
+        })?
+    }
+
+    /// Lists the floating IPs of other nodes' tasks for which packets from the outside have just arrived here.
+    pub fn forwarded_floating_ips(&self) -> Result<Vec<Ipv4Addr>, FirewallError> {
+        self.namespace().run(|| {
+            let listed =
+                tool::run(NFT, &["list", "set", "ip", "dray", "detours"], "").map_err(FirewallError::Run)?;
+            Ok(String::from_utf8_lossy(&listed.stdout)
+                .split_whitespace()
+                .filter_map(|word| word.parse().ok())
+                .collect())
         })?
     }
 

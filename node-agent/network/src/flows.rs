@@ -74,8 +74,9 @@ pub struct Flow {
     /// The external peer's address and port.
     pub outside: SocketAddrV4,
     pub transport: Transport,
-    /// Overlay address of the node that performs NAT for the connection.
-    pub gateway: Ipv4Addr,
+    /// Overlay address of the node that performs NAT for the connection. `None` for a UDP flow from a floating
+    /// IP, which is tracked only so that the firewall admits its replies.
+    pub gateway: Option<Ipv4Addr>,
 }
 
 /// An error while listing or rerouting tasks' connections to hosts outside the cluster.
@@ -96,11 +97,15 @@ impl NodeNetwork {
     /// Lists the external connections of a task that is migrating away, whichever node performs NAT for them.
     /// Inbound connections that are still in the handshake are deleted from conntrack, so that the client's
     /// retry reaches the task's new node.
-    pub fn flows(&self, task: Ipv4Addr) -> Result<Vec<Flow>, FlowError> {
+    pub fn flows(&self, task: Ipv4Addr, floating_ip: Option<Ipv4Addr>) -> Result<Vec<Flow>, FlowError> {
         let (range, own) = (self.spec().overlay, self.spec().overlay.addr());
         self.with_conntrack(|table| {
             let mut flows = Vec::new();
             for entry in table.list()? {
+                let AddressPair { from, to } = entry.original;
+                if Some(*from.ip()) == floating_ip && entry.transport == Some(Transport::Udp) {
+                    flows.push(Flow { task: from, outside: to, transport: Transport::Udp, gateway: None });
+                }
                 let flow = entry.flow(own, |address| range.contains(address));
                 let Some(flow) =
                     flow.filter(|flow| *flow.task.ip() == task && !range.contains(flow.outside.ip()))
@@ -134,8 +139,8 @@ impl NodeNetwork {
     /// which still perform NAT for them.
     pub async fn route_via_gateways(&self, flows: &[Flow]) -> Result<(), FlowError> {
         let own = self.spec().overlay.addr();
-        let elsewhere: Vec<&Flow> = flows.iter().filter(|flow| flow.gateway != own).collect();
-        let gateways: BTreeSet<Ipv4Addr> = elsewhere.iter().map(|flow| flow.gateway).collect();
+        let elsewhere: Vec<&Flow> = flows.iter().filter(|flow| flow.gateway != Some(own)).collect();
+        let gateways: BTreeSet<Ipv4Addr> = elsewhere.iter().filter_map(|flow| flow.gateway).collect();
         for gateway in gateways {
             self.ensure_gateway_route(gateway).await?;
         }
@@ -257,7 +262,7 @@ impl Conntrack {
         let mut attributes = vec![
             ConntrackAttribute::CtaTupleOrig(ends.tuple(flow.transport)),
             ConntrackAttribute::CtaTupleReply(reply.tuple(flow.transport)),
-            ConntrackAttribute::CtaMark(mark_of(flow.gateway)),
+            ConntrackAttribute::CtaMark(flow.gateway.map_or(0, mark_of)),
         ];
         match flow.transport {
             Transport::Tcp => {
@@ -435,7 +440,7 @@ impl ConntrackEntry {
         } else {
             own
         };
-        is_task(task.ip()).then_some(Flow { task, outside, transport, gateway })
+        is_task(task.ip()).then_some(Flow { task, outside, transport, gateway: Some(gateway) })
     }
 }
 

@@ -33,6 +33,8 @@ impl NodeNetwork {
         let link = self.netlink.get(&host_end_name(instance)).await?;
         bridge::attach(&self.netlink, &link, self.links.bridge).await?;
         bridge::set_port(&self.netlink, &link, PortRole::Instance).await?;
-        self.steer(Mac::of(address), link.index, &link.name).await
+        self.steer(Mac::of(address), link.index, &link.name).await?;
+        self.veth_changes.send_replace(());
+        Ok(())
     }
 }

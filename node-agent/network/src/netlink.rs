@@ -171,9 +171,14 @@ impl Netlink {
         added.map_err(LinkError::of("add an address to", &link.name))
     }
 
-    /// Adds a default route via `gateway`. Succeeds if a default route already exists.
-    pub async fn add_default_route(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
-        let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
+    /// Adds a default route via `gateway`, with a preferred source address. Succeeds if a default route already exists.
+    pub async fn add_default_route(
+        &self,
+        gateway: Ipv4Addr,
+        source: Option<Ipv4Addr>,
+    ) -> Result<(), LinkError> {
+        let mut route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
+        route.attributes.extend(source.map(|source| RouteAttribute::PrefSource(RouteAddress::Inet(source))));
         let added = ignore_errno(libc::EEXIST, self.handle.route().add(route).execute().await);
         added.map_err(LinkError::of("add a default route via", &gateway.to_string()))
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::{fs, io};
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
 use ipnet::Ipv4Net;
 use rtnetlink::LinkVeth;
@@ -69,6 +69,8 @@ pub struct NodeNetwork {
     /// In-memory copy of the VXLAN tunnel's FDB: the node of each remote task address. Locked while the
     /// kernel's FDB and neighbor tables are updated.
     pub(crate) remote_endpoints: Mutex<BTreeMap<Ipv4Addr, Ipv4Addr>>,
+    /// Signaled when a veth pair is created or unblocked.
+    pub(crate) veth_changes: watch::Sender<()>,
 }
 
 /// Interface indexes of the bridges, VXLAN tunnel and veths that Dray creates once per node.
@@ -137,10 +139,20 @@ impl NodeNetwork {
         namespace.run(|| apply_node_sysctls(has_others)).map_err(LinkError::from)?;
         let sender = namespace.run(PacketSocket::sender).map_err(LinkError::from)?;
         let sender = sender.map_err(NodeNetworkError::Sender)?;
-        let (relays, remote_endpoints) = (Mutex::default(), Mutex::default());
+        let (relays, remote_endpoints, veth_changes) = Default::default();
         let mtu = AtomicU32::new(largest_mtu);
-        let network =
-            Self { netlink, namespace, spec, largest_mtu, mtu, links, sender, relays, remote_endpoints };
+        let network = Self {
+            netlink,
+            namespace,
+            spec,
+            largest_mtu,
+            mtu,
+            links,
+            sender,
+            relays,
+            remote_endpoints,
+            veth_changes,
+        };
         network.adopt_forwarding().await?;
         Ok(network)
     }

@@ -32,6 +32,8 @@ const ACCEPT: u32 = 0x0004_0000;
 /// `AF_PACKET` and `ETH_P_ALL`, in the integer types of `sockaddr_ll`.
 const FAMILY: libc::sa_family_t = 17;
 const EVERY_PROTOCOL: u16 = 3;
+/// `ETH_P_ARP`.
+const ARP_PROTOCOL: u16 = 0x0806;
 
 /// A raw packet socket. It belongs to the network namespace of the thread that opened it.
 #[derive(Debug)]
@@ -71,12 +73,18 @@ impl PacketSocket {
             socket.filter(mac)?;
         }
         // Bind last, so that no frame is received before the filter is in place.
-        let address = link_address(link)?;
+        socket.bind(link_address(link)?)
+    }
+
+    /// Opens a packet socket that receives the ARP messages on `link`, and costs other traffic nothing.
+    pub(crate) fn arp(link: u32) -> io::Result<Self> {
+        Self::sender()?.bind(libc::sockaddr_ll { sll_protocol: ARP_PROTOCOL.to_be(), ..link_address(link)? })
+    }
+
+    fn bind(self, address: libc::sockaddr_ll) -> io::Result<Self> {
         // SAFETY: `address` outlives the call, and the length passed is its size.
-        check(unsafe {
-            libc::bind(socket.fd.as_raw_fd(), (&raw const address).cast(), length_of(&address))
-        })?;
-        Ok(socket)
+        check(unsafe { libc::bind(self.fd.as_raw_fd(), (&raw const address).cast(), length_of(&address)) })?;
+        Ok(self)
     }
 
     /// Registers the socket with tokio, so that callers can await frames. Requires a tokio runtime.

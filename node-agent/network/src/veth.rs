@@ -26,6 +26,8 @@ pub struct VethSpec<'a> {
     pub instance: &'a str,
     /// The task's IP address. It gets the prefix length of the cluster's range.
     pub address: Ipv4Addr,
+    /// A second address, from which the task's connections to the outside come ([`crate::floating`]).
+    pub floating_ip: Option<Ipv4Addr>,
 }
 
 /// The host end of a veth pair found on the node.
@@ -90,6 +92,7 @@ impl NodeNetwork {
             self.apply_pair_step(spec, container, &name, &step).await?;
         }
         self.configure_inside(spec, &inside).await?;
+        self.veth_changes.send_replace(());
         Ok(())
     }
 
@@ -154,8 +157,11 @@ impl NodeNetwork {
         let link = inside.get(CONTAINER_END).await?;
         inside.bring_up("lo").await?;
         inside.add_address(&link, address).await?;
+        if let Some(floating_ip) = spec.floating_ip {
+            inside.add_address(&link, floating_ip.into()).await?;
+        }
         inside.bring_up(CONTAINER_END).await?;
-        inside.add_default_route(overlay.addr()).await
+        inside.add_default_route(overlay.addr(), spec.floating_ip).await
     }
 }
 
@@ -165,6 +171,8 @@ fn apply_container_sysctls() {
     set_sysctl("net/ipv6/conf/default/disable_ipv6", "1");
     // Let any user bind any port: the namespace isn't shared with anyone this could harm.
     set_sysctl("net/ipv4/ip_unprivileged_port_start", "0");
+    // ARP requests come from the task's own address, even for a packet from its floating IP.
+    set_sysctl("net/ipv4/conf/default/arp_announce", "2");
     // CRIU can't save MPTCP sockets. Go's listeners try MPTCP first since 1.24, and fall back to TCP if it is off.
     set_sysctl("net/mptcp/enabled", "0");
 }
@@ -189,7 +197,8 @@ mod tests {
 
     #[test]
     fn plans_veth_changes() {
-        let spec = VethSpec { instance: "redis-0@3", address: Ipv4Addr::new(10, 88, 1, 1) };
+        let spec =
+            VethSpec { instance: "redis-0@3", address: Ipv4Addr::new(10, 88, 1, 1), floating_ip: None };
         let check = |host: Option<Link>, container: Option<Link>, want: &[PairStep]| {
             assert_eq!(plan_pair(&spec, host.as_ref(), container.as_ref()).unwrap(), want);
         };

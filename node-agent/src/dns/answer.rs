@@ -168,6 +168,7 @@ mod tests {
             ready,
             gone: false,
             stop_index: 0,
+            floating_ip: None,
         };
         let shop = Service {
             address: Some(Ipv4Addr::new(10, 89, 0, 2)),

@@ -4,6 +4,7 @@ use crate::machine::{Machine, blocking};
 use anyhow::{Context as _, Result};
 use container_network::{IncomingBuffer, NetNs, OutgoingBuffer, VethSpec};
 use container_runtime::{Container, ProcessHandle};
+use dray_model::floating_ip::FloatingIp;
 use dray_model::ids::InstanceId;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -41,11 +42,12 @@ pub(crate) fn netns_of(init: &ProcessHandle) -> Result<OwnedFd> {
 pub(crate) async fn connect(
     machine: &Machine,
     id: &InstanceId,
-    ip: Ipv4Addr,
+    (ip, floating_ip): (Ipv4Addr, Option<FloatingIp>),
     init: &ProcessHandle,
 ) -> Result<()> {
     let namespace = NetNs::from(netns_of(init)?);
-    let spec = VethSpec { instance: &id.to_string(), address: ip };
+    let spec =
+        VethSpec { instance: &id.to_string(), address: ip, floating_ip: floating_ip.map(|ip| ip.address) };
     let created = machine.network()?.ensure_veth(&spec, &namespace).await;
     created.context("failed to create the container's veth pair")
 }

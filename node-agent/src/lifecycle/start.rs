@@ -8,6 +8,7 @@ use super::network::{allow_ping, connect, init_of};
 use super::remove::{Retention, clear};
 use super::restart::{restart_main, surviving_sidecar};
 use super::{Lifecycle, watch_after};
+use crate::floating_ips;
 use crate::images;
 use crate::instance::{
     InstanceContainer, VolumeContents, criu_logs, dump_dir, recreate_dir, runtime_id, write_container_list,
@@ -34,11 +35,12 @@ pub(crate) async fn start(
         return restart_main(lifecycle, &sidecar, task, start_reported).await;
     }
     clear(lifecycle, id, Retention::Keep).await?;
+    floating_ips::check_unused(&lifecycle.machine, task).await?;
     let mut others = plans(lifecycle, id, task, VolumeContents::Local).await?;
     let main = others.remove(0);
     let container = lifecycle.run_tracked(id, move |machine| main.create(machine)).await?;
     let init = init_of(&container).await?;
-    connect(&lifecycle.machine, id, task.ip, &init).await?;
+    connect(&lifecycle.machine, id, (task.ip, task.floating_ip), &init).await?;
     allow_ping(init).await;
     lifecycle.policy.wait_for_firewall(id, task).await?;
     let unblocked = lifecycle.machine.network()?.unblock_ingress(&id.to_string(), task.ip).await;

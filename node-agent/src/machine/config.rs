@@ -87,6 +87,9 @@ pub(crate) struct Config {
     /// Whether this node's tasks may connect to non-Dray services on the cluster's nodes, such as a database.
     #[serde(default)]
     pub(crate) open_nodes: bool,
+    /// A program that is told when a floating IP comes to this node or leaves it.
+    #[serde(default)]
+    pub(crate) floating_ip_hook: Option<PathBuf>,
     /// Whether the output of containers also goes to journald.
     #[serde(default)]
     pub(crate) journald: bool,

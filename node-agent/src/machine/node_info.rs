@@ -48,6 +48,7 @@ pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &s
             firewall: has_firewall(),
             public_key: String::new(),
             mtu: 0,
+            addresses: Vec::new(),
             counted: config.capacity.counted.clone(),
         },
     })

@@ -96,7 +96,16 @@ mod tests {
         let ip = |last| Ipv4Addr::new(10, 88, 0, last);
         let catalog = |index, tasks: &[(u8, bool)]| {
             let tasks = tasks.iter().map(|(last, gone)| {
-                (u32::from(*last), ServiceTask { ip: ip(*last), ready: !gone, gone: *gone, stop_index: 0 })
+                (
+                    u32::from(*last),
+                    ServiceTask {
+                        ip: ip(*last),
+                        ready: !gone,
+                        gone: *gone,
+                        stop_index: 0,
+                        floating_ip: None,
+                    },
+                )
             });
             let service = Service { tasks: tasks.collect(), ..Service::default() };
             Catalog { services: [("shop".parse().unwrap(), service)].into(), index, ..Catalog::default() }

@@ -1,11 +1,11 @@
 //! Computes the firewall rules, service table, MTU and WireGuard peers from the node's assignment (desired
 //! state) and the workload catalog. Does no I/O.
 
-use container_network::{FirewallRules, MTU_MIN, PublishedPort, Service, Transport};
+use container_network::{FirewallRules, FloatingIpRules, MTU_MIN, PublishedPort, Service, Transport};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::{self, Catalog};
 use dray_model::peer::Peer;
-use dray_model::spec::{Egress, Protocol, SessionAffinity};
+use dray_model::spec::{Egress, Port, Protocol, SessionAffinity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -59,6 +59,28 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_acces
         nodes: catalog.nodes.iter().map(|(underlay, node)| (*underlay, node.ip)).collect(),
         schedulers: assignment.schedulers.clone(),
         allow_node_access,
+        floating: floating(&tasks, catalog),
+    }
+}
+
+/// The floating IPs of all tasks. For a local task, the assignment may be ahead of the catalog.
+fn floating(local: &[&TaskAssignment], catalog: &Catalog) -> BTreeMap<Ipv4Addr, FloatingIpRules> {
+    let rules = |task, ports: Vec<&Port>| FloatingIpRules {
+        task,
+        ports: ports.into_iter().map(|port| (transport(port), port.port)).collect(),
+    };
+    let known =
+        catalog.floating_ips().map(|(address, task, ports)| (address, rules(task, ports.iter().collect())));
+    let local = local.iter().filter_map(|task| {
+        Some((task.floating_ip?.address, rules(task.ip, task.template.ports().collect())))
+    });
+    known.chain(local).collect()
+}
+
+fn transport(port: &Port) -> Transport {
+    match port.protocol {
+        Protocol::Tcp => Transport::Tcp,
+        Protocol::Udp => Transport::Udp,
     }
 }
 
@@ -98,12 +120,8 @@ fn published(
     let tasks = if sticky || near.is_empty() { &ready } else { &near };
     let to = Service { tasks: tasks.iter().copied().collect(), sticky };
     service.ports.iter().filter_map(move |port| {
-        let transport = match port.protocol {
-            Protocol::Tcp => Transport::Tcp,
-            Protocol::Udp => Transport::Udp,
-        };
         Some((
-            (transport, port.publish?),
+            (transport(port), port.publish?),
             PublishedPort { backends: to.clone(), port: port.port, ready: ready.clone() },
         ))
     })

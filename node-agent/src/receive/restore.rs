@@ -22,6 +22,7 @@ use container_checkpoint::{SealedStore, loopback};
 use container_network::{IncomingBuffer, NetNs, OutgoingBuffer, add_loopback_address};
 use container_runtime::{Adopted, Container, ProcessHandle, RestoreHook, ShimEvent};
 use dray_model::assignment::TaskAssignment;
+use dray_model::floating_ip::FloatingIp;
 use dray_model::ids::InstanceId;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
@@ -46,6 +47,7 @@ pub(crate) struct PreparedRestore {
     /// A secondary IP address, reachable only from within the task. Needed to restore another task's
     /// checkpoint, whose sockets may be bound to that task's address.
     pub(super) secondary_ip: Option<Ipv4Addr>,
+    floating_ip: Option<FloatingIp>,
     container: Container,
     events: broadcast::Receiver<Arc<ShimEvent>>,
     /// The task's sidecars, filled in once the migration's source reports which of them are running.
@@ -89,6 +91,7 @@ impl PreparedRestore {
             id: id.clone(),
             ip,
             secondary_ip: None,
+            floating_ip: task.floating_ip,
             container,
             events,
             incoming,
@@ -148,7 +151,9 @@ impl PreparedRestore {
             Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
         };
         clock.lap("restore namespaces");
-        let joined = connect_namespace(&target.machine, id, (self.ip, self.secondary_ip), &init).await;
+        let joined =
+            connect_namespace(&target.machine, id, (self.ip, self.floating_ip, self.secondary_ip), &init)
+                .await;
         clock.lap("connect");
         let continued = async {
             let outgoing = joined?;
@@ -298,13 +303,13 @@ async fn start_restore(container: &Container, memory: Option<SealedStore>) -> Re
 async fn connect_namespace(
     machine: &Machine,
     id: &InstanceId,
-    (ip, secondary_ip): (Ipv4Addr, Option<Ipv4Addr>),
+    (ip, floating_ip, secondary_ip): (Ipv4Addr, Option<FloatingIp>, Option<Ipv4Addr>),
     init: &ProcessHandle,
 ) -> Result<OutgoingBuffer> {
     let namespace = netns_of(init)?;
     let blocked = blocking(move || Ok(loopback::block(namespace)?)).await;
     blocked.context("failed to block the container's loopback interface")?;
-    connect(machine, id, ip, init).await?;
+    connect(machine, id, (ip, floating_ip), init).await?;
     if let Some(secondary_ip) = secondary_ip {
         let added = add_loopback_address(&NetNs::from(netns_of(init)?), secondary_ip).await;
         added.with_context(|| format!("failed to add secondary address {secondary_ip} to the container"))?;

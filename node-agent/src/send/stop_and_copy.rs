@@ -106,7 +106,10 @@ fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<Strin
 /// state is sent.
 fn external_flows(source: &MigrationSource, id: &InstanceId) -> JoinHandle<Result<Vec<Flow>>> {
     let (machine, task) = (source.machine.clone(), source.node.task(id));
-    tokio::task::spawn_blocking(move || Ok(machine.network()?.flows(task?.ip)?))
+    tokio::task::spawn_blocking(move || {
+        let task = task?;
+        Ok(machine.network()?.flows(task.ip, task.floating_ip.map(|ip| ip.address))?)
+    })
 }
 
 /// Reads the frozen containers' counters in the background. A migration doesn't fail for their sake.

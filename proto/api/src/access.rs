@@ -37,7 +37,10 @@ const TABLE: &[(Right, &str)] = &[
          GetSecret ListSecrets WatchSecrets GetConfig ListConfigs WatchConfigs \
          GetNamespace ListNamespaces WatchNamespaces GetEvent ListEvents WatchEvents Logs Top Diff Explain",
     ),
-    (Right::Cluster(Viewer), "ListConnections GetRegistry ListRegistries WatchRegistries"),
+    (
+        Right::Cluster(Viewer),
+        "ListConnections GetIpPool ListIpPools WatchIpPools GetRegistry ListRegistries WatchRegistries",
+    ),
     (
         Right::Namespace(Operator),
         "Apply ApplyWorkload DeleteWorkload ScaleWorkload RestartWorkload UndoWorkload PauseRollout PauseTask \
@@ -57,7 +60,7 @@ const TABLE: &[(Right, &str)] = &[
     // its password is sent.
     (
         Right::Cluster(Admin),
-        "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode \
+        "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode PutIpPool DeleteIpPool \
          BootstrapCluster AddScheduler RemoveScheduler CreateBackup RestoreCluster RecoverCluster ResumeCluster \
          GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken ExportAuditLog \
          CreateJoinToken GetJoinTokens DeleteJoinToken ApproveNode RevokeNode GetClusterKey RotateClusterKey",

@@ -58,7 +58,7 @@ macro_rules! kinds {
     };
 }
 
-kinds!(Workload, Secret, Config; Namespace, BackupSchedule, User);
+kinds!(Workload, Secret, Config; Namespace, BackupSchedule, User, IpPool);
 
 /// One valid document of a manifest file.
 #[derive(Clone)]
@@ -155,7 +155,8 @@ fn read<M: prost::Name + Default>(tree: &Node) -> Result<M, Vec<Problem>> {
 /// # Errors
 /// Fails if a namespace's name is invalid, or if they disagree.
 pub fn qualify(definition: &mut Definition, namespace: Option<&str>) -> Result<(), ValidationError> {
-    let is_cluster_wide = matches!(definition, Definition::Namespace(_) | Definition::User(_));
+    let is_cluster_wide =
+        matches!(definition, Definition::Namespace(_) | Definition::User(_) | Definition::IpPool(_));
     let wire::Metadata { name, namespace: own, .. } = metadata_mut(definition);
     let refuse = |problem: String| Err(ValidationError::field("metadata.namespace", problem));
     if is_cluster_wide {

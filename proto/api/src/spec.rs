@@ -12,6 +12,7 @@ use dray_model::health::Lifecycle;
 use dray_model::job::{CronPolicy, JobPolicy};
 use dray_model::namespace::{self, NamespaceSpec, Quota};
 use dray_model::object::backup::BackupScheduleSpec;
+use dray_model::object::ip_pool::IpPoolSpec;
 use dray_model::object::user::UserSpec;
 use dray_model::placement::{Affinity, Autoscaling, NodeAffinity, TopologySpread};
 use dray_model::resources::Quantities;
@@ -83,6 +84,7 @@ structs! {
         host_aliases,
         priority,
         autoscaling,
+        floating_ip,
     }
     Autoscaling {
         min_replicas = 1,
@@ -178,5 +180,6 @@ structs! {
     NamespaceSpec { quota, }
     Quota { cpu, memory, disk, }
     BackupScheduleSpec { repository!, secret!, interval!, selector, keep_last, keep_within, create_repository, suspended, }
+    IpPoolSpec { network!, addresses!, namespaces, }
     UserSpec { roles, allow_certificate, }
 }

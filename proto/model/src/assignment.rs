@@ -3,6 +3,7 @@
 
 use crate::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use crate::cluster::LogPosition;
+use crate::floating_ip::FloatingIp;
 use crate::ids::{CheckpointName, Epoch, InstanceId, MigrationId, NodeName, TaskId, WorkloadName};
 use crate::migration::{FreezeTrigger, MigrationParams, MigrationPhase, MigrationStats, Milestone, Side};
 use crate::node::NodeSettings;
@@ -83,6 +84,8 @@ pub struct TaskAssignment {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
     pub network: NetworkPolicy,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating_ip: Option<FloatingIp>,
 }
 
 impl TaskAssignment {

@@ -53,6 +53,7 @@ pub struct ServiceTask {
     pub gone: bool,
     /// The Raft log index at which the task was told to stop, or zero.
     pub stop_index: u64,
+    pub floating_ip: Option<Ipv4Addr>,
 }
 
 impl Service {
@@ -74,6 +75,14 @@ pub struct CatalogChange {
 }
 
 impl Catalog {
+    /// Returns the floating IP of each task that has a container, with the task's own IP and its declared ports.
+    pub fn floating_ips(&self) -> impl Iterator<Item = (Ipv4Addr, Ipv4Addr, &[Port])> {
+        self.services.values().flat_map(|service| {
+            let present = service.tasks.values().filter(|task| !task.gone);
+            present.filter_map(|task| Some((task.floating_ip?, task.ip, service.ports.as_slice())))
+        })
+    }
+
     /// Applies an update to the service catalog that reflects the Raft log up to `index`.
     pub fn apply(&mut self, change: CatalogChange, index: u64) {
         self.index = index;

@@ -5,6 +5,8 @@
 
 #![forbid(unsafe_code)]
 
+pub use ipnet::Ipv4Net;
+
 pub mod address;
 pub mod assignment;
 pub mod balancer;
@@ -16,6 +18,7 @@ pub mod cpu;
 pub mod duration;
 pub mod endpoints;
 pub mod event;
+pub mod floating_ip;
 pub mod health;
 pub mod ids;
 pub mod image;

@@ -6,6 +6,7 @@ use crate::migration::TrackingEngine;
 use crate::placement::CountedResources;
 use crate::resources::ResourceAmounts;
 use crate::selector::Labels;
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -183,6 +184,16 @@ pub struct Capabilities {
     /// `gpu`.
     #[serde(default, skip_serializing_if = "CountedResources::is_empty")]
     pub counted: CountedResources,
+    /// The machine's addresses, each with the prefix of its network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<Ipv4Net>,
+}
+
+impl Capabilities {
+    /// Whether the node can serve the floating IPs of a network.
+    pub fn is_on(&self, network: Ipv4Net) -> bool {
+        self.firewall && self.addresses.iter().any(|address| network.contains(&address.addr()))
+    }
 }
 
 /// Whether the migration target's CRIU or kernel version is older than the source's. Only major and minor are

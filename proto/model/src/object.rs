@@ -2,6 +2,7 @@
 //! one table, so a new kind needs no command, change or etag of its own.
 
 pub mod backup;
+pub mod ip_pool;
 pub mod user;
 
 use crate::namespace::{self, NamespaceSpec};
@@ -9,6 +10,7 @@ use crate::secret::{SecretId, SecretKind};
 use crate::selector::Labels;
 use crate::validate::{Violation, Violations, check_labels, is_full_name};
 use backup::{BackupResult, BackupScheduleSpec};
+use ip_pool::IpPoolSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use user::{Token, UserSpec};
@@ -22,6 +24,7 @@ pub enum ObjectSpec {
     Namespace(NamespaceSpec),
     BackupSchedule(BackupScheduleSpec),
     User(UserSpec),
+    IpPool(IpPoolSpec),
 }
 
 /// One entry of a declarative object's status, by kind.
@@ -47,6 +50,7 @@ impl ObjectSpec {
     pub const NAMESPACE: &str = "namespace";
     pub const BACKUP_SCHEDULE: &str = "backupschedule";
     pub const USER: &str = "user";
+    pub const IP_POOL: &str = "ippool";
 
     /// The kind's name in keys, events and messages.
     pub fn kind(&self) -> &'static str {
@@ -54,6 +58,7 @@ impl ObjectSpec {
             ObjectSpec::Namespace(_) => ObjectSpec::NAMESPACE,
             ObjectSpec::BackupSchedule(_) => ObjectSpec::BACKUP_SCHEDULE,
             ObjectSpec::User(_) => ObjectSpec::USER,
+            ObjectSpec::IpPool(_) => ObjectSpec::IP_POOL,
         }
     }
 
@@ -63,6 +68,10 @@ impl ObjectSpec {
 
     pub fn as_backup_schedule(&self) -> Option<&BackupScheduleSpec> {
         if let ObjectSpec::BackupSchedule(spec) = self { Some(spec) } else { None }
+    }
+
+    pub fn as_ip_pool(&self) -> Option<&IpPoolSpec> {
+        if let ObjectSpec::IpPool(spec) = self { Some(spec) } else { None }
     }
 
     pub fn as_user(&self) -> Option<&UserSpec> {
@@ -88,6 +97,15 @@ impl ObjectDefinition {
             match &self.spec {
                 ObjectSpec::Namespace(_) => return check_namespace(&mut found.within("metadata"), name),
                 ObjectSpec::User(_) => return user::check_name(&mut found.within("metadata"), name),
+                ObjectSpec::IpPool(spec) => {
+                    spec.check(&mut found.within("spec"));
+                    found.check(
+                        name != "auto",
+                        "metadata.name",
+                        "`floatingIP: auto` means any pool; choose another name",
+                    );
+                    return found.within("metadata").check_name(name);
+                }
                 ObjectSpec::BackupSchedule(spec) => spec.check(&mut found.within("spec")),
             }
             let problem = format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
@@ -105,12 +123,12 @@ impl ObjectDefinition {
         key(self.spec.kind(), &self.name)
     }
 
-    /// The namespace that the object is in. A namespace is in itself, and a user is in none.
+    /// The namespace that the object is in. A namespace is in itself, and users and pools are in none.
     pub fn namespace(&self) -> Option<&str> {
         match self.spec {
             ObjectSpec::Namespace(_) => Some(&self.name),
             ObjectSpec::BackupSchedule(_) => Some(namespace::of(&self.name)),
-            ObjectSpec::User(_) => None,
+            ObjectSpec::User(_) | ObjectSpec::IpPool(_) => None,
         }
     }
 }

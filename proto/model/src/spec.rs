@@ -4,6 +4,7 @@
 //! `proto/dray/v1/manifest.proto`.
 
 use crate::duration;
+use crate::floating_ip::FloatingIpRequest;
 use crate::health::{Health, Lifecycle, Probe};
 use crate::image::PullPolicy;
 use crate::job::{CronPolicy, JobPolicy};
@@ -76,6 +77,9 @@ pub struct WorkloadSpec<T = Template> {
     /// Scales `replicas` by CPU usage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaling: Option<Autoscaling>,
+    /// Takes effect when a task is placed, so a change creates a revision.
+    #[serde(default, rename = "floatingIP", skip_serializing_if = "Option::is_none")]
+    pub floating_ip: Option<FloatingIpRequest>,
 }
 
 /// A task's ingress and egress rules and host aliases. They can change while the task runs.
@@ -140,6 +144,7 @@ impl<T> WorkloadSpec<T> {
             host_aliases: self.host_aliases.clone(),
             priority: self.priority,
             autoscaling: self.autoscaling,
+            floating_ip: self.floating_ip.clone(),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::address::Mac;
 use crate::balancer::MigrationHistory;
+use crate::floating_ip::FloatingIp;
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
@@ -14,6 +15,9 @@ pub struct Task {
     pub revision: u64,
     /// The task's IP, which it keeps when it migrates.
     pub ip: Ipv4Addr,
+    /// The task's address in the machines' network. Changes only when the task is placed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating_ip: Option<FloatingIp>,
     /// The task's owner: the only node that may run it under the fencing epoch `epoch`.
     pub node: Option<NodeName>,
     /// The fencing epoch under which the owning node may run the task.

@@ -11,13 +11,14 @@ mod secrets;
 pub use kinds::schedule_violations;
 pub use secrets::{SECRET_BYTES_MAX, secret_violations};
 
+use crate::floating_ip::FloatingIpRequest;
 use crate::ids::{WorkloadName, is_label};
 use crate::namespace;
 use crate::resources::{CpuMillis, MemoryBytes, Quantities, ResourceAmounts};
 use crate::selector::Labels;
 use crate::signal::signal_number;
-use crate::spec::{Container, MigrationPolicy, Template, VolumeMount, WorkloadSpec};
-use crate::update::UpdatePolicy;
+use crate::spec::{Container, MigrationPolicy, Template, VolumeMount, WorkloadKind, WorkloadSpec};
+use crate::update::{UpdateOrder, UpdatePolicy};
 use humantime::format_duration;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -136,6 +137,7 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
         }
         check_update(&mut found.within("spec.update"), spec.update);
         check_hosts(&mut found.within("spec.hostAliases"), spec);
+        check_floating_ip(found, spec);
         kinds::check_kind(&mut found.within("spec"), spec);
         placement::check_placement(&mut found.within("spec"), name, spec);
         check_template(found, &spec.template);
@@ -157,6 +159,19 @@ fn check_hosts(found: &mut Violations<'_>, spec: &WorkloadSpec) {
             meaning.parse::<WorkloadName>().is_ok() || meaning.parse::<std::net::Ipv4Addr>().is_ok();
         found.check(is_known, name, format!("{meaning:?} must be a workload, a task or an IPv4 address"));
     }
+}
+
+fn check_floating_ip(found: &mut Violations<'_>, spec: &WorkloadSpec) {
+    let Some(request) = &spec.floating_ip else { return };
+    found.check(spec.kind == WorkloadKind::Service, "spec.floatingIP", "is only for the type `service`");
+    let has_several =
+        spec.replicas > 1 || spec.autoscaling.is_some() || spec.update.order == UpdateOrder::StartFirst;
+    let problem = "one address can't serve several tasks; use `auto`, or one replica without `startFirst` and `autoscaling`";
+    found.check(
+        !(has_several && matches!(request, FloatingIpRequest::Address(_))),
+        "spec.floatingIP",
+        problem,
+    );
 }
 
 fn check_update(found: &mut Violations<'_>, policy: UpdatePolicy) {

@@ -52,6 +52,7 @@ impl From<TaskAssignment> for internal::TaskAssignment {
             finished: t.finished,
             paused: t.paused,
             network: Some(t.network.into()),
+            floating_ip: t.floating_ip.as_ref().map(to_json).unwrap_or_default(),
         }
     }
 }
@@ -80,6 +81,9 @@ impl TryFrom<internal::TaskAssignment> for TaskAssignment {
             finished: t.finished,
             paused: t.paused,
             network: t.network.map(TryInto::try_into).transpose()?.unwrap_or_default(),
+            floating_ip: (!t.floating_ip.is_empty())
+                .then(|| from_json(&t.floating_ip, "floating_ip"))
+                .transpose()?,
         })
     }
 }

@@ -77,8 +77,15 @@ impl From<CatalogChange> for internal::CatalogChange {
 }
 
 fn service_to_wire(name: WorkloadName, service: Service) -> internal::Service {
-    let task = |(slot, ServiceTask { ip, ready, gone, stop_index }): (u32, ServiceTask)| {
-        internal::ServiceTask { slot, ip: ip.to_string(), ready, gone, stop_index }
+    let task = |(slot, ServiceTask { ip, ready, gone, stop_index, floating_ip }): (u32, ServiceTask)| {
+        internal::ServiceTask {
+            slot,
+            ip: ip.to_string(),
+            ready,
+            gone,
+            stop_index,
+            floating_ip: floating_ip.map(|address| address.to_string()).unwrap_or_default(),
+        }
     };
     internal::Service {
         name: name.into(),
@@ -115,9 +122,16 @@ impl TryFrom<internal::Service> for Service {
     fn try_from(service: internal::Service) -> Result<Self, ValidationError> {
         let task = |task: &internal::ServiceTask| {
             let ip = parsed(&task.ip, "catalog.tasks.ip")?;
+            let floating_ip = optional(&task.floating_ip, "catalog.tasks.floating_ip")?;
             Ok((
                 task.slot,
-                ServiceTask { ip, ready: task.ready, gone: task.gone, stop_index: task.stop_index },
+                ServiceTask {
+                    ip,
+                    ready: task.ready,
+                    gone: task.gone,
+                    stop_index: task.stop_index,
+                    floating_ip,
+                },
             ))
         };
         Ok(Service {
@@ -170,7 +184,11 @@ mod tests {
         let gone = Ipv4Addr::new(10, 88, 1, 2);
         let service = Service {
             address: Some(Ipv4Addr::new(10, 89, 0, 2)),
-            tasks: [(3, ServiceTask { ip: task, ready: true, gone: true, stop_index: 7 })].into(),
+            tasks: [(
+                3,
+                ServiceTask { ip: task, ready: true, gone: true, stop_index: 7, floating_ip: Some(task) },
+            )]
+            .into(),
             ports: vec![Port { name: "web".into(), port: 80, protocol: Protocol::Udp, publish: Some(81) }],
             session_affinity: SessionAffinity::ClientIp,
         };

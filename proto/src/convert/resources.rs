@@ -44,6 +44,9 @@ impl From<wire::Exit> for Exit {
     }
 }
 
+/// Maximum number of a node's addresses that the cluster records.
+const ADDRESSES_MAX: usize = 64;
+
 impl From<Capabilities> for wire::NodeCapabilities {
     fn from(c: Capabilities) -> Self {
         wire::NodeCapabilities {
@@ -60,6 +63,7 @@ impl From<Capabilities> for wire::NodeCapabilities {
             public_key: c.public_key,
             mtu: c.mtu,
             counted: c.counted,
+            addresses: c.addresses.iter().map(ToString::to_string).collect(),
         }
     }
 }
@@ -80,6 +84,7 @@ impl From<wire::NodeCapabilities> for Capabilities {
             public_key: c.public_key,
             mtu: c.mtu,
             counted: c.counted,
+            addresses: c.addresses.iter().filter_map(|text| text.parse().ok()).take(ADDRESSES_MAX).collect(),
             cpu_features: CpuFeatures {
                 flags: c.cpu_features.into_iter().collect(),
                 xsave_bytes: c.cpu_xsave_bytes,

@@ -107,6 +107,7 @@ fn task_assignment(
         revision: task.revision,
         template: template.clone(),
         ip: task.ip,
+        floating_ip: task.floating_ip,
         desired: task.desired,
         image: image.map(|image| image_assignment(state, node, image)),
         secondary_images: template.secondary_containers().filter_map(image_of).collect(),

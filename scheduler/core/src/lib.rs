@@ -20,6 +20,7 @@ pub mod codec;
 pub mod command;
 pub mod conditions;
 mod disruption_budget;
+pub mod floating_ips;
 pub mod hash;
 pub mod liveness;
 pub mod load;

@@ -27,9 +27,11 @@ pub(crate) use snapshot::Horizon;
 pub use tally::FilterSummary;
 
 use crate::checkpoints::{StartSource, required_capabilities};
+use crate::floating_ips;
 use crate::refusal::PlacementBlocker;
 use crate::replication::VolumeGroup;
 use crate::state::{State, disk, effective_requests};
+use dray_model::floating_ip::FloatingIp;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::node::Capabilities;
 use dray_model::placement::{Affinity, CountedResources, TopologySpread};
@@ -58,6 +60,8 @@ pub struct TaskRequirements {
     pub host_paths: Vec<String>,
     /// Whether the task has an ingress or egress network policy, which requires a firewall on the node.
     pub firewall: bool,
+    /// The task's floating IP, whose network the node must be on, or why the task can't get one.
+    pub floating_ip: Result<Option<FloatingIp>, String>,
     /// Node affinity, and affinity and anti-affinity to other workloads.
     pub affinity: Affinity,
     pub topology_spread: Vec<TopologySpread>,
@@ -98,6 +102,7 @@ impl TaskRequirements {
             pinned: None,
             host_paths: host_paths.map(|host| host.path.clone()).collect(),
             firewall: false,
+            floating_ip: Ok(None),
             affinity: template.affinity.clone(),
             topology_spread: template.topology_spread.clone(),
             tolerations: template.tolerations.clone(),
@@ -135,6 +140,7 @@ impl TaskRequirements {
             restore,
             amounts,
             pinned,
+            floating_ip: floating_ips::choose(state, task, spec),
             ..TaskRequirements::of_spec(spec)
         }
     }
@@ -150,6 +156,7 @@ impl TaskRequirements {
         TaskRequirements {
             restore: Some(restore),
             source_node: task.node.clone(),
+            floating_ip: Ok(task.floating_ip),
             leftovers: leftovers(state, &task.id),
             firewall: workload.is_some_and(|workload| TaskRequirements::of_spec(&workload.spec).firewall),
             ..TaskRequirements::of_template(template)
@@ -235,6 +242,12 @@ fn check_node_features(needs: &TaskRequirements, node: &Node) -> Result<(), Plac
     if needs.firewall && !node.info.capabilities.firewall {
         return Err(PlacementBlocker::NoFirewall);
     }
+    let floating_ip = needs.floating_ip.clone().map_err(|why| PlacementBlocker::NoFloatingIp { why })?;
+    if let Some(FloatingIp { network, .. }) =
+        floating_ip.filter(|ip| !node.info.capabilities.is_on(ip.network))
+    {
+        return Err(PlacementBlocker::NotOnNetwork { network });
+    }
     check_host_paths(needs, &node.info.capabilities)
 }
 
@@ -313,6 +326,10 @@ impl VolumeGroup<'_> {
     /// Whether a node meets the placement constraints of the task that owns these volumes, such as labels,
     /// taints and host paths.
     pub(crate) fn suits(&self, node: &Node) -> bool {
-        self.spec().is_none_or(|spec| check_node_matches(&TaskRequirements::of_spec(spec), node).is_ok())
+        let floating_ip = Ok(self.task().and_then(|task| task.floating_ip));
+        self.spec().is_none_or(|spec| {
+            check_node_matches(&TaskRequirements { floating_ip, ..TaskRequirements::of_spec(spec) }, node)
+                .is_ok()
+        })
     }
 }

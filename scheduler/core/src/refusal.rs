@@ -372,6 +372,10 @@ pub enum PlacementBlocker {
     /// The node can't enforce network policies.
     #[error("node has no firewall, which `allowFrom` and `egress` require")]
     NoFirewall,
+    #[error("no floating IP: {why}")]
+    NoFloatingIp { why: String },
+    #[error("node is not on the floating IP's network {network}")]
+    NotOnNetwork { network: dray_model::Ipv4Net },
     /// The task mounts a host path whose contents may differ between the migration's source and target nodes.
     #[error(
         "the task mounts host path {path}, which is not shared by both nodes (see `shared_paths` in the agents' configuration)"

@@ -149,6 +149,11 @@ impl<'a> VolumeGroup<'a> {
         self.state.workload(&id.task.workload).filter(|_| !id.is_detached()).map(|workload| &workload.spec)
     }
 
+    /// The task that the volumes are named after.
+    pub(crate) fn task(&self) -> Option<&'a dray_model::Task> {
+        self.state.task(&self.first().id.task)
+    }
+
     /// The node that a user has asked to move this volume group to.
     pub fn destination(&self) -> Option<&'a NodeName> {
         self.volumes().find_map(|volume| volume.destination.as_ref())

@@ -145,9 +145,9 @@ impl Api {
         }
         let mut state = self.stale_snapshot();
         self.check_on_nodes(&state, items, &mut warnings).await.map_err(|errors| origin.error(errors))?;
-        // Secrets come first, because other objects refer to them.
+        // Secrets come first and workloads last, because of what refers to what.
         let mut order: Vec<usize> = (0..items.len()).collect();
-        order.sort_by_key(|i| !items[*i].is_secret());
+        order.sort_by_key(|i| (!items[*i].is_secret(), items[*i].workload().is_some()));
         let steps = order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
         let op = Op::Transaction { steps };
         // The pulls may have taken long.

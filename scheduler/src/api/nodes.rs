@@ -16,7 +16,7 @@ use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use imbl::OrdMap;
 use scheduler_core::place::{ClusterSnapshot, DrainPlan, plan_drain};
-use scheduler_core::{Change, Op, Refusal, State, conditions};
+use scheduler_core::{Change, Op, Refusal, State, conditions, floating_ips};
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Request, Response, Status};
 use wire::node_service_server::NodeService;
@@ -109,8 +109,8 @@ impl NodeService for Api {
         let address = state.require_node(&node).map_err(refusal_status)?.info.peer_address;
         let response = self.agents.peer_client(&node, address)?.connections(ConnectionsRequest {}).await;
         let mut response = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        let names: BTreeMap<_, _> =
-            state.tasks().values().map(|task| (task.ip.to_string(), &task.id)).collect();
+        let all = state.tasks().values().map(|task| (task.ip, &task.id)).chain(floating_ips::holders(&state));
+        let names: BTreeMap<_, _> = all.map(|(address, task)| (address.to_string(), task)).collect();
         for connections in &mut response.items {
             if let Some(name) = names.get(&connections.task) {
                 connections.task = name.to_string();

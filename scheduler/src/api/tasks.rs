@@ -90,6 +90,7 @@ impl Kind for wire::Task {
             revision: task.revision,
             epoch: task.epoch.0,
             ip: task.ip.to_string(),
+            floating_ip: text(task.floating_ip.map(|ip| ip.address).as_ref()),
             mac: task.mac().to_string(),
             node: text(task.node.as_ref()),
             desired: wire::DesiredState::from(task.desired).into(),

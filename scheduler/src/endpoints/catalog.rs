@@ -165,7 +165,13 @@ fn service(state: &State, name: &WorkloadName) -> Option<Service> {
 }
 
 fn member(task: &Task, ready: bool) -> ServiceTask {
-    ServiceTask { ip: task.ip, ready, gone: is_gone(&task.observed), stop_index: task.stop_index }
+    ServiceTask {
+        ip: task.ip,
+        ready,
+        gone: is_gone(&task.observed),
+        stop_index: task.stop_index,
+        floating_ip: task.floating_ip.map(|ip| ip.address),
+    }
 }
 
 fn is_ready(task: &Task) -> bool {

@@ -289,3 +289,19 @@ async fn backup_schedule_needs_its_secret() {
     client.delete_backup_schedule(message!(DeleteBackupScheduleRequest { name: name })).await.unwrap();
     client.wait_backup_schedule(deleted()).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ip_pools_do_not_overlap() {
+    let (_lab, admin) = TestCluster::start_single().await;
+    let mut client = wire::ip_pool_service_client::IpPoolServiceClient::new(admin.clone());
+    let put = |name: &str| {
+        let spec = message!(IpPoolSpec { network: "192.0.2.0/24", addresses: vec!["192.0.2.64/30".into()] });
+        message!(PutIpPoolRequest { ip_pool: wire::IpPool { spec: Some(spec), ..wire::IpPool::named(name) } })
+    };
+    assert_eq!(client.put_ip_pool(put("lan")).await.unwrap().into_inner().status.unwrap().size, 4);
+    check_reads::<wire::IpPool>(&admin, "lan").await;
+    let refused = client.put_ip_pool(put("dmz")).await.unwrap_err();
+    assert!(refused.message().contains("overlaps IpPool lan"), "{refused}");
+    client.delete_ip_pool(message!(DeleteIpPoolRequest { name: "lan" })).await.unwrap();
+    client.put_ip_pool(put("dmz")).await.unwrap();
+}

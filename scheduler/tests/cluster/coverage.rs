@@ -17,6 +17,7 @@ const CLUSTER: Tests = &[
         "GetBackupSchedule ListBackupSchedules WatchBackupSchedules WaitBackupSchedule PutBackupSchedule \
          DeleteBackupSchedule",
     ),
+    ("calls::ip_pools_do_not_overlap", "GetIpPool ListIpPools WatchIpPools PutIpPool DeleteIpPool"),
     ("calls::balancer_is_configured_and_explains_a_node", "GetBalancer ConfigureBalancer Explain"),
     (
         "calls::config_and_secret_of_one_name_are_separate",

@@ -23,6 +23,7 @@ pub mod interrupt;
 pub mod link;
 pub mod load;
 pub mod manifest;
+pub mod outside;
 pub mod postgres;
 mod privacy;
 pub mod process;

@@ -34,6 +34,7 @@ fn task(epoch: u64, desired: DesiredState) -> TaskAssignment {
         restore: None,
         volumes: Vec::new(),
         finished: false,
+        floating_ip: None,
         paused: false,
         network: Default::default(),
     }

@@ -41,17 +41,40 @@ pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
     emptied.concat() + &bridge(node, rules) + &filter(node, rules) + &nat(node, rules)
 }
 
+/// Returns a task's IP address, followed by its floating IP.
+fn addresses_of(rules: &FirewallRules, task: Ipv4Addr) -> impl Iterator<Item = Ipv4Addr> {
+    let floating = rules.floating.iter().filter(move |(_, floating)| floating.task == task);
+    [task].into_iter().chain(floating.map(|(address, _)| *address))
+}
+
+fn floating_ports(rules: &FirewallRules) -> String {
+    let ports = rules.floating.iter().flat_map(|(address, floating)| {
+        floating
+            .ports
+            .iter()
+            .map(move |(transport, port)| format!("{address} . {} . {port}", transport.name()))
+    });
+    set("floating_ports", "ipv4_addr . inet_proto . inet_service", ports)
+}
+
 /// Renders the nftables `bridge` table, which filters Ethernet frames between bridge ports.
 fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
     let own = Mac::of(node.spec.overlay.addr());
-    let owner = |(instance, address): (&String, &Ipv4Addr)| {
-        format!("\"{}\" . {} . {address}", host_end_name(instance), Mac::of(*address))
+    let senders = |task: Ipv4Addr| {
+        addresses_of(rules, task).map(move |address| format!("{} . {address}", Mac::of(task)))
     };
-    let owners = set("owners", "ifname . ether_addr . ipv4_addr", rules.instances.iter().map(owner));
-    let sender = |address: &Ipv4Addr| format!("{} . {address}", Mac::of(*address));
-    let addresses: BTreeSet<_> = rules.instances.values().collect();
-    let senders = set("senders", "ether_addr . ipv4_addr", addresses.into_iter().map(sender));
-    let closed = set("closed", "ipv4_addr", rules.ingress_restricted.keys());
+    let owners = rules.instances.iter().flat_map(|(instance, task)| {
+        senders(*task).map(move |sender| format!("\"{}\" . {sender}", host_end_name(instance)))
+    });
+    let owners = set("owners", "ifname . ether_addr . ipv4_addr", owners);
+    let tasks: BTreeSet<Ipv4Addr> = rules.instances.values().copied().collect();
+    let senders = set("senders", "ether_addr . ipv4_addr", tasks.into_iter().flat_map(senders));
+    let closed = set(
+        "closed",
+        "ipv4_addr",
+        rules.ingress_restricted.keys().flat_map(|task| addresses_of(rules, *task)),
+    );
+    let floating_ports = floating_ports(rules);
     let closed_links =
         rules.instances.iter().filter(|(_, address)| rules.ingress_restricted.contains_key(address));
     let closed_links = closed_links.map(|(instance, _)| format!("\"{}\"", host_end_name(instance)));
@@ -64,7 +87,7 @@ fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
     format!(
         r#"
 table bridge dray {{
-{owners}{senders}{closed}{closed_links}{admitted}
+{owners}{senders}{closed}{closed_links}{admitted}{floating_ports}
     # Anti-spoofing: an instance may only send IPv4 and ARP, from its own MAC and IP address.
     chain sent {{
         type filter hook prerouting priority -300; policy accept;
@@ -80,7 +103,8 @@ table bridge dray {{
         type filter hook prerouting priority -200; policy accept;
         ip daddr != @closed accept
         ip daddr . ip saddr @admitted accept
-{FRAGMENT_RULES}        tcp flags & (syn | ack) == syn ether daddr set {own} meta pkttype set host accept
+{FRAGMENT_RULES}        ip daddr . meta l4proto . th dport @floating_ports accept
+        tcp flags & (syn | ack) == syn ether daddr set {own} meta pkttype set host accept
         udp dport < 32768 ether daddr set {own} meta pkttype set host accept
         meta l4proto != {{ tcp, udp, icmp }} drop
     }}
@@ -98,7 +122,8 @@ table bridge dray {{
         ether type ip ether saddr . ip saddr != @senders drop
         ip daddr != @closed accept
         ip daddr . ip saddr @admitted accept
-{FRAGMENT_RULES}        tcp flags & (syn | ack) == syn drop
+{FRAGMENT_RULES}        ip daddr . meta l4proto . th dport @floating_ports accept
+        tcp flags & (syn | ack) == syn drop
         udp dport < 32768 drop
     }}
 }}
@@ -111,7 +136,9 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let nodes = set("nodes", "ipv4_addr", rules.nodes.keys());
     let gateways = set("gateways", "ipv4_addr", rules.nodes.values());
     let closed = set("closed", "ipv4_addr", rules.ingress_restricted.keys());
-    let sealed = set("sealed", "ipv4_addr", &rules.egress_denied);
+    let sealed =
+        set("sealed", "ipv4_addr", rules.egress_denied.iter().flat_map(|task| addresses_of(rules, *task)));
+    let floating = floating_chain(node, rules);
     let ports = rules.published.keys().map(|(transport, port)| format!("{} . {port}", transport.name()));
     let published = set("published", "inet_proto . inet_service", ports);
     let schedulers = rules.schedulers.iter().filter(|one| one.is_ipv4());
@@ -124,7 +151,7 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     format!(
         r#"
 table ip dray {{
-{nodes}{gateways}{closed}{sealed}{published}{schedulers}    set counted {{ type ipv4_addr; flags dynamic; }}
+{nodes}{gateways}{closed}{sealed}{published}{schedulers}{floating}    set counted {{ type ipv4_addr; flags dynamic; }}
     set callers {{ type ipv4_addr; flags dynamic; }}
     set askers {{ type ipv4_addr; flags dynamic,timeout; timeout 10s; }}
 
@@ -133,6 +160,9 @@ table ip dray {{
         type filter hook prerouting priority raw; policy accept;
         iifname != "{BRIDGE}" udp dport {port} notrack
         iifname "{BRIDGE}" ip daddr {resolver} udp dport 53 notrack
+        # A node may see only a part of a floating IP's connection. UDP has no flags that tell a reply, so it is tracked.
+        ip daddr @floating meta l4proto != udp notrack
+        ip saddr @floating meta l4proto != udp fib daddr type != local notrack
     }}
 
     chain untracked_out {{
@@ -151,6 +181,33 @@ table ip dray {{
 }}
 "#,
         resolver = node.spec.resolver
+    )
+}
+
+/// Renders the chain for packets to floating IPs, and its sets. `detours` remembers those that clients still send to a
+/// node that doesn't have the task.
+fn floating_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
+    let (range, ports) = (node.spec.overlay.trunc(), floating_ports(rules));
+    let all = set("floating", "ipv4_addr", rules.floating.keys());
+    let is_local = |task: &Ipv4Addr| rules.instances.values().any(|local| local == task);
+    let remote = rules.floating.iter().filter(|(_, floating)| !is_local(&floating.task));
+    let remote = set("floating_elsewhere", "ipv4_addr", remote.map(|(address, _)| address));
+    format!(
+        r#"{all}{remote}{ports}    set detours {{ type ipv4_addr; flags dynamic,timeout; timeout 2s; }}
+
+    # A floating IP accepts connections only on its declared ports, and replies to its own.
+    chain to_floating {{
+        iifname != "{BRIDGE}" ip saddr {range} drop
+        iifname != "{BRIDGE}" ip daddr @floating_elsewhere update @detours {{ ip daddr }}
+        ip daddr . meta l4proto . th dport @floating_ports accept
+        tcp flags & (syn | ack) == syn reject with tcp reset
+        meta l4proto tcp accept
+        meta l4proto udp ct state established accept
+        icmp type {{ echo-request, echo-reply, destination-unreachable, time-exceeded }} accept
+        drop
+    }}
+
+"#
     )
 }
 
@@ -208,6 +265,7 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
         iifname != "{BRIDGE}" oifname != "{BRIDGE}" {others}
         # Other nodes would mistake these packets for VXLAN traffic.
         iifname "{BRIDGE}" udp dport {port} drop
+        ip daddr @floating goto to_floating
         # From outside, accept only replies and traffic to published ports.
         iifname != "{BRIDGE}" ct state established,related accept
         iifname != "{BRIDGE}" ct status dnat accept
@@ -219,6 +277,8 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
         oifname "{BRIDGE}" ip daddr @closed ct status ! dnat reject
         oifname "{BRIDGE}" accept
         ct state established accept
+        ip saddr . meta l4proto . th sport @floating_ports tcp flags & (syn | ack) != syn ip daddr != @nodes accept
+        ip saddr @floating icmp type {{ echo-reply, destination-unreachable }} ip daddr != @nodes accept
         # Limit connections per task, so that one task can't fill the conntrack table.
         ct state new add @counted {{ ip saddr ct count over {CONNECTIONS_MAX} }} drop
         ip saddr @sealed meta l4proto tcp reject with tcp reset
@@ -234,7 +294,9 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
 /// Renders the nftables chains for NAT and for marking packets that are routed through another node.
 fn nat(node: &Node<'_>, rules: &FirewallRules) -> String {
     let (range, resolver) = (node.spec.overlay.trunc(), node.spec.resolver);
-    let here = set("here", "ipv4_addr", &rules.local_tasks);
+    // A UDP reply to the client's real address would come from the floating IP.
+    let is_floating = |task: &&Ipv4Addr| rules.floating.values().any(|floating| floating.task == **task);
+    let here = set("here", "ipv4_addr", rules.local_tasks.iter().filter(|task| !is_floating(task)));
     let dnat_rules: String = rules.published.iter().map(|(from, to)| dnat_rule(*from, to)).collect();
     format!(
         r#"
@@ -263,6 +325,7 @@ table ip dray {{
     chain leaving {{
         type nat hook postrouting priority srcnat; policy accept;
         oifname "{BRIDGE}" ct status dnat ip saddr {range} masquerade
+        oifname "{BRIDGE}" ct status dnat ip saddr @floating masquerade
         oifname "{BRIDGE}" ct status dnat fib saddr type local masquerade
         oifname "{BRIDGE}" ct status dnat ip daddr != @here masquerade
         oifname != "{BRIDGE}" ip saddr {range} masquerade

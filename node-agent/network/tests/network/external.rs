@@ -27,7 +27,7 @@ async fn migrate(lab: &Lab, stream: TcpStream, [from, to]: [usize; 2], epoch: u3
     let (old, new) = (&lab.nodes[from], &lab.nodes[to]);
     old.block_ingress(&format!("t-0@{epoch}")).await.unwrap();
     let own = v4(stream.local_addr().unwrap());
-    let flows: Vec<_> = old.flows(TASK).unwrap().into_iter().filter(|flow| flow.task == own).collect();
+    let flows: Vec<_> = old.flows(TASK, None).unwrap().into_iter().filter(|flow| flow.task == own).collect();
     assert_eq!(flows.len(), 1, "{flows:?}");
     let connection = dump_connection(stream);
     old.delete_veth(&format!("t-0@{epoch}")).await.unwrap();
@@ -120,7 +120,11 @@ async fn handshake_during_migration_succeeds() {
     let outside = lab.outside.try_clone().unwrap();
     let client = std::thread::spawn(move || outside.run(dial).unwrap());
     std::thread::sleep(Duration::from_millis(200));
-    assert_eq!(lab.nodes[0].flows(TASK).unwrap(), [], "a connection in the handshake should not be listed");
+    assert_eq!(
+        lab.nodes[0].flows(TASK, None).unwrap(),
+        [],
+        "a connection in the handshake should not be listed"
+    );
     lab.nodes[0].delete_veth("t-0@1").await.unwrap();
     apply_rules(0, &[]);
     let new = lab.container(1, "t-0@2", TASK).await;

@@ -108,7 +108,7 @@ pub(crate) fn rules(lab: &Lab, containers: &[&Container]) -> FirewallRules {
 
 impl Container {
     pub(crate) fn spec(&self) -> VethSpec<'_> {
-        VethSpec { instance: &self.instance, address: self.address }
+        VethSpec { instance: &self.instance, address: self.address, floating_ip: None }
     }
 
     /// Listens on an ephemeral port inside the container.

@@ -47,7 +47,8 @@ async fn supports_netns_owned_by_user_namespace() {
     let lab = Lab::new(1).await;
     let mut process = sys::start_in_user_namespace();
     let namespace = NetNs::open(format!("/proc/{}/ns/net", process.id()).as_ref()).unwrap();
-    let connected = lab.nodes[0].ensure_veth(&VethSpec { instance: "u-0@1", address: SERVER }, &namespace);
+    let connected = lab.nodes[0]
+        .ensure_veth(&VethSpec { instance: "u-0@1", address: SERVER, floating_ip: None }, &namespace);
     connected.await.unwrap();
     lab.nodes[0].unblock_ingress("u-0@1", SERVER).await.unwrap();
     let server = Container { namespace, instance: "u-0@1".to_owned(), address: SERVER };

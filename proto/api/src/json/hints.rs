@@ -25,6 +25,7 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("spec", "containers initContainers nodeSelector tolerations", "move it into `spec.template`"),
     ("spec", CONTAINER_FIELDS, "move it into a container: `template: { containers: [{ image: nginx }] }`"),
     ("spec", "volumes volumeClaimTemplates storage", VOLUMES),
+    ("spec", "loadBalancerIP externalIPs", "use `floatingIP: ADDRESS`, from an IpPool"),
     ("spec", "instances count scale", "use `replicas`"),
     ("spec", "priorityClassName", "use `priority: NUMBER`"),
     ("spec", "completions parallelism", "move it into `job`, with `type: job`"),

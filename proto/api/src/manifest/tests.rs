@@ -327,7 +327,7 @@ fn mappings(value: &serde_json::Value, place: &str) -> Vec<String> {
 
 /// The mutually exclusive check types of a probe. The manifest reference shows one and only mentions the
 /// others.
-const CHECKS: [&str; 5] = ["http", "tcp", "exec", "grpc", "disable"];
+const CHECKS: [&str; 6] = ["sleep", "http", "tcp", "exec", "grpc", "disable"];
 
 /// A field name that resembles no other.
 const UNKNOWN: &str = "????????";

@@ -1,5 +1,7 @@
 //! How each type of field converts between the model and protobuf.
 
+use dray_model::floating_ip::FloatingIpRequest;
+use dray_model::object::ip_pool::AddressRange;
 use dray_model::object::user::RoleBinding;
 use dray_model::peer::Peer;
 use dray_model::validate::Violation;
@@ -78,7 +80,9 @@ impl Path {
         let mut words = name.trim_start_matches("r#").split('_');
         self.path.extend((!name.starts_with('[')).then_some('.'));
         self.path.extend(words.next());
-        self.path.extend(words.map(|word| word[..1].to_uppercase() + &word[1..]));
+        self.path.extend(
+            words.map(|word| if word == "ip" { "IP".into() } else { word[..1].to_uppercase() + &word[1..] }),
+        );
     }
 
     pub(super) fn refuse<T>(&mut self, problem: impl Display) -> Option<T> {
@@ -230,7 +234,7 @@ macro_rules! texts {
         }
     )+};
 }
-texts!(CpuMillis, MemoryBytes, selector::Selector);
+texts!(CpuMillis, MemoryBytes, selector::Selector, FloatingIpRequest, dray_model::Ipv4Net);
 
 macro_rules! text_items {
     ($($type:ty),+) => {$(
@@ -247,7 +251,7 @@ macro_rules! text_items {
         }
     )+};
 }
-text_items!(String, Peer, RoleBinding);
+text_items!(String, Peer, RoleBinding, AddressRange);
 
 /// An affinity partner.
 impl Message for WorkloadName {

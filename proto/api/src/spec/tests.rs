@@ -167,6 +167,7 @@ fn full() -> spec::WorkloadSpec {
         session_affinity: spec::SessionAffinity::ClientIp,
         unready_fallback: true,
         priority: -5,
+        floating_ip: "auto".parse().ok(),
         autoscaling: serde_saphyr::from_str(
             "{minReplicas: 2, maxReplicas: 3, targetCpu: 1, scaleDownDelay: 0s}",
         )

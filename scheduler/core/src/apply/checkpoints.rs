@@ -477,7 +477,8 @@ fn single_task_spec(spec: WorkloadSpec) -> WorkloadSpec {
         WorkloadKind::Job | WorkloadKind::Cron => WorkloadKind::Job,
     };
     let job = spec.job.map(|job| JobPolicy { completions: 1, ..job });
-    WorkloadSpec { kind, replicas: 1, job, cron: None, ..spec }
+    // The original keeps what leads clients to it.
+    WorkloadSpec { kind, replicas: 1, job, cron: None, floating_ip: None, ..spec }
 }
 
 fn existing(state: &State, name: &CheckpointName) -> Result<Checkpoint, Refusal> {

@@ -2,6 +2,7 @@
 
 use super::{namespaces, users};
 use crate::command::StatusUpdate;
+use crate::floating_ips;
 use crate::outcome::{OpResult, Reply, WorkloadChange};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -15,6 +16,9 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
         let problem = format!("secret {name} not found; create it with `clusterctl secret create {name}`");
         return Err(Refusal::invalid("spec.secret", problem));
     }
+    if let Some(pool) = definition.spec.as_ip_pool() {
+        floating_ips::check_pool(state, &definition.name, pool)?;
+    }
     let (key, definition) = (definition.key(), definition.clone());
     let (change, object) = match state.objects().get(&key) {
         None => (WorkloadChange::Created, StoredObject::new(definition, state.clock_ms())),
@@ -22,13 +26,27 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
             return Ok(Reply::Object { change: WorkloadChange::Unchanged });
         }
         Some(old) => {
-            users::check_admin_remains(state, &old.definition, Some(&definition))?;
+            check_change(state, &old.definition, Some(&definition))?;
             (WorkloadChange::Updated, StoredObject { definition, ..old.clone() })
         }
     };
     state.put_object(object);
     state.info(&key, &format!("{change:?}"), format!("{key} was applied"));
     Ok(Reply::Object { change })
+}
+
+/// Refuses to change or delete an object if something depends on what it would lose.
+fn check_change(
+    state: &State,
+    old: &ObjectDefinition,
+    new: Option<&ObjectDefinition>,
+) -> Result<(), Refusal> {
+    match old.spec.as_ip_pool() {
+        Some(pool) => {
+            floating_ips::check_keeps_addresses(state, pool, new.and_then(|new| new.spec.as_ip_pool()))
+        }
+        None => users::check_admin_remains(state, old, new),
+    }
 }
 
 pub(super) fn record_status(state: &mut State, update: &StatusUpdate) -> OpResult {
@@ -56,7 +74,7 @@ pub(super) fn delete(state: &mut State, key: &String) -> OpResult {
     if object.definition.spec.kind() == ObjectSpec::NAMESPACE {
         return namespaces::delete(state, object);
     }
-    users::check_admin_remains(state, &object.definition, None)?;
+    check_change(state, &object.definition, None)?;
     state.remove_object(key);
     state.info(key, "Deleted", format!("{key} was removed"));
     Ok(Reply::Done)

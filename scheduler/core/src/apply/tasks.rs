@@ -46,6 +46,7 @@ pub(super) fn put_new(
         id,
         revision,
         ip,
+        floating_ip: None,
         node: None,
         epoch: Epoch(0),
         desired: DesiredState::Run,
@@ -72,6 +73,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let target = state.require_node(node)?;
     let start = start_source(state, &task, workload);
     let needs = TaskRequirements::to_start(state, id, &workload.spec, &start);
+    let floating_ip = needs.floating_ip.clone().unwrap_or_default();
     let unfit = |blocker| Refusal::TargetUnfit { task: id.clone(), node: node.clone(), problem: blocker };
     let snapshot = ClusterSnapshot::new(state);
     Constraints::new(&snapshot, name, needs).check(&snapshot, target, Horizon::Now).map_err(unfit)?;
@@ -91,6 +93,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     volumes::place(state, id, &template, (node, epoch), restore.is_some());
     state.put_task(Task {
         revision,
+        floating_ip,
         node: Some(node.clone()),
         epoch,
         desired: DesiredState::Run,

@@ -9,6 +9,7 @@ use super::spec_diff::changed_fields;
 use super::updates::put_revision;
 use super::volume_expansion;
 use super::volumes;
+use crate::floating_ips;
 use crate::outcome::OpResult;
 use crate::outcome::{Reply, WorkloadChange};
 use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
@@ -114,6 +115,7 @@ fn create(state: &mut State, name: &WorkloadName, labels: &Labels, spec: &Worklo
     check_feasible(state, &spec.template)?;
     network::check_name(name)?;
     network::check_ports(state, name, spec)?;
+    floating_ips::check_request(state, name, spec)?;
     let warnings = warnings(state, name, None, spec);
     put_new(state, name, labels, spec);
     Ok(Reply::Workload { change: WorkloadChange::Created, previous: None, warnings })
@@ -196,9 +198,13 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
         volume_expansion::check(state, &old, &spec.template)?;
     }
     network::check_ports(state, &old.name, &spec)?;
+    let is_readdressed = old.spec.floating_ip != spec.floating_ip;
+    if is_readdressed || spec.replicas > old.spec.replicas {
+        floating_ips::check_request(state, &old.name, &spec)?;
+    }
     let mut warnings = warnings(state, &old.name, Some(&old.spec), &spec);
     // A cron workload uses the new template from its next run; the active run isn't disturbed.
-    let is_new_revision = retemplated && spec.kind != WorkloadKind::Cron;
+    let is_new_revision = (retemplated || is_readdressed) && spec.kind != WorkloadKind::Cron;
     let revision = if is_new_revision { old.revision + 1 } else { old.revision };
     let message = match is_new_revision {
         true => format!("revision: {revision}, {}", describe_scale(&spec)),

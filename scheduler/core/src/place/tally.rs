@@ -77,6 +77,10 @@ fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
         PlacementBlocker::Skew { key } => (25, format!("in a {key} that would violate topology spread")),
         PlacementBlocker::Counted { resource, .. } => (26, resource.clone()),
         PlacementBlocker::MemoryInUse { .. } => (27, String::new()),
+        PlacementBlocker::NoFloatingIp { why } => (28, format!("without a floating IP ({why})")),
+        PlacementBlocker::NotOnNetwork { network } => {
+            (29, format!("not on the floating IP's network {network}"))
+        }
     }
 }
 

@@ -56,7 +56,7 @@ fn place_pending<'a>(
     plan: &mut Plan,
 ) -> Vec<Constraints> {
     const UNPLACED_MAX: usize = 16;
-    // A workload's tasks differ only in leftovers from migrations, checkpoints to restore and pinned nodes.
+    // A workload's tasks differ only in leftovers from migrations, checkpoints to restore, pinned nodes and floating IPs.
     // Rank the nodes once for all tasks with none of these.
     let mut common: Option<Ranking<'a>> = None;
     let (state, mut unplaced, mut ranked) = (snapshot.state(), Vec::new(), 0);
@@ -76,7 +76,10 @@ fn place_pending<'a>(
             common = None;
             continue;
         }
-        let is_common = needs.leftovers.is_empty() && needs.restore.is_none() && needs.pinned.is_none();
+        let is_common = needs.leftovers.is_empty()
+            && needs.restore.is_none()
+            && needs.pinned.is_none()
+            && needs.floating_ip == Ok(None);
         let reused = common.take().filter(|_| is_common);
         let mut ranking = reused
             .unwrap_or_else(|| Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs)));

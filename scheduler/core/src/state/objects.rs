@@ -3,6 +3,7 @@
 use super::State;
 use crate::outcome::Change;
 use dray_model::namespace::{self, NamespaceSpec};
+use dray_model::object::ip_pool::IpPoolSpec;
 use dray_model::object::user::{FIRST_ADMIN, UserSpec};
 use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject, key};
 use dray_model::spec::Labels;
@@ -32,6 +33,13 @@ impl State {
 
     pub fn user_named(&self, name: &str) -> Option<&StoredObject> {
         self.objects().get(&key(ObjectSpec::USER, name))
+    }
+
+    /// Returns the pools of floating IPs, with their names.
+    pub fn ip_pools(&self) -> impl Iterator<Item = (&str, &IpPoolSpec)> {
+        let pools =
+            self.objects().range(key(ObjectSpec::IP_POOL, "")..).map(|(_, object)| &object.definition);
+        pools.map_while(|pool| Some((pool.name.as_str(), pool.spec.as_ip_pool()?)))
     }
 
     /// Returns the workloads in a namespace.

@@ -16,6 +16,7 @@ mod docs;
 mod encryption;
 mod endpoints;
 mod engine;
+mod floating_ips;
 mod health;
 mod image_compatibility;
 mod images;

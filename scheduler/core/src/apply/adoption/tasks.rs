@@ -153,6 +153,7 @@ impl<'a> Adoption<'a> {
             id: id.clone(),
             revision: assigned.revision,
             ip: assigned.ip,
+            floating_ip: assigned.floating_ip,
             node: Some(node.clone()),
             epoch: assigned.epoch,
             desired: assigned.desired,

@@ -1,0 +1,101 @@
+//! Runs the operator's `floating_ip_hook`, which makes a cloud's API or a BGP daemon follow the node's floating IPs.
+
+use super::{CHECK_INTERVAL, FloatingIps, RETRY_DELAY};
+use crate::files::{read_json, write_json};
+use anyhow::{Context as _, Result, ensure};
+use dray_model::ids::InstanceId;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::process::Command;
+use tokio::time::{Instant, sleep, timeout};
+
+const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an address stays acquired after its task has left. The node forwards meanwhile, so that a route isn't
+/// withdrawn before the next node has announced its own.
+const RELEASE_DELAY: Duration = Duration::from_secs(3);
+
+/// Runs for the lifetime of the agent. A restarted agent acquires its addresses again, and releases those that its
+/// predecessor has left.
+pub(super) async fn run(ips: FloatingIps) {
+    let Some(program) = &ips.machine.config.floating_ip_hook else { return };
+    let path = ips.machine.config.run_dir.join("floating-ips.json");
+    let left: BTreeMap<Ipv4Addr, InstanceId> = read_json(&path).ok().flatten().unwrap_or_default();
+    let mut hook = Hook { ips: &ips, program, path: &path, seen: BTreeMap::new(), acquired: BTreeMap::new() };
+    hook.seen.extend(left.into_iter().map(|(address, id)| (address, (id, Instant::now()))));
+    let mut assignment = ips.node.watch_assignment();
+    loop {
+        if let Err(error) = hook.sync().await {
+            ips.node.warn("FloatingIPHookFailed", format!("{error:#}"));
+            sleep(RETRY_DELAY).await;
+        }
+        let _ = timeout(CHECK_INTERVAL, assignment.changed()).await;
+    }
+}
+
+struct Hook<'a> {
+    ips: &'a FloatingIps,
+    program: &'a Path,
+    /// The file that lists the addresses in `seen`.
+    path: &'a Path,
+    /// The addresses that are yet to be released, and when each was last this node's.
+    seen: BTreeMap<Ipv4Addr, (InstanceId, Instant)>,
+    /// The addresses for which `acquire` has succeeded since they became this node's.
+    acquired: BTreeMap<Ipv4Addr, InstanceId>,
+}
+
+impl Hook<'_> {
+    /// Calls the hook for every change, and returns the last failure.
+    async fn sync(&mut self) -> Result<()> {
+        let held = self.held();
+        self.acquired.retain(|address, id| held.get(address) == Some(id));
+        self.seen.extend(held.iter().map(|(address, id)| (*address, (id.clone(), Instant::now()))));
+        let mut result = Ok(());
+        for (address, (id, at)) in self.seen.clone() {
+            // An earlier call may have taken long.
+            let is_held = self.held().get(&address) == Some(&id);
+            if is_held && !self.acquired.contains_key(&address) {
+                let called = async { self.save().and(self.call("acquire", address, &id).await) }.await;
+                result = called.map(|()| drop(self.acquired.insert(address, id))).and(result);
+            } else if !is_held && at.elapsed() >= RELEASE_DELAY {
+                let called = self.call("release", address, &id).await;
+                result =
+                    called.map(|()| drop(self.seen.remove(&address))).and_then(|()| self.save()).and(result);
+            }
+        }
+        result
+    }
+
+    fn held(&self) -> BTreeMap<Ipv4Addr, InstanceId> {
+        let assignment = self.ips.node.assignment();
+        let leased = assignment.tasks.values().filter(|task| self.ips.has_lease(task));
+        leased.filter_map(|task| Some((task.floating_ip?.address, task.instance()))).collect()
+    }
+
+    fn save(&self) -> Result<()> {
+        write_json(
+            self.path,
+            &self.seen.iter().map(|(address, (id, _))| (address, id)).collect::<BTreeMap<_, _>>(),
+        )
+    }
+
+    async fn call(&self, verb: &str, address: Ipv4Addr, id: &InstanceId) -> Result<()> {
+        let what = format!("`{} {verb} {address}`", self.program.display());
+        let mut command = Command::new(self.program);
+        command.args([verb, &address.to_string()]).stdin(Stdio::null()).kill_on_drop(true);
+        command.env("DRAY_NODE", self.ips.machine.config.name.as_str()).env("DRAY_TASK", id.task.to_string());
+        let output =
+            timeout(HOOK_TIMEOUT, command.output()).await.with_context(|| format!("{what} timed out"))?;
+        let output = output.with_context(|| format!("failed to run {what}"))?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success(),
+            "{what} failed ({}): {}",
+            output.status,
+            stderr.lines().last().unwrap_or_default()
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,163 @@
+//! Chooses floating IPs for tasks, and checks pools and requests.
+//!
+//! A task gets its address when it is placed, and keeps it until it is placed with another or is removed. Both need a
+//! task that no node may run anymore, so **an address is never given away while a node may still answer for it**.
+
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::Ipv4Net;
+use dray_model::floating_ip::{FloatingIp, FloatingIpRequest};
+use dray_model::ids::{TaskId, WorkloadName};
+use dray_model::object::ip_pool::IpPoolSpec;
+use dray_model::spec::WorkloadSpec;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+const FIELD: &str = "spec.floatingIP";
+
+/// Returns the task that has each floating IP.
+pub fn holders(state: &State) -> BTreeMap<Ipv4Addr, &TaskId> {
+    state.tasks().values().filter_map(|task| Some((task.floating_ip?.address, &task.id))).collect()
+}
+
+/// Chooses the floating IP with which a task starts, preferring the one that it has.
+///
+/// # Errors
+/// Why the task can't have one now.
+pub(crate) fn choose(
+    state: &State,
+    task: &TaskId,
+    spec: &WorkloadSpec,
+) -> Result<Option<FloatingIp>, String> {
+    let Some(request) = &spec.floating_ip else { return Ok(None) };
+    let (candidates, holders) = (candidates(state, &task.workload, request)?, holders(state));
+    let held_by = |holder| candidates.iter().find(|ip| holders.get(&ip.address).copied() == holder);
+    held_by(Some(task)).or_else(|| held_by(None)).map(|ip| Some(*ip)).ok_or_else(|| match request {
+        FloatingIpRequest::Address(address) => format!("{address} is still in use by another task"),
+        FloatingIpRequest::Auto | FloatingIpRequest::Pool(_) => "all addresses are in use".into(),
+    })
+}
+
+/// Refuses a workload whose tasks couldn't all get a floating IP.
+pub(crate) fn check_request(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Result<(), Refusal> {
+    let Some(request) = &spec.floating_ip else { return Ok(()) };
+    let candidates = candidates(state, name, request).map_err(|problem| Refusal::invalid(FIELD, problem))?;
+    let holders = holders(state);
+    let other = |ip: &FloatingIp| holders.get(&ip.address).filter(|task| task.workload != *name);
+    let free = candidates.iter().filter(|ip| other(ip).is_none()).count();
+    let problem = match (request, candidates.first().and_then(other)) {
+        (FloatingIpRequest::Address(address), Some(task)) => format!("{address} is in use by task {task}"),
+        _ if free < spec.replicas as usize => {
+            format!(
+                "too few free addresses (needs {}, {free} free); see `clusterctl get ippools`",
+                spec.replicas
+            )
+        }
+        _ => return Ok(()),
+    };
+    Err(Refusal::invalid(FIELD, problem))
+}
+
+/// Returns the addresses that satisfy a request and that no other workload asks for by name.
+fn candidates(
+    state: &State,
+    name: &WorkloadName,
+    request: &FloatingIpRequest,
+) -> Result<Vec<FloatingIp>, String> {
+    let matches = |(pool, spec): &(&str, &IpPoolSpec)| match request {
+        FloatingIpRequest::Auto => true,
+        FloatingIpRequest::Pool(wanted) => wanted == pool,
+        FloatingIpRequest::Address(address) => spec.contains(*address),
+    };
+    let pools: Vec<_> = state.ip_pools().filter(matches).map(|(_, spec)| spec).collect();
+    if pools.is_empty() {
+        return Err(match request {
+            FloatingIpRequest::Auto => "the cluster has no IpPool; see docs/floating-ips.md".into(),
+            FloatingIpRequest::Pool(pool) => format!("IpPool {pool} not found; see `clusterctl get ippools`"),
+            FloatingIpRequest::Address(address) => {
+                format!("{address} is in no IpPool; see `clusterctl get ippools`")
+            }
+        });
+    }
+    let allowed: Vec<_> = pools.into_iter().filter(|pool| pool.allows(name.namespace())).collect();
+    if allowed.is_empty() {
+        return Err(format!("the IpPool's `namespaces` don't include {}", name.namespace()));
+    }
+    let reserved: BTreeMap<_, _> = reservations(state).filter(|(_, other)| *other != name).collect();
+    let all = allowed
+        .iter()
+        .flat_map(|pool| pool.hosts().map(|address| FloatingIp { address, network: pool.network }));
+    let FloatingIpRequest::Address(wanted) = request else {
+        return Ok(all.filter(|ip| !reserved.contains_key(&ip.address)).collect());
+    };
+    match reserved.get(wanted) {
+        Some(other) => Err(format!("{wanted} is in use by workload {other}")),
+        None => Ok(all.filter(|ip| ip.address == *wanted).collect()),
+    }
+}
+
+/// Returns the addresses that workloads ask for by name.
+fn reservations(state: &State) -> impl Iterator<Item = (Ipv4Addr, &WorkloadName)> {
+    state.workloads().values().filter_map(|workload| match workload.spec.floating_ip.as_ref()? {
+        FloatingIpRequest::Address(address) => Some((*address, &workload.name)),
+        FloatingIpRequest::Auto | FloatingIpRequest::Pool(_) => None,
+    })
+}
+
+/// Refuses a pool that overlaps other addresses of the cluster, or whose network no node is on.
+pub(crate) fn check_pool(state: &State, name: &str, pool: &IpPoolSpec) -> Result<(), Refusal> {
+    let ranges = [("tasks'", state.cidr()), ("service IPs'", state.cidr().services())];
+    let ranges = ranges.into_iter().filter(|(_, range)| pool.overlaps(Ipv4Net::from(*range).into()));
+    let others = state.ip_pools().filter(|(other, _)| *other != name);
+    let others = others.filter(|(_, other)| other.addresses.iter().any(|range| pool.overlaps(*range)));
+    let nodes = state.nodes().values().flat_map(|node| {
+        let own = node.info.capabilities.addresses.iter().map(|address| address.addr());
+        own.chain([node.info.underlay_ip]).map(move |address| (address, node.name.to_string()))
+    });
+    let schedulers = state.members().current().iter().filter_map(|(id, member)| match member.address.ip() {
+        IpAddr::V4(address) => Some((address, format!("scheduler {id}"))),
+        IpAddr::V6(_) => None,
+    });
+    let machines = nodes.chain(schedulers).filter(|(address, _)| pool.contains(*address));
+    let mut problems = (ranges.map(|(whose, range)| format!("overlaps the {whose} range {range}")))
+        .chain(others.map(|(other, _)| format!("overlaps IpPool {other}")))
+        .chain(machines.map(|(address, owner)| format!("contains {address}, the address of {owner}")));
+    if let Some(problem) = problems.next() {
+        return Err(Refusal::invalid("spec.addresses", problem));
+    }
+    let is_on_network = state.nodes().values().any(|node| node.info.capabilities.is_on(pool.network));
+    if is_on_network || state.nodes().is_empty() {
+        return Ok(());
+    }
+    let known = state.nodes().values().flat_map(|node| &node.info.capabilities.addresses);
+    let known: BTreeSet<String> = known.map(|address| address.trunc().to_string()).collect();
+    let known = known.into_iter().take(5).collect::<Vec<_>>().join(", ");
+    Err(Refusal::invalid(
+        "spec.network",
+        format!("no node is on {}; the nodes' networks are {known}", pool.network),
+    ))
+}
+
+/// Refuses to change or delete a pool in a way that takes an address from a task or a workload.
+pub(crate) fn check_keeps_addresses(
+    state: &State,
+    old: &IpPoolSpec,
+    new: Option<&IpPoolSpec>,
+) -> Result<(), Refusal> {
+    let held = holders(state).into_iter().map(|(address, task)| (address, &task.workload));
+    let is_kept = |address, user: &WorkloadName| {
+        new.is_some_and(|new| {
+            new.contains(address) && new.network == old.network && new.allows(user.namespace())
+        })
+    };
+    match held
+        .chain(reservations(state))
+        .find(|(address, user)| old.contains(*address) && !is_kept(*address, user))
+    {
+        Some((address, user)) => {
+            let problem = format!("{address} is in use by workload {user}; change its `floatingIP` first");
+            Err(Refusal::invalid("spec.addresses", problem))
+        }
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,237 @@
+//! Floating IPs: what they admit, that their connections need no former node, and that they never have two owners.
+
+use crate::{THREE_NODES, TWO_NODES};
+use anyhow::{Result, ensure};
+use dray_e2e::cluster::faults::Partition;
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::outside::CLIENT;
+use dray_e2e::wait;
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+const ADDRESS: &str = "10.77.0.150";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Answers everything on the TCP and UDP ports 7000, 7001 and 40000 with the client's address. Holds a TCP connection
+/// and a UDP flow to the client machine, which it only echoes on.
+const SERVER: &str = r#"
+import socket as s, threading, time
+def run(f, *a): threading.Thread(target=f, args=a, daemon=True).start()
+def talk(c, who):
+    while c.recv(99): c.sendall(who[0].encode())
+def tcp(port):
+    l = s.create_server(("", port))
+    while True: run(talk, *l.accept())
+def udp(port):
+    u = s.socket(type=s.SOCK_DGRAM); u.bind(("", port))
+    while True: who = u.recvfrom(9999)[1]; u.sendto(who[0].encode(), who)
+for port in 7000, 7001, 40000: run(tcp, port); run(udp, port)
+def echo(c):
+    while data := c.recv(99): c.send(data)
+while True:
+    try: c = s.create_connection(("10.77.0.200", 9000), 1); break
+    except OSError: time.sleep(0.2)
+c.settimeout(None); run(echo, c)
+u = s.socket(type=s.SOCK_DGRAM); u.connect(("10.77.0.200", 9000)); u.send(b"hello"); run(echo, u)
+time.sleep(3600)
+"#;
+
+/// Prints what each `PROTOCOL/PORT` of an address answers to a packet that needs two fragments, or `closed`.
+const ASK: &str = r#"
+import socket as s, sys
+for protocol, port in (one.split("/") for one in sys.argv[2:]):
+    c = s.socket(type=s.SOCK_STREAM if protocol == "tcp" else s.SOCK_DGRAM); c.settimeout(2)
+    try: c.connect((sys.argv[1], int(port))); c.send(b"?" * (1 if protocol == "tcp" else 2000)); print(c.recv(99).decode(), end=" ")
+    except OSError: print("closed", end=" ")
+"#;
+
+/// Uses one connection in each direction all the time. At the end, also uses the task's UDP flow, which was idle.
+const HOLD: &str = r#"
+import select, socket as s, sys
+u = s.socket(type=s.SOCK_DGRAM); u.bind(("", 9000)); l = s.create_server(("", 9000)); s.setdefaulttimeout(20); l.settimeout(30); u.settimeout(10)
+(outgoing, tcp_from), udp_from = l.accept(), u.recvfrom(99)[1]
+incoming = s.create_connection((sys.argv[1], 7000)); print("ready"); n = 0
+while not select.select([sys.stdin], [], [], 0.005)[0]:
+    n += 1; word = b"%09d" % n
+    outgoing.sendall(word); assert outgoing.recv(9) == word
+    incoming.sendall(b"?"); assert incoming.recv(99) == b"10.77.0.200"
+u.sendto(b"still there?", udp_from); print(tcp_from[0], udp_from[0], u.recv(99).decode())
+"#;
+
+/// Asks by ARP all the time, and prints how many runs of replies from one MAC address there were.
+const WATCH_ARP: &str = r#"
+import select, socket as s, sys
+p = s.socket(s.AF_PACKET, s.SOCK_RAW, s.htons(0x806)); p.bind(("eth0", 0)); own, ip = p.getsockname()[4], s.inet_aton(sys.argv[1])
+request = b"\xff" * 6 + own + bytes.fromhex("08060001080006040001") + own + s.inet_aton("10.77.0.200") + bytes(6) + ip
+owners = []
+while sys.stdin not in (ready := select.select([sys.stdin, p], [], [], 0.02)[0]):
+    if not ready: p.send(request); continue
+    frame = p.recv(99)
+    if frame[28:32] == ip and owners[-1:] != [frame[22:28]]:
+        if not owners: print("ready")
+        owners.append(frame[22:28])
+print(len(owners))
+"#;
+
+pub(crate) fn pool(addresses: &str) -> String {
+    format!(
+        "{{apiVersion: dray/v1, kind: IpPool, metadata: {{name: lan}}, spec: {{network: 10.77.0.0/24, addresses: [{addresses}]}}}}"
+    )
+}
+
+fn server(name: &str, fields: &str) -> String {
+    let container = serde_json::json!({
+        "image": "python:3.11", "command": ["/usr/bin/python3", "-c", SERVER],
+        "ports": [{ "port": 7000 }, { "port": 7000, "protocol": "udp" }],
+    });
+    format!(
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{{fields}, update: {{minReady: 0s}}, \
+         template: {{terminationGracePeriod: 0s, containers: [{container}]}}}}}}"
+    )
+}
+
+/// Starts `echo-0` with [`ADDRESS`], and returns its node, followed by the other nodes.
+fn start(cluster: &Cluster, fields: &str) -> Result<Vec<String>> {
+    cluster.import("python")?;
+    let workload = server("echo", &format!("floatingIP: {ADDRESS}, {fields}"));
+    cluster.apply(&format!("{workload}\n---\n{}", pool("10.77.0.150-10.77.0.151")))?;
+    let (home, mut nodes) = (cluster.wait_running("echo-0")?.node, cluster.node_names());
+    nodes.sort_by_key(|node| *node != home);
+    wait_for_answers(cluster, "tcp/7000 udp/7000", &format!("{CLIENT} {CLIENT}"))?;
+    Ok(nodes)
+}
+
+fn wait_for_answers(cluster: &Cluster, ports: &str, expected: &str) -> Result<()> {
+    let args: Vec<_> = [ADDRESS].into_iter().chain(ports.split(' ')).collect();
+    wait::until_ok(&format!("{ports} to answer {expected}"), WAIT_TIMEOUT, || {
+        let answers = cluster.python("client", ASK, &args)?;
+        ensure!(answers == expected, "{answers}");
+        Ok(())
+    })
+}
+
+#[test]
+fn connections_outlive_their_former_nodes() -> Result<()> {
+    with_cluster("floating", THREE_NODES, |cluster| {
+        let nodes = start(cluster, "priority: 0")?;
+        let holding = cluster.start_script(HOLD, &[ADDRESS])?;
+        wait_for_answers(cluster, "tcp/7001 udp/7001 udp/40000", "closed closed closed")?;
+        cluster.ctl(&["local", "exec", "client", "busybox", "ping", "-c1", ADDRESS])?;
+        for node in &nodes[..2] {
+            ensure!(cluster.python(node, ASK, &[ADDRESS, "tcp/7000"])?.starts_with("10.88."), "from {node}");
+        }
+        for (source, target) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[2])] {
+            cluster.migrate_and_wait("echo-0", target)?;
+            cluster.set_partitioned(source, true)?;
+            wait_for_answers(cluster, "tcp/7000 udp/7000", &format!("{CLIENT} {CLIENT}"))?;
+        }
+        let result = holding.finish()?;
+        ensure!(result == format!("{ADDRESS} {ADDRESS} still there?"), "{result}");
+        nodes[..2].iter().try_for_each(|node| cluster.set_partitioned(node, false))
+    })
+}
+
+/// The node loses the schedulers and the other nodes, but not the client.
+#[test]
+fn partitioned_node_stops_answering_before_another_begins() -> Result<()> {
+    with_cluster("floating-lost", THREE_NODES, |cluster| {
+        let nodes = start(cluster, "priority: 0")?;
+        let watching = cluster.start_script(WATCH_ARP, &[ADDRESS])?;
+        let others = ["scheduler-1", &nodes[1], &nodes[2]];
+        let cuts = others.map(|other| Partition::between(cluster, other, &nodes[0]));
+        let cuts: Vec<_> = cuts.into_iter().collect::<Result<_>>()?;
+        wait::until("the task to restart elsewhere", WAIT_TIMEOUT, || {
+            Ok(Some(cluster.task("echo-0")?).filter(|task| task.ready && task.node != nodes[0]))
+        })?;
+        wait_for_answers(cluster, "tcp/7000", CLIENT)?;
+        drop(cuts);
+        cluster.wait_for_exit_on(&nodes[0], "echo-0")?;
+        wait_for_answers(cluster, "tcp/7000", CLIENT)?;
+        let owners = watching.finish()?;
+        ensure!(owners == "2", "the owner should change once, but there were {owners} in turn");
+        Ok(())
+    })
+}
+
+#[test]
+fn policies_hold_and_bad_addresses_are_refused() -> Result<()> {
+    with_cluster("floating-policy", TWO_NODES, |cluster| {
+        start(cluster, "egress: none, allowFrom: []")?;
+        let listening = cluster.start_script(
+            "import socket, sys; l = socket.create_server(('', 9001)); print(); sys.stdin.read()",
+            &[],
+        )?;
+        let from =
+            |task, args: &[&str]| cluster.ctl(&[&["exec", task, "--", "python3", "-c", ASK], args].concat());
+        let connect = "import socket; socket.create_connection(('10.77.0.200', 9001), 2, ('', 0))";
+        ensure!(
+            cluster.ctl(&["exec", "echo-0", "--", "python3", "-c", connect]).is_err(),
+            "`egress: none` was ignored"
+        );
+        cluster.apply(&server("other", "floatingIP: auto"))?;
+        let ip = cluster.wait_running("other-0")?.ip;
+        cluster.ctl(&["exec", "other-0", "--", "python3", "-c", connect])?;
+        let answers = from("other-0", &[ADDRESS, "tcp/7000", "tcp/7001"])?;
+        ensure!(answers == "10.77.0.151 closed ", "{ip} got {answers}");
+        drop(listening);
+
+        let refusals = [
+            (server("third", "floatingIP: 10.77.0.99"), "10.77.0.99 is in no IpPool"),
+            (server("third", "floatingIP: 10.77.0.150"), "10.77.0.150 is in use by workload echo"),
+            (server("third", "floatingIP: 10.77.0.151"), "10.77.0.151 is in use by task other-0"),
+            (server("third", "floatingIP: lan"), "too few free addresses (needs 1, 0 free)"),
+            (
+                server("third", "floatingIP: 10.77.0.150, replicas: 2"),
+                "one address can't serve several tasks",
+            ),
+            (pool("10.77.0.150"), "10.77.0.151 is in use by workload other"),
+            (pool("10.77.0.10-10.77.0.151"), "contains 10.77.0.11, the address of node-1"),
+            (pool("10.88.3.0/28"), "overlaps the tasks' range"),
+            (pool("10.77.0.150").replace("10.77.0.0", "192.0.2.0"), "the nodes' networks are 10.77.0.0/24"),
+        ];
+        for (manifest, expected) in refusals {
+            let refusal = cluster.ctl_refused(&["apply", "-f", "-"], manifest.as_bytes())?;
+            ensure!(refusal.contains(expected), "{refusal}");
+        }
+        cluster.apply(&format!(
+            "{}\n---\n{}",
+            pool("10.77.0.150/31, 10.77.0.200"),
+            server("third", "floatingIP: auto")
+        ))?;
+        wait::until("the probe to find the client machine", WAIT_TIMEOUT, || {
+            Ok(cluster
+                .task("third-0")?
+                .message
+                .contains("10.77.0.200 is in use by the machine with MAC")
+                .then_some(()))
+        })?;
+        cluster.ctl(&["delete", "workload", "third", "--wait"]).map(drop)
+    })
+}
+
+/// The client ignores the announcement, like a cloud's router before its API has been called.
+#[test]
+fn hook_follows_the_address_while_the_former_node_forwards() -> Result<()> {
+    with_cluster("floating-hook", TWO_NODES, |cluster| {
+        let (hook, log) = (cluster.dir().join("hook"), cluster.dir().join("hook.log"));
+        std::fs::write(&hook, format!("#!/bin/sh\necho $DRAY_NODE $1 $2 $DRAY_TASK >>{}\n", log.display()))?;
+        std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755))?;
+        for node in cluster.node_names() {
+            cluster.configure(&node, &format!("floating_ip_hook = {hook:?}"))?;
+        }
+        let nodes = start(cluster, "priority: 0")?;
+        let via = cluster.member(&nodes[0])?.underlay().to_string();
+        cluster.ctl(&["local", "exec", "client", "ip", "route", "add", ADDRESS, "via", &via])?;
+        let holding = cluster.start_script(HOLD, &[ADDRESS])?;
+        cluster.migrate_and_wait("echo-0", &nodes[1])?;
+        let calls = [(0, "acquire"), (1, "acquire"), (0, "release")]
+            .map(|(node, verb)| format!("{} {verb} {ADDRESS} echo-0\n", nodes[node]));
+        wait::until_ok("the hook to follow, and the detour to show", WAIT_TIMEOUT, || {
+            let (called, node) =
+                (std::fs::read_to_string(&log)?, cluster.ctl(&["describe", "node", &nodes[0]])?);
+            ensure!(called == calls.concat() && node.contains("(echo-0 1)"), "{called}{node}");
+            Ok(())
+        })?;
+        holding.finish().map(drop)
+    })
+}
