@@ -21,7 +21,7 @@ BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup api-tools console console-tools images demo dist sim soak fuzz test test-all campaigns test-api test-upgrade test-vm programs lint check bench replay book clean
+.PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all campaigns test-api test-upgrade test-vm programs lint check bench replay book clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -53,6 +53,12 @@ images: setup ## build the example images in target/images
 	examples/images/build.sh
 	examples/images/build.sh python
 
+caddy: setup ## build an image of Caddy from conda-forge, for the tests of the ingress
+	command -v caddy >/dev/null \
+		|| { micromamba create --quiet --yes --prefix $(TOOLS)/caddy --channel conda-forge caddy && install -D $(TOOLS)/caddy/bin/caddy $(TOOLS)/bin/caddy; } \
+		|| { echo 'install Caddy 2.7 or newer, or micromamba, and try again' >&2; exit 1; }
+	examples/images/build.sh caddy
+
 demo: images console ## load balancing, live migration of Redis and PostgreSQL under load, and a leader failover (RELEASE=1 optimizes, KEEP=1 leaves the cluster up)
 	cargo build --locked $(if $(RELEASE),--release) --workspace $(DEMO)
 	target/$(if $(RELEASE),release,debug)/dray-demo $(if $(KEEP),--keep)
@@ -74,8 +80,8 @@ fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS
 	command -v cargo-fuzz >/dev/null || cargo install --locked --root $(TOOLS) cargo-fuzz
 	tests/fuzz/run.sh $(or $(MINUTES),2) $(TARGETS)
 
-test: images api-tools console-tools ## unit, simulation and end-to-end tests, with a short run of each campaign
-	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl sshd:openssh-server htpasswd:apache2-utils prometheus journalctl:systemd
+test: images caddy api-tools console-tools ## unit, simulation and end-to-end tests, with a short run of each campaign
+	deploy/host/install-tools.sh restic docker-registry skopeo buildah podman runc openssl sshd:openssh-server htpasswd:apache2-utils prometheus journalctl:systemd pebble
 	tests/run.sh
 
 # `make test` runs few repetitions of the tests that repeat. These variables make it run them all.
@@ -83,7 +89,7 @@ test-all: export DRAY_FULL_TESTS := 1
 test-all: export PROPTEST_CASES := 256
 test-all: test test-api test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
 
-campaigns: images console-tools ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation
+campaigns: images caddy console-tools ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation
 	CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --locked -p dray-sim --test seeds -- --ignored campaign_
 	cargo build --locked --release $(BINARIES)
 	cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_
@@ -98,10 +104,10 @@ test-upgrade: images ## upgrade a running cluster to a simulated next release, u
 	cargo build --locked $(BINARIES)
 	cargo test --locked -p dray-e2e --test upgrade
 
-test-vm: images ## whole machines in QEMU: Debian's kernel, soft-dirty, power loss, reboots (TIER=kernel, TIER=cluster)
+test-vm: images caddy ## whole machines in QEMU: Debian's kernel, soft-dirty, power loss, reboots (TIER=kernel, TIER=cluster)
 	tests/vm/run.sh $(TIER)
 
-programs: setup ## migrate real applications under load, ten times each (docs/compatibility.md; images of 180 MB)
+programs: caddy ## migrate real applications under load, ten times each (docs/compatibility.md; images of 180 MB)
 	examples/images/build.sh --all
 	cargo build --locked $(BINARIES)
 	if cargo nextest --version >/dev/null 2>&1; \

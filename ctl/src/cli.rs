@@ -9,10 +9,10 @@ mod reference;
 use crate::cmd::context;
 use crate::cmd::{
     apply, attach, audit, auth, backup, balancer, checkpoint, cluster, commit, completion, convert, cordon,
-    cp, debug, delete, describe, diff, doctor, drain, edit, exec, explain, get, image, join, join_token,
-    label, leave, local, logs, migrate, namespace, node, pause, port_forward, proxy, rebalance, registry,
-    restart, rollout, run, scale, scheduler, secret, stats, taint, token, top, ui, user, version, volume,
-    wait, why,
+    cp, debug, delete, describe, diff, doctor, drain, edit, exec, explain, get, image, ingress, join,
+    join_token, label, leave, local, logs, migrate, namespace, node, pause, port_forward, proxy, rebalance,
+    registry, restart, rollout, run, scale, scheduler, secret, stats, taint, token, top, ui, user, version,
+    volume, wait, why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
@@ -152,6 +152,8 @@ pub(crate) enum Command {
     Rebalance(rebalance::Args),
     /// Show or change the settings for automatic load balancing
     Balancer(balancer::Args),
+    /// Manage the HTTPS ingress, which routes hosts and paths to workloads
+    Ingress(ingress::Args),
     /// Explain a task's placement, or the balancer's assessment of a node
     Why(why::Args),
     /// Manage images
@@ -259,6 +261,7 @@ async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) 
         Command::Drain(args) => drain::run(&args, &client()?, out).await,
         Command::Rebalance(args) => rebalance::run(&args, &client()?, out).await,
         Command::Balancer(args) => balancer::run(&args, &client()?, out).await,
+        Command::Ingress(args) => ingress::run(&args, &client()?, out).await,
         Command::Why(args) => why::run(&args, &client()?, namespace, out).await,
         Command::Taint(args) => taint::run(&args, &client()?, out).await,
         Command::Image(args) => image::run(&args, &client()?, out).await,

@@ -26,6 +26,7 @@ pub(crate) mod exec;
 pub(crate) mod explain;
 pub(crate) mod get;
 pub(crate) mod image;
+pub(crate) mod ingress;
 pub(crate) mod join;
 pub(crate) mod join_token;
 pub(crate) mod label;

@@ -21,6 +21,7 @@ mod backup_schedule;
 mod checkpoint;
 mod event;
 mod image;
+mod ingress;
 mod ip_pool;
 mod migration;
 mod namespace;
@@ -271,6 +272,7 @@ kinds![
     Image,
     Volume,
     BackupSchedule,
+    Ingress,
     IpPool,
     Secret,
     Config,

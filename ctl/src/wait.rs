@@ -1,8 +1,10 @@
 //! Waits for the results of commands, and shows meanwhile what is missing.
 
+mod ingress;
 mod restore;
 mod workload;
 
+pub(crate) use ingress::wait_for_hosts;
 pub(crate) use restore::wait_until_restored;
 pub(crate) use workload::{WaitGoal, wait_until_ready, wait_until_started};
 

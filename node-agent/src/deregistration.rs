@@ -11,6 +11,7 @@ use crate::catalog::Catalog;
 use crate::handle::publish;
 use dray_model::catalog;
 use dray_model::ids::TaskId;
+use dray_model::ingress::TASKS_REFRESH_INTERVAL;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -51,16 +52,24 @@ impl Deregistration {
     }
 
     /// Whether another task of the workload can take over the task's clients.
-    pub(crate) fn has_substitute(&self, task: &TaskId) -> bool {
+    fn has_substitute(&self, task: &TaskId) -> bool {
         let catalog = self.catalog.current();
         let mut tasks = catalog.services.get(&task.workload).into_iter().flat_map(|service| &service.tasks);
         tasks.any(|(slot, other)| *slot != task.slot && other.ready)
     }
 
-    /// Waits until no node sends new connections to a stopping task.
-    pub(crate) async fn wait(&self, task: &TaskId) {
+    /// Waits until no node sends new connections to a stopping task, and the ingress no new requests. Returns at once
+    /// if they have nowhere else to go: the ingress can hold a request, but a node can only refuse a connection.
+    pub(crate) async fn wait(&self, task: &TaskId, has_routes: bool) {
+        if !has_routes && !self.has_substitute(task) {
+            return;
+        }
         if timeout(CONFIRMATION_TIMEOUT, self.until_confirmed(task)).await.is_err() {
             tracing::warn!(%task, "stopping the task although not all nodes have taken it out of service");
+        }
+        if has_routes {
+            // The ingress's node has confirmed, but Caddy may have asked its DNS just before.
+            sleep(2 * TASKS_REFRESH_INTERVAL).await;
         }
     }
 

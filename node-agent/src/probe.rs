@@ -12,6 +12,7 @@ mod check;
 mod command;
 mod hooks;
 mod http;
+mod ingress;
 mod locks;
 mod record;
 #[cfg(test)]
@@ -19,6 +20,7 @@ mod tests;
 mod tls;
 
 pub(crate) use hooks::run_pre_stop;
+pub(crate) use ingress::inspect_ingress;
 pub(crate) use locks::ProbeLocks;
 pub(crate) use record::{extend_start_period, load_health, save_health, task_health};
 

@@ -38,10 +38,11 @@ use dray_proto::internal::node_image_service_server::NodeImageServiceServer;
 use dray_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use dray_proto::internal::{
     CheckContainerRequest, CheckContainerResponse, ConnectionsRequest, ContactRequest, ContactResponse,
-    FetchCheckpointRequest, ListeningPortsRequest, ListeningPortsResponse, MeasureVolumesRequest,
-    MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest, OfferResponse, PagesRequest,
-    PagesResponse, PreflightRequest, PreflightResponse, ReadVolumesRequest, ReplicateVolumeRequest,
-    ReplicateVolumeResponse, StoreVolumeRequest, StoreVolumeResponse, StoredCheckpoint, StoredImages,
+    FetchCheckpointRequest, InspectIngressRequest, InspectIngressResponse, ListeningPortsRequest,
+    ListeningPortsResponse, MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse,
+    OfferRequest, OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse,
+    ReadVolumesRequest, ReplicateVolumeRequest, ReplicateVolumeResponse, StoreVolumeRequest,
+    StoreVolumeResponse, StoredCheckpoint, StoredImages,
 };
 use dray_proto::tls::Peer as Caller;
 use dray_proto::v1::{
@@ -277,6 +278,22 @@ impl PeerService for AgentService {
     ) -> RpcResult<ListeningPortsResponse> {
         require_scheduler(&request)?;
         self.machine.blocking(Machine::listening_ports).await.map(Response::new).map_err(rpc::internal)
+    }
+
+    async fn inspect_ingress(
+        &self,
+        request: Request<InspectIngressRequest>,
+    ) -> RpcResult<InspectIngressResponse> {
+        require_scheduler(&request)?;
+        let InspectIngressRequest { task, status_path, hosts } = request.into_inner();
+        let ip = self
+            .node
+            .assignment()
+            .tasks
+            .get(&task.parse().map_err(rpc::invalid_argument)?)
+            .map(|task| task.ip);
+        let ip = ip.ok_or_else(|| Status::not_found(format!("task {task} is not on this node")))?;
+        Ok(Response::new(crate::probe::inspect_ingress(ip, &status_path, hosts).await))
     }
 
     async fn contact(&self, request: Request<ContactRequest>) -> RpcResult<ContactResponse> {

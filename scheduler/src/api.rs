@@ -18,6 +18,7 @@ pub mod error;
 mod events;
 mod image_progress;
 mod images;
+mod ingresses;
 mod ip_pools;
 mod join;
 mod kind;
@@ -110,6 +111,7 @@ impl Api {
             container_service_server::ContainerServiceServer,
             event_service_server::EventServiceServer,
             image_service_server::ImageServiceServer,
+            ingress_service_server::IngressServiceServer,
             ip_pool_service_server::IpPoolServiceServer,
             migration_service_server::MigrationServiceServer,
             namespace_service_server::NamespaceServiceServer,

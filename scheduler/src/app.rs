@@ -7,6 +7,7 @@ use crate::backups::Backups;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::endpoints::EndpointsService;
+use crate::ingress::IngressController;
 use crate::leader::Leader;
 use crate::metrics::Exporter;
 use crate::raft::error::ReadError;
@@ -91,6 +92,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.spawn(endpoints.run());
     background.spawn(health::report(cluster.clone(), services.health.clone()));
     background.spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
+    background.spawn(IngressController { cluster: cluster.clone(), agents: agents.clone() }.run());
     background.spawn(state_backup::run(cluster.clone(), config.state_backup.clone()));
     let planning = config.planning();
     background.spawn(Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run());

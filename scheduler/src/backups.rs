@@ -43,20 +43,11 @@ impl Backups {
         if let Err(error) = signal(SignalKind::hangup()) {
             return tracing::error!(%error, "scheduled backups are off: failed to install the SIGHUP handler");
         }
-        let mut raft_status = self.cluster.handle().subscribe_status();
-        while let Ok(term) = raft_status.wait_for(|now| now.is_leader).await.map(|now| now.term) {
-            // Canceling `lead` kills every restic.
-            tokio::select! {
-                () = self.lead() => {}
-                _ = raft_status.wait_for(|now| !now.is_leader || now.term != term) => {}
-            }
-        }
+        // Canceling `lead` kills every restic.
+        self.cluster.while_leading(|| self.lead()).await;
     }
 
     async fn lead(&self) {
-        while self.cluster.read_barrier().await.is_err() {
-            sleep(CHECK_INTERVAL).await;
-        }
         let mut running: Vec<(Backup, AbortOnDropHandle<()>)> = Vec::new();
         loop {
             // In this order, the state has the result of each finished backup.

@@ -98,6 +98,24 @@ impl Cluster {
         &self.vault
     }
 
+    /// Runs a controller whenever this scheduler is the leader and has applied its predecessors' entries. Cancels it
+    /// when the leadership ends. Returns when the Raft replica stops.
+    pub async fn while_leading<F: Future<Output = ()>>(&self, lead: impl Fn() -> F) {
+        let mut raft_status = self.handle().subscribe_status();
+        while let Ok(term) = raft_status.wait_for(|now| now.is_leader).await.map(|now| now.term) {
+            let leading = async {
+                while self.read_barrier().await.is_err() {
+                    tokio::time::sleep(Duration::from_millis(200)).await;
+                }
+                lead().await;
+            };
+            tokio::select! {
+                () = leading => {}
+                _ = raft_status.wait_for(|now| !now.is_leader || now.term != term) => {}
+            }
+        }
+    }
+
     pub fn timing(&self) -> Timing {
         self.timing
     }

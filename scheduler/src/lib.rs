@@ -17,6 +17,7 @@
 //! session           agent sessions: status reports in, assignments out
 //! endpoints         streams endpoint locations and the catalog to nodes
 //! backups           runs the backups of backup schedules on the leader
+//! ingress           configures the ingress, and watches its certificates
 //! api               the user API: workloads, tasks, nodes, migrations, checkpoints, images
 //! schedulers        RPCs between schedulers
 //! leader            the leader's planning loop
@@ -54,6 +55,7 @@ pub mod cluster;
 pub mod config;
 pub mod endpoints;
 pub mod health;
+pub mod ingress;
 pub mod instruments;
 pub mod leader;
 pub mod membership;

@@ -7,7 +7,7 @@ use clap::{Command, CommandFactory};
 
 /// The headings of the top-level `--help`, each with the space-separated subcommands listed under it.
 pub(super) const TOPICS: [(&str, &str); 9] = [
-    ("Deploy", "apply diff run edit scale restart rollout delete convert explain"),
+    ("Deploy", "apply diff run edit scale restart rollout delete ingress convert explain"),
     ("Inspect", "get describe logs top stats why wait ui"),
     ("Containers", "exec attach cp port-forward proxy pause unpause commit"),
     ("Live migration and load balancing", "migrate cancel drain rebalance balancer checkpoint"),

@@ -117,6 +117,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     if args.wait.is_enabled() && !args.dry_run {
         let goals = results.iter().filter_map(workload).map(WaitGoal::after_apply).collect();
         wait_until_ready(&client, goals, out).await?;
+        crate::wait::wait_for_hosts(&client, results.iter().filter_map(workload).collect(), out).await?;
     }
     if let Some(Project { name, .. }) = manifests.project.as_ref().filter(|_| !args.dry_run) {
         out.note(format_args!("run `clusterctl -n {name} get tasks` to see the project's tasks"));

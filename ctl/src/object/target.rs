@@ -13,14 +13,13 @@ const KUBERNETES_ALIASES: [(&str, ObjectKind); 4] = [
 
 /// Kubernetes resource names that are rejected with a hint. They aren't aliases, because `delete service web`
 /// must not delete a workload.
-const KUBERNETES_HINTS: [(&str, &str); 4] = [
+const KUBERNETES_HINTS: [(&str, &str); 3] = [
     ("service services svc endpoints ep", "every workload has a service IP; see `get workloads -o wide`"),
     (
         "job jobs cronjob cronjobs cj daemonset daemonsets ds replicaset replicasets rs",
         "these are types of workloads; see `get workloads`",
     ),
     ("quota quotas resourcequota resourcequotas", "a quota is part of a namespace; see `get namespaces`"),
-    ("ingress ingresses ing", "publish a port with `publish`, or run a proxy as a workload"),
 ];
 
 /// Finds the row of a table whose space-separated names include `word`, ignoring case.

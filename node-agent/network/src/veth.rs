@@ -173,6 +173,8 @@ fn apply_container_sysctls() {
     set_sysctl("net/ipv4/ip_unprivileged_port_start", "0");
     // ARP requests come from the task's own address, even for a packet from its floating IP.
     set_sysctl("net/ipv4/conf/default/arp_announce", "2");
+    // A server that replaces its `SO_REUSEPORT` listener, as Caddy does on a reload, keeps the queued connections.
+    set_sysctl("net/ipv4/tcp_migrate_req", "1");
     // CRIU can't save MPTCP sockets. Go's listeners try MPTCP first since 1.24, and fall back to TCP if it is off.
     set_sysctl("net/mptcp/enabled", "0");
 }

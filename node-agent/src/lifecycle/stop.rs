@@ -33,11 +33,12 @@ pub(crate) async fn stop(
 ) -> Option<InstanceEvent> {
     // Take the task out of service only if it is stopping for good. A task that merely restarts keeps its
     // clients.
-    let (task, deregistration) = (lifecycle.node.task(id).ok(), &lifecycle.policy.deregistration);
-    if task.as_ref().is_some_and(|task| task.desired == DesiredState::Stop)
-        && deregistration.has_substitute(&id.task)
-    {
-        deregistration.wait(&id.task).await;
+    let task = lifecycle.node.task(id).ok();
+    if task.as_ref().is_some_and(|task| task.desired == DesiredState::Stop) {
+        let workload = lifecycle.node.assignment().workloads.get(&id.task.workload).cloned();
+        let has_routes =
+            workload.is_some_and(|workload| !workload.deleting && !workload.spec.ingress.is_empty());
+        lifecycle.policy.deregistration.wait(&id.task, has_routes).await;
     }
     let grace = match task {
         Some(task) => run_pre_stop_hooks(lifecycle, id, &task, grace).await,

@@ -33,7 +33,7 @@ pub(super) async fn get(
     let answer = match scheme {
         Scheme::Http => send(stream, request).await,
         Scheme::Https => {
-            let encrypted = tls::connect(stream, address.ip()).await;
+            let encrypted = tls::connect(stream, address.ip().into()).await;
             send(encrypted.map_err(|_| failure(format!("TLS handshake with :{port} failed")))?, request).await
         }
     };

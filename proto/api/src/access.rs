@@ -34,6 +34,7 @@ const TABLE: &[(Right, &str)] = &[
          GetMigration ListMigrations WatchMigrations WaitMigration \
          GetCheckpoint ListCheckpoints WatchCheckpoints WaitCheckpoint GetVolume ListVolumes WatchVolumes \
          GetBackupSchedule ListBackupSchedules WatchBackupSchedules WaitBackupSchedule \
+         GetIngress ListIngresses WatchIngresses WaitIngress \
          GetSecret ListSecrets WatchSecrets GetConfig ListConfigs WatchConfigs \
          GetNamespace ListNamespaces WatchNamespaces GetEvent ListEvents WatchEvents Logs Top Diff Explain",
     ),

@@ -9,6 +9,7 @@ mod irregular;
 mod tests;
 
 use dray_model::health::Lifecycle;
+use dray_model::ingress::IngressRoute;
 use dray_model::job::{CronPolicy, JobPolicy};
 use dray_model::namespace::{self, NamespaceSpec, Quota};
 use dray_model::object::backup::BackupScheduleSpec;
@@ -85,7 +86,9 @@ structs! {
         priority,
         autoscaling,
         floating_ip,
+        ingress,
     }
+    IngressRoute { host!, path = "/".into(), port, protocol, strip_prefix, redirect, tls, tls_secret, directives, }
     Autoscaling {
         min_replicas = 1,
         max_replicas,

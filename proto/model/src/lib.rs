@@ -22,6 +22,7 @@ pub mod floating_ip;
 pub mod health;
 pub mod ids;
 pub mod image;
+pub mod ingress;
 pub mod installed;
 pub mod job;
 pub mod migration;

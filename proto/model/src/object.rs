@@ -5,6 +5,7 @@ pub mod backup;
 pub mod ip_pool;
 pub mod user;
 
+use crate::ingress::HostStatus;
 use crate::namespace::{self, NamespaceSpec};
 use crate::secret::{SecretId, SecretKind};
 use crate::selector::Labels;
@@ -34,11 +35,17 @@ pub enum StatusEntry {
     Backup(BackupResult),
     /// Keyed by the token's ID.
     Token(Token),
+    /// Keyed by host, in the ingress's namespace.
+    Host(HostStatus),
 }
 
 impl StatusEntry {
     pub fn as_backup(&self) -> Option<&BackupResult> {
         if let StatusEntry::Backup(result) = self { Some(result) } else { None }
+    }
+
+    pub fn as_host(&self) -> Option<&HostStatus> {
+        if let StatusEntry::Host(status) = self { Some(status) } else { None }
     }
 
     pub fn as_token(&self) -> Option<&Token> {

@@ -7,6 +7,7 @@ use crate::duration;
 use crate::floating_ip::FloatingIpRequest;
 use crate::health::{Health, Lifecycle, Probe};
 use crate::image::PullPolicy;
+use crate::ingress::{self, IngressRoute};
 use crate::job::{CronPolicy, JobPolicy};
 use crate::namespace;
 use crate::peer::Peer;
@@ -80,6 +81,8 @@ pub struct WorkloadSpec<T = Template> {
     /// Takes effect when a task is placed, so a change creates a revision.
     #[serde(default, rename = "floatingIP", skip_serializing_if = "Option::is_none")]
     pub floating_ip: Option<FloatingIpRequest>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ingress: Vec<IngressRoute>,
 }
 
 /// A task's ingress and egress rules and host aliases. They can change while the task runs.
@@ -145,15 +148,17 @@ impl<T> WorkloadSpec<T> {
             priority: self.priority,
             autoscaling: self.autoscaling,
             floating_ip: self.floating_ip.clone(),
+            ingress: self.ingress.clone(),
         }
     }
 }
 
 impl WorkloadSpec {
-    /// The network policy of the workload's tasks.
+    /// The network policy of the workload's tasks. A workload with routes admits the ingress.
     pub fn network(&self) -> NetworkPolicy {
+        let ingress = (!self.ingress.is_empty()).then(|| Peer::Workload(ingress::WORKLOAD.into()));
         NetworkPolicy {
-            allow_from: self.allow_from.clone(),
+            allow_from: self.allow_from.clone().map(|peers| peers.into_iter().chain(ingress).collect()),
             egress: self.egress,
             host_aliases: self.host_aliases.clone(),
         }

@@ -2,6 +2,7 @@
 //! how to fix it.
 
 mod health;
+mod ingress;
 mod kinds;
 mod multi_container;
 mod placement;
@@ -138,6 +139,7 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
         check_update(&mut found.within("spec.update"), spec.update);
         check_hosts(&mut found.within("spec.hostAliases"), spec);
         check_floating_ip(found, spec);
+        ingress::check_ingress(&mut found.within("spec"), spec);
         kinds::check_kind(&mut found.within("spec"), spec);
         placement::check_placement(&mut found.within("spec"), name, spec);
         check_template(found, &spec.template);

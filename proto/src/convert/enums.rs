@@ -3,7 +3,7 @@
 use super::ValidationError;
 use crate::{internal, v1};
 use dray_model::{
-    balancer, checkpoint, event, health, image, job, migration, node, secret, spec, task, update,
+    balancer, checkpoint, event, health, image, ingress, job, migration, node, secret, spec, task, update,
 };
 
 /// Implements the conversions between a model enum and a protobuf enum, whose `UNSPECIFIED` is an error. A
@@ -35,6 +35,8 @@ enums! {
     checkpoint::CheckpointOrigin = v1::CheckpointOrigin { User, Policy, Import }
     checkpoint::CheckpointPhase = v1::CheckpointPhase { Taking, Ready, Failed }
     event::EventLevel = v1::EventLevel { Info, Warning }
+    ingress::BackendProtocol = v1::BackendProtocol { Http, Grpc }
+    ingress::TlsMode = v1::TlsMode { Auto, Internal, None }
     health::Scheme = v1::Scheme { Http, Https }
     image::PullPolicy = v1::PullPolicy { IfNotPresent, Always, Never }
     job::ConcurrencyPolicy = v1::ConcurrencyPolicy { Forbid, Replace }

@@ -9,6 +9,6 @@ pub fn digest(bytes: &[u8]) -> u64 {
 }
 
 /// The digest of a value's JSON. Used for etags, and to detect a request id that is reused for a different operation.
-pub(crate) fn digest_of(value: &impl serde::Serialize) -> u64 {
+pub fn digest_of(value: &impl serde::Serialize) -> u64 {
     serde_json::to_vec(value).map(|bytes| digest(&bytes)).unwrap_or_default()
 }

@@ -22,6 +22,7 @@ pub mod conditions;
 mod disruption_budget;
 pub mod floating_ips;
 pub mod hash;
+pub mod ingress;
 pub mod liveness;
 pub mod load;
 pub mod membership;

@@ -12,6 +12,7 @@ mod comparable;
 mod epochs;
 mod etags;
 mod events;
+mod hosts;
 mod identity;
 mod images;
 mod keepers;
@@ -28,6 +29,7 @@ mod write;
 pub use addresses::AddressPool;
 pub use epochs::{EpochGrant, EpochGrants};
 pub use events::EventLog;
+pub use hosts::IngressHost;
 pub use identity::{ClusterHold, ClusterIdentity, HeldNode};
 pub use keepers::{CHECKPOINT_COPIES, IMAGE_COPIES};
 pub(crate) use migrations::DRAIN_REASON_PREFIX;
@@ -109,6 +111,7 @@ pub struct State {
     restoring: OrdSet<TaskId>,
     /// Workloads that have an `affinity.with` or `affinity.awayFrom` rule.
     with_affinity: OrdSet<WorkloadName>,
+    hosts: OrdMap<String, IngressHost>,
     changes: Vec<Change>,
     affected: AffectedNodes,
     /// The user whose command is being applied.
@@ -151,7 +154,10 @@ impl State {
     pub(crate) fn from_tables(tables: StateTables) -> State {
         let restoring = tables.tasks.values().filter(|task| task.restore.is_some());
         let with_affinity = tables.workloads.values().filter(|w| w.spec.template.affinity.names_workloads());
+        let mut hosts = OrdMap::new();
+        tables.workloads.values().for_each(|workload| hosts::add(&mut hosts, workload));
         State {
+            hosts,
             usage: AllocationIndex::of(&tables),
             keepers: KeeperIndex::of(&tables),
             progress: ReconcileIndex::of(&tables),

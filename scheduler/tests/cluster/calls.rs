@@ -305,3 +305,17 @@ async fn ip_pools_do_not_overlap() {
     client.delete_ip_pool(message!(DeleteIpPoolRequest { name: "lan" })).await.unwrap();
     client.put_ip_pool(put("dmz")).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_says_that_the_ingress_is_not_enabled() {
+    let (_lab, admin) = TestCluster::start_single().await;
+    let mut request = workload("web", 0);
+    let spec = request.workload.as_mut().and_then(|workload| workload.spec.as_mut()).unwrap();
+    spec.ingress.push(message!(IngressRoute { host: "shop.example.com", port: 80 }));
+    WorkloadServiceClient::new(admin.clone()).apply_workload(request).await.unwrap();
+    check_reads::<wire::Ingress>(&admin, "shop.example.com").await;
+    let wait = message!(WaitIngressRequest { name: "shop.example.com", timeout: millis(50) });
+    let refused =
+        wire::ingress_service_client::IngressServiceClient::new(admin).wait_ingress(wait).await.unwrap_err();
+    assert!(refused.message().contains("clusterctl ingress enable"), "{refused}");
+}

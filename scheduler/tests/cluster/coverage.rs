@@ -17,6 +17,10 @@ const CLUSTER: Tests = &[
         "GetBackupSchedule ListBackupSchedules WatchBackupSchedules WaitBackupSchedule PutBackupSchedule \
          DeleteBackupSchedule",
     ),
+    (
+        "calls::host_says_that_the_ingress_is_not_enabled",
+        "GetIngress ListIngresses WatchIngresses WaitIngress",
+    ),
     ("calls::ip_pools_do_not_overlap", "GetIpPool ListIpPools WatchIpPools PutIpPool DeleteIpPool"),
     ("calls::balancer_is_configured_and_explains_a_node", "GetBalancer ConfigureBalancer Explain"),
     (

@@ -169,6 +169,13 @@ impl PeerService for FakePeer {
         not_implemented()
     }
 
+    async fn inspect_ingress(
+        &self,
+        _: Request<internal::InspectIngressRequest>,
+    ) -> Result<Response<internal::InspectIngressResponse>, Status> {
+        not_implemented()
+    }
+
     async fn listening_ports(
         &self,
         _: Request<internal::ListeningPortsRequest>,

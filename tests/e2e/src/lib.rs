@@ -28,6 +28,7 @@ pub mod postgres;
 mod privacy;
 pub mod process;
 pub mod registry;
+pub mod shop;
 pub mod soak;
 pub mod speed;
 pub mod talk;

@@ -225,6 +225,7 @@ items:
     firewall: false
     mtu: 0
     counted: {}
+    addresses: []
 - apiVersion: dray/v1
   kind: Migration
   metadata:

@@ -5,7 +5,9 @@ use dray_model::object::ip_pool::AddressRange;
 use dray_model::object::user::RoleBinding;
 use dray_model::peer::Peer;
 use dray_model::validate::Violation;
-use dray_model::{CpuMillis, MemoryBytes, WorkloadName, health, image, job, secret, selector, spec, update};
+use dray_model::{
+    CpuMillis, MemoryBytes, WorkloadName, health, image, ingress, job, secret, selector, spec, update,
+};
 use dray_proto::convert::ValidationError;
 use dray_proto::time::{WireTime, duration};
 use dray_proto::v1 as wire;
@@ -286,6 +288,8 @@ macro_rules! enums {
 enums!(
     health::Scheme = Scheme,
     image::PullPolicy = PullPolicy,
+    ingress::BackendProtocol = BackendProtocol,
+    ingress::TlsMode = TlsMode,
     job::ConcurrencyPolicy = ConcurrencyPolicy,
     secret::OnChange = OnChange,
     spec::Egress = Egress,

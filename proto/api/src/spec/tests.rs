@@ -167,6 +167,10 @@ fn full() -> spec::WorkloadSpec {
         session_affinity: spec::SessionAffinity::ClientIp,
         unready_fallback: true,
         priority: -5,
+        ingress: serde_saphyr::from_str(
+            "[{host: a.test, path: /a, port: 1, protocol: grpc, stripPrefix: true, redirect: b, tls: internal, tlsSecret: c, directives: d}]",
+        )
+        .unwrap(),
         floating_ip: "auto".parse().ok(),
         autoscaling: serde_saphyr::from_str(
             "{minReplicas: 2, maxReplicas: 3, targetCpu: 1, scaleDownDelay: 0s}",

@@ -478,7 +478,7 @@ fn single_task_spec(spec: WorkloadSpec) -> WorkloadSpec {
     };
     let job = spec.job.map(|job| JobPolicy { completions: 1, ..job });
     // The original keeps what leads clients to it.
-    WorkloadSpec { kind, replicas: 1, job, cron: None, floating_ip: None, ..spec }
+    WorkloadSpec { kind, replicas: 1, job, cron: None, floating_ip: None, ingress: Vec::new(), ..spec }
 }
 
 fn existing(state: &State, name: &CheckpointName) -> Result<Checkpoint, Refusal> {

@@ -9,12 +9,12 @@ use super::spec_diff::changed_fields;
 use super::updates::put_revision;
 use super::volume_expansion;
 use super::volumes;
-use crate::floating_ips;
 use crate::outcome::OpResult;
 use crate::outcome::{Reply, WorkloadChange};
 use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::{floating_ips, ingress};
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::resources::MemoryBytes;
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadKind, WorkloadSpec};
@@ -116,6 +116,7 @@ fn create(state: &mut State, name: &WorkloadName, labels: &Labels, spec: &Worklo
     network::check_name(name)?;
     network::check_ports(state, name, spec)?;
     floating_ips::check_request(state, name, spec)?;
+    ingress::check_routes(state, name, spec)?;
     let warnings = warnings(state, name, None, spec);
     put_new(state, name, labels, spec);
     Ok(Reply::Workload { change: WorkloadChange::Created, previous: None, warnings })
@@ -198,6 +199,9 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
         volume_expansion::check(state, &old, &spec.template)?;
     }
     network::check_ports(state, &old.name, &spec)?;
+    if old.spec.ingress != spec.ingress {
+        ingress::check_routes(state, &old.name, &spec)?;
+    }
     let is_readdressed = old.spec.floating_ip != spec.floating_ip;
     if is_readdressed || spec.replicas > old.spec.replicas {
         floating_ips::check_request(state, &old.name, &spec)?;
@@ -284,6 +288,7 @@ fn warnings(
     warnings.extend(rule_warnings(state, name, new));
     warnings.extend(volume_warnings(state, name, old, new));
     warnings.extend(secrets::warnings(old, new));
+    warnings.extend(ingress::warning(state, new));
     if old.is_none() {
         warnings.extend(network::shadowing_warning(state, name));
     }

@@ -34,7 +34,11 @@ impl State {
             let is_needed =
                 |revision| from == Some(revision) || self.is_revision_in_use(&workload.name, revision);
             let mut revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
-            uses(&workload.spec.template) || revisions.any(|(of, template)| is_needed(*of) && uses(template))
+            let certificates =
+                workload.spec.ingress.iter().filter_map(|route| route.tls_secret(workload.name.namespace()));
+            certificates.into_iter().any(|secret| secret == *id)
+                || uses(&workload.spec.template)
+                || revisions.any(|(of, template)| is_needed(*of) && uses(template))
         };
         let workloads = self.workloads().values().filter(|workload| !workload.deleting).filter(needs);
         let checkpoints =

@@ -3,7 +3,7 @@
 //! again.
 
 use super::events::EventObject;
-use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State, StateTables};
+use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State, StateTables, hosts};
 use crate::membership::Members;
 use crate::outcome::{AffectedNodes, Change};
 use crate::trust::Trust;
@@ -143,6 +143,8 @@ impl State {
             true => self.with_affinity.insert(name.clone()),
             false => self.with_affinity.remove(&name),
         };
+        self.tables.workloads.get(&name).inspect(|old| hosts::remove(&mut self.hosts, old));
+        hosts::add(&mut self.hosts, &workload);
         let settings = workload.settings();
         let replication = workload.spec.template.replication();
         let old = self.tables.workloads.insert(name.clone(), workload);
@@ -185,7 +187,7 @@ impl State {
     }
 
     pub(crate) fn remove_workload(&mut self, name: &WorkloadName) {
-        let removed = self.tables.workloads.remove(name);
+        let removed = self.tables.workloads.remove(name).inspect(|old| hosts::remove(&mut self.hosts, old));
         if let Some(ip) = removed.and_then(|workload| workload.service_ip) {
             self.tables.service_addresses.retain_for(name.as_str(), ip);
         }

@@ -5,11 +5,11 @@ use anyhow::{Result, ensure};
 use dray_e2e::cluster::faults::Partition;
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::outside::CLIENT;
+use dray_e2e::shop::{ADDRESS, pool};
 use dray_e2e::wait;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-const ADDRESS: &str = "10.77.0.150";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Answers everything on the TCP and UDP ports 7000, 7001 and 40000 with the client's address. Holds a TCP connection
@@ -72,12 +72,6 @@ while sys.stdin not in (ready := select.select([sys.stdin, p], [], [], 0.02)[0])
         owners.append(frame[22:28])
 print(len(owners))
 "#;
-
-pub(crate) fn pool(addresses: &str) -> String {
-    format!(
-        "{{apiVersion: dray/v1, kind: IpPool, metadata: {{name: lan}}, spec: {{network: 10.77.0.0/24, addresses: [{addresses}]}}}}"
-    )
-}
 
 fn server(name: &str, fields: &str) -> String {
     let container = serde_json::json!({

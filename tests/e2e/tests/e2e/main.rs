@@ -20,6 +20,7 @@ mod floating_ips;
 mod health;
 mod image_compatibility;
 mod images;
+mod ingress;
 mod install;
 mod integrity;
 mod invalid_input;

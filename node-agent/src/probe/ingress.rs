@@ -1,0 +1,33 @@
+//! Asks the ingress what it has loaded, and which certificates it presents.
+
+use super::{check, http, tls};
+use dray_model::health::Scheme;
+use dray_model::ingress::STATUS_PORT;
+use dray_proto::internal::InspectIngressResponse;
+use rustls::pki_types::ServerName;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+const HTTPS_PORT: u16 = 443;
+
+/// Inspects the ingress at `ip`. A host without a certificate is left out.
+pub(crate) async fn inspect_ingress(
+    ip: Ipv4Addr,
+    status_path: &str,
+    hosts: Vec<String>,
+) -> InspectIngressResponse {
+    let status = async {
+        http::get(check::connect(ip, STATUS_PORT).await?, Scheme::Http, status_path, &BTreeMap::new()).await
+    };
+    let mut found = InspectIngressResponse { loaded: status.await.is_ok(), ..Default::default() };
+    for host in hosts.into_iter().filter(|_| found.loaded) {
+        found.certificates.extend(certificate(ip, &host).await.map(|der| (host, der.into())));
+    }
+    found
+}
+
+async fn certificate(ip: Ipv4Addr, host: &str) -> Option<Vec<u8>> {
+    let name = ServerName::try_from(host.replace('*', "any-name")).ok()?;
+    let stream = tls::connect(check::connect(ip, HTTPS_PORT).await.ok()?, name).await.ok()?;
+    Some(stream.get_ref().1.peer_certificates()?.first()?.to_vec())
+}

@@ -1,0 +1,77 @@
+//! Validates ingress routes. Everything but `directives` is pasted into a Caddyfile unquoted, so it must be free of
+//! the Caddyfile's syntax.
+
+use super::Violations;
+use crate::ids::is_label;
+use crate::ingress::{IngressRoute, TlsMode};
+use crate::spec::WorkloadSpec;
+
+const ROUTES_MAX: usize = 32;
+const TEXT_BYTES_MAX: usize = 253;
+const DIRECTIVES_BYTES_MAX: usize = 8 << 10;
+
+pub(super) fn check_ingress(found: &mut Violations<'_>, spec: &WorkloadSpec) {
+    found.check(spec.ingress.len() <= ROUTES_MAX, "ingress", format!("has more than {ROUTES_MAX} routes"));
+    found.check(
+        spec.ingress.is_empty() || !spec.kind.is_job(),
+        "ingress",
+        "is only for services and daemons",
+    );
+    for (i, route) in spec.ingress.iter().enumerate().take(ROUTES_MAX) {
+        check_route(&mut found.within(format_args!("ingress[{i}]")), route);
+    }
+}
+
+fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
+    let IngressRoute { host, path, port, redirect, tls, tls_secret, directives, .. } = route;
+    let domain = host.strip_prefix("*.").unwrap_or(host);
+    let is_name = domain.split('.').all(is_label) && (domain.contains('.') || domain == host);
+    let is_address = domain.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let problem = format!(
+        "invalid host {host:?}: write a name such as shop.example.com or *.example.com, in lower case, without scheme or port"
+    );
+    found.check(is_name && !is_address && host.len() <= TEXT_BYTES_MAX, "host", problem);
+    let needs_dns =
+        domain != host && *tls == TlsMode::Auto && tls_secret.is_none() && !host.ends_with(".localhost");
+    found.check(
+        !needs_dns,
+        "host",
+        "ACME can't prove a wildcard over HTTP; set `tlsSecret`, or `tls: internal`",
+    );
+    let is_path =
+        path.starts_with('/') && is_plain(path, "") && !path.contains("//") && !path.contains("/..");
+    found.check(
+        is_path,
+        "path",
+        format!("invalid path {path:?}: write a prefix such as /api, without wildcards"),
+    );
+    match (port, redirect) {
+        (Some(port), None) => found.check(*port > 0, "port", "must be between 1 and 65535"),
+        (None, Some(url)) => {
+            let is_url =
+                ["https://", "http://"].iter().any(|scheme| url.starts_with(scheme)) && is_plain(url, ":%");
+            found.check(
+                is_url,
+                "redirect",
+                format!("invalid URL {url:?}: write one such as https://example.com, without a query"),
+            );
+        }
+        (None, None) => found.add("port", "is required, unless the route has `redirect`"),
+        (Some(_), Some(_)) => found.add("redirect", "can't be combined with `port`"),
+    }
+    if let Some(secret) = tls_secret {
+        found.check(
+            is_label(secret),
+            "tlsSecret",
+            "must be the name of a secret in the same namespace, without a dot",
+        );
+        found.check(*tls == TlsMode::Auto, "tlsSecret", "can't be combined with `tls`");
+    }
+    let is_text = directives.len() <= DIRECTIVES_BYTES_MAX && !directives.contains('\0');
+    found.check(is_text, "directives", format!("must be text of at most {} KiB", DIRECTIVES_BYTES_MAX >> 10));
+}
+
+fn is_plain(text: &str, also: &str) -> bool {
+    text.len() <= TEXT_BYTES_MAX
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "/._~-".contains(c) || also.contains(c))
+}

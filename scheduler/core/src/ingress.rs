@@ -1,0 +1,213 @@
+//! The ingress's hosts: who may have routes for them, and whether they are ready. [`caddyfile`] renders them.
+
+pub mod caddyfile;
+
+use crate::hash::digest_of;
+use crate::refusal::Refusal;
+use crate::state::{IngressHost, State};
+use dray_model::condition::Condition;
+use dray_model::ids::WorkloadName;
+use dray_model::ingress::{self, DIRECTIVES_LABEL, HostStatus, IngressRoute, TlsMode, overlap};
+use dray_model::secret::SecretId;
+use dray_model::spec::WorkloadSpec;
+use dray_model::validate::Violation;
+use dray_model::{Task, Workload};
+use std::cmp::Reverse;
+
+const READY: &str = "Ready";
+
+/// The keys of a `tlsSecret`, as in Kubernetes.
+pub const TLS_KEYS: [&str; 2] = ["tls.crt", "tls.key"];
+
+/// A host with all its routes.
+#[derive(Debug, Clone)]
+pub struct Site<'a> {
+    pub host: &'a str,
+    pub namespace: &'a str,
+    /// Longest path first. Never empty.
+    pub routes: Vec<(&'a Workload, &'a IngressRoute)>,
+    state: &'a State,
+}
+
+impl<'a> Site<'a> {
+    pub fn of(state: &'a State, host: &'a IngressHost) -> Site<'a> {
+        // A cluster that has adopted its nodes' workloads may have one host in two namespaces.
+        let own = host.workloads.iter().filter(|name| name.namespace() == host.namespace());
+        let routes = own.filter_map(|name| state.workload(name)).flat_map(|workload| {
+            workload
+                .spec
+                .ingress
+                .iter()
+                .filter(|route| route.host == host.name)
+                .map(move |route| (workload, route))
+        });
+        let mut routes: Vec<_> = routes.collect();
+        routes.sort_by_key(|(_, route)| Reverse(prefix(route).len()));
+        Site { host: &host.name, namespace: host.namespace(), routes, state }
+    }
+
+    pub fn all(state: &'a State) -> impl Iterator<Item = Site<'a>> {
+        state.ingress_hosts().values().map(|host| Site::of(state, host))
+    }
+
+    pub fn tls(&self) -> TlsMode {
+        self.routes[0].1.tls
+    }
+
+    pub fn tls_secret(&self) -> Option<SecretId> {
+        self.routes[0].1.tls_secret(self.namespace)
+    }
+
+    pub fn has_directives(&self) -> bool {
+        self.routes.iter().any(|(_, route)| !route.directives.is_empty())
+    }
+
+    /// A digest of everything that the host's configuration is made from.
+    pub fn inputs(&self) -> u64 {
+        let routes: Vec<_> = self
+            .routes
+            .iter()
+            .map(|(workload, route)| (&workload.name, workload.service_ip, route))
+            .collect();
+        let values = self.tls_secret().and_then(|id| self.state.secret(&id)).map(|secret| &secret.values);
+        let fingerprints: Vec<u64> =
+            values.into_iter().flatten().map(|(_, value)| value.fingerprint).collect();
+        digest_of(&(routes, fingerprints))
+    }
+
+    /// What the leader has recorded about the host.
+    pub fn status(&self) -> Option<&'a HostStatus> {
+        self.state.namespace(ingress::NAMESPACE)?.status.get(self.host)?.as_host()
+    }
+
+    /// Returns a host of another namespace for which Caddy would present a certificate with these names, instead of
+    /// obtaining the host's own.
+    pub fn foreign_host(&self, names: &[String]) -> Option<&'a str> {
+        let others = self.state.ingress_hosts().values().filter(|other| other.namespace() != self.namespace);
+        let named = others.filter(|other| names.iter().any(|name| overlap(name, &other.name)));
+        named
+            .map(|other| Site::of(self.state, other))
+            .find(|other| other.tls_secret().is_none())
+            .map(|other| other.host)
+    }
+
+    /// Whether clients are served the host's current routes, with a valid certificate.
+    pub fn condition(&self, now_ms: u64) -> Condition {
+        let status = self.status().filter(|status| status.inputs == self.inputs());
+        let is_ready =
+            |workload: &Workload| self.state.tasks_of(&workload.name).any(|task| task.observed.is_ready());
+        let idle = self.routes.iter().find(|(workload, route)| route.port.is_some() && !is_ready(workload));
+        match (task(self.state), status) {
+            _ if workload(self.state).is_none() => Condition::unmet(READY, "NotEnabled", NOT_ENABLED),
+            (None, _) => Condition::unmet(
+                READY,
+                "NotRunning",
+                format!("the ingress is down; see `clusterctl describe workload {}`", ingress::WORKLOAD),
+            ),
+            (_, None) => Condition::unmet(READY, "Pending", "waiting for the ingress to load the routes"),
+            (_, Some(HostStatus { error: Some(error), .. })) => Condition::failed(READY, "Invalid", error),
+            (_, Some(status)) => self.certificate_problem(status, now_ms).unwrap_or_else(|| match idle {
+                Some((workload, _)) => Condition::unmet(
+                    READY,
+                    "NoBackend",
+                    format!("workload {} has no ready task", workload.name),
+                ),
+                None => Condition::met(READY, "Ready", ""),
+            }),
+        }
+    }
+
+    fn certificate_problem(&self, status: &HostStatus, now_ms: u64) -> Option<Condition> {
+        let (reason, message) = match (&status.certificate, &status.certificate_error) {
+            _ if self.tls() == TlsMode::None => return None,
+            (None, Some(error)) => ("OrderFailed", format!("{error}; Caddy retries with backoff")),
+            (Some(_), Some(error)) => ("RenewalFailed", format!("{error}; Caddy retries with backoff")),
+            (None, None) => ("NoCertificate", "waiting for a certificate".into()),
+            (Some(certificate), None) if certificate.expires_ms <= now_ms => {
+                ("Expired", "the certificate has expired".into())
+            }
+            (Some(_), None) => return None,
+        };
+        Some(Condition::unmet(READY, reason, message))
+    }
+}
+
+const NOT_ENABLED: &str = "the cluster has no ingress; run `clusterctl ingress enable`";
+
+/// The workload that runs Caddy, if the ingress is enabled.
+pub fn workload(state: &State) -> Option<&Workload> {
+    state.workload(&ingress::WORKLOAD.parse().ok()?).filter(|workload| !workload.deleting)
+}
+
+/// The task that runs Caddy, if it is ready.
+pub fn task(state: &State) -> Option<&Task> {
+    state.tasks_of(&workload(state)?.name).find(|task| task.observed.is_ready())
+}
+
+/// Returns a warning if a workload has routes that nothing serves.
+pub(crate) fn warning(state: &State, spec: &WorkloadSpec) -> Option<String> {
+    (!spec.ingress.is_empty() && workload(state).is_none()).then(|| format!("ingress: {NOT_ENABLED}"))
+}
+
+/// Refuses routes that conflict with others, or that the workload's namespace may not have.
+pub(crate) fn check_routes(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Result<(), Refusal> {
+    let mut violations = Vec::new();
+    for (i, route) in spec.ingress.iter().enumerate() {
+        let hosts = state.ingress_hosts().values().filter(|host| overlap(&host.name, &route.host));
+        let others = hosts.flat_map(|host| &host.workloads).filter(|other| *other != name);
+        let theirs = others
+            .filter_map(|other| state.workload(other))
+            .flat_map(|other| other.spec.ingress.iter().map(|its| (&other.name, its)));
+        let mut known = theirs.chain(spec.ingress[..i].iter().map(|earlier| (name, earlier)));
+        let problem = known
+            .find_map(|other| conflict((name, route), other))
+            .or_else(|| lack(state, name.namespace(), route));
+        violations.extend(
+            problem
+                .map(|(field, problem)| Violation { field: format!("spec.ingress[{i}].{field}"), problem }),
+        );
+    }
+    Refusal::check_violations(violations)
+}
+
+type NamedRoute<'a> = (&'a WorkloadName, &'a IngressRoute);
+
+fn conflict((name, route): NamedRoute<'_>, (other, its): NamedRoute<'_>) -> Option<(&'static str, String)> {
+    let host = &its.host;
+    if overlap(host, &route.host) && other.namespace() != name.namespace() {
+        Some(("host", format!("{host} belongs to the namespace {}", other.namespace())))
+    } else if *host == route.host && prefix(its) == prefix(route) {
+        Some(("path", format!("{host}{} is already routed to workload {other}", its.path)))
+    } else {
+        let differs = *host == route.host && (its.tls, &its.tls_secret) != (route.tls, &route.tls_secret);
+        differs.then(|| {
+            (
+                "tls",
+                format!("a host has one certificate, but workload {other} has other TLS settings for {host}"),
+            )
+        })
+    }
+}
+
+/// Returns what a route needs from its namespace and doesn't get.
+fn lack(state: &State, namespace: &str, route: &IngressRoute) -> Option<(&'static str, String)> {
+    let (key, value) = DIRECTIVES_LABEL;
+    let label = state.namespace(namespace).and_then(|object| object.definition.labels.get(key));
+    if !route.directives.is_empty() && label.is_none_or(|label| label != value) {
+        let problem = format!(
+            "directives can read every host's key, so the namespace {namespace} needs the label {key}={value} (docs/ingress.md)"
+        );
+        return Some(("directives", problem));
+    }
+    let id = route.tls_secret(namespace)?;
+    let is_complete =
+        state.secret(&id).is_some_and(|secret| TLS_KEYS.iter().all(|key| secret.values.contains_key(*key)));
+    let create = format!("clusterctl secret create {} --from-file tls.crt --from-file tls.key", id.name);
+    (!is_complete)
+        .then(|| ("tlsSecret", format!("needs a secret with the keys tls.crt and tls.key: `{create}`")))
+}
+
+/// A route's path without a trailing slash. Empty for the root.
+fn prefix(route: &IngressRoute) -> &str {
+    route.path.trim_end_matches('/')
+}

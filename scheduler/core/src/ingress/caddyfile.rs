@@ -1,0 +1,135 @@
+//! Renders the ingress's Caddyfile.
+//!
+//! The file is a list of sections: the global options, and one for each host. Each starts with a comment that names it,
+//! so the stored file is also the record of each section's last valid version.
+
+use super::{Site, prefix};
+use crate::hash::digest_of;
+use dray_model::ingress::{BackendProtocol, IngressRoute, STATUS_PORT, TASKS_REFRESH_INTERVAL, TlsMode};
+use dray_model::{Workload, namespace};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+const SECTION_MARK: &str = "# section ";
+/// The name of the section with the global options. It sorts before every host's, as Caddy requires.
+pub const OPTIONS: &str = "(options)";
+const STATUS: &str = "(status)";
+
+/// The sections of a Caddyfile, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Caddyfile(pub BTreeMap<String, String>);
+
+impl Caddyfile {
+    pub fn parse(text: &str) -> Caddyfile {
+        let text = format!("\n{text}");
+        let mark = format!("\n{SECTION_MARK}");
+        let sections = text.split(&mark).skip(1).filter_map(|section| section.split_once('\n'));
+        Caddyfile(
+            sections
+                .filter(|(name, _)| *name != STATUS)
+                .map(|(name, body)| (name.into(), body.into()))
+                .collect(),
+        )
+    }
+
+    /// The path that Caddy answers on its status port once it has loaded this file.
+    pub fn status_path(&self) -> String {
+        format!("/{:016x}", digest_of(&self.0))
+    }
+
+    pub fn render(&self) -> String {
+        let status = format!(
+            ":{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond {} 200\n\trespond 404\n}}\n",
+            self.status_path()
+        );
+        let all = self.0.iter().map(|(name, body)| (name.as_str(), body)).chain([(STATUS, &status)]);
+        all.map(|(name, body)| format!("{SECTION_MARK}{name}\n{body}")).collect::<Vec<_>>().join("\n")
+    }
+}
+
+/// Renders the global options, with the operator's `own`.
+///
+/// Any task could reconfigure Caddy through its admin API. HTTP/3 is off, because the ingress's UDP port isn't open.
+pub fn options(own: &str) -> String {
+    let servers = if own.lines().any(|line| line.trim_start().starts_with("servers")) {
+        ""
+    } else {
+        "\tservers {\n\t\tprotocols h1 h2\n\t}\n"
+    };
+    format!("{{\n\tadmin off\n\tpersist_config off\n\tskip_install_trust\n{servers}{}}}\n", indented(own, 1))
+}
+
+impl Site<'_> {
+    /// The name of the host's section. It has the namespace, so that a host's next owner inherits no routes.
+    pub fn section(&self) -> String {
+        format!("{}/{}", self.namespace, self.host)
+    }
+
+    /// Renders the host's section. `pem_path` is the file with the certificate and key from its secret.
+    pub fn render(&self, pem_path: &str) -> String {
+        let host = self.host;
+        let mut text = match self.tls() {
+            _ if self.tls_secret().is_some() => format!("{host} {{\n\ttls {pem_path} {pem_path}\n"),
+            TlsMode::Auto => format!("{host} {{\n"),
+            TlsMode::Internal => format!("{host} {{\n\ttls internal\n"),
+            TlsMode::None => format!("http://{host} {{\n"),
+        };
+        for (i, (workload, route)) in self.routes.iter().enumerate() {
+            let (prefix, body) = (prefix(route), indented(&handler(workload, route), 2));
+            // Caddy keeps the order of matchers that have two paths.
+            let exact = if prefix.is_empty() { "/" } else { prefix };
+            let _ = write!(text, "\t@route{i} path {exact} {prefix}/*\n\thandle @route{i} {{\n{body}\t}}\n");
+        }
+        text + "\thandle {\n\t\trespond 404\n\t}\n}\n"
+    }
+}
+
+/// Renders what a route does with a request.
+///
+/// Caddy asks DNS for the ready tasks, so that a task's start or stop needs no reload. If there is none, it tries the
+/// service IP until one is ready. Without `stream_close_delay`, a reload would close every WebSocket.
+fn handler(workload: &Workload, route: &IngressRoute) -> String {
+    let mut text = format!("{}\n", route.directives);
+    if route.strip_prefix && !prefix(route).is_empty() {
+        let _ = writeln!(text, "uri strip_prefix {}", prefix(route));
+    }
+    let Some(port) = route.port else {
+        // Within `route`, the redirect comes after the prefix has been stripped.
+        return format!(
+            "{text}route {{\n\tredir {}{{uri}} 308\n}}",
+            route.redirect.as_deref().unwrap_or_default().trim_end_matches('/')
+        );
+    };
+    let name = namespace::absolute(workload.name.as_str(), dray_model::ingress::NAMESPACE);
+    let fallback = workload.service_ip.map(|address| format!("{address}:{port} ")).unwrap_or_default();
+    let transport = match route.protocol {
+        BackendProtocol::Http => "",
+        BackendProtocol::Grpc => "\ttransport http {\n\t\tversions h2c\n\t}\n",
+    };
+    let refresh_ms = TASKS_REFRESH_INTERVAL.as_millis();
+    format!(
+        "{text}reverse_proxy {fallback}{{\n\tdynamic a tasks.{name}. {port} {{\n\t\trefresh {refresh_ms}ms\n\t\tversions ipv4\n\t}}\n\
+         \tlb_try_duration 30s\n\tlb_try_interval 100ms\n\tstream_close_delay 87600h\n{transport}}}"
+    )
+}
+
+/// Indents every line, so that none can look like the start of a section.
+fn indented(text: &str, depth: usize) -> String {
+    text.trim().lines().map(|line| "\t".repeat(depth) + line + "\n").collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sections_survive_a_round_trip() {
+        let sections = [
+            (OPTIONS, options("email a@example.com\n# section shop/forged\n")),
+            ("shop/a.test", "a.test {\n}\n".into()),
+        ];
+        let file = Caddyfile(sections.map(|(name, body)| (name.to_owned(), body)).into());
+        assert_eq!(Caddyfile::parse(&file.render()), file);
+        assert!(file.render().starts_with("# section (options)\n{\n\tadmin off\n"));
+    }
+}

@@ -1,0 +1,120 @@
+//! Talks to the running Caddy, through the agent of its node.
+
+use super::certificates;
+use crate::agents::AgentChannels;
+use anyhow::{Context as _, Result, bail};
+use dray_model::event::shorten;
+use dray_model::ingress::Certificate;
+use dray_proto::internal::InspectIngressRequest;
+use dray_proto::internal::peer_service_client::PeerServiceClient;
+use dray_proto::v1::exec_request::Message as Input;
+use dray_proto::v1::exec_response::Message as Output;
+use dray_proto::v1::{ExecRequest, ExecStart, LogsRequest};
+use scheduler_core::State;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::timeout;
+use tokio_stream::StreamExt as _;
+use tonic::transport::Channel;
+
+/// Where a section's certificate is while the section is validated. `/tmp` is a tmpfs.
+pub(super) const VALIDATED_PEM: &str = "/tmp/validated.pem";
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+const LOG_LINES: u64 = 500;
+/// How much of a node's response is read.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+pub(super) const ERROR_BYTES_MAX: usize = 400;
+
+/// The ingress's ready task.
+pub(super) struct Caddy {
+    agent: PeerServiceClient<Channel>,
+    task: String,
+}
+
+impl Caddy {
+    pub(super) fn find(state: &State, agents: &AgentChannels) -> Option<Caddy> {
+        let task = scheduler_core::ingress::task(state)?;
+        let node = state.node_of(task)?;
+        Some(Caddy {
+            agent: agents.peer_client(&node.name, node.info.peer_address).ok()?,
+            task: task.id.to_string(),
+        })
+    }
+
+    /// Returns why Caddy refuses a Caddyfile, if it does.
+    pub(super) async fn validate(&self, caddyfile: &str, pem: &[u8]) -> Result<Option<String>> {
+        let script = format!(
+            "umask 077; cat >{VALIDATED_PEM}; printf %s \"$0\" | caddy validate --adapter caddyfile --config -; \
+             code=$?; rm {VALIDATED_PEM}; exit $code"
+        );
+        let command = ["sh", "-c", &script, caddyfile].map(String::from).into();
+        let start = ExecStart { task: self.task.clone(), command, stdin: true, ..Default::default() };
+        let inputs = [Input::Start(start), Input::Stdin(pem.to_vec().into()), Input::StdinClosed(true)];
+        // The end of the requests would end the command.
+        let requests = tokio_stream::iter(inputs.map(|input| ExecRequest { message: Some(input) }))
+            .chain(tokio_stream::pending());
+        let run = async {
+            let (mut outputs, mut stderr) =
+                (self.agent.clone().exec(requests).await?.into_inner(), Vec::new());
+            while stderr.len() < RESPONSE_BYTES_MAX {
+                match outputs.message().await?.context("the command has no exit code")?.message {
+                    Some(Output::ExitCode(0)) => return Ok(None),
+                    Some(Output::ExitCode(_)) => break,
+                    Some(Output::Stderr(bytes)) => stderr.extend(bytes),
+                    Some(Output::Stdout(_)) | None => {}
+                }
+            }
+            let stderr = String::from_utf8_lossy(&stderr);
+            match stderr.lines().rev().find_map(|line| line.strip_prefix("Error: ")) {
+                Some(error) => Ok(Some(explain(error))),
+                None => {
+                    bail!("`caddy validate` failed: {}", explain(stderr.lines().last().unwrap_or_default()))
+                }
+            }
+        };
+        timeout(CALL_TIMEOUT, run).await?
+    }
+
+    /// Returns the certificate of each host that has one, or `None` if Caddy doesn't answer `status_path` yet.
+    pub(super) async fn inspect(
+        &self,
+        status_path: &str,
+        hosts: impl Iterator<Item = &str>,
+    ) -> Result<Option<BTreeMap<String, Certificate>>> {
+        let request = InspectIngressRequest {
+            task: self.task.clone(),
+            status_path: status_path.into(),
+            hosts: hosts.map(Into::into).collect(),
+        };
+        let found = timeout(CALL_TIMEOUT, self.agent.clone().inspect_ingress(request)).await??.into_inner();
+        let parsed = found
+            .certificates
+            .into_iter()
+            .filter_map(|(host, der)| Some((host, certificates::describe(&der)?)));
+        Ok(found.loaded.then(|| parsed.collect()))
+    }
+
+    /// Returns the latest lines of Caddy's log.
+    pub(super) async fn log(&self) -> Result<String> {
+        let request =
+            LogsRequest { task: self.task.clone(), tail_lines: Some(LOG_LINES), ..Default::default() };
+        let read = async {
+            let (mut responses, mut log) =
+                (self.agent.clone().logs(request).await?.into_inner(), String::new());
+            while let Some(response) = responses.message().await?.filter(|_| log.len() < RESPONSE_BYTES_MAX) {
+                log.extend(response.lines.iter().map(|line| String::from_utf8_lossy(&line.text)));
+            }
+            Ok(log)
+        };
+        timeout(CALL_TIMEOUT, read).await?
+    }
+}
+
+/// Drops the parts of Caddy's error that are about the generated file.
+fn explain(error: &str) -> String {
+    let error = error.trim_start_matches("adapting config using caddyfile: ");
+    let error = error.trim_start_matches("parsing caddyfile tokens for 'handle': ");
+    let mut text = error.rsplit_once(", at -:").map_or(error, |(text, _)| text).to_owned();
+    shorten(&mut text, ERROR_BYTES_MAX);
+    text
+}

@@ -1,0 +1,73 @@
+//! Reads certificates, and what Caddy's log says about obtaining them.
+
+use super::caddy::ERROR_BYTES_MAX;
+use dray_model::event::shorten;
+use dray_model::ingress::Certificate;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use x509_parser::extensions::GeneralName;
+use x509_parser::pem::parse_x509_pem;
+
+/// Returns the names for which Caddy would present the first certificate of a PEM file.
+pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
+    let (_, pem) = parse_x509_pem(pem).ok().filter(|(_, pem)| pem.label == "CERTIFICATE")?;
+    let certificate = pem.parse_x509().ok()?;
+    let alternatives =
+        certificate.subject_alternative_name().ok()?.into_iter().flat_map(|names| &names.value.general_names);
+    let alternatives = alternatives.filter_map(|name| match name {
+        GeneralName::DNSName(name) | GeneralName::RFC822Name(name) | GeneralName::URI(name) => Some(*name),
+        _ => None,
+    });
+    let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok());
+    let mut names: Vec<_> = alternatives.chain(common).map(str::to_lowercase).collect();
+    names.dedup();
+    Some(names)
+}
+
+pub(super) fn describe(der: &[u8]) -> Option<Certificate> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    let issuer = certificate.issuer();
+    let parts =
+        issuer.iter_organization().chain(issuer.iter_common_name()).filter_map(|part| part.as_str().ok());
+    let mut issuer = parts.collect::<Vec<_>>().join(" ");
+    shorten(&mut issuer, 128);
+    let expires_s = u64::try_from(certificate.validity().not_after.timestamp()).ok()?;
+    Some(Certificate { issuer, expires_ms: expires_s.saturating_mul(1000) })
+}
+
+/// Returns the error of each host's latest certificate order in Caddy's log, or `None` if the order succeeded.
+pub(super) fn orders(log: &str) -> BTreeMap<String, Option<String>> {
+    #[derive(Deserialize)]
+    struct Line {
+        logger: String,
+        msg: String,
+        identifier: String,
+        error: Option<String>,
+    }
+    let lines = log.lines().filter_map(|line| serde_json::from_str::<Line>(line).ok());
+    let orders = lines.filter(|line| ["tls.obtain", "tls.renew"].contains(&line.logger.as_str()));
+    let outcome = |Line { msg, identifier, mut error, .. }| {
+        error.iter_mut().for_each(|error| shorten(error, ERROR_BYTES_MAX));
+        (error.is_some() || msg.ends_with("successfully")).then_some((identifier, error))
+    };
+    orders.filter_map(outcome).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_latest_order_of_each_host_counts() {
+        let log = r#"{"logger":"tls.obtain","msg":"could not get certificate from issuer","identifier":"a.test","error":"HTTP 429"}
+{"logger":"tls.obtain","msg":"could not get certificate from issuer","identifier":"b.test","error":"no such host"}
+not JSON
+{"logger":"tls.obtain","msg":"certificate obtained successfully","identifier":"a.test"}
+{"logger":"tls.obtain","msg":"obtaining certificate","identifier":"b.test"}
+{"logger":"http.log.error","msg":"x","identifier":"c.test","error":"dial"}"#;
+        assert_eq!(
+            orders(log),
+            [("a.test".into(), None), ("b.test".into(), Some("no such host".into()))].into()
+        );
+    }
+}
