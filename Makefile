@@ -59,7 +59,8 @@ caddy: setup ## build an image of Caddy from conda-forge, for the tests of the i
 		|| { echo 'install Caddy 2.7 or newer, or micromamba, and try again' >&2; exit 1; }
 	examples/images/build.sh caddy
 
-demo: images console ## load balancing, live migration of Redis and PostgreSQL under load, and a leader failover (RELEASE=1 optimizes, KEEP=1 leaves the cluster up)
+demo: images console ## load balancing, live migration of Redis and PostgreSQL under load, a leader failover and a rolling reboot (RELEASE=1 optimizes, KEEP=1 leaves the cluster up)
+	$(MAKE) caddy || echo "the demo will pull Caddy's official image"
 	cargo build --locked $(if $(RELEASE),--release) --workspace $(DEMO)
 	target/$(if $(RELEASE),release,debug)/dray-demo $(if $(KEEP),--keep)
 
@@ -104,7 +105,7 @@ test-upgrade: images ## upgrade a running cluster to a simulated next release, u
 	cargo build --locked $(BINARIES)
 	cargo test --locked -p dray-e2e --test upgrade
 
-test-vm: images caddy ## whole machines in QEMU: Debian's kernel, soft-dirty, power loss, reboots (TIER=kernel, TIER=cluster)
+test-vm: images caddy ## whole machines in QEMU: Debian's kernel, soft-dirty, power loss, reboots (TIER=kernel, cluster or reboot)
 	tests/vm/run.sh $(TIER)
 
 programs: caddy ## migrate real applications under load, ten times each (docs/compatibility.md; images of 180 MB)
@@ -131,8 +132,8 @@ check: lint $(DENY) ## lint, and the licences and sources of dependencies
 $(TOOLS)/bin/cargo-deny:
 	cargo install --locked --root $(TOOLS) cargo-deny
 
-bench: images ## benchmarks against plain CRIU, podman and runc (target/bench/report.json)
-	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base etcd:etcd-server etcdctl:etcd-client
+bench: images caddy ## benchmarks against plain CRIU, podman and runc (target/bench/report.json)
+	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base etcd:etcd-server etcdctl:etcd-client h2load:nghttp2-client
 	cargo build --locked --release $(BINARIES)
 	target/release/dray-bench
 	$(MAKE) replay

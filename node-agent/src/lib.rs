@@ -15,6 +15,7 @@
 //!
 //! ```text
 //! leader            the session with the leading scheduler; lease extension while there is no leader
+//! shutdown          `--drain`: drains the node before its machine shuts down
 //! serve             the gRPC services that other agents and the schedulers call
 //! metrics           `/metrics` for Prometheus
 //! node              the node actor: reconciles the observed state with the assignment
@@ -71,6 +72,7 @@ mod rpc;
 mod secrets;
 mod send;
 mod serve;
+mod shutdown;
 mod transfer;
 mod usage;
 mod volumes;
@@ -115,6 +117,9 @@ pub struct Options {
     /// Only validate the configuration file.
     #[arg(long)]
     pub check: bool,
+    /// Have the cluster drain this node until its next boot, and wait for that. The agent must be running.
+    #[arg(long, conflicts_with = "check")]
+    pub drain: bool,
 }
 
 /// Runs the agent until it receives SIGTERM or SIGINT. Containers keep running after it exits.
@@ -134,7 +139,11 @@ pub fn run(options: &Options) -> Result<()> {
         .enable_all()
         .build()
         .context("failed to start the async runtime")?;
-    let ended = runtime.block_on(serve(config));
+    let ended = if options.drain {
+        runtime.block_on(shutdown::drain(&config))
+    } else {
+        runtime.block_on(serve(config))
+    };
     // Don't wait for blocking threads: some wait for containers, which keep running.
     runtime.shutdown_background();
     ended

@@ -66,8 +66,7 @@ impl NodeActor {
         contact: &LeaderContact,
     ) -> Result<NodeActor> {
         let machine = parts.lifecycle.machine.clone();
-        let persisted =
-            StateStore::open(machine.config.data_dir.join("state"), machine.config.run_dir.clone())?;
+        let persisted = StateStore::open(&machine.config)?;
         let state = persisted.read()?;
         if let Some(place) = state.membership.place {
             machine.join(place).await?;

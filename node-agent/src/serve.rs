@@ -8,6 +8,7 @@ mod exec;
 mod forward;
 mod image;
 mod logs;
+mod maintenance;
 mod node_images;
 mod offer;
 mod pipes;
@@ -41,8 +42,8 @@ use dray_proto::internal::{
     FetchCheckpointRequest, InspectIngressRequest, InspectIngressResponse, ListeningPortsRequest,
     ListeningPortsResponse, MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse,
     OfferRequest, OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse,
-    ReadVolumesRequest, ReplicateVolumeRequest, ReplicateVolumeResponse, StoreVolumeRequest,
-    StoreVolumeResponse, StoredCheckpoint, StoredImages,
+    ReadVolumesRequest, ReplicateVolumeRequest, ReplicateVolumeResponse, RunCommandRequest,
+    RunCommandResponse, StoreVolumeRequest, StoreVolumeResponse, StoredCheckpoint, StoredImages,
 };
 use dray_proto::tls::Peer as Caller;
 use dray_proto::v1::{
@@ -294,6 +295,12 @@ impl PeerService for AgentService {
             .map(|task| task.ip);
         let ip = ip.ok_or_else(|| Status::not_found(format!("task {task} is not on this node")))?;
         Ok(Response::new(crate::probe::inspect_ingress(ip, &status_path, hosts).await))
+    }
+
+    async fn run_command(&self, request: Request<RunCommandRequest>) -> RpcResult<RunCommandResponse> {
+        require_scheduler(&request)?;
+        let run = move |machine: &Machine| maintenance::run_command(machine, request.get_ref());
+        self.machine.blocking(run).await.map(Response::new).map_err(rpc::internal)
     }
 
     async fn contact(&self, request: Request<ContactRequest>) -> RpcResult<ContactResponse> {

@@ -24,6 +24,7 @@ mod join;
 mod kind;
 pub mod limits;
 mod logs;
+mod maintenance;
 mod membership;
 mod migrations;
 mod namespaces;
@@ -55,6 +56,7 @@ use access::{PerUser, objects_of};
 use dray_linux::clock::unix_ms;
 use dray_proto::internal::access_service_server::AccessServiceServer;
 use dray_proto::internal::node_secret_service_server::NodeSecretServiceServer;
+use dray_proto::internal::shutdown_service_server::ShutdownServiceServer;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
 use scheduler_core::{Command, Op, Reply, State};
@@ -92,8 +94,8 @@ impl Api {
         Api { cluster, agents: AgentChannels::new(credentials), transfers, audit, caller: None }
     }
 
-    /// Registers all API services. Only users may call them, except `NodeSecretService` and `AccessService`, which are
-    /// for nodes, and `JoinService`, which is for new machines.
+    /// Registers all API services. Only users may call them, except `NodeSecretService`, `AccessService` and
+    /// `ShutdownService`, which are for nodes, and `JoinService`, which is for new machines.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
             ($($module:ident::$server:ident),+) => {$(
@@ -113,6 +115,7 @@ impl Api {
             image_service_server::ImageServiceServer,
             ingress_service_server::IngressServiceServer,
             ip_pool_service_server::IpPoolServiceServer,
+            maintenance_service_server::MaintenanceServiceServer,
             migration_service_server::MigrationServiceServer,
             namespace_service_server::NamespaceServiceServer,
             node_service_server::NodeServiceServer,
@@ -130,6 +133,9 @@ impl Api {
         let access =
             AccessServiceServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(access, nodes_only));
+        let shutdown =
+            ShutdownServiceServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
+        routes.add_service(InterceptedService::new(shutdown, nodes_only));
         routes.add_service(join::server(self.clone()));
     }
 

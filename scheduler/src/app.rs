@@ -9,6 +9,7 @@ use crate::config::Config;
 use crate::endpoints::EndpointsService;
 use crate::ingress::IngressController;
 use crate::leader::Leader;
+use crate::maintenance::MaintenanceController;
 use crate::metrics::Exporter;
 use crate::raft::error::ReadError;
 use crate::raft::host::{self, HostError};
@@ -91,6 +92,9 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.spawn(trust::finish_rotations(cluster.clone()));
     background.spawn(endpoints.run());
     background.spawn(health::report(cluster.clone(), services.health.clone()));
+    background.spawn(
+        MaintenanceController { cluster: cluster.clone(), api: api.clone(), agents: agents.clone() }.run(),
+    );
     background.spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
     background.spawn(IngressController { cluster: cluster.clone(), agents: agents.clone() }.run());
     background.spawn(state_backup::run(cluster.clone(), config.state_backup.clone()));

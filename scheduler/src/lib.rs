@@ -17,6 +17,7 @@
 //! session           agent sessions: status reports in, assignments out
 //! endpoints         streams endpoint locations and the catalog to nodes
 //! backups           runs the backups of backup schedules on the leader
+//! maintenance       drives a rolling maintenance on the leader
 //! ingress           configures the ingress, and watches its certificates
 //! api               the user API: workloads, tasks, nodes, migrations, checkpoints, images
 //! schedulers        RPCs between schedulers
@@ -58,6 +59,7 @@ pub mod health;
 pub mod ingress;
 pub mod instruments;
 pub mod leader;
+pub mod maintenance;
 pub mod membership;
 pub mod metrics;
 pub mod notifier;

@@ -1,14 +1,14 @@
 #!/bin/bash
-# Builds the VM images, the binaries and the kernel tier's tests, then runs the VM tests: `run.sh [kernel|cluster]`.
-# Runs both tiers by default. Further arguments are passed to `dray-vm run`.
+# Builds the VM images, the binaries and the kernel tier's tests, then runs the VM tests: `run.sh [kernel|cluster|reboot]`.
+# Runs all tiers by default. Further arguments are passed to `dray-vm run`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 # Timeout per tier, in case something hangs. QEMU exits with the process that started it.
 readonly limit=100m
 
-tiers=(kernel cluster)
-case ${1-} in kernel | cluster)
+tiers=(kernel cluster reboot)
+case ${1-} in kernel | cluster | reboot)
     tiers=("$1")
     shift
     ;;
@@ -37,7 +37,7 @@ for tier in "${tiers[@]}"; do
         # Three emulated machines are slow even with a release build.
         make dist
         cargo build --locked --release --workspace --bin dray-vm
-        run=(target/release/dray-vm run cluster)
+        run=(target/release/dray-vm run "$tier")
     fi
     timeout --foreground "$limit" "${run[@]}" --repository "$PWD" "$@"
 done

@@ -30,10 +30,15 @@ pub(crate) struct ClusterSettings {
 
 /// Renders the configuration file of the daemon on one member (simulated machine) of a local cluster, or
 /// returns `None` if the member runs no daemon.
-pub(crate) fn config(layout: &Layout, member: Member, choices: &ClusterSettings) -> Option<String> {
+pub(crate) fn config(
+    layout: &Layout,
+    member: Member,
+    choices: &ClusterSettings,
+    clusterctl: &Path,
+) -> Option<String> {
     match member.role {
         Role::Scheduler => Some(scheduler(layout, member, choices)),
-        Role::Node => Some(agent(layout, member, choices)),
+        Role::Node => Some(agent(layout, member, choices, clusterctl)),
         Role::Client => (choices.hollow > 0).then(|| hollow(layout, choices.hollow)),
     }
 }
@@ -73,11 +78,12 @@ pub(crate) fn timing(chosen: &[(String, u64)], hollow: u32) -> Vec<(String, u64)
     slow.map(|(key, value)| (key.to_owned(), value)).chain(chosen.iter().cloned()).collect()
 }
 
-fn agent(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
+fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl: &Path) -> String {
     let top = entries([
         ("name", quoted(member)),
         ("data_dir", path(&layout.data_dir(member))),
         ("run_dir", quoted(RUN_DIR)),
+        ("boot_id_file", quoted(crate::layout::BOOT_ID_FILE)),
         ("listen", quoted(member.listen())),
         ("underlay_ip", quoted(member.underlay())),
         ("schedulers", schedulers(layout)),
@@ -86,7 +92,20 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings) -> String {
     let labels = choices.labels.iter().filter(|(node, _, _)| *node == member.number);
     let labels = entries(labels.map(|(_, key, value)| (quoted(key), quoted(value))));
     let capacity = entries([("cpu", quoted(&choices.cpu)), ("memory", quoted(&choices.memory))]);
-    format!("{top}\n[tls]\n{}\n[labels]\n{labels}\n[capacity]\n{capacity}", tls(layout, member))
+    // The defaults would upgrade and reboot the host.
+    let word = |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
+    let maintenance = entries([
+        (
+            "reboot_command",
+            quoted(format!("{} local --dir {} reboot {member}", word(clusterctl), word(&layout.dir))),
+        ),
+        ("upgrade_command", quoted("echo a local node has no packages of its own")),
+        ("allow_commands", true.to_string()),
+    ]);
+    format!(
+        "{top}\n[maintenance]\n{maintenance}\n[tls]\n{}\n[labels]\n{labels}\n[capacity]\n{capacity}",
+        tls(layout, member)
+    )
 }
 
 fn tls(layout: &Layout, member: Member) -> String {
@@ -114,7 +133,7 @@ mod tests {
 
     fn parse(member: Member, choices: &ClusterSettings) -> toml::Table {
         let layout = Layout { dir: "/tmp/a \"b\"".into(), schedulers: 3, nodes: 2 };
-        config(&layout, member, choices).unwrap().parse().unwrap()
+        config(&layout, member, choices, Path::new("clusterctl")).unwrap().parse().unwrap()
     }
 
     #[test]
@@ -142,6 +161,8 @@ mod tests {
         assert_eq!(table["name"].as_str(), Some("node-2"));
         assert_eq!(table["schedulers"].as_array().unwrap().len(), 3);
         assert_eq!(table["cgroup"].as_str(), Some("dray-local/node-2"));
+        let reboot = table["maintenance"]["reboot_command"].as_str();
+        assert_eq!(reboot, Some(r#"'clusterctl' local --dir '/tmp/a "b"' reboot node-2"#));
         assert_eq!(table["labels"].as_table().unwrap().len(), 1);
         assert_eq!(table["labels"]["example.com/zone"].as_str(), Some("z2"));
         assert_eq!(table["capacity"]["cpu"].as_str(), Some("2000m"));

@@ -13,7 +13,7 @@ use anyhow::{Result, anyhow};
 
 use super::external::HELPER_DIRS;
 use super::files::{entries, remove};
-use super::layout::{SOCKET, member_dirs, pins_dir};
+use super::layout::{Member, SOCKET, member_dirs, pins_dir};
 use super::process::{self, Process};
 use super::state::{ClusterRecord, lock, lock_file};
 use super::{cgroup, namespaces, owner};
@@ -71,6 +71,22 @@ pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)
         failures.extend(remove_files(dir, &resources, retain).err());
     }
     combine_errors(failures)
+}
+
+/// Ends a node's processes, and removes its cgroups and namespaces.
+pub(crate) fn power_off(record: &ClusterRecord, node: Member) -> Result<()> {
+    let layout = &record.layout;
+    let resources = HostResources {
+        dirs: vec![layout.member_dir(node)],
+        pins: vec![layout.mount_pin(node), layout.netns(node)],
+        cgroups: record.cgroups.iter().map(|dir| dir.join(node.to_string())).collect(),
+        mark: None,
+    };
+    stop_recorded(&resources, Retain::Nothing)?;
+    namespaces::thaw_volumes(&layout.mount_pin(node), &layout.dir)?;
+    kill_members(&resources)?;
+    cgroup::remove(&resources.cgroups)?;
+    remove_pins(&resources)
 }
 
 impl HostResources {

@@ -23,7 +23,7 @@ use container_network::{NetNs, Netlink, VirtualSwitch};
 use ipnet::Ipv4Net;
 use nix::mount::{MsFlags, mount};
 
-use super::layout::{Layout, Role, UNDERLAY_PREFIX};
+use super::layout::{Layout, Member, Role, UNDERLAY_PREFIX};
 use super::namespaces;
 use super::process::{self, Process};
 use crate::binaries::Binaries;
@@ -50,14 +50,20 @@ pub(crate) async fn join(layout: &Layout, binaries: &Binaries) -> Result<()> {
     let wire = VirtualSwitch::ensure(&fabric).await?;
     wire.ensure_address(Ipv4Net::new(GATEWAY, UNDERLAY_PREFIX)?).await?;
     for member in layout.members() {
-        Netlink::open_in(&NetNs::open(&layout.netns(member))?)?.add_default_route(GATEWAY, None).await?;
-        if member.role == Role::Node {
-            namespaces::inside(layout, member, || replace_resolvers(layout))?;
-        }
+        join_member(layout, member).await?;
     }
     let dir = layout.dir.as_os_str();
     let arguments = ["local", "--dir"].map(OsStr::new).into_iter().chain([dir, OsStr::new("ports")]);
     start(layout, HELPER_DIRS[1], &binaries.clusterctl, &arguments.collect::<Vec<_>>())
+}
+
+/// Gives one machine its default route and its resolver.
+pub(crate) async fn join_member(layout: &Layout, member: Member) -> Result<()> {
+    Netlink::open_in(&NetNs::open(&layout.netns(member))?)?.add_default_route(GATEWAY, None).await?;
+    if member.role == Role::Node {
+        namespaces::inside(layout, member, || replace_resolvers(layout))?;
+    }
+    Ok(())
 }
 
 /// Starts a helper process in the host's namespaces, unless it is already running.

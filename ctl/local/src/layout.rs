@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::files::entries;
 
+/// The file, in a node's own `/run`, that stands in for the kernel's boot ID.
+pub(crate) const BOOT_ID_FILE: &str = "/run/boot_id";
+
 /// Default directory of a local cluster.
 pub const DEFAULT_DIR: &str = "/var/lib/dray/local";
 

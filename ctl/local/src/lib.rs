@@ -26,6 +26,7 @@ mod layout;
 mod namespaces;
 mod owner;
 mod process;
+mod reboot;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -135,6 +136,11 @@ impl Cluster {
             health::wait_until_listening(self.layout(), member).await?;
         }
         Ok(())
+    }
+
+    /// Simulates the reboot of a node: its tasks end, and its agent starts with only its data directory.
+    pub async fn reboot(&self, node: Member, binaries: &Binaries) -> Result<()> {
+        reboot::reboot(&self.record, node, binaries).await
     }
 
     /// Sends a signal to one scheduler or node agent of the local cluster. For SIGKILL, also waits for the

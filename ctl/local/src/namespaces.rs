@@ -18,7 +18,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
 use super::files::{entries, remove};
-use super::layout::{Layout, Member, NETNS_DIR, Role};
+use super::layout::{BOOT_ID_FILE, Layout, Member, NETNS_DIR, Role};
 
 /// A null argument for mount(2).
 const NONE: Option<&str> = None;
@@ -138,6 +138,8 @@ fn create_mount_namespace() -> Result<OwnedFd> {
         .context("failed to make / a slave mount")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("tmpfs"), "/run", Some("tmpfs"), flags, Some("mode=0755")).context("failed to mount /run")?;
+    fs::write(BOOT_ID_FILE, fs::read("/proc/sys/kernel/random/uuid")?)
+        .context("failed to write a boot ID")?;
     Ok(File::open("/proc/thread-self/ns/mnt")?.into())
 }
 

@@ -118,9 +118,11 @@ pub(crate) async fn bring_up(
     // Persist the record before creating anything, so that `down` finds everything if a later step fails.
     record.store()?;
     on_progress("generating certificates and configuration".to_owned());
-    write_files(record)?;
+    write_files(record, binaries)?;
     on_progress("creating network namespaces and the underlay network".to_owned());
-    create_network(layout).await?;
+    for member in layout.members() {
+        connect(layout, member).await?;
+    }
     let joined = if record.choices.is_isolated { Ok(()) } else { external::join(layout, binaries).await };
     let is_removed =
         |member: &Member| member.role == Role::Scheduler && record.removed.contains(&member.number);
@@ -163,11 +165,13 @@ pub(crate) fn open_dir(dir: &Path) -> Result<Flock<fs::File>> {
     state::lock(dir)
 }
 
-fn write_files(record: &ClusterRecord) -> Result<()> {
+fn write_files(record: &ClusterRecord, binaries: &Binaries) -> Result<()> {
     let layout = &record.layout;
     create_private_dir(&layout.dir.join("logs"))?;
     for member in layout.members() {
-        let Some(text) = config::config(layout, member, &record.choices) else { continue };
+        let Some(text) = config::config(layout, member, &record.choices, &binaries.clusterctl) else {
+            continue;
+        };
         create_private_dir(&layout.data_dir(member))?;
         let file = layout.config(member);
         // A daemon that is starting may be reading the file.
@@ -177,15 +181,14 @@ fn write_files(record: &ClusterRecord) -> Result<()> {
     tls::ensure_certificates(layout)
 }
 
-async fn create_network(layout: &Layout) -> Result<()> {
+/// Creates a machine's namespaces unless they exist, and connects it to the underlay network.
+pub(crate) async fn connect(layout: &Layout, member: Member) -> Result<()> {
     let wire = VirtualSwitch::ensure(&namespaces::ensure_netns(&layout.fabric())?).await?;
-    for member in layout.members() {
-        let machine = namespaces::ensure_netns(&layout.netns(member))?;
-        let address = Ipv4Net::new(member.underlay(), UNDERLAY_PREFIX)?;
-        wire.ensure_cable(&member.to_string(), &machine, address).await?;
-        if member.role == Role::Node {
-            namespaces::ensure_mount_namespace(layout, member)?;
-        }
+    let machine = namespaces::ensure_netns(&layout.netns(member))?;
+    let address = Ipv4Net::new(member.underlay(), UNDERLAY_PREFIX)?;
+    wire.ensure_cable(&member.to_string(), &machine, address).await?;
+    if member.role == Role::Node {
+        namespaces::ensure_mount_namespace(layout, member)?;
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
-//! `cluster`: creates, recovers or resumes a cluster, shows its status, and handles its key.
+//! `cluster`: creates, recovers or resumes a cluster, shows its status, reboots it, and handles its key.
 
 mod init;
 mod key;
+mod maintenance;
 pub(super) mod recovery;
 
 use super::style;
@@ -64,6 +65,15 @@ enum Command {
     Recover(recovery::RecoverArgs),
     /// Show how the nodes differ from a cluster that is on hold, and adopt what they run
     Resume(recovery::ResumeArgs),
+    /// Drain and reboot the machines, one at a time
+    #[command(after_help = maintenance::REBOOT_HELP)]
+    Reboot(maintenance::RebootArgs),
+    /// Drain, upgrade and reboot the machines, one at a time
+    #[command(after_help = maintenance::UPGRADE_HELP)]
+    Upgrade(maintenance::UpgradeArgs),
+    /// Show, pause, resume or cancel a rolling reboot or upgrade
+    #[command(after_help = maintenance::MAINTENANCE_HELP)]
+    Maintenance(maintenance::MaintenanceArgs),
     /// Print the cluster key, which a restore needs
     #[command(after_help = key::KEY_HELP)]
     Key,
@@ -88,6 +98,9 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         Command::Recover(args) => recovery::recover(args, &connection.client()?, out).await,
         Command::Resume(args) => recovery::resume(args, &connection.client()?, out).await,
         Command::Init(args) => init::run(args, connection.context.as_deref(), out).await,
+        Command::Reboot(args) => maintenance::reboot(args, &connection.client()?, out).await,
+        Command::Upgrade(args) => maintenance::upgrade(args, &connection.client()?, out).await,
+        Command::Maintenance(args) => maintenance::control(args, &connection.client()?, out).await,
         Command::Key => key::print(&connection.client()?, out).await,
         Command::RotateKey(args) => key::rotate(args, connection, out).await,
         Command::Certificate(args) => key::issue(args, &connection.client()?, out).await,

@@ -5,14 +5,14 @@ use crate::connections;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::migration::{is_finished, migration_stats, reason};
 use crate::output::progress::{Spinner, current_activity};
-use crate::output::{Printer, table};
+use crate::output::{Printer, enum_name, table};
 use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
 use dray_api::Object as _;
 use dray_client::{Client, Selection, WatchEvent, request_id};
 use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::{
-    BlockedTask, DrainNodeRequest, DrainNodeResponse, Event, Liveness, Migration, MigrationPhase, Node, Task,
-    TaskPhase,
+    BlockedTask, DrainMethod, DrainNodeRequest, DrainNodeResponse, Event, Liveness, Migration,
+    MigrationPhase, Node, Task, TaskPhase,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -37,6 +37,9 @@ Examples:
   # Drain a node, waiting at most 10 minutes
   clusterctl drain node-1 --timeout 10m
 
+  # Drain a spot machine that will be gone in two minutes
+  clusterctl drain node-1 --deadline 2m
+
   # Start a drain and return immediately
   clusterctl drain node-1 --no-wait
 
@@ -52,7 +55,7 @@ they have migrated. Ctrl-C only stops waiting; the drain continues.";
 const DRY_RUN_NOTE: &str = "tasks were not inspected for migration blockers; to check a task, run `clusterctl migrate TASK --dry-run`";
 
 const BLOCKED_TASKS_HINT: &str = "if a task cannot be migrated, `clusterctl restart WORKLOAD` restarts all tasks of its \
-    workload, discarding their memory; tasks without volumes then leave the node";
+    workload, discarding their memory; tasks without volumes then leave the node. With `migration.fallback: restart`, a drain does that";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -65,6 +68,9 @@ pub(crate) struct Args {
     /// Time to wait for external connections that are still routed through the node to close
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "no_wait")]
     connections: Option<Duration>,
+    /// Time until the machine goes down. Migrates several tasks at once, and freezes them longer if needed
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    deadline: Option<Duration>,
     /// Show which tasks would migrate without making changes
     #[arg(long)]
     dry_run: bool,
@@ -73,18 +79,25 @@ pub(crate) struct Args {
 impl Args {
     /// Returns the arguments of `clusterctl drain NODE`.
     pub(super) fn of(node: &str) -> Args {
-        Args { node: node.into(), wait: WaitFlags::default(), connections: None, dry_run: false }
+        Args {
+            node: node.into(),
+            wait: WaitFlags::default(),
+            connections: None,
+            deadline: None,
+            dry_run: false,
+        }
     }
 }
 
 /// Runs `clusterctl drain`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let node = &bare_name(ObjectKind::Node, &args.node)?;
-    let plan = drain(client, node, args.dry_run).await?;
+    let plan = drain(client, node, args.deadline, args.dry_run).await?;
     show(out, node, &plan, args.dry_run)?;
     if args.dry_run {
         out.note(DRY_RUN_NOTE);
-        return Ok(if plan.blocked.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+        let is_late = plan.fallbacks.iter().any(|fallback| fallback.method() == DrainMethod::Late);
+        return Ok(if plan.blocked.is_empty() && !is_late { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
     if !args.wait.is_enabled() {
         return Ok(ExitCode::SUCCESS);
@@ -145,16 +158,33 @@ fn still_draining_note(node: &str) -> String {
     format!("node/{node} is still draining; to cancel, run `clusterctl uncordon {node}`")
 }
 
-async fn drain(client: &Client, node: &str, validate_only: bool) -> anyhow::Result<DrainNodeResponse> {
-    let request =
-        DrainNodeRequest { name: node.into(), request_id: request_id(), validate_only, ..Default::default() };
+async fn drain(
+    client: &Client,
+    node: &str,
+    deadline: Option<Duration>,
+    validate_only: bool,
+) -> anyhow::Result<DrainNodeResponse> {
+    let request = DrainNodeRequest {
+        name: node.into(),
+        request_id: request_id(),
+        validate_only,
+        deadline: deadline.and_then(dray_proto::time::duration),
+        ..Default::default()
+    };
     Ok(client.call(async |channel| NodeServiceClient::new(channel).drain_node(request.clone()).await).await?)
 }
 
 fn show(out: &mut Printer, node: &str, plan: &DrainNodeResponse, dry_run: bool) -> anyhow::Result<()> {
     let dry = dry_suffix(dry_run);
     out.line(format_args!("node/{node} draining{dry}"))?;
-    let moving = plan.migrating.iter().map(|task| [task.clone(), "migrate".into(), String::new()]);
+    let moving = plan.migrating.iter().map(|task| {
+        match plan.fallbacks.iter().find(|fallback| fallback.task == *task) {
+            Some(fallback) => {
+                [task.clone(), enum_name::of(fallback.method()).to_string(), fallback.reason.clone()]
+            }
+            None => [task.clone(), "migrate".into(), String::new()],
+        }
+    });
     match table::plan(moving, &plan.blocked) {
         Some(table) => out.bytes(table.as_bytes())?,
         None => out.line("no tasks to migrate")?,
@@ -220,7 +250,7 @@ async fn refresh_plan(client: &Client, node: &str) -> anyhow::Result<DrainNodeRe
         let user = uncordon.filter(|event| !event.by.is_empty()).map_or("an unknown user", |event| &event.by);
         anyhow::bail!("drain of node/{node} was canceled: the node was uncordoned by {user}");
     }
-    drain(client, node, true).await
+    drain(client, node, None, true).await
 }
 
 fn names(blocked: &[BlockedTask]) -> BTreeSet<String> {

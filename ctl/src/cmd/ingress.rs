@@ -190,6 +190,7 @@ fn spec(args: &EnableArgs, floating_ip: Option<String>) -> Value {
     });
     json!({
         "floatingIP": floating_ip, "priority": 1000, "onNodeLoss": "restart", "update": { "minReady": "2s" },
+        "migration": { "timeout": "1m", "onTimeout": "force" },
         "template": { "containers": [container] },
     })
 }

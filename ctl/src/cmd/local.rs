@@ -129,6 +129,12 @@ enum Command {
         /// Scheduler or node name, such as scheduler-2 or node-1
         name: String,
     },
+    /// Simulate the reboot of a node, without draining it
+    #[command(after_help = "Examples:\n  clusterctl local reboot node-2")]
+    Reboot {
+        /// Node name, such as node-1
+        name: String,
+    },
     /// Disconnect a scheduler or node from the cluster network
     #[command(after_help = CUT_EXAMPLES)]
     Cut {
@@ -215,6 +221,10 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
         Command::Start { name } => {
             let cluster = open_existing(dir)?;
             cluster.start(member(&cluster, name)?, &Binaries::next_to_current_exe()?).await?;
+        }
+        Command::Reboot { name } => {
+            let cluster = open_existing(dir)?;
+            cluster.reboot(member(&cluster, name)?, &Binaries::next_to_current_exe()?).await?;
         }
         Command::Cut { name } => {
             let cluster = open_existing(dir)?;

@@ -161,6 +161,7 @@ impl MigrationParamsArgs {
         // Where a field is not set, the workload's setting applies.
         MigrationPolicy {
             automatic: None,
+            fallback: 0,
             mode: self.mode.map_or(0, |mode| mode as i32),
             timeout: self.copy_timeout.and_then(time::duration),
             downtime_budget: self.downtime_budget.and_then(time::duration),

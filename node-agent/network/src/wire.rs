@@ -45,7 +45,7 @@ impl VirtualSwitch {
     pub async fn ensure_cable(&self, port: &str, machine: &NetNs, address: Ipv4Net) -> Result<(), LinkError> {
         let inside = Netlink::open_in(machine)?;
         if inside.find(MACHINE_END).await?.is_none() {
-            self.replace_cable(port, machine).await?;
+            self.replace_cable(port, machine, address).await?;
         }
         self.join(port).await?;
         inside.bring_up("lo").await?;
@@ -74,9 +74,11 @@ impl VirtualSwitch {
 
     /// Creates the veth pair for a simulated machine. First deletes any old interface named `port`, because a
     /// veth can briefly outlive the deleted network namespace of its peer.
-    async fn replace_cable(&self, port: &str, machine: &NetNs) -> Result<(), LinkError> {
+    async fn replace_cable(&self, port: &str, machine: &NetNs, address: Ipv4Net) -> Result<(), LinkError> {
         self.netlink.delete(port).await?;
-        let inner = LinkUnspec::new_with_name(MACHINE_END).setns_by_fd(machine.raw()).build();
+        // Like a real machine, it has the same MAC address after a reboot.
+        let mac = [&[0x02, 0x77], &address.addr().octets()[..]].concat();
+        let inner = LinkUnspec::new_with_name(MACHINE_END).address(mac).setns_by_fd(machine.raw()).build();
         let cable = LinkVeth::new(port, MACHINE_END)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(inner)))
             .controller(self.switch)

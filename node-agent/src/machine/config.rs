@@ -10,6 +10,7 @@ use dray_proto::tls::CertificateFiles;
 use serde::Deserialize;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// A host directory that containers may mount: `/srv/photos` is read-only, `/srv/photos:rw` is writable.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -84,6 +85,12 @@ pub(crate) struct Config {
     /// Settings for migrations from and to this node.
     #[serde(default)]
     pub(crate) migration: MigrationConfig,
+    /// How the machine is upgraded, rebooted and shut down.
+    #[serde(default)]
+    pub(crate) maintenance: MaintenanceConfig,
+    /// The file whose contents change with each boot.
+    #[serde(default = "default_boot_id_file")]
+    pub(crate) boot_id_file: PathBuf,
     /// Whether this node's tasks may connect to non-Dray services on the cluster's nodes, such as a database.
     #[serde(default)]
     pub(crate) open_nodes: bool,
@@ -154,6 +161,32 @@ pub(crate) struct MigrationConfig {
     pub(crate) verify: VerifyMode,
 }
 
+/// How the machine is upgraded, rebooted and shut down.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct MaintenanceConfig {
+    pub(crate) reboot_command: String,
+    pub(crate) upgrade_command: String,
+    /// Whether admins may have other commands run.
+    pub(crate) allow_commands: bool,
+    /// How long a shutdown waits for the node's drain. Zero skips the drain.
+    #[serde(with = "dray_model::duration")]
+    pub(crate) shutdown_deadline: Duration,
+}
+
+impl Default for MaintenanceConfig {
+    fn default() -> Self {
+        MaintenanceConfig {
+            reboot_command: "systemctl reboot".into(),
+            upgrade_command: "apt-get update --error-on=any && DEBIAN_FRONTEND=noninteractive \
+                apt-get upgrade --yes --with-new-pkgs -o DPkg::Lock::Timeout=300 -o Dpkg::Options::=--force-confold"
+                .into(),
+            allow_commands: false,
+            shutdown_deadline: Duration::from_mins(2),
+        }
+    }
+}
+
 /// The VXLAN overlay between the nodes. Must be the same on all nodes of a cluster.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -182,6 +215,10 @@ fn default_tls() -> CertificateFiles {
     CertificateFiles::in_dir(installed::AGENT_CERTIFICATE_DIR.as_ref())
 }
 
+fn default_boot_id_file() -> PathBuf {
+    "/proc/sys/kernel/random/boot_id".into()
+}
+
 fn default_cgroup() -> PathBuf {
     "dray".into()
 }
@@ -195,6 +232,10 @@ impl Config {
     pub(crate) fn load(path: &Path) -> Result<Config> {
         let text = std::fs::read_to_string(path).failed_to("read", path)?;
         Config::parse(&text).with_context(|| format!("invalid configuration in {}", path.display()))
+    }
+
+    pub(crate) fn boot_id(&self) -> Result<String> {
+        Ok(std::fs::read_to_string(&self.boot_id_file).failed_to("read", &self.boot_id_file)?.trim().into())
     }
 
     fn parse(text: &str) -> Result<Config> {

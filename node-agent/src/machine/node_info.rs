@@ -26,7 +26,7 @@ pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &s
         );
     }
     Ok(NodeInfo {
-        boot_id: read("/proc/sys/kernel/random/boot_id")?.trim().into(),
+        boot_id: config.boot_id()?,
         labels: config.labels.clone(),
         capacity: ResourceAmounts {
             cpu_millis: config.capacity.cpu.map_or(u64::try_from(cpus).unwrap_or(1) * 1000, |cpu| cpu.0),
@@ -49,6 +49,7 @@ pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &s
             public_key: String::new(),
             mtu: 0,
             addresses: Vec::new(),
+            allows_commands: config.maintenance.allow_commands,
             counted: config.capacity.counted.clone(),
         },
     })

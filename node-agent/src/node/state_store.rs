@@ -12,8 +12,9 @@
 //! rebooted node still knows its cluster and how far the log had advanced, and can tell a restored cluster its tasks.
 
 use crate::files::{read_json, write_json, write_json_durably};
+use crate::machine::Config;
 use crate::machine::{NodeAddressing, private_dir};
-use anyhow::{Context, Result};
+use anyhow::Result;
 use dray_model::LogPosition;
 use dray_model::assignment::Assignment;
 use parking_lot::Mutex;
@@ -72,13 +73,14 @@ struct PositionOnly {
 }
 
 impl StateStore {
-    /// Opens the node's state directories. `dir` is created with root-only access; `run_dir` must already
-    /// exist.
-    pub(crate) fn open(dir: PathBuf, run_dir: PathBuf) -> Result<StateStore> {
+    /// Opens the node's state directories. The run directory must already exist.
+    pub(crate) fn open(config: &Config) -> Result<StateStore> {
+        StateStore::at(config.data_dir.join("state"), config.run_dir.clone(), config.boot_id()?)
+    }
+
+    fn at(dir: PathBuf, run_dir: PathBuf, boot_id: String) -> Result<StateStore> {
         private_dir(&dir)?;
-        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
-            .context("failed to read the boot ID")?;
-        Ok(StateStore { dir, run_dir, boot_id: boot_id.trim().into(), synced: Mutex::default() })
+        Ok(StateStore { dir, run_dir, boot_id, synced: Mutex::default() })
     }
 
     fn membership_path(&self) -> PathBuf {
@@ -148,7 +150,7 @@ mod tests {
 
     fn open_store(dir: &Path) -> StateStore {
         std::fs::create_dir_all(dir.join("run")).unwrap();
-        StateStore::open(dir.join("state"), dir.join("run")).unwrap()
+        StateStore::at(dir.join("state"), dir.join("run"), "boot".into()).unwrap()
     }
 
     fn sample_state() -> PersistedState {

@@ -40,7 +40,7 @@ const TABLE: &[(Right, &str)] = &[
     ),
     (
         Right::Cluster(Viewer),
-        "ListConnections GetIpPool ListIpPools WatchIpPools GetRegistry ListRegistries WatchRegistries",
+        "ListConnections GetMaintenance GetIpPool ListIpPools WatchIpPools GetRegistry ListRegistries WatchRegistries",
     ),
     (
         Right::Namespace(Operator),
@@ -55,7 +55,7 @@ const TABLE: &[(Right, &str)] = &[
         Right::Cluster(Operator),
         "PutNamespace DeleteNamespace PutBackupSchedule DeleteBackupSchedule \
          PullImage PushImage SearchImages TagImage ExportImage ImportImage DeleteImage Commit \
-         CordonNode UncordonNode DrainNode TaintNode ConfigureBalancer Rebalance",
+         CordonNode UncordonNode DrainNode TaintNode ConfigureBalancer Rebalance PauseMaintenance CancelMaintenance",
     ),
     // An imported checkpoint or volume is parsed by CRIU or the kernel as root. A registry's settings decide where
     // its password is sent.
@@ -63,7 +63,7 @@ const TABLE: &[(Right, &str)] = &[
         Right::Cluster(Admin),
         "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode PutIpPool DeleteIpPool \
          BootstrapCluster AddScheduler RemoveScheduler CreateBackup RestoreCluster RecoverCluster ResumeCluster \
-         GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken ExportAuditLog \
+         StartMaintenance ResumeMaintenance GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken ExportAuditLog \
          CreateJoinToken GetJoinTokens DeleteJoinToken ApproveNode RevokeNode GetClusterKey RotateClusterKey",
     ),
 ];

@@ -119,6 +119,7 @@ structs! {
         bandwidth,
         verify,
         automatic = true,
+        fallback,
     }
     RestartPolicy {
         mode,

@@ -122,6 +122,11 @@ pub struct CheckpointStats {
 }
 
 impl Checkpoint {
+    /// Whether a drain has asked for the checkpoint, to restore its task on another node.
+    pub fn is_by_drain(&self) -> bool {
+        self.reason == CheckpointOrigin::Policy && !self.leave_running
+    }
+
     /// Whether the checkpoint can be restored.
     pub fn is_ready(&self) -> bool {
         self.phase == CheckpointPhase::Ready && !self.deleted

@@ -25,6 +25,7 @@ pub mod image;
 pub mod ingress;
 pub mod installed;
 pub mod job;
+pub mod maintenance;
 pub mod migration;
 pub mod multi_container;
 pub mod namespace;

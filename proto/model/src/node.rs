@@ -31,6 +31,8 @@ pub struct Node {
     /// When the drain started, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub draining_since_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_deadline: Option<DrainDeadline>,
     /// Whether an operator has marked the node for deletion. It is removed once its heartbeats have timed
     /// out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -56,6 +58,16 @@ pub struct Node {
     /// Only tasks that tolerate all of these taints run on the node. Written by users.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub taints: BTreeSet<String>,
+}
+
+/// When a draining node is expected to go down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainDeadline {
+    pub at_ms: u64,
+    /// Whether the node has asked for the drain, because its machine shuts down.
+    pub is_shutdown: bool,
+    /// Whether the node's next boot uncordons it, because no user has cordoned it.
+    pub ends_at_boot: bool,
 }
 
 /// New values of labels. `None` removes a label.
@@ -85,6 +97,7 @@ impl Node {
             cordoned: false,
             draining: false,
             draining_since_ms: 0,
+            drain_deadline: None,
             deleting: false,
             registered_ms: now_ms,
             silent: false,
@@ -187,6 +200,9 @@ pub struct Capabilities {
     /// The machine's addresses, each with the prefix of its network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<Ipv4Net>,
+    /// Whether a maintenance may run a user's shell command on the machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allows_commands: bool,
 }
 
 impl Capabilities {

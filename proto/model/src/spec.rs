@@ -608,6 +608,19 @@ pub struct MigrationPolicy {
     /// Whether the scheduler may migrate the tasks on its own to balance load. Does not affect drains and
     /// `migrate`.
     pub automatic: bool,
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub fallback: MigrationFallback,
+}
+
+/// What a drain does with a task that can't migrate.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MigrationFallback {
+    /// The task stays on its node.
+    #[default]
+    None,
+    /// The task restarts on another node, unless it has volumes.
+    Restart,
 }
 
 impl Default for MigrationPolicy {
@@ -622,6 +635,7 @@ impl Default for MigrationPolicy {
             bandwidth: None,
             verify: Verification::default(),
             automatic: true,
+            fallback: MigrationFallback::default(),
         }
     }
 }
@@ -660,6 +674,7 @@ impl MigrationPolicy {
             bandwidth: overrides.bandwidth.or(self.bandwidth),
             verify: overrides.verify.unwrap_or(self.verify),
             automatic: self.automatic,
+            fallback: self.fallback,
         }
     }
 }

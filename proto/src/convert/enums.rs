@@ -3,7 +3,8 @@
 use super::ValidationError;
 use crate::{internal, v1};
 use dray_model::{
-    balancer, checkpoint, event, health, image, ingress, job, migration, node, secret, spec, task, update,
+    balancer, checkpoint, event, health, image, ingress, job, maintenance, migration, node, secret, spec,
+    task, update,
 };
 
 /// Implements the conversions between a model enum and a protobuf enum, whose `UNSPECIFIED` is an error. A
@@ -40,6 +41,7 @@ enums! {
     health::Scheme = v1::Scheme { Http, Https }
     image::PullPolicy = v1::PullPolicy { IfNotPresent, Always, Never }
     job::ConcurrencyPolicy = v1::ConcurrencyPolicy { Forbid, Replace }
+    maintenance::MaintenancePhase = v1::MaintenancePhase { Running, Paused, Failed, Completed, Canceled }
     migration::FreezeTrigger = internal::FreezeTrigger { WhenReady, Wait, Now }
     migration::MigrationPhase = v1::MigrationPhase {
         Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed, Resumed, Filled, Cleaned, Aborted
@@ -51,6 +53,7 @@ enums! {
     secret::PutMode = v1::PutMode { Replace, Merge, Create }
     secret::SecretKind = internal::SecretKind { Secret, Config, Registry }
     spec::Egress = v1::Egress { All, None }
+    spec::MigrationFallback = v1::MigrationFallback { None, Restart }
     spec::MigrationMode = v1::MigrationMode { Auto, PreCopy = Precopy, StopCopy = Stopcopy, PostCopy = Postcopy, Never }
     spec::NodeLossPolicy = v1::NodeLossPolicy { Restart, Wait, Restore }
     spec::OnTimeout = v1::OnTimeout { Cancel, Force, PostCopy = Postcopy }

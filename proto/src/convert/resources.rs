@@ -64,6 +64,7 @@ impl From<Capabilities> for wire::NodeCapabilities {
             mtu: c.mtu,
             counted: c.counted,
             addresses: c.addresses.iter().map(ToString::to_string).collect(),
+            allows_commands: c.allows_commands,
         }
     }
 }
@@ -85,6 +86,7 @@ impl From<wire::NodeCapabilities> for Capabilities {
             mtu: c.mtu,
             counted: c.counted,
             addresses: c.addresses.iter().filter_map(|text| text.parse().ok()).take(ADDRESSES_MAX).collect(),
+            allows_commands: c.allows_commands,
             cpu_features: CpuFeatures {
                 flags: c.cpu_features.into_iter().collect(),
                 xsave_bytes: c.cpu_xsave_bytes,

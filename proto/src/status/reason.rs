@@ -97,6 +97,8 @@ reasons! {
     NoNodes = "NO_NODES", FailedPrecondition;
     /// The cluster's IP address range is exhausted.
     NoAddress = "NO_ADDRESS", ResourceExhausted;
+    /// Another maintenance is in progress, none is, or a machine can't go down.
+    MaintenanceRefused = "MAINTENANCE_REFUSED", FailedPrecondition;
 
     /// The schedulers have no leader. Nothing was changed; retry, preferably on another scheduler.
     NoLeader = "NO_LEADER", Unavailable;

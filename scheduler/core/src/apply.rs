@@ -18,6 +18,7 @@ mod failover;
 mod hold;
 mod images;
 mod jobs;
+mod maintenance;
 mod membership;
 mod migrations;
 mod namespaces;
@@ -164,6 +165,10 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::Cordon { node } => nodes::cordon(state, node),
         Op::Uncordon { node } => nodes::uncordon(state, node),
         Op::Drain { node } => nodes::drain(state, node),
+        Op::DrainWithin { node, within, is_shutdown } => {
+            nodes::drain_within(state, node, *within, *is_shutdown)
+        }
+        Op::Maintain(change) => maintenance::change(state, change),
         Op::RegisterNode { name, info } => nodes::register(state, name, info),
         Op::DeleteNode { node, force } => node_removal::delete(state, node, *force),
         Op::RemoveNode { node } => node_removal::remove(state, node),

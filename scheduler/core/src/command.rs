@@ -11,6 +11,7 @@ use dray_model::balancer::{BalancerMode, QuietHours};
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject};
 use dray_model::event::EventLevel;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
+use dray_model::maintenance::MaintenanceSpec;
 use dray_model::node::{Capabilities, LabelChanges, NodeInfo};
 use dray_model::object::{ObjectDefinition, StatusEntry};
 use dray_model::secret::{PutMode, SealedValues, SecretId};
@@ -20,6 +21,7 @@ use dray_model::{VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Who initiated a load balancing plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,6 +150,15 @@ pub enum Op {
     Uncordon { node: NodeName },
     /// Cordons a node and migrates its tasks to other nodes.
     Drain { node: NodeName },
+    /// Drains a node whose machine goes down after `within`.
+    DrainWithin {
+        node: NodeName,
+        within: Duration,
+        /// Whether the node asks for this itself.
+        is_shutdown: bool,
+    },
+    /// Starts, controls or advances a rolling maintenance.
+    Maintain(MaintenanceChange),
     /// Requests the migration of tasks. Multiple tasks form a migration group: they are frozen together, and
     /// either all migrate or none does.
     CreateMigration {
@@ -441,6 +452,31 @@ pub enum Op {
     },
     /// Removes a deleted workload that has no tasks left.
     RemoveWorkload { name: WorkloadName },
+}
+
+/// A change to the rolling maintenance. Those with an `attempt` are the leader's, and are refused in any other attempt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MaintenanceChange {
+    Start {
+        spec: MaintenanceSpec,
+        nodes: Vec<NodeName>,
+    },
+    Pause,
+    Resume,
+    Cancel,
+    /// Begins the next step.
+    Advance {
+        attempt: u64,
+    },
+    /// Records what the step waits for.
+    Note {
+        attempt: u64,
+        message: String,
+    },
+    Fail {
+        attempt: u64,
+        message: String,
+    },
 }
 
 /// What has changed on a node, according to its agent.

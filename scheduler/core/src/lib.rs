@@ -25,6 +25,7 @@ pub mod hash;
 pub mod ingress;
 pub mod liveness;
 pub mod load;
+pub mod maintenance;
 pub mod membership;
 mod migration_group;
 pub mod outcome;

@@ -5,6 +5,7 @@
 
 pub(crate) mod checkpointing;
 mod constraints;
+mod deadline;
 mod draining;
 mod migration;
 mod params;
@@ -15,8 +16,9 @@ mod tally;
 pub mod waiting;
 
 pub(crate) use constraints::{Constraints, SoftRuleScore, mebibytes};
-pub use draining::{DrainPlan, plan_drain};
-pub(crate) use draining::{has_no_state_to_migrate, to_drain};
+pub(crate) use deadline::TimeSlot;
+pub(crate) use draining::{Departure, departure, has_no_state_to_migrate, time_slots, to_drain};
+pub use draining::{DrainMethod, DrainPlan, plan_drain};
 pub use migration::{FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets};
 pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};
 pub(crate) use params::{best_engine, checkpoint_params};

@@ -74,10 +74,13 @@ impl Default for PlannerConfig {
 
 impl PlannerConfig {
     /// Returns the limit on concurrent migrations for a node or a pair of nodes.
-    fn limit(&self, scope: LimitScope<'_>) -> u32 {
+    fn limit(&self, state: &State, scope: LimitScope<'_>) -> u32 {
         match scope {
             LimitScope::Node(node) => {
-                self.node_migration_limits.get(node).copied().unwrap_or(self.migrations_per_node)
+                let deadline = state.node(node).and_then(|node| node.drain_deadline);
+                let default =
+                    self.migrations_per_node.max(deadline.map_or(0, |_| drain::DEADLINE_MIGRATIONS.into()));
+                self.node_migration_limits.get(node).copied().unwrap_or(default)
             }
             LimitScope::Link(..) => self.migrations_per_link.unwrap_or(u32::MAX),
         }

@@ -287,6 +287,9 @@ pub enum Refusal {
     /// The command belongs to an agent session that was declared lost or replaced by a newer one.
     #[error("session {session} of node {node} has expired; the agent must register again")]
     SessionExpired { node: NodeName, session: u64 },
+    /// A rolling maintenance can't be started or changed.
+    #[error("{problem}")]
+    Maintenance { problem: String },
     /// The cluster state changed between planning the command and applying it from the Raft log.
     #[error("the cluster changed after the scheduler planned this step, which assumed that {what}")]
     Stale {

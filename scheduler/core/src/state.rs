@@ -52,6 +52,7 @@ use dray_model::address::ClusterCidr;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
+use dray_model::maintenance::Maintenance;
 use dray_model::object::StoredObject;
 use dray_model::resources::ResourceAmounts;
 use dray_model::secret::Secret;
@@ -90,6 +91,7 @@ pub struct StateTables {
     pub(crate) witness_sets: WitnessSets,
     #[serde(default)]
     pub(crate) balancer: BalancerSettings,
+    pub(crate) maintenance: Option<Arc<Maintenance>>,
     pub(crate) volumes: Volumes,
     pub(crate) service_addresses: AddressPool,
     /// Secrets of all kinds (including configs), keyed by `KIND/NAME`.
@@ -142,6 +144,7 @@ impl State {
             checkpoints: OrdMap::new(),
             witness_sets: WitnessSets::default(),
             balancer: BalancerSettings::default(),
+            maintenance: None,
             volumes: Volumes::default(),
             service_addresses: AddressPool::new(cidr.services()),
             secrets: OrdMap::new(),
@@ -188,6 +191,16 @@ impl State {
     /// Returns the load balancer's settings.
     pub fn balancer(&self) -> &BalancerSettings {
         &self.tables.balancer
+    }
+
+    /// Returns the latest rolling maintenance.
+    pub fn maintenance(&self) -> Option<&Maintenance> {
+        self.tables.maintenance.as_deref()
+    }
+
+    /// Returns the rolling maintenance that is running, paused or failed.
+    pub fn open_maintenance(&self) -> Option<&Maintenance> {
+        self.maintenance().filter(|maintenance| !maintenance.is_finished())
     }
 
     /// Returns the workloads that have an `affinity.with` or `affinity.awayFrom` rule.

@@ -156,6 +156,7 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         | Op::Cordon { node }
         | Op::Uncordon { node }
         | Op::Drain { node }
+        | Op::DrainWithin { node, .. }
         | Op::DeleteNode { node, .. } => vec![format!("node/{node}")],
         Op::ChangeTrust(TrustChange::Approve { node, .. } | TrustChange::Revoke { node }) => {
             vec![format!("node/{node}")]

@@ -92,6 +92,7 @@ fn reason(refusal: &Refusal) -> Reason {
         R::NoAddress { .. } => Reason::NoAddress,
         R::Trust(error) => trust_reason(error),
         R::Membership(_) => Reason::MembershipRefused,
+        R::Maintenance { .. } => Reason::MaintenanceRefused,
         R::ClusterOnHold => Reason::ClusterOnHold,
         R::ClusterNotOnHold => Reason::ClusterNotOnHold,
         R::NodesMissing { .. } => Reason::NodesMissing,

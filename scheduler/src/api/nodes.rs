@@ -12,12 +12,14 @@ use dray_model::ids::NodeName;
 use dray_model::spec::Labels;
 use dray_model::validate::{is_label_key, label_violations};
 use dray_proto::internal::ConnectionsRequest;
+use dray_proto::time::WireTime as _;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use imbl::OrdMap;
-use scheduler_core::place::{ClusterSnapshot, DrainPlan, plan_drain};
+use scheduler_core::place::{ClusterSnapshot, DrainMethod, DrainPlan, plan_drain};
 use scheduler_core::{Change, Op, Refusal, State, conditions, floating_ips};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use tonic::{Request, Response, Status};
 use wire::node_service_server::NodeService;
 
@@ -87,17 +89,24 @@ impl NodeService for Api {
         &self,
         request: Request<wire::DrainNodeRequest>,
     ) -> RpcResult<wire::DrainNodeResponse> {
-        let wire::DrainNodeRequest { name, etag, request_id, validate_only } = request.into_inner();
+        let wire::DrainNodeRequest { name, etag, request_id, validate_only, deadline } = request.into_inner();
         let name = wire::Node::id(&name)?;
-        let op = if_match(wire::Node::change(&name), &etag, Op::Drain { node: name.clone() });
+        let op = match deadline.map(|_| Duration::from_millis(deadline.ms())) {
+            None => Op::Drain { node: name.clone() },
+            Some(within) if within.as_secs() == 0 => return Err(invalid("deadline", "must be at least 1s")),
+            Some(within) => Op::DrainWithin { node: name.clone(), within, is_shutdown: false },
+        };
+        let op = if_match(wire::Node::change(&name), &etag, op);
         self.read_barrier().await?;
         let loads = usage::loads(&self.cluster).await;
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
-        let DrainPlan { leaving, blocked } = plan_drain(ClusterSnapshot::with_loads(&state, &loads), &name);
+        let DrainPlan { leaving, blocked, fallbacks } =
+            plan_drain(ClusterSnapshot::with_loads(&state, &loads), &name);
         Ok(Response::new(wire::DrainNodeResponse {
             node: self.find(&state, &name),
             migrating: leaving.into_iter().map(String::from).collect(),
             blocked: blocked.into_iter().map(render_blocked).collect(),
+            fallbacks: fallbacks.into_iter().map(render_fallback).collect(),
         }))
     }
 
@@ -106,18 +115,41 @@ impl NodeService for Api {
         request: Request<wire::ListConnectionsRequest>,
     ) -> RpcResult<wire::ListConnectionsResponse> {
         let (node, state) = (wire::Node::id(&request.get_ref().name)?, self.snapshot().await?);
-        let address = state.require_node(&node).map_err(refusal_status)?.info.peer_address;
-        let response = self.agents.peer_client(&node, address)?.connections(ConnectionsRequest {}).await;
+        self.connections(&state, &node).await.map(Response::new)
+    }
+}
+
+impl Api {
+    /// Asks a node for the external connections that depend on it.
+    pub(crate) async fn connections(
+        &self,
+        state: &State,
+        node: &NodeName,
+    ) -> Result<wire::ListConnectionsResponse, Status> {
+        let address = state.require_node(node).map_err(refusal_status)?.info.peer_address;
+        let response = self.agents.peer_client(node, address)?.connections(ConnectionsRequest {}).await;
         let mut response = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        let all = state.tasks().values().map(|task| (task.ip, &task.id)).chain(floating_ips::holders(&state));
+        let all = state.tasks().values().map(|task| (task.ip, &task.id)).chain(floating_ips::holders(state));
         let names: BTreeMap<_, _> = all.map(|(address, task)| (address.to_string(), task)).collect();
         for connections in &mut response.items {
             if let Some(name) = names.get(&connections.task) {
                 connections.task = name.to_string();
             }
         }
-        Ok(Response::new(response))
+        Ok(response)
     }
+}
+
+fn render_fallback(
+    (task, (method, reason)): (dray_model::TaskId, (DrainMethod, String)),
+) -> wire::DrainFallback {
+    let method = match method {
+        DrainMethod::PostCopy => wire::DrainMethod::Postcopy,
+        DrainMethod::Checkpoint => wire::DrainMethod::Checkpoint,
+        DrainMethod::Restart => wire::DrainMethod::Restart,
+        DrainMethod::Late => wire::DrainMethod::Late,
+    };
+    wire::DrainFallback { task: task.into(), method: method.into(), reason }
 }
 
 impl Kind for wire::Node {

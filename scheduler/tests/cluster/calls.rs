@@ -319,3 +319,31 @@ async fn host_says_that_the_ingress_is_not_enabled() {
         wire::ingress_service_client::IngressServiceClient::new(admin).wait_ingress(wait).await.unwrap_err();
     assert!(refused.message().contains("clusterctl ingress enable"), "{refused}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn maintenance_is_started_paused_resumed_and_canceled() {
+    use wire::MaintenancePhase::{Canceled, Paused, Running};
+    let (lab, admin) = TestCluster::start_single().await;
+    live_node(&lab, "node-1").await;
+    let mut client = wire::maintenance_service_client::MaintenanceServiceClient::new(admin);
+    let start = |command: &str| {
+        message!(StartMaintenanceRequest { reboot: true, allow_outage: true, command: command })
+    };
+    assert_eq!(reason(client.get_maintenance(wire::GetMaintenanceRequest {}).await), Reason::NotFound);
+    let refused = client.start_maintenance(start("id")).await.unwrap_err();
+    assert!(refused.message().contains("allow_commands"), "{refused}");
+    assert_eq!(client.start_maintenance(start("")).await.unwrap().get_ref().machines.len(), 1);
+    assert_eq!(reason(client.start_maintenance(start("")).await), Reason::MaintenanceRefused);
+    assert_eq!(
+        client.pause_maintenance(wire::PauseMaintenanceRequest::default()).await.unwrap().get_ref().phase(),
+        Paused
+    );
+    assert_eq!(
+        client.resume_maintenance(wire::ResumeMaintenanceRequest::default()).await.unwrap().get_ref().phase(),
+        Running
+    );
+    assert_eq!(
+        client.cancel_maintenance(wire::CancelMaintenanceRequest::default()).await.unwrap().get_ref().phase(),
+        Canceled
+    );
+}

@@ -21,6 +21,10 @@ const CLUSTER: Tests = &[
         "calls::host_says_that_the_ingress_is_not_enabled",
         "GetIngress ListIngresses WatchIngresses WaitIngress",
     ),
+    (
+        "calls::maintenance_is_started_paused_resumed_and_canceled",
+        "GetMaintenance StartMaintenance PauseMaintenance ResumeMaintenance CancelMaintenance",
+    ),
     ("calls::ip_pools_do_not_overlap", "GetIpPool ListIpPools WatchIpPools PutIpPool DeleteIpPool"),
     ("calls::balancer_is_configured_and_explains_a_node", "GetBalancer ConfigureBalancer Explain"),
     (

@@ -169,6 +169,13 @@ impl PeerService for FakePeer {
         not_implemented()
     }
 
+    async fn run_command(
+        &self,
+        _: Request<internal::RunCommandRequest>,
+    ) -> Result<Response<internal::RunCommandResponse>, Status> {
+        not_implemented()
+    }
+
     async fn inspect_ingress(
         &self,
         _: Request<internal::InspectIngressRequest>,

@@ -27,6 +27,7 @@ pub mod outside;
 pub mod postgres;
 mod privacy;
 pub mod process;
+pub mod promise;
 pub mod registry;
 pub mod shop;
 pub mod soak;

@@ -32,9 +32,27 @@ const TOTALS_QUERY: &str = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) 
     (SELECT coalesce(sum(checksum_failures), 0) FROM pg_stat_database)
     FROM (SELECT coalesce(sum(delta), 0) AS s, count(*) AS n FROM pgbench_history) AS history";
 
+/// A container with PostgreSQL's client tools.
+pub trait PostgresClient {
+    /// The server's name or address.
+    fn host(&self) -> Result<String>;
+    /// Runs a shell script in the container, and returns its output.
+    fn shell(&self, script: &str) -> Result<String>;
+}
+
+impl PostgresClient for AppFixture<'_> {
+    fn host(&self) -> Result<String> {
+        Ok(self.ip()?.to_string())
+    }
+
+    fn shell(&self, script: &str) -> Result<String> {
+        self.run(script)
+    }
+}
+
 /// Returns the connection flags for PostgreSQL's client tools.
-fn connection_flags(stage: &AppFixture<'_>) -> Result<String> {
-    Ok(format!("-h {} -U postgres", stage.ip()?))
+fn connection_flags(stage: &impl PostgresClient) -> Result<String> {
+    Ok(format!("-h {} -U postgres", stage.host()?))
 }
 
 /// Waits up to a minute for PostgreSQL, then creates pgbench's tables. Each unit of `scale` adds 100,000
@@ -49,12 +67,12 @@ pub fn init_pgbench(stage: &AppFixture<'_>, scale: u32) -> Result<()> {
 }
 
 /// Returns a script that runs pgbench until `/tmp/stop` exists, and then prints pgbench's summary.
-pub fn pgbench_script(stage: &AppFixture<'_>) -> Result<String> {
+pub fn pgbench_script(stage: &impl PostgresClient, flags: &str) -> Result<String> {
     let host = connection_flags(stage)?;
     // pgbench treats SIGALRM as the end of its run time, so each connection finishes its transaction.
     Ok(format!(
         "rm -f {LOG}*
-        pgbench {host} -n -c {CONNECTIONS} -j 2 -T 7200 -l --log-prefix={LOG} >/tmp/said 2>&1 & p=$!
+        pgbench {host} {flags} -n -c {CONNECTIONS} -j 2 -T 7200 -l --log-prefix={LOG} >/tmp/said 2>&1 & p=$!
         while [ ! -e /tmp/stop ] && kill -0 $p 2>/dev/null; do sleep 0.2; done
         kill -ALRM $p; wait $p; code=$?; cat /tmp/said; exit $code"
     ))
@@ -62,9 +80,13 @@ pub fn pgbench_script(stage: &AppFixture<'_>) -> Result<String> {
 
 /// Builds client statistics from pgbench's summary and transaction log. `last` is the number of transactions
 /// that the server holds.
-pub fn pgbench_stats(stage: &AppFixture<'_>, summary: &str, totals: DatabaseTotals) -> Result<ClientStats> {
+pub fn pgbench_stats(
+    stage: &impl PostgresClient,
+    summary: &str,
+    totals: DatabaseTotals,
+) -> Result<ClientStats> {
     let slow =
-        stage.run(&format!("cat {LOG}.* | awk '$3 >= {SLOW_TRANSACTION_US} {{ print $3, $5, $6 }}'"))?;
+        stage.shell(&format!("cat {LOG}.* | awk '$3 >= {SLOW_TRANSACTION_US} {{ print $3, $5, $6 }}'"))?;
     let stalls = slow.lines().map(|line| {
         parse_slow_transaction(line).with_context(|| format!("invalid line in pgbench's log: {line:?}"))
     });
@@ -109,8 +131,8 @@ fn parse_slow_transaction(line: &str) -> Option<SlowReply> {
 }
 
 /// Runs the SQL consistency check.
-pub fn query_totals(stage: &AppFixture<'_>) -> Result<DatabaseTotals> {
-    let answer = stage.run(&format!("psql {} -A -t -c \"{TOTALS_QUERY}\"", connection_flags(stage)?))?;
+pub fn query_totals(stage: &impl PostgresClient) -> Result<DatabaseTotals> {
+    let answer = stage.shell(&format!("psql {} -A -t -c \"{TOTALS_QUERY}\"", connection_flags(stage)?))?;
     parse_totals(answer.trim()).with_context(|| format!("unexpected psql output: {answer}"))
 }
 
@@ -128,10 +150,10 @@ fn parse_totals(line: &str) -> Option<DatabaseTotals> {
 }
 
 /// Runs `pg_amcheck` to verify the structure of every table and index, and that every row is indexed.
-pub fn check_files(stage: &AppFixture<'_>) -> Result<()> {
+pub fn check_files(stage: &impl PostgresClient) -> Result<()> {
     let check =
         format!("pg_amcheck {} --install-missing --heapallindexed postgres", connection_flags(stage)?);
-    stage.run(&check).context("pg_amcheck failed").map(drop)
+    stage.shell(&check).context("pg_amcheck failed").map(drop)
 }
 
 /// Checks that pgbench saw no errors, and that no transaction was lost, duplicated or corrupted.

@@ -37,11 +37,12 @@ impl Traffic {
     }
 }
 
-/// Returns the manifest of a pool on a local cluster's network.
+/// Returns the manifest of a pool on the /24 network of its addresses.
 #[must_use]
 pub fn pool(addresses: &str) -> String {
+    let net = addresses.split('.').take(3).collect::<Vec<_>>().join(".");
     format!(
-        "{{apiVersion: dray/v1, kind: IpPool, metadata: {{name: lan}}, spec: {{network: 10.77.0.0/24, addresses: [{addresses}]}}}}"
+        "{{apiVersion: dray/v1, kind: IpPool, metadata: {{name: lan}}, spec: {{network: {net}.0/24, addresses: [{addresses}]}}}}"
     )
 }
 
@@ -88,7 +89,7 @@ impl Cluster {
     /// Starts the clients with a number of WebSockets and of workers, which send at least `requests` requests.
     pub fn start_clients(&self, host: &str, [websockets, workers, requests]: [u32; 3]) -> Result<Script> {
         let [ca, websockets, workers, requests] = [
-            self.ingress_ca()?.display().to_string(),
+            self.ctl(&["ingress", "ca"])?,
             websockets.to_string(),
             workers.to_string(),
             requests.to_string(),

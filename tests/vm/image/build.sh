@@ -14,7 +14,7 @@ readonly release=bookworm
 readonly guest_packages=(
     systemd systemd-sysv udev dbus kmod qemu-guest-agent
     iproute2 iputils-ping nftables wireguard-tools busybox-static procps
-    openssh-server openssh-client
+    openssh-server openssh-client python3
     ca-certificates tini restic # the packages depend on them, and the VMs cannot download them
 )
 

@@ -24,18 +24,26 @@ const TIMING: &str = "timing={tick_ms=250,heartbeat_ms=2000,lease_ms=24000,loss_
 pub struct VmCluster {
     /// The VMs, ordered by number.
     pub machines: Vec<Machine>,
+    /// The VM outside the cluster.
+    pub client: Option<Machine>,
 }
 
 impl VmCluster {
     /// Boots the VMs, without installing Dray.
     pub fn boot(paths: &VmPaths, size: VmSpec) -> Result<VmCluster> {
-        let machines: Vec<Machine> =
-            (1..=size.machines).map(|number| Machine::new(number, size, paths)).collect::<Result<_>>()?;
+        let numbers = 1..=size.machines + u8::from(size.has_client);
+        let mut machines: Vec<Machine> =
+            numbers.map(|number| Machine::new(number, size, paths)).collect::<Result<_>>()?;
         switch::connect(&machines.iter().map(Machine::socket).collect::<Vec<_>>())?;
-        let mut cluster = VmCluster { machines };
-        cluster.machines.iter_mut().try_for_each(|machine| machine.power_on(Kernel::Stable))?;
-        cluster.machines.iter().try_for_each(Machine::await_boot)?;
-        Ok(cluster)
+        machines.iter_mut().try_for_each(|machine| machine.power_on(Kernel::Stable))?;
+        machines.iter().try_for_each(Machine::await_boot)?;
+        let client = machines.pop_if(|_| size.has_client);
+        Ok(VmCluster { machines, client })
+    }
+
+    /// Returns the admin's machine: the client, or else the first VM.
+    pub fn admin(&self) -> Result<Guest> {
+        self.client.as_ref().map_or_else(|| self.guest(1), |client| Ok(client.guest()))
     }
 
     /// Returns the VM with this number, counting from 1.
@@ -66,13 +74,13 @@ impl VmCluster {
 
     /// Sets each VM's hostname and address, and mounts the payload disk.
     pub fn prepare_all(&self) -> Result<()> {
-        self.machines.iter().try_for_each(prepare)
+        self.machines.iter().chain(&self.client).try_for_each(prepare)
     }
 
-    /// Makes the VMs a cluster with the three commands of `docs/install.md`. The first VM is also the admin's machine.
+    /// Makes the VMs a cluster with the three commands of `docs/install.md`.
     pub fn install(&self) -> Result<()> {
         self.prepare_all()?;
-        let admin = self.guest(1)?;
+        let admin = self.admin()?;
         let key =
             admin.run("ssh-keygen -q -t ed25519 -N '' -f /root/key && cat /root/key.pub", SHORT_TIMEOUT)?;
         for guest in self.machines.iter().map(Machine::guest) {
@@ -96,7 +104,7 @@ impl VmCluster {
         let ssh = "ssh -i /root/key -o StrictHostKeyChecking=accept-new";
         let variables =
             format!("DRAY_CONFIG=/root/dray.yaml DRAY_SSH='{ssh}' DRAY_PACKAGES={MOUNT}/packages");
-        self.guest(1)?.run(&format!("{variables} clusterctl {arguments}"), 2 * LONG_TIMEOUT)
+        self.admin()?.run(&format!("{variables} clusterctl {arguments}"), 2 * LONG_TIMEOUT)
     }
 
     /// Runs `clusterctl` in the first powered-on VM, and returns its output.
@@ -106,7 +114,7 @@ impl VmCluster {
         machine.guest().run(&format!("clusterctl {arguments}"), LONG_TIMEOUT)
     }
 
-    fn list<T: DeserializeOwned>(&self, kind: &str) -> Result<Vec<T>> {
+    pub(crate) fn list<T: DeserializeOwned>(&self, kind: &str) -> Result<Vec<T>> {
         let text = self.ctl(&format!("get {kind} -o json"))?;
         let list: List<T> = serde_json::from_str(&text)
             .with_context(|| format!("failed to parse clusterctl output {text:?}"))?;

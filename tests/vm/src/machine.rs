@@ -235,6 +235,8 @@ pub struct VmSpec {
     pub memory_mib: u32,
     /// The CPU model that QEMU emulates.
     pub cpu_model: &'static str,
+    /// Whether there is one more VM, outside the cluster.
+    pub has_client: bool,
 }
 
 #[cfg(test)]

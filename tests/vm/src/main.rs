@@ -23,7 +23,7 @@ struct Arguments {
 enum Command {
     /// Boot the VMs and run the test steps
     Run {
-        /// Test tier: a single VM, or a cluster of three
+        /// Test tier: a single VM, or a cluster of three with or without a client
         #[arg(value_enum)]
         tier: Tier,
         /// Root directory of the repository
@@ -56,15 +56,20 @@ enum Tier {
     Kernel,
     /// Three VMs: test a cluster
     Cluster,
+    /// Four VMs: reboot a cluster under a client's load
+    Reboot,
 }
 
 impl Tier {
     fn size(self) -> VmSpec {
         match self {
             // This VM runs an entire cluster.
-            Tier::Kernel => VmSpec { machines: 1, memory_mib: 3072, cpu_model: "max" },
+            Tier::Kernel => VmSpec { machines: 1, memory_mib: 3072, cpu_model: "max", has_client: false },
             // With the "max" CPU model, a boot takes 57 s of CPU time instead of 38 s.
-            Tier::Cluster => VmSpec { machines: 3, memory_mib: 1024, cpu_model: "Nehalem,+xsave" },
+            Tier::Cluster => {
+                VmSpec { machines: 3, memory_mib: 1024, cpu_model: "Nehalem,+xsave", has_client: false }
+            }
+            Tier::Reboot => VmSpec { memory_mib: 2048, has_client: true, ..Tier::Cluster.size() },
         }
     }
 
@@ -72,6 +77,7 @@ impl Tier {
         match self {
             Tier::Kernel => &kernel::STEPS,
             Tier::Cluster => &steps::STEPS,
+            Tier::Reboot => &steps::reboot::STEPS,
         }
     }
 
@@ -80,6 +86,7 @@ impl Tier {
         match self {
             Tier::Kernel => 2,
             Tier::Cluster => 4,
+            Tier::Reboot => 1,
         }
     }
 }

@@ -4,6 +4,7 @@
 pub mod cross_kernel;
 pub mod kernel;
 pub mod power;
+pub mod reboot;
 pub mod upgrade;
 
 use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};

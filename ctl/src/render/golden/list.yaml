@@ -41,6 +41,7 @@ items:
       onTimeout: cancel
       verify: state
       automatic: true
+      fallback: none
     update:
       order: stopFirst
       parallelism: 1
@@ -226,6 +227,7 @@ items:
     mtu: 0
     counted: {}
     addresses: []
+    allowsCommands: false
 - apiVersion: dray/v1
   kind: Migration
   metadata:
@@ -439,6 +441,7 @@ items:
         onTimeout: cancel
         verify: state
         automatic: true
+        fallback: none
       update:
         order: stopFirst
         parallelism: 1
@@ -511,6 +514,7 @@ items:
         onTimeout: cancel
         verify: state
         automatic: true
+        fallback: none
       update:
         order: stopFirst
         parallelism: 1
@@ -571,6 +575,7 @@ items:
         onTimeout: cancel
         verify: state
         automatic: true
+        fallback: none
       update:
         order: stopFirst
         parallelism: 1

@@ -293,6 +293,7 @@ enums!(
     job::ConcurrencyPolicy = ConcurrencyPolicy,
     secret::OnChange = OnChange,
     spec::Egress = Egress,
+    spec::MigrationFallback = MigrationFallback,
     spec::MigrationMode = MigrationMode,
     spec::NodeLossPolicy = NodeLossPolicy,
     spec::OnTimeout = OnTimeout,

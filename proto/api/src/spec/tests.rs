@@ -156,6 +156,7 @@ fn full() -> spec::WorkloadSpec {
             bandwidth: Some(MemoryBytes(50 << 20)),
             verify: spec::Verification::Contents,
             automatic: false,
+            fallback: spec::MigrationFallback::Restart,
         },
         on_node_loss: Some(spec::NodeLossPolicy::Restore),
         checkpoint: Some(spec::CheckpointPolicy { interval: Duration::from_secs(600), keep: 5 }),

@@ -106,6 +106,7 @@ pub(super) fn resume(state: &mut State, ignore_missing_nodes: bool, expected: Op
     state.identity_mut().resume(ignore_missing_nodes);
     state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);
     daemons::reassign_slots(state);
+    super::maintenance::pause_after_hold(state);
     for Difference { object, change } in &differences {
         state.warn(object, "Adopted", change);
     }

@@ -11,9 +11,10 @@ use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::{State, has_stopped};
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::node::{LabelChanges, NodeInfo};
+use dray_model::node::{DrainDeadline, LabelChanges, NodeInfo};
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// Registers a node agent's new session with the leader. The node keeps the tasks it owns; if it was declared
 /// lost since its last session, some may have been reassigned.
@@ -70,6 +71,7 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     let since_ms = if came_back { state.clock_ms() } else { old.since_ms };
     let mut node = Node { info: info.clone(), liveness: Liveness::Ready, since_ms, ..old.clone() };
     node.relabel();
+    let deadline = node.drain_deadline.take_if(|_| booted);
     if node != old {
         state.put_node(node);
     }
@@ -79,6 +81,9 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     set_silent(state, &name, false);
     if booted {
         restore_after_reboot(state, &name);
+    }
+    if deadline.is_some_and(|deadline| deadline.ends_at_boot) && !old.deleting {
+        let _exists = uncordon(state, &name);
     }
 }
 
@@ -220,7 +225,19 @@ pub(super) fn taint(
     Ok(Reply::Done)
 }
 
+/// Keeps a node that has drained itself cordoned after its next boot.
+fn keep_cordoned(state: &mut State, name: &NodeName) {
+    if let Some(deadline) =
+        state.node(name).and_then(|node| node.drain_deadline).filter(|deadline| deadline.ends_at_boot)
+    {
+        state.edit_node(name, |node| {
+            node.drain_deadline = Some(DrainDeadline { ends_at_boot: false, ..deadline })
+        });
+    }
+}
+
 pub(super) fn cordon(state: &mut State, name: &NodeName) -> OpResult {
+    keep_cordoned(state, name);
     if !state.require_node(name)?.cordoned {
         state.edit_node(name, |node| node.cordoned = true);
         state.info(name, "Cordoned", "node is unschedulable");
@@ -233,6 +250,7 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> OpResult {
         state.edit_node(name, |node| {
             node.cordoned = false;
             node.draining = false;
+            node.drain_deadline = None;
             node.left_by_drain = None;
             node.deleting = false;
         });
@@ -245,6 +263,7 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> OpResult {
 /// Marks a node as draining, which makes the planner migrate its tasks. [`crate::place::plan_drain`] previews
 /// the result.
 pub(super) fn drain(state: &mut State, name: &NodeName) -> OpResult {
+    keep_cordoned(state, name);
     if !state.require_node(name)?.draining {
         let now_ms = state.clock_ms();
         state.edit_node(name, |node| {
@@ -258,6 +277,32 @@ pub(super) fn drain(state: &mut State, name: &NodeName) -> OpResult {
             state.put_volume(require_fresh_snapshot(state, volume));
         }
     }
+    Ok(Reply::Done)
+}
+
+/// Drains a node with a deadline. Tasks that an earlier drain has given up on are tried again.
+pub(super) fn drain_within(
+    state: &mut State,
+    name: &NodeName,
+    within: Duration,
+    is_shutdown: bool,
+) -> OpResult {
+    let node = state.require_node(name)?;
+    let ends_at_boot =
+        is_shutdown && node.drain_deadline.map_or(!node.cordoned, |earlier| earlier.ends_at_boot);
+    let now_ms = state.clock_ms();
+    let at_ms = now_ms.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
+    drain(state, name)?;
+    state.edit_node(name, |node| {
+        node.draining_since_ms = now_ms;
+        node.drain_deadline = Some(DrainDeadline { at_ms, is_shutdown, ends_at_boot });
+    });
+    let why = if is_shutdown { "the machine is shutting down" } else { "the drain has a deadline" };
+    state.info(
+        name,
+        "DrainDeadline",
+        format!("{why}: {} left", humantime::format_duration(Duration::from_secs(within.as_secs()))),
+    );
     Ok(Reply::Done)
 }
 

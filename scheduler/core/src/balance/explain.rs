@@ -167,7 +167,8 @@ fn caveat(planner: &Planner<'_>) -> Option<Explanation> {
             Some(("Balancer", format!("mode is `{mode}`: only `clusterctl rebalance` starts migrations")))
         }
         (true, true) => {
-            Some(("Balancer", "quiet hours: no migrations for CPU contention or spread".into()))
+            let why = if planner.state.open_maintenance().is_some() { "maintenance" } else { "quiet hours" };
+            Some(("Balancer", format!("{why}: no migrations for CPU contention or spread")))
         }
         (true, false) => (mode == BalancerMode::Consolidate).then(|| {
             let text = "consolidation empties a node once all its tasks can migrate and have 5 min of metrics, \

@@ -99,7 +99,8 @@ impl<'a> Planner<'a> {
             snapshot: ClusterSnapshot::with_loads(state, loads),
             budgets: DisruptionBudgets::new(state),
             now_ms,
-            is_quiet: quiet_hours.is_some_and(|hours| hours.contains(now_ms)),
+            is_quiet: quiet_hours.is_some_and(|hours| hours.contains(now_ms))
+                || (trigger == RebalanceTrigger::Automatic && state.open_maintenance().is_some()),
             is_last_resort: false,
             search_budget: SEARCH_BUDGET,
             plan: BalancePlan::default(),

@@ -33,7 +33,7 @@ fn drained(state: &State, node: &Node) -> Condition {
         return Condition::failed(DRAINED, "Lost", "the node was lost while it was being drained");
     }
     let is_active = |m: &&Migration| !m.is_finished() && (m.source == *name || m.target == *name);
-    let DrainPlan { leaving, blocked } = plan_drain(ClusterSnapshot::new(state), name);
+    let DrainPlan { leaving, blocked, .. } = plan_drain(ClusterSnapshot::new(state), name);
     let left = format!("{} left to migrate from {name}", leaving.len());
     match state.migrations().values().find(is_active) {
         Some(Migration { id, task, target, .. }) => {

@@ -1,15 +1,23 @@
 //! Drain planning: which tasks leave a node, in which order, and which are blocked.
 
-use super::{ClusterSnapshot, MigrationRequest, check_migration, check_schedulable, leftovers};
+use super::{
+    ClusterSnapshot, Constraints, MigrationRequest, Ranking, TaskRequirements, TimeSlot, check_migration,
+    check_schedulable, checkpointing, deadline, leftovers,
+};
+use crate::checkpoints::{StartSource, chain};
 use crate::disruption_budget::check_disruption_budget;
 use crate::migration_group::drain_retries_exhausted;
 use crate::outcome::BlockedTask;
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::{State, has_stopped};
-use dray_model::ids::{NodeName, TaskId};
-use dray_model::{Task, TaskPhase};
+use dray_model::checkpoint::CheckpointOrigin;
+use dray_model::ids::{CheckpointName, NodeName, TaskId};
+use dray_model::spec::{MigrationFallback, NodeLossPolicy};
+use dray_model::{Checkpoint, DesiredState, Node, Task, TaskPhase};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The expected outcome of draining a node, given the current state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,15 +27,43 @@ pub struct DrainPlan {
     pub leaving: Vec<TaskId>,
     /// Tasks, and idle volumes named by their task, that can't leave the drained node, with the reasons.
     pub blocked: Vec<BlockedTask>,
+    /// The leaving tasks for which an ordinary migration won't do, with the reasons.
+    pub fallbacks: BTreeMap<TaskId, (DrainMethod, String)>,
+}
+
+/// What a drain does instead of an ordinary migration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DrainMethod {
+    PostCopy,
+    Checkpoint,
+    Restart,
+    /// Nothing else is allowed, so the task migrates last.
+    Late,
+}
+
+/// How a task can leave its node now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Departure {
+    Migrate,
+    /// By an incremental checkpoint on top of this one.
+    Checkpoint(CheckpointName),
+    /// By a restart, for this reason.
+    Restart(String),
 }
 
 /// Simulates a whole drain, with the same order and target choices as a real drain.
 pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPlan {
     let (state, mut plan) = (snapshot.state(), DrainPlan::default());
-    let check =
-        |task: &Task| (task.id.clone(), check_leaves(&mut snapshot, task).err().map(|why| why.to_string()));
-    let tasks = to_drain(state, node).into_iter().map(check);
-    for (task, blocker) in tasks.chain(idle_volumes_to_drain(state, node)) {
+    let mut blockers = idle_volumes_to_drain(state, node);
+    blockers
+        .extend(checkpoints_to_copy(state, node).map(|checkpoint| (checkpoint.subject.task.clone(), None)));
+    for slot in time_slots(&snapshot, node, state.clock_ms()) {
+        let (task, leaves) = (slot.task.id.clone(), check_leaves(&mut snapshot, &slot));
+        blockers.push((task.clone(), leaves.as_ref().err().map(ToString::to_string)));
+        plan.fallbacks
+            .extend(leaves.ok().flatten().and_then(|how| fallback(&slot, how)).map(|how| (task, how)));
+    }
+    for (task, blocker) in blockers {
         match blocker {
             None => plan.leaving.push(task),
             Some(reason) => plan.blocked.push(BlockedTask { task, reason }),
@@ -38,6 +74,47 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
     // A slot can appear more than once if it has detached volumes.
     plan.leaving.dedup();
     plan
+}
+
+fn fallback(slot: &TimeSlot<'_>, departure: Departure) -> Option<(DrainMethod, String)> {
+    Some(match departure {
+        Departure::Restart(why) => (DrainMethod::Restart, why),
+        Departure::Checkpoint(_) => (DrainMethod::Checkpoint, too_slow(slot)),
+        Departure::Migrate if slot.is_late => (DrainMethod::Late, too_slow(slot)),
+        Departure::Migrate => slot.overrides.mode.map(|_| (DrainMethod::PostCopy, too_slow(slot)))?,
+    })
+}
+
+fn too_slow(slot: &TimeSlot<'_>) -> String {
+    let pass = humantime::format_duration(Duration::from_secs(slot.transfer.as_secs() + 1));
+    format!("pre-copy may miss the deadline, with up to {pass} for one pass")
+}
+
+/// Returns the tasks that a drain must remove, in their order.
+pub(crate) fn time_slots<'a>(
+    snapshot: &ClusterSnapshot<'a>,
+    node: &NodeName,
+    now_ms: u64,
+) -> Vec<TimeSlot<'a>> {
+    let tasks = to_drain(snapshot.state(), node);
+    match snapshot.state().node(node).and_then(|node| node.drain_deadline) {
+        Some(until) => deadline::schedule(
+            snapshot,
+            tasks,
+            Duration::from_millis(until.at_ms.saturating_sub(now_ms)),
+            now_ms,
+        ),
+        None => tasks.into_iter().map(TimeSlot::unlimited).collect(),
+    }
+}
+
+/// Returns the checkpoints by which tasks are leaving a node, until another node has them.
+fn checkpoints_to_copy<'a>(state: &'a State, node: &'a NodeName) -> impl Iterator<Item = &'a Checkpoint> {
+    let suspended = state.tasks_on(node).filter_map(|task| task.suspended.as_ref());
+    let all =
+        suspended.chain(state.restoring().map(|(_, name)| name)).filter_map(|name| state.checkpoint(name));
+    let is_only_here = |one: &Checkpoint| one.holders.iter().eq([&*node]);
+    all.filter(move |last| last.is_by_drain() && chain(state, last).any(is_only_here))
 }
 
 /// Returns the tasks that a drain must remove: all except stopped tasks and daemon tasks. Those that need the
@@ -70,29 +147,97 @@ fn idle_volumes_to_drain(state: &State, node: &NodeName) -> Vec<(TaskId, Option<
 ///
 /// # Errors
 /// The reason why the task can't leave the node.
-fn check_leaves(snapshot: &mut ClusterSnapshot<'_>, task: &Task) -> Result<(), Refusal> {
-    if has_no_state_to_migrate(snapshot.state(), task) {
-        return Ok(());
+fn check_leaves(
+    snapshot: &mut ClusterSnapshot<'_>,
+    slot: &TimeSlot<'_>,
+) -> Result<Option<Departure>, Refusal> {
+    if has_no_state_to_migrate(snapshot.state(), slot.task) {
+        return Ok(None);
     }
-    if let Some(failed) = drain_retries_exhausted(snapshot.state(), task) {
-        return Err(failed);
-    }
-    check_disruption_budget(snapshot.state(), task)?;
-    match check_migration(snapshot, MigrationRequest::new(&task.id)) {
-        Ok(feasible) => {
-            snapshot.migrate(task, &feasible.target);
-            Ok(())
+    check_disruption_budget(snapshot.state(), slot.task)?;
+    match departure(snapshot, slot) {
+        Ok((how, target)) => {
+            snapshot.migrate(slot.task, &target);
+            Ok(Some(how))
         }
-        // These conditions are transient: afterwards the task is gone or can migrate.
-        Err(
-            Refusal::AlreadyMigrating { .. }
-            | Refusal::Stopping { .. }
-            | Refusal::BeingCheckpointed { .. }
-            | Refusal::NotRunning { phase: TaskPhase::Preparing, .. },
-        ) => Ok(()),
-        Err(Refusal::NoTarget { .. }) if is_being_cleaned_up(snapshot.state(), task) => Ok(()),
+        Err(refusal) if is_transient(snapshot.state(), slot.task, &refusal) => Ok(None),
         Err(refusal) => Err(refusal),
     }
+}
+
+/// Decides how a task leaves its node now, and returns the node that has room for it.
+///
+/// # Errors
+/// The reason why the task can't migrate, if it has no other way.
+pub(crate) fn departure(
+    snapshot: &ClusterSnapshot<'_>,
+    slot: &TimeSlot<'_>,
+) -> Result<(Departure, NodeName), Refusal> {
+    let (state, task) = (snapshot.state(), slot.task);
+    let request = MigrationRequest { overrides: &slot.overrides, ..MigrationRequest::new(&task.id) };
+    let restart =
+        |why: String| restart_target(snapshot, task).map(|target| (Departure::Restart(why), target));
+    match drain_retries_exhausted(state, task).map_or_else(|| check_migration(snapshot, request), Err) {
+        Ok(feasible) if slot.is_late => Ok(match checkpoint_base(state, task) {
+            Some(base) => (Departure::Checkpoint(base), feasible.target),
+            None => restart(too_slow(slot)).unwrap_or((Departure::Migrate, feasible.target)),
+        }),
+        Ok(feasible) => Ok((Departure::Migrate, feasible.target)),
+        Err(refusal) if is_transient(state, task, &refusal) => Err(refusal),
+        Err(refusal) => restart(refusal.to_string()).ok_or(refusal),
+    }
+}
+
+/// Whether a refusal to migrate passes by itself: afterwards the task is gone or can migrate.
+fn is_transient(state: &State, task: &Task, refusal: &Refusal) -> bool {
+    let is_busy = matches!(
+        refusal,
+        Refusal::AlreadyMigrating { .. }
+            | Refusal::Stopping { .. }
+            | Refusal::BeingCheckpointed { .. }
+            | Refusal::NotRunning { phase: TaskPhase::Preparing, .. }
+    );
+    // A task that never migrates is refused for that reason first.
+    let is_stopping = task.desired == DesiredState::Stop && state.node_of(task).is_some_and(Node::is_ready);
+    is_busy
+        || is_stopping
+        || (matches!(refusal, Refusal::NoTarget { .. }) && is_being_cleaned_up(state, task))
+}
+
+/// Returns the node on which a task would restart, if its workload allows that. Volumes keep a task on its node.
+fn restart_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeName> {
+    let state = snapshot.state();
+    let spec = &state.workload(&task.id.workload)?.spec;
+    let has_volumes = spec.template.has_volumes() || state.carried_volumes(&task.id).next().is_some();
+    if spec.migration.fallback != MigrationFallback::Restart
+        || has_volumes
+        || !state.node_of(task)?.is_ready()
+    {
+        return None;
+    }
+    let needs = TaskRequirements::to_start(state, &task.id, spec, &StartSource::Image);
+    let ranking = Ranking::new(snapshot, Constraints::new(snapshot, &task.id.workload, needs));
+    ranking.nodes().next().map(|node| node.name.clone())
+}
+
+/// Returns the periodic checkpoint since which a task's changes would be all that has to be sent.
+fn checkpoint_base(state: &State, task: &Task) -> Option<CheckpointName> {
+    let (workload, node) = (state.workload(&task.id.workload)?, state.node_of(task)?);
+    let own = || {
+        state
+            .checkpoints()
+            .values()
+            .filter(|c| c.subject.task == task.id && c.reason == CheckpointOrigin::Policy)
+    };
+    let has_failed =
+        own().any(|c| c.is_by_drain() && c.failure.is_some() && c.created_ms >= node.draining_since_ms);
+    let last =
+        own().filter(|c| c.is_ready() && c.epoch == task.epoch && !c.deleted).max_by_key(|c| c.created_ms)?;
+    let is_allowed =
+        workload.spec.node_loss() == NodeLossPolicy::Restore && task.revision == workload.revision;
+    let is_usable =
+        last.holders.contains(&node.name) && checkpointing::check(state, &task.id, Some(&last.name)).is_ok();
+    (is_allowed && is_usable && !has_failed).then(|| last.name.clone())
 }
 
 /// Whether a schedulable node has yet to clean up after an earlier migration of the task.

@@ -20,6 +20,8 @@ struct Score<'a> {
     /// The node's score under the soft placement rules, which outrank load. See
     /// [`super::SoftRuleScore::above_load`].
     rules: (usize, u64, bool),
+    /// Whether a rolling maintenance has yet to drain the node, so that the task would migrate again.
+    awaits_maintenance: bool,
     /// Whether no task on the node is waiting to be co-located with this task.
     is_unawaited: bool,
     /// The resource contention that the task would add to the node, in hundredths of a CPU core.
@@ -113,6 +115,10 @@ fn score<'a>(
             best_engine(&restore.source, &node.info.capabilities) == TrackingEngine::None
         }),
         rules: fit.above_load(),
+        awaits_maintenance: snapshot
+            .state()
+            .open_maintenance()
+            .is_some_and(|open| open.pending.contains(&node.name)),
         is_unawaited: !constraints.is_awaited(snapshot, &node.name),
         added_cost: loads.map_or(0, |(before, after)| millis(cost(&after) - cost(before)) / 10),
         activates_node: snapshot.state().balancer().mode == BalancerMode::Consolidate

@@ -1,21 +1,26 @@
-//! Drains nodes: live-migrates running tasks one at a time, and restarts tasks that aren't running on other
-//! nodes. Also removes deleted nodes.
+//! Drains nodes: live-migrates running tasks, and restarts tasks that aren't running on other nodes. Also removes
+//! deleted nodes.
 //!
-//! The largest task migrates first, while there is still capacity for it. A task whose migration fails is
-//! retried a few times and then left on the node.
+//! Without a deadline, tasks migrate one at a time, and the largest first, while there is still capacity for it. A task
+//! whose migration fails is retried a few times and then left on the node, unless it may restart.
 
 use super::{Plan, PlannerConfig};
-use crate::command::Op;
+use crate::command::{CheckpointRequest, Op};
 use crate::disruption_budget::DisruptionBudgets;
-use crate::migration_group::{drain_retries_exhausted, failed_since};
+use crate::migration_group::failed_since;
 use crate::place::{
-    ClusterSnapshot, DrainPlan, MigrationRequest, check_migration, has_no_state_to_migrate, plan_drain,
-    to_drain,
+    ClusterSnapshot, Departure, DrainPlan, TimeSlot, departure, has_no_state_to_migrate, plan_drain,
+    time_slots,
 };
 use crate::state::{DRAIN_REASON_PREFIX, State};
+use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::NodeName;
 use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node, Task};
 use std::collections::BTreeSet;
+
+/// Number of concurrent migrations of a drain with a deadline.
+pub(super) const DEADLINE_MIGRATIONS: u8 = 4;
+const DEADLINE_RETRY_MS: u64 = 1000;
 
 pub(super) fn plan_drains<'a>(
     snapshot: &mut ClusterSnapshot<'a>,
@@ -25,25 +30,84 @@ pub(super) fn plan_drains<'a>(
     plan: &mut Plan,
 ) {
     let state = snapshot.state();
+    plan_restores(state, plan);
     let draining = || state.nodes().values().filter(|node| node.draining);
     let mut in_progress: usize = draining().map(|node| outgoing_migrations(state, &node.name)).sum();
     for node in draining() {
         plan_restarts_elsewhere(state, node, plan);
         plan_completion(snapshot, node, plan);
-        let mut here = outgoing_migrations(state, &node.name);
-        for task in to_drain(state, &node.name) {
-            if here >= config.migrations_per_drain || in_progress >= config.drain_migrations_max {
+        let (limit, retry_ms) = match node.drain_deadline {
+            Some(_) => (DEADLINE_MIGRATIONS.into(), DEADLINE_RETRY_MS),
+            None => (config.migrations_per_drain, config.retry_ms),
+        };
+        let (mut here, slots) =
+            (outgoing_migrations(state, &node.name), time_slots(snapshot, &node.name, now_ms));
+        let mut sends_large = slots.iter().any(|slot| slot.is_large() && slot.task.migration.is_some());
+        for slot in slots {
+            if node.drain_deadline.is_none() && (here >= limit || in_progress >= config.drain_migrations_max)
+            {
                 break;
             }
-            let is_backing_off =
-                failed_since(state, &task.id, now_ms.saturating_sub(config.retry_ms)).is_some();
-            if !is_backing_off
-                && drain_retries_exhausted(state, task).is_none()
-                && plan_migration(snapshot, budgets, node, task, plan)
+            if failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms)).is_some()
+                || !budgets.allows(slot.task)
             {
-                here += 1;
-                in_progress += 1;
+                continue;
             }
+            let Ok((how, target)) = departure(snapshot, &slot) else { continue };
+            if how == Departure::Migrate {
+                // A task that is late anyway must not slow down the others.
+                if here >= limit || (slot.is_large() && sends_large) || (slot.is_late && here > 0) {
+                    continue;
+                }
+                (here, in_progress, sends_large) =
+                    (here + 1, in_progress + 1, sends_large || slot.is_large());
+            }
+            budgets.take(slot.task);
+            snapshot.migrate(slot.task, &target);
+            let reason = format!("{DRAIN_REASON_PREFIX}{}", node.name);
+            plan.push_for(&slot.task.id, departure_op(&slot, how, target, &reason), reason);
+        }
+    }
+}
+
+fn departure_op(slot: &TimeSlot<'_>, how: Departure, target: NodeName, reason: &str) -> Op {
+    let task = slot.task.id.clone();
+    match how {
+        Departure::Migrate => Op::CreateMigration {
+            tasks: BTreeSet::from([task]),
+            target: Some(target),
+            overrides: Box::new(slot.overrides.clone()),
+            reason: reason.into(),
+            chosen: None,
+        },
+        Departure::Checkpoint(base) => Op::CreateCheckpoint(CheckpointRequest {
+            task,
+            name: None,
+            leave_running: false,
+            base: Some(base),
+            origin: CheckpointOrigin::Policy,
+        }),
+        Departure::Restart(why) => {
+            let message = format!("{reason}: restarting on another node, because {why}");
+            let event =
+                Op::RecordEvent { object: format!("task/{task}"), reason: "DrainFallback".into(), message };
+            Op::Batch { steps: vec![event, Op::StopTask { task }] }
+        }
+    }
+}
+
+/// Restores the tasks that a drain has stopped with a checkpoint, even if the drain has been canceled since.
+fn plan_restores(state: &State, plan: &mut Plan) {
+    for checkpoint in state.checkpoints().values().filter(|checkpoint| checkpoint.is_by_drain()) {
+        let (task, name) = (&checkpoint.subject.task, &checkpoint.name);
+        if state.task(task).is_some_and(|task| task.suspended.as_ref() == Some(name))
+            && crate::checkpoints::restorable(state, name).is_ok()
+        {
+            plan.push_for(
+                task,
+                Op::RestoreCheckpoint { name: name.clone(), as_workload: None },
+                "stopped by a drain",
+            );
         }
     }
 }
@@ -55,7 +119,7 @@ fn plan_completion(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Plan)
     if node.liveness == Liveness::Lost || arrives || outgoing_migrations(state, &node.name) > 0 {
         return;
     }
-    let DrainPlan { leaving, blocked } = plan_drain(snapshot.clone(), &node.name);
+    let DrainPlan { leaving, blocked, .. } = plan_drain(snapshot.clone(), &node.name);
     if leaving.is_empty() && node.left_by_drain != Some(blocked.iter().map(|one| one.task.clone()).collect())
     {
         plan.push(Op::RecordDrainResult { node: node.name.clone(), blocked }, "no more tasks can migrate");
@@ -67,32 +131,6 @@ pub(super) fn plan_removals(state: &State, plan: &mut Plan) {
     for node in state.nodes().values().filter(|node| state.is_removable(node)) {
         plan.push(Op::RemoveNode { node: node.name.clone() }, "the node was deleted and is lost");
     }
-}
-
-/// Plans a task's migration to the best node with free capacity. Returns `false` if the task can't migrate
-/// now.
-fn plan_migration<'a>(
-    snapshot: &mut ClusterSnapshot<'a>,
-    budgets: &mut DisruptionBudgets<'a>,
-    node: &Node,
-    task: &'a Task,
-    plan: &mut Plan,
-) -> bool {
-    let Ok(feasible) = check_migration(snapshot, MigrationRequest::new(&task.id)) else { return false };
-    if !budgets.take(task) {
-        return false;
-    }
-    snapshot.migrate(task, &feasible.target);
-    let reason = format!("{DRAIN_REASON_PREFIX}{}", node.name);
-    let op = Op::CreateMigration {
-        tasks: BTreeSet::from([task.id.clone()]),
-        target: Some(feasible.target),
-        overrides: Box::default(),
-        reason: reason.clone(),
-        chosen: None,
-    };
-    plan.push_for(&task.id, op, reason);
-    true
 }
 
 /// Counts the in-progress migrations off a node.

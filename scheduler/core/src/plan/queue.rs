@@ -22,7 +22,7 @@ pub(super) fn plan_admissions(state: &State, config: &PlannerConfig, plan: &mut 
         }
         let scopes = migration_group::limit_scopes(members.iter().copied());
         let full = |scope: &LimitScope<'_>| {
-            waited_for.contains(scope) || busy.get(scope).copied().unwrap_or(0) >= config.limit(*scope)
+            waited_for.contains(scope) || busy.get(scope).copied().unwrap_or(0) >= config.limit(state, *scope)
         };
         let lacks: Vec<LimitScope<'_>> = scopes.iter().copied().filter(full).collect();
         if !lacks.is_empty() {
@@ -30,14 +30,19 @@ pub(super) fn plan_admissions(state: &State, config: &PlannerConfig, plan: &mut 
             waited_for.extend(scopes.into_iter().filter(|scope| !links_only || scope.is_link()));
             continue;
         }
-        plan.push(reserve_op(first.id, &scopes, config), "next in the migration queue");
+        plan.push(reserve_op(state, first.id, &scopes, config), "next in the migration queue");
         scopes.into_iter().for_each(|scope| *busy.entry(scope).or_insert(0) += 1);
     }
 }
 
-fn reserve_op(id: MigrationId, scopes: &BTreeSet<LimitScope<'_>>, config: &PlannerConfig) -> Op {
+fn reserve_op(
+    state: &State,
+    id: MigrationId,
+    scopes: &BTreeSet<LimitScope<'_>>,
+    config: &PlannerConfig,
+) -> Op {
     let node = |scope: &LimitScope<'_>| match scope {
-        LimitScope::Node(node) => Some(((*node).clone(), config.limit(*scope))),
+        LimitScope::Node(node) => Some(((*node).clone(), config.limit(state, *scope))),
         LimitScope::Link(..) => None,
     };
     let limits = scopes.iter().filter_map(node).collect();

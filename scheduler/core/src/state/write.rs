@@ -13,6 +13,7 @@ use dray_model::balancer::BalancerSettings;
 use dray_model::event::{Event, EventLevel};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
+use dray_model::maintenance::Maintenance;
 use dray_model::spec::Template;
 use dray_model::{
     Checkpoint, DesiredState, Migration, Node, Task, TaskPhase, Volume, VolumeDir, VolumeId, Workload,
@@ -80,6 +81,10 @@ impl State {
 
     pub(crate) fn set_balancer(&mut self, settings: BalancerSettings) {
         self.tables.balancer = settings;
+    }
+
+    pub(crate) fn set_maintenance(&mut self, maintenance: Maintenance) {
+        self.tables.maintenance = Some(maintenance.into());
     }
 
     pub(crate) fn identity_mut(&mut self) -> &mut ClusterIdentity {

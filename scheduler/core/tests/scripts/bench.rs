@@ -1,6 +1,7 @@
 //! The test cluster that executes golden script commands.
 
 mod balancing;
+mod maintenance;
 
 use crate::{secrets, show};
 use dray_model::assignment::{
@@ -97,7 +98,8 @@ impl Bench {
     /// namespace NAME [cpu= memory= disk=], unnamespace NAME, objects
     /// conditions KIND/NAME               prints an object's conditions
     /// undo NAME [REVISION], pause|resume NAME
-    /// cordon|uncordon|drain|lose NAME    [session=]
+    /// cordon|uncordon|drain|lose NAME    [session=] [drain NAME within=SECONDS shutdown=yes]
+    /// maintain, tick: see `Bench::maintenance`
     /// migrate TASK,.. [NODE] [mode= timeout= timely=cancel|force], abort MIGRATION WHY
     /// rebalance, balancer, taint, use, measure, round, finish, why: see `Bench::balancing`
     /// label NODE [set=k:v remove=KEY], enter TASK, hush NODE; any user command accepts by=USER
@@ -107,7 +109,7 @@ impl Bench {
     /// import|has|lacks NODE IMAGE DIGEST
     /// checkpoint TASK [NAME]             [base= running=no]
     /// uncheckpoint|restore NAME          [as=WORKLOAD]
-    /// taken|held NODE NAME DIGEST, dropped NODE NAME, failed NODE NAME WHY, keeps NODE (reports no
+    /// taken|held NODE NAME|newest DIGEST, dropped NODE NAME, failed NODE NAME WHY, keeps NODE (reports no
     /// checkpoints)
     /// copied NODE VOLUME                 the node has updated its replica of the volume [idle=GENERATION]
     /// replicate NODE, stall NODE WHY     the node stores all incoming snapshots; fails to send any
@@ -154,7 +156,8 @@ impl Bench {
                 self.config.silent = args.positional[1..].iter().map(|node| name(node)).collect();
                 vec![]
             }
-            "drain" => self.drain(&name(args.at(1))),
+            "drain" => self.drain(&name(args.at(1)), &args),
+            "maintain" | "tick" => self.maintenance(&args),
             "rebalance" | "balancer" | "taint" | "use" | "measure" | "round" | "finish" | "why" => {
                 self.balancing(&args)
             }
@@ -328,10 +331,18 @@ impl Bench {
     }
 
     /// Drains a node, and prints the plan as the API does.
-    fn drain(&mut self, node: &NodeName) -> Vec<String> {
-        let refusal = show::result(&self.apply(None, Op::Drain { node: node.clone() }));
+    fn drain(&mut self, node: &NodeName, args: &ScriptArgs<'_>) -> Vec<String> {
+        let op = args.key("within").map_or(Op::Drain { node: node.clone() }, |seconds| Op::DrainWithin {
+            node: node.clone(),
+            within: Duration::from_secs(seconds.parse().unwrap()),
+            is_shutdown: args.key("shutdown").is_some(),
+        });
+        let refusal = show::result(&self.apply(None, op));
         let plan = plan_drain(ClusterSnapshot::with_loads(&self.state, &self.config.loads), node);
-        let moving = plan.leaving.iter().map(|task| format!("moving {task}"));
+        let how = |task| {
+            plan.fallbacks.get(task).map(|(method, why)| format!(": {method:?}, {why}")).unwrap_or_default()
+        };
+        let moving = plan.leaving.iter().map(|task| format!("moving {task}{}", how(task)));
         refusal.into_iter().chain(moving).chain(plan.blocked.iter().map(show::blocked_task)).collect()
     }
 
@@ -354,7 +365,16 @@ impl Bench {
             "dropped" => CheckpointEvent::Dropped,
             _ => CheckpointEvent::Failed { failure: args.rest(3) },
         };
-        CheckpointReport { checkpoint: args.at(2).parse().unwrap(), event }
+        let newest = self
+            .state
+            .checkpoints()
+            .values()
+            .max_by_key(|one| one.created_ms)
+            .filter(|_| args.at(2) == "newest");
+        CheckpointReport {
+            checkpoint: newest.map_or_else(|| args.at(2).parse().unwrap(), |one| one.name.clone()),
+            event,
+        }
     }
 
     fn register(&mut self, args: &ScriptArgs<'_>) -> Op {
@@ -615,7 +635,10 @@ fn spec(args: &ScriptArgs<'_>) -> WorkloadSpec {
             "terminationGracePeriod": args.key("grace").unwrap_or("10s"),
         },
         "allowFrom": args.key("allow").map(|names| names.split(',').collect::<Vec<_>>()),
-        "migration": {"mode": args.key("mode").unwrap_or("auto"), "timeout": "1m"},
+        "migration": {
+            "mode": args.key("mode").unwrap_or("auto"), "timeout": "1m",
+            "onTimeout": args.key("timely").unwrap_or("cancel"), "fallback": args.key("fallback").unwrap_or("none"),
+        },
         "onNodeLoss": Some(args.key("loss").unwrap_or("restart")).filter(|loss| *loss != "unsaid"),
         "update": {
             "parallelism": args.key("at-once").unwrap_or("1").parse::<u32>().unwrap(),

@@ -80,6 +80,8 @@ scripts!(
     aborting,
     draining,
     drain_order,
+    drain_deadline,
+    maintenance,
     balancing,
     node_loss,
     departing,

@@ -75,10 +75,12 @@ pub(crate) fn step(step: &PlanStep) -> String {
 pub(crate) fn op(op: &Op) -> String {
     match op {
         Op::IfMatch { op, .. } => self::op(op),
+        Op::Batch { steps } => steps.iter().map(self::op).collect::<Vec<_>>().join("; "),
         Op::CreateTask { workload, slot } => {
             format!("create {}", dray_model::TaskId { workload: workload.clone(), slot: *slot })
         }
         Op::Place { task, node } => format!("place {task} on {node}"),
+        Op::RestoreCheckpoint { name, .. } => format!("restore {name}"),
         Op::StopTask { task } => format!("stop {task}"),
         Op::RemoveTask { task } => format!("remove {task}"),
         Op::RemoveWorkload { name } => format!("remove workload {name}"),

@@ -1,12 +1,12 @@
 """Holds WebSockets and sends HTTPS requests until standard input is closed, and never retries. Prints JSON.
 
-usage: ADDRESS HOST CA_FILE WEBSOCKETS WORKERS MINIMUM_REQUESTS
+usage: ADDRESS HOST CA_PEM WEBSOCKETS WORKERS MINIMUM_REQUESTS
 """
 
 import asyncio, json, resource, ssl, sys, time
 
 address, host, ca, websockets, workers, minimum = *sys.argv[1:4], *map(int, sys.argv[4:])
-tls, stop = ssl.create_default_context(cafile=ca), asyncio.Event()
+tls, stop = ssl.create_default_context(cadata=ca), asyncio.Event()
 result = {"requests": 0, "messages": 0, "failures": [], "longest_ms": 0}
 resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
 

@@ -215,6 +215,8 @@ fn acme_certificates_are_renewed_and_failures_are_shown() -> Result<()> {
         let (first, root) = (host(cluster, "shop.test")?, format!("{}/root.pem", cluster.dir().display()));
         ensure!(first["issuer"].as_str().is_some_and(|issuer| issuer.contains("Pebble")), "{first}");
         wait_for_row(cluster, "blocked.test", "OrderFailed")?;
+        // Caddy reads `renew_interval` only when it starts.
+        cluster.ctl(&["restart", "ingress.dray-system", "--timeout", "90s"])?;
         wait::until("the certificate to be renewed", WAIT_TIMEOUT, || {
             Ok((host(cluster, "shop.test")?["expiresAt"].as_str() > first["expiresAt"].as_str())
                 .then_some(()))

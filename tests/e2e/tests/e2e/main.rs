@@ -28,6 +28,7 @@ mod io_limits;
 mod jobs;
 mod lifecycle;
 mod logs;
+mod maintenance;
 mod membership;
 mod migration;
 mod monitoring;

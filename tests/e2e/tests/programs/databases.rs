@@ -82,7 +82,7 @@ const POSTGRES: AppSpec<'_> = AppSpec {
 fn postgresql_with_500_mb() -> Result<()> {
     with_app(POSTGRES, |stage| {
         postgres::init_pgbench(stage, 34)?;
-        let printed = stage.migrate_under_load(&postgres::pgbench_script(stage)?)?;
+        let printed = stage.migrate_under_load(&postgres::pgbench_script(stage, "")?)?;
         let books = postgres::query_totals(stage)?;
         let tally = postgres::pgbench_stats(stage, &printed, books)?;
         println!(

@@ -13,6 +13,7 @@ mod copies;
 mod dirty_tracking;
 mod etcd;
 mod image;
+mod ingress;
 mod migrations;
 mod network;
 mod plain_criu;
@@ -46,7 +47,7 @@ struct Arguments {
     #[arg(long, default_value_t = 180)]
     budget: u64,
     /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or tracked,
-    /// resets, containers, replicas, copies, network, pulls, scale, api, scrapes or peers
+    /// resets, containers, replicas, copies, network, ingress, pulls, scale, api, scrapes or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// Number of containers to run sequentially
@@ -104,6 +105,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     }
     if plan.includes("network") {
         network::measure(&mut report)?;
+    }
+    if plan.includes("ingress") {
+        ingress::measure(&mut report)?;
     }
     if plan.includes("pulls") {
         pulls::measure(arguments.image_mb, arguments.image_nodes, arguments.runs, &mut report)?;

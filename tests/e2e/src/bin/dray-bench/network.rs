@@ -5,6 +5,7 @@ use crate::report::{BaselineSamples, BenchReport, median, millis};
 use crate::scale::{HollowCluster, memory_mib, workload};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, ClusterSize, built_binary, clusters_dir, repository, with_cluster};
+use dray_e2e::shop;
 use dray_e2e::speed::{DnsStats, NetworkSpeed};
 use dray_e2e::talk::IMAGE;
 use serde::de::DeserializeOwned;
@@ -35,6 +36,7 @@ struct Speeds {
     /// From a task on another node to the service IP.
     service: Vec<NetworkSpeed>,
     published: Vec<NetworkSpeed>,
+    floating: Vec<NetworkSpeed>,
 }
 
 /// Runs all network benchmarks.
@@ -42,13 +44,14 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
     let mut ours = Speeds::default();
     with_cluster("bench", SIZE, |cluster| {
         cluster.import_binary("dray-talk", IMAGE)?;
-        for name in ["echo", "near", "far"] {
+        cluster.apply(&shop::pool(shop::ADDRESS))?;
+        for name in ["echo", "floating", "near", "far"] {
             cluster.apply(&server(name))?;
         }
         let home = cluster.wait_running("echo-0")?.node;
         let mut others = cluster.node_names().into_iter().filter(|node| *node != home);
         let away = others.next().context("cluster needs a second node")?;
-        for (task, node) in [("near-0", &home), ("far-0", &away)] {
+        for (task, node) in [("floating-0", &home), ("near-0", &home), ("far-0", &away)] {
             if cluster.wait_running(task)?.node != *node {
                 cluster.migrate_and_wait(task, node)?;
             }
@@ -66,14 +69,16 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
     add(report, "one_node", &ours.one_node, &[("Docker's overlay", &near), wire]);
     add(report, "service", &ours.service, &[("task IP", &ours.two_nodes)]);
     add(report, "published", &ours.published, &[("Docker's published port", &published), wire]);
+    add(report, "floating", &ours.floating, &[("published port", &ours.published), wire]);
     many_services(report)
 }
 
 fn server(name: &str) -> String {
     format!(
-        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{type: service, template: {{terminationGracePeriod: 0s, \
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{floatingIP: '{}', template: {{terminationGracePeriod: 0s, \
          containers: [{{name: main, image: '{IMAGE}', command: [/bin/dray-talk, serve, '7000'], \
          ports: [{{port: 7000{}}}]}}]}}}}}}",
+        if name == "floating" { "auto" } else { "" },
         if name == "echo" { ", publish: 7000" } else { "" }
     )
 }
@@ -90,6 +95,7 @@ fn speeds(cluster: &Cluster, home: &str, speeds: &mut Speeds) -> Result<()> {
     for _ in 0..ROUNDS {
         speeds.underlay.push(measured("client", &format!("{underlay}:{HOST_SERVER_PORT}"))?);
         speeds.published.push(measured("client", &format!("{underlay}:7000"))?);
+        speeds.floating.push(measured("client", &format!("{}:7000", shop::ADDRESS))?);
         speeds.two_nodes.push(inside("far-0", &task)?);
         speeds.service.push(inside("far-0", "echo:7000")?);
         speeds.one_node.push(inside("near-0", &task)?);

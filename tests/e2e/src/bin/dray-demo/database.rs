@@ -19,7 +19,7 @@ pub(crate) fn run(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<ScenarioResul
     log(&format!("pgbench -i -s {SCALE}: creating {} accounts", SCALE * 100_000));
     init_pgbench(&stage, SCALE)?;
     log(&format!("pgbench -c {CONNECTIONS}: running transactions over {CONNECTIONS} connections"));
-    let client = stage.spawn_client(&pgbench_script(&stage)?)?;
+    let client = stage.spawn_client(&pgbench_script(&stage, "")?)?;
     let migrations = drain_twice(cluster, &stage, log);
     // Attach pgbench's output, which also helps explain a failed migration.
     let printed = client.stop();

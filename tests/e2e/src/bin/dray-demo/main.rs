@@ -1,10 +1,11 @@
-//! End-to-end demo in three scenarios. First, the load balancer relieves an overloaded node. Second, Redis is
+//! End-to-end demo in four scenarios. First, the load balancer relieves an overloaded node. Second, Redis is
 //! migrated to another node and back under a single-connection client, with the Raft leader killed in
-//! between. Third, PostgreSQL is drained off a node and back under pgbench.
+//! between. Third, PostgreSQL is drained off a node and back under pgbench. Fourth, every node reboots under load.
 
 mod balancing;
 mod chart;
 mod database;
+mod reboot;
 mod redis;
 mod scenario;
 mod table;
@@ -40,25 +41,27 @@ fn run() -> Result<()> {
     });
     let balanced = balancing::run(NAME, &log)?;
     log("clusterctl local up: starting a cluster of 3 schedulers and 3 nodes");
-    let mut results = Vec::new();
+    let (mut results, mut rebooted) = (Vec::new(), String::new());
     with_cluster(NAME, SIZE, |cluster| {
         let console = scenario::serve_console(cluster, &log)?;
         results = run_migration_scenarios(cluster, &log)?;
+        rebooted = reboot::run(cluster, &log)?;
         drop(console);
         if std::env::args().any(|argument| argument == "--keep") {
-            print_summary(&balanced, &results);
+            print_summary(&balanced, &results, &rebooted);
             return exit_and_keep(cluster);
         }
         Ok(())
     })?;
     log("cleaned up: no processes, namespaces, mounts, cgroups, network links or addresses are left behind");
-    print_summary(&balanced, &results);
+    print_summary(&balanced, &results, &rebooted);
     Ok(())
 }
 
-fn print_summary(balanced: &str, results: &[ScenarioResult]) {
+fn print_summary(balanced: &str, results: &[ScenarioResult], rebooted: &str) {
     println!("\nSummary (all checks passed):\n{balanced}");
     results.iter().for_each(|act| println!("{}", act.summary_item()));
+    println!("{rebooted}");
 }
 
 /// Exits without the teardown, so that the cluster stays up.

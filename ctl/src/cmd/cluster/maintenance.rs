@@ -1,0 +1,314 @@
+//! `cluster reboot`, `cluster upgrade` and `cluster maintenance`: start and follow a rolling maintenance.
+
+use crate::cmd::EXIT_INTERRUPTED;
+use crate::output::enum_name::title;
+use crate::output::progress::Spinner;
+use crate::output::table::plain;
+use crate::output::{Printer, enum_name};
+use crate::stream::container::ReportFormat;
+use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
+use anyhow::{Result, bail};
+use dray_api::json::Json;
+use dray_client::{CallError, Client, request_id};
+use dray_proto::time::duration;
+use dray_proto::v1::maintenance_service_client::MaintenanceServiceClient;
+use dray_proto::v1::{self as wire, Maintenance, MaintenancePhase, MaintenanceStep, StartMaintenanceRequest};
+use std::process::ExitCode;
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) const REBOOT_HELP: &str = "\
+Examples:
+  # Show the order of the machines, and what would block them
+  clusterctl cluster reboot --dry-run
+
+  # Reboot all machines, one at a time, without restarting a task
+  clusterctl cluster reboot
+
+  # Run a command on two machines before each reboots
+  clusterctl cluster reboot node-1 node-2 --run 'fwupdmgr update -y'
+
+The schedulers do the work, so Ctrl-C only stops the progress display. See docs/maintenance.md.";
+
+pub(super) const UPGRADE_HELP: &str = "\
+Examples:
+  # Upgrade the packages of each machine, including Dray, and reboot it
+  clusterctl cluster upgrade
+
+  # Upgrade one zone, without reboots
+  clusterctl cluster upgrade -l zone=a --no-reboot
+
+Each node runs its own `maintenance.upgrade_command`, by default `apt-get update` and `apt-get upgrade`.";
+
+pub(super) const MAINTENANCE_HELP: &str = "\
+Examples:
+  # Show how far the maintenance is
+  clusterctl cluster maintenance
+
+  # Repeat the step that has failed, and follow the progress
+  clusterctl cluster maintenance resume";
+
+#[derive(Debug, clap::Args)]
+pub(super) struct RebootArgs {
+    /// Shell command to run as root before each reboot. The nodes must allow this
+    #[arg(long, value_name = "COMMAND")]
+    run: Option<String>,
+    #[command(flatten)]
+    start: StartArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct UpgradeArgs {
+    /// Don't reboot the machines
+    #[arg(long)]
+    no_reboot: bool,
+    #[command(flatten)]
+    start: StartArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct StartArgs {
+    /// Nodes to work on (default: all)
+    #[arg(value_name = "NODE")]
+    nodes: Vec<String>,
+    /// Select the nodes by their labels
+    #[arg(short = 'l', long, value_name = "SELECTOR")]
+    selector: Option<String>,
+    /// Time limit for each drain, command and reboot
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "30m")]
+    step_timeout: Duration,
+    /// Time to wait for external connections that still depend on a drained node
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "5m")]
+    connections: Duration,
+    /// Go on if connections remain after that time, instead of stopping
+    #[arg(long)]
+    cut_connections: bool,
+    /// Take a machine down even if the schedulers have no quorum without it
+    #[arg(long)]
+    allow_outage: bool,
+    /// Show the plan without making changes
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: ReportFormat,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct MaintenanceArgs {
+    /// What to do
+    #[arg(value_enum, default_value_t)]
+    action: Action,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: ReportFormat,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+enum Action {
+    /// Show each machine's step
+    #[default]
+    Status,
+    /// Show the progress until the maintenance ends or stops
+    Follow,
+    /// Begin no further step
+    Pause,
+    /// Continue after a pause, or repeat the step that has failed
+    Resume,
+    /// End the maintenance
+    Cancel,
+}
+
+pub(super) async fn reboot(args: &RebootArgs, client: &Client, out: &mut Printer) -> Result<ExitCode> {
+    let request = StartMaintenanceRequest {
+        reboot: true,
+        command: args.run.clone().unwrap_or_default(),
+        ..Default::default()
+    };
+    start(&args.start, request, client, out).await
+}
+
+pub(super) async fn upgrade(args: &UpgradeArgs, client: &Client, out: &mut Printer) -> Result<ExitCode> {
+    let request = StartMaintenanceRequest { reboot: !args.no_reboot, upgrade: true, ..Default::default() };
+    start(&args.start, request, client, out).await
+}
+
+pub(super) async fn control(args: &MaintenanceArgs, client: &Client, out: &mut Printer) -> Result<ExitCode> {
+    let (request_id, validate_only) = (request_id(), false);
+    let call = async |channel| {
+        let (mut service, request_id) = (MaintenanceServiceClient::new(channel), request_id.clone());
+        match args.action {
+            Action::Status | Action::Follow => service.get_maintenance(wire::GetMaintenanceRequest {}).await,
+            Action::Pause => {
+                service.pause_maintenance(wire::PauseMaintenanceRequest { request_id, validate_only }).await
+            }
+            Action::Resume => {
+                service.resume_maintenance(wire::ResumeMaintenanceRequest { request_id, validate_only }).await
+            }
+            Action::Cancel => {
+                service.cancel_maintenance(wire::CancelMaintenanceRequest { request_id, validate_only }).await
+            }
+        }
+    };
+    let maintenance = match client.call(call).await {
+        Err(error) if error.code() == Some(tonic::Code::NotFound) => {
+            bail!("there has been no maintenance; start one with `clusterctl cluster reboot`")
+        }
+        found => found?,
+    };
+    if matches!(args.action, Action::Follow | Action::Resume) && args.wait.is_enabled() {
+        return follow(client, args.output, out).await;
+    }
+    print(&maintenance, args.output, out).map(|()| ExitCode::SUCCESS)
+}
+
+async fn start(
+    args: &StartArgs,
+    what: StartMaintenanceRequest,
+    client: &Client,
+    out: &mut Printer,
+) -> Result<ExitCode> {
+    let request = StartMaintenanceRequest {
+        nodes: args.nodes.clone(),
+        label_selector: args.selector.clone().unwrap_or_default(),
+        step_timeout: duration(args.step_timeout),
+        connections_timeout: duration(args.connections),
+        cut_connections: args.cut_connections,
+        allow_outage: args.allow_outage,
+        request_id: request_id(),
+        ..what
+    };
+    let send = async |validate_only| {
+        let request = StartMaintenanceRequest { validate_only, ..request.clone() };
+        client
+            .call(async |channel| {
+                MaintenanceServiceClient::new(channel).start_maintenance(request.clone()).await
+            })
+            .await
+    };
+    let plan = send(true).await?;
+    let is_blocked = plan.machines.iter().any(|machine| !machine.blocker.is_empty());
+    match args.output {
+        ReportFormat::Table => out.bytes(table(&plan).as_bytes())?,
+        ReportFormat::Json if args.dry_run || is_blocked => print(&plan, args.output, out)?,
+        ReportFormat::Json => {}
+    }
+    for id in &plan.skipped_schedulers {
+        out.note(format_args!("scheduler {id} is on a machine without a node agent, which is left alone"));
+    }
+    if is_blocked {
+        bail!("nothing was changed, because not every machine can go down");
+    }
+    if args.dry_run {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let started = send(false).await?;
+    match (args.wait.is_enabled(), args.output) {
+        (true, _) => return follow(client, args.output, out).await,
+        (false, ReportFormat::Json) => print(&started, args.output, out)?,
+        (false, ReportFormat::Table) => out.note(GOES_ON),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+const GOES_ON: &str = "the maintenance goes on; see `clusterctl cluster maintenance`";
+
+async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Result<ExitCode> {
+    let following = with_timeout(client, "waiting for the maintenance, which goes on", out, async |out| {
+        until_stopped(client, out).await
+    });
+    let Some(ended) = unless_interrupted(following).await? else {
+        out.note(GOES_ON);
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
+    };
+    if matches!(format, ReportFormat::Json) {
+        print(&ended, format, out)?;
+    }
+    let (done, all) = (
+        ended.machines.iter().filter(|machine| machine.step() == MaintenanceStep::Done).count(),
+        ended.machines.len(),
+    );
+    match ended.phase() {
+        MaintenancePhase::Completed if matches!(format, ReportFormat::Table) => {
+            out.line(format_args!("maintenance completed on {all} of {all} machines"))?
+        }
+        MaintenancePhase::Completed => {}
+        MaintenancePhase::Canceled => bail!("the maintenance was canceled after {done} of {all} machines"),
+        _ => bail!(
+            "the maintenance has stopped after {done} of {all} machines: {}\nrun `clusterctl cluster maintenance resume`, or `cancel`",
+            ended.message
+        ),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance> {
+    let (mut waiting, mut shown) = (Spinner::new(out), None);
+    loop {
+        let call = async |channel| {
+            MaintenanceServiceClient::new(channel).get_maintenance(wire::GetMaintenanceRequest {}).await
+        };
+        match client.call(call).await {
+            Ok(now) if now.phase() != MaintenancePhase::Running => return Ok(now),
+            Ok(now) => {
+                let current = now
+                    .machines
+                    .iter()
+                    .enumerate()
+                    .find(|(_, machine)| machine.step() != MaintenanceStep::Done);
+                let step = current.map(|(i, machine)| {
+                    format!(
+                        "[{}/{}] {}: {}",
+                        i + 1,
+                        now.machines.len(),
+                        machine.node,
+                        enum_name::of(machine.step())
+                    )
+                });
+                if let Some(step) = step.filter(|step| shown.as_ref() != Some(step)) {
+                    waiting.print_above(out, &step);
+                    shown = Some(step);
+                }
+                waiting.set_message_quietly(out, now.message);
+            }
+            // The only scheduler that this client knows may be rebooting.
+            Err(CallError::Unreachable { .. }) => {
+                waiting.set_message_quietly(out, "waiting for a scheduler".into())
+            }
+            Err(error) if error.code() == Some(tonic::Code::Unavailable) => {}
+            Err(error) => return Err(error.into()),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn print(maintenance: &Maintenance, format: ReportFormat, out: &mut Printer) -> Result<()> {
+    if matches!(format, ReportFormat::Json) {
+        return out.json(&Json::of(maintenance));
+    }
+    let separator = if maintenance.message.is_empty() { "" } else { ": " };
+    out.line(format_args!(
+        "{}{separator}{}",
+        title(enum_name::of(maintenance.phase())),
+        maintenance.message
+    ))?;
+    Ok(out.bytes(table(maintenance).as_bytes())?)
+}
+
+fn table(maintenance: &Maintenance) -> String {
+    let row = |machine: &wire::MaintenanceMachine| {
+        let step = if machine.blocker.is_empty() {
+            title(enum_name::of(machine.step()))
+        } else {
+            format!("Blocked: {}", machine.blocker)
+        };
+        let scheduler = if machine.scheduler == 0 { "-".into() } else { machine.scheduler.to_string() };
+        vec![machine.node.clone(), machine.tasks.to_string(), scheduler, step]
+    };
+    plain(&["NODE", "TASKS", "SCHEDULER", "STEP"], maintenance.machines.iter().map(row).collect())
+}

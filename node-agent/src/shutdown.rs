@@ -1,0 +1,65 @@
+//! `dray-node-agent --drain`: drains this node before its machine shuts down. The running agent does the work; this
+//! process only asks the schedulers for it, and waits.
+
+use crate::machine::Config;
+use crate::node::StateStore;
+use anyhow::{Result, anyhow, bail};
+use dray_proto::connect::ExpectedPeer;
+use dray_proto::internal::shutdown_service_client::ShutdownServiceClient;
+use dray_proto::internal::{DrainSelfRequest, DrainSelfResponse};
+use dray_proto::tls::Credentials;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, timeout};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a shutdown waits for schedulers that don't respond. They may be shutting down too.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns when no further task can leave the node.
+pub(crate) async fn drain(config: &Config) -> Result<()> {
+    let within = config.maintenance.shutdown_deadline;
+    if within.is_zero() {
+        return Ok(());
+    }
+    let credentials = Credentials::load(&config.tls)?;
+    let known = StateStore::open(config)?.read()?.assignment.schedulers;
+    let schedulers: Vec<SocketAddr> = known.into_iter().chain(config.schedulers.iter().copied()).collect();
+    let (started, mut answered, mut last) = (Instant::now(), Instant::now(), String::new());
+    while started.elapsed() < within {
+        match ask(&credentials, &schedulers, within - started.elapsed().min(within)).await {
+            Ok(DrainSelfResponse { ended, message }) => {
+                if message != last {
+                    tracing::info!("{message}");
+                }
+                if ended {
+                    return Ok(());
+                }
+                (answered, last) = (Instant::now(), message);
+            }
+            Err(error) if answered.elapsed() >= OUTAGE_TIMEOUT => {
+                bail!("failed to drain the node: {error:#}")
+            }
+            Err(_) => {}
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    bail!("the node wasn't drained within {}: {last}", humantime::format_duration(within))
+}
+
+async fn ask(
+    credentials: &Credentials,
+    schedulers: &[SocketAddr],
+    within: Duration,
+) -> Result<DrainSelfResponse> {
+    let request = DrainSelfRequest { within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) };
+    let call = |scheduler: &SocketAddr| {
+        let channel = credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler);
+        Box::pin(async move {
+            let response = ShutdownServiceClient::new(channel?).drain_self(request).await;
+            anyhow::Ok(response.map_err(|status| anyhow!("{}", status.message()))?.into_inner())
+        })
+    };
+    Ok(timeout(CALL_TIMEOUT, futures::future::select_ok(schedulers.iter().map(call))).await??.0)
+}

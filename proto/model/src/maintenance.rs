@@ -1,0 +1,114 @@
+//! Rolling maintenance: drains, patches and reboots the machines, one at a time.
+//!
+//! ```text
+//! for each node:  Waiting -> Draining -> Connections -> Command -> Rebooting -> Recovering
+//! ```
+
+use crate::ids::NodeName;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// What to do to each machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MaintenanceSpec {
+    /// Runs once the machine is drained.
+    pub command: Option<MachineCommand>,
+    pub reboot: bool,
+    /// How long each step may take, except `Connections`.
+    pub step_timeout: Duration,
+    /// How long to wait for the connections that depend on a drained node.
+    pub connections_timeout: Duration,
+    /// Whether to go on when `connections_timeout` expires.
+    pub cut_connections: bool,
+    /// Whether a machine may go down although the schedulers then have no quorum.
+    pub allow_outage: bool,
+}
+
+/// A command that an agent runs on its machine, as root.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MachineCommand {
+    /// The node's `maintenance.upgrade_command`.
+    Upgrade,
+    /// The node's `maintenance.reboot_command`.
+    Reboot,
+    /// A user's shell command, which the node must allow.
+    Shell(String),
+}
+
+/// The latest rolling maintenance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Maintenance {
+    pub spec: MaintenanceSpec,
+    pub started_ms: u64,
+    pub phase: MaintenancePhase,
+    /// All nodes, in the order of their turns.
+    pub nodes: Vec<NodeName>,
+    /// The nodes that aren't done.
+    pub pending: BTreeSet<NodeName>,
+    /// The step of the first pending node, and when it began.
+    pub step: MaintenanceStep,
+    pub since_ms: u64,
+    /// The Raft log index at which the step began or was resumed. An agent runs a command once for each.
+    pub attempt: u64,
+    /// What the step waits for or why it failed, and since when that is so.
+    pub message: String,
+    pub message_ms: u64,
+    /// The node's boot before the step `Rebooting`.
+    pub boot_id: String,
+    /// Whether the node was cordoned before its turn, and therefore stays so.
+    pub was_cordoned: bool,
+}
+
+/// Whether a maintenance goes on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MaintenancePhase {
+    Running,
+    /// No further step begins until a user resumes.
+    Paused,
+    /// A step has failed. Resuming repeats it.
+    Failed,
+    Completed,
+    Canceled,
+}
+
+/// One step of a node's turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MaintenanceStep {
+    /// Checks capacity and quorum, and hands over the leadership.
+    Waiting,
+    Draining,
+    /// Waits for the connections that depend on the node.
+    Connections,
+    Command,
+    Rebooting,
+    /// Waits for the machine's agent, scheduler and daemons.
+    Recovering,
+}
+
+impl Maintenance {
+    /// The node whose turn it is.
+    pub fn current(&self) -> Option<&NodeName> {
+        self.nodes.iter().find(|node| self.pending.contains(*node))
+    }
+
+    pub fn is_finished(&self) -> bool {
+        match self.phase {
+            MaintenancePhase::Running | MaintenancePhase::Paused | MaintenancePhase::Failed => false,
+            MaintenancePhase::Completed | MaintenancePhase::Canceled => true,
+        }
+    }
+
+    /// The step after the current one, or `None` if the node's turn ends.
+    pub fn next_step(&self) -> Option<MaintenanceStep> {
+        use MaintenanceStep::{Command, Connections, Draining, Rebooting, Recovering, Waiting};
+        match self.step {
+            Waiting => Some(Draining),
+            Draining => Some(Connections),
+            Connections if self.spec.command.is_some() => Some(Command),
+            Connections | Command if self.spec.reboot => Some(Rebooting),
+            Connections | Command | Rebooting => Some(Recovering),
+            Recovering => None,
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! Starts and advances a rolling maintenance. [`crate::maintenance`] decides when.
+
+use super::{nodes, stale};
+use crate::command::MaintenanceChange;
+use crate::outcome::{OpResult, Reply};
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::ids::NodeName;
+use dray_model::maintenance::{Maintenance, MaintenancePhase, MaintenanceSpec, MaintenanceStep};
+
+pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult {
+    let open = state.open_maintenance().cloned().ok_or_else(|| refusal("no maintenance is in progress"));
+    let running = |attempt: u64| {
+        let current = open
+            .clone()
+            .ok()
+            .filter(|open| open.attempt == attempt && open.phase == MaintenancePhase::Running);
+        current.ok_or_else(|| stale("the maintenance is running, at the same step".into()))
+    };
+    let now_ms = state.clock_ms();
+    let next = match change {
+        MaintenanceChange::Start { .. } if open.is_ok() => {
+            return Err(refusal("another maintenance is in progress; see `clusterctl cluster maintenance`"));
+        }
+        MaintenanceChange::Start { spec, nodes } => start(state, spec, nodes)?,
+        MaintenanceChange::Pause => pause(state, open?, "paused by a user"),
+        MaintenanceChange::Resume => resume(state, open?)?,
+        MaintenanceChange::Cancel => cancel(state, open?),
+        MaintenanceChange::Advance { attempt } => advance(state, running(*attempt)?)?,
+        MaintenanceChange::Note { attempt, message } => {
+            Maintenance { message: message.clone(), message_ms: now_ms, ..running(*attempt)? }
+        }
+        MaintenanceChange::Fail { attempt, message } => {
+            let failed = Maintenance {
+                phase: MaintenancePhase::Failed,
+                message: message.clone(),
+                ..running(*attempt)?
+            };
+            failed.current().inspect(|node| state.warn(*node, "MaintenanceFailed", message));
+            failed
+        }
+    };
+    state.set_maintenance(next);
+    Ok(Reply::Done)
+}
+
+/// A log that has lost entries may name machines that are long done.
+pub(super) fn pause_after_hold(state: &mut State) {
+    if let Some(open) = state.open_maintenance().cloned() {
+        let paused = pause(state, open, "paused because the cluster was resumed from an old log");
+        state.set_maintenance(paused);
+    }
+}
+
+fn start(state: &mut State, spec: &MaintenanceSpec, nodes: &[NodeName]) -> Result<Maintenance, Refusal> {
+    nodes.iter().try_for_each(|node| state.require_node(node).map(drop))?;
+    if nodes.is_empty() {
+        return Err(refusal("no node is selected"));
+    }
+    state.info(&object(), "MaintenanceStarted", format!("nodes: {}", nodes.len()));
+    let maintenance = Maintenance {
+        spec: spec.clone(),
+        started_ms: state.clock_ms(),
+        phase: MaintenancePhase::Running,
+        nodes: nodes.to_vec(),
+        pending: nodes.iter().cloned().collect(),
+        step: MaintenanceStep::Waiting,
+        since_ms: 0,
+        attempt: 0,
+        message: String::new(),
+        message_ms: 0,
+        boot_id: String::new(),
+        was_cordoned: false,
+    };
+    Ok(begin(state, maintenance, MaintenanceStep::Waiting))
+}
+
+fn pause(state: &mut State, open: Maintenance, why: &str) -> Maintenance {
+    if open.phase != MaintenancePhase::Running {
+        return open;
+    }
+    state.info(&object(), "MaintenancePaused", why);
+    Maintenance { phase: MaintenancePhase::Paused, message: why.into(), ..open }
+}
+
+/// After a pause, a command that has begun isn't run again. After a failure it is, and so is a drain.
+fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> {
+    if open.phase == MaintenancePhase::Running {
+        return Ok(open);
+    }
+    let (has_failed, step, attempt) = (open.phase == MaintenancePhase::Failed, open.step, open.attempt);
+    let is_drained = |node: &NodeName| state.node(node).is_none_or(|node| node.draining);
+    // Somebody has uncordoned the node, so it may have tasks again.
+    let starts_over =
+        open.current().is_some_and(|node| !is_drained(node)) && step != MaintenanceStep::Recovering;
+    if let Some(node) = open.current().filter(|_| has_failed && step == MaintenanceStep::Draining) {
+        let now_ms = state.clock_ms();
+        state.edit_node(node, |node| node.draining_since_ms = now_ms);
+    }
+    state.info(&object(), "MaintenanceResumed", "resumed by a user");
+    let resumed = begin(
+        state,
+        Maintenance { phase: MaintenancePhase::Running, ..open },
+        if starts_over { MaintenanceStep::Waiting } else { step },
+    );
+    Ok(if has_failed || starts_over { resumed } else { Maintenance { attempt, ..resumed } })
+}
+
+/// A node that has only been drained is schedulable again. One that may have been changed waits for its operator.
+fn cancel(state: &mut State, open: Maintenance) -> Maintenance {
+    let is_untouched = matches!(open.step, MaintenanceStep::Draining | MaintenanceStep::Connections);
+    if is_untouched {
+        release(state, &open);
+    }
+    state.info(&object(), "MaintenanceCanceled", format!("nodes left: {}", open.pending.len()));
+    let stays = open.current().filter(|node| state.node(node).is_some_and(|node| node.cordoned));
+    let message = stays
+        .map(|node| format!("{node} is still cordoned; run `clusterctl uncordon {node}` when it is healthy"));
+    Maintenance { phase: MaintenancePhase::Canceled, message: message.unwrap_or_default(), ..open }
+}
+
+fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, Refusal> {
+    let name = running.current().cloned().ok_or_else(|| stale("a node is left".into()))?;
+    let Some((step, node)) = running.next_step().zip(state.node(&name).cloned()) else {
+        release(state, &running);
+        state.info(&name, "Maintained", "the node's maintenance is complete");
+        running.pending.remove(&name);
+        if running.pending.is_empty() {
+            running.phase = MaintenancePhase::Completed;
+            state.info(&object(), "MaintenanceCompleted", format!("nodes: {}", running.nodes.len()));
+        }
+        return Ok(begin(state, running, MaintenanceStep::Waiting));
+    };
+    match step {
+        MaintenanceStep::Draining => {
+            running.was_cordoned = node.cordoned;
+            nodes::drain(state, &name)?;
+        }
+        MaintenanceStep::Command | MaintenanceStep::Rebooting if !node.draining => {
+            return Err(stale(format!("{name} is drained")));
+        }
+        MaintenanceStep::Rebooting => running.boot_id = node.info.boot_id,
+        MaintenanceStep::Waiting
+        | MaintenanceStep::Connections
+        | MaintenanceStep::Command
+        | MaintenanceStep::Recovering => {}
+    }
+    Ok(begin(state, running, step))
+}
+
+fn begin(state: &State, maintenance: Maintenance, step: MaintenanceStep) -> Maintenance {
+    let (since_ms, attempt) = (state.clock_ms(), state.applied());
+    Maintenance { step, since_ms, attempt, message: String::new(), message_ms: since_ms, ..maintenance }
+}
+
+fn release(state: &mut State, maintenance: &Maintenance) {
+    let is_open = |name: &&NodeName| state.node(name).is_some_and(|node| !node.deleting);
+    if let Some(node) = maintenance.current().filter(is_open).filter(|_| !maintenance.was_cordoned) {
+        let _exists = nodes::uncordon(state, node);
+    }
+}
+
+fn object() -> String {
+    "cluster".into()
+}
+
+fn refusal(problem: &str) -> Refusal {
+    Refusal::Maintenance { problem: problem.into() }
+}

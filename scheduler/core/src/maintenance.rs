@@ -1,0 +1,311 @@
+//! Decides the course of a rolling maintenance ([`dray_model::maintenance`]): the order of the machines, whether one
+//! may go down, and when its next step begins.
+//!
+//! The emptiest machine goes first, and drains prefer machines that are done, so only the first machine's tasks migrate
+//! twice.
+
+use crate::command::{Command, MaintenanceChange, Op};
+use crate::conditions::{DRAINED, of_node};
+use crate::load::ClusterLoad;
+use crate::outcome::BlockedTask;
+use crate::place::{ClusterSnapshot, plan_drain, to_drain};
+use crate::state::State;
+use dray_model::ids::NodeName;
+use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
+use dray_model::{DesiredState, Node};
+use humantime::format_duration;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long a blocker must last to fail a step. Many pass by themselves, such as an exhausted disruption budget.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What the leader has found out beside the replicated state.
+#[derive(Debug, Clone, Default)]
+pub struct Observation {
+    pub leader: u64,
+    /// The schedulers that respond and have caught up.
+    pub healthy: BTreeSet<u64>,
+    /// The answer of the current node's agent to [`question`]. `None` if it has given none.
+    pub answer: Option<AgentAnswer>,
+    pub loads: ClusterLoad,
+}
+
+/// What the leader asks the current node's agent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AgentQuestion {
+    Connections,
+    /// Starts the command unless this attempt has, and asks how it is doing.
+    Run(MachineCommand),
+}
+
+/// An agent's answer to an [`AgentQuestion`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AgentAnswer {
+    /// Connections remain, or the command runs. Has a description.
+    Busy(String),
+    Done,
+    Failed(String),
+}
+
+/// What the leader does next.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MaintenanceAction {
+    Propose(MaintenanceChange),
+    TransferLeadership(u64),
+}
+
+/// How the current step is doing.
+enum StepStatus {
+    Done,
+    Waiting(String),
+    /// The step won't end unless something changes.
+    Blocked(String),
+    Failed(String),
+}
+
+/// Orders the machines by their turns.
+pub fn order<'a>(state: &State, nodes: impl Iterator<Item = &'a Node>) -> Vec<NodeName> {
+    let mut names: Vec<_> = nodes.map(|node| node.name.clone()).collect();
+    names.sort_by_cached_key(|name| (to_drain(state, name).len(), name.clone()));
+    names
+}
+
+/// Returns the scheduler on a node's machine.
+pub fn scheduler_on(state: &State, node: &Node) -> Option<u64> {
+    let own =
+        node.info.capabilities.addresses.iter().map(|address| address.addr()).chain([node.info.underlay_ip]);
+    let own: Vec<_> = own.map(Into::into).chain([node.info.peer_address.ip()]).collect();
+    state.members().current().iter().find(|(_, member)| own.contains(&member.address.ip())).map(|(id, _)| *id)
+}
+
+/// Returns why a node's turn can't begin now, if it can't.
+pub fn blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observation) -> Option<String> {
+    let name = &node.name;
+    if !node.is_ready() || node.silent {
+        return Some(format!("{name} doesn't respond"));
+    }
+    if matches!(spec.command, Some(MachineCommand::Shell(_))) && !node.info.capabilities.allows_commands {
+        return Some(format!(
+            "{name} runs no commands of users; set `maintenance.allow_commands = true` in its node-agent.toml"
+        ));
+    }
+    let mut draft = state.clone();
+    crate::apply(
+        &mut draft,
+        state.applied() + 1,
+        &Command::new(state.clock_ms(), Op::Drain { node: name.clone() }),
+    );
+    let blocked = plan_drain(ClusterSnapshot::with_loads(&draft, &seen.loads), name).blocked;
+    let stays = blocked.first().map(|BlockedTask { task, reason }| match blocked.len() - 1 {
+        0 => format!("{task} can't leave {name}: {reason}"),
+        more => format!("{task} and {more} more can't leave {name}: {reason}"),
+    });
+    quorum_blocker(state, spec, node, seen).or(stays)
+}
+
+fn quorum_blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observation) -> Option<String> {
+    let own = scheduler_on(state, node).filter(|_| !spec.allow_outage)?;
+    let (all, left) = (state.members().voters().count(), substitutes(state, own, seen).count());
+    (2 * left <= all).then(|| {
+        format!("without {}, only {left} of {all} schedulers would be up, which is no quorum; fix or add schedulers, or use --allow-outage", node.name)
+    })
+}
+
+fn substitutes<'a>(state: &'a State, own: u64, seen: &'a Observation) -> impl Iterator<Item = u64> + 'a {
+    state.members().voters().filter(move |id| *id != own && seen.healthy.contains(id))
+}
+
+/// Returns what to ask the current node's agent. A command never starts on a node that has tasks again.
+pub fn question(state: &State, running: &Maintenance) -> Option<AgentQuestion> {
+    let node = state.node(running.current()?).filter(|node| node.draining)?;
+    match running.step {
+        MaintenanceStep::Waiting | MaintenanceStep::Draining | MaintenanceStep::Recovering => None,
+        MaintenanceStep::Connections => Some(AgentQuestion::Connections),
+        MaintenanceStep::Command => running.spec.command.clone().map(AgentQuestion::Run),
+        MaintenanceStep::Rebooting => {
+            (node.info.boot_id == running.boot_id).then_some(AgentQuestion::Run(MachineCommand::Reboot))
+        }
+    }
+}
+
+/// Decides what to do about a running maintenance, if anything.
+pub fn decide(
+    state: &State,
+    running: &Maintenance,
+    seen: &Observation,
+    now_ms: u64,
+) -> Option<MaintenanceAction> {
+    let (attempt, since) = (running.attempt, |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms)));
+    // A node that has been removed needs no maintenance.
+    let Some(node) = state.node(running.current()?) else {
+        return Some(MaintenanceAction::Propose(MaintenanceChange::Advance { attempt }));
+    };
+    let is_late =
+        since(running.since_ms) >= running.spec.step_timeout && running.step != MaintenanceStep::Connections;
+    let change = match status(state, running, node, seen, since(running.since_ms)) {
+        StepStatus::Done => match successor(state, running, node, seen) {
+            Some(other) => return Some(MaintenanceAction::TransferLeadership(other)),
+            None => MaintenanceChange::Advance { attempt },
+        },
+        StepStatus::Blocked(message)
+            if message == running.message && since(running.message_ms) >= BLOCKED_TIMEOUT =>
+        {
+            MaintenanceChange::Fail { attempt, message }
+        }
+        StepStatus::Failed(message) => MaintenanceChange::Fail { attempt, message },
+        StepStatus::Waiting(message) | StepStatus::Blocked(message) if is_late => MaintenanceChange::Fail {
+            attempt,
+            message: format!("timed out after {}: {message}", format_duration(running.spec.step_timeout)),
+        },
+        StepStatus::Waiting(message) | StepStatus::Blocked(message) if message == running.message => {
+            return None;
+        }
+        StepStatus::Waiting(message) | StepStatus::Blocked(message) => {
+            MaintenanceChange::Note { attempt, message }
+        }
+    };
+    Some(MaintenanceAction::Propose(change))
+}
+
+/// Returns the scheduler that must take over before the next step, preferring one whose machine is done.
+fn successor(state: &State, running: &Maintenance, node: &Node, seen: &Observation) -> Option<u64> {
+    let is_back = matches!(running.step, MaintenanceStep::Rebooting | MaintenanceStep::Recovering);
+    let own = scheduler_on(state, node).filter(|own| *own == seen.leader && !is_back)?;
+    let pending: BTreeSet<u64> =
+        running.pending.iter().filter_map(|name| scheduler_on(state, state.node(name)?)).collect();
+    substitutes(state, own, seen).min_by_key(|id| pending.contains(id))
+}
+
+fn status(
+    state: &State,
+    running: &Maintenance,
+    node: &Node,
+    seen: &Observation,
+    elapsed: Duration,
+) -> StepStatus {
+    let (name, spec) = (&node.name, &running.spec);
+    // Each step after this one may take the machine down.
+    let if_safe =
+        || quorum_blocker(state, spec, node, seen).map_or_else(|| drained(state, node), StepStatus::Blocked);
+    match (running.step, &seen.answer) {
+        (MaintenanceStep::Waiting, _) => {
+            blocker(state, spec, node, seen).map_or(StepStatus::Done, StepStatus::Blocked)
+        }
+        (MaintenanceStep::Recovering, _) => {
+            unhealthy(state, node, seen).map_or(StepStatus::Done, StepStatus::Waiting)
+        }
+        (MaintenanceStep::Rebooting, _) if node.info.boot_id != running.boot_id => StepStatus::Done,
+        _ if !node.draining => StepStatus::Failed(format!("{name} was uncordoned")),
+        (MaintenanceStep::Draining, _) => drained(state, node),
+        (_, Some(AgentAnswer::Failed(why))) => StepStatus::Failed(format!("on {name}: {why}")),
+        (MaintenanceStep::Rebooting, _) => StepStatus::Waiting(format!("waiting for {name} to boot")),
+        (MaintenanceStep::Connections, None) => StepStatus::Blocked(format!("{name} doesn't respond")),
+        (MaintenanceStep::Command, None) => StepStatus::Waiting(format!("{name} doesn't respond")),
+        (MaintenanceStep::Connections, Some(AgentAnswer::Busy(_)))
+            if elapsed >= spec.connections_timeout && spec.cut_connections =>
+        {
+            if_safe()
+        }
+        (MaintenanceStep::Connections, Some(AgentAnswer::Busy(left)))
+            if elapsed >= spec.connections_timeout =>
+        {
+            StepStatus::Failed(format!(
+                "{left}; give those workloads a `floatingIP`, or cancel and start again with --cut-connections"
+            ))
+        }
+        (MaintenanceStep::Connections | MaintenanceStep::Command, Some(AgentAnswer::Busy(what))) => {
+            StepStatus::Waiting(what.clone())
+        }
+        (MaintenanceStep::Connections | MaintenanceStep::Command, Some(AgentAnswer::Done)) => if_safe(),
+    }
+}
+
+fn drained(state: &State, node: &Node) -> StepStatus {
+    match of_node(state, node).into_iter().find(|condition| condition.kind == DRAINED) {
+        Some(condition) if condition.failed => StepStatus::Blocked(condition.message),
+        Some(condition) if !condition.status => StepStatus::Waiting(condition.message),
+        Some(_) | None => StepStatus::Done,
+    }
+}
+
+/// Returns what hasn't come back on a machine yet.
+fn unhealthy(state: &State, node: &Node, seen: &Observation) -> Option<String> {
+    let name = &node.name;
+    let mut daemons =
+        state.tasks_on(name).filter(|task| state.is_daemon_task(task) && task.desired == DesiredState::Run);
+    if !node.is_ready() || node.silent {
+        Some(format!("waiting for the agent of {name}"))
+    } else if node.info.capabilities.criu.is_empty()
+        && state.ready_nodes().any(|other| !other.info.capabilities.criu.is_empty())
+    {
+        Some(format!("{name} has no working CRIU, so no task can migrate there; see `clusterctl doctor`"))
+    } else if let Some(id) = scheduler_on(state, node).filter(|id| !seen.healthy.contains(id)) {
+        Some(format!("waiting for scheduler {id} to catch up"))
+    } else {
+        let unready = daemons.find(|task| !task.observed.is_ready() && !state.has_exited(task))?;
+        Some(format!("waiting for task {} to become ready", unready.id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::{Members, MembershipChange};
+    use crate::testing::{cluster, run};
+
+    /// Three machines with a node and a scheduler each, in a maintenance that begins with the first.
+    fn started() -> State {
+        let (mut state, address) = (cluster(3), |id: u8| ([10, 77, 0, id], 7000).into());
+        let mut members = Members::founded_by(1, address(1), 0);
+        for id in [2, 3] {
+            members = members
+                .with(&MembershipChange::Add { id: id.into(), address: address(id), nonce: 0 })
+                .unwrap();
+            members = members.with(&MembershipChange::Promote { id: id.into() }).unwrap();
+        }
+        state.set_members(members);
+        let timeout = Duration::from_secs(60);
+        let spec = MaintenanceSpec {
+            command: None,
+            reboot: true,
+            step_timeout: timeout,
+            connections_timeout: timeout,
+            cut_connections: false,
+            allow_outage: false,
+        };
+        let nodes = state.nodes().keys().cloned().collect();
+        run(&mut state, Op::Maintain(MaintenanceChange::Start { spec, nodes })).unwrap();
+        state
+    }
+
+    fn next(state: &State, leader: u64, healthy: &[u64]) -> MaintenanceAction {
+        let seen = Observation {
+            leader,
+            healthy: healthy.iter().copied().collect(),
+            answer: Some(AgentAnswer::Done),
+            ..Default::default()
+        };
+        decide(state, state.maintenance().unwrap(), &seen, state.clock_ms()).unwrap()
+    }
+
+    #[test]
+    fn machine_goes_down_only_with_a_quorum_and_another_leader() {
+        let mut state = started();
+        for step in [MaintenanceStep::Waiting, MaintenanceStep::Draining, MaintenanceStep::Connections] {
+            assert_eq!(state.maintenance().unwrap().step, step);
+            assert_eq!(next(&state, 1, &[1, 2, 3]), MaintenanceAction::TransferLeadership(2));
+            let degraded = next(&state, 2, &[1, 2]);
+            let waits = matches!(&degraded, MaintenanceAction::Propose(MaintenanceChange::Note { message, .. }) if message.contains("no quorum"));
+            assert_eq!(waits, step != MaintenanceStep::Draining, "{degraded:?}");
+            let MaintenanceAction::Propose(advance) = next(&state, 2, &[1, 2, 3]) else {
+                panic!("no change")
+            };
+            run(&mut state, Op::Maintain(advance.clone())).unwrap();
+            assert!(
+                run(&mut state, Op::Maintain(advance)).is_err(),
+                "a former leader's change was applied again"
+            );
+        }
+    }
+}

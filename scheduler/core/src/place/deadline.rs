@@ -1,0 +1,136 @@
+//! Plans a drain that has a deadline: the order of the tasks, and how each leaves.
+//!
+//! The highest priority goes first, and within a priority the smallest task, which saves the most tasks. Each is
+//! given the time that those after it don't need, and is then frozen or switched to post-copy.
+
+use super::ClusterSnapshot;
+use crate::state::State;
+use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, OnTimeout};
+use dray_model::{Migration, MigrationPhase, Task};
+use std::cmp::Reverse;
+use std::time::Duration;
+
+/// The assumed transfer rate until a large migration has measured it, in bytes per second: 1 Gbit/s.
+const DEFAULT_RATE: u64 = 110_000_000;
+/// The size from which a migration's duration says something about the rate.
+const MEASURABLE_BYTES: u64 = 64 << 20;
+/// What a migration takes of the drain's time besides its transfer, with several at once.
+const OVERHEAD: Duration = Duration::from_millis(500);
+/// A task that takes longer to transfer gets the network for itself, or none of the large ones might finish.
+const SHARED_TRANSFER_MAX: Duration = Duration::from_secs(2);
+const TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// One task's place in a drain with a deadline.
+#[derive(Debug, Clone)]
+pub(crate) struct TimeSlot<'a> {
+    pub(crate) task: &'a Task,
+    /// How long it takes to send the task once.
+    pub(crate) transfer: Duration,
+    pub(crate) overrides: MigrationOverrides,
+    /// Whether a migration would miss the deadline.
+    pub(crate) is_late: bool,
+}
+
+impl<'a> TimeSlot<'a> {
+    /// The slot of a task in a drain without a deadline.
+    pub(super) fn unlimited(task: &'a Task) -> TimeSlot<'a> {
+        TimeSlot { task, transfer: Duration::ZERO, overrides: MigrationOverrides::default(), is_late: false }
+    }
+
+    pub(crate) fn is_large(&self) -> bool {
+        self.transfer > SHARED_TRANSFER_MAX
+    }
+}
+
+/// Fits tasks into the time that is left. Those that don't fit come last.
+pub(super) fn schedule<'a>(
+    snapshot: &ClusterSnapshot<'a>,
+    tasks: Vec<&'a Task>,
+    left: Duration,
+    now_ms: u64,
+) -> Vec<TimeSlot<'a>> {
+    let (state, rate) = (snapshot.state(), rate(snapshot.state()));
+    let policy = |task: &Task| {
+        state.workload(&task.id.workload).map(|workload| workload.spec.migration.clone()).unwrap_or_default()
+    };
+    let slot = |task| TimeSlot {
+        transfer: transfer(snapshot, task, policy(task).bandwidth.map_or(rate, |limit| limit.0.min(rate))),
+        ..TimeSlot::unlimited(task)
+    };
+    let mut slots: Vec<_> = tasks.into_iter().map(slot).collect();
+    let priority =
+        |task: &Task| state.workload(&task.id.workload).map_or(0, |workload| workload.spec.priority);
+    slots.sort_by_key(|slot| (slot.task.migration.is_none(), Reverse(priority(slot.task)), slot.transfer));
+    // A tenth is kept for the last task's freeze and for errors of the estimates.
+    let mut spare = left - left / 10;
+    for slot in &mut slots {
+        let started = slot.task.migration.and_then(|id| state.migration(id)?.history.first());
+        let spent = Duration::from_millis(started.map_or(0, |started| now_ms.saturating_sub(started.at_ms)));
+        // Pre-copy may send everything twice, and post-copy little more than once.
+        let precopy = (None, 2 * slot.transfer);
+        let postcopy =
+            allows_postcopy(&policy(slot.task)).then_some((Some(MigrationMode::PostCopy), slot.transfer));
+        let needs = [precopy]
+            .into_iter()
+            .chain(postcopy)
+            .map(|(mode, time)| (mode, (time + OVERHEAD).saturating_sub(spent)));
+        match needs.into_iter().find(|(_, time)| *time <= spare) {
+            Some((mode, time)) => (slot.overrides.mode, spare) = (mode, spare - time),
+            None => slot.is_late = true,
+        }
+    }
+    let count = u32::try_from(slots.len()).unwrap_or(u32::MAX);
+    for slot in &mut slots {
+        let timeout = slot.transfer + OVERHEAD + spare / count;
+        let timeout = if slot.is_late { Duration::ZERO } else { timeout };
+        slot.overrides =
+            MigrationOverrides { mode: slot.overrides.mode, ..within(&policy(slot.task), timeout) };
+    }
+    slots.sort_by_key(|slot| slot.is_late);
+    slots
+}
+
+/// Returns the overrides with which pre-copy ends after `timeout`. A long freeze is better than the machine's end.
+fn within(policy: &MigrationPolicy, timeout: Duration) -> MigrationOverrides {
+    let timeout = Duration::from_secs(timeout.max(TIMEOUT_MIN).as_secs()).min(policy.timeout);
+    MigrationOverrides {
+        timeout: Some(timeout),
+        downtime_budget: Some(policy.downtime_budget.min(timeout / 2)),
+        on_timeout: Some(if allows_postcopy(policy) { OnTimeout::PostCopy } else { OnTimeout::Force }),
+        ..Default::default()
+    }
+}
+
+fn allows_postcopy(policy: &MigrationPolicy) -> bool {
+    policy.mode == MigrationMode::PostCopy || policy.on_timeout == OnTimeout::PostCopy
+}
+
+/// The size of a task's files and volumes is known only from its last migration.
+#[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
+fn transfer(snapshot: &ClusterSnapshot<'_>, task: &Task, rate: u64) -> Duration {
+    let last = finished(snapshot.state()).find(|migration| migration.task == task.id);
+    let bytes = (snapshot.demand(task).memory_bytes as u64)
+        .saturating_add(last.map_or(0, |last| last.stats.bytes.files));
+    Duration::from_millis(bytes / (rate / 1000).max(1))
+}
+
+/// The median rate of the last large migrations that had no bandwidth limit, in bytes per second.
+fn rate(state: &State) -> u64 {
+    let rate = |migration: &Migration| {
+        let bytes = migration.stats.bytes.memory.saturating_add(migration.stats.bytes.files);
+        let at = |phase| {
+            migration.history.iter().find(|entered| entered.phase == phase).map(|entered| entered.at_ms)
+        };
+        let took_ms = at(MigrationPhase::Committed)?.checked_sub(at(MigrationPhase::Reserved)?)?;
+        (bytes >= MEASURABLE_BYTES && migration.params.bandwidth_bytes_per_s.is_none())
+            .then(|| (bytes / took_ms.max(1)).saturating_mul(1000))
+    };
+    let mut rates: Vec<u64> = finished(state).filter_map(rate).take(9).collect();
+    rates.sort_unstable();
+    rates.get(rates.len() / 2).copied().unwrap_or(DEFAULT_RATE)
+}
+
+/// Returns the successful migrations, newest first.
+fn finished(state: &State) -> impl Iterator<Item = &Migration> {
+    state.migrations().values().rev().filter(|migration| migration.phase == MigrationPhase::Cleaned)
+}

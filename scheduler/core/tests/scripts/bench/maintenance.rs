@@ -1,0 +1,61 @@
+//! The script commands for a rolling maintenance.
+
+use super::{Bench, ScriptArgs};
+use crate::show;
+use dray_model::maintenance::{MachineCommand, MaintenancePhase, MaintenanceSpec};
+use scheduler_core::Op;
+use scheduler_core::command::MaintenanceChange;
+use scheduler_core::maintenance::{AgentAnswer, MaintenanceAction, Observation, decide, order, question};
+use std::time::Duration;
+
+impl Bench {
+    /// ```text
+    /// maintain start [upgrade=yes cut=yes], maintain pause|resume|cancel
+    /// tick [done|busy|failed]     the leader decides once, with this answer from the agent, and the state is printed
+    /// ```
+    pub(super) fn maintenance(&mut self, args: &ScriptArgs<'_>) -> Vec<String> {
+        let change = match (args.at(0), args.positional.get(1).copied()) {
+            ("tick", answer) => self.tick(answer),
+            (_, Some("start")) => Some(MaintenanceChange::Start {
+                spec: spec(args),
+                nodes: order(&self.state, self.state.nodes().values()),
+            }),
+            (_, Some("pause")) => Some(MaintenanceChange::Pause),
+            (_, Some("resume")) => Some(MaintenanceChange::Resume),
+            _ => Some(MaintenanceChange::Cancel),
+        };
+        let mut printed =
+            change.map(|change| show::result(&self.apply(None, Op::Maintain(change)))).unwrap_or_default();
+        printed.extend(self.state.maintenance().map(|now| {
+            let node = now.current().map(|node| format!(" {node} {:?}", now.step)).unwrap_or_default();
+            let asks = question(&self.state, now).filter(|_| now.phase == MaintenancePhase::Running);
+            let asks = asks.map(|asked| format!(", asks {asked:?}")).unwrap_or_default();
+            format!("{:?}{node}{asks}: {}", now.phase, now.message).trim_end_matches(": ").to_owned()
+        }));
+        printed
+    }
+
+    fn tick(&self, answer: Option<&str>) -> Option<MaintenanceChange> {
+        let answer = answer.map(|word| match word {
+            "done" => AgentAnswer::Done,
+            "busy" => AgentAnswer::Busy("busy".into()),
+            _ => AgentAnswer::Failed("exit 1".into()),
+        });
+        let running = self.state.maintenance().filter(|now| now.phase == MaintenancePhase::Running)?;
+        match decide(&self.state, running, &Observation { answer, ..Default::default() }, self.now_ms)? {
+            MaintenanceAction::Propose(change) => Some(change),
+            MaintenanceAction::TransferLeadership(_) => None,
+        }
+    }
+}
+
+fn spec(args: &ScriptArgs<'_>) -> MaintenanceSpec {
+    MaintenanceSpec {
+        command: args.key("upgrade").map(|_| MachineCommand::Upgrade),
+        reboot: true,
+        step_timeout: Duration::from_secs(600),
+        connections_timeout: Duration::from_secs(60),
+        cut_connections: args.key("cut").is_some(),
+        allow_outage: false,
+    }
+}

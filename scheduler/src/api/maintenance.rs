@@ -1,0 +1,218 @@
+//! `MaintenanceService`, and `ShutdownService`, with which a node drains itself.
+
+use super::error::{invalid, parse_field, refusal_status};
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
+use crate::{auth, usage};
+use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
+use dray_model::selector::Selector;
+use dray_proto::internal::shutdown_service_server::ShutdownService;
+use dray_proto::internal::{DrainSelfRequest, DrainSelfResponse};
+use dray_proto::time::{WireTime, from_ms};
+use dray_proto::v1 as wire;
+use scheduler_core::command::MaintenanceChange;
+use scheduler_core::maintenance::{Observation, blocker, order, scheduler_on};
+use scheduler_core::{Op, Refusal, State, conditions};
+use std::time::Duration;
+use tonic::{Request, Response, Status};
+use wire::maintenance_service_server::MaintenanceService;
+
+const DEFAULT_STEP_TIMEOUT: Duration = Duration::from_mins(30);
+const DEFAULT_CONNECTIONS_TIMEOUT: Duration = Duration::from_mins(5);
+const COMMAND_BYTES_MAX: usize = 4096;
+/// How many log entries a healthy scheduler may lag behind.
+const LAG_MAX: u64 = 100;
+
+#[tonic::async_trait]
+impl MaintenanceService for Api {
+    async fn get_maintenance(&self, _: Request<wire::GetMaintenanceRequest>) -> RpcResult<wire::Maintenance> {
+        render(&self.snapshot().await?).map(Response::new)
+    }
+
+    async fn start_maintenance(
+        &self,
+        request: Request<wire::StartMaintenanceRequest>,
+    ) -> RpcResult<wire::Maintenance> {
+        let request = request.into_inner();
+        let (spec, state) = (read_spec(&request)?, self.snapshot().await?);
+        let selector: Selector = parse_field(&request.label_selector, "label_selector")?;
+        for name in &request.nodes {
+            state.require_node(&parse_field(name, "nodes")?).map_err(refusal_status)?;
+        }
+        let is_named =
+            |name: &str| request.nodes.is_empty() || request.nodes.iter().any(|named| named == name);
+        let selected = state
+            .nodes()
+            .values()
+            .filter(|node| is_named(node.name.as_str()) && selector.selects(&node.info.labels));
+        let nodes = order(&state, selected.filter(|node| !node.deleting));
+        let start = Op::Maintain(MaintenanceChange::Start { spec: spec.clone(), nodes: nodes.clone() });
+        let seen = self.observe_for_maintenance(true).await;
+        let check = move || {
+            nodes.iter().map(|name| blocker(&state, &spec, state.node(name)?, &seen)).collect::<Vec<_>>()
+        };
+        let blockers =
+            tokio::task::spawn_blocking(check).await.map_err(|error| Status::internal(error.to_string()))?;
+        let wire::StartMaintenanceRequest { request_id, validate_only, .. } = request;
+        // A retry of the request that has started the maintenance finds its first node draining, or down.
+        let is_open = self.stale_snapshot().open_maintenance().is_some();
+        if let Some(problem) = blockers.iter().flatten().next().filter(|_| !validate_only && !is_open) {
+            return Err(refusal_status(Refusal::Maintenance { problem: problem.clone() }));
+        }
+        let mut started = render(&self.write(start, WriteOptions { request_id, validate_only }).await?.0)?;
+        for (machine, blocker) in started.machines.iter_mut().zip(blockers).filter(|_| validate_only) {
+            machine.blocker = blocker.unwrap_or_default();
+        }
+        Ok(Response::new(started))
+    }
+
+    async fn pause_maintenance(
+        &self,
+        request: Request<wire::PauseMaintenanceRequest>,
+    ) -> RpcResult<wire::Maintenance> {
+        let wire::PauseMaintenanceRequest { request_id, validate_only } = request.into_inner();
+        self.maintain(MaintenanceChange::Pause, WriteOptions { request_id, validate_only }).await
+    }
+
+    async fn resume_maintenance(
+        &self,
+        request: Request<wire::ResumeMaintenanceRequest>,
+    ) -> RpcResult<wire::Maintenance> {
+        let wire::ResumeMaintenanceRequest { request_id, validate_only } = request.into_inner();
+        self.maintain(MaintenanceChange::Resume, WriteOptions { request_id, validate_only }).await
+    }
+
+    async fn cancel_maintenance(
+        &self,
+        request: Request<wire::CancelMaintenanceRequest>,
+    ) -> RpcResult<wire::Maintenance> {
+        let wire::CancelMaintenanceRequest { request_id, validate_only } = request.into_inner();
+        self.maintain(MaintenanceChange::Cancel, WriteOptions { request_id, validate_only }).await
+    }
+}
+
+#[tonic::async_trait]
+impl ShutdownService for Api {
+    async fn drain_self(&self, request: Request<DrainSelfRequest>) -> RpcResult<DrainSelfResponse> {
+        let (node, mut state) = (auth::node(&request)?, self.snapshot().await?);
+        if state
+            .require_node(&node)
+            .map_err(refusal_status)?
+            .drain_deadline
+            .is_none_or(|deadline| !deadline.is_shutdown)
+        {
+            let within = Duration::from_millis(request.get_ref().within_ms);
+            let op = Op::DrainWithin { node: node.clone(), within, is_shutdown: true };
+            state = self.write_checked(op, WriteOptions::default()).await?.0;
+        }
+        let all = conditions::of_node(&state, state.require_node(&node).map_err(refusal_status)?);
+        let drained = all.into_iter().find(|condition| condition.kind == conditions::DRAINED);
+        let response = drained.map(|drained| DrainSelfResponse {
+            ended: drained.status || drained.failed,
+            message: drained.message,
+        });
+        Ok(Response::new(response.unwrap_or_default()))
+    }
+}
+
+impl Api {
+    /// Asks the schedulers how they are. The loads matter only to the check of a machine's capacity.
+    pub(crate) async fn observe_for_maintenance(&self, with_loads: bool) -> Observation {
+        let (applied, statuses) = (self.cluster.handle().view(State::applied), self.cluster.statuses().await);
+        let healthy =
+            statuses.iter().filter(|status| status.reachable && status.applied + LAG_MAX >= applied);
+        Observation {
+            leader: self.cluster.handle().status().leader.unwrap_or_default(),
+            healthy: healthy.map(|status| status.id).collect(),
+            answer: None,
+            loads: if with_loads { usage::loads(&self.cluster).await } else { Default::default() },
+        }
+    }
+
+    async fn maintain(
+        &self,
+        change: MaintenanceChange,
+        options: WriteOptions,
+    ) -> RpcResult<wire::Maintenance> {
+        render(&self.write(Op::Maintain(change), options).await?.0).map(Response::new)
+    }
+}
+
+fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec, Status> {
+    let command = match (request.upgrade, request.command.as_str()) {
+        (false, "") if !request.reboot => {
+            return Err(invalid("reboot", "must be set, unless there is `upgrade` or `command`"));
+        }
+        (false, "") => None,
+        (true, "") => Some(MachineCommand::Upgrade),
+        (false, text) if text.len() <= COMMAND_BYTES_MAX && !text.contains('\0') => {
+            Some(MachineCommand::Shell(text.into()))
+        }
+        (false, _) => {
+            return Err(invalid("command", format!("must be text of at most {COMMAND_BYTES_MAX} bytes")));
+        }
+        (true, _) => return Err(invalid("command", "can't be combined with `upgrade`")),
+    };
+    let or = |given: Option<prost_types::Duration>, default| {
+        given.map_or(default, |_| Duration::from_millis(given.ms()))
+    };
+    let step_timeout = or(request.step_timeout, DEFAULT_STEP_TIMEOUT);
+    if step_timeout < Duration::from_secs(1) {
+        return Err(invalid("step_timeout", "must be at least 1s"));
+    }
+    Ok(MaintenanceSpec {
+        command,
+        reboot: request.reboot,
+        step_timeout,
+        connections_timeout: or(request.connections_timeout, DEFAULT_CONNECTIONS_TIMEOUT),
+        cut_connections: request.cut_connections,
+        allow_outage: request.allow_outage,
+    })
+}
+
+/// Omits the command, which may have a password.
+fn render(state: &State) -> Result<wire::Maintenance, Status> {
+    let maintenance: &Maintenance = state
+        .maintenance()
+        .ok_or_else(|| refusal_status(Refusal::UnknownObject { key: "maintenance/latest".into() }))?;
+    let current = maintenance.current();
+    let machine = |name| {
+        let step = match maintenance.pending.contains(name) {
+            false => wire::MaintenanceStep::Done,
+            true if current == Some(name) => render_step(maintenance.step),
+            true => wire::MaintenanceStep::Waiting,
+        };
+        wire::MaintenanceMachine {
+            node: name.to_string(),
+            step: step.into(),
+            tasks: u32::try_from(state.tasks_on(name).count()).unwrap_or(u32::MAX),
+            scheduler: state.node(name).and_then(|node| scheduler_on(state, node)).unwrap_or_default(),
+            blocker: String::new(),
+        }
+    };
+    let with_agent: Vec<u64> = state.nodes().values().filter_map(|node| scheduler_on(state, node)).collect();
+    Ok(wire::Maintenance {
+        phase: wire::MaintenancePhase::from(maintenance.phase).into(),
+        started_at: from_ms(maintenance.started_ms),
+        message: maintenance.message.clone(),
+        machines: maintenance.nodes.iter().map(machine).collect(),
+        skipped_schedulers: state
+            .members()
+            .current()
+            .keys()
+            .copied()
+            .filter(|id| !with_agent.contains(id))
+            .collect(),
+    })
+}
+
+fn render_step(step: MaintenanceStep) -> wire::MaintenanceStep {
+    match step {
+        MaintenanceStep::Waiting => wire::MaintenanceStep::Waiting,
+        MaintenanceStep::Draining => wire::MaintenanceStep::Draining,
+        MaintenanceStep::Connections => wire::MaintenanceStep::Connections,
+        MaintenanceStep::Command => wire::MaintenanceStep::Command,
+        MaintenanceStep::Rebooting => wire::MaintenanceStep::Rebooting,
+        MaintenanceStep::Recovering => wire::MaintenanceStep::Recovering,
+    }
+}

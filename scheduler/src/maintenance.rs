@@ -1,0 +1,98 @@
+//! Drives the rolling maintenance while this scheduler is the Raft leader. [`scheduler_core::maintenance`] decides.
+//!
+//! All progress is in the log, and an agent runs each attempt's command once, so the next leader just goes on.
+
+use crate::api::Api;
+use crate::cluster::{Cluster, try_call};
+use dray_model::maintenance::{MachineCommand, Maintenance, MaintenancePhase, MaintenanceStep};
+use dray_proto::internal::{RunCommandRequest, run_command_request, run_command_response};
+use scheduler_core::maintenance::{AgentAnswer, AgentQuestion, MaintenanceAction, decide, question};
+use scheduler_core::{Op, State};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+const MESSAGE_BYTES_MAX: usize = 2000;
+
+/// What driving a maintenance needs.
+#[derive(Debug, Clone)]
+pub struct MaintenanceController {
+    pub cluster: Cluster,
+    pub api: Api,
+    pub agents: crate::agents::AgentChannels,
+}
+
+impl MaintenanceController {
+    /// Runs until the Raft replica stops.
+    pub async fn run(self) {
+        self.cluster.while_leading(|| self.lead()).await;
+    }
+
+    async fn lead(&self) {
+        let is_running = |state: &State| {
+            state.open_maintenance().is_some_and(|open| open.phase == MaintenancePhase::Running)
+                && !state.identity().is_on_hold()
+        };
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            // A deposed leader must not reboot a machine for a step that has been canceled since.
+            if !self.cluster.handle().view(is_running) || self.cluster.local_read_index().await.is_err() {
+                continue;
+            }
+            let state = self.cluster.handle().view(State::clone);
+            let Some(running) = state.open_maintenance().filter(|_| is_running(&state)) else { continue };
+            let mut seen = self.api.observe_for_maintenance(running.step == MaintenanceStep::Waiting).await;
+            if let Some(question) = question(&state, running) {
+                seen.answer = self.ask(&state, running, question).await;
+            }
+            match decide(&state, running, &seen, self.cluster.now_ms()) {
+                // If the maintenance has changed meanwhile, the proposal is refused.
+                Some(MaintenanceAction::Propose(change)) => {
+                    drop(self.cluster.propose_as_leader(Op::Maintain(change)).await)
+                }
+                Some(MaintenanceAction::TransferLeadership(to)) => {
+                    self.cluster.handle().transfer_leader(to).await
+                }
+                None => {}
+            }
+        }
+    }
+
+    async fn ask(
+        &self,
+        state: &State,
+        running: &Maintenance,
+        question: AgentQuestion,
+    ) -> Option<AgentAnswer> {
+        let node = state.node(running.current()?)?;
+        let AgentQuestion::Run(command) = question else {
+            let items =
+                timeout(AGENT_TIMEOUT, self.api.connections(state, &node.name)).await.ok()?.ok()?.items;
+            let tasks = items.iter().take(5).map(|item| item.task.as_str()).collect::<Vec<_>>().join(", ");
+            let busy = || {
+                AgentAnswer::Busy(format!("external connections of {tasks} still depend on {}", node.name))
+            };
+            return Some(if items.is_empty() { AgentAnswer::Done } else { busy() });
+        };
+        let command = match command {
+            MachineCommand::Upgrade => run_command_request::Command::Upgrade(true),
+            MachineCommand::Reboot => run_command_request::Command::RebootFrom(running.boot_id.clone()),
+            MachineCommand::Shell(text) => run_command_request::Command::Shell(text),
+        };
+        let request = RunCommandRequest {
+            started_ms: running.started_ms,
+            attempt: running.attempt,
+            command: Some(command),
+        };
+        let mut agent = self.agents.peer_client(&node.name, node.info.peer_address).ok()?;
+        Some(match try_call(AGENT_TIMEOUT, agent.run_command(request)).await?.outcome {
+            None => AgentAnswer::Busy(format!("running the command on {}", node.name)),
+            Some(run_command_response::Outcome::Succeeded(_)) => AgentAnswer::Done,
+            Some(run_command_response::Outcome::Failure(mut why)) => {
+                dray_model::event::shorten(&mut why, MESSAGE_BYTES_MAX);
+                AgentAnswer::Failed(why)
+            }
+        })
+    }
+}

@@ -1,0 +1,90 @@
+//! Real reboots: a rolling one under load, and a plain one. The admin and the clients are on a fourth machine.
+
+use super::{TestStep, VmTestEnv, installs};
+use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
+use crate::payload::MOUNT;
+use anyhow::{Context as _, Result, ensure};
+use dray_e2e::promise::{self, Finish, Load, Site};
+use dray_e2e::view::Node;
+use dray_e2e::wait;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// The steps of the reboot tier.
+pub const STEPS: [TestStep; 3] = [
+    TestStep { name: "three commands create a cluster from the packages", run: installs },
+    TestStep { name: "every machine reboots, and no client notices", run: reboots_in_turn },
+    TestStep { name: "a plain reboot drains its node", run: reboots_plainly },
+];
+
+static NEXT_SCRIPT: AtomicU32 = AtomicU32::new(1);
+
+impl Site for VmCluster {
+    fn client_address(&self) -> &str {
+        self.client.as_ref().map_or("", |client| &client.address)
+    }
+
+    fn clusterctl(&self, arguments: &[&str], input: &str) -> Result<String> {
+        self.admin()?.put("/run/input", input.as_bytes())?;
+        self.as_admin(&format!("{} </run/input", quoted(arguments)))
+    }
+
+    fn script(&self, script: &str, arguments: &[&str]) -> Result<Finish<'_>> {
+        let (guest, unit) =
+            (self.admin()?, format!("script-{}", NEXT_SCRIPT.fetch_add(1, Ordering::Relaxed)));
+        let python = quoted(&[&["python3", "-u", "-c", script], arguments].concat());
+        let (file, is_active) = (format!("/run/{unit}"), format!("systemctl is-active -q {unit}"));
+        guest.put(
+            &file,
+            format!("until [ -e {file}.stop ]; do sleep 2; done | {python} >{file}.out 2>&1").as_bytes(),
+        )?;
+        let start = format!(
+            "systemd-run -q --unit={unit} sh {file}; until [ -s {file}.out ]; do sleep 1; done; cat {file}.out"
+        );
+        let first = guest.run(&start, 2 * LONG_TIMEOUT)?;
+        ensure!(first.trim() == "ready", "{first}");
+        let stop = format!("touch {file}.stop; while {is_active}; do sleep 1; done; tail -n +2 {file}.out");
+        Ok(Box::new(move || Ok(guest.run(&stop, 2 * LONG_TIMEOUT)?.trim().into())))
+    }
+}
+
+fn quoted(words: &[&str]) -> String {
+    words.iter().map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect::<Vec<_>>().join(" ")
+}
+
+fn boot_id(cluster: &VmCluster, number: usize) -> Result<String> {
+    cluster.guest(number)?.run("cat /proc/sys/kernel/random/boot_id", SHORT_TIMEOUT)
+}
+
+fn reboots_in_turn(lab: &mut VmTestEnv) -> Result<String> {
+    let cluster = &lab.cluster;
+    for image in promise::IMAGES {
+        cluster.as_admin(&format!("image import {MOUNT}/images/{image}.tar"))?;
+    }
+    let boot_ids = || (1..=3).map(|number| boot_id(cluster, number)).collect::<Result<Vec<_>>>();
+    let load = Load { websockets: 1000, transactions_per_second: 2, is_emulated: true };
+    let (before, follow) = (boot_ids()?, "DRAY_CONFIG=/root/dray.yaml clusterctl cluster reboot");
+    let report = promise::check(cluster, load, || cluster.admin()?.run(follow, 6 * LONG_TIMEOUT).map(drop))?;
+    ensure!(boot_ids()?.iter().all(|id| !before.contains(id)), "a machine hasn't rebooted");
+    Ok(report.to_string())
+}
+
+fn reboots_plainly(lab: &mut VmTestEnv) -> Result<String> {
+    let cluster = &lab.cluster;
+    let node = cluster.task("shop-0")?.node;
+    let number = super::number_of(&node);
+    let (before, earlier) = (boot_id(cluster, number)?, cluster.migrations()?.len());
+    let reboot = "printf '[maintenance]\\nshutdown_deadline = \"15m\"\\n' >>/etc/dray/node-agent.toml; systemd-run -q --on-active=1 reboot";
+    cluster.guest(number)?.run(reboot, SHORT_TIMEOUT)?;
+    wait::until("the machine to boot", 2 * LONG_TIMEOUT, || {
+        Ok((boot_id(cluster, number)? != before).then_some(()))
+    })?;
+    wait::until("the node to be uncordoned", LONG_TIMEOUT, || {
+        Ok(cluster.list::<Node>("nodes")?.iter().all(|node| !node.cordoned).then_some(()))
+    })?;
+    let migrated =
+        cluster.migrations()?.split_off(earlier).into_iter().find(|migration| migration.task == "shop-0");
+    migrated.context("shop-0 wasn't migrated")?;
+    let task = cluster.task("shop-0")?;
+    ensure!(task.node != node && task.restarts == 0, "{task:?}");
+    Ok(format!("shop-0 migrated from {node} to {}", task.node))
+}
