@@ -13,11 +13,12 @@ use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_model::assignment::TaskAssignment;
 use dray_model::floating_ip::FloatingIp;
-use dray_model::ids::InstanceId;
+use dray_model::ids::{InstanceId, TaskId};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{interval, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -30,9 +31,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Serves the floating IPs. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct FloatingIps {
-    pub(crate) machine: Machine,
-    pub(crate) node: NodeHandle,
-    pub(crate) contact: Arc<LeaderContact>,
+    machine: Machine,
+    node: NodeHandle,
+    contact: Arc<LeaderContact>,
+    /// The addresses for which the hook's `acquire` has succeeded since they became this node's.
+    acquired: watch::Sender<BTreeMap<Ipv4Addr, InstanceId>>,
 }
 
 /// Fails if another machine answers for the floating IP of a task that is about to start.
@@ -52,6 +55,20 @@ pub(crate) async fn check_unused(machine: &Machine, task: &TaskAssignment) -> Re
 }
 
 impl FloatingIps {
+    pub(crate) fn new(machine: &Machine, node: &NodeHandle, contact: &Arc<LeaderContact>) -> FloatingIps {
+        let (machine, node, contact) = (machine.clone(), node.clone(), contact.clone());
+        FloatingIps { machine, node, contact, acquired: watch::Sender::default() }
+    }
+
+    /// Whether a task is on this node, and the hook, if any, has acquired its floating IP.
+    pub(crate) fn has_acquired(&self, task: &TaskId) -> bool {
+        let Some(id) = self.node.assignment().tasks.get(task).map(TaskAssignment::instance) else {
+            return false;
+        };
+        self.machine.config.floating_ip_hook.is_none()
+            || self.acquired.borrow().values().any(|other| *other == id)
+    }
+
     /// Runs for the lifetime of the agent.
     pub(crate) async fn run(self, catalog: Catalog) -> Result<()> {
         let (mut assignment, mut known) = (self.node.watch_assignment(), catalog.watch());

@@ -163,7 +163,6 @@ async fn serve(config: Config) -> Result<()> {
     let target = MigrationTarget::new(&lifecycle, &checkpoints, &transfers);
     tracing::info!(node = %machine.config.name, version = env!("CARGO_PKG_VERSION"), "starting node agent");
     let probe_locks = ProbeLocks::default();
-    let prober = Prober::new(&machine, &node, &probe_locks);
     let secret_updates = lifecycle.secrets.clone().run_updater();
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
     let parts = ActionContext { lifecycle, source, target, probe_locks };
@@ -181,11 +180,12 @@ async fn serve(config: Config) -> Result<()> {
     };
     let endpoint_resolver = endpoints::run_resolver(machine.clone(), node.clone(), catalog.clone());
     let dns_server = dns::run_server(machine.clone(), node.clone(), catalog.clone());
-    let floating_ips = FloatingIps { machine: machine.clone(), node: node.clone(), contact: contact.clone() };
+    let floating_ips = FloatingIps::new(&machine, &node, &contact);
     let policy_sync = policy.run(machine.clone(), node.clone());
-    let probes = probe::run_probes(prober, actor.runs());
+    let probes = probe::run_probes(Prober::new(&machine, &node, &parts.probe_locks), actor.runs());
     let ActionContext { source, target, probe_locks, .. } = parts;
     let agent = AgentService {
+        floating_ips: floating_ips.clone(),
         machine,
         node,
         contact,

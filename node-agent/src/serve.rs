@@ -18,6 +18,7 @@ mod threads;
 
 use crate::checkpoint::Checkpoints;
 use crate::contact::LeaderContact;
+use crate::floating_ips::FloatingIps;
 use crate::handle::NodeHandle;
 use crate::images::Images;
 use crate::instance::InstanceContainer;
@@ -39,11 +40,12 @@ use dray_proto::internal::node_image_service_server::NodeImageServiceServer;
 use dray_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use dray_proto::internal::{
     CheckContainerRequest, CheckContainerResponse, ConnectionsRequest, ContactRequest, ContactResponse,
-    FetchCheckpointRequest, InspectIngressRequest, InspectIngressResponse, ListeningPortsRequest,
-    ListeningPortsResponse, MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse,
-    OfferRequest, OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse,
-    ReadVolumesRequest, ReplicateVolumeRequest, ReplicateVolumeResponse, RunCommandRequest,
-    RunCommandResponse, StoreVolumeRequest, StoreVolumeResponse, StoredCheckpoint, StoredImages,
+    FetchCheckpointRequest, HasFloatingIpRequest, HasFloatingIpResponse, InspectIngressRequest,
+    InspectIngressResponse, ListeningPortsRequest, ListeningPortsResponse, MeasureVolumesRequest,
+    MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest, OfferResponse, PagesRequest,
+    PagesResponse, PreflightRequest, PreflightResponse, ReadVolumesRequest, ReplicateVolumeRequest,
+    ReplicateVolumeResponse, RunCommandRequest, RunCommandResponse, StoreVolumeRequest, StoreVolumeResponse,
+    StoredCheckpoint, StoredImages,
 };
 use dray_proto::tls::Peer as Caller;
 use dray_proto::v1::{
@@ -67,6 +69,7 @@ pub(crate) struct AgentService {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
     pub(crate) contact: Arc<LeaderContact>,
+    pub(crate) floating_ips: FloatingIps,
     pub(crate) images: Images,
     pub(crate) checkpoints: Checkpoints,
     pub(crate) volumes: VolumeService,
@@ -295,6 +298,15 @@ impl PeerService for AgentService {
             .map(|task| task.ip);
         let ip = ip.ok_or_else(|| Status::not_found(format!("task {task} is not on this node")))?;
         Ok(Response::new(crate::probe::inspect_ingress(ip, &status_path, hosts).await))
+    }
+
+    async fn has_floating_ip(
+        &self,
+        request: Request<HasFloatingIpRequest>,
+    ) -> RpcResult<HasFloatingIpResponse> {
+        require_scheduler(&request)?;
+        let task = request.get_ref().task.parse().map_err(rpc::invalid_argument)?;
+        Ok(Response::new(HasFloatingIpResponse { acquired: self.floating_ips.has_acquired(&task) }))
     }
 
     async fn run_command(&self, request: Request<RunCommandRequest>) -> RpcResult<RunCommandResponse> {

@@ -5,20 +5,22 @@
 //!                     each host's status <--what it has loaded and presents, and its log--'
 //! ```
 //!
-//! A section that Caddy refuses keeps its last valid version, so the stored Caddyfile always loads.
+//! Caddy validates every changed section, and one that it refuses keeps its last valid version. So the stored
+//! Caddyfile always loads, and no tenant can keep the others' changes from it.
 
 mod caddy;
 mod certificates;
+mod routes;
 
 use crate::agents::AgentChannels;
 use crate::cluster::Cluster;
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use caddy::{Caddy, VALIDATED_PEM};
 use dray_model::event::EventLevel;
 use dray_model::ingress::{self, CADDYFILE_KEY, HostStatus, ROUTES_DIR, TlsMode, covers};
 use dray_model::object::StatusEntry;
 use dray_model::secret::{PutMode, SecretEntries, SecretId, SecretKind};
-use dray_model::validate::SECRET_BYTES_MAX;
+use routes::{Pem, Routes};
 use scheduler_core::command::{SecretWrite, StatusUpdate};
 use scheduler_core::hash::digest_of;
 use scheduler_core::ingress::caddyfile::{self, Caddyfile};
@@ -29,10 +31,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
-/// The longest time between two looks at the certificates, and between two validations of a refused section.
+/// The longest time between two looks at the certificates.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// What the sections and certificates may take of the routes secret.
-const BYTES_MAX: usize = SECRET_BYTES_MAX - (16 << 10);
 
 /// What configuring the ingress needs.
 #[derive(Debug, Clone)]
@@ -41,16 +41,11 @@ pub struct IngressController {
     pub agents: AgentChannels,
 }
 
-/// The content of the routes secret.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Routes {
-    file: Caddyfile,
-    /// The certificates and keys from users' secrets, by file name.
-    pems: SecretEntries,
-}
-
 /// Why each refused section was refused, by its name.
 type Errors = BTreeMap<String, String>;
+
+/// Why Caddy has refused sections, by the digest of each one's text.
+type Verdicts = BTreeMap<u64, String>;
 
 impl IngressController {
     /// Runs until the Raft replica stops.
@@ -61,22 +56,22 @@ impl IngressController {
     async fn lead(&self) {
         let (mut inputs, mut changed, mut due, mut errors) =
             (0, Instant::now(), Instant::now(), Errors::new());
-        let mut configured = None;
+        let (mut is_configured, mut verdicts) = (false, Verdicts::new());
         loop {
             sleep(CHECK_INTERVAL).await;
             let state = self.cluster.handle().view(State::clone);
             let Some(now) = inputs_of(&state) else { continue };
+            // The next Caddy may be another version.
+            verdicts.retain(|_, _| scheduler_core::ingress::task(&state).is_some());
             if std::mem::replace(&mut inputs, now) != now {
-                (changed, due, configured) = (Instant::now(), Instant::now(), None);
+                (changed, due, is_configured) = (Instant::now(), Instant::now(), false);
             }
             if Instant::now() < due {
                 continue;
             }
             let synced = async {
-                if configured.is_none_or(|at: Instant| !errors.is_empty() && at.elapsed() >= REFRESH_INTERVAL)
-                {
-                    errors = self.configure(&state).await?;
-                    configured = Some(Instant::now());
+                if !is_configured {
+                    (errors, is_configured) = self.configure(&state, &mut verdicts).await?;
                 }
                 self.observe(&errors).await
             };
@@ -88,38 +83,46 @@ impl IngressController {
         }
     }
 
-    /// Stores the current version of each section that is valid.
-    async fn configure(&self, state: &State) -> Result<Errors> {
-        let (old, caddy) = (self.stored(state)?, Caddy::find(state, &self.agents));
-        let (mut new, mut errors) = (Routes::default(), Errors::new());
+    /// Stores the current version of each section that is valid. Also returns whether Caddy has seen all of them.
+    async fn configure(&self, state: &State, verdicts: &mut Verdicts) -> Result<(Errors, bool)> {
+        let (old, mut caddy) = (self.stored(state)?, Caddy::find(state, &self.agents));
+        let (mut new, mut errors, mut known) = (Routes::default(), Errors::new(), std::mem::take(verdicts));
         let own = self.open(state, &config_id())?.remove(ingress::OPTIONS_KEY).unwrap_or_default();
         let options = caddyfile::options(&String::from_utf8_lossy(&own));
         new.file.0.insert(caddyfile::OPTIONS.into(), caddyfile::options(""));
-        new.keep(&old, caddyfile::OPTIONS);
-        let mut sections = vec![(caddyfile::OPTIONS.to_owned(), Ok((options, None)), true)];
-        for site in Site::all(state) {
-            new.keep(&old, &site.section());
-            let is_trusted = !site.has_directives() && site.tls_secret().is_none();
-            sections.push((site.section(), self.render(state, &site), !is_trusted));
-        }
-        for (name, rendered, needs_validation) in sections {
-            let refusal = match rendered {
-                Ok((text, _)) if old.file.0.get(&name) == Some(&text) => None,
-                Ok((text, pem)) => {
-                    let refusal = match needs_validation {
-                        true => validate(caddy.as_ref(), &text, pem.as_ref()).await?,
-                        false => None,
+        let sites = Site::all(state).map(|site| (site.section(), self.render(state, &site)));
+        let sections: Vec<_> =
+            [(caddyfile::OPTIONS.to_owned(), Ok((options, None)))].into_iter().chain(sites).collect();
+        sections.iter().for_each(|(name, _)| new.keep(state, &old, name));
+        for (name, rendered) in sections {
+            let admitted =
+                rendered.and_then(|(text, pem)| Ok((new.with(&name, &text, pem.as_ref())?, text, pem)));
+            match admitted {
+                Ok((None, ..)) => {}
+                Ok((Some(next), text, pem)) => {
+                    let verdict = match known.remove(&digest_of(&text)) {
+                        Some(refusal) => Ok(Some(refusal)),
+                        None => validate(caddy.as_ref(), &text, pem.as_ref()).await,
                     };
-                    refusal.or_else(|| new.put(&name, text, pem).err().map(|error| error.to_string()))
+                    match verdict {
+                        Ok(None) => new = next,
+                        Ok(Some(refusal)) => {
+                            verdicts.insert(digest_of(&text), refusal.clone());
+                            errors.insert(name, refusal);
+                        }
+                        Err(error) => caddy
+                            .take()
+                            .iter()
+                            .for_each(|_| tracing::info!("failed to validate {name}: {error:#}")),
+                    }
                 }
-                Err(error) => Some(format!("{error:#}")),
-            };
-            errors.extend(refusal.map(|refusal| (name, refusal)));
+                Err(error) => drop(errors.insert(name, format!("{error:#}"))),
+            }
         }
         if new != old {
             self.store(state, new).await?;
         }
-        Ok(errors)
+        Ok((errors, caddy.is_some()))
     }
 
     /// Renders a host's section, and the file with its certificate if that comes from a secret.
@@ -128,20 +131,18 @@ impl IngressController {
         let values = self.open(state, &id)?;
         let [chain, key] =
             TLS_KEYS.map(|key| values.get(key).with_context(|| format!("{id} has no key {key}")));
-        let (chain, key) = (chain?, key?);
+        let content = certificates::bundle(chain?, key?)
+            .with_context(|| format!("{id} has no PEM certificate and key"))?;
         let names =
-            certificates::names(chain).with_context(|| format!("tls.crt of {id} is no PEM certificate"))?;
+            certificates::names(&content).with_context(|| format!("{id} has an invalid certificate"))?;
         ensure!(
             names.iter().any(|name| covers(name, site.host)),
             "the certificate in {id} is for {}",
             names.join(", ")
         );
-        if let Some(host) = site.foreign_host(&names) {
-            bail!("the certificate in {id} is also for {host}, which belongs to another namespace");
-        }
         // The name sorts before the Caddyfile's, so that the agent writes the file first.
         let name = format!("0-{:016x}.pem", site.inputs());
-        Ok((site.render(&format!("{ROUTES_DIR}/{name}")), Some((name, [chain, &b"\n"[..], key].concat()))))
+        Ok((site.render(&format!("{ROUTES_DIR}/{name}")), Some((name, content))))
     }
 
     /// Records the status of each host whose section Caddy has loaded or refused.
@@ -213,45 +214,9 @@ impl IngressController {
     }
 }
 
-/// The name and the content of a file with a certificate chain and its key.
-type Pem = (String, Vec<u8>);
-
-impl Routes {
-    /// Copies a section from `old`, if it has one.
-    fn keep(&mut self, old: &Routes, name: &str) {
-        let Some(text) = old.file.0.get(name) else { return };
-        self.pems.extend(old.pems.clone().into_iter().filter(|(file, _)| text.contains(file)));
-        self.file.0.insert(name.into(), text.clone());
-    }
-
-    fn put(&mut self, name: &str, text: String, pem: Option<Pem>) -> Result<()> {
-        let others = self
-            .file
-            .0
-            .iter()
-            .filter(|(other, _)| *other != name)
-            .map(|(name, text)| name.len() + text.len() + 16);
-        let pems = self
-            .pems
-            .values()
-            .chain(pem.iter().map(|(_, content)| content))
-            .map(|content| content.len() + 64);
-        let bytes = others.chain(pems).sum::<usize>() + text.len();
-        ensure!(
-            bytes <= BYTES_MAX,
-            "the ingress is full: its routes and certificates may take {} KiB",
-            BYTES_MAX >> 10
-        );
-        self.file.0.insert(name.into(), text);
-        self.pems.extend(pem);
-        self.pems.retain(|file, _| self.file.0.values().any(|text| text.contains(file)));
-        Ok(())
-    }
-}
-
 /// Returns why Caddy refuses a section, if it does.
 async fn validate(caddy: Option<&Caddy>, text: &str, pem: Option<&Pem>) -> Result<Option<String>> {
-    let caddy = caddy.ok_or_else(|| anyhow!("the ingress isn't ready to validate a change"))?;
+    let caddy = caddy.context("the ingress isn't ready")?;
     match pem {
         Some((name, content)) => {
             caddy.validate(&text.replace(&format!("{ROUTES_DIR}/{name}"), VALIDATED_PEM), content).await

@@ -4,8 +4,11 @@
 
 use crate::api::Api;
 use crate::cluster::{Cluster, try_call};
+use dray_model::TaskId;
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenancePhase, MaintenanceStep};
-use dray_proto::internal::{RunCommandRequest, run_command_request, run_command_response};
+use dray_proto::internal::{
+    HasFloatingIpRequest, RunCommandRequest, run_command_request, run_command_response,
+};
 use scheduler_core::maintenance::{AgentAnswer, AgentQuestion, MaintenanceAction, decide, question};
 use scheduler_core::{Op, State};
 use std::time::Duration;
@@ -43,8 +46,11 @@ impl MaintenanceController {
             let state = self.cluster.handle().view(State::clone);
             let Some(running) = state.open_maintenance().filter(|_| is_running(&state)) else { continue };
             let mut seen = self.api.observe_for_maintenance(running.step == MaintenanceStep::Waiting).await;
-            if let Some(question) = question(&state, running) {
+            if let Some(question) = question(&state, running, &seen) {
                 seen.answer = self.ask(&state, running, question).await;
+                if let Some(AgentAnswer::Busy(text) | AgentAnswer::Failed(text)) = &mut seen.answer {
+                    dray_model::event::shorten(text, MESSAGE_BYTES_MAX);
+                }
             }
             match decide(&state, running, &seen, self.cluster.now_ms()) {
                 // If the maintenance has changed meanwhile, the proposal is refused.
@@ -67,6 +73,11 @@ impl MaintenanceController {
     ) -> Option<AgentAnswer> {
         let node = state.node(running.current()?)?;
         let AgentQuestion::Run(command) = question else {
+            if let Some(task) = self.unacquired(state, running).await {
+                return Some(AgentAnswer::Busy(format!(
+                    "the hook hasn't moved the floating IP of {task} yet"
+                )));
+            }
             let items =
                 timeout(AGENT_TIMEOUT, self.api.connections(state, &node.name)).await.ok()?.ok()?.items;
             let tasks = items.iter().take(5).map(|item| item.task.as_str()).collect::<Vec<_>>().join(", ");
@@ -87,12 +98,32 @@ impl MaintenanceController {
         };
         let mut agent = self.agents.peer_client(&node.name, node.info.peer_address).ok()?;
         Some(match try_call(AGENT_TIMEOUT, agent.run_command(request)).await?.outcome {
-            None => AgentAnswer::Busy(format!("running the command on {}", node.name)),
+            None => AgentAnswer::Busy(format!("the command is still running on {}", node.name)),
             Some(run_command_response::Outcome::Succeeded(_)) => AgentAnswer::Done,
-            Some(run_command_response::Outcome::Failure(mut why)) => {
-                dray_model::event::shorten(&mut why, MESSAGE_BYTES_MAX);
-                AgentAnswer::Failed(why)
-            }
+            Some(run_command_response::Outcome::Failure(why)) => AgentAnswer::Failed(why),
         })
+    }
+
+    /// Returns a drained task whose floating IP its new node hasn't acquired yet.
+    async fn unacquired<'a>(&self, state: &'a State, running: &Maintenance) -> Option<&'a TaskId> {
+        let tasks =
+            running.drained.iter().filter_map(|id| state.task(id)).filter(|task| task.floating_ip.is_some());
+        for (task, node) in tasks
+            .filter(|task| task.observed.is_ready())
+            .filter_map(|task| Some((task, state.node_of(task)?)))
+        {
+            let ask = async {
+                let mut agent = self.agents.peer_client(&node.name, node.info.peer_address).ok()?;
+                try_call(
+                    AGENT_TIMEOUT,
+                    agent.has_floating_ip(HasFloatingIpRequest { task: task.id.to_string() }),
+                )
+                .await
+            };
+            if !ask.await.is_some_and(|answer| answer.acquired) {
+                return Some(&task.id);
+            }
+        }
+        None
     }
 }

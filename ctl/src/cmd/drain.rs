@@ -92,6 +92,7 @@ impl Args {
 /// Runs `clusterctl drain`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let node = &bare_name(ObjectKind::Node, &args.node)?;
+    let started = Instant::now();
     let plan = drain(client, node, args.deadline, args.dry_run).await?;
     show(out, node, &plan, args.dry_run)?;
     if args.dry_run {
@@ -113,6 +114,10 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     }
     if remaining.is_empty() && lost.is_empty() {
         out.line(format_args!("node/{node} drained"))?;
+        if let Some(late) = args.deadline.and_then(|deadline| started.elapsed().checked_sub(deadline)) {
+            out.warning(format_args!("the drain missed its deadline by {:.1} s", late.as_secs_f32()));
+            return Ok(ExitCode::FAILURE);
+        }
         let outlived = wait_for_connections(client, node, args.connections.unwrap_or_default(), out);
         return Ok(unless_interrupted(outlived).await?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)));
     }

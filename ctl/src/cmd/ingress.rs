@@ -3,7 +3,7 @@
 use super::apply::request::send;
 use crate::output::Printer;
 use crate::stream::container::{containers, next, open_streams};
-use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready, with_timeout};
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_api::manifest::{self, Definition};
 use dray_client::{Client, Selection, request_id};
@@ -31,8 +31,9 @@ Examples:
   # Print the manifests, to edit them or keep them in version control
   clusterctl ingress enable --print
 
-Run the command again, with all flags, to change a setting. Workloads get routes with `ingress:`
-in their manifests (docs/ingress.md).";
+Run the command again to change a setting. --email, --acme-server, --acme-ca and --option are
+kept if you give none of them, and otherwise replaced together. Workloads get routes with
+`ingress:` in their manifests (docs/ingress.md).";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -141,7 +142,13 @@ async fn documents(args: &EnableArgs, client: &Client) -> Result<Vec<Value>> {
         Some(chosen) => Some(chosen).filter(|chosen| chosen != "none"),
         None => default_floating_ip(client).await?,
     };
-    documents.push(document("Config", OPTIONS_CONFIG, ("data", options(args)?)));
+    let has_options = args.email.is_some()
+        || args.acme_server.is_some()
+        || args.acme_ca.is_some()
+        || !args.options.is_empty();
+    if has_options || client.find::<wire::Config>(OPTIONS_CONFIG).await?.is_none() {
+        documents.push(document("Config", OPTIONS_CONFIG, ("data", options(args)?)));
+    }
     documents.push(document("Workload", WORKLOAD, ("spec", spec(args, floating_ip))));
     Ok(documents)
 }
@@ -189,7 +196,7 @@ fn spec(args: &EnableArgs, floating_ip: Option<String>) -> Value {
         "healthcheck": { "http": { "port": STATUS_PORT, "path": "/healthz" }, "interval": "5s", "timeout": "5s", "failureThreshold": 6 },
     });
     json!({
-        "floatingIP": floating_ip, "priority": 1000, "onNodeLoss": "restart", "update": { "minReady": "2s" },
+        "floatingIP": floating_ip, "priority": i32::MAX, "onNodeLoss": "restart", "update": { "minReady": "2s" },
         "migration": { "timeout": "1m", "onTimeout": "force" },
         "template": { "containers": [container] },
     })
@@ -211,6 +218,13 @@ async fn disable(client: &Client, out: &mut Printer) -> Result<()> {
             .call(async |channel| WorkloadServiceClient::new(channel).delete_workload(request.clone()).await)
             .await?;
     }
+    let gone = async |_: &mut Printer| {
+        while client.find::<wire::Workload>(WORKLOAD).await?.is_some() {
+            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        }
+        Ok(())
+    };
+    with_timeout(client, "waiting for the ingress to stop", out, gone).await?;
     Ok(out.line(format_args!("ingress disabled; its certificates stay in volume {}/data", task()))?)
 }
 
@@ -222,8 +236,9 @@ async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
     };
     let first = wire::ExecRequest { message: Some(exec_request::Message::Start(start)) };
     let call = async |channel, requests| containers(channel).exec(requests).await;
-    let (_requests, mut responses) =
-        open_streams(client, first, call).await.context("the ingress isn't running")?;
+    let (_requests, mut responses) = open_streams(client, first, call)
+        .await
+        .context("the ingress isn't running; see `clusterctl ingress enable`")?;
     loop {
         match next(&mut responses).await?.context("the ingress has closed the connection; try again")?.message
         {

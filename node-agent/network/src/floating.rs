@@ -15,7 +15,6 @@ use crate::bridge::BRIDGE;
 use crate::netlink::{Link, LinkError, Netlink, ignore_errno};
 use crate::node::NodeNetwork;
 use crate::sys::PacketSocket;
-use futures::TryStreamExt as _;
 use ipnet::Ipv4Net;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
@@ -76,7 +75,8 @@ impl NodeNetwork {
     /// Replaces the routes to floating IPs. `wanted` maps each to the IP address of its task.
     pub async fn set_floating_routes(&self, wanted: &BTreeMap<Ipv4Addr, Ipv4Addr>) -> Result<(), LinkError> {
         let routes = self.netlink.handle().route();
-        let listed = routes.get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute().try_collect().await;
+        let listed =
+            self.netlink.dump(|_| routes.get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute()).await;
         let listed: Vec<RouteMessage> = listed.map_err(LinkError::of("list", "IPv4 routes"))?;
         let is_wanted = |route: &RouteMessage| {
             route.attributes.iter().any(|attribute| {

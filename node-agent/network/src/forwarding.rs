@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use futures::TryStreamExt;
 use rtnetlink::NeighbourAddRequest;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{
@@ -134,12 +133,12 @@ impl NodeNetwork {
 
     /// Reads the forwarding databases (FDBs) of the bridge and the VXLAN tunnel.
     pub async fn forwarding_tables(&self) -> Result<ForwardingTables, LinkError> {
-        let request = self.netlink.handle().neighbours().get();
-        let mut entries = request.set_address_family(AddressFamily::Bridge).execute();
+        let entries = self
+            .netlink
+            .dump(|handle| handle.neighbours().get().set_address_family(AddressFamily::Bridge).execute())
+            .await;
         let mut tables = ForwardingTables::default();
-        while let Some(entry) =
-            entries.try_next().await.map_err(LinkError::of("list the forwarding entries of", TUNNEL))?
-        {
+        for entry in entries.map_err(LinkError::of("list the forwarding entries of", TUNNEL))? {
             self.collect_entry(&mut tables, &entry);
         }
         Ok(tables)

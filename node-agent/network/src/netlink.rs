@@ -6,8 +6,9 @@
 
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
-use futures::TryStreamExt;
+use futures::{TryStream, TryStreamExt};
 use ipnet::Ipv4Net;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{
@@ -16,6 +17,7 @@ use rtnetlink::packet_route::link::{
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Error, Handle, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
+use tokio::sync::Mutex;
 
 use crate::address::Mac;
 use crate::netns::{NetNs, NetNsError};
@@ -24,6 +26,8 @@ use crate::netns::{NetNs, NetNsError};
 #[derive(Clone, Debug)]
 pub struct Netlink {
     handle: Handle,
+    /// The kernel refuses a second dump on a socket with `EBUSY`.
+    dumping: Arc<Mutex<()>>,
 }
 
 /// An error from a route netlink request.
@@ -92,7 +96,7 @@ impl Netlink {
     pub fn open() -> Result<Self, LinkError> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Connect)?;
         tokio::spawn(connection);
-        Ok(Self { handle })
+        Ok(Self { handle, dumping: Arc::default() })
     }
 
     /// Opens a netlink connection in the given network namespace. Requires a tokio runtime.
@@ -123,10 +127,19 @@ impl Netlink {
         self.find(name).await?.ok_or_else(|| LinkError::Missing { link: name.to_owned() })
     }
 
+    /// Sends a dump request once no other is running, and collects its responses.
+    pub(crate) async fn dump<S: TryStream>(
+        &self,
+        send: impl FnOnce(&Handle) -> S,
+    ) -> Result<Vec<S::Ok>, S::Error> {
+        let _only = self.dumping.lock().await;
+        send(&self.handle).try_collect().await
+    }
+
     /// Lists all interfaces of the network namespace.
     pub async fn list(&self) -> Result<Vec<Link>, LinkError> {
-        let responses = self.handle.link().get().execute();
-        responses.map_ok(decode_link).try_collect().await.map_err(LinkError::of("list", "network interfaces"))
+        let links = self.dump(|handle| handle.link().get().execute().map_ok(decode_link)).await;
+        links.map_err(LinkError::of("list", "network interfaces"))
     }
 
     /// Creates a network interface. Fails if the name is already in use.
@@ -186,9 +199,8 @@ impl Netlink {
     /// Lists the routes of the main routing table as pairs of destination and output interface index.
     pub(crate) async fn routes(&self) -> Result<Vec<(Ipv4Net, u32)>, LinkError> {
         let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let responses = self.handle.route().get(all).execute();
-        let routes: Vec<RouteMessage> =
-            responses.try_collect().await.map_err(LinkError::of("list", "IPv4 routes"))?;
+        let routes = self.dump(|handle| handle.route().get(all).execute()).await;
+        let routes = routes.map_err(LinkError::of("list", "IPv4 routes"))?;
         let main = routes.iter().filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
         Ok(main.filter_map(decode_route).collect())
     }
@@ -220,8 +232,9 @@ impl Netlink {
     }
 
     async fn address_messages(&self, link: &Link) -> Result<Vec<AddressMessage>, LinkError> {
-        let responses = self.handle.address().get().set_link_index_filter(link.index).execute();
-        responses.try_collect().await.map_err(LinkError::of("list addresses of", &link.name))
+        let addresses =
+            self.dump(|handle| handle.address().get().set_link_index_filter(link.index).execute()).await;
+        addresses.map_err(LinkError::of("list addresses of", &link.name))
     }
 }
 

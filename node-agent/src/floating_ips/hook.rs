@@ -23,7 +23,7 @@ pub(super) async fn run(ips: FloatingIps) {
     let Some(program) = &ips.machine.config.floating_ip_hook else { return };
     let path = ips.machine.config.run_dir.join("floating-ips.json");
     let left: BTreeMap<Ipv4Addr, InstanceId> = read_json(&path).ok().flatten().unwrap_or_default();
-    let mut hook = Hook { ips: &ips, program, path: &path, seen: BTreeMap::new(), acquired: BTreeMap::new() };
+    let mut hook = Hook { ips: &ips, program, path: &path, seen: BTreeMap::new(), repeats: BTreeMap::new() };
     hook.seen.extend(left.into_iter().map(|(address, id)| (address, (id, Instant::now()))));
     let mut assignment = ips.node.watch_assignment();
     loop {
@@ -42,23 +42,32 @@ struct Hook<'a> {
     path: &'a Path,
     /// The addresses that are yet to be released, and when each was last this node's.
     seen: BTreeMap<Ipv4Addr, (InstanceId, Instant)>,
-    /// The addresses for which `acquire` has succeeded since they became this node's.
-    acquired: BTreeMap<Ipv4Addr, InstanceId>,
+    /// When `acquire` runs a second time, in case a slow call on the previous node has overridden the first.
+    repeats: BTreeMap<Ipv4Addr, Instant>,
 }
 
 impl Hook<'_> {
     /// Calls the hook for every change, and returns the last failure.
     async fn sync(&mut self) -> Result<()> {
         let held = self.held();
-        self.acquired.retain(|address, id| held.get(address) == Some(id));
+        self.ips
+            .acquired
+            .send_modify(|acquired| acquired.retain(|address, id| held.get(address) == Some(id)));
+        self.repeats.retain(|address, _| self.ips.acquired.borrow().contains_key(address));
         self.seen.extend(held.iter().map(|(address, id)| (*address, (id.clone(), Instant::now()))));
         let mut result = Ok(());
         for (address, (id, at)) in self.seen.clone() {
             // An earlier call may have taken long.
             let is_held = self.held().get(&address) == Some(&id);
-            if is_held && !self.acquired.contains_key(&address) {
+            let is_first = !self.ips.acquired.borrow().contains_key(&address);
+            if is_held && (is_first || self.repeats.get(&address).is_some_and(|due| *due <= Instant::now())) {
                 let called = async { self.save().and(self.call("acquire", address, &id).await) }.await;
-                result = called.map(|()| drop(self.acquired.insert(address, id))).and(result);
+                if called.is_ok() {
+                    self.ips.acquired.send_modify(|acquired| drop(acquired.insert(address, id)));
+                    self.repeats.remove(&address);
+                    self.repeats.extend(is_first.then(|| (address, Instant::now() + HOOK_TIMEOUT)));
+                }
+                result = called.and(result);
             } else if !is_held && at.elapsed() >= RELEASE_DELAY {
                 let called = self.call("release", address, &id).await;
                 result =

@@ -1,11 +1,12 @@
-//! Runs the commands of a rolling maintenance, each attempt at most once.
+//! Runs the commands of a rolling maintenance: one at a time, each attempt at most once, and none again that has
+//! succeeded.
 //!
 //! A command may restart the agent, so it runs in a process group of its own and leaves its outcome in files:
 //!
 //! ```text
-//! ATTEMPT.log      created first; the command's output
-//! ATTEMPT.lock     locked while the command runs
-//! ATTEMPT.status   its exit code
+//! lock                 locked while any command runs
+//! JOB-ATTEMPT.log      created first; the command's output
+//! JOB-ATTEMPT.status   its exit code
 //! ```
 
 use crate::files::PathContext as _;
@@ -42,12 +43,14 @@ pub(super) fn run_command(machine: &Machine, request: &RunCommandRequest) -> Res
     };
     let dir = machine.config.data_dir.join("maintenance");
     private_dir(&dir)?;
-    let outcome = ensure_started(
-        &dir.join(format!("{}-{}", request.started_ms, request.attempt)),
-        command,
-        &machine.config.name.to_string(),
-    )?;
     let is_reboot = matches!(request.command, Some(Command::RebootFrom(_)));
+    // A reboot command that has succeeded without a reboot is worth repeating.
+    let job = if is_reboot {
+        format!("{}-reboot{}", request.started_ms, request.attempt)
+    } else {
+        format!("{}-command", request.started_ms)
+    };
+    let outcome = ensure_started(&dir, (&job, request.attempt), command, machine.config.name.as_str())?;
     // A shutdown may end the command that has begun it.
     let was_killed =
         |outcome: &Outcome| matches!(outcome, Outcome::Failure(why) if why.starts_with(INTERRUPTED));
@@ -56,11 +59,24 @@ pub(super) fn run_command(machine: &Machine, request: &RunCommandRequest) -> Res
 
 const INTERRUPTED: &str = "the command was interrupted";
 
-fn ensure_started(base: &Path, command: &str, node: &str) -> Result<Option<Outcome>> {
-    let [log, lock, status] = ["log", "lock", "status"].map(|kind| base.with_extension(kind));
+fn ensure_started(
+    dir: &Path,
+    (job, attempt): (&str, u64),
+    command: &str,
+    node: &str,
+) -> Result<Option<Outcome>> {
+    let (base, lock) = (dir.join(format!("{job}-{attempt}")), dir.join("lock"));
+    let [log, status] = ["log", "status"].map(|kind| base.with_extension(kind));
     let lock = File::create(&lock).failed_to("create", &lock)?;
     if lock.try_lock().is_err() {
         return Ok(None);
+    }
+    let exit_code = |status: &Path| fs::read_to_string(status).ok()?.trim().parse::<u8>().ok();
+    let files = fs::read_dir(dir).failed_to("list", dir)?.flatten();
+    let mut attempts =
+        files.filter(|file| file.file_name().to_string_lossy().starts_with(&format!("{job}-")));
+    if attempts.any(|file| exit_code(&file.path().with_extension("status")) == Some(0)) {
+        return Ok(Some(Outcome::Succeeded(true)));
     }
     if !log.exists() {
         File::create(&log).and_then(|file| file.sync_all()).failed_to("create", &log)?;
@@ -75,8 +91,7 @@ fn ensure_started(base: &Path, command: &str, node: &str) -> Result<Option<Outco
         std::thread::spawn(move || child.wait());
         return Ok(None);
     }
-    let failure = match fs::read_to_string(status).ok().and_then(|code| code.trim().parse::<u8>().ok()) {
-        Some(0) => return Ok(Some(Outcome::Succeeded(true))),
+    let failure = match exit_code(&status) {
         Some(code @ 1..128) => format!("the command exited with code {code}"),
         Some(_) | None => INTERRUPTED.into(),
     };
@@ -91,31 +106,35 @@ fn ensure_started(base: &Path, command: &str, node: &str) -> Result<Option<Outco
 mod tests {
     use super::*;
 
-    fn finish(base: &Path, command: &str) -> Outcome {
+    fn finish(dir: &Path, job: (&str, u64), command: &str) -> Outcome {
         let poll = || {
             std::thread::sleep(std::time::Duration::from_millis(10));
-            ensure_started(base, command, "node-1").unwrap()
+            ensure_started(dir, job, command, "node-1").unwrap()
         };
         std::iter::repeat_with(poll).take(3000).flatten().next().unwrap()
     }
 
     #[test]
-    fn each_attempt_runs_once() {
+    fn commands_run_one_at_a_time_until_one_succeeds() {
         let dir = tempfile::tempdir().unwrap();
-        let append = format!("echo $DRAY_NODE >>{}/runs", dir.path().display());
-        for attempt in ["1-1", "1-1", "1-2"] {
-            assert_eq!(finish(&dir.path().join(attempt), &append), Outcome::Succeeded(true));
-        }
-        assert_eq!(fs::read_to_string(dir.path().join("runs")).unwrap(), "node-1\nnode-1\n");
+        let runs = dir.path().join("runs");
+        let script =
+            |end: &str| format!("echo $DRAY_NODE >>{0}; sleep 0.2; echo end >>{0}; {end}", runs.display());
         for (attempt, command, start, end) in [
-            ("1-3", "echo full; exit 3", "the command exited with code 3", "\n| full"),
-            ("1-4", "kill -9 $PPID", INTERRUPTED, ".log"),
+            (1, "echo full; exit 3", "the command exited with code 3", "\n| full"),
+            (2, "kill -9 $PPID", INTERRUPTED, ".log"),
         ] {
-            let outcome = finish(&dir.path().join(attempt), command);
+            let outcome = finish(dir.path(), ("a", attempt), &script(command));
             assert!(
                 matches!(&outcome, Outcome::Failure(why) if why.starts_with(start) && why.ends_with(end)),
                 "{outcome:?}"
             );
         }
+        // The third attempt times out, and the next ones begin while it runs.
+        assert_eq!(ensure_started(dir.path(), ("a", 3), &script(""), "node-1").unwrap(), None);
+        for job in [("b", 1), ("a", 4)] {
+            assert_eq!(finish(dir.path(), job, &script("")), Outcome::Succeeded(true));
+        }
+        assert_eq!(fs::read_to_string(runs).unwrap(), "node-1\nend\n".repeat(4));
     }
 }

@@ -4,7 +4,7 @@
 //! for each node:  Waiting -> Draining -> Connections -> Command -> Rebooting -> Recovering
 //! ```
 
-use crate::ids::NodeName;
+use crate::ids::{NodeName, TaskId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -58,6 +58,8 @@ pub struct Maintenance {
     pub boot_id: String,
     /// Whether the node was cordoned before its turn, and therefore stays so.
     pub was_cordoned: bool,
+    /// The tasks that were ready on the node when its drain began.
+    pub drained: BTreeSet<TaskId>,
 }
 
 /// Whether a maintenance goes on.
@@ -82,7 +84,7 @@ pub enum MaintenanceStep {
     Connections,
     Command,
     Rebooting,
-    /// Waits for the machine's agent, scheduler and daemons.
+    /// Waits for the machine's agent, scheduler and daemons, and for the drained tasks.
     Recovering,
 }
 

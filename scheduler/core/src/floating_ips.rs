@@ -58,7 +58,16 @@ pub(crate) fn check_request(state: &State, name: &WorkloadName, spec: &WorkloadS
     Err(Refusal::invalid(FIELD, problem))
 }
 
-/// Returns the addresses that satisfy a request and that no other workload asks for by name.
+/// Returns a warning if a floating IP would accept no connection.
+pub(crate) fn warning(spec: &WorkloadSpec) -> Option<String> {
+    let is_closed = spec.floating_ip.is_some()
+        && spec.template.containers.iter().all(|container| container.ports.is_empty());
+    is_closed
+        .then(|| "floatingIP: no container declares `ports`, so the address accepts no connections".into())
+}
+
+/// Returns the addresses that satisfy a request and that no other workload asks for by name. Those of pools with a
+/// schedulable node come first.
 fn candidates(
     state: &State,
     name: &WorkloadName,
@@ -79,10 +88,14 @@ fn candidates(
             }
         });
     }
-    let allowed: Vec<_> = pools.into_iter().filter(|pool| pool.allows(name.namespace())).collect();
+    let mut allowed: Vec<_> = pools.into_iter().filter(|pool| pool.allows(name.namespace())).collect();
     if allowed.is_empty() {
         return Err(format!("the IpPool's `namespaces` don't include {}", name.namespace()));
     }
+    let is_open = |node: &dray_model::Node, pool: &IpPoolSpec| {
+        node.is_schedulable() && node.info.capabilities.is_on(pool.network)
+    };
+    allowed.sort_by_cached_key(|pool| !state.nodes().values().any(|node| is_open(node, pool)));
     let reserved: BTreeMap<_, _> = reservations(state).filter(|(_, other)| *other != name).collect();
     let all = allowed
         .iter()

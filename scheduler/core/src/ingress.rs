@@ -58,10 +58,6 @@ impl<'a> Site<'a> {
         self.routes[0].1.tls_secret(self.namespace)
     }
 
-    pub fn has_directives(&self) -> bool {
-        self.routes.iter().any(|(_, route)| !route.directives.is_empty())
-    }
-
     /// A digest of everything that the host's configuration is made from.
     pub fn inputs(&self) -> u64 {
         let routes: Vec<_> = self
@@ -78,17 +74,6 @@ impl<'a> Site<'a> {
     /// What the leader has recorded about the host.
     pub fn status(&self) -> Option<&'a HostStatus> {
         self.state.namespace(ingress::NAMESPACE)?.status.get(self.host)?.as_host()
-    }
-
-    /// Returns a host of another namespace for which Caddy would present a certificate with these names, instead of
-    /// obtaining the host's own.
-    pub fn foreign_host(&self, names: &[String]) -> Option<&'a str> {
-        let others = self.state.ingress_hosts().values().filter(|other| other.namespace() != self.namespace);
-        let named = others.filter(|other| names.iter().any(|name| overlap(name, &other.name)));
-        named
-            .map(|other| Site::of(self.state, other))
-            .find(|other| other.tls_secret().is_none())
-            .map(|other| other.host)
     }
 
     /// Whether clients are served the host's current routes, with a valid certificate.

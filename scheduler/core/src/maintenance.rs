@@ -8,7 +8,7 @@ use crate::command::{Command, MaintenanceChange, Op};
 use crate::conditions::{DRAINED, of_node};
 use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
-use crate::place::{ClusterSnapshot, plan_drain, to_drain};
+use crate::place::{ClusterSnapshot, plan_drain, to_drain, waits_for_budget};
 use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
@@ -17,7 +17,7 @@ use humantime::format_duration;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long a blocker must last to fail a step. Many pass by themselves, such as an exhausted disruption budget.
+/// How long a blocker must last to fail a step. Many pass by themselves.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the leader has found out beside the replicated state.
@@ -116,10 +116,22 @@ fn substitutes<'a>(state: &'a State, own: u64, seen: &'a Observation) -> impl It
     state.members().voters().filter(move |id| *id != own && seen.healthy.contains(id))
 }
 
-/// Returns what to ask the current node's agent. A command never starts on a node that has tasks again.
-pub fn question(state: &State, running: &Maintenance) -> Option<AgentQuestion> {
+/// Returns why a command or a reboot must not begin now. Much can change before a user resumes.
+fn hazard(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observation) -> Option<String> {
+    let left =
+        to_drain(state, &node.name).first().map(|task| format!("{} is on {} again", task.id, node.name));
+    left.or_else(|| quorum_blocker(state, spec, node, seen))
+}
+
+/// Returns what to ask the current node's agent.
+pub fn question(state: &State, running: &Maintenance, seen: &Observation) -> Option<AgentQuestion> {
     let node = state.node(running.current()?).filter(|node| node.draining)?;
     match running.step {
+        MaintenanceStep::Command | MaintenanceStep::Rebooting
+            if hazard(state, &running.spec, node, seen).is_some() =>
+        {
+            None
+        }
         MaintenanceStep::Waiting | MaintenanceStep::Draining | MaintenanceStep::Recovering => None,
         MaintenanceStep::Connections => Some(AgentQuestion::Connections),
         MaintenanceStep::Command => running.spec.command.clone().map(AgentQuestion::Run),
@@ -188,20 +200,23 @@ fn status(
     // Each step after this one may take the machine down.
     let if_safe =
         || quorum_blocker(state, spec, node, seen).map_or_else(|| drained(state, node), StepStatus::Blocked);
+    let or_hazard = |message| hazard(state, spec, node, seen).unwrap_or(message);
     match (running.step, &seen.answer) {
         (MaintenanceStep::Waiting, _) => {
-            blocker(state, spec, node, seen).map_or(StepStatus::Done, StepStatus::Blocked)
+            blocker(state, spec, node, seen).map_or(StepStatus::Done, |why| blocked(state, node, why))
         }
         (MaintenanceStep::Recovering, _) => {
-            unhealthy(state, node, seen).map_or(StepStatus::Done, StepStatus::Waiting)
+            unhealthy(state, running, node, seen).map_or(StepStatus::Done, StepStatus::Waiting)
         }
         (MaintenanceStep::Rebooting, _) if node.info.boot_id != running.boot_id => StepStatus::Done,
         _ if !node.draining => StepStatus::Failed(format!("{name} was uncordoned")),
         (MaintenanceStep::Draining, _) => drained(state, node),
         (_, Some(AgentAnswer::Failed(why))) => StepStatus::Failed(format!("on {name}: {why}")),
-        (MaintenanceStep::Rebooting, _) => StepStatus::Waiting(format!("waiting for {name} to boot")),
+        (MaintenanceStep::Rebooting, _) => {
+            StepStatus::Waiting(or_hazard(format!("waiting for {name} to boot")))
+        }
         (MaintenanceStep::Connections, None) => StepStatus::Blocked(format!("{name} doesn't respond")),
-        (MaintenanceStep::Command, None) => StepStatus::Waiting(format!("{name} doesn't respond")),
+        (MaintenanceStep::Command, None) => StepStatus::Waiting(or_hazard(format!("{name} doesn't respond"))),
         (MaintenanceStep::Connections, Some(AgentAnswer::Busy(_)))
             if elapsed >= spec.connections_timeout && spec.cut_connections =>
         {
@@ -211,7 +226,7 @@ fn status(
             if elapsed >= spec.connections_timeout =>
         {
             StepStatus::Failed(format!(
-                "{left}; give those workloads a `floatingIP`, or cancel and start again with --cut-connections"
+                "{left}; resume to wait longer, or cancel and start again with --cut-connections (docs/maintenance.md)"
             ))
         }
         (MaintenanceStep::Connections | MaintenanceStep::Command, Some(AgentAnswer::Busy(what))) => {
@@ -221,19 +236,24 @@ fn status(
     }
 }
 
+fn blocked(state: &State, node: &Node, why: String) -> StepStatus {
+    if waits_for_budget(state, &node.name) { StepStatus::Waiting(why) } else { StepStatus::Blocked(why) }
+}
+
 fn drained(state: &State, node: &Node) -> StepStatus {
     match of_node(state, node).into_iter().find(|condition| condition.kind == DRAINED) {
-        Some(condition) if condition.failed => StepStatus::Blocked(condition.message),
+        Some(condition) if condition.failed => blocked(state, node, condition.message),
         Some(condition) if !condition.status => StepStatus::Waiting(condition.message),
         Some(_) | None => StepStatus::Done,
     }
 }
 
-/// Returns what hasn't come back on a machine yet.
-fn unhealthy(state: &State, node: &Node, seen: &Observation) -> Option<String> {
+/// Returns what hasn't come back yet, on a machine or among the tasks that have left it.
+fn unhealthy(state: &State, running: &Maintenance, node: &Node, seen: &Observation) -> Option<String> {
     let name = &node.name;
-    let mut daemons =
-        state.tasks_on(name).filter(|task| state.is_daemon_task(task) && task.desired == DesiredState::Run);
+    let daemons = state.tasks_on(name).filter(|task| state.is_daemon_task(task));
+    let tasks = daemons.chain(running.drained.iter().filter_map(|id| state.task(id)));
+    let mut tasks = tasks.filter(|task| task.desired == DesiredState::Run && !task.paused);
     if !node.is_ready() || node.silent {
         Some(format!("waiting for the agent of {name}"))
     } else if node.info.capabilities.criu.is_empty()
@@ -243,7 +263,7 @@ fn unhealthy(state: &State, node: &Node, seen: &Observation) -> Option<String> {
     } else if let Some(id) = scheduler_on(state, node).filter(|id| !seen.healthy.contains(id)) {
         Some(format!("waiting for scheduler {id} to catch up"))
     } else {
-        let unready = daemons.find(|task| !task.observed.is_ready() && !state.has_exited(task))?;
+        let unready = tasks.find(|task| !task.observed.is_ready() && !state.has_exited(task))?;
         Some(format!("waiting for task {} to become ready", unready.id))
     }
 }

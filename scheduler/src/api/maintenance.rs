@@ -12,6 +12,7 @@ use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;
 use scheduler_core::command::MaintenanceChange;
 use scheduler_core::maintenance::{Observation, blocker, order, scheduler_on};
+use scheduler_core::place::waits_for_budget;
 use scheduler_core::{Op, Refusal, State, conditions};
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -108,7 +109,7 @@ impl ShutdownService for Api {
         let all = conditions::of_node(&state, state.require_node(&node).map_err(refusal_status)?);
         let drained = all.into_iter().find(|condition| condition.kind == conditions::DRAINED);
         let response = drained.map(|drained| DrainSelfResponse {
-            ended: drained.status || drained.failed,
+            ended: drained.status || (drained.failed && !waits_for_budget(&state, &node)),
             message: drained.message,
         });
         Ok(Response::new(response.unwrap_or_default()))

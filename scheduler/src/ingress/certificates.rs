@@ -8,7 +8,18 @@ use std::collections::BTreeMap;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
 
-/// Returns the names for which Caddy would present the first certificate of a PEM file.
+/// Re-encodes a user's certificates and key, so that Caddy's parser can't find others in them than [`names`].
+pub(super) fn bundle(chain: &[u8], key: &[u8]) -> Option<Vec<u8>> {
+    let chain = pem::parse_many(chain).ok()?.into_iter().filter(|block| block.tag() == "CERTIFICATE");
+    let is_key =
+        |block: &pem::Pem| ["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"].contains(&block.tag());
+    let blocks = chain.chain([pem::parse_many(key).ok()?.into_iter().find(is_key)?]);
+    let blocks: Vec<_> = blocks.map(|block| pem::Pem::new(block.tag(), block.contents())).collect();
+    Some(pem::encode_many(&blocks).into_bytes())
+}
+
+/// Returns the names for which Caddy would present the first certificate of a PEM file. `None` if one has a wildcard
+/// that no client accepts, but that Caddy would match.
 pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
     let (_, pem) = parse_x509_pem(pem).ok().filter(|(_, pem)| pem.label == "CERTIFICATE")?;
     let certificate = pem.parse_x509().ok()?;
@@ -21,7 +32,7 @@ pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
     let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok());
     let mut names: Vec<_> = alternatives.chain(common).map(str::to_lowercase).collect();
     names.dedup();
-    Some(names)
+    names.iter().all(|name| !name.strip_prefix("*.").unwrap_or(name).contains('*')).then_some(names)
 }
 
 pub(super) fn describe(der: &[u8]) -> Option<Certificate> {

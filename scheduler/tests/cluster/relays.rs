@@ -169,6 +169,13 @@ impl PeerService for FakePeer {
         not_implemented()
     }
 
+    async fn has_floating_ip(
+        &self,
+        _: Request<internal::HasFloatingIpRequest>,
+    ) -> Result<Response<internal::HasFloatingIpResponse>, Status> {
+        not_implemented()
+    }
+
     async fn run_command(
         &self,
         _: Request<internal::RunCommandRequest>,

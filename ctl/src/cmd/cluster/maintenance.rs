@@ -1,7 +1,9 @@
 //! `cluster reboot`, `cluster upgrade` and `cluster maintenance`: start and follow a rolling maintenance.
 
 use crate::cmd::EXIT_INTERRUPTED;
+use crate::object::{ObjectKind, bare_name};
 use crate::output::enum_name::title;
+use crate::output::escape::printable;
 use crate::output::progress::Spinner;
 use crate::output::table::plain;
 use crate::output::{Printer, enum_name};
@@ -174,7 +176,7 @@ async fn start(
     out: &mut Printer,
 ) -> Result<ExitCode> {
     let request = StartMaintenanceRequest {
-        nodes: args.nodes.clone(),
+        nodes: args.nodes.iter().map(|node| bare_name(ObjectKind::Node, node)).collect::<Result<_, _>>()?,
         label_selector: args.selector.clone().unwrap_or_default(),
         step_timeout: duration(args.step_timeout),
         connections_timeout: duration(args.connections),
@@ -241,7 +243,7 @@ async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Res
         MaintenancePhase::Canceled => bail!("the maintenance was canceled after {done} of {all} machines"),
         _ => bail!(
             "the maintenance has stopped after {done} of {all} machines: {}\nrun `clusterctl cluster maintenance resume`, or `cancel`",
-            ended.message
+            printable(&ended.message, "\n")
         ),
     }
     Ok(ExitCode::SUCCESS)
@@ -274,7 +276,7 @@ async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance
                     waiting.print_above(out, &step);
                     shown = Some(step);
                 }
-                waiting.set_message_quietly(out, now.message);
+                waiting.set_message_quietly(out, printable(&now.message, ""));
             }
             // The only scheduler that this client knows may be rebooting.
             Err(CallError::Unreachable { .. }) => {
@@ -295,7 +297,7 @@ fn print(maintenance: &Maintenance, format: ReportFormat, out: &mut Printer) -> 
     out.line(format_args!(
         "{}{separator}{}",
         title(enum_name::of(maintenance.phase())),
-        maintenance.message
+        printable(&maintenance.message, "\n")
     ))?;
     Ok(out.bytes(table(maintenance).as_bytes())?)
 }

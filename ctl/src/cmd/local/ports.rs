@@ -1,16 +1,16 @@
-//! `local ports`: forwards the published ports of a local cluster to the host's `localhost`.
+//! `local ports`: forwards the published ports and the ingress of a local cluster to the host's `localhost`.
 
 use anyhow::{Context as _, Result, bail};
 use container_network::NetNs;
 use dray_api::Object as _;
 use dray_client::{Client, Selection, WatchEvent};
 use dray_local::{Cluster, Member, sockets};
-use dray_proto::v1::{Protocol, Workload};
+use dray_proto::v1::{Protocol, Task, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -28,6 +28,8 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before reopening the workload watch.
 const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+const INGRESS_PORTS: [u16; 2] = [80, 443];
+
 /// Opens connections to the published ports of a local cluster's nodes.
 struct NodeDialer {
     /// Path of the network namespace from which connections to the nodes are opened: that of the local
@@ -36,6 +38,8 @@ struct NodeDialer {
     nodes: Vec<Member>,
     /// Index in `nodes` of the node that last accepted a connection.
     last: AtomicUsize,
+    /// The ingress's floating IP.
+    ingress: Mutex<Option<Ipv4Addr>>,
 }
 
 /// Forwards the local cluster's published ports to the host's `localhost` until the process is killed.
@@ -43,8 +47,12 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let layout = cluster.layout();
     let client = Member::parse("client").context("local cluster has no client member")?;
     let nodes = (1..=layout.nodes).map(Member::node).collect();
-    let dialer =
-        Arc::new(NodeDialer { client_netns: layout.netns(client), nodes, last: AtomicUsize::new(0) });
+    let dialer = Arc::new(NodeDialer {
+        client_netns: layout.netns(client),
+        nodes,
+        last: AtomicUsize::new(0),
+        ingress: Mutex::default(),
+    });
     let mut open = BTreeMap::new();
     loop {
         // There is no scheduler socket yet while the cluster is starting.
@@ -65,14 +73,25 @@ async fn follow(
 ) -> Result<()> {
     let mut workloads = client.watch::<Workload>(Selection::default()).await?;
     let mut published: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
+    let ingress = Selection::filter(format!("workload={}", dray_model::ingress::WORKLOAD));
+    let mut ingress = client.watch::<Task>(ingress).await?;
     loop {
-        match workloads.next().await? {
-            WatchEvent::Updated(workload) => drop(published.insert(workload.name().into(), ports(&workload))),
-            WatchEvent::Removed(workload) => drop(published.remove(workload.name())),
-            WatchEvent::Restarted => published.clear(),
-            WatchEvent::Synced => {}
+        // Cancel-safe: `next` holds no change across an await.
+        tokio::select! {
+            change = workloads.next() => match change? {
+                WatchEvent::Updated(workload) => drop(published.insert(workload.name().into(), ports(&workload))),
+                WatchEvent::Removed(workload) => drop(published.remove(workload.name())),
+                WatchEvent::Restarted => published.clear(),
+                WatchEvent::Synced => {}
+            },
+            change = ingress.next() => match change? {
+                WatchEvent::Updated(task) => *dialer.ingress() = task.floating_ip.parse().ok(),
+                WatchEvent::Removed(_) | WatchEvent::Restarted => *dialer.ingress() = None,
+                WatchEvent::Synced => {}
+            },
         }
-        let wanted: BTreeSet<u16> = published.values().flatten().copied().collect();
+        let mut wanted: BTreeSet<u16> = published.values().flatten().copied().collect();
+        wanted.extend(dialer.ingress().iter().flat_map(|_| INGRESS_PORTS));
         open.retain(|port, serving| {
             let stays = wanted.contains(port) && !serving.is_finished();
             if !stays {
@@ -118,6 +137,10 @@ async fn serve(port: u16, dialer: Arc<NodeDialer>) {
 }
 
 impl NodeDialer {
+    fn ingress(&self) -> std::sync::MutexGuard<'_, Option<Ipv4Addr>> {
+        self.ingress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Connects to a published port on any node that accepts the connection.
     fn dial(&self, port: u16) -> Result<TcpStream> {
         let deadline = Instant::now() + DIAL_TIMEOUT;
@@ -136,6 +159,10 @@ impl NodeDialer {
     /// Tries once to connect to a published port on each node, starting with the node that last accepted a
     /// connection.
     fn try_all(&self, port: u16) -> Option<std::net::TcpStream> {
+        let ingress = self.ingress().filter(|_| INGRESS_PORTS.contains(&port));
+        if let Some(address) = ingress {
+            return std::net::TcpStream::connect_timeout(&(address, port).into(), CONNECT_TIMEOUT).ok();
+        }
         let count = self.nodes.len();
         let mut order = (0..count).map(|node| (self.last.load(Ordering::Relaxed) + node) % count);
         order.find_map(|node| {

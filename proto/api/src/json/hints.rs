@@ -26,6 +26,8 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("spec", CONTAINER_FIELDS, "move it into a container: `template: { containers: [{ image: nginx }] }`"),
     ("spec", "volumes volumeClaimTemplates storage", VOLUMES),
     ("spec", "loadBalancerIP externalIPs", "use `floatingIP: ADDRESS`, from an IpPool"),
+    ("ingress", "pathType", "remove it: every `path` is a prefix"),
+    ("ingress", "secretName", "use `tlsSecret`"),
     ("spec", "instances count scale", "use `replicas`"),
     ("spec", "priorityClassName", "use `priority: NUMBER`"),
     ("spec", "completions parallelism", "move it into `job`, with `type: job`"),

@@ -7,6 +7,7 @@ use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::maintenance::{Maintenance, MaintenancePhase, MaintenanceSpec, MaintenanceStep};
+use std::collections::BTreeSet;
 
 pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult {
     let open = state.open_maintenance().cloned().ok_or_else(|| refusal("no maintenance is in progress"));
@@ -71,6 +72,7 @@ fn start(state: &mut State, spec: &MaintenanceSpec, nodes: &[NodeName]) -> Resul
         message_ms: 0,
         boot_id: String::new(),
         was_cordoned: false,
+        drained: BTreeSet::new(),
     };
     Ok(begin(state, maintenance, MaintenanceStep::Waiting))
 }
@@ -123,7 +125,8 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
     let name = running.current().cloned().ok_or_else(|| stale("a node is left".into()))?;
     let Some((step, node)) = running.next_step().zip(state.node(&name).cloned()) else {
         release(state, &running);
-        state.info(&name, "Maintained", "the node's maintenance is complete");
+        let note = if running.was_cordoned { "; it stays cordoned, as it was before" } else { "" };
+        state.info(&name, "Maintained", format!("the node's maintenance is complete{note}"));
         running.pending.remove(&name);
         if running.pending.is_empty() {
             running.phase = MaintenancePhase::Completed;
@@ -134,6 +137,8 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
     match step {
         MaintenanceStep::Draining => {
             running.was_cordoned = node.cordoned;
+            let ready = state.tasks_on(&name).filter(|task| task.observed.is_ready());
+            running.drained = ready.map(|task| task.id.clone()).collect();
             nodes::drain(state, &name)?;
         }
         MaintenanceStep::Command | MaintenanceStep::Rebooting if !node.draining => {

@@ -292,6 +292,9 @@ pub(super) fn drain_within(
         is_shutdown && node.drain_deadline.map_or(!node.cordoned, |earlier| earlier.ends_at_boot);
     let now_ms = state.clock_ms();
     let at_ms = now_ms.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
+    // A node can't postpone a user's deadline.
+    let earlier = node.drain_deadline.map(|earlier| earlier.at_ms).filter(|ms| is_shutdown && *ms > now_ms);
+    let at_ms = earlier.map_or(at_ms, |earlier| earlier.min(at_ms));
     drain(state, name)?;
     state.edit_node(name, |node| {
         node.draining_since_ms = now_ms;

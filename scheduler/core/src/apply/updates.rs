@@ -86,7 +86,11 @@ fn add_to_history(workload: &mut Workload, number: u64, revision: Revision) {
 fn adopt_matching_tasks(state: &mut State, name: &WorkloadName, revision: u64) {
     let Some(template) = state.template(name, revision).cloned() else { return };
     let same = |of: u64| of != revision && state.template(name, of).is_some_and(|other| *other == template);
-    let kept = state.tasks_of(name).filter(|task| can_be_kept(task) && same(task.revision));
+    let Some(spec) = state.workload(name).map(|workload| &workload.spec) else { return };
+    let keeps_address =
+        |task: &Task| crate::floating_ips::choose(state, &task.id, spec) == Ok(task.floating_ip);
+    let kept =
+        state.tasks_of(name).filter(|task| can_be_kept(task) && same(task.revision) && keeps_address(task));
     for task in kept.map(|task| task.id.clone()).collect::<Vec<_>>() {
         state.edit_task(&task, |task| task.revision = revision);
     }

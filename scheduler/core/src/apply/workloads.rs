@@ -289,6 +289,7 @@ fn warnings(
     warnings.extend(volume_warnings(state, name, old, new));
     warnings.extend(secrets::warnings(old, new));
     warnings.extend(ingress::warning(state, new));
+    warnings.extend(floating_ips::warning(new));
     if old.is_none() {
         warnings.extend(network::shadowing_warning(state, name));
     }

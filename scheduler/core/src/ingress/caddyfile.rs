@@ -5,6 +5,7 @@
 
 use super::{Site, prefix};
 use crate::hash::digest_of;
+use crate::state::State;
 use dray_model::ingress::{BackendProtocol, IngressRoute, STATUS_PORT, TASKS_REFRESH_INTERVAL, TlsMode};
 use dray_model::{Workload, namespace};
 use std::collections::BTreeMap;
@@ -69,9 +70,9 @@ impl Site<'_> {
     pub fn render(&self, pem_path: &str) -> String {
         let host = self.host;
         let mut text = match self.tls() {
-            _ if self.tls_secret().is_some() => format!("{host} {{\n\ttls {pem_path} {pem_path}\n"),
-            TlsMode::Auto => format!("{host} {{\n"),
-            TlsMode::Internal => format!("{host} {{\n\ttls internal\n"),
+            _ if self.tls_secret().is_some() => format!("https://{host} {{\n\ttls {pem_path} {pem_path}\n"),
+            TlsMode::Auto => format!("https://{host} {{\n"),
+            TlsMode::Internal => format!("https://{host} {{\n\ttls internal\n"),
             TlsMode::None => format!("http://{host} {{\n"),
         };
         for (i, (workload, route)) in self.routes.iter().enumerate() {
@@ -82,6 +83,15 @@ impl Site<'_> {
         }
         text + "\thandle {\n\t\trespond 404\n\t}\n}\n"
     }
+}
+
+/// Whether all workloads to which a rendered section leads still exist. The name of one that doesn't would be resolved
+/// outside the cluster.
+pub fn has_its_backends(state: &State, section: &str) -> bool {
+    let names = section.split("dynamic a tasks.").skip(1).filter_map(|rest| rest.split_once(". "));
+    names
+        .map(|(name, _)| namespace::qualify(name, dray_model::ingress::NAMESPACE).parse())
+        .all(|name| name.is_ok_and(|name| state.workload(&name).is_some()))
 }
 
 /// Renders what a route does with a request.

@@ -90,6 +90,11 @@ fn too_slow(slot: &TimeSlot<'_>) -> String {
     format!("pre-copy may miss the deadline, with up to {pass} for one pass")
 }
 
+/// Whether a task can't leave a node until others of its workload are available.
+pub fn waits_for_budget(state: &State, node: &NodeName) -> bool {
+    to_drain(state, node).into_iter().any(|task| check_disruption_budget(state, task).is_err())
+}
+
 /// Returns the tasks that a drain must remove, in their order.
 pub(crate) fn time_slots<'a>(
     snapshot: &ClusterSnapshot<'a>,
@@ -108,12 +113,14 @@ pub(crate) fn time_slots<'a>(
     }
 }
 
-/// Returns the checkpoints by which tasks are leaving a node, until another node has them.
+/// Returns the checkpoints by which tasks are leaving a node, until a node that stays has them.
 fn checkpoints_to_copy<'a>(state: &'a State, node: &'a NodeName) -> impl Iterator<Item = &'a Checkpoint> {
     let suspended = state.tasks_on(node).filter_map(|task| task.suspended.as_ref());
     let all =
         suspended.chain(state.restoring().map(|(_, name)| name)).filter_map(|name| state.checkpoint(name));
-    let is_only_here = |one: &Checkpoint| one.holders.iter().eq([&*node]);
+    let is_safe =
+        |holder: &NodeName| state.node(holder).is_some_and(|other| other.is_ready() && !other.draining);
+    let is_only_here = move |one: &Checkpoint| one.holders.contains(node) && !one.holders.iter().any(is_safe);
     all.filter(move |last| last.is_by_drain() && chain(state, last).any(is_only_here))
 }
 

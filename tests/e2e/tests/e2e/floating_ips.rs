@@ -203,6 +203,28 @@ fn policies_hold_and_bad_addresses_are_refused() -> Result<()> {
     })
 }
 
+#[test]
+fn tasks_start_together_and_follow_a_changed_address() -> Result<()> {
+    with_cluster("floating-change", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        cluster.apply(&pool("10.77.0.150-10.77.0.159"))?;
+        let apply = |fields| {
+            cluster
+                .ctl_with_stdin(&["apply", "-f", "-", "--timeout", "60s"], server("echo", fields).as_bytes())
+        };
+        apply("floatingIP: auto, replicas: 8")?;
+        let failed: Vec<_> =
+            cluster.events()?.into_iter().filter(|event| event.message.contains("failed")).collect();
+        ensure!(failed.is_empty(), "{failed:?}");
+        for (fields, shown) in [("floatingIP: 10.77.0.159", "10.77.0.159"), ("priority: 0", "")] {
+            apply(fields)?;
+            let address = cluster.ctl(&["get", "task", "echo-0", "-o", "jsonpath={.floatingIP}"])?;
+            ensure!(address.trim() == shown, "{fields}: {address}");
+        }
+        Ok(())
+    })
+}
+
 /// The client ignores the announcement, like a cloud's router before its API has been called.
 #[test]
 fn hook_follows_the_address_while_the_former_node_forwards() -> Result<()> {
@@ -223,9 +245,13 @@ fn hook_follows_the_address_while_the_former_node_forwards() -> Result<()> {
         wait::until_ok("the hook to follow, and the detour to show", WAIT_TIMEOUT, || {
             let (called, node) =
                 (std::fs::read_to_string(&log)?, cluster.ctl(&["describe", "node", &nodes[0]])?);
-            ensure!(called == calls.concat() && node.contains("(echo-0 1)"), "{called}{node}");
+            ensure!(called.starts_with(&calls.concat()) && node.contains("(echo-0 1)"), "{called}{node}");
             Ok(())
         })?;
-        holding.finish().map(drop)
+        holding.finish()?;
+        std::fs::write(&hook, "#!/bin/sh\nexit 1\n")?;
+        let stopped = cluster.ctl_refused(&["cluster", "reboot", &nodes[1], "--connections", "2s"], b"")?;
+        ensure!(stopped.contains("hasn't moved the floating IP of echo-0"), "{stopped}");
+        Ok(())
     })
 }

@@ -168,15 +168,19 @@ fn check_bad_input(cluster: &Cluster) -> Result<()> {
     )?;
     cluster.apply(&with("header X-Team blue"))?;
     cluster.wait_for_host("blog.localhost")?;
+    // Caddy has a directive of the first name, and refuses the second.
+    let odd = json!([{ "host": "log", "port": 1, "tls": "internal" }, { "host": "xn--0.test", "port": 1, "tls": "none" }]);
+    cluster.apply(&manifest("odd.team", 0, &odd))?;
+    wait_for_row(cluster, "xn--0.test", "Invalid")?;
     let later = manifest(
         "shop",
         1,
         &json!([{ "host": "shop.localhost", "port": 8000 }, { "host": "later.localhost", "port": 8000 }]),
     );
-    let both = format!("{}\n---\n{later}", with("heder X-Team red"));
+    let both = format!("{}\n---\n{later}", with("no_such X-Team red"));
     let refusal = cluster.ctl_refused(&["apply", "-f", "-", "--timeout", "90s"], both.as_bytes())?;
-    ensure!(refusal.contains("keeps the previous ones: unrecognized directive: heder"), "{refusal}");
-    wait_for_row(cluster, "blog.localhost", "unrecognized directive: heder")?;
+    ensure!(refusal.contains("keeps the previous ones: unrecognized directive: no_such"), "{refusal}");
+    wait_for_row(cluster, "blog.localhost", "unrecognized directive: no_such")?;
     cluster.wait_for_host("later.localhost")?;
     let answer = curl(cluster, &["-k", "https://blog.localhost", "-w", " %header{x-team}"])?;
     ensure!(answer == format!("blog.team / {CLIENT} blue"), "the last valid route is gone: {answer}");

@@ -28,7 +28,8 @@ impl Bench {
             change.map(|change| show::result(&self.apply(None, Op::Maintain(change)))).unwrap_or_default();
         printed.extend(self.state.maintenance().map(|now| {
             let node = now.current().map(|node| format!(" {node} {:?}", now.step)).unwrap_or_default();
-            let asks = question(&self.state, now).filter(|_| now.phase == MaintenancePhase::Running);
+            let asks = question(&self.state, now, &Observation::default())
+                .filter(|_| now.phase == MaintenancePhase::Running);
             let asks = asks.map(|asked| format!(", asks {asked:?}")).unwrap_or_default();
             format!("{:?}{node}{asks}: {}", now.phase, now.message).trim_end_matches(": ").to_owned()
         }));

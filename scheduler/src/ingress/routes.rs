@@ -1,0 +1,120 @@
+//! The content of the routes secret, and what a section may take of it.
+
+use super::certificates;
+use anyhow::{Result, bail, ensure};
+use dray_model::ingress::overlap;
+use dray_model::secret::SecretEntries;
+use dray_model::validate::SECRET_BYTES_MAX;
+use scheduler_core::State;
+use scheduler_core::ingress::caddyfile::{self, Caddyfile};
+
+/// What the sections and certificates may take of the routes secret.
+const BYTES_MAX: usize = SECRET_BYTES_MAX - (16 << 10);
+/// What one host may take. Its section is validated as one argument of a command.
+const SECTION_BYTES_MAX: usize = 64 << 10;
+
+/// The name and the content of a file with a certificate chain and its key.
+pub(super) type Pem = (String, Vec<u8>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Routes {
+    pub(super) file: Caddyfile,
+    /// The certificates and keys from users' secrets, by file name.
+    pub(super) pems: SecretEntries,
+}
+
+impl Routes {
+    /// Copies a section from `old`, if it has a usable one.
+    pub(super) fn keep(&mut self, state: &State, old: &Routes, name: &str) {
+        let Some(text) = old.file.0.get(name).filter(|text| caddyfile::has_its_backends(state, text)) else {
+            return;
+        };
+        self.pems.extend(old.pem_of(text).map(|(file, content)| (file.clone(), content.clone())));
+        self.file.0.insert(name.into(), text.clone());
+    }
+
+    /// Returns the routes with a section added or replaced, or `None` if they have it already.
+    pub(super) fn with(&self, name: &str, text: &str, pem: Option<&Pem>) -> Result<Option<Routes>> {
+        if self.file.0.get(name).is_some_and(|old| old == text) {
+            return Ok(None);
+        }
+        let bytes = text.len() + pem.map_or(0, |(_, content)| content.len());
+        ensure!(
+            bytes <= SECTION_BYTES_MAX,
+            "a host's routes and certificate may take {} KiB",
+            SECTION_BYTES_MAX >> 10
+        );
+        let mut next = self.clone();
+        next.file.0.insert(name.into(), text.into());
+        next.pems.extend(pem.cloned());
+        next.pems.retain(|file, _| next.file.0.values().any(|text| text.contains(file)));
+        let bytes =
+            next.file.render().len() + next.pems.values().map(|content| content.len() + 64).sum::<usize>();
+        ensure!(
+            bytes <= BYTES_MAX,
+            "the ingress is full: its routes and certificates may take {} KiB",
+            BYTES_MAX >> 10
+        );
+        for other in next.file.0.keys() {
+            if let Some(host) = next.shadowed(name, other) {
+                bail!("the certificate is also for {host}, which belongs to another namespace");
+            }
+            if next.shadowed(other, name).is_some() {
+                bail!("another namespace's certificate is also for this host; use `tlsSecret`");
+            }
+        }
+        Ok(Some(next))
+    }
+
+    /// Returns the host of the section `victim` if Caddy would present another namespace's certificate for it, that of
+    /// the section `owner`, instead of obtaining its own.
+    fn shadowed<'a>(&self, owner: &str, victim: &'a str) -> Option<&'a str> {
+        let ((namespace, _), (other, host)) = (owner.split_once('/')?, victim.split_once('/')?);
+        let text =
+            self.file.0.get(victim).filter(|text| namespace != other && text.starts_with("https://"))?;
+        let (_, content) = self.pem_of(self.file.0.get(owner)?).filter(|_| self.pem_of(text).is_none())?;
+        certificates::names(content)?.iter().any(|name| overlap(name, host)).then_some(host)
+    }
+
+    fn pem_of(&self, section: &str) -> Option<(&String, &Vec<u8>)> {
+        self.pems.iter().find(|(file, _)| section.contains(*file))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pem(names: &[&str]) -> Vec<u8> {
+        let made = rcgen::generate_simple_self_signed(
+            names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(),
+        )
+        .unwrap();
+        certificates::bundle(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn no_host_gets_a_foreign_certificate_whichever_comes_first() {
+        let evil = (
+            "evil/evil.test",
+            "https://evil.test 0-1.pem",
+            Some(("0-1.pem".to_owned(), pem(&["evil.test", "*.shop.test"]))),
+        );
+        let shop = ("shop/www.shop.test", "https://www.shop.test", None);
+        for (first, second) in [(&evil, &shop), (&shop, &evil)] {
+            let routes = Routes::default().with(first.0, first.1, first.2.as_ref()).unwrap().unwrap();
+            let refusal = routes.with(second.0, second.1, second.2.as_ref()).unwrap_err().to_string();
+            assert!(refusal.contains("another namespace"), "{refusal}");
+        }
+        assert_eq!(certificates::names(&pem(&["evil.test", "*.*.test"])), None);
+        assert!(Routes::default().with("evil/evil.test", &"x".repeat(SECTION_BYTES_MAX + 1), None).is_err());
+    }
+
+    /// Go skips a block whose end has another label.
+    #[test]
+    fn caddy_reads_the_certificate_that_was_checked() {
+        let decoy = String::from_utf8(pem(&["evil.test"])).unwrap().replace("END CERTIFICATE", "END FOO");
+        let both = [decoy.into_bytes(), pem(&["shop.test"])].concat();
+        assert_eq!(certificates::bundle(&both, &both), None);
+    }
+}
