@@ -137,14 +137,17 @@ async fn no_call_reaches_into_another_namespace() {
     let (lab, admin) = TestCluster::start_single().await;
     apply(&admin, NAMESPACES).await.unwrap();
     for name in ["db", "db.blog", "db.shop"] {
-        WorkloadServiceClient::new(admin.clone()).apply_workload(workload(name, 1)).await.unwrap();
+        let mut request = workload(name, 1);
+        let spec = request.workload.as_mut().and_then(|workload| workload.spec.as_mut()).unwrap();
+        spec.ingress.push(wire::IngressRoute { host: name.into(), port: Some(80), ..Default::default() });
+        WorkloadServiceClient::new(admin.clone()).apply_workload(request).await.unwrap();
     }
     let ann = user_with(&lab, "ann", &["operator:shop"], 1).await;
     let pool = DescriptorPool::decode(dray_proto::DESCRIPTORS).unwrap();
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
         let is_namespaced = matches!(access::find(method.name()).unwrap().1, Right::Namespace(_));
-        // Namespaces can't be filtered by namespace; their list is checked below.
-        if is_namespaced && !method.name().ends_with("Namespaces") {
+        // Namespaces and hosts can't be filtered by namespace; their lists are checked below.
+        if is_namespaced && !["Namespaces", "Ingresses"].iter().any(|kind| method.name().ends_with(kind)) {
             let refusal = call(&ann, &method, &[about_blog(method.input(), &method)]).await;
             assert_eq!(
                 refusal.as_ref().map(Status::code),
@@ -156,6 +159,7 @@ async fn no_call_reaches_into_another_namespace() {
     }
     assert_eq!(workload_names(ann.clone()).await, ["db.shop"]);
     assert_eq!(names(&list::<wire::Namespace>(ann.clone()).await.unwrap()), ["shop"]);
+    assert_eq!(names(&list::<wire::Ingress>(ann.clone()).await.unwrap()), ["db.shop"]);
     let events = list::<wire::Event>(ann.clone()).await.unwrap();
     assert!(!events.is_empty() && events.iter().all(|event| event.object.ends_with("shop")), "{events:?}");
     WorkloadServiceClient::new(ann.clone()).apply_workload(workload("web.shop", 0)).await.unwrap();

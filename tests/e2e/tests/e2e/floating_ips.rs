@@ -180,7 +180,7 @@ fn policies_hold_and_bad_addresses_are_refused() -> Result<()> {
             ),
             (pool("10.77.0.150"), "10.77.0.151 is in use by workload other"),
             (pool("10.77.0.10-10.77.0.151"), "contains 10.77.0.11, the address of node-1"),
-            (pool("10.88.3.0/28"), "overlaps the tasks' range"),
+            (pool("10.88.3.16/28"), "overlaps the tasks' range"),
             (pool("10.77.0.150").replace("10.77.0.0", "192.0.2.0"), "the nodes' networks are 10.77.0.0/24"),
         ];
         for (manifest, expected) in refusals {
