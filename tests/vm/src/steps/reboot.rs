@@ -1,6 +1,6 @@
 //! Real reboots: a rolling one under load, and a plain one. The admin and the clients are on a fourth machine.
 
-use super::{TestStep, VmTestEnv, installs};
+use super::{TASK, TestStep, VmTestEnv, installs, starts_redis};
 use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
 use crate::payload::MOUNT;
 use anyhow::{Context as _, Result, ensure};
@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// The steps of the reboot tier.
 pub const STEPS: [TestStep; 3] = [
     TestStep { name: "three commands create a cluster from the packages", run: installs },
-    TestStep { name: "every machine reboots, and no client notices", run: reboots_in_turn },
     TestStep { name: "a plain reboot drains its node", run: reboots_plainly },
+    TestStep { name: "every machine reboots, and no client notices", run: reboots_in_turn },
 ];
 
 static NEXT_SCRIPT: AtomicU32 = AtomicU32::new(1);
@@ -71,8 +71,9 @@ fn reboots_in_turn(lab: &mut VmTestEnv) -> Result<String> {
 }
 
 fn reboots_plainly(lab: &mut VmTestEnv) -> Result<String> {
+    starts_redis(lab)?;
     let cluster = &lab.cluster;
-    let node = cluster.task("shop-0")?.node;
+    let node = cluster.task(TASK)?.node;
     let number = super::number_of(&node);
     let (before, earlier) = (boot_id(cluster, number)?, cluster.migrations()?.len());
     let reboot = "printf '[maintenance]\\nshutdown_deadline = \"15m\"\\n' >>/etc/dray/node-agent.toml; systemd-run -q --on-active=1 reboot";
@@ -84,9 +85,9 @@ fn reboots_plainly(lab: &mut VmTestEnv) -> Result<String> {
         Ok(cluster.list::<Node>("nodes")?.iter().all(|node| !node.cordoned).then_some(()))
     })?;
     let migrated =
-        cluster.migrations()?.split_off(earlier).into_iter().find(|migration| migration.task == "shop-0");
-    migrated.context("shop-0 wasn't migrated")?;
-    let task = cluster.task("shop-0")?;
+        cluster.migrations()?.split_off(earlier).into_iter().find(|migration| migration.task == TASK);
+    migrated.context("the task wasn't migrated")?;
+    let task = cluster.task(TASK)?;
     ensure!(task.node != node && task.restarts == 0, "{task:?}");
-    Ok(format!("shop-0 migrated from {node} to {}", task.node))
+    Ok(format!("{TASK} migrated from {node} to {}", task.node))
 }
