@@ -168,7 +168,7 @@ table ip dray {{
     chain untracked_out {{
         type filter hook output priority raw; policy accept;
         udp dport {port} notrack
-        ip saddr {resolver} udp sport 53 notrack
+        oifname "{BRIDGE}" ip saddr {resolver} udp sport 53 notrack
     }}
 {received}{forwarded}
     # Drop ICMP redirects for connections routed via another node: tasks would apply them to other connections too.

@@ -113,6 +113,7 @@ fn connections_outlive_their_former_nodes() -> Result<()> {
         cluster.ctl(&["local", "exec", "client", "busybox", "ping", "-c1", ADDRESS])?;
         for node in &nodes[..2] {
             ensure!(cluster.python(node, ASK, &[ADDRESS, "tcp/7000"])?.starts_with("10.88."), "from {node}");
+            cluster.ctl(&["local", "exec", node, "busybox", "nslookup", "-type=a", "echo.", "10.88.0.1"])?;
         }
         for (source, target) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[2])] {
             cluster.migrate_and_wait("echo-0", target)?;
