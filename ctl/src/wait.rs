@@ -112,8 +112,10 @@ pub(crate) async fn unless_interrupted<T>(
     wait: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<Option<T>> {
     tokio::select! {
-        ended = wait => ended.map(Some),
+        // Polls the signal first, so that its handler is installed before `wait` prints anything.
+        biased;
         // Cancel-safe: the operation continues after `wait` is dropped.
         interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| None).context("failed to listen for Ctrl-C"),
+        ended = wait => ended.map(Some),
     }
 }
