@@ -22,7 +22,7 @@ spec:
             port: 5432
             protocol: tcp
         # The image's data directory. Files outside it are lost when the container is removed.
-        volumes: [{ name: data, mountPath: /data }]
+        volumes: [{ name: data, mountPath: /data, size: 2Gi }]
         user: "999:999"
         # The task is ready once PostgreSQL accepts queries, not as soon as it starts.
         healthcheck: { exec: { command: [pg_isready, -q, -h, 127.0.0.1] }, interval: 5s }

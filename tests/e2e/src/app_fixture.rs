@@ -133,7 +133,7 @@ fn manifest(app: AppSpec<'_>) -> Result<String> {
         }
     }
     if !volume.is_empty() {
-        container["volumes"] = json!([{ "name": "data", "mountPath": volume }]);
+        container["volumes"] = json!([{ "name": "data", "mountPath": volume, "size": "1Gi" }]);
     }
     let mut spec = json!({
         "replicas": 1,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// An idle script whose PIDs never change.
 const IDLE_SCRIPT: &str = "trap exit TERM; sleep 600 & wait";
-const VOLUME: &str = "        volumes: [{ name: data, mountPath: /data }]\n        resources:";
+const VOLUME: &str = "        volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
 const SCHEDULERS: [&str; 3] = ["scheduler-1", "scheduler-2", "scheduler-3"];
 
 /// Replaces the files in `to` with those in `from`, or empties `to` if `from` is `None`.

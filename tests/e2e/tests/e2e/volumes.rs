@@ -18,7 +18,8 @@ const COUNTER_SCRIPT: &str = "cd /data; n=$(cat n 2>/dev/null || echo 0); trap '
 
 /// Adds a volume mounted at `path` to the manifest's container.
 fn with_volume(manifest: &str, path: &str) -> String {
-    let volume = format!("        volumes: [{{ name: data, mountPath: {path} }}]\n        resources:");
+    let volume =
+        format!("        volumes: [{{ name: data, mountPath: {path}, size: 1Gi }}]\n        resources:");
     manifest.replace("        resources:", &volume)
 }
 
