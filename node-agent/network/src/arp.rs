@@ -100,7 +100,11 @@ impl ArpRequest {
 
     /// Builds the ARP reply, ready to send on a packet socket.
     pub(crate) fn reply(&self) -> Vec<u8> {
-        let sender = (Mac::of(self.address), self.address);
+        self.reply_with(Mac::of(self.address))
+    }
+
+    pub(crate) fn reply_with(&self, mac: Mac) -> Vec<u8> {
+        let sender = (mac, self.address);
         ArpMessage { operation: ArpOperation::Reply, sender, target: self.sender }.to_frame()
     }
 }

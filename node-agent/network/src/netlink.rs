@@ -198,11 +198,15 @@ impl Netlink {
 
     /// Lists the routes of the main routing table as pairs of destination and output interface index.
     pub(crate) async fn routes(&self) -> Result<Vec<(Ipv4Net, u32)>, LinkError> {
-        let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let routes = self.dump(|handle| handle.route().get(all).execute()).await;
-        let routes = routes.map_err(LinkError::of("list", "IPv4 routes"))?;
+        let routes = self.route_messages().await?;
         let main = routes.iter().filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
         Ok(main.filter_map(decode_route).collect())
+    }
+
+    pub(crate) async fn route_messages(&self) -> Result<Vec<RouteMessage>, LinkError> {
+        let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
+        let routes = self.dump(|handle| handle.route().get(all).execute()).await;
+        routes.map_err(LinkError::of("list", "IPv4 routes"))
     }
 
     /// Adds a route to `table`, and a routing rule that sends matching packets to that table. Idempotent.

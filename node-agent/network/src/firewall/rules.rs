@@ -260,6 +260,13 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     };
     format!(
         r#"
+    # The service IP has no ready backend. This comes before routing, because the node may have no default route.
+    chain unserved {{
+        type filter hook prerouting priority filter; policy accept;
+        iifname "{BRIDGE}" ip daddr {services} meta l4proto tcp reject with tcp reset
+        iifname "{BRIDGE}" ip daddr {services} reject
+    }}
+
     chain forwarded {{
         type filter hook forward priority filter; policy accept;
         iifname != "{BRIDGE}" oifname != "{BRIDGE}" {others}
@@ -270,9 +277,6 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
         iifname != "{BRIDGE}" ct state established,related accept
         iifname != "{BRIDGE}" ct status dnat accept
         iifname != "{BRIDGE}" drop
-        # The service IP has no ready backend.
-        ip daddr {services} meta l4proto tcp reject with tcp reset
-        ip daddr {services} reject
         oifname "{BRIDGE}" ip daddr @closed ct status ! dnat meta l4proto tcp reject with tcp reset
         oifname "{BRIDGE}" ip daddr @closed ct status ! dnat reject
         oifname "{BRIDGE}" accept

@@ -266,6 +266,14 @@ async fn egress_policy_blocks_external_connections() {
     assert_eq!(connects(&victim, (OUTSIDE, 80)), Err(ErrorKind::ConnectionRefused));
 }
 
+/// The lab's nodes have no default route.
+#[tokio::test]
+async fn service_ip_without_a_backend_refuses_at_once() {
+    let (lab, [victim, ..]) = setup().await;
+    lab.nodes[0].apply_firewall(&rules(&lab, &[&victim])).unwrap();
+    assert_eq!(connects(&victim, (Ipv4Addr::new(10, 89, 0, 5), 80)), Err(ErrorKind::ConnectionRefused));
+}
+
 #[tokio::test]
 async fn schedulers_are_closed_unless_nodes_are_open() {
     let (lab, [victim, attacker, _friend]) = setup().await;

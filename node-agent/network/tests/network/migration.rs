@@ -1,13 +1,13 @@
 //! Tests in which an address migrates between two nodes while a client on a third is connected to it.
 
 use std::io::Write;
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use container_network::Mac;
 
-use crate::lab::{Container, Lab, assert_delivers, is_blocked, read_bytes, underlay};
+use crate::lab::{Container, Lab, assert_delivers, is_blocked, read_bytes, spec, underlay};
 use crate::sys;
 
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 1);
@@ -74,6 +74,22 @@ async fn connection_survives_migration() {
     source.delete_veth("s-0@1").await.unwrap();
     assert_delivers(&mut near, &mut far, b"settled");
     drop(client);
+}
+
+/// A restored container may run for a moment before it is unblocked.
+#[tokio::test]
+async fn query_of_a_blocked_container_reaches_the_resolver() {
+    let lab = Lab::new(1).await;
+    let (node, resolver) = (&lab.nodes[0], (spec(0).resolver, 53));
+    let server = node.namespace().run(|| UdpSocket::bind(resolver).unwrap()).unwrap();
+    server.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+    let moved = lab.blocked_container(0, "s-0@2", SERVER).await;
+    let outgoing = node.buffer_outgoing("s-0@2").await.unwrap();
+    let client = moved.namespace.run(|| UdpSocket::bind((SERVER, 0)).unwrap()).unwrap();
+    client.send_to(b"query", resolver).unwrap();
+    node.unblock_ingress("s-0@2", SERVER).await.unwrap();
+    assert!(node.release_outgoing(outgoing).unwrap().frames > 0);
+    assert_eq!(server.recv(&mut [0; 9]).unwrap(), 5);
 }
 
 #[tokio::test]
