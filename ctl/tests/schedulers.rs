@@ -387,6 +387,15 @@ fn drain_completes_when_no_task_is_running() {
 }
 
 #[test]
+fn drain_fails_if_it_misses_its_deadline() {
+    for (deadline, expected) in [("1h", 0), ("1ns", 1)] {
+        let schedulers = Schedulers::new().with(draining(Vec::new(), true));
+        let (code, _, err) = schedulers.run(&format!("drain node-1 --deadline {deadline}"));
+        assert!(code == expected && err.contains("missed its deadline") == (code == 1), "{err}");
+    }
+}
+
+#[test]
 fn drain_continues_after_client_stops_waiting() {
     let script = || draining(vec![("redis-0", wire::TaskPhase::Running)], true);
     let (code, out, _) = Schedulers::new().with(script()).run("drain node-1 --no-wait");

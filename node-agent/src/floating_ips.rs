@@ -1,8 +1,10 @@
 //! Routes all floating IPs to their tasks, and answers ARP for those of this node's tasks.
 //!
-//! **Two nodes never answer for one address.** A node answers only while it owns the task, the task's traffic is
-//! unblocked, and its lease is valid. A migration's source blocks the task before the dump, and the target unblocks it
-//! after the commit. After a node's loss, the task is placed again only when the lease has expired.
+//! **Two nodes never answer for one address.** A node answers only while it owns the task and its lease is valid. After
+//! a node's loss, the task is placed again only when the lease has expired.
+//!
+//! A migration's source answers through the freeze, because a client gives up after three seconds without an answer. The
+//! target has it stop ([`take_over`]) before it asks for the commit, and begins when it unblocks the task.
 
 mod hook;
 
@@ -10,11 +12,14 @@ use crate::catalog::Catalog;
 use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
-use anyhow::{Context as _, Result, anyhow, bail};
-use dray_model::assignment::TaskAssignment;
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use dray_model::assignment::{MigrationAssignment, TaskAssignment};
 use dray_model::floating_ip::FloatingIp;
-use dray_model::ids::{InstanceId, TaskId};
-use std::collections::BTreeMap;
+use dray_model::ids::{InstanceId, MigrationId, NodeName, TaskId};
+use dray_model::migration::Side;
+use dray_proto::internal::YieldFloatingIpRequest;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +41,21 @@ pub(crate) struct FloatingIps {
     contact: Arc<LeaderContact>,
     /// The addresses for which the hook's `acquire` has succeeded since they became this node's.
     acquired: watch::Sender<BTreeMap<Ipv4Addr, InstanceId>>,
+    /// The outgoing migrations whose targets have taken over.
+    yielded: Arc<Mutex<BTreeSet<MigrationId>>>,
+}
+
+/// Has a migration's source stop answering for the task's floating IP, if it has one.
+pub(crate) async fn take_over(machine: &Machine, migration: &MigrationAssignment) -> Result<()> {
+    if migration.task.floating_ip.is_some() {
+        let mut source = crate::rpc::peer_client(machine, &migration.peer, migration.peer_address)?;
+        let yielded =
+            source.yield_floating_ip(YieldFloatingIpRequest { migration: migration.migration.0 }).await;
+        yielded.map_err(|status| {
+            anyhow!("{} didn't give up the floating IP: {}", migration.peer, status.message())
+        })?;
+    }
+    Ok(())
 }
 
 /// Fails if another machine answers for the floating IP of a task that is about to start.
@@ -57,7 +77,21 @@ pub(crate) async fn check_unused(machine: &Machine, task: &TaskAssignment) -> Re
 impl FloatingIps {
     pub(crate) fn new(machine: &Machine, node: &NodeHandle, contact: &Arc<LeaderContact>) -> FloatingIps {
         let (machine, node, contact) = (machine.clone(), node.clone(), contact.clone());
-        FloatingIps { machine, node, contact, acquired: watch::Sender::default() }
+        FloatingIps { machine, node, contact, acquired: watch::Sender::default(), yielded: Arc::default() }
+    }
+
+    /// The source's side of [`take_over`].
+    pub(crate) fn yield_to(&self, target: &NodeName, id: MigrationId) -> Result<()> {
+        let (assignment, mut yielded) = (self.node.assignment(), self.yielded.lock());
+        let is_target =
+            |migration: &MigrationAssignment| migration.side == Side::Source && migration.peer == *target;
+        ensure!(
+            assignment.migrations.get(&id).is_some_and(is_target),
+            "there is no migration {id} to {target}"
+        );
+        yielded.retain(|id| assignment.migrations.contains_key(id));
+        yielded.insert(id);
+        Ok(())
     }
 
     /// Whether a task is on this node, and the hook, if any, has acquired its floating IP.
@@ -138,6 +172,8 @@ impl FloatingIps {
         let network = self.machine.network()?;
         let (mut veths, mut ticks, mut announced) = (network.watch_veths(), interval(CHECK_INTERVAL), 0);
         let responder = network.arp_responder(ip.address, ip.network).await?;
+        // A restarted agent doesn't know whether it has yielded.
+        let mut has_served = false;
         loop {
             // All arms are cancel-safe.
             let requester = tokio::select! {
@@ -146,8 +182,13 @@ impl FloatingIps {
                 _ = ticks.tick() => None,
             };
             let is_unblocked = network.is_unblocked(&id.to_string()).await? == Some(true);
-            // Check the lease last, so that no time passes between the check and the answer.
-            match (is_unblocked && self.node.task(id).is_ok_and(|task| self.has_lease(&task)), requester) {
+            // Nothing is awaited between these checks and the answer.
+            let (assignment, yielded) = (self.node.assignment(), self.yielded.lock());
+            let latest = assignment.migrations.values().rfind(|migration| migration.task.task == id.task);
+            let is_leaving = latest
+                .is_some_and(|latest| latest.side == Side::Source && !yielded.contains(&latest.migration));
+            has_served = is_unblocked || (has_served && is_leaving);
+            match (has_served && self.node.task(id).is_ok_and(|task| self.has_lease(&task)), requester) {
                 (false, _) => announced = 0,
                 (true, Some(requester)) => responder.reply(requester)?,
                 (true, None) if announced < ANNOUNCEMENTS => {

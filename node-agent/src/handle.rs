@@ -113,10 +113,16 @@ impl NodeHandle {
 
     /// Logs a warning and queues it for the leader to record as a node event. `reason` is one CamelCase word.
     pub(crate) fn warn(&self, reason: &str, message: String) {
-        tracing::warn!(reason, "{message}");
+        self.warn_about(None, reason, message);
+    }
+
+    /// Like [`Self::warn`], but the event is the task's if there is one.
+    pub(crate) fn warn_about(&self, task: Option<&dray_model::TaskId>, reason: &str, message: String) {
+        let task = task.map(ToString::to_string).unwrap_or_default();
+        tracing::warn!(reason, task, "{message}");
         let mut warnings = self.warnings.lock();
         if warnings.len() < WARNINGS_MAX {
-            warnings.push(NodeWarning { reason: reason.to_owned(), message });
+            warnings.push(NodeWarning { reason: reason.to_owned(), message, task });
         }
     }
 

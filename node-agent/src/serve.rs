@@ -45,7 +45,7 @@ use dray_proto::internal::{
     MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest, OfferResponse, PagesRequest,
     PagesResponse, PreflightRequest, PreflightResponse, ReadVolumesRequest, ReplicateVolumeRequest,
     ReplicateVolumeResponse, RunCommandRequest, RunCommandResponse, StoreVolumeRequest, StoreVolumeResponse,
-    StoredCheckpoint, StoredImages,
+    StoredCheckpoint, StoredImages, YieldFloatingIpRequest, YieldFloatingIpResponse,
 };
 use dray_proto::tls::Peer as Caller;
 use dray_proto::v1::{
@@ -307,6 +307,18 @@ impl PeerService for AgentService {
         require_scheduler(&request)?;
         let task = request.get_ref().task.parse().map_err(rpc::invalid_argument)?;
         Ok(Response::new(HasFloatingIpResponse { acquired: self.floating_ips.has_acquired(&task) }))
+    }
+
+    async fn yield_floating_ip(
+        &self,
+        request: Request<YieldFloatingIpRequest>,
+    ) -> RpcResult<YieldFloatingIpResponse> {
+        let (target, migration) =
+            (require_node(&request)?, dray_model::ids::MigrationId(request.get_ref().migration));
+        self.floating_ips
+            .yield_to(&target, migration)
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
+        Ok(Response::new(YieldFloatingIpResponse {}))
     }
 
     async fn run_command(&self, request: Request<RunCommandRequest>) -> RpcResult<RunCommandResponse> {

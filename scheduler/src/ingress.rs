@@ -56,10 +56,13 @@ impl IngressController {
     async fn lead(&self) {
         let (mut inputs, mut changed, mut due, mut errors) =
             (0, Instant::now(), Instant::now(), Errors::new());
-        let (mut is_configured, mut verdicts) = (false, Verdicts::new());
+        let (mut is_configured, mut verdicts, mut applied) = (false, Verdicts::new(), 0);
         loop {
             sleep(CHECK_INTERVAL).await;
             let state = self.cluster.handle().view(State::clone);
+            if std::mem::replace(&mut applied, state.applied()) == state.applied() && Instant::now() < due {
+                continue;
+            }
             let Some(now) = inputs_of(&state) else { continue };
             // The next Caddy may be another version.
             verdicts.retain(|_, _| scheduler_core::ingress::task(&state).is_some());
@@ -95,28 +98,32 @@ impl IngressController {
             [(caddyfile::OPTIONS.to_owned(), Ok((options, None)))].into_iter().chain(sites).collect();
         sections.iter().for_each(|(name, _)| new.keep(state, &old, name));
         for (name, rendered) in sections {
-            let admitted =
-                rendered.and_then(|(text, pem)| Ok((new.with(&name, &text, pem.as_ref())?, text, pem)));
-            match admitted {
-                Ok((None, ..)) => {}
-                Ok((Some(next), text, pem)) => {
-                    let verdict = match known.remove(&digest_of(&text)) {
-                        Some(refusal) => Ok(Some(refusal)),
-                        None => validate(caddy.as_ref(), &text, pem.as_ref()).await,
-                    };
-                    match verdict {
-                        Ok(None) => new = next,
-                        Ok(Some(refusal)) => {
-                            verdicts.insert(digest_of(&text), refusal.clone());
-                            errors.insert(name, refusal);
-                        }
-                        Err(error) => caddy
-                            .take()
-                            .iter()
-                            .for_each(|_| tracing::info!("failed to validate {name}: {error:#}")),
-                    }
+            let admitted = rendered.and_then(|(text, pem)| {
+                Ok(new.with(&name, &text, pem.as_ref())?.map(|next| (next, text, pem)))
+            });
+            let (next, text, pem) = match admitted {
+                Ok(Some(changed)) => changed,
+                Ok(None) => continue,
+                Err(error) => {
+                    errors.insert(name, format!("{error:#}"));
+                    continue;
                 }
-                Err(error) => drop(errors.insert(name, format!("{error:#}"))),
+            };
+            let verdict = match (known.remove(&digest_of(&text)), &caddy) {
+                (Some(refusal), _) => Ok(Some(refusal)),
+                (None, Some(caddy)) => validate(caddy, &text, pem.as_ref()).await,
+                (None, None) => continue,
+            };
+            match verdict {
+                Ok(None) => new = next,
+                Ok(Some(refusal)) => {
+                    verdicts.insert(digest_of(&text), refusal.clone());
+                    errors.insert(name, refusal);
+                }
+                Err(error) => {
+                    tracing::info!("failed to validate {name}: {error:#}");
+                    caddy = None;
+                }
             }
         }
         if new != old {
@@ -215,8 +222,7 @@ impl IngressController {
 }
 
 /// Returns why Caddy refuses a section, if it does.
-async fn validate(caddy: Option<&Caddy>, text: &str, pem: Option<&Pem>) -> Result<Option<String>> {
-    let caddy = caddy.context("the ingress isn't ready")?;
+async fn validate(caddy: &Caddy, text: &str, pem: Option<&Pem>) -> Result<Option<String>> {
     match pem {
         Some((name, content)) => {
             caddy.validate(&text.replace(&format!("{ROUTES_DIR}/{name}"), VALIDATED_PEM), content).await

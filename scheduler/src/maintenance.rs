@@ -74,9 +74,7 @@ impl MaintenanceController {
         let node = state.node(running.current()?)?;
         let AgentQuestion::Run(command) = question else {
             if let Some(task) = self.unacquired(state, running).await {
-                return Some(AgentAnswer::Busy(format!(
-                    "the hook hasn't moved the floating IP of {task} yet"
-                )));
+                return Some(AgentAnswer::HookPending(task.clone()));
             }
             let items =
                 timeout(AGENT_TIMEOUT, self.api.connections(state, &node.name)).await.ok()?.ok()?.items;

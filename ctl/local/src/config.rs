@@ -93,7 +93,7 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl:
     let labels = entries(labels.map(|(_, key, value)| (quoted(key), quoted(value))));
     let capacity = entries([("cpu", quoted(&choices.cpu)), ("memory", quoted(&choices.memory))]);
     // The defaults would upgrade and reboot the host.
-    let word = |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
+    let word = |path: &Path| shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned();
     let maintenance = entries([
         (
             "reboot_command",
@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(table["schedulers"].as_array().unwrap().len(), 3);
         assert_eq!(table["cgroup"].as_str(), Some("dray-local/node-2"));
         let reboot = table["maintenance"]["reboot_command"].as_str();
-        assert_eq!(reboot, Some(r#"'clusterctl' local --dir '/tmp/a "b"' reboot node-2"#));
+        assert_eq!(reboot, Some(r#"clusterctl local --dir '/tmp/a "b"' reboot node-2"#));
         assert_eq!(table["labels"].as_table().unwrap().len(), 1);
         assert_eq!(table["labels"]["example.com/zone"].as_str(), Some("z2"));
         assert_eq!(table["capacity"]["cpu"].as_str(), Some("2000m"));

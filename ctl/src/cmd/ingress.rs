@@ -14,6 +14,7 @@ use dray_model::namespace::{moved, short};
 use dray_proto::v1::workload_service_client::WorkloadServiceClient;
 use dray_proto::v1::{self as wire, exec_request, exec_response};
 use serde_json::{Value, json};
+use std::ops::ControlFlow::{Break, Continue};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -82,7 +83,7 @@ struct EnableArgs {
     /// Image with Caddy 2.7 or newer, and a shell
     #[arg(long, value_name = "IMAGE", default_value = "caddy:2")]
     image: String,
-    /// Print the manifests instead of applying them
+    /// Print the manifests instead of applying them. Objects that would be kept as they are don't appear
     #[arg(long)]
     print: bool,
     #[command(flatten)]
@@ -218,12 +219,8 @@ async fn disable(client: &Client, out: &mut Printer) -> Result<()> {
             .call(async |channel| WorkloadServiceClient::new(channel).delete_workload(request.clone()).await)
             .await?;
     }
-    let gone = async |_: &mut Printer| {
-        while client.find::<wire::Workload>(WORKLOAD).await?.is_some() {
-            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-        }
-        Ok(())
-    };
+    let is_gone = |workload: Option<&wire::Workload>| workload.map_or(Break(()), |_| Continue(()));
+    let gone = async |_: &mut Printer| Ok(client.wait(WORKLOAD, is_gone).await?);
     with_timeout(client, "waiting for the ingress to stop", out, gone).await?;
     Ok(out.line(format_args!("ingress disabled; its certificates stay in volume {}/data", task()))?)
 }

@@ -47,15 +47,12 @@ pub(crate) async fn run_pre_stop(
     }
     // A stopping container can't migrate, so the hook needs no mutual exclusion with migrations.
     if let Err(failure) = run(machine, &ProbeLocks::default(), (&member, &own), hook, limit).await {
-        node.warn(
-            "PreStopFailed",
-            format!(
-                "the preStop hook of {}, container {}, failed: {}",
-                own.task,
-                own.template.container().name,
-                failure.summary
-            ),
+        let message = format!(
+            "the preStop hook of container {} failed: {}",
+            own.template.container().name,
+            failure.summary
         );
+        node.warn_about(Some(&own.task), "PreStopFailed", message);
     }
 }
 

@@ -126,7 +126,7 @@ async fn run_migration(
     let _ = registered_tx.send(());
     let done = tokio::select! {
         // On cancellation, any partial work is removed along with the instance.
-        done = receive_and_restore(target, &mut ready, inbox, requests, responses) => done,
+        done = receive_and_restore(target, incoming, &mut ready, inbox, requests, responses) => done,
         () = incoming.cancel.cancelled() => Err(anyhow!("migration canceled")),
     };
     if done.is_err() {
@@ -137,6 +137,7 @@ async fn run_migration(
 
 async fn receive_and_restore(
     target: &MigrationTarget,
+    incoming: &IncomingMigration,
     ready: &mut PreparedRestore,
     inbox: Inbox,
     requests: Requests,
@@ -148,6 +149,7 @@ async fn receive_and_restore(
     target.machine.failpoint("target-received").await?;
     ready.restore(received, &mut clock).await?;
     target.machine.failpoint("target-restored").await?;
-    clock.split("verify", ready.ensure_held().await?);
+    let take_over = crate::floating_ips::take_over(&target.machine, &incoming.migration);
+    clock.split("verify", tokio::try_join!(ready.ensure_held(), take_over)?.0);
     Ok(clock.steps)
 }

@@ -156,6 +156,11 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
+    /// Returns the addresses of the node's machine.
+    pub fn addresses(&self) -> impl Iterator<Item = Ipv4Addr> {
+        self.capabilities.addresses.iter().map(Ipv4Net::addr).chain([self.underlay_ip])
+    }
+
     /// Total resources that tasks may reserve. Disk space is unlimited if the agent has not reported a disk
     /// size.
     pub fn allocatable(&self) -> ResourceAmounts {

@@ -296,8 +296,8 @@ pub enum Op {
         node: NodeName,
         /// The session in which the agent sent the warnings.
         session: u64,
-        /// The reason and the message of each warning.
-        warnings: Vec<(String, String)>,
+        /// The reason and the message of each warning, and the task that gets the event instead.
+        warnings: Vec<(String, String, Option<TaskId>)>,
     },
     /// Records that a node's heartbeats have stopped arriving, or have resumed.
     RecordSilence {

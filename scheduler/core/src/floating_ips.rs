@@ -123,10 +123,8 @@ pub(crate) fn check_pool(state: &State, name: &str, pool: &IpPoolSpec) -> Result
     let ranges = ranges.into_iter().filter(|(_, range)| pool.overlaps(Ipv4Net::from(*range).into()));
     let others = state.ip_pools().filter(|(other, _)| *other != name);
     let others = others.filter(|(_, other)| other.addresses.iter().any(|range| pool.overlaps(*range)));
-    let nodes = state.nodes().values().flat_map(|node| {
-        let own = node.info.capabilities.addresses.iter().map(|address| address.addr());
-        own.chain([node.info.underlay_ip]).map(move |address| (address, node.name.to_string()))
-    });
+    let nodes = state.nodes().values();
+    let nodes = nodes.flat_map(|node| node.info.addresses().map(|address| (address, node.name.to_string())));
     let schedulers = state.members().current().iter().filter_map(|(id, member)| match member.address.ip() {
         IpAddr::V4(address) => Some((address, format!("scheduler {id}"))),
         IpAddr::V6(_) => None,
@@ -172,5 +170,41 @@ pub(crate) fn check_keeps_addresses(
             Err(Refusal::invalid("spec.addresses", problem))
         }
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Op;
+    use crate::testing::{node_info, run, workload_spec};
+    use dray_model::object::ip_pool::AddressRange;
+    use dray_model::object::{ObjectDefinition, ObjectSpec};
+
+    #[test]
+    fn auto_prefers_a_pool_with_a_schedulable_node() {
+        let mut state = State::new("10.88.0.0/16".parse().unwrap());
+        for net in [1, 2] {
+            let (mut info, address) = (node_info(net, 1024), Ipv4Addr::new(192, 168, net, 50));
+            let own: Ipv4Net = format!("192.168.{net}.1/24").parse().unwrap();
+            info.capabilities.addresses = vec![own];
+            let name = format!("node-{net}").parse().unwrap();
+            run(&mut state, Op::RegisterNode { name, info: info.into() }).unwrap();
+            let addresses = vec![AddressRange { first: address, last: address }];
+            let pool = IpPoolSpec { network: own.trunc(), addresses, ..Default::default() };
+            let pool = ObjectDefinition {
+                name: format!("pool-{net}"),
+                labels: [].into(),
+                spec: ObjectSpec::IpPool(pool),
+            };
+            run(&mut state, Op::PutObject(pool.into())).unwrap();
+        }
+        let spec = WorkloadSpec { floating_ip: Some(FloatingIpRequest::Auto), ..workload_spec() };
+        let net = |state: &State| {
+            choose(state, &"web-0".parse().unwrap(), &spec).unwrap().unwrap().address.octets()[2]
+        };
+        assert_eq!(net(&state), 1);
+        run(&mut state, Op::Drain { node: "node-1".parse().unwrap() }).unwrap();
+        assert_eq!(net(&state), 2);
     }
 }

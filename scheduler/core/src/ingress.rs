@@ -129,9 +129,26 @@ pub fn task(state: &State) -> Option<&Task> {
     state.tasks_of(&workload(state)?.name).find(|task| task.observed.is_ready())
 }
 
-/// Returns a warning if a workload has routes that nothing serves.
+/// Returns a warning if a workload has routes that nothing serves, or that probably lead to a closed port.
 pub(crate) fn warning(state: &State, spec: &WorkloadSpec) -> Option<String> {
-    (!spec.ingress.is_empty() && workload(state).is_none()).then(|| format!("ingress: {NOT_ENABLED}"))
+    if !spec.ingress.is_empty() && workload(state).is_none() {
+        return Some(format!("ingress: {NOT_ENABLED}"));
+    }
+    port_warning(spec)
+}
+
+fn port_warning(spec: &WorkloadSpec) -> Option<String> {
+    let declared =
+        || spec.template.containers.iter().flat_map(|container| &container.ports).map(|port| port.port);
+    let first = declared().next()?;
+    let port = spec
+        .ingress
+        .iter()
+        .filter_map(|route| route.port)
+        .find(|port| declared().all(|other| other != *port))?;
+    Some(format!(
+        "ingress: a route leads to port {port}, which is in no container's `ports`; did you mean {first}?"
+    ))
 }
 
 /// Refuses routes that conflict with others, or that the workload's namespace may not have.
@@ -195,4 +212,44 @@ fn lack(state: &State, namespace: &str, route: &IngressRoute) -> Option<(&'stati
 /// A route's path without a trailing slash. Empty for the root.
 fn prefix(route: &IngressRoute) -> &str {
     route.path.trim_end_matches('/')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Op;
+    use crate::testing::{cluster, run, workload_spec};
+
+    fn routed_to(port: u16) -> WorkloadSpec {
+        let route = IngressRoute {
+            host: "shop.test".into(),
+            path: "/".into(),
+            port: Some(port),
+            protocol: Default::default(),
+            strip_prefix: false,
+            redirect: None,
+            tls: TlsMode::Auto,
+            tls_secret: None,
+            directives: String::new(),
+        };
+        WorkloadSpec { ingress: vec![route], ..workload_spec() }
+    }
+
+    #[test]
+    fn route_to_an_undeclared_port_gets_a_warning() {
+        assert_eq!(port_warning(&routed_to(80)), None);
+        assert!(port_warning(&routed_to(8080)).unwrap().ends_with("did you mean 80?"));
+    }
+
+    #[test]
+    fn section_is_not_kept_once_its_workload_is_gone() {
+        let mut state = cluster(1);
+        let (node, reference, digest) = ("node-1".parse().unwrap(), "web:1".into(), "sha256:a".into());
+        run(&mut state, Op::ImportImage { node, reference, digest, size_bytes: 1 }).unwrap();
+        let (name, spec) = ("shop".parse().unwrap(), routed_to(80).into());
+        run(&mut state, Op::ApplyWorkload { name, labels: [].into(), spec }).unwrap();
+        let section = Site::all(&state).next().unwrap().render("");
+        assert!(caddyfile::has_its_backends(&state, &section));
+        assert!(!caddyfile::has_its_backends(&cluster(1), &section));
+    }
 }

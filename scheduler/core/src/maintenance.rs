@@ -12,7 +12,7 @@ use crate::place::{ClusterSnapshot, plan_drain, to_drain, waits_for_budget};
 use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
-use dray_model::{DesiredState, Node};
+use dray_model::{DesiredState, Node, TaskId};
 use humantime::format_duration;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -44,6 +44,8 @@ pub enum AgentQuestion {
 pub enum AgentAnswer {
     /// Connections remain, or the command runs. Has a description.
     Busy(String),
+    /// New connections to this task's floating IP still arrive at the node.
+    HookPending(TaskId),
     Done,
     Failed(String),
 }
@@ -73,9 +75,7 @@ pub fn order<'a>(state: &State, nodes: impl Iterator<Item = &'a Node>) -> Vec<No
 
 /// Returns the scheduler on a node's machine.
 pub fn scheduler_on(state: &State, node: &Node) -> Option<u64> {
-    let own =
-        node.info.capabilities.addresses.iter().map(|address| address.addr()).chain([node.info.underlay_ip]);
-    let own: Vec<_> = own.map(Into::into).chain([node.info.peer_address.ip()]).collect();
+    let own: Vec<_> = node.info.addresses().map(Into::into).chain([node.info.peer_address.ip()]).collect();
     state.members().current().iter().find(|(_, member)| own.contains(&member.address.ip())).map(|(id, _)| *id)
 }
 
@@ -217,6 +217,13 @@ fn status(
         }
         (MaintenanceStep::Connections, None) => StepStatus::Blocked(format!("{name} doesn't respond")),
         (MaintenanceStep::Command, None) => StepStatus::Waiting(or_hazard(format!("{name} doesn't respond"))),
+        (_, Some(AgentAnswer::HookPending(task))) => {
+            let message = format!("the hook hasn't moved the floating IP of {task} yet");
+            match elapsed >= spec.connections_timeout {
+                true => StepStatus::Failed(format!("{message}; see `clusterctl get events`, and resume")),
+                false => StepStatus::Waiting(message),
+            }
+        }
         (MaintenanceStep::Connections, Some(AgentAnswer::Busy(_)))
             if elapsed >= spec.connections_timeout && spec.cut_connections =>
         {
@@ -238,6 +245,15 @@ fn status(
 
 fn blocked(state: &State, node: &Node, why: String) -> StepStatus {
     if waits_for_budget(state, &node.name) { StepStatus::Waiting(why) } else { StepStatus::Blocked(why) }
+}
+
+/// Returns whether a node that shuts down has nothing left to wait for, and how far its drain is.
+pub fn shutdown_progress(state: &State, node: &Node) -> (bool, String) {
+    match drained(state, node) {
+        StepStatus::Done => (true, format!("{} is drained", node.name)),
+        StepStatus::Waiting(message) => (false, message),
+        StepStatus::Blocked(message) | StepStatus::Failed(message) => (true, message),
+    }
 }
 
 fn drained(state: &State, node: &Node) -> StepStatus {

@@ -274,6 +274,10 @@ impl State {
         self.tables.templates.get(name)?.get(&revision)
     }
 
+    pub(crate) fn priority_of(&self, task: &Task) -> i32 {
+        self.workload(&task.id.workload).map_or(0, |workload| workload.spec.priority)
+    }
+
     pub fn tasks(&self) -> &OrdMap<TaskId, Task> {
         &self.tables.tasks
     }

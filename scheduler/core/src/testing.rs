@@ -55,3 +55,10 @@ pub(crate) fn join(state: &mut State, number: u8) {
     let (name, info) = (format!("node-{number}").parse().unwrap(), Box::new(node_info(number, 1024)));
     run(state, Op::RegisterNode { name, info }).unwrap();
 }
+
+/// Returns the spec of a service whose container declares the port 80.
+pub(crate) fn workload_spec() -> dray_model::spec::WorkloadSpec {
+    let container = serde_json::json!({"name": "main", "image": "web:1", "ports": [{"port": 80}]});
+    let spec = serde_json::json!({"kind": "service", "replicas": 1, "template": {"containers": [container]}});
+    serde_json::from_value::<dray_model::spec::WorkloadSpec>(spec).unwrap().with_defaults()
+}

@@ -11,9 +11,8 @@ use dray_proto::internal::{DrainSelfRequest, DrainSelfResponse};
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;
 use scheduler_core::command::MaintenanceChange;
-use scheduler_core::maintenance::{Observation, blocker, order, scheduler_on};
-use scheduler_core::place::waits_for_budget;
-use scheduler_core::{Op, Refusal, State, conditions};
+use scheduler_core::maintenance::{Observation, blocker, order, scheduler_on, shutdown_progress};
+use scheduler_core::{Op, Refusal, State};
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 use wire::maintenance_service_server::MaintenanceService;
@@ -106,13 +105,8 @@ impl ShutdownService for Api {
             let op = Op::DrainWithin { node: node.clone(), within, is_shutdown: true };
             state = self.write_checked(op, WriteOptions::default()).await?.0;
         }
-        let all = conditions::of_node(&state, state.require_node(&node).map_err(refusal_status)?);
-        let drained = all.into_iter().find(|condition| condition.kind == conditions::DRAINED);
-        let response = drained.map(|drained| DrainSelfResponse {
-            ended: drained.status || (drained.failed && !waits_for_budget(&state, &node)),
-            message: drained.message,
-        });
-        Ok(Response::new(response.unwrap_or_default()))
+        let (ended, message) = shutdown_progress(&state, state.require_node(&node).map_err(refusal_status)?);
+        Ok(Response::new(DrainSelfResponse { ended, message }))
     }
 }
 

@@ -37,7 +37,7 @@ const WARNINGS_MAX: usize = 100;
 pub(super) struct PendingReports {
     batch: NodeReport,
     urgent: bool,
-    warnings: Vec<(String, String)>,
+    warnings: Vec<(String, String, Option<dray_model::TaskId>)>,
     bytes: usize,
 }
 
@@ -78,7 +78,12 @@ impl PendingReports {
         self.urgent |= migrations.iter().any(|report| blocks_frozen_task(&report.milestone));
         self.urgent |= checkpoints.iter().any(|report| may_block_frozen_task(&report.event));
         self.bytes = bytes;
-        self.warnings.extend(report.warnings.into_iter().map(|warning| (warning.reason, warning.message)));
+        self.warnings.extend(
+            report
+                .warnings
+                .into_iter()
+                .map(|warning| (warning.reason, warning.message, warning.task.parse().ok())),
+        );
         self.warnings.truncate(WARNINGS_MAX);
         self.batch.tasks.extend(tasks);
         self.batch.migrations.extend(migrations);
@@ -238,7 +243,11 @@ mod tests {
     #[test]
     fn warnings_go_last_and_are_bounded() {
         let mut waiting = pending();
-        let warnings = vec![wire::NodeWarning { reason: "Gap".into(), message: "found".into() }; 1000];
+        let warnings =
+            vec![
+                wire::NodeWarning { reason: "Gap".into(), message: "found".into(), task: String::new() };
+                1000
+            ];
         waiting.add(wire::Report { warnings, ..milestone(wire::Milestone::Restored) }).unwrap();
         assert!(matches!(waiting.take(true), Some(Op::Report { .. })));
         assert_eq!(waiting.take(true), None);

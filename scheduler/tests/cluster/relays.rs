@@ -169,6 +169,13 @@ impl PeerService for FakePeer {
         not_implemented()
     }
 
+    async fn yield_floating_ip(
+        &self,
+        _: Request<internal::YieldFloatingIpRequest>,
+    ) -> Result<Response<internal::YieldFloatingIpResponse>, Status> {
+        Err(Status::unimplemented("only nodes call this"))
+    }
+
     async fn has_floating_ip(
         &self,
         _: Request<internal::HasFloatingIpRequest>,

@@ -157,7 +157,12 @@ fn deploy(site: &dyn Site, load: Load) -> Result<String> {
         |manifest: &str| site.clusterctl(&["apply", "-f", "-", "--timeout", "15m"], manifest).map(drop);
     apply(&shop::pool(&format!("{net}.150-{net}.159")))?;
     site.clusterctl(&["ingress", "enable", "--timeout", "15m"], "")?;
-    apply(&without_min_ready(&std::fs::read_to_string(repository().join("examples/postgres.yaml"))?))?;
+    let database = without_min_ready(&std::fs::read_to_string(repository().join("examples/postgres.yaml"))?);
+    apply(&if load.is_emulated {
+        database.replace("interval: 5s", "interval: 30s, timeout: 30s")
+    } else {
+        database
+    })?;
     let benchmark =
         postgres::pgbench_script(&Pgbench(site), &format!("-R {}", load.transactions_per_second))?;
     let script = format!(

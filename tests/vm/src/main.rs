@@ -35,6 +35,9 @@ enum Command {
         /// Run only the setup steps and the steps whose name contains WORD
         #[arg(long, value_name = "WORD")]
         only: Vec<String>,
+        /// Keep the VMs running after a failure, until you press Enter
+        #[arg(long)]
+        hold: bool,
     },
     /// Run the Redis counter client (used inside a VM)
     Count {
@@ -93,13 +96,15 @@ impl Tier {
 
 fn main() -> Result<()> {
     match Arguments::parse().command {
-        Command::Run { tier, repository, tests, only } => run(tier, &repository, tests.as_deref(), &only),
+        Command::Run { tier, repository, tests, only, hold } => {
+            run(tier, &repository, tests.as_deref(), &only, hold)
+        }
         Command::Count { address, stop, tally } => counter::count(address, &stop, &tally),
     }
 }
 
 /// Runs a tier's steps. A failed step doesn't prevent the later ones from running.
-fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String]) -> Result<()> {
+fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String], hold: bool) -> Result<()> {
     let started = Instant::now();
     let dir = tempfile::Builder::new()
         .prefix("dray-vm-")
@@ -120,6 +125,10 @@ fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String]) -> 
     }
     println!("vm: total ({})", format_times(started.elapsed(), lab.cluster.cpu_time()));
     println!("vm: {passed} passed, {failed} failed");
+    if hold && failed > 0 {
+        println!("vm: the consoles and guest agents are in {}; press Enter to end", dir.path().display());
+        std::io::stdin().read_line(&mut String::new())?;
+    }
     ensure!(failed == 0, "{failed} steps failed");
     Ok(())
 }

@@ -1,18 +1,23 @@
-//! The network between the VMs: a non-learning Ethernet switch over Unix datagram sockets.
+//! The network between the VMs: a learning Ethernet switch over Unix datagram sockets.
 //!
-//! QEMU sends each VM's frames to that VM's port, and the port's thread floods them to all other VMs. No
-//! traffic leaves this process and QEMU; the VMs have no other network.
+//! QEMU sends each VM's frames to that VM's port. Each VM has a queue of its own, so that one that reboots and takes
+//! no frames delays no other. No traffic leaves this process and QEMU; the VMs have no other network.
 
 use anyhow::{Context, Result};
+use std::collections::HashMap;
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Size of the frame buffer, larger than any MTU.
 const FRAME_BYTES: usize = 65_536;
-/// A frame is dropped if a VM doesn't accept it within this time, as with a full queue.
-const SEND_TIMEOUT: Duration = Duration::from_millis(200);
+/// How many frames may wait for a VM. Further ones are lost, as on a real network.
+const QUEUE_FRAMES: usize = 1024;
+
+/// The port at which each MAC address was last seen.
+type MacTable = Arc<Mutex<HashMap<Vec<u8>, usize>>>;
 
 /// The pair of Unix sockets that connects a VM's NIC to the switch.
 #[derive(Debug, Clone)]
@@ -31,26 +36,38 @@ impl NicSockets {
     }
 }
 
-/// Starts the switch, with one thread per port that runs until the process exits.
+/// Starts the switch, with two threads per port that run until the process exits.
 pub fn connect(sockets: &[NicSockets]) -> Result<()> {
-    for (number, socket) in sockets.iter().enumerate() {
+    let (queues, outboxes): (Vec<_>, Vec<_>) =
+        sockets.iter().map(|_| sync_channel::<Vec<u8>>(QUEUE_FRAMES)).unzip();
+    let table = MacTable::default();
+    for (number, (socket, outbox)) in sockets.iter().zip(outboxes).enumerate() {
         let port = UnixDatagram::bind(&socket.port)
             .with_context(|| format!("failed to bind switch port {}", socket.port.display()))?;
-        port.set_write_timeout(Some(SEND_TIMEOUT))?;
-        let others = sockets.iter().enumerate().filter(|(other, _)| *other != number);
-        let others: Vec<PathBuf> = others.map(|(_, socket)| socket.machine.clone()).collect();
-        std::thread::Builder::new().name(format!("port {number}")).spawn(move || forward(&port, &others))?;
+        let (sender, machine) = (port.try_clone()?, socket.machine.clone());
+        std::thread::spawn(move || outbox.iter().for_each(|frame| drop(sender.send_to(&frame, &machine))));
+        let (queues, table) = (queues.clone(), table.clone());
+        std::thread::spawn(move || forward(&port, number, &queues, &table));
     }
     Ok(())
 }
 
-/// Floods one VM's frames to the others. A VM that is off or too slow loses frames, as on a real network.
-fn forward(port: &UnixDatagram, others: &[PathBuf]) -> io::Result<()> {
-    let mut frame = vec![0; FRAME_BYTES];
+fn forward(
+    port: &UnixDatagram,
+    own: usize,
+    queues: &[SyncSender<Vec<u8>>],
+    table: &MacTable,
+) -> io::Result<()> {
+    let mut buffer = vec![0; FRAME_BYTES];
     loop {
-        let length = port.recv(&mut frame)?;
-        for other in others {
-            let _lost = port.send_to(&frame[..length], other);
+        let length = port.recv(&mut buffer)?;
+        let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
+        table.insert(buffer[6..12].to_vec(), own);
+        let known = table.get(&buffer[..6]);
+        for (number, queue) in queues.iter().enumerate() {
+            if number != own && known.is_none_or(|known| *known == number) {
+                let _lost = queue.try_send(buffer[..length].to_vec());
+            }
         }
     }
 }
@@ -58,9 +75,10 @@ fn forward(port: &UnixDatagram, others: &[PathBuf]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     #[test]
-    fn frames_flood_to_all_other_ports() {
+    fn frames_flood_to_all_other_ports_even_if_one_is_stuck() {
         let dir = tempfile::tempdir().unwrap();
         let sockets = ["a", "b", "c"].map(|name| NicSockets::of(dir.path(), name));
         connect(&sockets).unwrap();
@@ -75,5 +93,11 @@ mod tests {
         }
         cards[1].set_nonblocking(true).unwrap();
         assert!(cards[1].recv(&mut [0; 16]).is_err(), "frame must not be echoed to its sender");
+        // The first machine takes no more frames, as during a reboot.
+        cards[1].set_nonblocking(false).unwrap();
+        for _ in 0..2 * QUEUE_FRAMES {
+            cards[1].send_to(b"frame", &sockets[1].port).unwrap();
+            cards[2].recv(&mut [0; 16]).unwrap();
+        }
     }
 }

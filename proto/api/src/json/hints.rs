@@ -176,6 +176,8 @@ const EXAMPLES: &[&str] = &[
     "dependsOn: [proxy]",
     "containers: [{ image: nginx }]",
     "args: [--verbose]",
+    "sleep: 5s",
+    "tls: internal`, or `tlsSecret: NAME",
     "http: { path: /healthz, port: 80 }",
     "tcp: { port: 5432 }",
     "exec: { command: [pg_isready] }",

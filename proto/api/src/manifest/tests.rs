@@ -253,6 +253,7 @@ fn guessed_container_fields_get_a_working_example() {
         ("healthcheck: {exec: {command: [CMD, date]}}", "remove CMD"),
         ("healthcheck: {exec: {command: [redis-cli ping]}}", "one item per argument"),
         ("volumes: [{name: a, mountPath: /a, size: 5GB}]", "invalid size \"5GB\""),
+        ("lifecycle: {preStop: {sleep: {seconds: 5}}}", "`sleep: 5s`"),
         ("volumes: [{name: a, mountPath: /a, accessModes: []}]", "remove it"),
     ] {
         let text = GOOD.replace("        resources:", &format!("        {guess}\n        resources:"));

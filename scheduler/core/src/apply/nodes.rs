@@ -169,11 +169,16 @@ pub(super) fn record_warnings(
     state: &mut State,
     name: &NodeName,
     session: u64,
-    warnings: &[(String, String)],
+    warnings: &[(String, String, Option<TaskId>)],
 ) -> OpResult {
     check_session(state, name, session)?;
-    for (reason, message) in warnings {
-        state.warn(name, reason, message);
+    for (reason, message, task) in warnings {
+        let is_own = |id: &&TaskId| state.task(id).is_some_and(|task| task.node.as_ref() == Some(name));
+        match (task, task.as_ref().filter(is_own)) {
+            (_, Some(own)) => state.warn(own, reason, message),
+            (Some(other), None) => state.warn(name, reason, format!("{other}: {message}")),
+            (None, None) => state.warn(name, reason, message),
+        }
     }
     Ok(Reply::Done)
 }

@@ -7,7 +7,7 @@ use crate::command::Preemption;
 use crate::place::{Constraints, Horizon};
 use crate::plan::{by_priority, tasks_to_place};
 use crate::refusal::PlacementBlocker;
-use crate::state::{ResourceClaim, State, has_stopped};
+use crate::state::{ResourceClaim, has_stopped};
 use dray_model::{DesiredState, Node, Task};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -29,7 +29,7 @@ pub(super) fn free_capacity(planner: &mut Planner<'_>) {
     let (state, stuck) = (planner.state, unschedulable_tasks(planner));
     let mut stuck = planner.rotated(stuck, 4);
     stuck.truncate(PENDING_TASKS_MAX);
-    stuck.sort_by_key(|(task, _)| Reverse(priority(state, task)));
+    stuck.sort_by_key(|(task, _)| Reverse(state.priority_of(task)));
     for (task, constraints) in stuck {
         // Keep enough search budget to establish that no migration helps.
         if planner.is_done() || planner.search_budget < SEARCH_BUDGET / 2 {
@@ -77,10 +77,6 @@ fn migrate_or_preempt<'a>(
             (false, planner.search_budget.min(migrating.search_budget));
         *planner = migrating;
     }
-}
-
-fn priority(state: &State, task: &Task) -> i32 {
-    state.workload(&task.id.workload).map_or(0, |workload| workload.spec.priority)
 }
 
 /// Returns the pending tasks that fit on no node, even after planned departures. Of tasks with identical
@@ -161,7 +157,7 @@ fn with_preemption<'a>(
     constraints: &Constraints,
     nodes: &[&'a Node],
 ) -> Option<Planner<'a>> {
-    let (state, own) = (planner.state, priority(planner.state, pending));
+    let (state, own) = (planner.state, planner.state.priority_of(pending));
     if state.workloads().values().all(|workload| workload.spec.priority >= own) {
         return None;
     }
@@ -169,12 +165,16 @@ fn with_preemption<'a>(
         // A victim with volumes would restart on the same node, regardless of anti-affinity.
         let comes_back =
             constraints.avoids(&task.id.workload) && state.carried_volumes(&task.id).next().is_some();
-        priority(state, task) < own && task.migration.is_none() && !state.is_daemon_task(task) && !comes_back
+        state.priority_of(task) < own
+            && task.migration.is_none()
+            && !state.is_daemon_task(task)
+            && !comes_back
     };
     let attempt = |node: &'a Node, ceiling: i32| {
         let (mut trial, mut victims) = (planner.clone(), Vec::new());
         let fits = vacate(&mut trial, constraints, node, |trial, task| {
-            let stops = is_preemptible(task) && priority(state, task) <= ceiling && trial.budgets.take(task);
+            let stops =
+                is_preemptible(task) && state.priority_of(task) <= ceiling && trial.budgets.take(task);
             if stops {
                 trial.touched.insert(&task.id);
                 trial.snapshot.remove(task);
@@ -188,7 +188,7 @@ fn with_preemption<'a>(
         let ceilings: BTreeSet<i32> = state
             .tasks_on(&node.name)
             .filter(|task| is_preemptible(task))
-            .map(|task| priority(state, task))
+            .map(|task| state.priority_of(task))
             .collect();
         ceilings.into_iter().find_map(|ceiling| attempt(node, ceiling))
     };
@@ -225,7 +225,9 @@ fn vacate<'a>(
             .filter(|task| is_there(task) && !is_needed(task))
             .map(|task| (task, frees(state.claim(task))));
         let mut tasks: Vec<_> = tasks.filter(|(_, freed)| *freed > 0).collect();
-        tasks.sort_by_key(|(task, freed)| (*freed < missing, freed.abs_diff(missing), priority(state, task)));
+        tasks.sort_by_key(|(task, freed)| {
+            (*freed < missing, freed.abs_diff(missing), state.priority_of(task))
+        });
         if !tasks.into_iter().any(|(task, _)| remove(planner, task)) {
             return false;
         }

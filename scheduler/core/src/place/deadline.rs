@@ -58,9 +58,9 @@ pub(super) fn schedule<'a>(
         ..TimeSlot::unlimited(task)
     };
     let mut slots: Vec<_> = tasks.into_iter().map(slot).collect();
-    let priority =
-        |task: &Task| state.workload(&task.id.workload).map_or(0, |workload| workload.spec.priority);
-    slots.sort_by_key(|slot| (slot.task.migration.is_none(), Reverse(priority(slot.task)), slot.transfer));
+    slots.sort_by_key(|slot| {
+        (slot.task.migration.is_none(), Reverse(state.priority_of(slot.task)), slot.transfer)
+    });
     // A tenth is kept for the last task's freeze and for errors of the estimates.
     let mut spare = left - left / 10;
     for slot in &mut slots {

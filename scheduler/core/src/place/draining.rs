@@ -91,7 +91,7 @@ fn too_slow(slot: &TimeSlot<'_>) -> String {
 }
 
 /// Whether a task can't leave a node until others of its workload are available.
-pub fn waits_for_budget(state: &State, node: &NodeName) -> bool {
+pub(crate) fn waits_for_budget(state: &State, node: &NodeName) -> bool {
     to_drain(state, node).into_iter().any(|task| check_disruption_budget(state, task).is_err())
 }
 

@@ -157,7 +157,7 @@ impl Bench {
                 vec![]
             }
             "drain" => self.drain(&name(args.at(1)), &args),
-            "maintain" | "tick" => self.maintenance(&args),
+            "maintain" | "tick" | "shutdown" => self.maintenance(&args),
             "rebalance" | "balancer" | "taint" | "use" | "measure" | "round" | "finish" | "why" => {
                 self.balancing(&args)
             }

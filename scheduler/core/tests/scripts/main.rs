@@ -82,6 +82,7 @@ scripts!(
     drain_order,
     drain_deadline,
     maintenance,
+    shutdown,
     balancing,
     node_loss,
     departing,

@@ -2,11 +2,11 @@
 
 use crate::{THREE_NODES, TWO_NODES};
 use anyhow::{Result, ensure};
-use dray_e2e::cluster::faults::Partition;
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::outside::CLIENT;
 use dray_e2e::shop::{ADDRESS, pool};
-use dray_e2e::wait;
+use dray_e2e::{short_or_full, wait};
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
@@ -115,6 +115,7 @@ fn connections_outlive_their_former_nodes() -> Result<()> {
             ensure!(cluster.python(node, ASK, &[ADDRESS, "tcp/7000"])?.starts_with("10.88."), "from {node}");
             cluster.ctl(&["local", "exec", node, "busybox", "nslookup", "-type=a", "echo.", "10.88.0.1"])?;
         }
+        check_arp_during_freeze(cluster, &nodes)?;
         for (source, target) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[2])] {
             cluster.migrate_and_wait("echo-0", target)?;
             cluster.set_partitioned(source, true)?;
@@ -123,6 +124,29 @@ fn connections_outlive_their_former_nodes() -> Result<()> {
         let result = holding.finish()?;
         ensure!(result == format!("{ADDRESS} {ADDRESS} still there?"), "{result}");
         nodes[..2].iter().try_for_each(|node| cluster.set_partitioned(node, false))
+    })
+}
+
+/// Migrates the task to the second node and back. The source answers while the task is frozen, and stops in time even
+/// if it doesn't learn of the commit.
+fn check_arp_during_freeze(cluster: &Cluster, nodes: &[String]) -> Result<()> {
+    let arping =
+        || cluster.ctl(&["local", "exec", "client", "busybox", "arping", "-f", "-w5", "-Ieth0", ADDRESS]);
+    let watching = cluster.start_script(WATCH_ARP, &[ADDRESS])?;
+    let paused = cluster.failpoint(&nodes[1], FaultPoint::TargetRestored, FaultAction::Pause)?;
+    cluster.migrate("echo-0", &nodes[1])?;
+    paused.wait_reached()?;
+    arping()?;
+    let cut = Partition::between(cluster, "scheduler-1", &nodes[0])?;
+    drop(paused);
+    wait::until("the commit", WAIT_TIMEOUT, || Ok((cluster.task("echo-0")?.node == nodes[1]).then_some(())))?;
+    wait_for_answers(cluster, "tcp/7000", CLIENT)?;
+    let owners = watching.finish()?;
+    ensure!(owners == "2", "the owner should change once, but there were {owners} in turn");
+    drop(cut);
+    cluster.wait_for_exit_on(&nodes[0], "echo-0")?;
+    wait::until_ok("the task to migrate back", WAIT_TIMEOUT, || {
+        cluster.migrate_and_wait("echo-0", &nodes[0]).map(drop)
     })
 }
 
@@ -250,8 +274,14 @@ fn hook_follows_the_address_while_the_former_node_forwards() -> Result<()> {
             Ok(())
         })?;
         holding.finish()?;
+        // `acquire` is repeated after 30 seconds.
+        wait::until("the hook's last call", WAIT_TIMEOUT, || {
+            Ok((std::fs::read_to_string(&log)?.matches(&calls[1]).count() >= short_or_full(1, 2))
+                .then_some(()))
+        })?;
         std::fs::write(&hook, "#!/bin/sh\nexit 1\n")?;
-        let stopped = cluster.ctl_refused(&["cluster", "reboot", &nodes[1], "--connections", "2s"], b"")?;
+        let reboot = ["cluster", "reboot", &nodes[1], "--connections", "2s", "--cut-connections"];
+        let stopped = cluster.ctl_refused(&reboot, b"")?;
         ensure!(stopped.contains("hasn't moved the floating IP of echo-0"), "{stopped}");
         Ok(())
     })

@@ -2,7 +2,7 @@
 
 use crate::{THREE_NODES, TWO_NODES};
 use anyhow::{Result, ensure};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, built_binary, with_cluster};
 use dray_e2e::outside::CLIENT;
 use dray_e2e::shop::{ADDRESS, INGRESS_TASK, Traffic, manifest};
 use dray_e2e::{short_or_full, wait};
@@ -72,6 +72,7 @@ fn routes_are_served_and_changes_cut_no_websocket() -> Result<()> {
         let clients = cluster.start_clients("shop.localhost", [20, 0, 0])?;
         check_routes(cluster)?;
         check_bad_input(cluster)?;
+        check_localhost(cluster)?;
         Traffic::check(&clients.finish()?).map(drop)
     })
 }
@@ -124,6 +125,20 @@ fn check_routes(cluster: &Cluster) -> Result<()> {
         curl(cluster, &["https://shop.localhost/events", "--cacert", &ca, "--no-buffer", "--max-time", "2"])?;
     ensure!(events.starts_with("data: first"), "{events}");
     wait_for_row(cluster, "*.own.test", "Tests")
+}
+
+/// Runs the port forwarder of a local cluster on the client machine, to leave the host's ports alone.
+fn check_localhost(cluster: &Cluster) -> Result<()> {
+    let script = "import subprocess, sys; p = subprocess.Popen(['setpriv', '--pdeathsig', 'KILL', *sys.argv[1:]], stderr=subprocess.DEVNULL); \
+                  print('ready'); sys.stdin.read(); p.kill(); p.wait()";
+    let [clusterctl, dir] =
+        [&built_binary("clusterctl")?, cluster.dir()].map(|path| path.display().to_string());
+    let _forwarder = cluster.start_script(script, &[&clusterctl, "local", "--dir", &dir, "ports"])?;
+    wait::until_ok("localhost to lead to the ingress", WAIT_TIMEOUT, || {
+        cluster
+            .ctl(&["local", "exec", "client", "curl", "-fsSk", "--noproxy", "*", "https://shop.localhost"])
+            .map(drop)
+    })
 }
 
 fn check_bad_input(cluster: &Cluster) -> Result<()> {
@@ -213,6 +228,8 @@ fn acme_certificates_are_renewed_and_failures_are_shown() -> Result<()> {
         // pebble's certificates are valid for five years, so this ratio has them renewed after eight seconds.
         let options = ["--option=renew_interval 1s", "--option=renewal_window_ratio 0.99999995"];
         cluster.enable_ingress(&[&["--acme-server", &server, "--acme-ca", &crt], &options[..]].concat())?;
+        // Without options, the command keeps the earlier ones.
+        cluster.ctl(&["ingress", "enable", "--timeout", "90s"])?;
         let routes = json!([{ "host": "shop.test", "port": 8000 }, { "host": "blocked.test", "port": 8000 }]);
         cluster.apply(&manifest("shop", 1, &routes))?;
         cluster.wait_for_host("shop.test")?;
@@ -241,7 +258,10 @@ fn acme_certificates_are_renewed_and_failures_are_shown() -> Result<()> {
             let answer = curl(cluster, &["https://shop.test", "--cacert", &root])?;
             ensure!(answer == format!("shop / {CLIENT}"), "{answer}");
             Ok(())
-        })
+        })?;
+        cluster.ctl(&["ingress", "disable", "--timeout", "90s"])?;
+        ensure!(cluster.task(INGRESS_TASK).is_err(), "the ingress still runs");
+        Ok(())
     })
 }
 

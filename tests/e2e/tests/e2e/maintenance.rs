@@ -68,9 +68,13 @@ fn maintenance_stops_at_a_failure_and_resumes() -> Result<()> {
         ensure!(!refusal.status.success() && plan.contains("Blocked: stuck-0 can't leave"), "{refusal:?}");
         cluster.apply(&workload("stuck", 0, "migration: {mode: never, fallback: restart}"))?;
         let (dir, before) = (cluster.dir().display(), boot_ids(cluster)?);
-        let command = format!("echo $DRAY_NODE >>{dir}/runs; cat {dir}/patch");
+        let command = format!("echo $DRAY_NODE >>{dir}/runs; printf '%9999s\\033[2J'; cat {dir}/patch");
         let failure = cluster.ctl_refused(&["cluster", "reboot", "--run", &command], b"")?;
         ensure!(failure.contains("exited with code 1") && failure.contains("No such file"), "{failure}");
+        ensure!(
+            failure.len() < 4000 && !failure.contains('\x1b'),
+            "the node's output isn't shortened and escaped"
+        );
         ensure!(boot_ids(cluster)? == before, "a node has rebooted after the failure");
         let second = cluster.ctl_refused(&["cluster", "upgrade"], b"")?;
         ensure!(second.contains("another maintenance"), "{second}");

@@ -163,7 +163,7 @@ fn hooks_run_after_the_start_and_before_the_signal() -> Result<()> {
                 "        volumes: [{{ name: data, mountPath: /data, size: 16Mi }}]
         lifecycle:
           postStart: {{ exec: {{ command: [sh, -c, '{post_start}'] }} }}
-          preStop: {{ exec: {{ command: [sh, -c, 'sleep 1; echo preStop >>/data/log'] }} }}
+          preStop: {{ exec: {{ command: [sh, -c, 'sleep 1; echo preStop >>/data/log; exit 3'] }} }}
         resources:"
             );
             let script = "trap 'echo signal >>/data/log; exit 0' TERM; while sleep 0.1; do :; done";
@@ -178,6 +178,11 @@ fn hooks_run_after_the_start_and_before_the_signal() -> Result<()> {
         cluster.migrate_and_wait("web-0", other)?;
         cluster.ctl(&["restart", "web", "--wait", "--timeout", "90s"])?;
         ensure!(log()? == "postStart\npreStop\nsignal\npostStart\n", "{}", log()?);
+        let events = cluster.events()?;
+        ensure!(
+            events.iter().any(|event| event.object == "task/web-0" && event.reason == "PreStopFailed"),
+            "{events:?}"
+        );
         let stderr = apply_failing(cluster, &release("echo no cache; exit 1"))?;
         ensure!(stderr.contains("postStart: `sh` exited with code 1: no cache"), "{stderr}");
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "60s"]).map(drop)

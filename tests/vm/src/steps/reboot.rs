@@ -25,13 +25,13 @@ impl Site for VmCluster {
 
     fn clusterctl(&self, arguments: &[&str], input: &str) -> Result<String> {
         self.admin()?.put("/run/input", input.as_bytes())?;
-        self.as_admin(&format!("{} </run/input", quoted(arguments)))
+        self.as_admin(&format!("{} </run/input", shlex::try_join(arguments.iter().copied())?))
     }
 
     fn script(&self, script: &str, arguments: &[&str]) -> Result<Finish<'_>> {
         let (guest, unit) =
             (self.admin()?, format!("script-{}", NEXT_SCRIPT.fetch_add(1, Ordering::Relaxed)));
-        let python = quoted(&[&["python3", "-u", "-c", script], arguments].concat());
+        let python = shlex::try_join([&["python3", "-u", "-c", script], arguments].concat())?;
         let (file, is_active) = (format!("/run/{unit}"), format!("systemctl is-active -q {unit}"));
         guest.put(
             &file,
@@ -45,10 +45,6 @@ impl Site for VmCluster {
         let stop = format!("touch {file}.stop; while {is_active}; do sleep 1; done; tail -n +2 {file}.out");
         Ok(Box::new(move || Ok(guest.run(&stop, 2 * LONG_TIMEOUT)?.trim().into())))
     }
-}
-
-fn quoted(words: &[&str]) -> String {
-    words.iter().map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect::<Vec<_>>().join(" ")
 }
 
 fn boot_id(cluster: &VmCluster, number: usize) -> Result<String> {

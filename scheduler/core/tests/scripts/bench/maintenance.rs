@@ -12,8 +12,13 @@ impl Bench {
     /// ```text
     /// maintain start [upgrade=yes cut=yes], maintain pause|resume|cancel
     /// tick [done|busy|failed]     the leader decides once, with this answer from the agent, and the state is printed
+    /// shutdown NODE               whether a node that shuts down stops waiting for its drain
     /// ```
     pub(super) fn maintenance(&mut self, args: &ScriptArgs<'_>) -> Vec<String> {
+        if args.at(0) == "shutdown" {
+            let node = self.state.node(&args.at(1).parse().unwrap()).unwrap();
+            return vec![format!("{:?}", scheduler_core::maintenance::shutdown_progress(&self.state, node))];
+        }
         let change = match (args.at(0), args.positional.get(1).copied()) {
             ("tick", answer) => self.tick(answer),
             (_, Some("start")) => Some(MaintenanceChange::Start {
