@@ -35,7 +35,7 @@ pub enum Health {
     Leader,
     /// A scheduler that is a Raft follower.
     Follower,
-    /// A node that the schedulers report as ready.
+    /// A node that is neither lost nor missing heartbeats, so that it accepts tasks.
     Ready,
     /// The scheduler or node agent is running but not ready.
     NotReady,
@@ -214,7 +214,7 @@ async fn query(socket: &Path, layout: &Layout) -> Result<(Cluster, Vec<String>)>
     let names: Vec<String> = layout.members().iter().map(Member::to_string).collect();
     let request = ListNodesRequest { filter: format!("name in ({})", names.join(",")), ..Default::default() };
     let nodes = NodeServiceClient::new(channel).list_nodes(request).await?.into_inner().items;
-    let ready = nodes.into_iter().filter(|node| node.liveness() == Liveness::Ready);
+    let ready = nodes.into_iter().filter(|node| node.liveness() == Liveness::Ready && !node.silent);
     Ok((status, ready.filter_map(|node| Some(node.metadata?.name)).collect()))
 }
 
