@@ -161,6 +161,7 @@ impl FloatingIps {
     async fn respond(self, id: InstanceId, ip: FloatingIp) {
         while let Err(error) = self.try_respond(&id, ip).await {
             self.node.warn(
+                None,
                 "FloatingIPFailed",
                 format!("failed to answer for {} of {}: {error:#}", ip.address, id.task),
             );

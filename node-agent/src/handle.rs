@@ -111,13 +111,9 @@ impl NodeHandle {
         task.with_context(|| format!("task {id} is no longer assigned to this node"))
     }
 
-    /// Logs a warning and queues it for the leader to record as a node event. `reason` is one CamelCase word.
-    pub(crate) fn warn(&self, reason: &str, message: String) {
-        self.warn_about(None, reason, message);
-    }
-
-    /// Like [`Self::warn`], but the event is the task's if there is one.
-    pub(crate) fn warn_about(&self, task: Option<&dray_model::TaskId>, reason: &str, message: String) {
+    /// Logs a warning and queues it for the leader to record as an event of the task, or else of the node.
+    /// `reason` is one CamelCase word.
+    pub(crate) fn warn(&self, task: Option<&dray_model::TaskId>, reason: &str, message: String) {
         let task = task.map(ToString::to_string).unwrap_or_default();
         tracing::warn!(reason, task, "{message}");
         let mut warnings = self.warnings.lock();

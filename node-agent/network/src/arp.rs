@@ -99,17 +99,20 @@ impl ArpRequest {
     }
 
     /// Builds the ARP reply, ready to send on a packet socket.
-    pub(crate) fn reply(&self) -> Vec<u8> {
-        self.reply_with(Mac::of(self.address))
-    }
-
-    pub(crate) fn reply_with(&self, mac: Mac) -> Vec<u8> {
+    fn reply(&self, mac: Mac) -> Vec<u8> {
         let sender = (mac, self.address);
         ArpMessage { operation: ArpOperation::Reply, sender, target: self.sender }.to_frame()
     }
 }
 
 impl NodeNetwork {
+    /// Builds the reply to a request for an address in the cluster's network.
+    pub(crate) fn arp_reply(&self, request: &ArpRequest) -> Vec<u8> {
+        // The resolver is a second address of the bridge.
+        let is_resolver = request.address == self.spec().resolver;
+        request.reply(Mac::of(if is_resolver { self.spec().overlay.addr() } else { request.address }))
+    }
+
     /// Broadcasts a gratuitous ARP for a local task to every container on this node's bridge.
     pub fn announce(&self, address: Ipv4Addr) -> Result<(), AnnounceError> {
         let sent = self.sender.send(self.links.bridge, &announcement(address));
@@ -146,11 +149,11 @@ mod tests {
         let request = ArpRequest::parse(&asked).unwrap();
         assert_eq!(request, ArpRequest { address, sender: (Mac::of(asker), asker) });
         assert_eq!(
-            hex(&request.reply()),
+            hex(&request.reply(Mac::of(address))),
             "02d70a58010202d70a58010308060001080006040002\
              02d70a5801030a58010302d70a5801020a580102"
         );
-        assert_eq!(ArpRequest::parse(&request.reply()), None);
+        assert_eq!(ArpRequest::parse(&request.reply(Mac::of(address))), None);
         assert_eq!(ArpRequest::parse(&asked[..asked.len() - 1]), None);
     }
 }

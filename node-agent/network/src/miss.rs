@@ -130,7 +130,7 @@ impl NodeNetwork {
     /// request, or sends the packet through the VXLAN tunnel.
     pub fn resolve_miss(&self, miss: &EndpointMiss) -> Result<(), MissError> {
         let sent = match ArpRequest::parse(&miss.frame) {
-            Some(request) => self.sender.send(self.links.bridge, &request.reply()),
+            Some(request) => self.sender.send(self.links.bridge, &self.arp_reply(&request)),
             None => self.sender.send(self.links.tunnel, &miss.frame),
         };
         sent.map_err(|cause| MissError::Send { address: miss.address, cause })

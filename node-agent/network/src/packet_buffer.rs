@@ -196,13 +196,9 @@ impl NodeNetwork {
     pub fn release_outgoing(&self, outgoing: OutgoingBuffer) -> Result<ReleaseStats, PacketBufferError> {
         let OutgoingBuffer { buffer, link } = outgoing;
         buffer.release_with(ReleaseStats::default(), |socket, frame| match ArpRequest::parse(frame) {
-            // The resolver is a second address of the bridge.
-            Some(request) if request.address == self.spec().resolver => {
-                socket.send(link, &request.reply_with(Mac::of(self.spec().overlay.addr())))
-            }
             // Answer ARP directly so that existing connections resume. The next packet is forwarded, or waits
             // for an endpoint lookup.
-            Some(request) => socket.send(link, &request.reply()),
+            Some(request) => socket.send(link, &self.arp_reply(&request)),
             None => socket.send(self.links.bridge, frame),
         })
     }

@@ -28,7 +28,7 @@ pub(super) async fn run(ips: FloatingIps) {
     let mut assignment = ips.node.watch_assignment();
     loop {
         if let Err(error) = hook.sync().await {
-            ips.node.warn("FloatingIPHookFailed", format!("{error:#}"));
+            ips.node.warn(None, "FloatingIPHookFailed", format!("{error:#}"));
             sleep(RETRY_DELAY).await;
         }
         let _ = timeout(CHECK_INTERVAL, assignment.changed()).await;

@@ -72,7 +72,7 @@ impl LocalVolume {
             let message = format!(
                 "write tracking failed for volume {name}, falling back to slow checksum comparison: {gap}"
             );
-            node.warn("VolumeTrackingGap", message);
+            node.warn(None, "VolumeTrackingGap", message);
         }))
     }
 

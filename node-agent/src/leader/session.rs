@@ -82,7 +82,7 @@ async fn attach(
     // The list only adds volumes to the Raft log, so omitting it is safe. A node with a bad disk can still
     // connect and be drained.
     let volumes = volumes.unwrap_or_else(|error| {
-        agent.node.warn("VolumesUnreadable", format!("failed to list this node's volumes: {error:#}"));
+        agent.node.warn(None, "VolumesUnreadable", format!("failed to list this node's volumes: {error:#}"));
         BTreeMap::new()
     });
     let stored = |image: &Metadata| {
@@ -254,6 +254,7 @@ impl Session {
             if let Err(error) = machine.credentials.save(&machine.config.tls) {
                 let error = anyhow::Error::from(error);
                 node.warn(
+                    None,
                     "CertificateNotSaved",
                     format!("failed to save the renewed certificate: {error:#}"),
                 );

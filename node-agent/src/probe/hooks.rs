@@ -52,7 +52,7 @@ pub(crate) async fn run_pre_stop(
             own.template.container().name,
             failure.summary
         );
-        node.warn_about(Some(&own.task), "PreStopFailed", message);
+        node.warn(Some(&own.task), "PreStopFailed", message);
     }
 }
 

@@ -296,8 +296,7 @@ pub enum Op {
         node: NodeName,
         /// The session in which the agent sent the warnings.
         session: u64,
-        /// The reason and the message of each warning, and the task that gets the event instead.
-        warnings: Vec<(String, String, Option<TaskId>)>,
+        warnings: Vec<AgentWarning>,
     },
     /// Records that a node's heartbeats have stopped arriving, or have resumed.
     RecordSilence {
@@ -477,6 +476,16 @@ pub enum MaintenanceChange {
         attempt: u64,
         message: String,
     },
+}
+
+/// A warning from a node's agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentWarning {
+    /// One CamelCase word.
+    pub reason: String,
+    pub message: String,
+    /// The task that gets the event instead of the node.
+    pub task: Option<TaskId>,
 }
 
 /// What has changed on a node, according to its agent.

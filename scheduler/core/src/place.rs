@@ -17,8 +17,9 @@ pub mod waiting;
 
 pub(crate) use constraints::{Constraints, SoftRuleScore, mebibytes};
 pub(crate) use deadline::TimeSlot;
-pub(crate) use draining::waits_for_budget;
-pub(crate) use draining::{Departure, departure, has_no_state_to_migrate, time_slots, to_drain};
+pub(crate) use draining::{
+    Departure, departure, has_no_state_to_migrate, time_slots, to_drain, waits_for_budget,
+};
 pub use draining::{DrainMethod, DrainPlan, plan_drain};
 pub use migration::{FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets};
 pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};

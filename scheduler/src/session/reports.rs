@@ -13,7 +13,7 @@ use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
 use prost::Message as _;
 use scheduler_core::Op;
-use scheduler_core::command::NodeReport;
+use scheduler_core::command::{AgentWarning, NodeReport};
 
 /// Maximum number of container images that a node may report in one Raft log entry. Far more than any node
 /// has.
@@ -37,7 +37,7 @@ const WARNINGS_MAX: usize = 100;
 pub(super) struct PendingReports {
     batch: NodeReport,
     urgent: bool,
-    warnings: Vec<(String, String, Option<dray_model::TaskId>)>,
+    warnings: Vec<AgentWarning>,
     bytes: usize,
 }
 
@@ -78,12 +78,13 @@ impl PendingReports {
         self.urgent |= migrations.iter().any(|report| blocks_frozen_task(&report.milestone));
         self.urgent |= checkpoints.iter().any(|report| may_block_frozen_task(&report.event));
         self.bytes = bytes;
-        self.warnings.extend(
-            report
-                .warnings
-                .into_iter()
-                .map(|warning| (warning.reason, warning.message, warning.task.parse().ok())),
-        );
+        self.warnings.extend(report.warnings.into_iter().map(
+            |wire::NodeWarning { reason, message, task }| AgentWarning {
+                reason,
+                message,
+                task: task.parse().ok(),
+            },
+        ));
         self.warnings.truncate(WARNINGS_MAX);
         self.batch.tasks.extend(tasks);
         self.batch.migrations.extend(migrations);

@@ -145,7 +145,7 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let schedulers = schedulers.map(|one| format!("{} . {}", one.ip(), one.port()));
     let schedulers = set("schedulers", "ipv4_addr . inet_service", schedulers);
     let (received, forwarded) = (input_chain(node, rules), forward_chain(node, rules));
-    let port = node.spec.port;
+    let NodeSpec { port, resolver, services, .. } = node.spec;
     // The kernel limits a dynamic set to 65,535 elements. With an explicit `size`, it would allocate all buckets
     // at once and scan them every second.
     format!(
@@ -163,6 +163,9 @@ table ip dray {{
         # A node may see only a part of a floating IP's connection. UDP has no flags that tell a reply, so it is tracked.
         ip daddr @floating meta l4proto != udp notrack
         ip saddr @floating meta l4proto != udp fib daddr type != local notrack
+        # The service IP has no ready backend. This comes before routing, because the node may have no default route.
+        iifname "{BRIDGE}" ip daddr {services} meta l4proto tcp reject with tcp reset
+        iifname "{BRIDGE}" ip daddr {services} reject
     }}
 
     chain untracked_out {{
@@ -179,8 +182,7 @@ table ip dray {{
         oifname "{BRIDGE}" ip saddr {resolver} icmp type destination-unreachable drop
     }}
 }}
-"#,
-        resolver = node.spec.resolver
+"#
     )
 }
 
@@ -252,7 +254,7 @@ fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
 }
 
 fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
-    let NodeSpec { port, services, .. } = node.spec;
+    let port = node.spec.port;
     let others = if node.is_router { "accept" } else { "drop" };
     let [closed_schedulers, closed_nodes] = match rules.allow_node_access {
         true => [""; 2],
@@ -260,13 +262,6 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     };
     format!(
         r#"
-    # The service IP has no ready backend. This comes before routing, because the node may have no default route.
-    chain unserved {{
-        type filter hook prerouting priority filter; policy accept;
-        iifname "{BRIDGE}" ip daddr {services} meta l4proto tcp reject with tcp reset
-        iifname "{BRIDGE}" ip daddr {services} reject
-    }}
-
     chain forwarded {{
         type filter hook forward priority filter; policy accept;
         iifname != "{BRIDGE}" oifname != "{BRIDGE}" {others}

@@ -5,6 +5,7 @@ use super::checkpoints::{fail_where, restore_after_reboot};
 use super::cluster_version::init_witnesses;
 use super::daemons;
 use super::volume_replicas::require_fresh_snapshot;
+use crate::command::AgentWarning;
 use crate::outcome::OpResult;
 use crate::outcome::{BlockedTask, Reply};
 use crate::refusal::Refusal;
@@ -169,10 +170,10 @@ pub(super) fn record_warnings(
     state: &mut State,
     name: &NodeName,
     session: u64,
-    warnings: &[(String, String, Option<TaskId>)],
+    warnings: &[AgentWarning],
 ) -> OpResult {
     check_session(state, name, session)?;
-    for (reason, message, task) in warnings {
+    for AgentWarning { reason, message, task } in warnings {
         let is_own = |id: &&TaskId| state.task(id).is_some_and(|task| task.node.as_ref() == Some(name));
         match (task, task.as_ref().filter(is_own)) {
             (_, Some(own)) => state.warn(own, reason, message),
