@@ -183,6 +183,7 @@ async fn serve(config: Config) -> Result<()> {
     let floating_ips = FloatingIps::new(&machine, &node, &contact);
     let policy_sync = policy.run(machine.clone(), node.clone());
     let probes = probe::run_probes(Prober::new(&machine, &node, &parts.probe_locks), actor.runs());
+    let preflights = send::run_preflights(parts.source.clone(), actor.reports());
     let ActionContext { source, target, probe_locks, .. } = parts;
     let agent = AgentService {
         floating_ips: floating_ips.clone(),
@@ -212,6 +213,7 @@ async fn serve(config: Config) -> Result<()> {
         leader::extend_leases(session).map(Ok).boxed_local(),
         images::run_reconciler(agent.images).map(Ok).boxed_local(),
         probes.map(Ok).boxed_local(),
+        preflights.map(Ok).boxed_local(),
         limit_enforcer.map(Ok).boxed_local(),
         measuring.map(Ok).boxed_local(),
         secret_updates.map(Ok).boxed_local(),

@@ -20,7 +20,7 @@ pub(crate) use bundle::CPU_PERIOD_US;
 pub(crate) use check::check;
 pub(crate) use lease::{lease, renew};
 pub(crate) use multi_container::{kill_sidecars, observe_containers, watch_sidecar, watch_sidecars};
-pub(crate) use network::{PacketBuffers, allow_ping, connect, init_of, netns_of, return_packets};
+pub(crate) use network::{PacketBuffers, connect, init_of, netns_of, return_packets};
 pub(crate) use node_limits::enforce_node_limits;
 pub(crate) use pause::{pause, recover_pause, unpause};
 pub(crate) use remove::remove;

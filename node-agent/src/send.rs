@@ -8,6 +8,7 @@
 //! ```
 
 mod accounting;
+mod execs;
 mod freeze;
 mod frozen;
 mod history;
@@ -15,6 +16,7 @@ mod memory;
 mod migration;
 mod pages;
 mod parallel;
+mod periodic;
 mod precopy;
 mod progress;
 mod stop_and_copy;
@@ -23,6 +25,7 @@ mod task;
 mod thaw;
 mod throttle;
 mod to_checkpoint;
+mod transient;
 mod trees;
 mod version;
 mod volumes;
@@ -31,10 +34,12 @@ pub(crate) use frozen::{kill, retain_frozen};
 pub(crate) use history::PastCosts;
 pub(crate) use migration::send;
 pub(crate) use pages::serve_pages;
+pub(crate) use periodic::run_preflights;
 pub(crate) use task::DumpCandidate;
 pub(crate) use thaw::{resume, thaw};
 pub(crate) use throttle::{is_throttled, lift_throttle};
 pub(crate) use to_checkpoint::take_checkpoint;
+pub(crate) use transient::EXEC_GRACE;
 pub(crate) use version::choose as choose_version;
 
 use crate::checkpoint::Checkpoints;
@@ -55,6 +60,7 @@ pub(crate) struct MigrationSource {
     /// Containers that are frozen for a migration or a checkpoint.
     frozen: InstanceMap<FrozenContainer>,
     pub(crate) history: MigrationHistory,
+    pub(crate) execs: execs::ExecDeadlines,
     /// Limits the combined bandwidth of all migrations from this node.
     pacer: Pacer,
 }
@@ -74,6 +80,7 @@ impl MigrationSource {
             transfers: transfers.clone(),
             frozen: InstanceMap::default(),
             history: MigrationHistory::default(),
+            execs: Default::default(),
         }
     }
 }

@@ -9,7 +9,7 @@
 //!
 //! All queues are bounded and no message carries more than [`CHUNK_BYTES`] of payload, so a slow target
 //! applies backpressure to the source through HTTP/2 flow control. A source buffers at most [`ENCODER_QUEUE_CAPACITY`] +
-//! [`STREAM_QUEUE_CAPACITY`] chunks (36 MiB) per connection. A target buffers at most [`STORE_QUEUE_CAPACITY`] chunks, plus
+//! [`STREAM_QUEUE_CAPACITY`] chunks (8 MiB) per connection. A target buffers at most [`STORE_QUEUE_CAPACITY`] chunks, plus
 //! [`ARCHIVE_QUEUE_CAPACITY`] per open archive, plus the stream's window.
 
 mod archive;
@@ -32,8 +32,8 @@ use tonic::{Code, Status};
 /// Maximum payload size of one message of a migration stream, in bytes.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 /// Capacity, in items, of the queue in front of the thread that compresses and encodes a migration's outgoing
-/// data.
-pub(crate) const ENCODER_QUEUE_CAPACITY: usize = 32;
+/// data. With a longer queue, the data leaves the CPU's cache before it is sent.
+pub(crate) const ENCODER_QUEUE_CAPACITY: usize = 4;
 /// Capacity, in messages, of the queue between a migration's encoder thread and its gRPC stream.
 pub(crate) const STREAM_QUEUE_CAPACITY: usize = 4;
 /// Capacity, in messages, of the queue in front of the thread that stores received memory pages on a

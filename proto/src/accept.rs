@@ -6,7 +6,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -27,6 +27,8 @@ pub const HANDSHAKES_PER_ADDRESS: usize = 256;
 /// Maximum number of pending TLS handshakes in total. A new one evicts the oldest, so that stalled clients
 /// can't lock others out.
 const HANDSHAKES_MAX: usize = 8192;
+/// The read buffer of a node's connections, over which migrations arrive. rustls by itself reads 4 KiB at a time.
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// A connection from a client whose certificate, if it has one, is trusted.
 pub type AcceptedConnection = io::Result<Connection>;
@@ -43,10 +45,15 @@ pub struct AcceptQueues {
 impl Credentials {
     /// Accepts TLS connections forever, and sends each to the queue for its kind of client.
     pub async fn accept(self, listener: TcpListener, queues: AcceptQueues) {
+        self.accept_buffered(listener, queues, 1).await;
+    }
+
+    async fn accept_buffered(self, listener: TcpListener, queues: AcceptQueues, buffer_bytes: usize) {
         let mut handshakes = UntrustedClients::default();
         loop {
             match listener.accept().await {
                 Ok((tcp, from)) => {
+                    let tcp = BufReader::with_capacity(buffer_bytes, tcp);
                     handshakes.spawn(from.ip(), handshake_and_dispatch(tcp, self.clone(), queues.clone()))
                 }
                 Err(error) => {
@@ -63,9 +70,11 @@ impl Credentials {
         listener: TcpListener,
     ) -> (ReceiverStream<AcceptedConnection>, mpsc::Receiver<AcceptedConnection>) {
         let ((nodes, daemons), (others, from_others)) = (mpsc::channel(1), mpsc::channel(1));
-        tokio::spawn(
-            self.clone().accept(listener, AcceptQueues { schedulers: nodes.clone(), nodes, others }),
-        );
+        tokio::spawn(self.clone().accept_buffered(
+            listener,
+            AcceptQueues { schedulers: nodes.clone(), nodes, others },
+            READ_BUFFER_BYTES,
+        ));
         (ReceiverStream::new(daemons), from_others)
     }
 }
@@ -93,9 +102,9 @@ impl UntrustedClients {
 }
 
 /// Performs the TLS handshake, and queues the connection if it succeeds.
-async fn handshake_and_dispatch(tcp: TcpStream, credentials: Credentials, queues: AcceptQueues) {
+async fn handshake_and_dispatch(tcp: BufReader<TcpStream>, credentials: Credentials, queues: AcceptQueues) {
     let handshake = async {
-        tcp.set_nodelay(true)?;
+        tcp.get_ref().set_nodelay(true)?;
         let changes = credentials.verifier().subscribe();
         let tls = TlsAcceptor::from(Arc::new(credentials.server_config()?));
         match tls.accept(tcp).into_fallible().await {

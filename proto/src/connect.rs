@@ -11,6 +11,7 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
@@ -109,7 +110,9 @@ async fn connect(
     tcp.set_nodelay(true)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
     let changes = credentials.verifier().subscribe();
-    let tls = TlsConnector::from(Arc::new(credentials.client_config())).connect(name, tcp).await?;
+    let tls = TlsConnector::from(Arc::new(credentials.client_config()))
+        .connect(name, BufReader::with_capacity(1, tcp))
+        .await?;
     let connection = Connection::new(tls.into(), changes);
     match connection.peer().as_ref().map(|certificate| &certificate.peer) {
         Ok(peer) if expected.matches(peer) => Ok(TokioIo::new(connection)),

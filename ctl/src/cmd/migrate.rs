@@ -48,8 +48,8 @@ Examples:
   # Print the result as JSON
   clusterctl migrate redis-0 --to node-2 -o json
 
---mode, --downtime-budget, --copy-timeout, --on-timeout and --bandwidth override the workload's
-`migration` settings for this migration. See docs/migration.md.
+--mode, --downtime-budget, --max-downtime, --copy-timeout, --on-timeout and --bandwidth override
+the workload's `migration` settings for this migration. See docs/migration.md.
 
 Each node handles a limited number of concurrent migrations, so a migration may be queued. Use
 `clusterctl get migrations -w` to watch migrations and `clusterctl cancel` to cancel one.
@@ -99,6 +99,9 @@ struct MigrationParamsArgs {
     /// Target downtime, such as 50ms or 1s. The task is frozen once the estimated freeze time is below this
     #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
     downtime_budget: Option<Duration>,
+    /// Hard limit on the freeze time, such as 2s. A longer freeze is aborted
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
+    max_downtime: Option<Duration>,
     /// Maximum time to spend copying before the freeze, such as 30s or 10m
     #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
     copy_timeout: Option<Duration>,
@@ -165,6 +168,7 @@ impl MigrationParamsArgs {
             mode: self.mode.map_or(0, |mode| mode as i32),
             timeout: self.copy_timeout.and_then(time::duration),
             downtime_budget: self.downtime_budget.and_then(time::duration),
+            max_downtime: self.max_downtime.and_then(time::duration),
             on_timeout: self.on_timeout.map_or(0, |action| action as i32),
             bandwidth: self.bandwidth.map(String::from).unwrap_or_default(),
             verify: self.verify.map_or(0, |what| what as i32),
@@ -186,6 +190,7 @@ fn flag_for_field(field: &str) -> &str {
     match field {
         "policy.mode" => "--mode",
         "policy.downtimeBudget" => "--downtime-budget",
+        "policy.maxDowntime" => "--max-downtime",
         "policy.timeout" => "--copy-timeout",
         "policy.onTimeout" => "--on-timeout",
         "policy.bandwidth" => "--bandwidth",

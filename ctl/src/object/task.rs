@@ -11,11 +11,13 @@ use dray_model::image::name;
 use dray_proto::time::WireTime;
 use dray_proto::v1::{self as wire, TaskPhase, TransferPhase};
 
+const MIGRATABLE: &str = "Migratable";
+
 impl ApiObject for wire::Task {
     fn info() -> KindInfo {
         KindInfo {
             names: ["task", "tasks", "t"],
-            columns: &["NAME", "STATUS", "RESTARTS", "NODE", "IP", "AGE"],
+            columns: &["NAME", "STATUS", "RESTARTS", "NODE", "IP", "MIGRATABLE", "AGE"],
             wide_columns: &["REVISION", "EPOCH", "IMAGE", "MESSAGE"],
             related: &[ObjectKind::Volume, ObjectKind::Migration, ObjectKind::Checkpoint, ObjectKind::Event],
             max_listed: usize::MAX,
@@ -34,6 +36,7 @@ impl ApiObject for wire::Task {
             } else {
                 format!("{},{}", self.ip, self.floating_ip)
             },
+            migratable(self).into(),
             age(self.created_ms(), now_ms),
         ];
         let more = vec![
@@ -52,6 +55,10 @@ impl ApiObject for wire::Task {
             }
             TaskPhase::BackOff | TaskPhase::Failed if self.retry_at.ms() > now_ms => {
                 format!("{}; retrying in {}s", self.message, (self.retry_at.ms() - now_ms).div_ceil(1000))
+            }
+            TaskPhase::Running if self.message.is_empty() => {
+                let blocked = self.condition(MIGRATABLE).filter(|condition| condition.reason == "Blocked");
+                blocked.map(|blocked| format!("can't migrate: {}", blocked.message)).unwrap_or_default()
             }
             _ => self.message.clone(),
         }
@@ -72,6 +79,10 @@ impl ApiObject for wire::Task {
             ("IP", self.ip.clone()),
             ("Floating IP", self.floating_ip.clone()),
             ("MAC", self.mac.clone()),
+            (
+                "Migratable",
+                if self.phase() == TaskPhase::Running { migratable(self).into() } else { String::new() },
+            ),
             ("Epoch", self.epoch.to_string()),
             ("Restarts", self.restarts.to_string()),
             ("Last exit", exit.unwrap_or_default()),
@@ -106,6 +117,15 @@ impl ApiObject for wire::Task {
 
     fn texts_mut(&mut self) -> Vec<&mut String> {
         vec![&mut self.message]
+    }
+}
+
+/// Formats the condition `Migratable` as one word.
+fn migratable(task: &wire::Task) -> &'static str {
+    match task.condition(MIGRATABLE) {
+        Some(condition) if condition.status => "yes",
+        Some(condition) if ["Blocked", "NotAllowed"].contains(&condition.reason.as_str()) => "no",
+        Some(_) | None => "-",
     }
 }
 

@@ -50,6 +50,7 @@ pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
         format!("mode {}", enum_name::of(params.mode())),
         format!("engine {}", enum_name::of(params.engine())),
         format!("downtime budget {}", manifest_duration(params.downtime_budget.ms())),
+        if_known(params.max_downtime.ms(), |ms| format!("at most {}", manifest_duration(ms))),
         format!("timeout {timeout}, then {}", enum_name::of(on_timeout)),
         if_known(params.bandwidth_bytes_per_second, |rate| format!("bandwidth limit {}", per_second(rate))),
         if params.verify() == wire::Verification::Contents { "contents verified" } else { "" }.into(),

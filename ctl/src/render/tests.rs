@@ -160,6 +160,7 @@ fn params() -> wire::MigrationParams {
         mode: wire::MigrationMode::Auto.into(),
         engine: wire::TrackingEngine::WriteProtect.into(),
         downtime_budget: from_ms(100),
+        max_downtime: None,
         timeout: from_ms(600_000),
         on_timeout: wire::OnTimeout::Cancel.into(),
         bandwidth_bytes_per_second: 200 << 20,

@@ -18,6 +18,7 @@
 //! namespace. CRIU itself stays in the caller's cgroups, so the container's limits and freezer do not affect
 //! it.
 
+mod memfds;
 mod run;
 
 pub use checkpoint_inspect::spec::{MountSource, RestoreSpec, TcpRestoreMode};
@@ -41,6 +42,7 @@ use checkpoint_criu::image::{ImagePatchError, clear_parent_death_signals};
 use checkpoint_criu::rpc::{CriuOptions, CriuRequest, InheritFd, Kind};
 use checkpoint_criu::session::{CriuEnvironment, CriuNotification, CriuSessionError, HookResult};
 use checkpoint_inspect::manifest::{DumpManifest, DumpManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key};
+use checkpoint_memory::pages::ReceivedMemfd;
 use checkpoint_process::inject::{InjectError, inject_syscalls};
 use checkpoint_process::vmas;
 use dray_linux::error::{OsContext, OsError};
@@ -65,6 +67,7 @@ pub struct PreparedRestore {
     pid_namespace: Option<InheritFd>,
     /// Init PID of the task's main container.
     main_init: Option<i32>,
+    memfds: Vec<ReceivedMemfd>,
 }
 
 /// A restored, running container.
@@ -107,6 +110,8 @@ pub enum RestoreError {
     Validation(#[from] ImageValidationError),
     #[error("failed to prepare the CRIU images for restore")]
     Image(#[from] ImagePatchError),
+    #[error("failed to pass a memfd to CRIU")]
+    Memfd(#[source] InjectError),
     #[error("failed to join the namespaces of the task's main container")]
     Join(#[source] io::Error),
     /// The restored container failed the check against its sandbox and its state before the dump.
@@ -155,6 +160,7 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<Pr
         stdio: numbers,
         pid_namespace,
         main_init: None,
+        memfds: Vec::new(),
     })
 }
 
@@ -181,6 +187,11 @@ impl PreparedRestore {
         self.main_init = Some(main);
     }
 
+    /// Sets the memfds whose contents are not in the CRIU images.
+    pub fn set_memfds(&mut self, memfds: Vec<ReceivedMemfd>) {
+        self.memfds = memfds;
+    }
+
     /// Restores the container and returns once it is running.
     ///
     /// `hook` is called for every CRIU notification and may block indefinitely. An error from it aborts the
@@ -204,15 +215,18 @@ impl PreparedRestore {
             None => BTreeSet::new(),
         };
         clear_parent_death_signals(&self.spec.images)?;
+        let (memfds, seals) =
+            memfds::hand_over(&self.spec, self.pid().cast_signed(), std::mem::take(&mut self.memfds))?;
         separate_offsets(&self.spec.images)?;
+        checkpoint_criu::zombies::leave_dead_sessions(&self.spec.images)?;
         let images = open_detached(&self.spec.images).path_context("open", &self.spec.images)?;
         let logs = open_detached(&self.spec.logs).path_context("open", &self.spec.logs)?;
         let mut inherited = inherited(&manifest.stdio, self.stdio);
-        inherited.extend(self.pid_namespace.take());
+        inherited.extend(self.pid_namespace.take().into_iter().chain(memfds));
         let request = request(&self.spec, inherited, images.as_raw_fd(), logs.as_raw_fd());
         let log = self.spec.logs.join(RESTORE_LOG_FILE);
         let terminals = terminals::TerminalRestorer::of(manifest.terminals);
-        let checkpoint = RestoreInputs { locks, terminals, added_restrictions };
+        let checkpoint = RestoreInputs { locks, seals, terminals, added_restrictions };
         let mut run =
             RestoreRun::new(&self.spec, checkpoint, (self.pid().cast_signed(), self.main_init), hook);
         let result =

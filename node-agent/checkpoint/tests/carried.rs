@@ -93,7 +93,7 @@ impl PreCopy {
             store.remove_process(found.process);
             *stored = Ranges::new();
         }
-        store.drop_pages(found.process, &found.dropped(stored));
+        store.drop_pages(found.process, &found.dropped(stored)).expect("drop");
         let files = tracker.files(found.pid);
         let mut keep = |batch: PageBatch<'_>| {
             tracker.record_sent(found.pid, batch);
@@ -104,7 +104,7 @@ impl PreCopy {
         assert!(!frozen || unread.is_empty(), "{unread:?}");
         tracker.mark_dirty(found.pid, &unread);
         tracker.record_zero(found.pid, &zero);
-        store.drop_pages(found.process, &zero);
+        store.drop_pages(found.process, &zero).expect("drop");
         store.set_excluded(found.process, found.mappings.clone()).expect("within the range limit");
         *stored = stored.intersect(&found.present).subtract(&zero).union(&delivered);
         delivered.pages()
@@ -274,7 +274,7 @@ struct HugePages {
 impl HugePages {
     const COUNT: &str = "/proc/sys/vm/nr_hugepages";
     /// Number of huge pages to add: twice what the workload maps.
-    const EXTRA_PAGES: u64 = 4;
+    const EXTRA_PAGES: u64 = 2;
 
     fn reserve() -> Option<Self> {
         let reserved = Self { before: Self::count()? };

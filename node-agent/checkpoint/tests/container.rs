@@ -319,7 +319,7 @@ fn preflight_detects_exec_processes() {
     let mounts = [workload::DATA.into()];
     let inspect = || preflight::inspect(container.init, &container.freezer(), &mounts).unwrap();
     let clean = inspect();
-    assert_eq!((clean.blockers.as_slice(), clean.processes), (&[][..], 2));
+    assert_eq!((clean.blockers.as_slice(), clean.counts.processes), (&[][..], 2));
     assert!(clean.resident_bytes > 2 << 20);
     let inside = format!("{}", container.init);
     let script = r#"echo 0 > "$1"/cgroup.procs; exec nsenter -t "$0" -p -n cat"#;

@@ -29,6 +29,9 @@ fn handles_more_sockets_than_descriptor_limit() {
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     setrlimit(Resource::RLIMIT_NOFILE, 64, 64).expect("a lower limit");
-    assert_eq!(preflight::quick_inspect(program.pid(), &cgroup.0, &[]).expect("a report").processes, 1);
+    assert_eq!(
+        preflight::quick_inspect(program.pid(), &cgroup.0, &[]).expect("a report").counts.processes,
+        1
+    );
     assert_eq!(sockets::leave_repair(&cgroup.0).expect("all sockets"), 0);
 }

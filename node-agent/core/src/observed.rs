@@ -24,7 +24,7 @@ use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId};
 use dray_model::migration::{MigrationStats, MigrationStep};
-use dray_model::task::{ContainerStatus, Exit};
+use dray_model::task::{ContainerStatus, Exit, Migratability};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The observed state of all task instances on the node.
@@ -70,6 +70,7 @@ pub struct Instance {
     pub sidecar_needs: BTreeMap<String, SidecarNeed>,
     /// Whether a worker is stopping or starting a sidecar. The stage stays [`InstanceStage::Running`].
     pub sidecar_busy: bool,
+    pub migratability: Migratability,
 }
 
 /// Whether a container is frozen because a user paused its task.
@@ -170,6 +171,8 @@ pub enum InstanceEvent {
     /// The container's health status changed. The first status is sent before [`InstanceEvent::Started`], so that a
     /// container isn't considered ready before it has been probed.
     HealthChanged(HealthStatus),
+    /// The periodic preflight check has a result.
+    Inspected(Migratability),
     /// The container failed to start.
     StartFailed { message: String },
     /// An init container failed. Counts as an exit of the task.
@@ -275,6 +278,7 @@ impl Instance {
             containers: Vec::new(),
             sidecar_needs: BTreeMap::new(),
             sidecar_busy: false,
+            migratability: Migratability::Unknown,
         }
     }
 
@@ -368,7 +372,11 @@ impl ObservedState {
         match event {
             InstanceEvent::Removed => drop(self.instances.remove(id)),
             InstanceEvent::RemoveFailed { message } => failed(instance, message, now_ms),
-            InstanceEvent::Started => mark_running(instance, now_ms),
+            InstanceEvent::Started => {
+                instance.migratability = Migratability::Unknown;
+                mark_running(instance, now_ms);
+            }
+            InstanceEvent::Inspected(found) => instance.migratability = found,
             InstanceEvent::HealthChanged(health_status) => instance.health = health_status,
             InstanceEvent::Resized { message } if instance.stage == InstanceStage::Running => {
                 instance.message = message

@@ -112,6 +112,10 @@ fn task_report(task: &TaskAssignment, observed: &ObservedState) -> TaskReport {
         transfer_phase: have.map_or(TransferPhase::Idle, |have| migration_activity(have.stage)),
         retry_ms: have.filter(|_| waits).map_or(0, |have| have.retry_ms(task)),
         containers: have.map(|have| have.containers.clone()).unwrap_or_default(),
+        migratability: have
+            .filter(|_| phase == TaskPhase::Running)
+            .map(|have| have.migratability.clone())
+            .unwrap_or_default(),
     }
 }
 

@@ -55,6 +55,6 @@ pub use netns::{NetNs, NetNsError};
 pub use node::{MTU_MIN, NodeNetwork, NodeNetworkError, NodeSpec, overlay_mtu};
 pub use packet_buffer::{IncomingBuffer, OutgoingBuffer, PacketBufferError, ReleaseStats};
 pub use service::{Service, ServiceError, ServiceTable};
-pub use sys::ping::allow_ping;
+pub use veth::allow_ping;
 pub use veth::{HostEnd, VethError, VethSpec};
 pub use wire::VirtualSwitch;

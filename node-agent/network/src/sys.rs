@@ -7,8 +7,6 @@
 
 #![expect(unsafe_code, reason = "packet sockets and their options have no safe binding")]
 
-pub(crate) mod ping;
-
 use std::io;
 use std::mem::{MaybeUninit, zeroed};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};

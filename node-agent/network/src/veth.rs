@@ -165,6 +165,15 @@ impl NodeNetwork {
     }
 }
 
+/// Lets every user of a container send pings without a capability (icmp(7)). `root_gid` is its root group on the host.
+///
+/// # Errors
+/// Fails if the namespace can't be entered.
+pub fn allow_ping(namespace: &NetNs, root_gid: u32) -> Result<(), crate::netns::NetNsError> {
+    let every_group = format!("{root_gid} {}", root_gid + u32::from(u16::MAX));
+    namespace.run(|| set_sysctl("net/ipv4/ping_group_range", &every_group))
+}
+
 /// Sets the sysctls of a new container's network namespace.
 fn apply_container_sysctls() {
     // As on `dray0`, disable IPv6 on the link that is created next. Loopback keeps it.

@@ -133,6 +133,12 @@ impl Cgroup {
         self.hierarchy(Controller::Freezer).map(|hierarchy| hierarchy.dir.as_path())
     }
 
+    /// The directory of the memory controller.
+    #[must_use]
+    pub fn memory_dir(&self) -> Option<&Path> {
+        self.hierarchy(Controller::Memory).map(|hierarchy| hierarchy.dir.as_path())
+    }
+
     /// The cgroup's directories, one for each hierarchy.
     pub fn dirs(&self) -> impl Iterator<Item = &Path> {
         self.hierarchies.iter().map(|hierarchy| hierarchy.dir.as_path())

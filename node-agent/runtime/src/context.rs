@@ -10,14 +10,14 @@ use crate::bundle::Bundle;
 use crate::mounts::{MountKind, MountPlan, plan_mounts};
 use crate::process::capability_set;
 use crate::protocol::{Refusal, refused};
-use crate::security::SeccompFilters;
+use crate::security::SeccompFilter;
 
 /// Returns the security context that the container would get if it were started on this node.
 pub(crate) fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refusal> {
     let spec = &bundle.spec;
     let (process, linux) = (spec.process().clone().unwrap_or_default(), spec.linux().as_ref());
     let bounding = capability_set(process.capabilities().as_ref().and_then(|sets| sets.bounding().as_ref()));
-    let filters = bundle.seccomp().map(SeccompFilters::compile).transpose().map_err(refused)?;
+    let filter = bundle.seccomp().map(SeccompFilter::compile).transpose().map_err(refused)?;
     let open_files =
         process.rlimits().iter().flatten().find(|limit| limit.typ() == PosixRlimitType::RlimitNofile);
     let mounts = plan_mounts(spec.mounts().as_deref().unwrap_or_default()).map_err(refused)?;
@@ -25,7 +25,7 @@ pub(crate) fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext
         ids: bundle.idmap.map(|map| map.extents()).unwrap_or_default(),
         capabilities: bounding.iter().map(caps::Capability::bitmask).sum(),
         no_new_privileges: process.no_new_privileges() == Some(true),
-        filters: filters.unwrap_or_default().to_bytes(),
+        filters: Vec::from_iter(filter.unwrap_or_default().to_bytes()),
         open_files: open_files.map_or(u64::MAX, PosixRlimit::hard),
         read_only_root: spec.root().as_ref().is_some_and(|root| root.readonly() == Some(true)),
         kernel_mounts: mounts.into_iter().filter_map(kernel_mount).collect(),

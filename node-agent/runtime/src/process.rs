@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use thiserror::Error;
 
 use crate::protocol::{Refusal, SETUP_FAILED};
-use crate::security::{SeccompError, SeccompFilters};
+use crate::security::{SeccompError, SeccompFilter};
 use container_checkpoint::chain;
 use dray_linux::error::{OsContext, OsError};
 
@@ -74,7 +74,7 @@ pub(crate) struct ResolvedCommand {
     rlimits: Vec<PosixRlimit>,
     no_new_privileges: bool,
     umask: Option<u32>,
-    seccomp: SeccompFilters,
+    seccomp: SeccompFilter,
 }
 
 impl ResolvedCommand {
@@ -105,7 +105,7 @@ impl ResolvedCommand {
             rlimits: process.rlimits().clone().unwrap_or_default(),
             no_new_privileges: process.no_new_privileges().unwrap_or(false),
             umask: process.user().umask(),
-            seccomp: seccomp.map(SeccompFilters::compile).transpose()?.unwrap_or_default(),
+            seccomp: seccomp.map(SeccompFilter::compile).transpose()?.unwrap_or_default(),
             identity,
         })
     }

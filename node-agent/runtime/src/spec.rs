@@ -11,7 +11,9 @@ use oci_spec::runtime::{
 use thiserror::Error;
 
 use crate::mounts::{NO_SYMLINKS, is_reserved};
-use crate::security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
+use crate::security::{
+    default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp, with_rseq,
+};
 
 /// Default `RLIMIT_NOFILE`. A node with a lower hard limit applies that instead, including to processes
 /// migrated to it.
@@ -50,6 +52,8 @@ pub struct SpecOverrides {
     pub read_only_root: bool,
     /// Disables the seccomp filter.
     pub unconfined: bool,
+    /// Makes rseq(2) available.
+    pub allow_rseq: bool,
     /// Lets processes gain privileges through set-user-ID binaries.
     pub allow_new_privileges: bool,
     /// OOM killer preference when the node runs out of memory, from -1000 (never killed) to 1000 (killed
@@ -202,7 +206,7 @@ fn linux(overrides: &SpecOverrides) -> Linux {
     linux.set_masked_paths(Some(default_masked_paths()));
     linux.set_readonly_paths(Some(default_readonly_paths()));
     let seccomp: Option<LinuxSeccomp> = (!overrides.unconfined).then(default_seccomp);
-    linux.set_seccomp(seccomp);
+    linux.set_seccomp(if overrides.allow_rseq { seccomp.map(with_rseq) } else { seccomp });
     linux
 }
 

@@ -7,7 +7,6 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use nix::errno::Errno;
 use rustix::net::{AddressFamily, SocketType};
-use seccompiler::BpfProgramRef;
 
 /// Closes all file descriptors except stdio and `kept`. For a forked child about to enter a container, where
 /// a path such as `/proc/self/fd/5` would expose any open descriptor.
@@ -88,13 +87,10 @@ pub(crate) fn mount_setattr(mount: BorrowedFd<'_>, attr: MountAttr, depth: Mount
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Installs a seccomp filter for this thread. Unlike `seccompiler`'s own function, this does not set
-/// no-new-privileges.
-pub(crate) fn install_seccomp_filter(program: BpfProgramRef<'_>) -> io::Result<()> {
+/// Installs a seccomp filter for this thread. Does not set no-new-privileges.
+pub(crate) fn install_seccomp_filter(program: &[libc::sock_filter]) -> io::Result<()> {
     let len = u16::try_from(program.len()).map_err(|_too_long| io::ErrorKind::InvalidInput)?;
-    // Both types are the kernel's `struct sock_filter`.
-    let filter = program.as_ptr().cast::<libc::sock_filter>().cast_mut();
-    let program = libc::sock_fprog { len, filter };
+    let program = libc::sock_fprog { len, filter: program.as_ptr().cast_mut() };
     // SAFETY: the kernel copies `len` instructions from `filter`, which point into the caller's live slice, and writes
     // nothing.
     let rc =

@@ -252,7 +252,7 @@ fn migration_preserves_seccomp_filters() {
     let before = a.log(&first)[..3].to_vec();
     assert_eq!(
         before,
-        ["Seccomp:\t2", "Seccomp_filters:\t3", "unshare: unshare(0x20000): Operation not permitted"]
+        ["Seccomp:\t2", "Seccomp_filters:\t1", "unshare: unshare(0x20000): Operation not permitted"]
     );
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", UNSHARE_LOOP);

@@ -81,6 +81,7 @@ impl CheckpointWriter {
                 | Message::Freezing(_)
                 | Message::Missing(_),
             ) => Vec::new(),
+            Some(Message::Memfd(_)) => bail!("a checkpoint stores memfds in CRIU's images"),
             None => bail!("empty migration message"),
         };
         let entry = CheckpointEntry { request: Some(request), blocks: encode_runs(blocks) };

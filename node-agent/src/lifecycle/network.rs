@@ -48,14 +48,7 @@ pub(crate) async fn connect(
     let namespace = NetNs::from(netns_of(init)?);
     let spec =
         VethSpec { instance: &id.to_string(), address: ip, floating_ip: floating_ip.map(|ip| ip.address) };
+    container_network::allow_ping(&namespace, machine.root_id(ip)?)?;
     let created = machine.network()?.ensure_veth(&spec, &namespace).await;
     created.context("failed to create the container's veth pair")
-}
-
-/// Allows unprivileged ping for all users in a container. Best effort: failures are only logged.
-pub(crate) async fn allow_ping(init: ProcessHandle) {
-    let pid = init.pid();
-    if let Err(error) = blocking(move || Ok(container_network::allow_ping(init)?)).await {
-        tracing::debug!(pid, "failed to allow unprivileged ping in the container: {error:#}");
-    }
 }

@@ -29,6 +29,7 @@ pub(super) fn confine(mut own: SpecOverrides, container: &Container, files: Imag
     SpecOverrides {
         rlimits: ulimits.nofile.map(open_files).into_iter().collect(),
         allow_new_privileges: !security_context.no_new_privileges,
+        allow_rseq: security_context.allow_rseq,
         read_only_root: security_context.read_only_root_filesystem,
         add_capabilities: security_context.capabilities.add.clone(),
         drop_capabilities: security_context.capabilities.drop.clone(),

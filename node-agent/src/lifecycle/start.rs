@@ -4,7 +4,7 @@
 use super::bundle::bundle;
 use super::lease::lease;
 use super::multi_container::{self, kill_sidecars, watch_sidecars};
-use super::network::{allow_ping, connect, init_of};
+use super::network::{connect, init_of};
 use super::remove::{Retention, clear};
 use super::restart::{restart_main, surviving_sidecar};
 use super::{Lifecycle, watch_after};
@@ -41,7 +41,6 @@ pub(crate) async fn start(
     let container = lifecycle.run_tracked(id, move |machine| main.create(machine)).await?;
     let init = init_of(&container).await?;
     connect(&lifecycle.machine, id, (task.ip, task.floating_ip), &init).await?;
-    allow_ping(init).await;
     lifecycle.policy.wait_for_firewall(id, task).await?;
     let unblocked = lifecycle.machine.network()?.unblock_ingress(&id.to_string(), task.ip).await;
     unblocked.context("failed to unblock the container's network")?;

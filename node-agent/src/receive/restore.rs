@@ -8,7 +8,7 @@ use crate::instance::{
     FreezePriority, InstanceContainer, active_containers, continue_totals, list_containers, live,
 };
 use crate::lifecycle::{
-    PacketBuffers, allow_ping, connect, init_of, netns_of, return_packets, watch_after, watch_sidecar,
+    PacketBuffers, connect, init_of, netns_of, return_packets, watch_after, watch_sidecar,
 };
 use crate::machine::{Machine, blocking};
 use crate::probe::{save_health, task_health};
@@ -182,7 +182,6 @@ impl PreparedRestore {
         clock.lap("restore processes");
         resolve_peers(&target.machine, pid);
         wake_senders(&target.machine, id);
-        tokio::spawn(allow_ping(init));
         self.continue_totals(received.metadata.totals);
         if let Some(health) = received.metadata.health {
             save_health(&target.machine, id, &health);

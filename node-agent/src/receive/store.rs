@@ -7,9 +7,9 @@ use crate::instance::list_containers;
 use crate::transfer::{Pages, STORE_QUEUE_CAPACITY, container_and_pid, decode, ranges};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::PAGE_BYTES;
-use container_checkpoint::pages::PageStore;
+use container_checkpoint::pages::{IncomingMemfd, PageStore};
 use dray_model::ids::InstanceId;
-use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateMissing, MigratePages};
+use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateMemfd, MigrateMissing, MigratePages};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::PathBuf;
@@ -31,6 +31,8 @@ pub(crate) enum StoreCommand {
     /// Record which of a process's memory mappings are excluded from the CRIU images, because their pages are
     /// transferred separately.
     Carried(MigrateCarried),
+    /// Create a memfd for the pages that follow.
+    Memfd(MigrateMemfd),
     /// Reply once all earlier commands have been applied.
     Barrier(oneshot::Sender<()>),
     /// Stop the thread that stores the received memory pages.
@@ -68,13 +70,15 @@ impl PageWriter {
     /// `needs_bytes`.
     pub(super) fn spawn(target: &MigrationTarget, id: &InstanceId, needs_bytes: u64) -> Result<PageWriter> {
         let share = target.budget.reserve(needs_bytes)?;
-        let containers = list_containers(&target.machine, id)?.len() as u64;
+        let memory_cgroup = |member| target.machine.cgroup(member).memory_dir().map(PathBuf::from);
+        let cgroups: Vec<_> = list_containers(&target.machine, id)?.iter().map(memory_cgroup).collect();
+        let containers = cgroups.len() as u64;
         // The memory usage per container is unknown, so split the reservation only if it is too small for the
         // whole task.
         let divided_bytes = share.bytes / containers / PAGE_BYTES * PAGE_BYTES;
         let store_bytes = if share.bytes >= needs_bytes { share.bytes } else { divided_bytes };
         let dir = target.machine.config.data_dir.clone();
-        let mut memory = TaskStores { stores: BTreeMap::new(), dir, containers, store_bytes };
+        let mut memory = TaskStores { stores: BTreeMap::new(), dir, cgroups, store_bytes };
         // The main container always gets a pager, which reports when the task has all of its memory.
         memory.store(0)?;
         let (commands, mut inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
@@ -118,7 +122,8 @@ impl PageWriter {
 struct TaskStores {
     stores: BTreeMap<u32, PageStore>,
     dir: PathBuf,
-    containers: u64,
+    /// The memory cgroup of each container.
+    cgroups: Vec<Option<PathBuf>>,
     /// Maximum bytes of received pages that each container's page store may keep in RAM. The rest spills to
     /// disk.
     store_bytes: u64,
@@ -130,7 +135,7 @@ impl TaskStores {
     fn store(&mut self, process: u32) -> Result<(&mut PageStore, u32)> {
         let (container, pid) = container_and_pid(process);
         ensure!(
-            u64::from(container) < self.containers,
+            (container as usize) < self.cgroups.len(),
             "process {process} belongs to no container of the task"
         );
         let store = match self.stores.entry(container) {
@@ -138,6 +143,14 @@ impl TaskStores {
             Entry::Vacant(new) => new.insert(PageStore::create(&self.dir, self.store_bytes)?),
         };
         Ok((store, pid))
+    }
+
+    fn add_memfd(&mut self, MigrateMemfd { process, inode, name }: &MigrateMemfd) -> Result<()> {
+        let cgroup = self.cgroups.get(container_and_pid(*process).0 as usize).and_then(Option::as_ref);
+        let memfd =
+            IncomingMemfd::create(name, *inode, cgroup.context("a memfd's container has no memory cgroup")?);
+        let (store, number) = self.store(*process)?;
+        Ok(store.add_memfd(number, memfd.context("failed to create a memfd")?)?)
     }
 }
 
@@ -147,7 +160,7 @@ fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
         StoreCommand::Decoded(pages) => write(memory, pages)?,
         StoreCommand::Drop(message) => {
             let (store, pid) = memory.store(message.process)?;
-            store.drop_pages(pid, &ranges(&message.runs)?);
+            store.drop_pages(pid, &ranges(&message.runs)?)?;
         }
         StoreCommand::Missing(message) => {
             let (store, pid) = memory.store(message.process)?;
@@ -160,6 +173,7 @@ fn apply(memory: &mut TaskStores, command: StoreCommand) -> Result<()> {
             let (store, pid) = memory.store(message.process)?;
             store.set_excluded(pid, ranges(&message.runs)?)?;
         }
+        StoreCommand::Memfd(message) => memory.add_memfd(&message)?,
         // The send fails only if the caller has stopped waiting.
         StoreCommand::Barrier(done) => drop(done.send(())),
         StoreCommand::Stop => {}

@@ -72,6 +72,7 @@ pub(crate) async fn receive_all(
                 inbox.memory(StoreCommand::Carried(carried)).await?;
             }
             Some(Message::Missing(missing)) => inbox.memory(StoreCommand::Missing(missing)).await?,
+            Some(Message::Memfd(memfd)) => inbox.memory(StoreCommand::Memfd(memfd)).await?,
             Some(Message::Round(round)) => {
                 let position = inbox.drain().await?;
                 inbox.flush();

@@ -8,18 +8,20 @@
 
 use super::MigrationSource;
 use super::memory::{MemorySender, Scans};
+use super::stop_and_copy::external_flows;
 use super::stream::MigrationStream;
 use super::task::DumpCandidate;
 use super::throttle::Throttle;
 use super::trees::{FileSender, SentFiles};
-use crate::instance::{FreezePriority, InstanceMap, lift_io_limits, remove_dump};
+use crate::instance::{FreezePriority, InstanceMap, dump_dir, lift_io_limits, remove_dump};
 use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::criu::HookRefusal;
 use container_checkpoint::dump::DumpPhases;
+use container_checkpoint::preflight::ObjectCounts;
 use container_checkpoint::preflight::diag::{PendingSockets, pending_sockets};
 use container_checkpoint::{DumpHooks, DumpOutcome, ExcludedMemory, PostDumpAction, dump_containers};
-use container_network::IncomingBuffer;
+use container_network::{Flow, IncomingBuffer};
 use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
 use std::cell::{Cell, RefCell};
@@ -38,6 +40,8 @@ use tokio_util::sync::CancellationToken;
 /// its deadline for frozen tasks. A shorter freeze is reported only after the CRIU dump, because reporting
 /// takes time.
 const FREEZE_REPORT_DELAY: Duration = Duration::from_millis(500);
+/// The delay for a freeze with a limit. An attempt that thaws for a pending handshake must not start the leader's clock.
+const LIMITED_FREEZE_REPORT_DELAY: Duration = Duration::from_millis(30);
 /// Interval between warnings that CRIU still holds a container whose dump was canceled.
 const STUCK_DUMP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -57,6 +61,7 @@ pub(super) struct CompletedDump {
     pub(super) sent_before: u64,
     /// The thread that sends the container's remaining files while CRIU dumps it.
     pub(super) trees: JoinHandle<Result<SentFiles>>,
+    pub(super) flows: JoinHandle<Result<Vec<Flow>>>,
     packets: Option<IncomingBuffer>,
 }
 
@@ -72,7 +77,9 @@ pub(super) struct FreezeAttempt {
     /// Whether to retry the freeze if a socket that the task has closed still has unsent data. CRIU doesn't
     /// see such sockets, so the data would be lost.
     pub(super) wait_for_closed_sockets: bool,
-    /// Cancels the dump. CRIU is aborted the next time it calls back into the agent.
+    /// Whether the user has limited the freeze time, so that the leader must learn of the freeze at once.
+    pub(super) is_limited: bool,
+    /// Cancels the dump.
     pub(super) cancel: CancellationToken,
 }
 
@@ -120,6 +127,7 @@ pub(super) struct FreezeCost {
     pub(super) since: Instant,
     /// The part of the freeze time spent only waiting for memory and files to be sent.
     pub(super) waited: Duration,
+    pub(super) counts: ObjectCounts,
 }
 
 impl InstanceMap<FrozenContainer> {
@@ -142,7 +150,8 @@ pub(super) struct DumpFailure {
 /// Handle to a CRIU dump that is running on a dedicated thread.
 pub(super) struct RunningDump {
     froze: oneshot::Receiver<()>,
-    cancel: CancellationToken,
+    attempt: FreezeAttempt,
+    counts: ObjectCounts,
     dumped: oneshot::Receiver<CompletedDump>,
     decide: oneshot::Sender<PostDumpAction>,
     thread: JoinHandle<DumpThreadResult>,
@@ -161,18 +170,17 @@ impl RunningDump {
         let (dumped_tx, dumped) = oneshot::channel();
         let (decide, action) = oneshot::channel();
         let (freezes, froze) = oneshot::channel();
-        let cancel = attempt.cancel.clone();
         let thread = DumpThread {
             source: source.clone(),
             candidate: candidate.clone(),
             throttle: throttle.clone(),
-            attempt,
+            attempt: attempt.clone(),
             runtime: Handle::current(),
         };
         let target_ready = tokio::spawn(stream.clone().announce_freeze());
         let channels = DumpChannels { freezes, dumped_tx, action };
         let thread = tokio::task::spawn_blocking(move || thread.run(packets, left, target_ready, channels));
-        Ok(RunningDump { froze, cancel, dumped, decide, thread })
+        Ok(RunningDump { froze, attempt, counts: candidate.report.counts, dumped, decide, thread })
     }
 
     /// Waits until the CRIU dump is complete. A container that is left frozen is recorded in `source`, so
@@ -186,7 +194,7 @@ impl RunningDump {
             biased;
             dumped = &mut self.dumped => dumped,
             // This arm only reports on the freeze and never completes.
-            never = report_slow_freeze(self.froze, &self.cancel, source, id) => match never {},
+            never = report_slow_freeze(self.froze, &self.attempt, source, id) => match never {},
         };
         match dumped {
             Ok(mut dumped) => {
@@ -194,7 +202,11 @@ impl RunningDump {
                 let frozen = FrozenContainer {
                     packets: dumped.packets.take(),
                     dump: Some((self.decide, self.thread)),
-                    cost: Some(FreezeCost { since: dumped.frozen_at, waited: Duration::ZERO }),
+                    cost: Some(FreezeCost {
+                        since: dumped.frozen_at,
+                        waited: Duration::ZERO,
+                        counts: self.counts,
+                    }),
                     volumes: Vec::new(),
                 };
                 source.frozen.put(id, frozen);
@@ -211,24 +223,30 @@ impl RunningDump {
 }
 
 /// Notifies the node's event loop if a container has been frozen for long and its dump is still running.
-/// After the dump is canceled, logs periodic warnings while CRIU is stuck. CRIU is never killed, because it
-/// holds the task's processes; it is aborted at its next callback into the agent, and then releases them.
+/// After the dump is canceled, stops CRIU, and logs periodic warnings while it is stuck. CRIU is never killed, because
+/// it holds the task's processes. Without its directory it fails to create its next image, and then releases them.
 async fn report_slow_freeze(
     froze: oneshot::Receiver<()>,
-    cancel: &CancellationToken,
+    attempt: &FreezeAttempt,
     source: &MigrationSource,
     id: &InstanceId,
 ) -> Infallible {
     if froze.await.is_ok() {
-        sleep(FREEZE_REPORT_DELAY).await;
+        let delay = if attempt.is_limited { LIMITED_FREEZE_REPORT_DELAY } else { FREEZE_REPORT_DELAY };
+        attempt.cancel.run_until_cancelled(sleep(delay)).await;
         source.node.send_event(id, InstanceEvent::Froze).await;
     }
-    cancel.cancelled().await;
+    attempt.cancel.cancelled().await;
     let started = Instant::now();
+    // The removal fails while CRIU keeps adding images.
+    while dump_dir(&source.machine, id).exists() && started.elapsed() < STUCK_DUMP_WARNING_INTERVAL {
+        remove_dump(&source.machine, id).await;
+        sleep(Duration::from_millis(1)).await;
+    }
     loop {
         sleep(STUCK_DUMP_WARNING_INTERVAL).await;
         let waited = started.elapsed().as_secs();
-        tracing::warn!(instance = %id, "CRIU still holds the container {waited} s after the dump was canceled; CRIU will be aborted at its next hook");
+        tracing::warn!(instance = %id, "CRIU still holds the container {waited} s after the dump was canceled");
     }
 }
 
@@ -278,6 +296,7 @@ struct HookState {
     /// alive.
     working: Cell<Option<mpsc::Sender<Infallible>>>,
     trees: RefCell<Option<JoinHandle<Result<SentFiles>>>>,
+    flows: Cell<Option<JoinHandle<Result<Vec<Flow>>>>>,
     /// Dropped when CRIU has finished the dump, which notifies the thread that sends the container's files.
     dumping: Cell<Option<mpsc::Sender<Infallible>>>,
 }
@@ -424,8 +443,8 @@ impl DumpThread {
         }
         self.source.machine.failpoint_blocking("source-dumping")?;
         self.ensure_not_canceled()?;
-        let processes = last.iter().flat_map(|scan| &scan.processes);
-        let carried: ExcludedMemory = processes.map(|found| (found.pid, found.mappings.clone())).collect();
+        let memory = left.as_ref().and_then(|left| left.memory.as_ref());
+        let carried = memory.map(|memory| memory.excluded(&last)).unwrap_or_default();
         state.skips_pages.set(!carried.is_empty());
         if let Some(mut left) = left.take() {
             self.inject_losses(&mut left)?;
@@ -435,6 +454,7 @@ impl DumpThread {
             state.dumping.set(Some(dumping));
             *state.trees.borrow_mut() = Some(self.runtime.spawn_blocking(move || trees.finish(&ended)));
         }
+        state.flows.set(Some(external_flows(&self.source, &self.candidate.member.instance)));
         Ok(carried)
     }
 
@@ -496,6 +516,7 @@ impl DumpThread {
             memory: state.memory.take()?,
             sent_before: state.sent_before.get(),
             trees: state.trees.take()?,
+            flows: state.flows.take()?,
             packets: state.packets.take(),
         })
     }

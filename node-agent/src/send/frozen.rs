@@ -89,7 +89,7 @@ pub(super) async fn thaw_volumes(volumes: Vec<container_volume::VolumeFreezeGuar
 fn record_freeze_cost(source: &MigrationSource, id: &InstanceId, cost: FreezeCost) {
     if outgoing(source, id).is_some_and(|migration| migration.params.engine != TrackingEngine::None) {
         let took = cost.since.elapsed().saturating_sub(cost.waited);
-        source.history.record_freeze(&id.task, took);
+        source.history.record_freeze(&id.task, &cost.counts, took);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Measurements from earlier migrations, used to estimate the next migration's freeze time.
 
-use agent_core::converge::ASSUMED_FREEZE_OVERHEAD;
+use container_checkpoint::preflight::{Blocker, ObjectCounts};
 use dray_model::NodeName;
 use dray_model::ids::TaskId;
 use parking_lot::Mutex;
@@ -21,9 +21,8 @@ pub(crate) struct MigrationHistory(Arc<Mutex<State>>);
 struct State {
     /// Last measured bandwidth to each node, in bytes per second.
     bandwidth: BTreeMap<NodeName, u64>,
-    /// Each task's freeze time in past migrations, excluding the transfer of memory and files. Ordered from
-    /// least to most recently frozen.
-    fixed: VecDeque<(TaskId, Duration)>,
+    /// Each task's measured freeze time divided by the predicted one. Ordered from least to most recently frozen.
+    factors: VecDeque<(TaskId, f64)>,
 }
 
 /// The expected costs of a migration, based on earlier migrations.
@@ -33,36 +32,43 @@ pub(crate) struct PastCosts {
     pub(crate) bandwidth: Option<u64>,
     /// Freeze time excluding the transfer of memory and files.
     pub(crate) fixed: Duration,
-    /// Whether the freeze time in `fixed` was measured for this same task, not another one. If so, it
-    /// includes the time to handle the task's shared memory.
-    pub(crate) measured_for_task: bool,
 }
 
 impl State {
-    /// Returns a task's expected freeze time, excluding the transfer of memory and files. For a task never
-    /// frozen on this node, uses the lowest time of any task, because higher times are due to those tasks'
-    /// own shared memory or file descriptors.
-    fn fixed(&self, task: &TaskId) -> Duration {
-        let known = self.fixed.iter().find(|(known, _)| known == task);
-        let known = known.or_else(|| self.fixed.iter().min_by_key(|(_, fixed)| *fixed));
-        known.map_or(ASSUMED_FREEZE_OVERHEAD, |(_, fixed)| *fixed)
-    }
-
-    /// Removes a task from the migration history and returns its recorded freeze time (excluding data
-    /// transfer).
-    fn take(&mut self, task: &TaskId) -> Option<Duration> {
-        let at = self.fixed.iter().position(|(known, _)| known == task)?;
-        self.fixed.remove(at).map(|(_, fixed)| fixed)
+    /// Returns a task's own factor, or else the median of all tasks.
+    fn factor(&self, task: &TaskId) -> f64 {
+        let own = self.factors.iter().find(|(known, _)| known == task).map(|(_, factor)| *factor);
+        own.unwrap_or_else(|| {
+            let mut all: Vec<f64> = self.factors.iter().map(|(_, factor)| *factor).collect();
+            all.sort_by(f64::total_cmp);
+            all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(1.0)
+        })
     }
 }
 
 impl MigrationHistory {
     /// Returns the expected costs of migrating `task` to `node`.
-    pub(crate) fn costs(&self, task: &TaskId, node: &NodeName) -> PastCosts {
-        let state = self.0.lock();
-        let measured_for_task = state.fixed.iter().any(|(known, _)| known == task);
-        let bandwidth = state.bandwidth.get(node).copied();
-        PastCosts { bandwidth, fixed: state.fixed(task), measured_for_task }
+    pub(crate) fn costs(&self, task: &TaskId, counts: &ObjectCounts, node: &NodeName) -> PastCosts {
+        let fixed = counts.freeze_time().mul_f64(self.0.lock().factor(task));
+        PastCosts { bandwidth: self.bandwidth(node), fixed }
+    }
+
+    /// Returns the last measured bandwidth to a node, in bytes per second.
+    pub(crate) fn bandwidth(&self, node: &NodeName) -> Option<u64> {
+        self.0.lock().bandwidth.get(node).copied()
+    }
+
+    /// Returns a blocker if a task's predicted freeze exceeds the limit. Slow past freezes don't count: a refused task
+    /// would never get the chance to correct them.
+    pub(crate) fn check_freeze(
+        &self,
+        task: &TaskId,
+        counts: &ObjectCounts,
+        limit_ms: u64,
+    ) -> Option<Blocker> {
+        let predicted = counts.freeze_time().mul_f64(self.0.lock().factor(task).min(1.0));
+        let predicted_ms = u64::try_from(predicted.as_millis()).unwrap_or(u64::MAX);
+        (predicted_ms > limit_ms).then(|| Blocker::LongFreeze { predicted_ms, costliest: counts.costliest() })
     }
 
     /// Records the bandwidth to a node, in bytes per second.
@@ -71,13 +77,13 @@ impl MigrationHistory {
     }
 
     /// Records a task's freeze time, excluding the time spent waiting for memory and files to be sent.
-    pub(crate) fn record_freeze(&self, task: &TaskId, took: Duration) {
-        let mut state = self.0.lock();
-        let fixed = state.take(task).map_or(took, |before| (before * 3 + took) / 4);
-        if state.fixed.len() == TASKS_MAX {
-            state.fixed.pop_front();
+    pub(crate) fn record_freeze(&self, task: &TaskId, counts: &ObjectCounts, took: Duration) {
+        let (factors, now) = (&mut self.0.lock().factors, took.div_duration_f64(counts.freeze_time()));
+        let before = factors.iter().position(|(known, _)| known == task).and_then(|at| factors.remove(at));
+        if factors.len() == TASKS_MAX {
+            factors.pop_front();
         }
-        state.fixed.push_back((task.clone(), fixed));
+        factors.push_back((task.clone(), before.map_or(now, |(_, before)| (before * 3.0 + now) / 4.0)));
     }
 }
 
@@ -93,13 +99,26 @@ mod tests {
         name.parse().unwrap()
     }
 
-    fn froze(history: &MigrationHistory, name: &str, ms: u64) {
-        history.record_freeze(&task(name), Duration::from_millis(ms));
+    const COUNTS: ObjectCounts = ObjectCounts {
+        processes: 10,
+        threads: 10,
+        mappings: 0,
+        descriptors: 0,
+        sockets: 0,
+        zombies: 0,
+        orphaned_sessions: 0,
+        multicast_groups: 0,
+    };
+
+    fn froze(history: &MigrationHistory, name: &str, percent: u32) {
+        history.record_freeze(&task(name), &COUNTS, COUNTS.freeze_time() * percent / 100);
     }
 
+    /// Checks the expected freeze time, in percent of the prediction.
     #[track_caller]
-    fn check(history: &MigrationHistory, name: &str, ms: u64) {
-        assert_eq!(history.costs(&task(name), &node("b")).fixed, Duration::from_millis(ms));
+    fn check(history: &MigrationHistory, name: &str, percent: f64) {
+        let fixed = history.costs(&task(name), &COUNTS, &node("b")).fixed;
+        assert_eq!((fixed.div_duration_f64(COUNTS.freeze_time()) * 100.0).round(), percent);
     }
 
     #[test]
@@ -107,7 +126,7 @@ mod tests {
         let history = MigrationHistory::default();
         history.record_bandwidth(&node("b"), 1_000);
         history.record_bandwidth(&node("b"), 2_000);
-        let bandwidth = |to: &str| history.costs(&task("web-0"), &node(to)).bandwidth;
+        let bandwidth = |to: &str| history.bandwidth(&node(to));
         assert_eq!((bandwidth("b"), bandwidth("c")), (Some(2_000), None));
     }
 
@@ -116,34 +135,41 @@ mod tests {
         let history = MigrationHistory::default();
         froze(&history, "web-0", 40);
         froze(&history, "web-0", 80);
-        check(&history, "web-0", 50);
+        check(&history, "web-0", 50.0);
     }
 
     #[test]
-    fn unknown_task_gets_lowest_known_cost() {
+    fn unknown_task_gets_the_median() {
         let history = MigrationHistory::default();
-        check(&history, "web-0", 50);
-        froze(&history, "web-0", 70);
-        froze(&history, "postgres-0", 3_000);
-        check(&history, "web-0", 70);
-        check(&history, "postgres-0", 3_000);
-        check(&history, "new-0", 70);
-        let is_own = |name| history.costs(&task(name), &node("b")).measured_for_task;
-        assert_eq!((is_own("web-0"), is_own("new-0")), (true, false));
+        check(&history, "web-0", 100.0);
+        [("web-0", 70), ("db-0", 3_000), ("tiny-0", 10)]
+            .iter()
+            .for_each(|(name, took)| froze(&history, name, *took));
+        check(&history, "db-0", 3_000.0);
+        check(&history, "new-0", 70.0);
+    }
+
+    #[test]
+    fn only_fast_freezes_change_what_is_refused() {
+        let (history, predicted_ms) =
+            (MigrationHistory::default(), COUNTS.freeze_time().as_millis().try_into().unwrap());
+        froze(&history, "slow-0", 900);
+        froze(&history, "fast-0", 20);
+        let is_refused = |name, limit_ms| history.check_freeze(&task(name), &COUNTS, limit_ms).is_some();
+        assert!(!is_refused("slow-0", predicted_ms) && is_refused("slow-0", predicted_ms / 2));
+        assert!(!is_refused("fast-0", predicted_ms / 2));
     }
 
     #[test]
     fn evicts_least_recently_frozen_task() {
         let history = MigrationHistory::default();
         froze(&history, "old-0", 900);
-        froze(&history, "web-0", 900);
-        froze(&history, "cheap-0", 20);
-        for slot in 0..TASKS_MAX - 2 {
+        for slot in 0..TASKS_MAX - 1 {
             froze(&history, "web-0", 900);
             froze(&history, &format!("more-{slot}"), 500);
         }
-        check(&history, "old-0", 20);
-        check(&history, "web-0", 900);
-        assert_eq!(history.0.lock().fixed.len(), TASKS_MAX);
+        check(&history, "old-0", 500.0);
+        check(&history, "web-0", 900.0);
+        assert_eq!(history.0.lock().factors.len(), TASKS_MAX);
     }
 }

@@ -5,10 +5,13 @@
 use super::accounting::{Invalidation, PageAccounting, ScannedProcess};
 use crate::transfer::{CHUNK_BYTES, Outbox, OutboxItem, Pages, container_and_pid, process_number, runs};
 use anyhow::{Context as _, Result, anyhow, ensure};
-use container_checkpoint::dirty::{DirtyPageTracker, MemoryScan, PageBatch, PageReadError, read_pages};
-use container_checkpoint::{PAGE_BYTES, Ranges, Span};
+use container_checkpoint::dirty::{
+    DirtyPageTracker, MemfdScan, MemoryScan, PageBatch, PageReadError, read_pages,
+};
+use container_checkpoint::pages::FIRST_MEMFD_NUMBER;
+use container_checkpoint::{ExcludedMemory, PAGE_BYTES, Ranges, Span};
 use dray_proto::internal::migrate_request::Message;
-use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateForget, MigrateMissing};
+use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateForget, MigrateMemfd, MigrateMissing};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -30,6 +33,8 @@ pub(super) struct MemorySender {
     accounting: PageAccounting,
     outbox: Outbox,
     compared_in: Duration,
+    /// Whether the target may not know all memfds yet. Their pages must not overtake their announcement.
+    pub(super) has_new_memfds: bool,
     /// Fault injection: skip one dirty page when sending the frozen task's remaining memory.
     pub(super) loses_page: bool,
 }
@@ -41,6 +46,7 @@ impl MemorySender {
             accounting: PageAccounting::default(),
             outbox,
             compared_in: Duration::ZERO,
+            has_new_memfds: false,
             loses_page: false,
         }
     }
@@ -55,7 +61,7 @@ impl MemorySender {
     /// Records the pages that dirty page scans found. Returns how many bytes of memory remain to be sent.
     fn record_scans(&mut self, scans: &[MemoryScan]) -> Result<u64> {
         self.compared_in = scans.iter().map(|scan| scan.compare_time).sum();
-        let mut seen = Vec::new();
+        let (mut seen, mut new_memfds, no_mappings) = (Vec::new(), Vec::new(), Ranges::new());
         for (container, scan) in self.trackers.keys().zip(scans) {
             seen.extend(scan.processes.iter().map(|process| ScannedProcess {
                 process: process_number(*container, process.process),
@@ -65,10 +71,28 @@ impl MemorySender {
                 written: &process.written,
                 carried: &process.mappings,
             }));
+            for MemfdScan { number, inode, name, fresh, present, written } in &scan.memfds {
+                let process = process_number(*container, *number);
+                seen.push(ScannedProcess {
+                    process,
+                    pid: 0,
+                    fresh: *fresh,
+                    present,
+                    written,
+                    carried: &no_mappings,
+                });
+                new_memfds.extend(fresh.then(|| MigrateMemfd {
+                    process,
+                    inode: *inode,
+                    name: name.clone().into(),
+                }));
+            }
         }
         for invalidation in self.accounting.record_scan(&seen) {
             self.send_invalidation(invalidation)?;
         }
+        self.has_new_memfds |= !new_memfds.is_empty();
+        new_memfds.into_iter().try_for_each(|memfd| self.send_control(Message::Memfd(memfd)))?;
         Ok(self.accounting.pending_bytes())
     }
 
@@ -107,16 +131,19 @@ impl MemorySender {
         let mut packing =
             PageBatcher { outbox: &self.outbox, process, ranges: Ranges::new(), data: Vec::new() };
         let tracker = tracker_of(&mut self.trackers, process)?;
-        let files = tracker.files(pid);
-        let mut send = |batch: PageBatch<'_>| {
-            tracker.record_sent(pid, batch);
-            packing.add(batch)
+        let read = match memfd_number(process) {
+            Some(number) => tracker.read_memfd(number, part, &mut |batch| packing.add(batch)),
+            None => read_pages(pid, part, &tracker.files(pid), &mut |batch| {
+                tracker.record_sent(pid, batch);
+                packing.add(batch)
+            }),
         };
-        let read = match read_pages(pid, part, &files, &mut send) {
+        let read = match read {
             Ok(read) => read,
-            // The process has exited, and the next scan will no longer list it.
-            Err(PageReadError::Process { .. }) if !frozen => return Ok(()),
+            // The process has exited or closed the memfd, which the next scan will find.
+            Err(PageReadError::Process { .. } | PageReadError::Memfd(_)) if !frozen => return Ok(()),
             Err(PageReadError::Sink(error)) => return Err(error),
+            Err(PageReadError::Memfd(cause)) => return Err(anyhow!(cause).context("failed to read a memfd")),
             Err(error @ PageReadError::Process { .. }) => {
                 return Err(anyhow!("failed to read process memory: {error}"));
             }
@@ -133,9 +160,18 @@ impl MemorySender {
     }
 
     /// Estimates how much the task's shared memory adds to the freeze time. This doesn't depend on how much
-    /// is dirty: the source node compares all of it to find changes, and the target node populates all of it.
+    /// is dirty: the source node compares all of it to find changes.
     pub(super) fn shared_memory_cost(&self) -> Duration {
-        self.compared_in * 2
+        self.compared_in
+    }
+
+    /// Returns what CRIU need not dump, given the frozen task's scans.
+    pub(super) fn excluded(&self, last: &Scans) -> ExcludedMemory {
+        let processes = last.iter().flat_map(|scan| &scan.processes);
+        ExcludedMemory {
+            processes: processes.map(|found| (found.pid, found.mappings.clone())).collect(),
+            memfds: self.trackers.values().flat_map(DirtyPageTracker::memfd_inodes).collect(),
+        }
     }
 
     /// Returns the task's resident bytes in the memory mappings that the node agent transfers itself, instead
@@ -174,7 +210,8 @@ impl MemorySender {
     fn defer_to_postcopy(&mut self) -> Result<()> {
         for (process, pid, pending) in self.accounting.pending() {
             let files = tracker_of(&mut self.trackers, process)?.files(pid);
-            self.send_part(process, pid, &pending.intersect(&files), true)?;
+            let part = if memfd_number(process).is_some() { pending } else { pending.intersect(&files) };
+            self.send_part(process, pid, &part, true)?;
         }
         for (process, pages) in self.accounting.defer_pending() {
             for ranges in split_by_size(&pages, PART_BYTES_MAX) {
@@ -198,6 +235,10 @@ impl MemorySender {
     fn send_control(&self, message: Message) -> Result<()> {
         self.outbox.put(OutboxItem::Control(message))
     }
+}
+
+fn memfd_number(process: u32) -> Option<u32> {
+    Some(container_and_pid(process).1).filter(|number| *number >= FIRST_MEMFD_NUMBER)
 }
 
 fn tracker_of(trackers: &mut BTreeMap<u32, DirtyPageTracker>, process: u32) -> Result<&mut DirtyPageTracker> {

@@ -9,6 +9,7 @@
 //! A failure before the freeze leaves the container unchanged. After the freeze, only [`thaw::thaw`] resumes
 //! the container and only [`super::kill`] terminates it, each as decided in the Raft log.
 
+use super::execs::ExecEviction;
 use super::freeze::{CompletedDump, DumpFailure, FreezeAttempt, RemainingState, RunningDump};
 use super::memory::MemorySender;
 use super::precopy::Precopy;
@@ -16,6 +17,7 @@ use super::progress::ProgressReporter;
 use super::stream::MigrationStream;
 use super::task::{DumpCandidate, ensure_no_blockers};
 use super::throttle::{Throttle, lift_throttle};
+use super::transient::TransientBlockers;
 use super::trees::FileSender;
 use super::{MigrationSource, stop_and_copy, thaw};
 use crate::instance::lift_io_limits;
@@ -26,7 +28,6 @@ use agent_core::connections::ConnectionScaler;
 use agent_core::converge::{PrecopyController, PrecopyPolicy};
 use anyhow::{Context as _, Result, anyhow};
 use container_checkpoint::dirty::{DirtyPageTracker, TrackingEngine};
-use container_checkpoint::preflight::deferred::DeferAcceptPorts;
 use container_checkpoint::verify::VerifyMode;
 use dray_linux::clock::unix_ms;
 use dray_model::NodeName;
@@ -115,7 +116,8 @@ async fn try_send(
     migration: &MigrationAssignment,
     cancel: &CancellationToken,
 ) -> Result<MigrationStats, TransferFailure> {
-    let candidate = preflight(source, id, migration.params).await.map_err(failed_while_running)?;
+    let candidate =
+        preflight(source, id, migration.params, Some(migration)).await.map_err(failed_while_running)?;
     let stream = MigrationStream::open(source, migration, (id, &candidate), cancel).await;
     let stream = stream.map_err(failed_while_running)?;
     let request = TransferRequest {
@@ -136,12 +138,19 @@ async fn try_send(
     sent
 }
 
-/// Checks that a container can be migrated, and prepares its dump directories.
+/// Whether a transfer waits for transient blockers, and ends `exec` commands. Checkpoints and the balancer don't.
+fn waits_for_blockers(migration: Option<&MigrationAssignment>) -> bool {
+    migration.is_some_and(|migration| !migration.is_optional)
+}
+
+/// Checks that a container can be migrated or checkpointed, and prepares its dump directories.
 pub(super) async fn preflight(
     source: &MigrationSource,
     id: &InstanceId,
     params: MigrationParams,
+    migration: Option<&MigrationAssignment>,
 ) -> Result<DumpCandidate> {
+    let (waits, history) = (waits_for_blockers(migration), migration.map(|_| source.history.clone()));
     let check = move |machine: &Machine, id: &InstanceId| {
         let mut candidate = DumpCandidate::inspect(machine, id)?;
         if params.verify == Verification::Contents {
@@ -149,7 +158,11 @@ pub(super) async fn preflight(
         }
         // Clear leftovers of an earlier dump before the free space is measured.
         candidate.clear_dumps()?;
-        ensure_no_blockers(&candidate.blockers(machine, params)?)?;
+        let mut blockers = candidate.blockers(machine, params)?;
+        blockers.retain(|blocker| !waits || blocker.timeout().is_none());
+        let (counts, limit_ms) = (&candidate.report.counts, params.predicted_freeze_limit_ms());
+        blockers.extend(history.and_then(|history| history.check_freeze(&id.task, counts, limit_ms)));
+        ensure_no_blockers(&blockers)?;
         lift_throttle(machine, id)?;
         // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
         // canceled.
@@ -188,14 +201,15 @@ impl OutgoingTransfer<'_> {
     async fn run_phases(&self, stats: &mut MigrationStats) -> Result<MigrationStats, TransferFailure> {
         let throttle = Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
         let precopy = self.prepare_precopy(&throttle).map_err(failed_while_running)?;
-        let remaining = self.precopy(precopy, stats).await.map_err(failed_while_running)?;
+        // Until the freeze, no new `exec` command may outlive the grace period either.
+        let (remaining, _blockers) = self.precopy(precopy, stats).await.map_err(failed_while_running)?;
         let dumped = self.freeze(remaining, &throttle).await?;
         self.send_final_state(dumped).await.map_err(|cause| TransferFailure::new(cause, true))
     }
 
     fn prepare_precopy(&self, throttle: &Throttle) -> Result<Precopy> {
         let Self { source, id, request, candidate, stream, .. } = self;
-        let costs = source.history.costs(&id.task, &request.to);
+        let costs = source.history.costs(&id.task, &candidate.report.counts, &request.to);
         let policy =
             precopy_policy(request.params).end_before(request.deadline_ms, unix_ms(), CHUNK_BYTES as u64);
         let reporter = request.migration.as_ref().map(|assigned| ProgressReporter {
@@ -203,6 +217,8 @@ impl OutgoingTransfer<'_> {
             migration: assigned.migration,
             outbox: stream.outbox.clone(),
         });
+        let execs =
+            waits_for_blockers(request.migration.as_ref()).then(|| ExecEviction::new(&source.execs, id));
         Ok(Precopy {
             source: MigrationSource::clone(source),
             id: InstanceId::clone(id),
@@ -215,11 +231,7 @@ impl OutgoingTransfer<'_> {
             converge: PrecopyController::new(policy, costs.bandwidth),
             reporter,
             cancel: self.cancel.clone(),
-            deferring: DeferAcceptPorts {
-                init: candidate.spec.init,
-                ports: candidate.report.defer_accept_ports.clone(),
-            },
-            wait_for_closed_sockets: self.waits_for_closed_sockets(),
+            blockers: TransientBlockers::new(candidate, &source.node, execs, self.waits_for_closed_sockets()),
             fixed_freeze_cost: costs.fixed,
             rounds: Vec::new(),
             reported_converged: false,
@@ -238,9 +250,15 @@ impl OutgoingTransfer<'_> {
     }
 
     /// Copies memory and files while the task runs. Can be canceled at any time, and fills in `stats` even then.
-    async fn precopy(&self, mut precopy: Precopy, stats: &mut MigrationStats) -> Result<RemainingState> {
+    async fn precopy(
+        &self,
+        mut precopy: Precopy,
+        stats: &mut MigrationStats,
+    ) -> Result<(RemainingState, TransientBlockers)> {
         let (result, precopy) = blocking(move || Ok((precopy.run(), precopy))).await?;
-        let Precopy { memory, trees, rounds, throttle_percent, converge, fixed_freeze_cost, .. } = precopy;
+        let Precopy {
+            memory, trees, rounds, throttle_percent, converge, fixed_freeze_cost, blockers, ..
+        } = precopy;
         (stats.rounds, stats.throttle_percent) = (rounds, throttle_percent);
         if let Err(error) = result {
             // Dropping the senders releases the task's page tracking, which can take long.
@@ -252,7 +270,7 @@ impl OutgoingTransfer<'_> {
         }
         let is_postcopy = self.request.migration.is_some() && self.request.params.is_postcopy();
         let postcopy_threshold_bytes = is_postcopy.then(|| converge.budget_bytes(fixed_freeze_cost));
-        Ok(RemainingState { memory, postcopy_threshold_bytes, trees })
+        Ok((RemainingState { memory, postcopy_threshold_bytes, trees }, blockers))
     }
 
     /// Returns whether the freeze must wait for closed sockets to finish sending. Not for checkpoints, which
@@ -288,6 +306,7 @@ impl OutgoingTransfer<'_> {
                 settle,
                 wait_for_datagrams: tries < DATAGRAM_WAIT_ATTEMPTS,
                 wait_for_closed_sockets: self.waits_for_closed_sockets(),
+                is_limited: self.request.params.max_downtime_ms.is_some(),
                 cancel: self.cancel.clone(),
             };
             let dumping =

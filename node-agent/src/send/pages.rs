@@ -62,7 +62,7 @@ pub(crate) async fn serve_pages(
     reached.map_err(|error| PostcopyError::Transient(error).status())?;
     let limit = assigned.params.bandwidth_bytes_per_s;
     let pacer = start.background.then(|| source.pacer.limited(limit));
-    let bandwidth = source.history.costs(&assigned.task.task, &assigned.peer).bandwidth;
+    let bandwidth = source.history.bandwidth(&assigned.peer);
     let compression = AdaptiveCompression::with_link_rate(bandwidth);
     let processes = source.machine.blocking(move |machine| Ok(frozen_processes(machine, &assigned))).await;
     let processes = processes.unwrap_or_else(|error| Err(error.into())).map_err(PostcopyError::status)?;

@@ -14,6 +14,7 @@ use super::parallel::StreamScaler;
 use super::progress::ProgressReporter;
 use super::stream::MigrationStream;
 use super::throttle::Throttle;
+use super::transient::TransientBlockers;
 use super::trees::FileSender;
 use crate::clock::micros;
 use crate::transfer::OutboxItem;
@@ -23,8 +24,6 @@ use agent_core::converge::{
     FileMeasurement, PrecopyAction, PrecopyController, PrecopyDecision, RoundMeasurement,
 };
 use anyhow::{Context as _, Result, bail, ensure};
-use container_checkpoint::preflight::deferred::{DEFERRED_HANDSHAKE_TIMEOUT, DeferAcceptPorts};
-use container_checkpoint::preflight::diag::pending_sockets;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{FreezeTrigger, PreCopyRound};
@@ -35,9 +34,6 @@ use tokio_util::sync::CancellationToken;
 
 /// How many times per second a pre-copy round checks its deadline.
 const DEADLINE_CHECKS_PER_SECOND: u64 = 4;
-/// Interval between pre-copy rounds while the freeze is postponed because a client has connected but not sent
-/// data yet (`TCP_DEFER_ACCEPT`).
-const CLIENT_WAIT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The pre-copy state of one task.
 pub(super) struct Precopy {
@@ -55,9 +51,7 @@ pub(super) struct Precopy {
     /// `None` when taking a checkpoint, which reports no progress.
     pub(super) reporter: Option<ProgressReporter>,
     pub(super) cancel: CancellationToken,
-    pub(super) deferring: DeferAcceptPorts,
-    /// See [`super::freeze::FreezeAttempt::wait_for_closed_sockets`].
-    pub(super) wait_for_closed_sockets: bool,
+    pub(super) blockers: TransientBlockers,
     pub(super) fixed_freeze_cost: Duration,
     pub(super) rounds: Vec<PreCopyRound>,
     pub(super) reported_converged: bool,
@@ -73,8 +67,6 @@ struct RoundState {
     /// the amounts sent.
     measured: RoundMeasurement,
     converged: bool,
-    /// When pre-copy first decided that the task can be frozen.
-    ready: Option<Instant>,
 }
 
 impl Precopy {
@@ -95,15 +87,15 @@ impl Precopy {
             scanned: None,
             measured: RoundMeasurement::default(),
             converged: false,
-            ready: None,
         };
         loop {
             let decision = self.scan_and_decide(&mut state)?;
             match decision.action {
-                PrecopyAction::Freeze if self.should_postpone_freeze(&mut state)? => {
+                PrecopyAction::Freeze | PrecopyAction::Force if self.should_postpone_freeze(&state)? => {
+                    let pause = self.blockers.pause();
                     match self.converge.is_precopy() {
-                        true => self.round(&mut state, CLIENT_WAIT_INTERVAL)?,
-                        false => self.sleep(CLIENT_WAIT_INTERVAL)?,
+                        true => self.round(&mut state, pause)?,
+                        false => self.sleep(pause)?,
                     }
                 }
                 PrecopyAction::Freeze | PrecopyAction::Force => {
@@ -124,15 +116,9 @@ impl Precopy {
         }
     }
 
-    /// Returns whether to postpone the freeze because `TCP_DEFER_ACCEPT` is holding a connection that has
-    /// sent no data yet, or because a socket that the task closed is still sending.
-    fn should_postpone_freeze(&self, state: &mut RoundState) -> Result<bool> {
-        let has_time = state.ready.get_or_insert_with(Instant::now).elapsed() < DEFERRED_HANDSHAKE_TIMEOUT
-            && state.began.elapsed() < self.converge.timeout()
-            && freeze_instruction(&self.source, self.migration_id()) == FreezeTrigger::WhenReady;
-        let is_delivering = || pending_sockets(self.deferring.init).map(|found| found.unsent > 0);
-        Ok(has_time
-            && (self.deferring.has_deferred_handshake()? || self.wait_for_closed_sockets && is_delivering()?))
+    fn should_postpone_freeze(&mut self, state: &RoundState) -> Result<bool> {
+        let is_late = state.began.elapsed() >= self.converge.timeout();
+        self.blockers.should_wait(is_late || is_urgent(&self.source, self.migration_id()))
     }
 
     /// Sends the container logs. They are sent before the freeze even without pre-copy rounds, because
@@ -173,7 +159,8 @@ impl Precopy {
         }
         // Convergence needs no separate report if the task is frozen immediately.
         let waits = matches!(decision.action, PrecopyAction::Send { .. } | PrecopyAction::Idle { .. });
-        if decision.converged && waits && !std::mem::replace(&mut self.reported_converged, true) {
+        if decision.converged && waits && !self.reported_converged && !self.should_postpone_freeze(state)? {
+            self.reported_converged = true;
             Handle::current().block_on(self.source.node.send_event(&self.id, InstanceEvent::Converged));
         }
         Ok(decision)
@@ -193,6 +180,10 @@ impl Precopy {
     fn round(&mut self, state: &mut RoundState, pause: Duration) -> Result<()> {
         let started = Instant::now();
         let number = self.round_number();
+        if self.memory.as_mut().is_some_and(|memory| std::mem::take(&mut memory.has_new_memfds)) {
+            self.stream.outbox.put(OutboxItem::round(number))?;
+            self.wait_stored(number, None)?;
+        }
         let (link, content) = (self.stream.outbox.sent().total(), self.stream.outbox.content());
         let (until, cancel) = (state.began + self.converge.timeout(), self.cancel.clone());
         let (source, migration) = (self.source.clone(), self.migration_id());

@@ -24,6 +24,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
+/// After a longer dump, the connections that were listed at its start are listed again, as clients may have come since.
+const FLOWS_AGE_MAX: Duration = Duration::from_millis(50);
+
 /// Sends the CRIU images and the remaining state, and waits until the target confirms that it has received
 /// everything.
 pub(super) async fn send_final_state(
@@ -34,13 +37,16 @@ pub(super) async fn send_final_state(
 ) -> Result<MigrationStats> {
     let (began_us, started) = (unix_us(), Instant::now());
     let id = &candidate.member.instance;
-    let (flows, totals) = (external_flows(source, id), final_totals(&source.machine, candidate));
+    if dumped.phases.dump > FLOWS_AGE_MAX {
+        dumped.flows = external_flows(source, id);
+    }
+    let totals = final_totals(&source.machine, candidate);
     let SentFiles { mut trees, mut volumes, began_us: files_us, took: files } =
         (&mut dumped.trees).await.context("worker thread panicked")??;
     let memory_bytes = (&mut dumped.memory).await.context("worker thread panicked")?;
     let memory_bytes = memory_bytes.context("failed to send the remaining memory")?;
     source.frozen.record_wait(id, started.elapsed());
-    let flows = flows.await.context("worker thread panicked")??;
+    let flows = (&mut dumped.flows).await.context("worker thread panicked")??;
     let totals = totals.await.context("worker thread panicked")?;
     let secondary_containers = sidecar_metadata(&source.machine, id)?;
     let health = load_health(&source.machine, id);
@@ -102,9 +108,9 @@ fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<Strin
     Ok(list_containers(machine, id)?.into_iter().skip(1).map(entry).collect())
 }
 
-/// Lists the frozen task's connections to hosts outside the cluster, in the background while its remaining
-/// state is sent.
-fn external_flows(source: &MigrationSource, id: &InstanceId) -> JoinHandle<Result<Vec<Flow>>> {
+/// Lists the frozen task's connections to hosts outside the cluster in the background. The kernel walks its whole
+/// conntrack table, which takes milliseconds even if it is empty.
+pub(super) fn external_flows(source: &MigrationSource, id: &InstanceId) -> JoinHandle<Result<Vec<Flow>>> {
     let (machine, task) = (source.machine.clone(), source.node.task(id));
     tokio::task::spawn_blocking(move || {
         let task = task?;

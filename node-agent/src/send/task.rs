@@ -8,10 +8,10 @@ use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::files::TreeSender;
 use container_checkpoint::preflight::{
-    Blocker, PreflightReport, TargetRequirements, confirm_blockers, find_shared_open_file,
-    have_unix_connection, inspect, inspect_frozen, quick_inspect,
+    Blocker, PreflightError, PreflightReport, TargetRequirements, confirm_blockers, find_shared_open_file,
+    have_unix_connection, inspect, inspect_frozen, inspect_passively, quick_inspect, summarize,
 };
-use container_checkpoint::{DumpSpec, SharedNamespaces};
+use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces};
 use container_runtime::{Adopted, Container, MountBacking, ShimState};
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, TrackingEngine};
@@ -21,6 +21,9 @@ use std::path::PathBuf;
 /// Approximate bytes that CRIU writes per process in addition to its memory: mappings, file descriptors and
 /// dirty file-backed pages.
 const PER_PROCESS_IMAGE_BYTES: u64 = 256 << 10;
+
+/// One of the preflight checks of a container, given its init process, its freezer and its mounts.
+type Check = fn(i32, &Freezer, &[PathBuf]) -> Result<PreflightReport, PreflightError>;
 
 /// A running container to be dumped, with its CRIU options and the results of its pre-migration inspection.
 #[derive(Debug, Clone)]
@@ -39,15 +42,24 @@ pub(crate) struct DumpCandidate {
 impl DumpCandidate {
     /// Inspects a task's running containers in preparation for a CRIU dump, without modifying them.
     pub(crate) fn inspect(machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
+        DumpCandidate::inspect_with(machine, id, inspect)
+    }
+
+    /// Inspects a task that nobody is migrating, cheaply and without any effect on it.
+    pub(super) fn inspect_passively(machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
+        DumpCandidate::inspect_with(machine, id, inspect_passively)
+    }
+
+    fn inspect_with(machine: &Machine, id: &InstanceId, check: Check) -> Result<DumpCandidate> {
         let members = active_containers(machine, id)?;
-        let mut main = DumpCandidate::inspect_container(machine, &members[0])?;
+        let mut main = DumpCandidate::inspect_container(machine, &members[0], check)?;
         if members.len() == 1 {
             return Ok(main);
         }
         let own = std::mem::take(&mut main.report);
         main.report.add(&main.member.name, own);
         for member in &members[1..] {
-            let mut other = DumpCandidate::inspect_container(machine, member)
+            let mut other = DumpCandidate::inspect_container(machine, member, check)
                 .map_err(|error| member.error_context(error))?;
             other.spec.shares = Some(if other.pid_namespace()? == main.pid_namespace()? {
                 SharedNamespaces::Processes
@@ -98,7 +110,7 @@ impl DumpCandidate {
             .ino())
     }
 
-    fn inspect_container(machine: &Machine, id: &InstanceContainer) -> Result<DumpCandidate> {
+    fn inspect_container(machine: &Machine, id: &InstanceContainer, check: Check) -> Result<DumpCandidate> {
         let Adopted::Live(container, state) = machine.adopt(id)? else {
             return Err(anyhow!("the container is not running"));
         };
@@ -115,7 +127,7 @@ impl DumpCandidate {
             shares: None,
             checksums: false,
         };
-        let report = inspect(init, &spec.freezer, &spec.mounts)?;
+        let report = check(init, &spec.freezer, &spec.mounts)?;
         Ok(DumpCandidate { container, state: *state, spec, report, member: id.clone(), sidecars: Vec::new() })
     }
 
@@ -164,6 +176,20 @@ impl DumpCandidate {
         self.check_each(|spec| Ok(confirm_blockers(spec.init, &spec.freezer, &spec.mounts)?.blockers))
     }
 
+    /// Returns the blockers that the running containers have now. Only a thorough check finds pending connections.
+    pub(super) fn current_blockers(&self, is_thorough: bool) -> Result<Vec<Blocker>> {
+        let check: Check = if is_thorough { inspect } else { confirm_blockers };
+        let mut all = PreflightReport::default();
+        for DumpCandidate { spec, member, .. } in self.all() {
+            let report = check(spec.init, &spec.freezer, &spec.mounts)?;
+            if self.sidecars.is_empty() {
+                return Ok(report.blockers);
+            }
+            all.add(&member.name, report);
+        }
+        Ok(all.blockers)
+    }
+
     /// Fails if the containers were frozen in a transient state that must not be dumped.
     pub(super) fn check_frozen(&self) -> Result<()> {
         self.check_each(|spec| Ok(inspect_frozen(spec.init, &spec.freezer)?.into_iter().collect()))
@@ -185,10 +211,9 @@ impl DumpCandidate {
     }
 }
 
-/// Returns an error that lists all blockers (reasons why a task can't be migrated), if there are any.
+/// Returns an error that describes the blockers, if there are any.
 pub(super) fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
-    let blockers: Vec<_> = blockers.iter().map(ToString::to_string).collect();
-    ensure!(blockers.is_empty(), "task cannot be migrated: {}", blockers.join("; "));
+    ensure!(blockers.is_empty(), "task cannot be migrated: {}", summarize(blockers));
     Ok(())
 }
 
@@ -199,7 +224,7 @@ fn checkpoint_bytes(report: &PreflightReport, engine: TrackingEngine) -> u64 {
         TrackingEngine::WriteProtect | TrackingEngine::SoftDirty => report.huge_bytes,
         TrackingEngine::None => report.resident_bytes,
     };
-    memory + report.ghost_bytes + PER_PROCESS_IMAGE_BYTES * report.processes as u64
+    memory + report.ghost_bytes + PER_PROCESS_IMAGE_BYTES * report.counts.processes
 }
 
 #[cfg(test)]
@@ -210,7 +235,7 @@ mod tests {
     fn image_size_excludes_precopied_memory() {
         let report = PreflightReport {
             blockers: Vec::new(),
-            processes: 2,
+            counts: container_checkpoint::preflight::ObjectCounts { processes: 2, ..Default::default() },
             resident_bytes: 1 << 30,
             shared_bytes: 5,
             huge_bytes: 70,

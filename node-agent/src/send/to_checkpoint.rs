@@ -69,7 +69,7 @@ impl CheckpointJob<'_> {
             return Err(failed_while_running(anyhow!("this node is not assigned to take the checkpoint")));
         };
         let CheckpointJob { source, id, cancel, .. } = *self;
-        let candidate = preflight(source, id, params).await.map_err(failed_while_running)?;
+        let candidate = preflight(source, id, params, None).await.map_err(failed_while_running)?;
         let writer = self.open(temp_file, &candidate, params).await.map_err(failed_while_running)?;
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
         let writing = tokio::task::spawn_blocking(move || write(writer, messages, &responses));

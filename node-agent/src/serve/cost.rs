@@ -20,8 +20,8 @@ use dray_proto::time::from_us;
 use dray_proto::v1::MigrationEstimate;
 
 /// Assumed rate at which a task's shared memory is processed while the task is frozen, in bytes per second.
-/// The migration's source compares it to find changes, and the target restores it.
-const SHARED_MEMORY_BYTES_PER_S: u64 = 1_000_000_000;
+/// The migration's source compares it to find changes.
+const SHARED_MEMORY_BYTES_PER_S: u64 = 5_000_000_000;
 
 /// The inputs for estimating a migration's duration and freeze time: migration parameters, measurements from
 /// earlier migrations, and the node's bandwidth limit.
@@ -44,8 +44,7 @@ pub(super) fn estimate(
     let limits = params.bandwidth_bytes_per_s.into_iter().chain(*node_limit);
     let bandwidth = limits.fold(free, u64::min).max(1);
     let memory = report.resident_bytes;
-    // If the fixed overhead was measured on this same task, it already includes the time for shared memory.
-    let shared = if known.measured_for_task { 0 } else { report.shared_bytes.min(memory) };
+    let shared = report.shared_bytes.min(memory);
     // The bytes sent before the freeze, sent during the freeze, and checked for changes during the freeze.
     let (running, frozen, compared) = match (params.mode.has_precopy(), params.engine) {
         (true, TrackingEngine::SoftDirty | TrackingEngine::WriteProtect) => {
@@ -65,7 +64,7 @@ pub(super) fn estimate(
         bandwidth_bytes_per_second: bandwidth,
         precopy: from_us(time_us(running, bandwidth)),
         freeze: from_us(freeze_us),
-        processes: u32::try_from(report.processes).unwrap_or(u32::MAX),
+        processes: u32::try_from(report.counts.processes).unwrap_or(u32::MAX),
     }
 }
 
@@ -81,16 +80,9 @@ mod tests {
     /// Checks the estimate for a task with 90 MB of private memory, 10 MB of shared memory and 20 MB of
     /// files, on a 100 MB/s link.
     #[track_caller]
-    fn check(
-        mode: MigrationMode,
-        engine: TrackingEngine,
-        measured_for_task: bool,
-        precopy_ms: u64,
-        freeze_ms: u64,
-    ) {
+    fn check(mode: MigrationMode, engine: TrackingEngine, precopy_ms: u64, freeze_ms: u64) {
         let report = PreflightReport {
             blockers: Vec::new(),
-            processes: 2,
             resident_bytes: 100 * MB,
             shared_bytes: 10 * MB,
             huge_bytes: 0,
@@ -102,13 +94,13 @@ mod tests {
             mode,
             engine,
             downtime_budget_ms: 100,
+            max_downtime_ms: None,
             timeout_ms: 1000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: Some(50 * MB),
             verify: dray_model::spec::Verification::State,
         };
-        let known =
-            PastCosts { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40), measured_for_task };
+        let known = PastCosts { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40) };
         let way = EstimateInputs { params, known, node_limit: Some(25 * MB) };
         let found = estimate(&report, 20 * MB, &way);
         let found = (found.precopy.ms(), found.freeze.ms(), found.bandwidth_bytes_per_second);
@@ -117,22 +109,17 @@ mod tests {
 
     #[test]
     fn precopy_freeze_covers_shared_memory_comparison() {
-        check(MigrationMode::Auto, TrackingEngine::WriteProtect, false, 4800, 50);
-        check(MigrationMode::PostCopy, TrackingEngine::SoftDirty, false, 4800, 50);
-    }
-
-    #[test]
-    fn own_measurement_includes_shared_memory() {
-        check(MigrationMode::PreCopy, TrackingEngine::WriteProtect, true, 4800, 40);
+        check(MigrationMode::Auto, TrackingEngine::WriteProtect, 4800, 42);
+        check(MigrationMode::PostCopy, TrackingEngine::SoftDirty, 4800, 42);
     }
 
     #[test]
     fn without_tracking_memory_is_sent_while_frozen() {
-        check(MigrationMode::Auto, TrackingEngine::None, false, 800, 1040);
+        check(MigrationMode::Auto, TrackingEngine::None, 800, 1040);
     }
 
     #[test]
     fn stop_and_copy_sends_nothing_before_freeze() {
-        check(MigrationMode::StopCopy, TrackingEngine::None, false, 0, 1240);
+        check(MigrationMode::StopCopy, TrackingEngine::None, 0, 1240);
     }
 }

@@ -1,7 +1,7 @@
 //! Runs a command in a task's container, and streams its input and output.
 //!
-//! A running command doesn't occupy a thread. If the client disconnects, the command is killed. When the
-//! command exits, the client gets all of its output. Background processes that it leaves behind are not
+//! A running command doesn't occupy a thread. If the client disconnects, or the task migrates, the command is
+//! killed. When the command exits, the client gets all of its output. Background processes that it leaves behind are not
 //! waited for, and their output is closed.
 
 use super::AgentService;
@@ -14,6 +14,7 @@ use container_runtime::{Exec, ExecError, ExecRequest as RuntimeExecRequest, Exec
 use dray_proto::v1::exec_request::Message;
 use dray_proto::v1::exec_response::Message as ResponseMessage;
 use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart};
+use futures::FutureExt as _;
 use futures::future::join_all;
 use rustix::termios::{Winsize, tcsetwinsize};
 use std::os::fd::{AsFd, OwnedFd};
@@ -44,8 +45,12 @@ pub(super) async fn exec(
     if chosen.task.paused {
         return Err(chosen.precondition_error("is paused; run `clusterctl unpause` first"));
     }
+    if agent.source.execs.has_expired(&chosen.task.instance()) {
+        return Err(chosen.precondition_error("is about to migrate; try again in a moment"));
+    }
     let container = chosen.running(&agent).await?;
-    let order = runtime_request(&start);
+    let (order, deadlines, id) =
+        (runtime_request(&start), agent.source.execs.clone(), chosen.task.instance());
     let begun = spawn_limited(move || container.exec(&agent.machine.runtime, &order)).await;
     let mut exec = begun.map_err(rpc::internal)?.map_err(refused)?;
     let stdio = exec.take_stdio().ok_or_else(|| Status::internal("exec session has no stdio"))?;
@@ -53,10 +58,21 @@ pub(super) async fn exec(
     let (ends, control) = (CommandIo::of(stdio, start.stdin)?, async_fd(exec.as_fd().try_clone_to_owned()?)?);
     let input = tokio::spawn(feed(requests, ends.input, ends.terminal));
     tokio::spawn(async move {
-        forward_until_exit(exec, &control, &ends.outputs, &responses).await;
+        let evicted = deadlines.expired(&id, |left| warn_of_migration(&responses, start.tty, left));
+        forward_until_exit(exec, (&control, &ends.outputs), &responses, evicted).await;
         input.abort();
     });
     Ok(receiver.into())
+}
+
+/// Tells a user at a terminal that the command will be ended. Other output may be data, and stays as it is.
+fn warn_of_migration(responses: &ResponseSender<ExecResponse>, is_terminal: bool, left: Duration) {
+    let text =
+        format!("\r\n[dray: the task is migrating; this session ends in {:.0} s]\r\n", left.as_secs_f32());
+    if is_terminal {
+        // If the client is too slow for the warning, it still gets the final error.
+        let _ = responses.try_send(Ok(ExecResponse { message: Some(ResponseMessage::Stdout(text.into())) }));
+    }
 }
 
 fn runtime_request(start: &ExecStart) -> RuntimeExecRequest {
@@ -115,20 +131,34 @@ fn nonblocking(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
 /// the command exits.
 async fn forward_until_exit(
     mut exec: Exec,
-    control: &AsyncFd<OwnedFd>,
-    outputs: &[Output],
+    (control, outputs): (&AsyncFd<OwnedFd>, &[Output]),
     responses: &ResponseSender<ExecResponse>,
+    evicted: impl Future<Output = ()>,
 ) {
     let pumps = join_all(outputs.iter().map(|output| pump(output, control, responses)));
+    // A command that has exited doesn't block a migration, however slowly its client reads.
+    let evicted = async {
+        evicted.await;
+        if control.readable().now_or_never().is_some() {
+            std::future::pending().await
+        }
+    };
     let has_ended = tokio::select! {
-        // Cancel-safe: output is dropped only if the client has disconnected.
+        // Cancel-safe: output is dropped only if the client has disconnected, or gets an error.
         _ = async { tokio::join!(pumps, control.readable()) } => true,
         () = responses.closed() => false,
+        () = evicted => false,
     };
     // Dropping `exec` kills the command if it is still running, and waits for its helper process.
-    let Ok(Some(ended)) = spawn_limited(move || has_ended.then(|| exec.wait())).await else { return };
-    let last = ended.map(|exit| ExecResponse { message: Some(ResponseMessage::ExitCode(exit.code)) });
-    let _ = responses.send(last.map_err(refused)).await;
+    let Ok(ended) = spawn_limited(move || has_ended.then(|| exec.wait())).await else { return };
+    let last = match ended {
+        Some(Ok(exit)) => Ok(ExecResponse { message: Some(ResponseMessage::ExitCode(exit.code)) }),
+        Some(Err(error)) => Err(refused(error)),
+        None => Err(Status::failed_precondition(
+            "the command was killed because its task is migrating to another node; run it again",
+        )),
+    };
+    let _ = responses.send(last).await;
 }
 
 /// Forwards an exec command's stdout or stderr to the client, until it closes or the command exits.

@@ -6,7 +6,7 @@ use crate::instance::TaskDemand;
 use crate::machine::Machine;
 use crate::probe::ProbeLocks;
 use crate::rpc;
-use crate::send::{DumpCandidate, MigrationSource};
+use crate::send::{DumpCandidate, EXEC_GRACE, MigrationSource};
 use anyhow::Result;
 use container_checkpoint::preflight::{Blocker, PreflightReport};
 use dray_model::NodeName;
@@ -43,14 +43,30 @@ pub(super) async fn preflight(
     let inspection = machine.blocking(move |machine| inspect(machine, &id, params)).await;
     drop(turn);
     let inspection = inspection.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
-    let mut findings: Vec<PreflightFinding> = inspection.blockers.iter().map(offer::blocker).collect();
+    let counts = &inspection.report.counts;
+    let long_freeze = source.history.check_freeze(&task, counts, params.predicted_freeze_limit_ms());
+    let mut findings: Vec<PreflightFinding> =
+        inspection.blockers.iter().chain(&long_freeze).map(finding).collect();
     findings.extend(offer::query_target(machine, &target, &request.target_address, &inspection).await);
     findings.extend(params.is_postcopy().then(|| postcopy_warning(params)));
-    let known = source.history.costs(&task, &target);
+    let known = source.history.costs(&task, counts, &target);
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
     let inputs = cost::EstimateInputs { params, known, node_limit };
     let estimate = cost::estimate(&inspection.report, inspection.demand.needs.disk_bytes, &inputs);
     Ok(PreflightResponse { findings, estimate: Some(estimate) })
+}
+
+fn finding(blocker: &Blocker) -> PreflightFinding {
+    let Some(timeout) = blocker.timeout() else { return offer::blocker(blocker) };
+    if blocker.is_exec() {
+        let message = format!(
+            "{blocker}; a migration ends `clusterctl exec` commands after {} s",
+            EXEC_GRACE.as_secs()
+        );
+        return offer::finding(Severity::Warning, "Entered", message);
+    }
+    let message = format!("{blocker}; a migration waits up to {} s for this to pass", timeout.as_secs());
+    PreflightFinding { message, ..offer::blocker(blocker) }
 }
 
 fn inspect(machine: &Machine, id: &InstanceId, params: MigrationParams) -> Result<Inspection> {

@@ -58,6 +58,7 @@ pub fn read_overrides(policy: wire::MigrationPolicy) -> Result<MigrationOverride
         Some(MigrationOverrides {
             mode: at.read("mode", policy.mode),
             downtime_budget: at.read("downtime_budget", policy.downtime_budget),
+            max_downtime: at.read("max_downtime", policy.max_downtime),
             timeout: at.read("timeout", policy.timeout),
             on_timeout: at.read("on_timeout", policy.on_timeout),
             bandwidth: at.read("bandwidth", policy.bandwidth),
@@ -114,6 +115,7 @@ structs! {
     MigrationPolicy {
         mode,
         downtime_budget = MigrationPolicy::default().downtime_budget,
+        max_downtime,
         timeout = MigrationPolicy::default().timeout,
         on_timeout,
         bandwidth,
@@ -179,7 +181,7 @@ structs! {
     Tmpfs { mount_path, size, }
     Ulimits { nofile, }
     IoLimits { read_bps, write_bps, read_iops, write_iops, }
-    SecurityContext { no_new_privileges, read_only_root_filesystem, capabilities, }
+    SecurityContext { no_new_privileges, read_only_root_filesystem, capabilities, allow_rseq, }
     Capabilities { add, drop, }
     NamespaceSpec { quota, }
     Quota { cpu, memory, disk, }

@@ -188,6 +188,9 @@ pub struct MigrationAssignment {
     pub peer_lost: bool,
     /// When the leader aborts or forces the migration, in Unix milliseconds on the leader's clock.
     pub deadline_ms: Option<u64>,
+    /// Whether the balancer started the migration. It then gives way to `exec` commands and other transient blockers.
+    #[serde(default)]
+    pub is_optional: bool,
 }
 
 /// Another node of the cluster.
@@ -397,6 +400,8 @@ pub struct TaskReport {
     /// When the task will be restarted, in Unix milliseconds. Zero if no restart is pending.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub retry_ms: u64,
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub migratability: crate::task::Migratability,
 }
 
 impl TaskReport {
@@ -415,6 +420,7 @@ impl TaskReport {
             paused: false,
             transfer_phase: TransferPhase::default(),
             retry_ms: 0,
+            migratability: Default::default(),
         }
     }
 }

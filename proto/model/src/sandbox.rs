@@ -49,6 +49,9 @@ pub struct SecurityContext {
     pub read_only_root_filesystem: bool,
     /// Changes to the default set of capabilities.
     pub capabilities: Capabilities,
+    /// Whether restartable sequences (rseq(2)) are available.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub allow_rseq: bool,
 }
 
 /// Changes to a container's default capabilities, by their names in capabilities(7).

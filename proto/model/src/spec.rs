@@ -592,6 +592,9 @@ pub struct MigrationPolicy {
     /// freeze time is below this budget.
     #[serde(with = "duration")]
     pub downtime_budget: Duration,
+    /// Hard limit on the freeze time; see [`crate::migration::MigrationParams::max_downtime_ms`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_downtime: Option<Duration>,
     /// Maximum time from when a migration leaves the queue until the task is frozen.
     #[serde(with = "duration")]
     pub timeout: Duration,
@@ -628,6 +631,7 @@ impl Default for MigrationPolicy {
         MigrationPolicy {
             mode: MigrationMode::default(),
             downtime_budget: Duration::from_millis(100),
+            max_downtime: None,
             // The task keeps running during pre-copy, so a long timeout is cheap. One minute would be too
             // short for large tasks: at 1 Gbit/s, 64 GiB take ten minutes.
             timeout: Duration::from_secs(600),
@@ -646,6 +650,8 @@ pub struct MigrationOverrides {
     pub mode: Option<MigrationMode>,
     /// Overrides the desired maximum freeze time; see [`MigrationPolicy::downtime_budget`].
     pub downtime_budget: Option<Duration>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_downtime: Option<Duration>,
     /// Overrides how long a migration may take until the task is frozen; see [`MigrationPolicy::timeout`].
     pub timeout: Option<Duration>,
     /// Overrides what happens when a migration times out; see [`MigrationPolicy::on_timeout`].
@@ -669,6 +675,7 @@ impl MigrationPolicy {
         MigrationPolicy {
             mode,
             downtime_budget: overrides.downtime_budget.unwrap_or(self.downtime_budget),
+            max_downtime: overrides.max_downtime.or(self.max_downtime),
             timeout: overrides.timeout.unwrap_or(self.timeout),
             on_timeout: overrides.on_timeout.unwrap_or(self.on_timeout),
             bandwidth: overrides.bandwidth.or(self.bandwidth),

@@ -110,6 +110,20 @@ pub struct TaskStatus {
     /// pending.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub retry_ms: u64,
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub migratability: Migratability,
+}
+
+/// The result of the periodic preflight check of a running task's processes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Migratability {
+    /// The task isn't running, or hasn't been checked yet.
+    #[default]
+    Unknown,
+    /// Nothing blocks a migration, except perhaps something that passes by itself.
+    Migratable,
+    /// The message names the process, the blocker and the remedy.
+    Blocked(String),
 }
 
 /// How a migration or a checkpoint currently affects a running task. For display only; no decision depends on

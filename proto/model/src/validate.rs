@@ -196,6 +196,11 @@ fn check_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
     let [budget, timeout] = [policy.downtime_budget, policy.timeout].map(format_duration);
     let problem = format!("{budget} must be less than the timeout ({timeout})");
     found.check(policy.downtime_budget < policy.timeout, "downtimeBudget", problem);
+    if let Some(limit) = policy.max_downtime {
+        found.check_duration("maxDowntime", limit, Duration::from_millis(1)..=DAY);
+        let problem = format!("{} must not be less than downtimeBudget ({budget})", format_duration(limit));
+        found.check(limit >= policy.downtime_budget, "maxDowntime", problem);
+    }
     if let Some(bandwidth) = policy.bandwidth.filter(|bandwidth| bandwidth.0 < BANDWIDTH_MIN) {
         found.add("bandwidth", format!("{bandwidth} per second is too low: must be at least 1Mi"));
     }

@@ -12,6 +12,7 @@ use dray_model::multi_container::CONTAINERS_MAX;
 use dray_model::secret::SecretRef;
 use dray_model::spec::{Egress, NetworkPolicy};
 use dray_model::task::ContainerStatus;
+use dray_model::task::Migratability;
 use dray_model::{ClusterId, LogPosition, Template, VolumeDir};
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -380,6 +381,9 @@ impl TryFrom<internal::AssignmentDiff> for AssignmentDiff {
     }
 }
 
+/// Limits what a task's file names, or a compromised node, can add to the replicated state.
+const BLOCKER_CHARS_MAX: usize = 1000;
+
 impl From<TaskReport> for internal::TaskReport {
     fn from(r: TaskReport) -> Self {
         internal::TaskReport {
@@ -395,6 +399,11 @@ impl From<TaskReport> for internal::TaskReport {
             paused: r.paused,
             unready: r.unready,
             containers: r.containers.into_iter().map(Into::into).collect(),
+            migration_blocker: match r.migratability {
+                Migratability::Unknown => None,
+                Migratability::Migratable => Some(String::new()),
+                Migratability::Blocked(blocker) => Some(blocker),
+            },
         }
     }
 }
@@ -415,6 +424,11 @@ impl TryFrom<internal::TaskReport> for TaskReport {
             paused: r.paused,
             unready: r.unready,
             containers: each(r.containers.into_iter().take(CONTAINERS_MAX).collect())?,
+            migratability: match r.migration_blocker {
+                None => Migratability::Unknown,
+                Some(blocker) if blocker.is_empty() => Migratability::Migratable,
+                Some(blocker) => Migratability::Blocked(blocker.chars().take(BLOCKER_CHARS_MAX).collect()),
+            },
         })
     }
 }

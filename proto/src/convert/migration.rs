@@ -15,6 +15,7 @@ impl From<MigrationParams> for wire::MigrationParams {
             mode: wire::MigrationMode::from(params.mode).into(),
             engine: wire::TrackingEngine::from(params.engine).into(),
             downtime_budget: from_ms(params.downtime_budget_ms),
+            max_downtime: params.max_downtime_ms.and_then(from_ms),
             timeout: from_ms(params.timeout_ms),
             on_timeout: wire::OnTimeout::from(params.on_timeout).into(),
             bandwidth_bytes_per_second: params.bandwidth_bytes_per_s.unwrap_or_default(),
@@ -30,6 +31,7 @@ impl TryFrom<wire::MigrationParams> for MigrationParams {
             mode: enumerated::<wire::MigrationMode, _>(params.mode, "params.mode")?,
             engine: enumerated::<wire::TrackingEngine, _>(params.engine, "params.engine")?,
             downtime_budget_ms: params.downtime_budget.ms(),
+            max_downtime_ms: if_set(params.max_downtime.ms()),
             timeout_ms: params.timeout.ms(),
             on_timeout: enumerated::<wire::OnTimeout, _>(params.on_timeout, "params.on_timeout")?,
             bandwidth_bytes_per_s: if_set(params.bandwidth_bytes_per_second),
@@ -51,6 +53,7 @@ impl From<MigrationAssignment> for internal::MigrationAssignment {
             freeze: internal::FreezeTrigger::from(m.freeze).into(),
             peer_lost: m.peer_lost,
             deadline_ms: m.deadline_ms.unwrap_or_default(),
+            is_optional: m.is_optional,
         }
     }
 }
@@ -69,6 +72,7 @@ impl TryFrom<internal::MigrationAssignment> for MigrationAssignment {
             freeze: enumerated::<internal::FreezeTrigger, _>(m.freeze, "freeze")?,
             peer_lost: m.peer_lost,
             deadline_ms: if_set(m.deadline_ms),
+            is_optional: m.is_optional,
         })
     }
 }

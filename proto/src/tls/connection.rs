@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
@@ -17,14 +17,14 @@ pub type PeerCertificate = Result<Arc<Certificate>, PeerError>;
 
 /// An established TLS connection.
 pub struct Connection {
-    stream: TlsStream<TcpStream>,
+    stream: TlsStream<BufReader<TcpStream>>,
     peer: PeerCertificate,
     /// `None` once the peer is distrusted.
     distrust: Option<Pin<Box<dyn Future<Output = rustls::Error> + Send + Sync>>>,
 }
 
 impl Connection {
-    pub(crate) fn new(stream: TlsStream<TcpStream>, changes: TrustChanges) -> Connection {
+    pub(crate) fn new(stream: TlsStream<BufReader<TcpStream>>, changes: TrustChanges) -> Connection {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let peer = Certificate::first_of(&chain).map(Arc::new);
         Connection { stream, peer, distrust: Some(Box::pin(changes.distrust(chain))) }
@@ -36,11 +36,14 @@ impl Connection {
 
     /// Fails only if the peer has already disconnected.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        self.stream.get_ref().0.peer_addr()
+        self.stream.get_ref().0.get_ref().peer_addr()
     }
 
     /// Returns the stream unless the peer is distrusted, and wakes the task when that changes.
-    fn trusted(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
+    fn trusted(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> io::Result<Pin<&mut TlsStream<BufReader<TcpStream>>>> {
         match self.distrust.as_mut().map(|distrust| distrust.as_mut().poll(context)) {
             Some(Poll::Pending) => return Ok(Pin::new(&mut self.stream)),
             Some(Poll::Ready(error)) => {

@@ -225,6 +225,8 @@ fn migration_assignment(
         freeze: freeze(state, migration),
         peer_lost: peer.liveness == Liveness::Lost,
         deadline_ms: migration.deadline_ms,
+        is_optional: crate::state::MigrationTrigger::of(migration)
+            == crate::state::MigrationTrigger::Balancer,
     })
 }
 

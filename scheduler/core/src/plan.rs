@@ -32,8 +32,6 @@ use std::sync::Arc;
 pub struct PlannerConfig {
     /// Maximum number of commands that one reconciliation pass may produce.
     pub steps_max: usize,
-    /// Maximum number of concurrent migrations for one node's drain.
-    pub migrations_per_drain: usize,
     /// Maximum number of concurrent migrations across all drains.
     pub drain_migrations_max: usize,
     /// Maximum number of concurrent migrations per node, as source or target. Further migrations are queued.
@@ -59,8 +57,7 @@ impl Default for PlannerConfig {
     fn default() -> PlannerConfig {
         PlannerConfig {
             steps_max: 1000,
-            migrations_per_drain: 1,
-            drain_migrations_max: 4,
+            drain_migrations_max: 16,
             migrations_per_node: 2,
             node_migration_limits: BTreeMap::new(),
             migrations_per_link: None,
@@ -77,9 +74,9 @@ impl PlannerConfig {
     fn limit(&self, state: &State, scope: LimitScope<'_>) -> u32 {
         match scope {
             LimitScope::Node(node) => {
-                let deadline = state.node(node).and_then(|node| node.drain_deadline);
+                let draining = state.node(node).filter(|node| node.draining);
                 let default =
-                    self.migrations_per_node.max(deadline.map_or(0, |_| drain::DEADLINE_MIGRATIONS.into()));
+                    self.migrations_per_node.max(draining.map_or(0, |_| drain::MIGRATIONS_PER_DRAIN.into()));
                 self.node_migration_limits.get(node).copied().unwrap_or(default)
             }
             LimitScope::Link(..) => self.migrations_per_link.unwrap_or(u32::MAX),

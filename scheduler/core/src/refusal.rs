@@ -136,6 +136,9 @@ pub enum Refusal {
     Stopping { task: TaskId },
     #[error("task {task} can't be migrated: its workload is a daemon or sets `migration: {{mode: never}}`")]
     NotMigratable { task: TaskId },
+    /// The node's periodic preflight check has found a blocker.
+    #[error("task {task} can't be migrated: {blocker}")]
+    Blocked { task: TaskId, blocker: String },
     /// A drain has used up its attempts to migrate the task.
     #[error(
         "gave up after {tries} failed migrations (last error: {failure}); retry with `clusterctl migrate {task}`, or run \

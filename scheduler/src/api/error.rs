@@ -73,6 +73,7 @@ fn reason(refusal: &Refusal) -> Reason {
         R::Paused { .. } => Reason::TaskPaused,
         R::AlreadyMigrating { .. } | R::BeingCheckpointed { .. } => Reason::TaskBusy,
         R::NotMigratable { .. }
+        | R::Blocked { .. }
         | R::SourceUnfit { .. }
         | R::CannotCheckpoint { .. }
         | R::DrainRetriesExhausted { .. }

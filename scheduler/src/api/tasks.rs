@@ -77,7 +77,7 @@ impl Kind for wire::Task {
             (none, Some(image)) if none.is_empty() => format!("waiting for image {}", image.reference),
             (message, _) => message,
         };
-        let mut conditions = conditions::of_task(task);
+        let mut conditions = conditions::of_task(state, task);
         for pending in conditions.iter_mut().filter(|one| one.kind == READY && !one.status && !one.failed) {
             pending.message.clone_from(&message);
         }

@@ -104,7 +104,7 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
         })
         .add(
             "dray_task_migratable",
-            "Whether the running task's manifest and node allow a live migration",
+            "Whether the running task's manifest, node and processes allow a live migration",
             |task| (task.observed.phase == TaskPhase::Running).then(|| can_migrate(state, task)),
         )
         .add(

@@ -100,6 +100,8 @@ pub struct Migration {
     pub steps: Vec<MigrationStep>,
     /// Total bytes sent from source to target.
     pub bytes: u64,
+    #[serde(default)]
+    pub sent: SentBytes,
     /// Memory size of the task's processes.
     pub memory_bytes: u64,
     /// Freeze time: from the freeze on the source to the resume on the target.
@@ -203,6 +205,13 @@ pub struct PreCopyRound {
     /// Duration of the round.
     #[serde(rename = "duration", default, deserialize_with = "micros")]
     pub took_us: u64,
+}
+
+/// What a migration has sent.
+#[derive(Debug, Clone, Default, Deserialize)]
+pub struct SentBytes {
+    /// CRIU's images.
+    pub checkpoint: u64,
 }
 
 /// When a migration entered a phase.

@@ -8,21 +8,21 @@
 //! mappings that differ only in offset different upper 32 bits. Post-restore verification compares the
 //! offsets, in case a later CRIU behaves differently.
 
-use crate::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
+use crate::wire::{self, MalformedMessage, RawMessage};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::Path;
-use std::{fs, io};
 
-use crate::image::{ImagePatchError, MAGIC_BYTES, images_named};
+use crate::image::{ImagePatchError, MAGIC_BYTES, images_named, read_bounded};
 use dray_linux::error::OsContext;
 
 // Field numbers and flags from CRIU's `mm.proto` and `vma.proto`.
-const MAPPINGS: u32 = 14;
+pub(crate) const MAPPINGS: u32 = 14;
 const START: u32 = 1;
 const END: u32 = 2;
 const OFFSET: u32 = 3;
-const FILE_ID: u32 = 4;
-const STATUS: u32 = 7;
+pub(crate) const FILE_ID: u32 = 4;
+pub(crate) const STATUS: u32 = 7;
 const IS_PRIVATE_FILE: u64 = 1 << 6;
 
 /// Start address, end address and CRIU file ID of a memory mapping.
@@ -57,15 +57,6 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
         fs::write(path, image).path_context("write CRIU image", path)?;
     }
     Ok(())
-}
-
-/// Reads a CRIU image file with a size limit. Validation checks the sizes only of images that belong to the
-/// dumped process tree, and the migration's source node may send others.
-fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
-    if fs::metadata(path)?.len() >= IMAGE_BYTES_MAX {
-        return Err(io::ErrorKind::FileTooLarge.into());
-    }
-    fs::read(path)
 }
 
 fn collect(image: &[u8], offsets: &mut Offsets) -> Result<(), MalformedMessage> {

@@ -21,7 +21,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::wire::{join_body, split_body};
+use crate::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage, join_body, split_body};
 use dray_linux::error::{OsContext, OsError};
 use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -200,12 +200,36 @@ fn shift(map: &mut [Extent], base: u32) -> Option<()> {
     Some(())
 }
 
+/// Reads a CRIU image file with a size limit. Validation checks the sizes only of images that belong to the
+/// dumped process tree, and the migration's source node may send others.
+pub(crate) fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
+    if fs::metadata(path)?.len() >= IMAGE_BYTES_MAX {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    fs::read(path)
+}
+
+/// Applies `edit` to the entries of a CRIU image file, and writes it back if they changed.
+pub(crate) fn edit_entries(
+    path: &Path,
+    edit: impl FnOnce(&mut Vec<RawMessage<'_>>) -> Result<(), MalformedMessage>,
+) -> Result<(), ImagePatchError> {
+    patch(path, |image| {
+        let (magic, body) = image.split_at_checked(MAGIC_BYTES).ok_or("truncated header")?;
+        let edited = wire::entries(body)
+            .collect::<Result<Vec<_>, _>>()
+            .and_then(|mut all| edit(&mut all).map(|()| all));
+        *image = [magic, &wire::encode_body(&edited.map_err(|_| "malformed entry")?)].concat();
+        Ok(())
+    })
+}
+
 /// Applies `edit` to a CRIU image file and writes it back if the contents changed.
 fn patch(
     path: &Path,
     edit: impl FnOnce(&mut Vec<u8>) -> Result<(), &'static str>,
 ) -> Result<(), ImagePatchError> {
-    let before = fs::read(path).path_context("read CRIU image", path)?;
+    let before = read_bounded(path).path_context("read CRIU image", path)?;
     let mut image = before.clone();
     edit(&mut image).map_err(|reason| ImagePatchError::Malformed { path: path.to_owned(), reason })?;
     if image == before { Ok(()) } else { Ok(fs::write(path, image).path_context("write CRIU image", path)?) }

@@ -13,11 +13,13 @@ pub mod jail;
 pub mod join;
 pub mod launch;
 pub mod log;
+pub mod memfds;
 mod namespaces;
 pub mod rpc;
 pub mod session;
 mod sys;
 pub mod wire;
+pub mod zombies;
 
 pub use breakpoints::FastBreakpoints;
 pub use cache::{KernelCache, KernelCacheError};

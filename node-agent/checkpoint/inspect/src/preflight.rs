@@ -7,6 +7,7 @@
 //!
 //! - [`PreflightReport`], [`Blocker`]: the result of the checks
 //! - [`quick_inspect`], [`confirm_blockers`], [`inspect_frozen`]: rechecks for blockers that appeared during pre-copy
+//! - [`inspect_passively`]: the periodic check of a container that nobody is migrating
 //! - [`TargetRequirements`], [`TargetCapacity`]: what the container requires and what the target node has available
 //! - [`cpu`]: the CPU features that applications may depend on
 //! - [`diag`]: unaccepted connections, which must be checked again once the container is frozen
@@ -17,6 +18,7 @@ pub mod deferred;
 pub mod diag;
 mod evaluate;
 pub mod facts;
+mod freeze_time;
 mod frozen;
 mod multi_container;
 mod report;
@@ -33,10 +35,14 @@ use thiserror::Error;
 
 use checkpoint_process::freezer::{Freezer, FreezerError};
 use diag::AcceptQueue;
-use facts::{ContainerFacts, ProcessFacts};
+use facts::{ContainerFacts, ProcessFacts, SocketAccess};
+pub use freeze_time::ObjectCounts;
 pub use frozen::inspect_frozen;
 pub use multi_container::{find_shared_open_file, have_unix_connection};
-pub use report::{Blocker, Name, PreflightReport, ProcessCondition, TargetResource, UnsupportedObject};
+pub use report::{
+    Blocker, Name, PreflightReport, ProcessCondition, TRANSIENT_BLOCKER_TIMEOUT, TargetResource,
+    UnsupportedObject, summarize,
+};
 pub use target::{TargetCapacity, TargetRequirements, free_bytes};
 
 /// Number of consecutive scans of a container that must find a migration blocker before it is reported.
@@ -72,7 +78,7 @@ pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Prefl
         if let Some(report) = check_exited_main_thread(freezer)? {
             return Ok(report);
         }
-        let mut facts = gather(init, freezer)?;
+        let mut facts = gather(init, freezer, SocketAccess::Duplicate)?;
         add_slow_facts(&mut facts, freezer).map_err(|cause| PreflightError::Init { init, cause })?;
         Ok(report(&facts, mounts))
     })
@@ -89,7 +95,30 @@ pub fn quick_inspect(
     freezer: &Freezer,
     mounts: &[PathBuf],
 ) -> Result<PreflightReport, PreflightError> {
-    check_exited_main_thread(freezer)?.map_or_else(|| Ok(report(&gather(init, freezer)?, mounts)), Ok)
+    scan_once(init, freezer, mounts, SocketAccess::Duplicate)
+}
+
+/// Like [`quick_inspect`], but without duplicating the container's sockets, so it misses the blockers that only their
+/// options show. A socket that the application closes while a duplicate exists stays in its epoll sets.
+///
+/// # Errors
+/// Fails if the container has exited or can't be inspected.
+pub fn inspect_passively(
+    init: i32,
+    freezer: &Freezer,
+    mounts: &[PathBuf],
+) -> Result<PreflightReport, PreflightError> {
+    scan_once(init, freezer, mounts, SocketAccess::ByName)
+}
+
+fn scan_once(
+    init: i32,
+    freezer: &Freezer,
+    mounts: &[PathBuf],
+    sockets: SocketAccess,
+) -> Result<PreflightReport, PreflightError> {
+    check_exited_main_thread(freezer)?
+        .map_or_else(|| Ok(report(&gather(init, freezer, sockets)?, mounts)), Ok)
 }
 
 fn check_exited_main_thread(freezer: &Freezer) -> Result<Option<PreflightReport>, PreflightError> {
@@ -132,14 +161,18 @@ fn scan_repeatedly(
 fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
     let sum = |of: fn(&ProcessFacts) -> u64| facts.processes.iter().map(of).sum();
     let mut blockers = evaluate::find_blockers(facts, mounts);
-    blockers.extend(zombies::unrestorable(facts.processes.iter().map(|process| process.pid)));
+    let living = || facts.processes.iter().map(|process| process.pid);
+    let zombies = zombies::children_of(living());
+    blockers.extend(zombies::unrestorable(&zombies, living()));
     blockers.extend(terminal_blockers(&facts.processes));
     let descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
+    let mapped_bytes = sum(|process| process.memory.anon_shared_bytes);
+    let unmapped_bytes = evaluate::shared_memory_bytes(&facts.processes).saturating_sub(mapped_bytes);
     PreflightReport {
         blockers,
-        processes: facts.processes.len(),
-        resident_bytes: sum(|process| process.memory.total()),
-        shared_bytes: sum(|process| process.memory.anon_shared_bytes),
+        counts: ObjectCounts { zombies: zombies.len() as u64, ..evaluate::count_objects(facts) },
+        resident_bytes: sum(|process| process.memory.total()) + unmapped_bytes,
+        shared_bytes: mapped_bytes + unmapped_bytes,
         huge_bytes: sum(|process| process.huge_bytes),
         ghost_bytes: evaluate::ghost_bytes(&facts.processes),
         bits32: facts.processes.iter().find(|process| process.bits32).map(|process| process.name.clone()),
@@ -156,14 +189,15 @@ fn terminal_blockers(processes: &[ProcessFacts]) -> Vec<Blocker> {
     blockers.into_iter().map(|(process, cause)| Blocker::Terminal { process, cause }).collect()
 }
 
-fn gather(init: i32, freezer: &Freezer) -> Result<ContainerFacts, PreflightError> {
+fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess) -> Result<ContainerFacts, PreflightError> {
     let failed = |cause| PreflightError::Init { init, cause };
     let pids = freezer.pids()?;
     let mut budget = facts::MemoryBudget::default();
-    let first = facts::process(init, &mut budget).map_err(failed)?;
+    let first = facts::process(init, sockets, &mut budget).map_err(failed)?;
     // Skip processes that have exited since they were listed.
-    let process =
-        |pid: &i32| if *pid == init { Some(first.clone()) } else { facts::process(*pid, &mut budget).ok() };
+    let process = |pid: &i32| {
+        if *pid == init { Some(first.clone()) } else { facts::process(*pid, sockets, &mut budget).ok() }
+    };
     let processes = pids.iter().filter_map(process).collect();
     budget.check().map_err(failed)?;
     Ok(ContainerFacts {
@@ -173,6 +207,7 @@ fn gather(init: i32, freezer: &Freezer) -> Result<ContainerFacts, PreflightError
         sharing: vfork::sharing_permanently(&pids),
         mounts: facts::mounts(init).map_err(failed)?,
         unix: diag::unix_sockets(init).map_err(failed)?,
+        multicast_groups: facts::multicast_groups(init),
         half_open: BTreeSet::new(),
         closed_peer_inodes: BTreeSet::new(),
         waiting: Vec::new(),

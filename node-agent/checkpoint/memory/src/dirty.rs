@@ -7,7 +7,7 @@
 //!
 //! Scans cover private anonymous memory, including stacks and heaps, and anonymous shared memory
 //! ([`shared`]). In a migration ([`DirtyPageTracker::with_files`]) they also cover copy-on-write pages in private file
-//! mappings. Dray transfers this memory itself and excludes it from the CRIU dump ([`crate::exclude`]). CRIU
+//! mappings, and large [`memfds`]. Dray transfers this memory itself and excludes it from the CRIU dump ([`crate::exclude`]). CRIU
 //! dumps the rest, such as huge pages.
 //!
 //! **A page counts as dirty unless it is known to be clean.** The kernel tracks writes for each registered
@@ -34,8 +34,10 @@ use dray_linux::error::OsError;
 mod direct;
 mod engine;
 mod entries;
+mod file_checksums;
 mod frames;
 pub mod maps;
+mod memfds;
 mod page_checksums;
 mod pagemap;
 pub mod process;
@@ -76,12 +78,13 @@ pub enum TrackingEngine {
 pub struct DirtyPageTracker {
     engine: TrackingEngine,
     freezer: Freezer,
-    /// Whether copy-on-write pages in private file mappings are tracked.
+    /// Whether memfds, and copy-on-write pages in private file mappings, are tracked.
     with_files: bool,
     tracked: BTreeMap<i32, tracked::TrackedProcess>,
     /// Container PIDs of the processes that have exited since the last completed dirty-page scan.
     exited: Vec<u32>,
     shared: shared::SharedMemory,
+    memfds: memfds::Memfds,
 }
 
 /// The result of a dirty-page scan of one container.
@@ -92,6 +95,8 @@ pub struct MemoryScan {
     /// Container PIDs of processes from the previous dirty-page scan whose memory Dray no longer transfers,
     /// usually because they exited.
     pub exited: Vec<u32>,
+    /// The memfds that Dray transfers itself. [`DirtyPageTracker::compare`] fills this in.
+    pub memfds: Vec<MemfdScan>,
     /// Time spent comparing shared memory to find its changed pages. The final scan takes equally long for
     /// this while the container is frozen.
     pub compare_time: Duration,
@@ -117,11 +122,27 @@ pub struct ProcessScan {
     pub written: Ranges,
 }
 
+/// The result of comparing a memfd with the target's copy. Pages are addressed by their offset in the file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemfdScan {
+    /// Takes the place of a container PID; see [`crate::pages::FIRST_MEMFD_NUMBER`].
+    pub number: u32,
+    pub inode: u64,
+    /// The argument of memfd_create(2).
+    pub name: Vec<u8>,
+    /// Whether no earlier scan has reported the memfd.
+    pub fresh: bool,
+    pub present: Ranges,
+    pub written: Ranges,
+}
+
 /// An error from a dirty-page scan.
 #[derive(Debug, Error)]
 pub enum ScanError {
     #[error("failed to list the container's processes")]
     List(#[source] FreezerError),
+    #[error("failed to compare a memfd")]
+    Memfd(#[source] io::Error),
     /// The memory of a frozen process can't be scanned.
     #[error("failed to scan the memory of process {pid}")]
     Process {

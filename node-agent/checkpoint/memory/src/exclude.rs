@@ -35,5 +35,30 @@ mod supervisor;
 
 pub use supervisor::exclude_memory;
 
-/// The memory ranges to exclude from CRIU's dump, keyed by host PID.
-pub type ExcludedMemory = BTreeMap<i32, Ranges>;
+/// The memory to exclude from CRIU's dump.
+#[derive(Debug, Clone, Default)]
+pub struct ExcludedMemory {
+    /// Address ranges, by host PID.
+    pub processes: BTreeMap<i32, Ranges>,
+    /// Inodes of whole memfds.
+    pub memfds: Vec<u64>,
+}
+
+impl ExcludedMemory {
+    /// Excludes nothing.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.processes.is_empty() && self.memfds.is_empty()
+    }
+}
+
+impl FromIterator<(i32, Ranges)> for ExcludedMemory {
+    fn from_iter<I: IntoIterator<Item = (i32, Ranges)>>(processes: I) -> Self {
+        Self { processes: processes.into_iter().collect(), memfds: Vec::new() }
+    }
+}

@@ -12,10 +12,12 @@
 //! In a post-copy migration, pages may be *missing*: they have slots in the store, but their content arrives
 //! while the pager is already running.
 //!
-//! Pages are identified by container PID and address. The store doesn't interpret their content.
+//! Pages are identified by container PID and address, or by the number of a memfd and their offset in it. The store
+//! doesn't interpret their content.
 
 mod backing;
 mod extents;
+mod memfd;
 mod sealed;
 mod slots;
 
@@ -30,11 +32,17 @@ use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 use backing::Backing;
 use dray_linux::error::{OsContext, OsError};
 pub use extents::{Extent, Extents};
+pub use memfd::{IncomingMemfd, ReceivedMemfd};
 pub use sealed::{ProcessPages, SealedStore, UnsealError, UnsealedStore};
 use slots::{Slot, SlotAllocator};
 
 /// The end of the user address space (x86-64 with 4-level page tables).
 const ADDRESS_END: u64 = 1 << 47;
+
+/// The lowest number that stands for a memfd instead of a process. PIDs have at most 22 bits.
+pub const FIRST_MEMFD_NUMBER: u32 = 1 << 23;
+/// Maximum number of a container's memfds that are pre-copied as files.
+pub const MEMFDS_MAX: usize = 16;
 
 /// Maximum number of processes whose memory pages one page store can hold.
 const PROCESSES_MAX: usize = 1 << 16;
@@ -50,6 +58,7 @@ pub struct PageStore {
     backing: Backing,
     slots: SlotAllocator,
     processes: BTreeMap<u32, StoredProcess>,
+    memfds: BTreeMap<u32, IncomingMemfd>,
     /// Total number of ranges excluded from the CRIU dump, over all processes.
     excluded_count: usize,
 }
@@ -79,6 +88,8 @@ pub enum PageStoreError {
     Write(#[source] io::Error),
     #[error("received memory pages for more than the limit of {PROCESSES_MAX} processes")]
     Processes,
+    #[error("received more than the limit of {MEMFDS_MAX} memfds")]
+    Memfds,
     #[error("memory excluded from the CRIU dump exceeds the limit of {EXCLUDED_RANGES_MAX} ranges")]
     Ranges,
     /// A received page lies outside the address ranges that were excluded from the CRIU dump
@@ -101,7 +112,20 @@ impl PageStore {
         let backing = Backing::new(memory_bytes / PAGE_BYTES * PAGE_BYTES)
             .context("create the store for received memory pages")?;
         let (spill_dir, slots) = (spill_dir.to_owned(), SlotAllocator::default());
-        Ok(Self { spill_dir, backing, slots, processes: BTreeMap::new(), excluded_count: 0 })
+        Ok(Self {
+            spill_dir,
+            backing,
+            slots,
+            processes: BTreeMap::new(),
+            memfds: BTreeMap::new(),
+            excluded_count: 0,
+        })
+    }
+
+    /// Makes the pages of `number` go into a memfd.
+    pub fn add_memfd(&mut self, number: u32, memfd: IncomingMemfd) -> Result<(), PageStoreError> {
+        self.memfds.insert(number, memfd);
+        if self.memfds.len() <= MEMFDS_MAX { Ok(()) } else { Err(PageStoreError::Memfds) }
     }
 
     /// Fails if adding `process` would exceed [`PROCESSES_MAX`].
@@ -116,6 +140,9 @@ impl PageStore {
     /// Fails if the range isn't page-aligned, or the store runs out of space.
     pub fn write(&mut self, process: u32, address: u64, pages: &[u8]) -> Result<(), PageStoreError> {
         let span = pages_at(address, pages.len())?;
+        if let Some(memfd) = self.memfds.get_mut(&process) {
+            return memfd.write(span, pages).map_err(PageStoreError::Write);
+        }
         self.check_process_limit(process)?;
         let StoredProcess { pages: stored, missing: awaited, .. } =
             self.processes.entry(process).or_default();
@@ -140,7 +167,7 @@ impl PageStore {
     /// restore (post-copy).
     pub fn mark_missing(&mut self, process: u32, pages: &Ranges) -> Result<(), PageStoreError> {
         self.check_process_limit(process)?;
-        self.drop_pages(process, pages);
+        self.drop_pages(process, pages)?;
         let stored = self.processes.entry(process).or_default();
         for span in pages.iter() {
             let slots = self.slots.allocate(span.bytes());
@@ -151,16 +178,21 @@ impl PageStore {
     }
 
     /// Discards `pages` of `process` from the page store. Pages that aren't stored are ignored.
-    pub fn drop_pages(&mut self, process: u32, pages: &Ranges) {
-        let Some(stored) = self.processes.get_mut(&process) else { return };
+    pub fn drop_pages(&mut self, process: u32, pages: &Ranges) -> Result<(), PageStoreError> {
+        if let Some(memfd) = self.memfds.get_mut(&process) {
+            return memfd.drop_pages(pages).map_err(PageStoreError::Write);
+        }
+        let Some(stored) = self.processes.get_mut(&process) else { return Ok(()) };
         stored.missing = stored.missing.subtract(pages);
         for extent in pages.iter().flat_map(|span| stored.pages.remove(span)).collect::<Vec<_>>() {
             self.slots.release(slot_of(extent));
         }
+        Ok(())
     }
 
     /// Discards all memory pages stored for `process`.
     pub fn remove_process(&mut self, process: u32) {
+        self.memfds.remove(&process);
         let Some(stored) = self.processes.remove(&process) else { return };
         self.excluded_count -= stored.excluded.iter().len();
         stored.pages.iter().for_each(|extent| self.slots.release(slot_of(extent)));
@@ -182,7 +214,7 @@ impl PageStore {
     /// Returns the total size of the stored pages.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.slots.used()
+        self.slots.used() + self.memfds.values().map(IncomingMemfd::bytes).sum::<u64>()
     }
 
     /// Returns the container PIDs of the processes in the page store.
@@ -204,7 +236,8 @@ impl PageStore {
         }
         // Truncate unused space at the end, so that reading from it fails.
         self.backing.truncate(self.slots.end()).map_err(PageStoreError::Write)?;
-        SealedStore::new(self.backing, &self.processes).map_err(PageStoreError::Write)
+        let memfds = self.memfds.into_values().map(IncomingMemfd::finish).collect();
+        SealedStore::new(self.backing, &self.processes, memfds).map_err(PageStoreError::Write)
     }
 }
 
@@ -277,7 +310,7 @@ mod tests {
             }
             StoreOp::Drop { process, page, pages } => {
                 let span = Span { start: page * PAGE_BYTES, end: (page + pages) * PAGE_BYTES };
-                store.drop_pages(process, &Ranges::from_iter([span]));
+                store.drop_pages(process, &Ranges::from_iter([span])).unwrap();
                 model.retain(|(of, at), _| *of != process || !(page..page + pages).contains(at));
             }
             StoreOp::Forget { process } => {

@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 pub mod fork;
+pub mod mapped;
 pub mod notify;
 pub mod pagemap;
 pub mod process;

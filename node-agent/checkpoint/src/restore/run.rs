@@ -25,6 +25,7 @@ use dray_linux::error::OsContext;
 pub(super) struct RestoreInputs {
     /// The file locks that the container's processes held when they were dumped.
     pub(super) locks: Vec<HeldLock>,
+    pub(super) seals: super::memfds::PendingSeals,
     pub(super) terminals: terminals::TerminalRestorer,
     pub(super) added_restrictions: BTreeSet<AddedRestriction>,
 }
@@ -120,6 +121,10 @@ impl<'a> RestoreRun<'a> {
             }
             CriuEvent::PostRestore => {
                 self.reacquire_locks()?;
+                std::mem::take(&mut self.inputs.seals)
+                    .add()
+                    .context("seal a memfd")
+                    .map_err(|error| refusal(&error))?;
                 self.load_expected()?;
                 let post_restore_time = self.lap();
                 self.phases.restore += post_restore_time;

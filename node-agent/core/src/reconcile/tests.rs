@@ -52,6 +52,7 @@ fn migration(side: Side, phase: MigrationPhase) -> MigrationAssignment {
             mode: MigrationMode::Auto,
             engine: TrackingEngine::None,
             downtime_budget_ms: 100,
+            max_downtime_ms: None,
             timeout_ms: 60_000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,
@@ -59,6 +60,7 @@ fn migration(side: Side, phase: MigrationPhase) -> MigrationAssignment {
         },
         freeze: FreezeTrigger::WhenReady,
         peer_lost: false,
+        is_optional: false,
         deadline_ms: None,
     }
 }

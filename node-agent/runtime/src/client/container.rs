@@ -139,16 +139,18 @@ impl Container {
     /// # Errors
     /// The shim rejects the request unless the container was created by [`super::Runtime::prepare_restore`].
     pub fn restore(&self) -> Result<ShimState, RequestError> {
-        self.request(&ShimRequest::Restore)
+        self.request(&ShimRequest::Restore { memfds: Vec::new() })
     }
 
     /// Like [`Container::restore`], but also supplies memory pages that are not in the CRIU images. The
     /// container may run before all pages are loaded. [`ShimState::loading_pages`] is set until
     /// [`crate::ShimEvent::PagesLoaded`] reports completion.
-    pub fn restore_with(&self, memory: SealedStore) -> Result<ShimState, RequestError> {
+    pub fn restore_with(&self, mut memory: SealedStore) -> Result<ShimState, RequestError> {
+        let (memfds, files): (_, Vec<_>) =
+            memory.memfds.drain(..).map(|memfd| (memfd.inode, memfd.file)).unzip();
         let fds = memory.into_fds();
-        let fds: Vec<BorrowedFd<'_>> = fds.iter().map(AsFd::as_fd).collect();
-        self.request_with(&ShimRequest::Restore, &fds)
+        let fds: Vec<BorrowedFd<'_>> = fds.iter().chain(&files).map(AsFd::as_fd).collect();
+        self.request_with(&ShimRequest::Restore { memfds }, &fds)
     }
 
     /// Opens a connection on which the container's pager (userfaultfd handler) requests the memory pages that

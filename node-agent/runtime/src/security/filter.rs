@@ -1,145 +1,186 @@
-//! Compiles the OCI spec's seccomp rules into BPF filters.
+//! Compiles the OCI spec's seccomp rules into one short BPF filter.
 //!
-//! A `seccompiler` filter has only two actions, for match and mismatch, while the spec can have more. One
-//! filter is therefore built for the default action and one for each other action. The kernel runs all
-//! filters and applies the strictest result.
+//! CRIU installs the filter in every process that it restores, while the task is frozen. Each time, the kernel compiles
+//! it and runs it for every syscall number. `seccompiler` needs a filter per action and five instructions per syscall,
+//! so this module searches ranges of syscall numbers instead:
 //!
-//! An additional filter fails rseq(2) with `ENOSYS`. With rseq, a process can make the kernel jump into its
-//! own code from anywhere, including from CRIU's injected code, which runs while seccomp is suspended. This
-//! filter is installed only when a process starts. A migration does not add it, because glibc aborts if rseq
-//! succeeded for the first thread but fails for a new one.
+//! ```text
+//! other architecture: kill ─► binary search for the number's range ─► the range's rules, in order ─► default action
+//! ```
 
 use std::collections::BTreeMap;
 use std::io;
 
-use oci_spec::runtime::{
-    LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompOperator, LinuxSyscall,
-};
-use seccompiler::{BpfProgram, TargetArch, compile_from_json};
-use serde_json::{Value, json};
+use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_JMP, BPF_LD, BPF_RET, BPF_W};
+use oci_spec::runtime::{LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompOperator};
+use syscalls::Sysno;
 use thiserror::Error;
 
 use crate::sys::install_seccomp_filter;
 
-/// The name of the seccomp filter that blocks rseq(2).
-const NO_RSEQ: &str = "no rseq";
+const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
+// Offsets in `struct seccomp_data`.
+const NUMBER: u32 = 0;
+const ARCHITECTURE: u32 = 4;
+const ARGUMENTS: u32 = 16;
 
 /// An error from compiling or installing seccomp rules.
 #[derive(Debug, Error)]
 pub(crate) enum SeccompError {
-    #[error("seccomp is not supported on this architecture")]
-    Architecture,
     #[error("unsupported seccomp action {0}")]
     Action(LinuxSeccompAction),
-    #[error("failed to compile the seccomp filter")]
-    Compile(#[source] Box<seccompiler::Error>),
+    #[error("unknown syscall {0:?} in the seccomp profile")]
+    Syscall(String),
+    #[error("a seccomp rule has too many conditions, or one that isn't about 32 bits of an argument")]
+    Condition,
     #[error("failed to install the seccomp filter")]
     Install(#[source] io::Error),
 }
 
-/// Compiled seccomp filters, ready to install.
+/// A compiled seccomp filter, ready to install. The default is no filter.
 #[derive(Debug, Default)]
-pub(crate) struct SeccompFilters {
-    programs: Vec<BpfProgram>,
-    no_rseq: Option<BpfProgram>,
-}
+pub(crate) struct SeccompFilter(Code);
 
-impl SeccompFilters {
+type Code = Vec<Instruction>;
+
+/// An opcode, the number of instructions to skip if a comparison is true and if it is false, and an operand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Instruction(u32, u8, u8, u32);
+
+impl SeccompFilter {
+    /// Compiles a profile. If several rules match a call, the strictest applies.
     pub(crate) fn compile(spec: &LinuxSeccomp) -> Result<Self, SeccompError> {
-        let arch =
-            TargetArch::try_from(std::env::consts::ARCH).map_err(|_unknown| SeccompError::Architecture)?;
-        let mut all = filters(spec)?;
-        all[NO_RSEQ] =
-            filter(&json!("allow"), &json!({ "errno": libc::ENOSYS }), &[json!({ "syscall": "rseq" })]);
-        let text = all.to_string();
-        let compiled = compile_from_json(text.as_bytes(), arch);
-        let mut compiled = compiled.map_err(|cause| SeccompError::Compile(Box::new(cause)))?;
-        Ok(Self { no_rseq: compiled.remove(NO_RSEQ), programs: compiled.into_values().collect() })
+        let default = verdict(action(spec.default_action(), spec.default_errno_ret())?);
+        let mut rules: BTreeMap<u32, Vec<(u32, &[LinuxSeccompArg])>> = BTreeMap::new();
+        for rule in spec.syscalls().iter().flatten() {
+            let action = action(rule.action(), rule.errno_ret())?;
+            for name in rule.names() {
+                let call: Sysno = name.parse().map_err(|()| SeccompError::Syscall(name.clone()))?;
+                let conditions = rule.args().as_deref().unwrap_or_default();
+                rules.entry(call.id().cast_unsigned()).or_default().push((action, conditions));
+            }
+        }
+        // The first syscall number of each range, with the code that decides its calls.
+        let mut ranges = BTreeMap::from([(0, vec![default])]);
+        for (number, rules) in rules {
+            ranges.extend([(number, decide(rules, default)?), (number + 1, vec![default])]);
+        }
+        let mut ranges: Vec<_> = ranges.into_iter().collect();
+        ranges.dedup_by(|next, before| next.1 == before.1);
+        let kill = verdict(libc::SECCOMP_RET_KILL_PROCESS);
+        let head =
+            [load(ARCHITECTURE), Instruction(BPF_JMP | BPF_JEQ, 1, 0, AUDIT_ARCH_X86_64), kill, load(NUMBER)];
+        Ok(Self([head.to_vec(), search(&ranges)].concat()))
     }
 
-    /// Serializes each seccomp filter that a restored process must have as an array of `struct sock_filter`.
-    pub(crate) fn to_bytes(&self) -> Vec<Vec<u8>> {
-        let bytes = |step: &seccompiler::sock_filter| {
+    /// Serializes the filter, if there is one, as an array of `struct sock_filter`.
+    pub(crate) fn to_bytes(&self) -> Option<Vec<u8>> {
+        let bytes = |step: libc::sock_filter| {
             step.code.to_ne_bytes().into_iter().chain([step.jt, step.jf]).chain(step.k.to_ne_bytes())
         };
-        self.programs.iter().map(|program| program.iter().flat_map(bytes).collect()).collect()
+        (!self.0.is_empty()).then(|| self.encode().into_iter().flat_map(bytes).collect())
     }
 
-    /// Irreversibly installs the seccomp filters for this process and its children.
+    /// Irreversibly installs the filter for this process and its children.
     pub(crate) fn install(&self) -> Result<(), SeccompError> {
-        self.programs
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            install_seccomp_filter(&self.encode()).map_err(SeccompError::Install)
+        }
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "opcodes have 8 bits")]
+    fn encode(&self) -> Vec<libc::sock_filter> {
+        self.0
             .iter()
-            .chain(&self.no_rseq)
-            .try_for_each(|program| install_seccomp_filter(program).map_err(SeccompError::Install))
+            .map(|&Instruction(code, jt, jf, k)| libc::sock_filter { code: code as u16, jt, jf, k })
+            .collect()
     }
 }
 
-/// Builds the seccomp filters in `seccompiler`'s JSON format, keyed by name.
-fn filters(spec: &LinuxSeccomp) -> Result<Value, SeccompError> {
-    let default = action(spec.default_action(), spec.default_errno_ret())?;
-    let syscalls = spec.syscalls().as_deref().unwrap_or_default();
-    let mut others: BTreeMap<String, (Value, Vec<Value>)> = BTreeMap::new();
-    // The default filter allows every syscall that has a non-default action, leaving the decision to that
-    // action's filter.
-    let mut passed = Vec::new();
-    for syscall in syscalls {
-        let verdict = action(syscall.action(), syscall.errno_ret())?;
-        if verdict == default {
-            continue;
+/// Returns the code that runs the code of the loaded number's range.
+fn search(ranges: &[(u32, Code)]) -> Code {
+    if let [(_, code)] = ranges {
+        return code.clone();
+    }
+    let (below, above) = ranges.split_at(ranges.len() / 2);
+    let (first_above, below) = (above[0].0, search(below));
+    let branch = match u8::try_from(below.len()) {
+        Ok(skip) => vec![Instruction(BPF_JMP | BPF_JGE, skip, 0, first_above)],
+        // Only an unconditional jump reaches further.
+        Err(_) => vec![
+            Instruction(BPF_JMP | BPF_JGE, 0, 1, first_above),
+            Instruction(BPF_JMP | BPF_JA, 0, 0, u32::try_from(below.len()).unwrap_or(u32::MAX)),
+        ],
+    };
+    [branch, below, search(above)].concat()
+}
+
+/// Returns the code that decides the calls of one syscall.
+fn decide(mut rules: Vec<(u32, &[LinuxSeccompArg])>, default: Instruction) -> Result<Code, SeccompError> {
+    // The kernel's order of precedence (seccomp(2)).
+    rules.sort_by_key(|(action, _)| action.cast_signed());
+    let mut code = Vec::new();
+    for (action, conditions) in rules {
+        code.extend(conditions.iter().try_rfold(vec![verdict(action)], only_if)?);
+        if conditions.is_empty() {
+            return Ok(code);
         }
-        passed.extend(rules(syscall));
-        if syscall.action() != LinuxSeccompAction::ScmpActAllow {
-            others.entry(verdict.to_string()).or_insert((verdict, Vec::new())).1.extend(rules(syscall));
-        }
     }
-    let mut filters = serde_json::Map::new();
-    if spec.default_action() != LinuxSeccompAction::ScmpActAllow {
-        filters.insert("default".into(), filter(&default, &json!("allow"), &passed));
-    }
-    for (name, (verdict, rules)) in others {
-        filters.insert(name, filter(&json!("allow"), &verdict, &rules));
-    }
-    Ok(filters.into())
+    code.push(default);
+    Ok(code)
 }
 
-fn filter(otherwise: &Value, matched: &Value, rules: &[Value]) -> Value {
-    json!({ "mismatch_action": otherwise, "match_action": matched, "filter": rules })
-}
-
-fn rules(syscall: &LinuxSyscall) -> impl Iterator<Item = Value> + '_ {
-    let args: Vec<Value> = syscall.args().iter().flatten().map(condition).collect();
-    syscall.names().iter().map(move |name| {
-        if args.is_empty() { json!({ "syscall": name }) } else { json!({ "syscall": name, "args": args }) }
-    })
-}
-
-/// Converts a seccomp rule's comparison of one syscall argument to `seccompiler`'s JSON. Only the lower 32
-/// bits are compared, as the kernel does for all arguments in the default profile (`int` values and `clone`
-/// flags). A 64-bit comparison could be bypassed by setting upper bits that the kernel ignores.
-fn condition(arg: &LinuxSeccompArg) -> Value {
-    let (op, value) = match arg.op() {
-        LinuxSeccompOperator::ScmpCmpNe => (json!("ne"), arg.value()),
-        LinuxSeccompOperator::ScmpCmpLt => (json!("lt"), arg.value()),
-        LinuxSeccompOperator::ScmpCmpLe => (json!("le"), arg.value()),
-        LinuxSeccompOperator::ScmpCmpEq => (json!("eq"), arg.value()),
-        LinuxSeccompOperator::ScmpCmpGe => (json!("ge"), arg.value()),
-        LinuxSeccompOperator::ScmpCmpGt => (json!("gt"), arg.value()),
-        LinuxSeccompOperator::ScmpCmpMaskedEq => {
-            (json!({ "masked_eq": arg.value() }), arg.value_two().unwrap_or_default())
+/// Returns code that skips `then` unless an argument meets a condition. Only the lower 32 bits are compared, as the
+/// kernel does for all arguments in the default profile (`int` values and `clone` flags). A 64-bit comparison could be
+/// bypassed by setting upper bits that the kernel ignores.
+fn only_if(then: Code, arg: &LinuxSeccompArg) -> Result<Code, SeccompError> {
+    use LinuxSeccompOperator::{
+        ScmpCmpEq, ScmpCmpGe, ScmpCmpGt, ScmpCmpLe, ScmpCmpLt, ScmpCmpMaskedEq, ScmpCmpNe,
+    };
+    let word = |value: u64| u32::try_from(value).map_err(|_| SeccompError::Condition);
+    let index = u32::try_from(arg.index()).ok().filter(|index| *index < 6).ok_or(SeccompError::Condition)?;
+    let (skip, value) = (u8::try_from(then.len()).map_err(|_| SeccompError::Condition)?, word(arg.value())?);
+    let holds = |comparison, value| Instruction(BPF_JMP | comparison, 0, skip, value);
+    let fails = |comparison| Instruction(BPF_JMP | comparison, skip, 0, value);
+    let test = match arg.op() {
+        ScmpCmpEq => vec![holds(BPF_JEQ, value)],
+        ScmpCmpGe => vec![holds(BPF_JGE, value)],
+        ScmpCmpGt => vec![holds(BPF_JGT, value)],
+        ScmpCmpNe => vec![fails(BPF_JEQ)],
+        ScmpCmpLt => vec![fails(BPF_JGE)],
+        ScmpCmpLe => vec![fails(BPF_JGT)],
+        ScmpCmpMaskedEq => {
+            vec![
+                Instruction(BPF_ALU | BPF_AND, 0, 0, value),
+                holds(BPF_JEQ, word(arg.value_two().unwrap_or_default())?),
+            ]
         }
     };
-    json!({ "index": arg.index(), "type": "dword", "op": op, "val": value })
+    Ok([vec![load(ARGUMENTS + 8 * index)], test, then].concat())
 }
 
-fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<Value, SeccompError> {
+fn load(offset: u32) -> Instruction {
+    Instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, offset)
+}
+
+fn verdict(action: u32) -> Instruction {
+    Instruction(BPF_RET, 0, 0, action)
+}
+
+fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<u32, SeccompError> {
+    let errno = errno.unwrap_or(libc::EPERM.unsigned_abs()) & libc::SECCOMP_RET_DATA;
     Ok(match action {
-        LinuxSeccompAction::ScmpActKill | LinuxSeccompAction::ScmpActKillThread => json!("kill_thread"),
-        LinuxSeccompAction::ScmpActKillProcess => json!("kill_process"),
-        LinuxSeccompAction::ScmpActTrap => json!("trap"),
-        LinuxSeccompAction::ScmpActErrno => json!({ "errno": errno.unwrap_or(libc::EPERM.unsigned_abs()) }),
-        LinuxSeccompAction::ScmpActTrace => json!({ "trace": errno.unwrap_or(libc::EPERM.unsigned_abs()) }),
-        LinuxSeccompAction::ScmpActLog => json!("log"),
-        LinuxSeccompAction::ScmpActAllow => json!("allow"),
+        LinuxSeccompAction::ScmpActKill | LinuxSeccompAction::ScmpActKillThread => {
+            libc::SECCOMP_RET_KILL_THREAD
+        }
+        LinuxSeccompAction::ScmpActKillProcess => libc::SECCOMP_RET_KILL_PROCESS,
+        LinuxSeccompAction::ScmpActTrap => libc::SECCOMP_RET_TRAP,
+        LinuxSeccompAction::ScmpActErrno => libc::SECCOMP_RET_ERRNO | errno,
+        LinuxSeccompAction::ScmpActTrace => libc::SECCOMP_RET_TRACE | errno,
+        LinuxSeccompAction::ScmpActLog => libc::SECCOMP_RET_LOG,
+        LinuxSeccompAction::ScmpActAllow => libc::SECCOMP_RET_ALLOW,
         // Seccomp notification needs a userspace listener, which Dray does not provide.
         LinuxSeccompAction::ScmpActNotify => return Err(SeccompError::Action(action)),
     })
@@ -147,14 +188,79 @@ fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<Value, Secco
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::security::default_seccomp;
     use crate::sys::try_call;
 
+    /// Runs a filter as the kernel does, on the 32-bit words of `struct seccomp_data`.
+    fn run(filter: &SeccompFilter, architecture: u32, number: u32, argument: u32) -> u32 {
+        let data = [number, architecture, 0, 0, argument, 0, argument, 0];
+        let (mut at, mut loaded) = (0, 0);
+        loop {
+            let Instruction(code, yes, no, k) = filter.0[at];
+            let branch = |holds| usize::from(if holds { yes } else { no });
+            at += 1;
+            match code {
+                BPF_RET => return k,
+                _ if code == BPF_LD | BPF_ABS => loaded = data[k as usize / 4],
+                _ if code == BPF_ALU | BPF_AND => loaded &= k,
+                _ if code == BPF_JMP | BPF_JA => at += k as usize,
+                _ if code == BPF_JMP | BPF_JEQ => at += branch(loaded == k),
+                _ if code == BPF_JMP | BPF_JGE => at += branch(loaded >= k),
+                _ if code == BPF_JMP | BPF_JGT => at += branch(loaded > k),
+                _ => panic!("opcode {code}"),
+            }
+        }
+    }
+
+    /// Evaluates the rules directly.
+    fn expected(spec: &LinuxSeccomp, number: u32, argument: u64) -> u32 {
+        let name = Sysno::new(number as usize).map_or("", |call| call.name());
+        let holds = |arg: &LinuxSeccompArg| match arg.op() {
+            LinuxSeccompOperator::ScmpCmpEq => argument == arg.value(),
+            LinuxSeccompOperator::ScmpCmpNe => argument != arg.value(),
+            LinuxSeccompOperator::ScmpCmpGe => argument >= arg.value(),
+            LinuxSeccompOperator::ScmpCmpGt => argument > arg.value(),
+            LinuxSeccompOperator::ScmpCmpLe => argument <= arg.value(),
+            LinuxSeccompOperator::ScmpCmpLt => argument < arg.value(),
+            LinuxSeccompOperator::ScmpCmpMaskedEq => Some(argument & arg.value()) == arg.value_two(),
+        };
+        let named =
+            spec.syscalls().iter().flatten().filter(|rule| rule.names().iter().any(|one| one == name));
+        let matching = named.filter(|rule| rule.args().iter().flatten().all(holds));
+        let actions = matching.map(|rule| action(rule.action(), rule.errno_ret()).expect("action"));
+        let default = action(spec.default_action(), spec.default_errno_ret()).expect("action");
+        actions.min_by_key(|action| action.cast_signed()).unwrap_or(default)
+    }
+
     #[test]
-    fn default_profile_compiles_to_two_filters() {
-        let filters = SeccompFilters::compile(&default_seccomp()).expect("compile");
-        assert_eq!(filters.programs.len(), 2);
+    fn filter_decides_every_call_as_the_rules_do() {
+        let compare = |(name, op)| json!({ "names": [name], "action": "SCMP_ACT_TRAP", "args": [{ "index": 0, "op": op, "value": 10 }] });
+        let [lt, le, gt, ge] = [
+            ("read", "SCMP_CMP_LT"),
+            ("write", "SCMP_CMP_LE"),
+            ("open", "SCMP_CMP_GT"),
+            ("stat", "SCMP_CMP_GE"),
+        ]
+        .map(compare);
+        let all = json!({ "names": ["read", "reboot"], "action": "SCMP_ACT_LOG" });
+        let other = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [all, lt, le, gt, ge] });
+        let arguments = (0..70).chain((10..32).map(|bit| 1 << bit)).chain([1026, 0x2_0008, u32::MAX]);
+        // With bit 30, a number is an x32 syscall.
+        let numbers = (0..600).chain([1 << 30, 1 << 30 | 272, u32::MAX]);
+        for spec in [default_seccomp(), serde_json::from_value(other).expect("a profile")] {
+            let filter = SeccompFilter::compile(&spec).expect("compile");
+            for (number, argument) in
+                numbers.clone().flat_map(|number| arguments.clone().map(move |one| (number, one)))
+            {
+                let got = run(&filter, AUDIT_ARCH_X86_64, number, argument);
+                assert_eq!(got, expected(&spec, number, argument.into()), "syscall {number}({argument})");
+            }
+            assert_eq!(run(&filter, 0x4000_0003, 0, 0), libc::SECCOMP_RET_KILL_PROCESS);
+            assert!(filter.0.len() < 400, "{} instructions", filter.0.len());
+        }
     }
 
     #[test]
@@ -163,16 +269,17 @@ mod tests {
         const UPPER_HALF: u64 = 1 << 32;
         let (unix, alg, vsock) = (1, 38, 40);
         let answers = std::thread::spawn(move || {
-            // The filters apply to this thread only.
+            // The filter applies to this thread only.
             nix::sys::prctl::set_no_new_privs().expect("no new privileges");
-            SeccompFilters::compile(&default_seccomp()).expect("compile").install().expect("install");
+            SeccompFilter::compile(&default_seccomp()).expect("compile").install().expect("install");
             let number = |call, first| try_call(call, first).err().and_then(|error| error.raw_os_error());
             let families = [unix, alg, vsock, UPPER_HALF | alg, UPPER_HALF | vsock];
             (
                 families.map(|family| number(libc::SYS_socket, family)),
                 families.map(|family| number(libc::SYS_socketpair, family)),
                 [number(libc::SYS_personality, 0xffff_ffff), number(libc::SYS_personality, 0x004_0000)],
-                [number(libc::SYS_unshare, 0), number(libc::SYS_clone3, 0), number(NO_SUCH_CALL, 0)],
+                [libc::SYS_unshare, libc::SYS_clone3, libc::SYS_rseq, NO_SUCH_CALL]
+                    .map(|call| number(call, 0)),
             )
         });
         let (sockets, pairs, personalities, others) = answers.join().expect("answers");
@@ -180,32 +287,7 @@ mod tests {
         assert_eq!(sockets, [None, forbidden, forbidden, forbidden, forbidden]);
         assert_eq!(pairs, [Some(libc::EFAULT), forbidden, forbidden, forbidden, forbidden]);
         assert_eq!(personalities, [None, forbidden]);
-        assert_eq!(others, [forbidden, unknown, unknown]);
-    }
-
-    #[test]
-    fn builds_one_filter_per_non_default_action() {
-        let spec: LinuxSeccomp = serde_json::from_value(json!({
-            "defaultAction": "SCMP_ACT_ALLOW",
-            "syscalls": [
-                { "names": ["mount"], "action": "SCMP_ACT_ERRNO", "errnoRet": 1 },
-                { "names": ["reboot"], "action": "SCMP_ACT_KILL_PROCESS" },
-                { "names": ["read"], "action": "SCMP_ACT_ALLOW" },
-            ],
-        }))
-        .expect("a profile");
-        let filters = filters(&spec).expect("filters");
-        assert_eq!(
-            filters,
-            json!({
-                "{\"errno\":1}": {
-                    "mismatch_action": "allow", "match_action": {"errno": 1}, "filter": [{"syscall": "mount"}],
-                },
-                "\"kill_process\"": {
-                    "mismatch_action": "allow", "match_action": "kill_process", "filter": [{"syscall": "reboot"}],
-                },
-            })
-        );
+        assert_eq!(others, [forbidden, unknown, unknown, unknown]);
     }
 
     #[test]
@@ -215,6 +297,6 @@ mod tests {
             "syscalls": [{ "names": ["no_such_call"], "action": "SCMP_ACT_ALLOW" }],
         }))
         .expect("a profile");
-        assert!(matches!(SeccompFilters::compile(&spec), Err(SeccompError::Compile(_))));
+        assert!(matches!(SeccompFilter::compile(&spec), Err(SeccompError::Syscall(_))));
     }
 }

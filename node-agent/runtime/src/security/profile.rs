@@ -16,7 +16,7 @@
 //!
 //! Features whose state a migration would silently lose also fail with `ENOSYS`: Landlock, `mseal`,
 //! protection keys, dnotify, and [`BLOCKED_PRCTL_OPTIONS`]. An application that requests such a sandbox must
-//! learn that it has none. [`super::filter`] adds `rseq`.
+//! learn that it has none. So does `rseq`, unless the workload asks [`with_rseq`] for it.
 //!
 //! `ptrace` and `process_vm_*` are allowed, because inside a user namespace they reach only the container's
 //! own processes.
@@ -49,7 +49,7 @@ const COMMON: &str = "
     sched_get_priority_max sched_get_priority_min sched_getparam sched_getscheduler sched_rr_get_interval
     sched_setaffinity sched_setattr sched_setparam sched_setscheduler sched_yield setpriority setrlimit sysinfo times
     uname
-    futex futex_requeue futex_wait futex_waitv futex_wake get_robust_list membarrier restart_syscall rseq
+    futex futex_requeue futex_wait futex_waitv futex_wake get_robust_list membarrier restart_syscall
     set_robust_list set_tid_address
     brk get_mempolicy madvise mbind memfd_secret mincore mlock mlock2 mlockall mmap mprotect mremap msync munlock
     munlockall munmap remap_file_pages set_mempolicy set_mempolicy_home_node
@@ -121,6 +121,14 @@ pub fn default_seccomp() -> LinuxSeccomp {
     profile.set_default_action(LinuxSeccompAction::ScmpActErrno);
     profile.set_default_errno_ret(Some(libc::ENOSYS.unsigned_abs()));
     profile.set_syscalls(Some(syscalls));
+    profile
+}
+
+/// Adds rseq(2) to a profile. With it, a process can make the kernel jump into its own code from anywhere, including
+/// from CRIU's injected code, which runs while seccomp is suspended.
+pub(crate) fn with_rseq(mut profile: LinuxSeccomp) -> LinuxSeccomp {
+    let rseq = allow(vec!["rseq".into()], Vec::new());
+    profile.set_syscalls(Some(profile.syscalls().iter().flatten().cloned().chain([rseq]).collect()));
     profile
 }
 

@@ -77,6 +77,17 @@ fn add_extent(maps: &mut RawMessage<'_>) {
     maps.set_bytes(1, all);
 }
 
+fn add_memfd_with_taken_id(dir: &Path) {
+    edit_entries(dir, "files", |all| {
+        let named =
+            all.iter().find(|file| file.has(3)).expect("a named file").bytes(3).expect("bytes").to_vec();
+        let mut memfd = RawMessage::default();
+        memfd.set_numbers(1, [18]);
+        memfd.set_bytes(20, [named]);
+        all.push(memfd);
+    });
+}
+
 fn add_lock(dir: &Path) {
     use container_checkpoint::locks::{FileLock, HeldLock, LockAccess, LockKind};
     let mut manifest = container_checkpoint::manifest::DumpManifest::read(dir).expect("read");
@@ -125,6 +136,8 @@ const FORGERIES: &[Forgery] = &[
     ("root privileges", |dir| rename_files(dir, "/proc/1/mem")),
     ("not a normalized absolute path", |dir| rename_files(dir, "/../etc")),
     ("descriptor inherited from the node", |dir| rename_files(dir, "/shared-pids")),
+    ("descriptor inherited from the node", |dir| rename_files(dir, "/dray-memfd[7]")),
+    ("duplicate file ID", add_memfd_with_taken_id),
     ("file of CRIU type 15", |dir| set(dir, "files", &[1], 15)),
     ("raw socket", |dir| set(dir, "files", &[1], 10)),
     ("file lock with an invalid descriptor", add_lock),
@@ -206,8 +219,8 @@ fn restore_adds_target_restrictions() {
         let read = |file: &str| fs::read_to_string(format!("/proc/{init}/{file}")).expect(file);
         assert_eq!(node.log(&to)[5], "1", "the syscall must be blocked after the restore");
         assert!(
-            read("status").contains("Seccomp_filters:\t4\n"),
-            "the target's filters must be added only once"
+            read("status").contains("Seccomp_filters:\t2\n"),
+            "the target's filter must be added only once"
         );
         assert!(read("mountinfo").contains(" /sys /proc/sys ro"));
         assert_eq!(read("root/proc/interrupts"), "");

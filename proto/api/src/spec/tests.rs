@@ -34,7 +34,12 @@ fn cron() -> CronPolicy {
 
 fn security() -> sandbox::SecurityContext {
     let capabilities = sandbox::Capabilities { add: vec!["CHOWN".into()], drop: vec!["ALL".into()] };
-    sandbox::SecurityContext { no_new_privileges: true, read_only_root_filesystem: true, capabilities }
+    sandbox::SecurityContext {
+        no_new_privileges: true,
+        read_only_root_filesystem: true,
+        capabilities,
+        allow_rseq: true,
+    }
 }
 
 fn file() -> secret::SecretFile {
@@ -151,6 +156,7 @@ fn full() -> spec::WorkloadSpec {
         migration: spec::MigrationPolicy {
             mode: spec::MigrationMode::PreCopy,
             downtime_budget: Duration::from_millis(250),
+            max_downtime: Some(Duration::from_secs(2)),
             timeout: Duration::from_secs(60),
             on_timeout: spec::OnTimeout::PostCopy,
             bandwidth: Some(MemoryBytes(50 << 20)),

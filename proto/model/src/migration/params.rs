@@ -13,6 +13,9 @@ pub struct MigrationParams {
     pub engine: TrackingEngine,
     /// The source freezes the task once the estimated freeze time is below this budget.
     pub downtime_budget_ms: u64,
+    /// The user's limit on the freeze time. A freeze that exceeds it is aborted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_downtime_ms: Option<u64>,
     /// Maximum time from when the migration leaves the queue until the task is frozen.
     pub timeout_ms: u64,
     /// What happens if pre-copy hasn't converged within `timeout_ms`. The leader enforces this; the source's
@@ -29,6 +32,22 @@ pub struct MigrationParams {
 
 /// How long a task may stay frozen after pre-copy has converged before the migration is aborted.
 const FREEZE_TIMEOUT_MS: u64 = 30_000;
+/// The predicted freeze time up to which no migration is refused, unless the user has set a limit.
+const PREDICTED_FREEZE_MS_MAX: u64 = 5_000;
+
+/// Returns the longest predicted freeze that isn't refused. A prediction can be off by a factor of two.
+pub fn predicted_freeze_limit_ms(
+    downtime_budget_ms: u64,
+    max_downtime_ms: Option<u64>,
+    on_timeout: OnTimeout,
+) -> u64 {
+    let far_over_budget = match on_timeout {
+        OnTimeout::Cancel => downtime_budget_ms.saturating_mul(10).max(PREDICTED_FREEZE_MS_MAX),
+        // The user, or a drain with a deadline, prefers a long freeze to no migration.
+        OnTimeout::Force | OnTimeout::PostCopy => u64::MAX,
+    };
+    max_downtime_ms.map_or(far_over_budget, |limit| limit.saturating_mul(2))
+}
 
 impl MigrationParams {
     /// Whether the task may resume on the target before all of its memory has arrived. Memory in the CRIU
@@ -39,11 +58,23 @@ impl MigrationParams {
     }
 
     /// How long the task may stay frozen before the migration is aborted. If all memory may have to be sent
-    /// or read during the freeze, this is extended to the migration's timeout.
+    /// or read during the freeze, the default is extended to the migration's timeout.
     pub fn freeze_timeout_ms(&self, forced: bool) -> u64 {
         let reads_everything =
             forced || self.engine == TrackingEngine::None || self.verify == Verification::Contents;
-        if reads_everything { self.timeout_ms.max(FREEZE_TIMEOUT_MS) } else { FREEZE_TIMEOUT_MS }
+        let default =
+            if reads_everything { self.timeout_ms.max(FREEZE_TIMEOUT_MS) } else { FREEZE_TIMEOUT_MS };
+        self.max_downtime_ms.unwrap_or(default)
+    }
+
+    /// See [`predicted_freeze_limit_ms`].
+    pub fn predicted_freeze_limit_ms(&self) -> u64 {
+        predicted_freeze_limit_ms(self.downtime_budget_ms, self.max_downtime_ms, self.on_timeout)
+    }
+
+    /// How long a source may take to freeze the task once it must.
+    pub fn forced_timeout_ms(&self) -> u64 {
+        self.timeout_ms.max(FREEZE_TIMEOUT_MS)
     }
 }
 
@@ -82,6 +113,7 @@ mod tests {
             mode: MigrationMode::Auto,
             engine: TrackingEngine::WriteProtect,
             downtime_budget_ms: 100,
+            max_downtime_ms: None,
             timeout_ms: 600_000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,
@@ -89,6 +121,7 @@ mod tests {
         };
         assert_eq!(params.freeze_timeout_ms(false), 30_000);
         assert_eq!(params.freeze_timeout_ms(true), 600_000);
+        assert_eq!(MigrationParams { max_downtime_ms: Some(900), ..params }.freeze_timeout_ms(true), 900);
         assert_eq!(
             MigrationParams { verify: Verification::Contents, ..params }.freeze_timeout_ms(false),
             600_000

@@ -23,6 +23,7 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
     for (i, container) in all.iter().enumerate().take(CONTAINERS_MAX) {
         let found = &mut found.within(template.container_path(i));
         check_dependencies(found, template, i);
+        check_rseq(found, template, container);
         if all.len() == 1 {
             continue;
         }
@@ -33,6 +34,17 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         }
         all[..i].iter().for_each(|earlier| check_pair(found, container, earlier));
     }
+}
+
+/// rseq(2) weakens the sandbox, so it needs the consent of whoever labels the nodes.
+fn check_rseq(found: &mut Violations<'_>, template: &Template, container: &Container) {
+    let is_confined = template.node_selector.get("rseq").is_some_and(|value| value == "allowed");
+    found.check(
+        is_confined || !container.security_context.allow_rseq,
+        "securityContext.allowRseq",
+        "lets the container take over its node during a migration (docs/security.md), so it must select nodes that \
+        accept this risk: add `nodeSelector: { rseq: allowed }`",
+    );
 }
 
 /// Validates a container's `dependsOn` list against the start order: sidecars start in manifest order, and

@@ -363,6 +363,7 @@ fn placeholder_params() -> MigrationParams {
         mode: MigrationMode::StopCopy,
         engine: TrackingEngine::None,
         downtime_budget_ms: 0,
+        max_downtime_ms: None,
         timeout_ms: 0,
         on_timeout: OnTimeout::Cancel,
         bandwidth_bytes_per_s: None,

@@ -135,7 +135,7 @@ pub(super) fn force(state: &mut State, id: MigrationId) -> OpResult {
     let now_ms = state.clock_ms();
     for mut migration in members {
         migration.forced = true;
-        migration.deadline_ms = Some(now_ms.saturating_add(migration.params.freeze_timeout_ms(true)));
+        migration.deadline_ms = Some(now_ms.saturating_add(migration.params.forced_timeout_ms()));
         let message = format!("freezing {} although pre-copy has not converged", migration.task);
         state.warn(&migration.id, "Forced", message);
         state.put_migration(migration);

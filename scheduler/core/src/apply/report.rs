@@ -84,6 +84,7 @@ fn observed(task: &Task, report: &TaskReport) -> TaskStatus {
         last_transition_ms: old.last_transition_ms,
         transfer_phase: report.transfer_phase,
         retry_ms: report.retry_ms,
+        migratability: report.migratability.clone(),
     }
 }
 
@@ -210,7 +211,9 @@ fn mark_frozen(state: &mut State, migration: Migration) {
     let frozen = state.migration(id).is_some_and(|m| m.phase == MigrationPhase::Frozen);
     let members = migration_group::members_of(state, id).filter(|_| frozen).unwrap_or_default();
     let longest_ms = members.iter().map(|m| m.params.freeze_timeout_ms(m.forced)).max().unwrap_or_default();
-    let deadline_ms = Some(state.clock_ms().saturating_add(longest_ms));
+    // A group is frozen together, so the lowest limit that a user has set applies to all members.
+    let limit_ms = members.iter().filter_map(|m| m.params.max_downtime_ms).min().unwrap_or(longest_ms);
+    let deadline_ms = Some(state.clock_ms().saturating_add(limit_ms));
     for member in members {
         state.put_migration(Migration { deadline_ms, ..member });
     }

@@ -7,7 +7,8 @@ use crate::disruption_budget::DisruptionBudgets;
 use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
 use crate::place::{
-    ClusterSnapshot, Constraints, Horizon, MigrationRequest, Ranking, best_engine, migration_constraints,
+    ClusterSnapshot, Constraints, Horizon, MigrationRequest, Ranking, best_engine, check_preflight,
+    migration_constraints,
 };
 use crate::state::State;
 use dray_model::balancer::BalancerSettings;
@@ -185,6 +186,7 @@ impl<'a> Planner<'a> {
         let request = MigrationRequest::new(&task.id);
         let (constraints, policy, source) =
             migration_constraints(&self.snapshot, request).map_err(|why| why.to_string())?;
+        check_preflight(task).map_err(|why| why.to_string())?;
         self.spend(if constraints.has_domains() { self.state.nodes().len() } else { 10 });
         if !policy.automatic {
             Err("its workload sets `migration: {automatic: false}`".into())

@@ -1,14 +1,30 @@
 //! The conditions of a task.
 
 use super::READY;
+use crate::place::check_allowed;
+use crate::state::State;
+use dray_model::task::Migratability;
 use dray_model::{Condition, Task, TaskPhase};
 
 const EXITED: &str = "Exited";
+const MIGRATABLE: &str = "Migratable";
 
-/// Returns a task's conditions: `Ready` and `Exited`. The messages don't say why a pending task has no node;
-/// see [`crate::place::waiting`].
-pub fn of_task(task: &Task) -> Vec<Condition> {
-    vec![ready(task), exited(task)]
+/// Returns a task's conditions: `Ready`, `Exited` and `Migratable`. The messages don't say why a pending task has no
+/// node; see [`crate::place::waiting`].
+pub fn of_task(state: &State, task: &Task) -> Vec<Condition> {
+    vec![ready(task), exited(task), migratable(state, task)]
+}
+
+fn migratable(state: &State, task: &Task) -> Condition {
+    if task.observed.phase != TaskPhase::Running {
+        return Condition::unmet(MIGRATABLE, status(task), "");
+    }
+    match (check_allowed(state, task), &task.observed.migratability) {
+        (Err(refusal), _) => Condition::unmet(MIGRATABLE, "NotAllowed", refusal.to_string()),
+        (Ok(()), Migratability::Unknown) => Condition::unmet(MIGRATABLE, "Checking", ""),
+        (Ok(()), Migratability::Migratable) => Condition::met(MIGRATABLE, "NoBlockers", ""),
+        (Ok(()), Migratability::Blocked(blocker)) => Condition::unmet(MIGRATABLE, "Blocked", blocker),
+    }
 }
 
 /// Whether a task is ready, and isn't about to be stopped by a checkpoint or replaced by a restored one.

@@ -20,7 +20,7 @@ const OVERHEAD: Duration = Duration::from_millis(500);
 const SHARED_TRANSFER_MAX: Duration = Duration::from_secs(2);
 const TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-/// One task's place in a drain with a deadline.
+/// One task's place in a drain.
 #[derive(Debug, Clone)]
 pub(crate) struct TimeSlot<'a> {
     pub(crate) task: &'a Task,
@@ -29,17 +29,35 @@ pub(crate) struct TimeSlot<'a> {
     pub(crate) overrides: MigrationOverrides,
     /// Whether a migration would miss the deadline.
     pub(crate) is_late: bool,
+    /// Whether a blocker that the periodic preflight check has found rules out a migration.
+    pub(crate) trusts_preflight: bool,
 }
 
-impl<'a> TimeSlot<'a> {
-    /// The slot of a task in a drain without a deadline.
-    pub(super) fn unlimited(task: &'a Task) -> TimeSlot<'a> {
-        TimeSlot { task, transfer: Duration::ZERO, overrides: MigrationOverrides::default(), is_late: false }
-    }
-
+impl TimeSlot<'_> {
     pub(crate) fn is_large(&self) -> bool {
         self.transfer > SHARED_TRANSFER_MAX
     }
+}
+
+/// Returns the slots of a drain without a deadline.
+pub(super) fn unlimited<'a>(snapshot: &ClusterSnapshot<'a>, tasks: Vec<&'a Task>) -> Vec<TimeSlot<'a>> {
+    let (state, rate) = (snapshot.state(), rate(snapshot.state()));
+    let slot = |task| TimeSlot {
+        task,
+        transfer: transfer(
+            snapshot,
+            task,
+            policy(state, task).bandwidth.map_or(rate, |limit| limit.0.min(rate)),
+        ),
+        overrides: MigrationOverrides::default(),
+        is_late: false,
+        trusts_preflight: true,
+    };
+    tasks.into_iter().map(slot).collect()
+}
+
+fn policy(state: &State, task: &Task) -> MigrationPolicy {
+    state.workload(&task.id.workload).map(|workload| workload.spec.migration.clone()).unwrap_or_default()
 }
 
 /// Fits tasks into the time that is left. Those that don't fit come last.
@@ -49,15 +67,8 @@ pub(super) fn schedule<'a>(
     left: Duration,
     now_ms: u64,
 ) -> Vec<TimeSlot<'a>> {
-    let (state, rate) = (snapshot.state(), rate(snapshot.state()));
-    let policy = |task: &Task| {
-        state.workload(&task.id.workload).map(|workload| workload.spec.migration.clone()).unwrap_or_default()
-    };
-    let slot = |task| TimeSlot {
-        transfer: transfer(snapshot, task, policy(task).bandwidth.map_or(rate, |limit| limit.0.min(rate))),
-        ..TimeSlot::unlimited(task)
-    };
-    let mut slots: Vec<_> = tasks.into_iter().map(slot).collect();
+    let (state, mut slots) = (snapshot.state(), unlimited(snapshot, tasks));
+    let policy = |task| policy(state, task);
     slots.sort_by_key(|slot| {
         (slot.task.migration.is_none(), Reverse(state.priority_of(slot.task)), slot.transfer)
     });
@@ -81,6 +92,8 @@ pub(super) fn schedule<'a>(
     }
     let count = u32::try_from(slots.len()).unwrap_or(u32::MAX);
     for slot in &mut slots {
+        // The blocker may be a long freeze, which these overrides allow.
+        slot.trusts_preflight = slot.is_late;
         let timeout = slot.transfer + OVERHEAD + spare / count;
         let timeout = if slot.is_late { Duration::ZERO } else { timeout };
         slot.overrides =

@@ -2,7 +2,7 @@
 
 use super::{
     ClusterSnapshot, Constraints, MigrationRequest, Ranking, TaskRequirements, TimeSlot, check_migration,
-    check_schedulable, checkpointing, deadline, leftovers,
+    check_preflight, check_schedulable, checkpointing, deadline, leftovers,
 };
 use crate::checkpoints::{StartSource, chain};
 use crate::disruption_budget::check_disruption_budget;
@@ -109,7 +109,7 @@ pub(crate) fn time_slots<'a>(
             Duration::from_millis(until.at_ms.saturating_sub(now_ms)),
             now_ms,
         ),
-        None => tasks.into_iter().map(TimeSlot::unlimited).collect(),
+        None => deadline::unlimited(snapshot, tasks),
     }
 }
 
@@ -184,7 +184,9 @@ pub(crate) fn departure(
     let request = MigrationRequest { overrides: &slot.overrides, ..MigrationRequest::new(&task.id) };
     let restart =
         |why: String| restart_target(snapshot, task).map(|target| (Departure::Restart(why), target));
-    match drain_retries_exhausted(state, task).map_or_else(|| check_migration(snapshot, request), Err) {
+    let known_blocker = if slot.trusts_preflight { check_preflight(task) } else { Ok(()) };
+    let check = || check_migration(snapshot, request).and_then(|feasible| known_blocker.map(|()| feasible));
+    match drain_retries_exhausted(state, task).map_or_else(check, Err) {
         Ok(feasible) if slot.is_late => Ok(match checkpoint_base(state, task) {
             Some(base) => (Departure::Checkpoint(base), feasible.target),
             None => restart(too_slow(slot)).unwrap_or((Departure::Migrate, feasible.target)),

@@ -9,6 +9,7 @@ use crate::state::State;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, WorkloadKind};
+use dray_model::task::Migratability;
 use dray_model::validate::policy_violations;
 use dray_model::{DesiredState, Liveness, Node, Task, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,14 +58,49 @@ pub fn check_migration(
     Ok(FeasibleMigration { source: source.name.clone(), target: target.name.clone(), params })
 }
 
-/// Whether a task's manifest and node allow it to migrate, wherever to. Its processes may still have a blocker.
-pub fn can_migrate(state: &State, task: &Task) -> bool {
-    let (Some(node), Some(template)) = (state.node_of(task), state.template_of(task)) else { return false };
+/// Checks that a task's manifest and node allow it to migrate, wherever to.
+pub(crate) fn check_allowed(state: &State, task: &Task) -> Result<(), Refusal> {
+    let id = || task.id.clone();
+    let placed = state.node_of(task).zip(state.template_of(task));
+    let (node, template) = placed.ok_or_else(|| Refusal::UnknownTask { task: id() })?;
+    if policy(state, MigrationRequest::new(&task.id))?.mode == MigrationMode::Never {
+        return Err(Refusal::NotMigratable { task: id() });
+    }
+    if task.paused {
+        return Err(Refusal::Paused { task: id() });
+    }
+    check_can_dump(node).map_err(|problem| Refusal::SourceUnfit {
+        task: id(),
+        node: node.name.clone(),
+        problem,
+    })?;
     let mut paths = template.containers.iter().flat_map(|container| &container.host_paths);
-    policy(state, MigrationRequest::new(&task.id)).is_ok_and(|policy| policy.mode != MigrationMode::Never)
-        && !task.paused
-        && check_can_dump(node).is_ok()
-        && paths.all(|host| node.info.capabilities.host_paths.get(&host.path) == Some(&true))
+    paths.find(|host| node.info.capabilities.host_paths.get(&host.path) != Some(&true)).map_or(
+        Ok(()),
+        |local| {
+            let blocker = format!(
+                "it mounts the host path {}, which {} doesn't share with other nodes",
+                local.path, node.name
+            );
+            Err(Refusal::Blocked { task: id(), blocker })
+        },
+    )
+}
+
+/// Checks the result of the periodic preflight. Only drains and the balancer rely on it: it may be some seconds old,
+/// and a user's request gets a new check.
+pub(crate) fn check_preflight(task: &Task) -> Result<(), Refusal> {
+    match &task.observed.migratability {
+        Migratability::Blocked(blocker) => {
+            Err(Refusal::Blocked { task: task.id.clone(), blocker: blocker.clone() })
+        }
+        Migratability::Unknown | Migratability::Migratable => Ok(()),
+    }
+}
+
+/// Whether nothing is known to keep a task on its node.
+pub fn can_migrate(state: &State, task: &Task) -> bool {
+    check_allowed(state, task).and_then(|()| check_preflight(task)).is_ok()
 }
 
 /// Returns the constraints on a task's target node, its effective migration policy, and its source node.

@@ -21,6 +21,7 @@ pub(super) fn migration_params(
         mode: policy.mode,
         engine,
         downtime_budget_ms: millis(policy.downtime_budget),
+        max_downtime_ms: policy.max_downtime.map(millis),
         timeout_ms: millis(policy.timeout),
         on_timeout: policy.on_timeout,
         bandwidth_bytes_per_s: policy.bandwidth.map(|bytes| bytes.0),
@@ -29,7 +30,7 @@ pub(super) fn migration_params(
 }
 
 /// Returns the parameters for taking a checkpoint, treated as a migration from a node to itself. The
-/// migration mode `never` doesn't prevent a checkpoint, and post-copy is never used.
+/// migration mode `never` doesn't prevent a checkpoint, and neither post-copy nor `maxDowntime` applies.
 pub(crate) fn checkpoint_params(policy: &MigrationPolicy, node: &Capabilities) -> MigrationParams {
     let mode = match policy.mode {
         MigrationMode::Never | MigrationMode::Auto => MigrationMode::Auto,
@@ -40,7 +41,7 @@ pub(crate) fn checkpoint_params(policy: &MigrationPolicy, node: &Capabilities) -
         OnTimeout::Cancel => OnTimeout::Cancel,
         OnTimeout::Force | OnTimeout::PostCopy => OnTimeout::Force,
     };
-    migration_params(&MigrationPolicy { mode, on_timeout, ..policy.clone() }, node, node)
+    migration_params(&MigrationPolicy { mode, on_timeout, max_downtime: None, ..policy.clone() }, node, node)
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -49,9 +49,13 @@ fn failure_message(state: &State, late: &Migration) -> String {
         return format!("source {source} was lost before {target} received all data (phase {phase:?})");
     }
     if late.forced && *phase < MigrationPhase::Frozen {
-        return format!("timed out: not frozen within {frozen} of being forced (phase {phase:?})");
+        let forced = limit(params.forced_timeout_ms());
+        return format!("timed out: not frozen within {forced} of being forced (phase {phase:?})");
     }
     match phase {
+        MigrationPhase::Frozen | MigrationPhase::Restored if params.max_downtime_ms.is_some() => {
+            format!("timed out: the freeze exceeded the maxDowntime of {frozen} (phase {phase:?})")
+        }
         MigrationPhase::Frozen | MigrationPhase::Restored => {
             format!("timed out: not committed within {frozen} of the freeze (phase {phase:?})")
         }

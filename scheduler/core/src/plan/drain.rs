@@ -1,7 +1,7 @@
 //! Drains nodes: live-migrates running tasks, and restarts tasks that aren't running on other nodes. Also removes
 //! deleted nodes.
 //!
-//! Without a deadline, tasks migrate one at a time, and the largest first, while there is still capacity for it. A task
+//! Without a deadline, the largest task goes first, while there is still capacity for it. A task
 //! whose migration fails is retried a few times and then left on the node, unless it may restart.
 
 use super::{Plan, PlannerConfig};
@@ -12,15 +12,18 @@ use crate::place::{
     ClusterSnapshot, Departure, DrainPlan, TimeSlot, departure, has_no_state_to_migrate, plan_drain,
     time_slots,
 };
+use crate::refusal::Refusal;
 use crate::state::{DRAIN_REASON_PREFIX, State};
 use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::NodeName;
 use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node, Task};
 use std::collections::BTreeSet;
 
-/// Number of concurrent migrations of a drain with a deadline.
-pub(super) const DEADLINE_MIGRATIONS: u8 = 4;
+/// Number of concurrent migrations of a drain. Only one of them may be large.
+pub(super) const MIGRATIONS_PER_DRAIN: u8 = 4;
 const DEADLINE_RETRY_MS: u64 = 1000;
+/// For how long a failed migration confirms a blocker.
+const CONFIRMED_MS: u64 = 60_000;
 
 pub(super) fn plan_drains<'a>(
     snapshot: &mut ClusterSnapshot<'a>,
@@ -36,10 +39,8 @@ pub(super) fn plan_drains<'a>(
     for node in draining() {
         plan_restarts_elsewhere(state, node, plan);
         plan_completion(snapshot, node, plan);
-        let (limit, retry_ms) = match node.drain_deadline {
-            Some(_) => (DEADLINE_MIGRATIONS.into(), DEADLINE_RETRY_MS),
-            None => (config.migrations_per_drain, config.retry_ms),
-        };
+        let limit = usize::from(MIGRATIONS_PER_DRAIN);
+        let retry_ms = node.drain_deadline.map_or(config.retry_ms, |_| DEADLINE_RETRY_MS);
         let (mut here, slots) =
             (outgoing_migrations(state, &node.name), time_slots(snapshot, &node.name, now_ms));
         let mut sends_large = slots.iter().any(|slot| slot.is_large() && slot.task.migration.is_some());
@@ -53,7 +54,7 @@ pub(super) fn plan_drains<'a>(
             {
                 continue;
             }
-            let Ok((how, target)) = departure(snapshot, &slot) else { continue };
+            let Ok((how, target)) = confirmed_departure(snapshot, &slot, now_ms) else { continue };
             if how == Departure::Migrate {
                 // A task that is late anyway must not slow down the others.
                 if here >= limit || (slot.is_large() && sends_large) || (slot.is_late && here > 0) {
@@ -67,6 +68,22 @@ pub(super) fn plan_drains<'a>(
             let reason = format!("{DRAIN_REASON_PREFIX}{}", node.name);
             plan.push_for(&slot.task.id, departure_op(&slot, how, target, &reason), reason);
         }
+    }
+}
+
+/// Like [`departure`], but restarts no task on the word of a periodic preflight check alone, which may be out of date.
+fn confirmed_departure(
+    snapshot: &ClusterSnapshot<'_>,
+    slot: &TimeSlot<'_>,
+    now_ms: u64,
+) -> Result<(Departure, NodeName), Refusal> {
+    let has_failed =
+        || failed_since(snapshot.state(), &slot.task.id, now_ms.saturating_sub(CONFIRMED_MS)).is_some();
+    match departure(snapshot, slot)? {
+        (Departure::Restart(_), _) if !slot.is_late && !has_failed() => {
+            departure(snapshot, &TimeSlot { trusts_preflight: false, ..slot.clone() })
+        }
+        decided => Ok(decided),
     }
 }
 

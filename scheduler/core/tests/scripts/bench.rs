@@ -17,6 +17,7 @@ use dray_model::object::{ObjectDefinition, ObjectSpec};
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::Exit;
+use dray_model::task::Migratability;
 use dray_model::{CpuFeatures, CpuMillis, DesiredState, MemoryBytes, TaskPhase};
 use scheduler_core::apply::apply_noop;
 use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint, NodeReport};
@@ -463,6 +464,10 @@ impl Bench {
                 at_ms: self.now_ms,
             }),
             unready: args.key("ready") == Some("no"),
+            migratability: args.key("blocker").map_or_else(Default::default, |blocker| match blocker {
+                "none" => Migratability::Migratable,
+                found => Migratability::Blocked(found.into()),
+            }),
             ..TaskReport::new(id, epoch, phase(args.at(3)), self.now_ms)
         }
     }

@@ -84,6 +84,7 @@ scripts!(
     maintenance,
     shutdown,
     balancing,
+    blockers,
     node_loss,
     departing,
     images,

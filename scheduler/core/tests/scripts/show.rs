@@ -45,7 +45,7 @@ pub(crate) fn conditions(state: &State, object: &str, now_ms: u64) -> Vec<String
         ("workload", name) => {
             conditions::of_workload(state, state.workload(&name.parse().unwrap()).unwrap(), now_ms)
         }
-        ("task", id) => conditions::of_task(state.task(&id.parse().unwrap()).unwrap()),
+        ("task", id) => conditions::of_task(state, state.task(&id.parse().unwrap()).unwrap()),
         ("node", name) => conditions::of_node(state, state.node(&name.parse().unwrap()).unwrap()),
         ("migration", id) => conditions::of_migration(state.migration(id.parse().unwrap()).unwrap()),
         ("checkpoint", name) => conditions::of_checkpoint(state.checkpoint(&name.parse().unwrap()).unwrap()),

@@ -310,6 +310,61 @@ def late_ghost():
     os.posix_fallocate(fd, 0, 257 << 20)
 
 
+def memfds():
+    """Large shared memory of every shape. Each page is filled with its version, and some change in every iteration."""
+    PAGE, PAGES = 4096, 4096
+    heap, sealed, shrinking = (os.memfd_create(name, os.MFD_ALLOW_SEALING) for name in ("heap", "heap", "shrinking"))
+    for fd in heap, sealed:
+        os.write(fd, b"\1" * PAGES * PAGE)
+    seals = fcntl.F_SEAL_WRITE | fcntl.F_SEAL_GROW
+    fcntl.fcntl(sealed, fcntl.F_ADD_SEALS, seals), os.fchmod(sealed, 0o640), os.fchown(sealed, 7, 8)
+    reopened = os.open(f"/proc/self/fd/{heap}", os.O_RDONLY)
+    window, anonymous = mmap.mmap(heap, 1024 * PAGE, offset=1024 * PAGE), mmap.mmap(-1, PAGES * PAGE)
+    private = mmap.mmap(sealed, 2 * PAGE, flags=mmap.MAP_PRIVATE)
+    anonymous[:], private[0], versions = b"\1" * PAGES * PAGE, 9, [1] * PAGES
+    os.lseek(reopened, 17, os.SEEK_SET)
+    child(lambda: any(os.pwrite(shrinking, BLOCK * 96, 0) and time.sleep(0.05) or os.ftruncate(shrinking, 5) for _ in itertools.count()))
+    for step in itertools.count(1):
+        for page in range(step % 97, PAGES, 97):
+            versions[page] = step % 7
+            at, data = page * PAGE, bytes([step % 7]) * PAGE
+            anonymous[at:at + PAGE] = data
+            if not 1024 <= page < 2048:
+                os.pwrite(heap, data, at)
+            elif step % 7:
+                window[at - 1024 * PAGE:at - 1023 * PAGE] = data
+            else:
+                window.madvise(mmap.MADV_REMOVE, at - 1024 * PAGE, PAGE)
+        expected = b"".join(bytes([version]) * PAGE for version in versions)
+        assert os.pread(reopened, 1 << 25, 0) == expected == anonymous[:]
+        assert os.pread(sealed, 1 << 25, 0) == b"\1" * PAGES * PAGE and private[:2] == b"\x09\1"
+        assert [os.lseek(fd, 0, os.SEEK_CUR) for fd in (heap, reopened)] == [PAGES * PAGE, 17]
+        assert (fcntl.fcntl(sealed, fcntl.F_GET_SEALS), os.stat(sealed)[0:1] + os.stat(sealed)[4:6]) == (seals, (0o100640, 7, 8))
+        assert os.readlink(f"/proc/self/fd/{heap}") == "/memfd:heap (deleted)" and os.waitpid(-1, os.WNOHANG) == (0, 0)
+        yield
+
+
+def zombies(count=3000):
+    """Leaves zombies until /tmp/reap appears."""
+    children = [os.posix_spawn("/bin/true", ["true"], {}) for _ in range(count)]
+    while not os.path.exists("/tmp/reap"):
+        yield
+    for pid in children:
+        os.waitpid(pid, 0)
+
+
+def sleepers():
+    for _ in range(100):
+        os.posix_spawn("/bin/sleep", ["sleep", "9999"], {})
+
+
+def queue_until_closed():
+    queue = libc.mq_open(b"/queue", os.O_CREAT | os.O_RDWR, 0o600, None)
+    while not os.path.exists("/tmp/close"):
+        yield
+    os.close(queue), libc.mq_unlink(b"/queue")
+
+
 def changed_root():
     os.chroot("/tmp")
 

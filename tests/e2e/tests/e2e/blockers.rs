@@ -6,9 +6,11 @@ use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::{short_or_full, wait};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::json;
 use std::io::Read;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,6 +77,113 @@ fn inotify_watches_in_a_busy_volume_migrate() -> Result<()> {
     })
 }
 
+#[test]
+fn large_shared_memory_is_precopied_and_counts_against_the_limit() -> Result<()> {
+    with_cluster("memfds", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "memfds", &["memfds"])?;
+        for flags in
+            [["--verify", "contents"], ["--mode", "postcopy"], ["--mode", "stopcopy"], ["--mode", "auto"]]
+        {
+            let name = cluster.migrate_with(task, &source_and_target(cluster, task)?.1, &flags)?;
+            let ended = cluster.wait_for_migration(&name)?;
+            ensure!(ended.phase == "cleaned", "{flags:?}: {ended:?}");
+            // CRIU's images have at most the memfd that keeps shrinking.
+            ensure!(ended.sent.checkpoint < 8 << 20 || flags[1] == "stopcopy", "{flags:?}: {ended:?}");
+            wait_for_self_checks(cluster, task).with_context(|| format!("after {flags:?}"))?;
+            let stat = cluster.cgroup_files(task, "memory", &["memory.stat"])?.concat();
+            let charged = stat.lines().find_map(|line| line.strip_prefix("shmem ")?.parse::<u64>().ok());
+            ensure!(charged >= Some(40 << 20), "{flags:?}: {stat}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn drain_knows_blockers_and_waits_for_transient_ones() -> Result<()> {
+    with_cluster("known", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "known", &["queue_until_closed", "no_files"])?;
+        let (source, target) = source_and_target(cluster, task)?;
+        wait_for_row(cluster, &["no", "POSIX", "/queue"])?;
+        let mut exec = spawn_exec(cluster, task)?;
+        let drain = ["drain", &source, "--timeout", "100s"];
+        let refused = cluster.ctl_refused(&drain, b"")?;
+        ensure!(refused.contains("POSIX message queue"), "{refused}");
+        ensure!(cluster.migrations()?.is_empty(), "the drain tried to migrate a task with a known blocker");
+        touch(cluster, task, "close")?;
+        let ended = wait::until("the exec command to be ended", 2 * WAIT_TIMEOUT, || Ok(exec.try_wait()?))?;
+        let said = String::from_utf8(exec.wait_with_output()?.stderr)?;
+        ensure!(!ended.success() && said.contains("its task is migrating"), "{said}");
+        ensure!(
+            cluster.task(task)?.node == source,
+            "the task was frozen despite a process without descriptors"
+        );
+        // Like sshd's process for a login, it goes away by itself.
+        let is_limited = |pid: &i32| {
+            std::fs::read_to_string(format!("/proc/{pid}/status"))
+                .is_ok_and(|text| text.contains(&format!("\t{pid}\t2\n")))
+        };
+        let pid =
+            cluster.processes_of(task)?.into_values().flatten().find(is_limited).context("no process 2")?;
+        kill(Pid::from_raw(pid), Signal::SIGKILL)?;
+        cluster.ctl(&drain)?;
+        ensure!(cluster.task(task)?.node == target, "{:?}", cluster.migrations()?);
+        ensure!(cluster.migrations()?.len() == 1, "the drain needed several attempts");
+        ensure!(cluster.events()?.iter().any(|event| event.reason == "MigrationWaiting"), "no event");
+        wait_for_row(cluster, &["yes"])
+    })
+}
+
+#[test]
+fn long_freeze_is_refused_or_aborted() -> Result<()> {
+    with_cluster("long", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "long", &["zombies", "sleepers"])?;
+        let (source, target) = source_and_target(cluster, task)?;
+        let attempt =
+            |flags: &[&str]| cluster.wait_for_migration(&cluster.migrate_with(task, &target, flags)?);
+        let refused = attempt(&["--downtime-budget", "100ms"])?;
+        ensure!(refused.failure.contains("mostly for its 3000 zombies") && refused.bytes == 0, "{refused:?}");
+        touch(cluster, task, "reap")?;
+        // CRIU is stopped at its start, and the task runs again although the restore never ends.
+        for point in [FaultPoint::SourceDumping, FaultPoint::TargetRestoring] {
+            let node = if point.is_on_source() { &source } else { &target };
+            let failpoint = cluster.failpoint(node, point, FaultAction::Pause)?;
+            let name =
+                cluster.migrate_with(task, &target, &["--downtime-budget", "1s", "--max-downtime", "2s"])?;
+            let aborted = cluster.wait_for_migration(&name)?;
+            ensure!(aborted.failure.contains("exceeded the maxDowntime of 2s"), "{point:?}: {aborted:?}");
+            if point.is_on_source() {
+                drop(failpoint);
+            }
+            wait_for_self_checks(cluster, task)?;
+        }
+        cluster.migrate_and_wait(task, &target).map(drop)
+    })
+}
+
+/// Waits until the only task's row in `get tasks -o wide` has all of these words.
+fn wait_for_row(cluster: &Cluster, words: &[&str]) -> Result<()> {
+    wait::until_ok("the periodic preflight check", WAIT_TIMEOUT, || {
+        let table = cluster.ctl(&["get", "tasks", "-o", "wide"])?;
+        ensure!(
+            words.iter().all(|word| table.split([' ', ':', ',', '\n']).any(|one| one == *word)),
+            "{table}"
+        );
+        Ok(())
+    })
+}
+
+/// Starts an `exec` command that runs until `/tmp/end` appears.
+fn spawn_exec(cluster: &Cluster, task: &str) -> Result<Child> {
+    let mut command = cluster.command(&["exec", task, "--", "sh", "-c"])?;
+    let mut exec =
+        command.arg("echo; until [ -e /tmp/end ]; do sleep 1; done").stdout(Stdio::piped()).spawn()?;
+    exec.stdout.as_mut().context("no pipe")?.read_exact(&mut [0])?;
+    Ok(exec)
+}
+
 /// Functions in `blockers.py`, each with the blocker that the dry run must report.
 const BLOCKERS: [(&str, &str); 14] = [
     ("no_files", "its limit of 0 open files"),
@@ -105,15 +214,8 @@ fn blockers_are_reported_before_freeze() -> Result<()> {
         )?;
         check_dry_run_reports(cluster, "headless", &[("exited_main_thread", "its main thread exited")])?;
         let task = &start(cluster, "late", &["late_ghost"])?;
-        let shell = ["exec", task, "--", "sh", "-c"];
         let mut exec = check_late_blocker(cluster, task, "from outside the container (exec)", || {
-            let mut command = cluster.command(&shell)?;
-            let mut exec = command
-                .arg("echo; until [ -e /tmp/end ]; do sleep 1; done")
-                .stdout(Stdio::piped())
-                .spawn()?;
-            exec.stdout.as_mut().context("no pipe")?.read_exact(&mut [0])?;
-            Ok(exec)
+            spawn_exec(cluster, task)
         })?;
         touch(cluster, task, "end")?;
         ensure!(exec.wait()?.success(), "the exec command didn't survive the aborted migration");

@@ -47,7 +47,7 @@ fn common_image_behavior_survives_migration_and_restore() -> Result<()> {
     with_cluster("everyday", TWO_NODES, |cluster| {
         import(cluster)?;
         check_rejected_containers(cluster)?;
-        check_zombies_block_checkpoint(cluster)?;
+        check_zombies_migrate(cluster)?;
         for (name, container, check) in
             [("server", SERVER, check_server as TaskCheck), ("locked", LOCKED, check_locked)]
         {
@@ -130,19 +130,16 @@ fn check_outputs(cluster: &Cluster, task: &str, table: &[(&str, &str)]) -> Resul
     Ok(())
 }
 
-/// Checks that a task with unrestorable zombies is not checkpointed: the checkpoint would stop the task for
-/// good.
-fn check_zombies_block_checkpoint(cluster: &Cluster) -> Result<()> {
+/// Checks that a daemon's zombies migrate, although their session leader is a zombie too.
+fn check_zombies_migrate(cluster: &Cluster) -> Result<()> {
     cluster.apply(&manifest(
         "dead",
         r#"command: [sh, -c, "setsid sh -c 'sleep 1 & exec sleep 0.5' & exec sleep 999"]"#,
     ))?;
-    wait::until_ok("two zombies", WAIT_TIMEOUT, || {
-        check_outputs(cluster, "dead-0", &[("ps -o stat | grep -c Z", "2")])
-    })?;
-    let stderr = cluster.ctl_refused(&["checkpoint", "create", "dead-0"], &[])?;
-    ensure!(stderr.contains("are both zombies"), "{stderr}");
-    Ok(())
+    let check = || check_outputs(cluster, "dead-0", &[("ps -o stat | grep -c Z", "2")]);
+    wait::until_ok("two zombies", WAIT_TIMEOUT, check)?;
+    cluster.ctl(&["migrate", "dead-0", "--wait"])?;
+    check()
 }
 
 fn check_rejected_containers(cluster: &Cluster) -> Result<()> {

@@ -153,7 +153,11 @@ fn unaccepted_connections_abort_migration_and_survive() -> Result<()> {
         let mut client = cluster.load_client("load-0", &watcher)?;
         let waiting: Vec<TcpStream> =
             (0..3).map(|_| cluster.connect_tcp("load-0", BACKLOG_PORT, &watcher)).collect::<Result<_>>()?;
-        let migration = cluster.wait_for_migration(&cluster.migrate("load-0", &away)?)?;
+        let migration = cluster.wait_for_migration(&cluster.migrate_with(
+            "load-0",
+            &away,
+            &["--copy-timeout", "2s"],
+        )?)?;
         ensure!(migration.phase == "aborted", "{}", migration.phase);
         let expected = "is not accepting 3 pending connections";
         ensure!(migration.failure.contains(expected), "{:?} doesn't contain {expected:?}", migration.failure);

@@ -169,6 +169,41 @@ fn ownerless_connections_are_drained_or_reported() -> Result<()> {
 }
 
 #[test]
+fn rseq_is_available_on_request_and_survives_migration() -> Result<()> {
+    // glibc registers an area for each thread, in which the kernel keeps the CPU number.
+    const SCRIPT: &str = "
+import ctypes, os, time
+libc = ctypes.CDLL(None)
+print('size:', ctypes.c_uint.in_dll(libc, '__rseq_size').value > 0)
+while True:
+    for cpu in (cpus := os.sched_getaffinity(0)):
+        os.sched_setaffinity(0, [cpu]), time.sleep(0.05)
+        print('cpu:', libc.sched_getcpu() == cpu)
+    os.sched_setaffinity(0, cpus)";
+    with_cluster("allow-rseq", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let asks = manifest::python("subject", SCRIPT)
+            .replace(r#""user":"0""#, r#""securityContext":{"allowRseq":true}"#);
+        let refused = cluster.ctl_refused(&["apply", "-f", "-"], asks.as_bytes())?;
+        ensure!(refused.contains("rseq: allowed"), "{refused}");
+        for node in cluster.node_names() {
+            cluster.ctl(&["label", "node", &node, "rseq=allowed"])?;
+        }
+        cluster.apply(&asks.replace("template: {", "template: { nodeSelector: {rseq: allowed},"))?;
+        let checks = || log_lines_with_prefix(cluster, "cpu: ");
+        wait::until("the script to start", WAIT_TIMEOUT, || Ok(checks()?.pop()))?;
+        cluster.ctl(&["migrate", TASK, "--wait"])?;
+        let before = checks()?.len();
+        let after = wait::until("more checks", WAIT_TIMEOUT, || {
+            Ok(Some(checks()?).filter(|all| all.len() > before + 8))
+        })?;
+        ensure!(log_lines_with_prefix(cluster, "size: ")? == ["True"], "glibc couldn't register");
+        ensure!(after[before + 2..].iter().all(|check| check == "True"), "{after:?}");
+        Ok(())
+    })
+}
+
+#[test]
 fn rseq_cannot_hijack_injected_syscalls() -> Result<()> {
     with_cluster("rseq", TWO_NODES, |cluster| {
         cluster.import("python")?;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::diag::UnixSocket;
 use super::facts::{ContainerFacts, Descriptor, Device, Mapping, Mount, ProcessFacts, SocketFacts};
+use super::freeze_time::ObjectCounts;
 use super::report::{Blocker, ProcessCondition, UnsupportedObject};
 use crate::spec::GHOST_FILE_BYTES_MAX;
 use checkpoint_fixups::locks;
@@ -42,6 +43,25 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
     blockers.extend(locked(facts, &members));
     blockers.extend(over_limit(facts));
     blockers
+}
+
+/// Counts the objects of the live processes.
+pub(super) fn count_objects(facts: &ContainerFacts) -> ObjectCounts {
+    let all = || facts.processes.iter();
+    let descriptors = || all().flat_map(|process| &process.descriptors);
+    let sockets: BTreeSet<_> =
+        descriptors().filter(|fd| fd.link.starts_with("socket:")).map(|fd| fd.file).collect();
+    let (sessions, pids): (BTreeSet<_>, BTreeSet<_>) = all().map(|one| (one.session, one.name.pid)).unzip();
+    ObjectCounts {
+        processes: facts.processes.len() as u64,
+        threads: all().map(|process| process.threads).sum(),
+        mappings: all().map(|process| process.mapping_count).sum(),
+        descriptors: descriptors().count() as u64,
+        sockets: sockets.len() as u64,
+        zombies: 0,
+        orphaned_sessions: sessions.difference(&pids).count() as u64,
+        multicast_groups: facts.multicast_groups,
+    }
 }
 
 /// Returns a migration blocker if the restored container would exceed its memory limit. Mapped files don't
@@ -200,11 +220,23 @@ fn is_shared_memory(link: &str) -> bool {
 /// Returns the total size of the deleted files that are still open or mapped (CRIU's ghost files), counting
 /// each file once.
 pub(super) fn ghost_bytes(processes: &[ProcessFacts]) -> u64 {
+    unlinked_bytes(processes, |link| !is_shared_memory(link))
+}
+
+/// Returns the total size of the memfds and other shared memory, whether or not it is mapped.
+pub(super) fn shared_memory_bytes(processes: &[ProcessFacts]) -> u64 {
+    unlinked_bytes(processes, is_shared_memory)
+}
+
+fn unlinked_bytes(processes: &[ProcessFacts], counts: impl Fn(&str) -> bool) -> u64 {
     let open = processes.iter().flat_map(|process| &process.descriptors);
     let mapped = processes.iter().flat_map(|process| &process.mappings);
-    let files = open.map(|fd| (&fd.link, fd.deleted_bytes)).chain(mapped.map(|m| (&m.link, m.deleted_bytes)));
-    let ghosts = files.filter(|(link, _)| !is_shared_memory(link));
-    ghosts.filter_map(|(link, bytes)| Some((link, bytes?))).collect::<BTreeMap<_, _>>().into_values().sum()
+    let open = open.map(|fd| (&fd.link, fd.file.1, fd.deleted_bytes));
+    let files =
+        open.chain(mapped.map(|m| (&m.link, m.inode, m.deleted_bytes))).filter(|(link, ..)| counts(link));
+    let sizes: BTreeMap<_, _> =
+        files.filter_map(|(link, inode, bytes)| Some(((link, inode), bytes?))).collect();
+    sizes.into_values().sum()
 }
 
 fn mapped(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker> {

@@ -18,7 +18,7 @@ use super::target::kibibytes;
 pub(super) use budget::MemoryBudget;
 use checkpoint_fixups::locks;
 use descriptor::descriptors;
-pub(super) use descriptor::{Descriptor, SocketFacts};
+pub(super) use descriptor::{Descriptor, SocketAccess, SocketFacts};
 pub(super) use memory::{MemoryUsage, limit};
 
 mod budget;
@@ -47,6 +47,7 @@ pub(super) struct ContainerFacts {
     /// Inodes of TCP sockets whose local peer was closed with data still to deliver.
     pub(super) closed_peer_inodes: BTreeSet<u64>,
     pub(super) processes: Vec<ProcessFacts>,
+    pub(super) multicast_groups: u64,
     pub(super) mounts: Vec<Mount>,
     /// The Unix sockets in the container's network namespace, keyed by inode.
     pub(super) unix: BTreeMap<u64, UnixSocket>,
@@ -75,6 +76,9 @@ pub(super) struct ProcessFacts {
     /// The soft `RLIMIT_NOFILE`.
     pub(super) open_files_max: Option<u64>,
     pub(super) bits32: bool,
+    pub(super) threads: u64,
+    /// Number of all memory mappings, including those that `mappings` omits.
+    pub(super) mapping_count: u64,
     pub(super) memory: MemoryUsage,
     pub(super) huge_bytes: u64,
     /// Inodes of the process's namespaces, keyed by namespace type.
@@ -88,6 +92,7 @@ pub(super) struct ProcessFacts {
 pub(super) struct Mapping {
     /// The pathname shown in `/proc/PID/maps`.
     pub(super) link: String,
+    pub(super) inode: u64,
     /// Disk usage of the mapped file, if the file was deleted.
     pub(super) deleted_bytes: Option<u64>,
     pub(super) device: Option<Device>,
@@ -114,11 +119,16 @@ pub(super) struct Mount {
 
 /// Collects what the migration preflight checks need to know about one process, except for its memory usage,
 /// which is slow to read (see [`memory()`]).
-pub(super) fn process(pid: i32, budget: &mut MemoryBudget) -> io::Result<ProcessFacts> {
+pub(super) fn process(
+    pid: i32,
+    sockets: SocketAccess,
+    budget: &mut MemoryBudget,
+) -> io::Result<ProcessFacts> {
     let base = PathBuf::from(format!("/proc/{pid}"));
     let dir = ProcDir::of(pid)?;
     let status = dir.read("status")?;
     let fields = Fields::of(&status);
+    let maps = dir.read("maps")?;
     let number = |name| fields.innermost(name).cast_signed();
     Ok(ProcessFacts {
         pid,
@@ -129,11 +139,13 @@ pub(super) fn process(pid: i32, budget: &mut MemoryBudget) -> io::Result<Process
         has_many_signals: has_many_signals(pid, &fields),
         open_files_max: open_files_max(&dir),
         bits32: is_32_bit(&base),
+        threads: fields.innermost("Threads").into(),
+        mapping_count: maps.lines().count() as u64,
         memory: MemoryUsage::default(),
         huge_bytes: kibibytes(&status, "HugetlbPages:"),
         namespaces: namespaces(&base)?,
-        descriptors: descriptors(pid, &base, budget)?,
-        mappings: mappings(&dir, &base, budget)?,
+        descriptors: descriptors(pid, &base, sockets, budget)?,
+        mappings: mappings(&maps, &base, budget)?,
     })
 }
 
@@ -199,16 +211,16 @@ fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
 }
 
 /// Returns a process's mappings of deleted files, kernel objects and devices (proc_pid_maps(5)).
-fn mappings(dir: &ProcDir, base: &Path, budget: &mut MemoryBudget) -> io::Result<Vec<Mapping>> {
-    let text = dir.read("maps")?;
+fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Vec<Mapping>> {
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
-    for line in text.lines() {
+    for line in maps.lines() {
         let Some((range, link)) = mapped(line).filter(|(_, link)| seen.insert(*link)) else { continue };
         let meta = fs::metadata(base.join("map_files").join(range)).ok();
         budget.spend(size_of::<Mapping>() + link.len())?;
         found.push(Mapping {
             link: link.to_owned(),
+            inode: meta.as_ref().map_or(0, Metadata::ino),
             deleted_bytes: meta.as_ref().and_then(deleted_bytes),
             device: meta.as_ref().and_then(device),
         });
@@ -251,6 +263,15 @@ pub(super) fn mounts(pid: i32) -> io::Result<Vec<Mount>> {
     Ok(mountinfo::mounts(&table).map(mount).collect())
 }
 
+/// Counts the multicast groups in a process's network namespace: about one line each (proc_pid_net(5)).
+pub(super) fn multicast_groups(pid: i32) -> u64 {
+    let lines = |table| {
+        checkpoint_process::bounded::read_to_string(format!("/proc/{pid}/net/{table}"))
+            .map_or(0, |text| text.lines().count())
+    };
+    (lines("igmp") + lines("igmp6")) as u64
+}
+
 /// Returns the file locks of all processes on the node (proc_locks(5)).
 pub(super) fn locks() -> io::Result<Vec<locks::LockEntry>> {
     Ok(fs::read_to_string("/proc/locks")?.lines().filter_map(locks::LockEntry::parse).collect())
@@ -273,7 +294,9 @@ mod tests {
     #[test]
     fn reads_own_process() {
         let _socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let found = process(std::process::id().cast_signed(), &mut MemoryBudget::default()).unwrap();
+        let found =
+            process(std::process::id().cast_signed(), SocketAccess::Duplicate, &mut MemoryBudget::default())
+                .unwrap();
         assert!(
             memory(found.pid).own_bytes > 0
                 && memory(found.pid).file_bytes > 0

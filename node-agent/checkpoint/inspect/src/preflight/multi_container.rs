@@ -7,7 +7,9 @@ use std::path::PathBuf;
 
 use super::report::{Blocker, PreflightReport};
 use super::{PreflightError, diag};
+use checkpoint_process::bounded;
 use checkpoint_process::freezer::{Freezer, FreezerError};
+use checkpoint_process::maps::MapsLine;
 
 impl PreflightReport {
     /// Merges one container's preflight report into the report for its whole task.
@@ -15,7 +17,7 @@ impl PreflightReport {
         let named =
             |blocker| Blocker::InContainer { container: container.to_owned(), blocker: Box::new(blocker) };
         self.blockers.extend(other.blockers.into_iter().map(named));
-        self.processes += other.processes;
+        self.counts += other.counts;
         self.resident_bytes += other.resident_bytes;
         self.shared_bytes += other.shared_bytes;
         self.huge_bytes += other.huge_bytes;
@@ -71,13 +73,18 @@ fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten()
 }
 
-/// Returns the device, inode and path of each open file whose contents CRIU stores in its images: pipes and
-/// deleted files.
+/// Returns the device, inode and path of each file that a migration recreates for one container: open pipes and
+/// deleted files, and mapped memfds.
 fn copied_by_criu(pid: i32) -> impl Iterator<Item = ((u64, u64), PathBuf)> {
-    descriptors(pid).filter_map(|fd| {
+    let maps = bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
+    let memfds = maps.lines().filter_map(MapsLine::parse).filter(|line| line.name.starts_with("/memfd:"));
+    let mapped: Vec<PathBuf> = memfds
+        .map(|line| format!("/proc/{pid}/map_files/{:x}-{:x}", line.span.start, line.span.end).into())
+        .collect();
+    descriptors(pid).map(|fd| fd.path()).chain(mapped).filter_map(|path| {
         let is_copied =
             |file: &fs::Metadata| file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0);
-        let file = fs::metadata(fd.path()).ok().filter(is_copied)?;
-        Some(((file.dev(), file.ino()), fs::read_link(fd.path()).ok()?))
+        let file = fs::metadata(&path).ok().filter(is_copied)?;
+        Some(((file.dev(), file.ino()), fs::read_link(&path).ok()?))
     })
 }

@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use checkpoint_fixups::terminals::TerminalBlocker;
 
+use super::deferred::DEFERRED_HANDSHAKE_TIMEOUT;
+use super::freeze_time::ObjectCounts;
 pub use checkpoint_process::name::Name;
 
 mod condition;
@@ -22,8 +25,7 @@ pub use object::UnsupportedObject;
 pub struct PreflightReport {
     /// Everything that currently prevents a migration.
     pub blockers: Vec<Blocker>,
-    /// Number of processes in the container.
-    pub processes: usize,
+    pub counts: ObjectCounts,
     /// Total memory of all processes, in bytes. Shared memory and mapped files count once. Pages shared
     /// copy-on-write since a fork count once per process, because a restore duplicates them.
     pub resident_bytes: u64,
@@ -81,9 +83,14 @@ pub enum Blocker {
         /// Maximum size of a deleted file that can be migrated.
         limit_bytes: u64,
     },
-    /// A zombie process has a session leader that is also a zombie, which makes CRIU's restore hang.
+    /// The freeze would be far longer than the user accepts.
     #[error(
-        "process {command:?} and its session leader are both zombies: run the application under an init that reaps orphans, such as tini"
+        "the task would be frozen for about {predicted_ms} ms, mostly for its {costliest}: reduce their number, or allow that with `migration.maxDowntime` or --max-downtime"
+    )]
+    LongFreeze { predicted_ms: u64, costliest: String },
+    /// The leaders of a running process's group and of its session are different zombies. CRIU's restore would hang.
+    #[error(
+        "process {command:?} and its session leader are both zombies, but its process group still runs: set `init: true`, which reaps orphans"
     )]
     Zombies {
         /// Command name of the zombie process.
@@ -239,7 +246,50 @@ pub enum TargetResource {
     RunDirectory,
 }
 
+/// How long a migration waits for most transient blockers.
+pub const TRANSIENT_BLOCKER_TIMEOUT: Duration = Duration::from_secs(15);
+/// `sshd` has no free descriptors until a client logs in, or its `LoginGraceTime` of two minutes is over.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(130);
+/// Maximum number of blockers that a message describes.
+const DESCRIBED_BLOCKERS_MAX: usize = 3;
+
+/// Describes the first few blockers on one line, and counts the rest.
+#[must_use]
+pub fn summarize(blockers: &[Blocker]) -> String {
+    let (first, others) = blockers.split_at(blockers.len().min(DESCRIBED_BLOCKERS_MAX));
+    let more = (!others.is_empty())
+        .then(|| format!("and {} more, which `clusterctl migrate --dry-run` lists", others.len()));
+    first.iter().map(ToString::to_string).chain(more).collect::<Vec<_>>().join("; ")
+}
+
 impl Blocker {
+    /// Returns how long a migration waits for the blocker to pass by itself, or `None` if it usually doesn't.
+    #[must_use]
+    pub fn timeout(&self) -> Option<Duration> {
+        use ProcessCondition::{ClosedSender, DeferredHandshake, NoDescriptors, QueuedSignals, SharedMemory};
+        match self {
+            Self::InContainer { blocker, .. } => blocker.timeout(),
+            Self::Process { condition: NoDescriptors(_), .. } => Some(LOGIN_TIMEOUT),
+            Self::Process { condition: DeferredHandshake(_) | ClosedSender(_), .. } => {
+                Some(DEFERRED_HANDSHAKE_TIMEOUT)
+            }
+            Self::Process { condition: SharedMemory | QueuedSignals(_), .. }
+            | Self::Descriptor { object: UnsupportedObject::UnreadNetlink, .. }
+            | Self::NotAccepted { .. }
+            | Self::Entered { .. } => Some(TRANSIENT_BLOCKER_TIMEOUT),
+            _ => None,
+        }
+    }
+
+    /// Whether the blocker is a process that was started from outside the container.
+    #[must_use]
+    pub fn is_exec(&self) -> bool {
+        match self {
+            Self::InContainer { blocker, .. } => blocker.is_exec(),
+            other => matches!(other, Self::Entered { .. }),
+        }
+    }
+
     /// Returns whether `later`, from a subsequent preflight scan, is the same migration blocker. Ignores
     /// changes in the number of pending connections and in memory usage.
     pub(super) fn is_same_as(&self, later: &Blocker) -> bool {

@@ -154,7 +154,6 @@ mod tests {
         let mounts = ["/dev", "/proc/kcore", "/sys/fs/cgroup/memory"].map(PathBuf::from);
         let report = PreflightReport {
             blockers: Vec::new(),
-            processes: 1,
             resident_bytes: 100,
             shared_bytes: 0,
             huge_bytes: 0,

@@ -1,9 +1,8 @@
-//! Detects zombies that CRIU 4.2 can't handle. CRIU refuses to dump a zombie that still has threads, and its
-//! restore hangs forever if a zombie's session leader is also a zombie.
+//! Finds zombies, and those that CRIU 4.2 can't handle.
 
 use std::collections::BTreeMap;
 
-use procfs::process::Process;
+use procfs::process::{Process, Stat};
 
 use super::facts;
 use super::report::{Blocker, ProcessCondition};
@@ -16,16 +15,23 @@ pub fn with_threads(pids: &[i32]) -> Option<Blocker> {
     Some(Blocker::Process { process: facts::name(found.pid), condition: ProcessCondition::MainThreadExited })
 }
 
-/// Finds a zombie whose session leader is also a zombie. Searches the children of live processes, because
-/// cgroups don't list zombies.
-pub(super) fn unrestorable(living: impl Iterator<Item = i32>) -> Option<Blocker> {
+/// Lists the zombie children of the `living` processes. Cgroups don't list zombies.
+pub(super) fn children_of(living: impl Iterator<Item = i32>) -> BTreeMap<i32, Stat> {
     let threads = living.filter_map(|pid| Process::new(pid).ok()?.tasks().ok()).flatten().flatten();
     let children = threads.flat_map(|thread| thread.children().unwrap_or_default());
     let stats = children.filter_map(|pid| Process::new(pid.cast_signed()).ok()?.stat().ok());
-    let zombies: BTreeMap<_, _> =
-        stats.filter(|stat| stat.state == 'Z').map(|stat| (stat.pid, stat)).collect();
-    let member = zombies
-        .values()
-        .find(|zombie| zombie.session != zombie.pid && zombies.contains_key(&zombie.session))?;
-    Some(Blocker::Zombies { command: member.comm.clone() })
+    stats.filter(|stat| stat.state == 'Z').map(|stat| (stat.pid, stat)).collect()
+}
+
+/// Finds a zombie that [`checkpoint_criu::zombies`] can't take out of its zombie leader's session, because it leads
+/// the process group of a `living` process.
+pub(super) fn unrestorable(
+    zombies: &BTreeMap<i32, Stat>,
+    living: impl Iterator<Item = i32>,
+) -> Option<Blocker> {
+    let is_member = |zombie: &&Stat| zombie.session != zombie.pid && zombies.contains_key(&zombie.session);
+    zombies.values().find(is_member)?;
+    let mut groups = living.filter_map(|pid| Some(Process::new(pid).ok()?.stat().ok()?.pgrp));
+    let leader = groups.find_map(|group| zombies.get(&group).filter(is_member))?;
+    Some(Blocker::Zombies { command: leader.comm.clone() })
 }

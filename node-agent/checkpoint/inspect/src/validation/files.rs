@@ -12,6 +12,7 @@ use super::paths::{FinalSymlink, MountTree};
 use super::processes::NET_RAW;
 use super::{ImageValidationError, RestoreSecurityContext, require};
 use crate::manifest::SHARED_PIDS_KEY;
+use checkpoint_criu::memfds::INHERIT_KEY_PREFIX;
 use checkpoint_criu::wire::{MalformedMessage, RawMessage};
 
 const FILE_KIND: u32 = 1;
@@ -19,16 +20,18 @@ const FILE_NAMED: u32 = 3;
 const FILE_INET: u32 = 4;
 const FILE_INOTIFY: u32 = 13;
 const FILE_UNIX: u32 = 16;
+const FILE_MEMFD: u32 = 20;
 
 const KIND_NAMED: u32 = 1;
 const KIND_INET: u32 = 4;
 const KIND_UNIX: u32 = 5;
 const KIND_INOTIFY: u32 = 8;
 const KIND_PACKET: u32 = 10;
+const KIND_MEMFD: u32 = 18;
 /// CRIU's type codes for the other kinds of open file that a restore allows: pipe, FIFO, eventfd, epoll,
-/// signalfd, terminal, netlink socket, namespace, timerfd, memfd and pidfd. Excludes fanotify, tun, BPF maps
+/// signalfd, terminal, netlink socket, namespace, timerfd and pidfd. Excludes fanotify, tun, BPF maps
 /// and plugin files.
-const OTHER_KINDS: [u32; 11] = [2, 3, 6, 7, 9, 11, 13, 14, 17, 18, 20];
+const OTHER_KINDS: [u32; 10] = [2, 3, 6, 7, 9, 11, 13, 14, 17, 20];
 
 const NAMED_ID: u32 = 1;
 const NAMED_PATH: u32 = 6;
@@ -66,12 +69,13 @@ pub(super) fn check(
     security: &RestoreSecurityContext,
     tree: &MountTree,
 ) -> Result<(), ImageValidationError> {
-    let (mut named, mut sockets) = (BTreeMap::new(), BTreeSet::new());
+    let (mut named, mut sockets, mut memfds) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
     let may_be_raw = security.capabilities & u64::from(NET_RAW) != 0;
     for file in images.read("files")?.entries() {
         let file = file?;
         match file.number(FILE_KIND)? {
             KIND_NAMED => add_named_file(&mut named, &file.message(FILE_NAMED)?)?,
+            KIND_MEMFD => memfds.push(file.message(FILE_MEMFD)?.number(NAMED_ID)?),
             KIND_INET if !is_raw(&file.message(FILE_INET)?)? => {}
             KIND_INET | KIND_PACKET => {
                 require!(
@@ -87,6 +91,8 @@ pub(super) fn check(
             ),
         }
     }
+    // A pre-copied memfd becomes a named file after this check, and must not take the place of another.
+    require!(!memfds.iter().any(|id| named.contains_key(id)), "duplicate file ID in files.img");
     let root = security.ids.iter().find(|range| range[0] == 0).map_or(0, |range| range[1]);
     sockets.iter().try_for_each(|path| tree.check_socket(path, root))?;
     if images.has("remap-fpath") {
@@ -108,7 +114,8 @@ fn add_named_file(
 ) -> Result<(), ImageValidationError> {
     let path = file.path(NAMED_PATH)?.to_owned();
     // CRIU matches each path, minus its first character, against the keys of its inherited descriptors.
-    let is_key = path.as_os_str().as_encoded_bytes().get(1..) == Some(SHARED_PIDS_KEY.as_bytes());
+    let key = path.as_os_str().as_encoded_bytes().get(1..).unwrap_or_default();
+    let is_key = key == SHARED_PIDS_KEY.as_bytes() || key.starts_with(INHERIT_KEY_PREFIX.as_bytes());
     require!(
         !is_key && file.number(NAMED_INHERITED)? == 0,
         "{path:?} refers to a file descriptor inherited from the node"

@@ -122,7 +122,11 @@ impl ChecksumPass<'_> {
         // Unreadable pages, such as those beyond the end of a file, count as zeros.
         match read_pages(pid, &pages, &Ranges::new(), &mut add) {
             Ok(_) => Ok(()),
-            Err(PageReadError::Process { cause, .. } | PageReadError::Sink(cause)) => Err(cause),
+            Err(
+                PageReadError::Process { cause, .. }
+                | PageReadError::Memfd(cause)
+                | PageReadError::Sink(cause),
+            ) => Err(cause),
         }
     }
 

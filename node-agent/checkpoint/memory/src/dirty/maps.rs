@@ -36,8 +36,8 @@ fn parse_private_file(line: &str) -> Option<Span> {
 /// A mapping of anonymous shared memory (`MAP_SHARED | MAP_ANONYMOUS`, memfd or System V).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SharedMapping {
-    /// The inode that identifies the shared memory segment while it exists.
-    pub(crate) inode: u64,
+    /// See [`segment_id`].
+    pub(crate) id: u64,
     /// The address range at which the process maps the segment, starting at offset 0.
     pub(crate) span: Span,
 }
@@ -57,7 +57,12 @@ fn segment(line: &str, device: &str) -> Option<SharedMapping> {
         && theirs == device
         && offset == 0
         && nameless.iter().any(|kind| name.starts_with(kind));
-    is_ours.then_some(SharedMapping { inode: inode.parse().ok()?, span })
+    is_ours.then_some(SharedMapping { id: segment_id(inode.parse().ok()?, name.as_bytes()), span })
+}
+
+/// Identifies shared memory while it exists: by its inode, except that System V segments are numbered separately.
+pub(crate) fn segment_id(inode: u64, path: &[u8]) -> u64 {
+    inode | u64::from(path.starts_with(b"/SYSV")) << 63
 }
 
 /// Whether `device` is the kernel's internal device for anonymous shared memory. Shared huge pages use a

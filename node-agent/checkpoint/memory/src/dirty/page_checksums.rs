@@ -1,12 +1,14 @@
 //! Detects changed pages by checksum, for memory in which the kernel doesn't track writes.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
 use std::convert::Infallible;
 use std::num::NonZeroUsize;
 use std::thread;
+use twox_hash::XxHash3_64;
 
 use super::read::{PageBatch, read_pages};
-use super::shared::{page_checksum, zero_page_checksum};
 use checkpoint_process::ranges::{PAGE, Ranges, Span};
 
 /// Checksums of one process's pages as last sent to the migration's target node, keyed by address.
@@ -67,6 +69,18 @@ impl PageChecksums {
 
 fn addresses(pages: &Ranges) -> impl Iterator<Item = u64> {
     pages.iter().flat_map(|span| (span.start..span.end).step_by(PAGE))
+}
+
+/// Returns the checksum of a page. The collision probability is 2^-64.
+pub(super) fn page_checksum(page: &[u8]) -> u64 {
+    XxHash3_64::oneshot(page)
+}
+
+/// Returns the checksum of a zero page, which also represents a page that the migration's target node doesn't
+/// have.
+pub(super) fn zero_page_checksum() -> u64 {
+    static CHECKSUM: OnceLock<u64> = OnceLock::new();
+    *CHECKSUM.get_or_init(|| page_checksum(&[0; PAGE]))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use nix::sys::uio::{RemoteIoVec, process_vm_readv};
 use nix::unistd::Pid;
 use thiserror::Error;
 
+use super::file_checksums::read_padded;
 use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
 /// Maximum number of bytes per read of another process's memory.
@@ -58,6 +59,8 @@ pub enum PageReadError<E> {
         #[source]
         cause: io::Error,
     },
+    #[error("failed to read a memfd")]
+    Memfd(#[source] io::Error),
     /// The caller's callback for receiving the pages returned an error.
     #[error("failed to deliver memory pages")]
     Sink(#[source] E),
@@ -104,6 +107,21 @@ pub fn read_pages<E>(
         }
         let unread = reader.fill(&batch).map_err(|cause| PageReadError::Process { pid, cause })?;
         read.deliver(&batch, &reader.buffer, (&unread, files), sink)?;
+    }
+    Ok(read)
+}
+
+/// Copies `pages` of a file, by offset, to `sink`. Zero pages and those beyond the end are skipped.
+pub(super) fn read_file_pages<E>(
+    file: &File,
+    pages: &Ranges,
+    sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
+) -> Result<PageReadOutcome, PageReadError<E>> {
+    let (mut read, mut buffer, none) =
+        (PageReadOutcome::default(), vec![0; size(BATCH_BYTES)], Ranges::new());
+    for piece in pages.iter().flat_map(pieces) {
+        read_padded(file, &mut buffer[..size(piece.bytes())], piece.start).map_err(PageReadError::Memfd)?;
+        read.deliver(&[piece], &buffer, (&none, &none), sink)?;
     }
     Ok(read)
 }

@@ -5,10 +5,14 @@ use std::time::Instant;
 use std::{io, thread};
 
 use super::direct::{DIRECT_READ_MAX, RecentlyDirty, uses_direct_io};
+use super::memfds::Memfds;
 use super::process::{ProcessIdentity, sharing_address_space};
 use super::shared::SharedMemory;
 use super::tracked::TrackedProcess;
-use super::{DirtyPageTracker, MemoryScan, PageBatch, ProcessScan, ScanError, TrackingEngine};
+use super::{
+    DirtyPageTracker, MemoryScan, PageBatch, PageReadError, PageReadOutcome, ProcessScan, ScanError,
+    TrackingEngine,
+};
 use checkpoint_process::freezer::Freezer;
 use checkpoint_process::ranges::Ranges;
 
@@ -23,10 +27,11 @@ impl DirtyPageTracker {
             tracked: BTreeMap::new(),
             exited: Vec::new(),
             shared: SharedMemory::default(),
+            memfds: Memfds::default(),
         }
     }
 
-    /// Makes the dirty-page tracker also cover copy-on-write pages in private file mappings.
+    /// Makes the dirty-page tracker also cover large memfds, and copy-on-write pages in private file mappings.
     #[must_use]
     pub fn with_files(self) -> Self {
         Self { with_files: true, ..self }
@@ -57,6 +62,10 @@ impl DirtyPageTracker {
     pub fn scan_dirty_bits(&mut self) -> Result<MemoryScan, ScanError> {
         let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
         let mut pids = self.freezer.pids().map_err(ScanError::List)?;
+        // The search would lengthen the freeze, and there is no time left to pre-copy what it finds.
+        if self.with_files && !(frozen && self.memfds.are_current()) {
+            self.memfds.discover(&pids);
+        }
         let sharing = sharing_address_space(&pids);
         pids.retain(|pid| !sharing.contains(pid));
         let mut before = std::mem::take(&mut self.tracked);
@@ -79,7 +88,8 @@ impl DirtyPageTracker {
         if is_first {
             self.wait_for_direct_reads();
         }
-        self.shared.assign_segments(&mut scan.processes);
+        let taken = self.memfd_inodes();
+        self.shared.assign_segments(&mut scan.processes, &taken);
         scan.is_exact = frozen;
         let here = |process: u32| scan.processes.iter().any(|found| found.process == process);
         self.exited.extend(previous_pids);
@@ -103,8 +113,30 @@ impl DirtyPageTracker {
                 found.written = found.written.union(&changed);
             }
         }
-        scan.compare_time = self.shared.compare(&mut scan.processes, scan.is_exact)?;
+        let started = Instant::now();
+        self.shared.compare(&mut scan.processes, scan.is_exact)?;
+        scan.memfds = self.memfds.compare(scan.is_exact)?;
+        scan.compare_time = started.elapsed();
         Ok(())
+    }
+
+    /// Returns the inodes of the memfds that CRIU need not dump.
+    #[must_use]
+    pub fn memfd_inodes(&self) -> Vec<u64> {
+        self.memfds.inodes().collect()
+    }
+
+    /// Copies `pages` of a memfd to `sink`, and records that they were sent. Zero pages are skipped.
+    ///
+    /// # Errors
+    /// Fails if the memfd can't be read or `sink` fails.
+    pub fn read_memfd<E>(
+        &mut self,
+        number: u32,
+        pages: &Ranges,
+        sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
+    ) -> Result<PageReadOutcome, PageReadError<E>> {
+        self.memfds.read(number, pages, sink)
     }
 
     /// Makes the next scan report `pages` of process `pid` as dirty again. Used for pages that couldn't be

@@ -90,7 +90,7 @@ pub(super) const SMAPS_NAME: &[u8] = b"smaps\0";
 /// Waits until CRIU blocks on opening `gate` (a marker file watched with fanotify), injects the seccomp
 /// filter into CRIU, and returns the filter's notification descriptor.
 pub(super) fn install_at(
-    gate: Gate,
+    gate: &mut Gate,
     mut session: InjectionSession,
     criu: BorrowedFd<'_>,
 ) -> Result<OwnedFd, InjectError> {
@@ -99,7 +99,7 @@ pub(super) fn install_at(
     let waiting = gate.wait(criu).map_err(failed)?.ok_or(InjectError::Exited { pid })?;
     session.stop(RESTORED_STOP_TIMEOUT, || gate.allow(&waiting).map_err(failed))?;
     session.prepare()?;
-    drop(gate);
+    gate.remove();
     let listener = session.with_scratch_page(install);
     session.finish()?;
     listener

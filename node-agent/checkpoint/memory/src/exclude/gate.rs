@@ -18,7 +18,7 @@ use nix::sys::fanotify::{
 const PARENT_DUMP_NAME: &str = "parent";
 
 /// A marker file that pauses a dump: fanotify blocks CRIU's attempt to open it until explicitly allowed. The
-/// file is removed on drop.
+/// file is removed on drop, which then waits for an SRCU grace period: up to 15 ms.
 pub(super) struct Gate {
     events: Fanotify,
     path: PathBuf,
@@ -48,12 +48,16 @@ impl Gate {
         let waiting = event.fd().ok_or(io::ErrorKind::NotFound)?;
         Ok(self.events.write_response(FanotifyResponse::new(waiting.as_fd(), Response::FAN_ALLOW))?)
     }
+
+    /// Removes the file, or CRIU would also look for parent pages there.
+    pub(super) fn remove(&mut self) {
+        // If the directory is gone, so is the file. Later the path may belong to another dump.
+        let _gone = fs::remove_file(std::mem::take(&mut self.path));
+    }
 }
 
 impl Drop for Gate {
     fn drop(&mut self) {
-        // Remove the file, or CRIU would also look for parent pages there. If the directory is gone, so is
-        // the file.
-        let _gone = fs::remove_file(&self.path);
+        self.remove();
     }
 }

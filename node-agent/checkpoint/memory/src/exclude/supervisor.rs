@@ -36,12 +36,12 @@ pub fn exclude_memory(
     let active = Arc::new(AtomicBool::new(false));
     // Without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS`, the gate cannot block CRIU, which then dumps the memory
     // too. That is slow but harmless.
-    let Ok(gate) = Gate::create(images) else { return Ok(active) };
+    let Ok(mut gate) = Gate::create(images) else { return Ok(active) };
     let (session, criu) = (InjectionSession::open(criu)?, SupervisedCriu::new(criu)?);
     let active_flag = Arc::clone(&active);
     let run = move || {
         // Only this thread traces CRIU. If installing the filter fails, CRIU dumps the memory too.
-        if let Ok(listener) = filter::install_at(gate, session, criu.process.as_fd()) {
+        if let Ok(listener) = filter::install_at(&mut gate, session, criu.process.as_fd()) {
             active_flag.store(true, Ordering::Relaxed);
             let segments = segments(&excluded);
             Supervisor { criu, listener, excluded, segments }.run();
@@ -62,19 +62,19 @@ struct Supervisor {
     criu: SupervisedCriu,
     listener: OwnedFd,
     excluded: ExcludedMemory,
-    /// Inodes of the shared memory segments that are excluded from CRIU's dump.
+    /// IDs of the shared memory segments that are excluded from CRIU's dump.
     segments: BTreeSet<u64>,
 }
 
-/// Returns the inodes of the shared memory segments that are excluded from CRIU's dump of any process.
+/// Returns the IDs of the shared memory segments that are excluded from CRIU's dump of any process.
 fn segments(excluded: &ExcludedMemory) -> BTreeSet<u64> {
     let of = |(pid, ranges): (&i32, &Ranges)| {
         // If a process's mappings cannot be read, CRIU dumps its shared memory too.
         let maps = bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
         let ours = maps::segments(&maps).into_iter().filter(|segment| ranges.contains(segment.span.start));
-        ours.map(|segment| segment.inode).collect::<Vec<_>>()
+        ours.map(|segment| segment.id).collect::<Vec<_>>()
     };
-    excluded.iter().flat_map(of).collect()
+    excluded.processes.iter().flat_map(of).chain(excluded.memfds.iter().copied()).collect()
 }
 
 impl SupervisedCriu {
@@ -129,7 +129,7 @@ impl Supervisor {
         }
         let dir = fs::read_link(format!("/proc/{}/fd/{dir}", self.criu.pid))?;
         let pid = dir.file_name().and_then(|name| name.to_str()?.parse().ok());
-        let Some(pid) = pid.filter(|pid| self.excluded.contains_key(pid)) else {
+        let Some(pid) = pid.filter(|pid| self.excluded.processes.contains_key(pid)) else {
             return Ok(SyscallReply::Continue);
         };
         let file = rustix::fs::memfd_create("smaps", rustix::fs::MemfdFlags::CLOEXEC)?;
@@ -140,8 +140,10 @@ impl Supervisor {
     /// Handles CRIU's intercepted `SEEK_DATA` by reporting no data in shared memory that is excluded from the
     /// dump. For System V shared memory, the caller is a child of CRIU.
     fn handle_seek(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
-        let subject = fs::metadata(format!("/proc/{}/fd/{}", call.pid, call.arguments[0]))?;
-        let is_excluded = self.segments.contains(&subject.ino()) && maps::is_shared_memory(subject.dev());
+        let path = format!("/proc/{}/fd/{}", call.pid, call.arguments[0]);
+        let subject = fs::metadata(&path)?;
+        let id = maps::segment_id(subject.ino(), fs::read_link(&path)?.as_os_str().as_encoded_bytes());
+        let is_excluded = self.segments.contains(&id) && maps::is_shared_memory(subject.dev());
         Ok(if is_excluded { SyscallReply::Returns(-i64::from(libc::ENXIO)) } else { SyscallReply::Continue })
     }
 
@@ -156,7 +158,9 @@ impl Supervisor {
         let path = fs::read_link(format!("/proc/{}/fd/{number}", self.criu.pid))?;
         let pid =
             path.to_str().and_then(|path| path.strip_suffix("/pagemap")?.rsplit('/').next()?.parse().ok());
-        let Some(excluded) = pid.and_then(|pid: i32| self.excluded.get(&pid)) else { return Ok(None) };
+        let Some(excluded) = pid.and_then(|pid: i32| self.excluded.processes.get(&pid)) else {
+            return Ok(None);
+        };
         Ok(Some((duplicate_fd(&self.criu.process, number)?.into(), excluded)))
     }
 

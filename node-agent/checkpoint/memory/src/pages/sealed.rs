@@ -17,7 +17,7 @@ use checkpoint_process::ranges::{Ranges, Span};
 
 use super::backing::Backing;
 use super::extents::{Extent, Extents};
-use super::{ADDRESS_END, StoredProcess};
+use super::{ADDRESS_END, ReceivedMemfd, StoredProcess};
 
 /// Magic number at the start of the page store's index.
 const MAGIC: u64 = u64::from_le_bytes(*b"draypgs2");
@@ -29,6 +29,8 @@ pub struct SealedStore {
     index: OwnedFd,
     memory: OwnedFd,
     spill: Option<OwnedFd>,
+    /// The memfds, which go to CRIU instead of the pager. [`SealedStore::into_fds`] omits them.
+    pub memfds: Vec<ReceivedMemfd>,
 }
 
 /// The store of received memory pages as opened by the pager (userfaultfd handler), which frees each page
@@ -63,13 +65,17 @@ pub enum UnsealError {
 }
 
 impl SealedStore {
-    pub(super) fn new(backing: Backing, processes: &BTreeMap<u32, StoredProcess>) -> io::Result<Self> {
+    pub(super) fn new(
+        backing: Backing,
+        processes: &BTreeMap<u32, StoredProcess>,
+        memfds: Vec<ReceivedMemfd>,
+    ) -> io::Result<Self> {
         let (memory, memory_bytes, spill) = backing.into_files();
         let mut index = File::from(memfd_create("dray-page-index", MemfdFlags::CLOEXEC)?);
         let numbers = encode(memory_bytes, processes);
         let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
         index.write_all(&bytes)?;
-        Ok(Self { index: index.into(), memory, spill })
+        Ok(Self { index: index.into(), memory, spill, memfds })
     }
 
     /// Returns the descriptors in the order that [`SealedStore::from_fds`] expects.
@@ -86,7 +92,7 @@ impl SealedStore {
         let count = fds.len();
         let mut fds = fds.into_iter();
         match (fds.next(), fds.next(), fds.next(), fds.next()) {
-            (Some(index), Some(memory), spill, None) => Ok(Self { index, memory, spill }),
+            (Some(index), Some(memory), spill, None) => Ok(Self { index, memory, spill, memfds: Vec::new() }),
             _ => Err(UnsealError::Descriptors(count)),
         }
     }

@@ -15,6 +15,8 @@ fn sample(pid: i32) -> ProcessFacts {
         has_many_signals: false,
         open_files_max: None,
         bits32: false,
+        threads: 1,
+        mapping_count: 0,
         memory: MemoryUsage::default(),
         huge_bytes: 0,
         namespaces: BTreeMap::from([("net".into(), 1), ("user".into(), 2)]),
@@ -38,6 +40,7 @@ fn container(descriptors: Vec<Descriptor>) -> ContainerFacts {
         closed_peer_inodes: BTreeSet::new(),
         processes: vec![sample(101), ProcessFacts { descriptors, ..sample(105) }],
         mounts: vec![root],
+        multicast_groups: 0,
         unix: BTreeMap::new(),
         waiting: Vec::new(),
         locks: Vec::new(),
@@ -106,7 +109,7 @@ fn ghost_files_are_counted_once() {
     let gone = |link, bytes| Descriptor { deleted_bytes: Some(bytes), ..open(link) };
     let all = vec![open("/etc/hosts"), gone("/tmp/a (deleted)", 5), gone("/memfd:jit (deleted)", 70)];
     let ContainerFacts { mut processes, .. } = container(all);
-    let mapping = Mapping { link: "/tmp/a (deleted)".into(), deleted_bytes: Some(5), device: None };
+    let mapping = Mapping { link: "/tmp/a (deleted)".into(), inode: 1, deleted_bytes: Some(5), device: None };
     processes[0].mappings.push(mapping);
     processes[0].descriptors.push(gone("/tmp/b (deleted)", 300));
     assert_eq!(ghost_bytes(&processes), 305);
@@ -120,7 +123,8 @@ fn oversized_deleted_files_block() {
         gone((256 << 20) + 1),
         Some("the deleted file /tmp/big of 268435457 bytes, which exceeds"),
     );
-    let mapping = |link: &str, deleted_bytes| Mapping { link: link.into(), deleted_bytes, device: None };
+    let mapping =
+        |link: &str, deleted_bytes| Mapping { link: link.into(), inode: 1, deleted_bytes, device: None };
     let mut facts = container(vec![gone(300 << 20)]);
     facts.processes[1].mappings = vec![
         mapping("/tmp/big (deleted)", Some(300 << 20)),

@@ -32,13 +32,17 @@ impl MemoryBudget {
 
 #[cfg(test)]
 mod tests {
-    use super::super::process;
+    use super::super::{SocketAccess, process};
     use super::*;
 
     #[test]
     fn scan_fails_when_budget_is_exceeded() {
-        let error =
-            process(std::process::id().cast_signed(), &mut MemoryBudget(FACTS_BYTES_MAX - 100)).unwrap_err();
+        let error = process(
+            std::process::id().cast_signed(),
+            SocketAccess::ByName,
+            &mut MemoryBudget(FACTS_BYTES_MAX - 100),
+        )
+        .unwrap_err();
         assert!(error.to_string().contains("too many file descriptors"), "{error}");
     }
 }

@@ -15,6 +15,7 @@ use super::{Device, MemoryBudget, deleted_bytes, device};
 use crate::preflight::database;
 use crate::preflight::deferred::DeferAcceptListener;
 use checkpoint_fixups::{locks, sockets, watches};
+use checkpoint_process::bounded;
 use checkpoint_process::sys;
 
 /// The fdinfo field that shows `EFD_SEMAPHORE`.
@@ -68,8 +69,22 @@ pub(in crate::preflight) struct SocketFacts {
     pub(in crate::preflight) has_ulp: bool,
 }
 
+/// How a scan learns about a process's sockets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::preflight) enum SocketAccess {
+    /// Reads the options of a duplicate.
+    Duplicate,
+    /// Reads only the name of the protocol.
+    ByName,
+}
+
 /// Inspects all open file descriptors of a process for the pre-migration (preflight) checks.
-pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut MemoryBudget) -> io::Result<Vec<Descriptor>> {
+pub(super) fn descriptors(
+    pid: i32,
+    base: &Path,
+    access: SocketAccess,
+    budget: &mut MemoryBudget,
+) -> io::Result<Vec<Descriptor>> {
     let owner = sockets::FdOwner::open(pid)?;
     let mut found = Vec::new();
     for entry in fs::read_dir(base.join("fd"))? {
@@ -79,13 +94,20 @@ pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut MemoryBudget) -> i
         let (Ok(link), Ok(meta)) = (fs::read_link(entry.path()), fs::metadata(entry.path())) else {
             continue;
         };
-        let info = fs::read_to_string(base.join("fdinfo").join(entry.file_name())).unwrap_or_default();
+        // The kernel would list every watched descriptor, of which there can be millions.
+        let is_epoll = link.as_os_str() == "anon_inode:[eventpoll]";
+        let info = (!is_epoll).then(|| bounded::read_to_string(base.join("fdinfo").join(entry.file_name())));
+        let info = info.and_then(Result::ok).unwrap_or_default();
         budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + info.len())?;
         let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
-        let duplicate = if is_socket { owner.duplicate(fd)? } else { None };
+        let duplicate =
+            if is_socket && access == SocketAccess::Duplicate { owner.duplicate(fd)? } else { None };
         let duplicate = duplicate.as_ref();
         // The descriptor number may have been reused for a non-socket by now.
-        let socket = duplicate.and_then(|socket| socket_facts(socket).ok());
+        let socket = match access {
+            SocketAccess::Duplicate => duplicate.and_then(|socket| socket_facts(socket).ok()),
+            SocketAccess::ByName => is_socket.then(|| named_socket_facts(&entry.path())).flatten(),
+        };
         found.push(Descriptor {
             fd,
             link: link.to_string_lossy().into_owned(),
@@ -119,6 +141,15 @@ fn socket_facts(socket: &OwnedFd) -> io::Result<SocketFacts> {
         protocol: socket_protocol(socket)?.map_or(0, |protocol| protocol.as_raw().get().cast_signed()),
         has_ulp: sys::has_upper_protocol(socket.as_fd()),
     })
+}
+
+/// Recognizes the families for which there are checks that need no socket options.
+fn named_socket_facts(path: &Path) -> Option<SocketFacts> {
+    let mut name = [0; 32];
+    rustix::fs::getxattr(path, "system.sockprotoname", &mut name).ok()?;
+    let known = [("UNIX", libc::AF_UNIX), ("PACKET", libc::AF_PACKET)];
+    let (_, family) = known.into_iter().find(|(prefix, _)| name.starts_with(prefix.as_bytes()))?;
+    Some(SocketFacts { family, kind: 0, protocol: 0, has_ulp: false })
 }
 
 fn is_readable(socket: &OwnedFd) -> bool {

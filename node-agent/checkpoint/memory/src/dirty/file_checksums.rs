@@ -1,0 +1,177 @@
+//! Finds the changed pages of a shared memory file by comparing each with the checksum of the target's copy.
+//!
+//! The kernel can't report which shared pages are dirty: a process's dirty bits disappear when it unmaps a page or
+//! exits, and a write through a file descriptor sets none.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::num::NonZero;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::{io, thread};
+
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
+
+use super::page_checksums::{page_checksum, zero_page_checksum};
+use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
+use checkpoint_process::sys::mapped::MappedFile;
+
+/// Number of pages to read and checksum at a time, chosen to fit in the CPU cache.
+const CHUNK_PAGES: usize = 64;
+/// Number of chunks, 32 MiB, that are worth another thread.
+const CHUNKS_PER_THREAD_MIN: usize = 128;
+const THREADS_MAX: usize = 8;
+
+/// The checksums of a file's pages as last sent to the target, in groups of [`CHUNK_PAGES`]. Holes take no space,
+/// because a container can create a sparse file of many terabytes at no cost.
+#[derive(Debug, Default)]
+pub(super) struct FileChecksums(BTreeMap<usize, Box<[u64; CHUNK_PAGES]>>);
+
+/// The pages of a file, by offset.
+#[derive(Debug, Default)]
+pub(super) struct FilePages {
+    pub(super) present: Ranges,
+    /// The pages that differ from the target's copy.
+    pub(super) written: Ranges,
+}
+
+impl FileChecksums {
+    /// Records what the target has at `offset`.
+    pub(super) fn record(&mut self, offset: u64, checksum: u64) {
+        let page = bytes_to_pages(offset);
+        let group =
+            self.0.entry(page / CHUNK_PAGES).or_insert_with(|| Box::new([zero_page_checksum(); CHUNK_PAGES]));
+        group[page % CHUNK_PAGES] = checksum;
+    }
+
+    /// Compares the first `pages` of a file, through `mapped` if that covers them. The target must then drop the pages
+    /// that aren't present, and after an error all of them.
+    pub(super) fn compare(
+        &mut self,
+        file: &File,
+        pages: usize,
+        mapped: Option<&MappedFile>,
+    ) -> io::Result<FilePages> {
+        let mapped = mapped.filter(|mapped| pages <= mapped.pages());
+        self.find_data(file, pages)
+            .and_then(|(present, chunks)| {
+                Ok(FilePages { present, written: self.compare_all(file, mapped, &chunks)? })
+            })
+            .inspect_err(|_| self.0.clear())
+    }
+
+    /// Forgets the file's holes. Returns its other pages, also split into chunks.
+    fn find_data(&mut self, file: &File, pages: usize) -> io::Result<(Ranges, Vec<Range<usize>>)> {
+        let (mut present, mut chunks, mut behind) = (Ranges::new(), Vec::new(), 0);
+        while let Some(data) = next_data(file, behind..pages)? {
+            self.clear(behind..data.start);
+            chunks.extend(
+                data.clone().step_by(CHUNK_PAGES).map(|first| first..data.end.min(first + CHUNK_PAGES)),
+            );
+            behind = data.end;
+            present.insert(span_of(data));
+        }
+        self.clear(behind..usize::MAX);
+        Ok((present, chunks))
+    }
+
+    fn compare_all(
+        &self,
+        file: &File,
+        mapped: Option<&MappedFile>,
+        chunks: &[Range<usize>],
+    ) -> io::Result<Ranges> {
+        if chunks.len() < 2 * CHUNKS_PER_THREAD_MIN {
+            return self.compare_chunks(file, mapped, chunks);
+        }
+        let threads = thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
+        thread::scope(|scope| {
+            let spawn = |some| {
+                thread::Builder::new().spawn_scoped(scope, move || self.compare_chunks(file, mapped, some))
+            };
+            let workers: Vec<_> =
+                chunks.chunks(chunks.len().div_ceil(threads).max(CHUNKS_PER_THREAD_MIN)).map(spawn).collect();
+            workers.into_iter().try_fold(Ranges::new(), |all, worker| {
+                Ok(all.union(&worker?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
+            })
+        })
+    }
+
+    fn compare_chunks(
+        &self,
+        file: &File,
+        mapped: Option<&MappedFile>,
+        chunks: &[Range<usize>],
+    ) -> io::Result<Ranges> {
+        let (mut written, mut buffer) = (Ranges::new(), Vec::new());
+        for chunk in chunks {
+            let mut compare = |content: &[u8]| {
+                let pages = chunk.clone().zip(content.chunks_exact(PAGE));
+                let changed = pages.filter(|(page, content)| page_checksum(content) != self.get(*page));
+                changed.for_each(|(page, _)| written.insert(span_of(page..page + 1)));
+            };
+            if let Some(mapped) = mapped {
+                mapped.read(chunk.clone(), compare)?;
+            } else {
+                buffer.resize(chunk.len() * PAGE, 0);
+                read_padded(file, &mut buffer, chunk.start as u64 * PAGE_BYTES)?;
+                compare(&buffer);
+            }
+        }
+        Ok(written)
+    }
+
+    fn get(&self, page: usize) -> u64 {
+        self.0.get(&(page / CHUNK_PAGES)).map_or_else(zero_page_checksum, |group| group[page % CHUNK_PAGES])
+    }
+
+    /// Records that the migration's target node has no data for `pages`.
+    fn clear(&mut self, pages: Range<usize>) {
+        let mut empty = Vec::new();
+        for (number, group) in self.0.range_mut(pages.start / CHUNK_PAGES..pages.end.div_ceil(CHUNK_PAGES)) {
+            let first = number * CHUNK_PAGES;
+            group[pages.start.saturating_sub(first)..CHUNK_PAGES.min(pages.end - first)]
+                .fill(zero_page_checksum());
+            empty.extend((**group == [zero_page_checksum(); CHUNK_PAGES]).then_some(*number));
+        }
+        empty.iter().for_each(|number| drop(self.0.remove(number)));
+    }
+}
+
+fn span_of(pages: Range<usize>) -> Span {
+    Span { start: pages.start as u64 * PAGE_BYTES, end: pages.end as u64 * PAGE_BYTES }
+}
+
+/// Returns the first data extent of the file in `within`, as page indices.
+fn next_data(file: &File, within: Range<usize>) -> io::Result<Option<Range<usize>>> {
+    let seek = |from: SeekFrom| match seek(file, from) {
+        Ok(offset) => Ok(Some(offset)),
+        Err(Errno::NXIO) => Ok(None),
+        Err(errno) => Err(io::Error::from(errno)),
+    };
+    let Some(start) = seek(SeekFrom::Data(within.start as u64 * PAGE_BYTES))? else { return Ok(None) };
+    let end = seek(SeekFrom::Hole(start))?.unwrap_or(start);
+    let data = bytes_to_pages(start)..bytes_to_pages(end.next_multiple_of(PAGE_BYTES)).min(within.end);
+    Ok(Some(data).filter(|data| !data.is_empty()))
+}
+
+/// Fills `buffer` from the file at `offset`, padding with zeros past the end of the file.
+pub(super) fn read_padded(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64)? {
+            0 => {
+                buffer[filled..].fill(0);
+                return Ok(());
+            }
+            more => filled += more,
+        }
+    }
+    Ok(())
+}
+
+/// Converts bytes to pages.
+pub(super) fn bytes_to_pages(bytes: u64) -> usize {
+    (bytes / PAGE_BYTES) as usize
+}

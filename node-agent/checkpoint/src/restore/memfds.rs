@@ -1,0 +1,60 @@
+//! Hands a container's pre-copied memfds to CRIU, and does for them what CRIU does for those that it creates.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use rustix::fs::{Gid, Mode, SealFlags, Uid, fchmod, fchown, fcntl_add_seals, ftruncate};
+
+use super::{RestoreError, RestoreSpec};
+use checkpoint_criu::memfds::{MemfdAttributes, inherit_key, make_external};
+use checkpoint_criu::rpc::InheritFd;
+use checkpoint_memory::pages::ReceivedMemfd;
+use checkpoint_process::inject::inject_syscalls;
+use dray_linux::error::OsContext;
+
+/// The seals of the memfds. They are added once all mappings exist, because they may forbid writable ones.
+#[derive(Debug, Default)]
+pub(super) struct PendingSeals(Vec<(OwnedFd, SealFlags)>);
+
+/// Patches the validated images, and gives the waiting CRIU a descriptor of each memfd that they use.
+pub(super) fn hand_over(
+    spec: &RestoreSpec,
+    criu: i32,
+    memfds: Vec<ReceivedMemfd>,
+) -> Result<(Vec<InheritFd>, PendingSeals), RestoreError> {
+    let mut used = make_external(&spec.images, &memfds.iter().map(|memfd| memfd.inode).collect::<Vec<_>>())?;
+    let (mut inherited, mut seals) = (Vec::new(), PendingSeals::default());
+    for ReceivedMemfd { inode, file } in memfds {
+        let Some(attributes) = used.remove(&inode) else { continue };
+        set_attributes(&file, attributes, spec).context("set the size and owner of a memfd")?;
+        let fd = inject_syscalls(criu, |session| {
+            let fd = session.install_fd(file.as_fd())?;
+            // CRIU's wrapper script may not have called exec yet.
+            let arguments = [fd, libc::F_SETFD, 0, 0, 0, 0].map(|number| number.cast_unsigned().into());
+            session.syscall(libc::SYS_fcntl, arguments).map(|_| fd)
+        });
+        inherited.push(InheritFd { key: inherit_key(inode), fd: fd.map_err(RestoreError::Memfd)? });
+        seals.0.push((file, SealFlags::from_bits_retain(attributes.seals)));
+    }
+    Ok((inherited, seals))
+}
+
+fn set_attributes(file: &OwnedFd, attributes: MemfdAttributes, spec: &RestoreSpec) -> io::Result<()> {
+    let ranges = spec.security_context.as_ref().map_or(&[][..], |security| &security.ids);
+    let on_host = |id: u32| {
+        let mapped = ranges.iter().find_map(|[first, host, count]| {
+            id.checked_sub(*first).filter(|offset| offset < count).map(|offset| host + offset)
+        });
+        mapped.or(ranges.is_empty().then_some(id)).ok_or(io::ErrorKind::PermissionDenied)
+    };
+    let (uid, gid) = (Uid::from_raw(on_host(attributes.uid)?), Gid::from_raw(on_host(attributes.gid)?));
+    ftruncate(file, attributes.size)?;
+    fchown(file, Some(uid), Some(gid))?;
+    Ok(fchmod(file, Mode::from_raw_mode(attributes.mode))?)
+}
+
+impl PendingSeals {
+    pub(super) fn add(self) -> io::Result<()> {
+        Ok(self.0.into_iter().try_for_each(|(file, seals)| fcntl_add_seals(file, seals))?)
+    }
+}

@@ -1,0 +1,145 @@
+//! The periodic preflight check, which finds out whether each task can migrate before anybody needs it to.
+//!
+//! It reports only blockers that last: a drain may restart a task because of one.
+
+use super::MigrationSource;
+use super::task::DumpCandidate;
+use crate::machine::Machine;
+use agent_core::{InstanceEvent, StatusReports};
+use anyhow::Result;
+use container_checkpoint::preflight::{Blocker, summarize};
+use dray_model::assignment::TaskReport;
+use dray_model::ids::InstanceId;
+use dray_model::migration::predicted_freeze_limit_ms;
+use dray_model::task::{Migratability, TaskPhase, TransferPhase};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+const TICK: Duration = Duration::from_secs(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// A blocked task is checked more often, because a drain may be waiting for it.
+const BLOCKED_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// A check is followed by a pause of this many times its duration, so checks use about 2 % of one CPU at most.
+const PAUSE_FACTOR: u32 = 50;
+
+/// When a container's run is checked next. The interval doubles from the start, when applications open their files.
+#[derive(Debug)]
+struct Schedule {
+    due: Instant,
+    interval: Duration,
+    /// Whether the last check found a blocker. It is reported if the next one does too.
+    was_blocked: bool,
+}
+
+impl Schedule {
+    fn new(now: Instant) -> Schedule {
+        Schedule { due: now + TICK, interval: TICK, was_blocked: false }
+    }
+
+    /// Plans the next check, and returns what to report.
+    fn record(&mut self, blockers: &[Blocker], now: Instant) -> Option<Migratability> {
+        let is_blocked = !blockers.is_empty();
+        let is_confirmed = std::mem::replace(&mut self.was_blocked, is_blocked);
+        let (interval, result) = match (is_blocked, is_confirmed) {
+            (false, _) => ((self.interval * 2).min(INTERVAL_MAX), Some(Migratability::Migratable)),
+            (true, false) => (2 * TICK, None),
+            (true, true) => (
+                (self.interval * 2).min(BLOCKED_INTERVAL_MAX),
+                Some(Migratability::Blocked(summarize(blockers))),
+            ),
+        };
+        (self.due, self.interval) = (now + interval, interval);
+        result
+    }
+}
+
+/// Checks this node's running tasks, one at a time, for the lifetime of the agent.
+pub(crate) async fn run_preflights(source: MigrationSource, reports: watch::Receiver<Arc<StatusReports>>) {
+    let mut schedules: BTreeMap<(InstanceId, u32), Schedule> = BTreeMap::new();
+    loop {
+        let (now, reports) = (Instant::now(), reports.borrow().clone());
+        let mut before = std::mem::take(&mut schedules);
+        for task in reports.tasks.values().filter(|task| is_undisturbed(task)) {
+            let run = (InstanceId { task: task.task.clone(), epoch: task.epoch }, task.restarts);
+            let schedule = before.remove(&run).unwrap_or_else(|| Schedule::new(now));
+            schedules.insert(run, schedule);
+        }
+        let next =
+            schedules.iter_mut().filter(|(_, schedule)| schedule.due <= now).min_by_key(|(_, one)| one.due);
+        let Some(((id, _), schedule)) = next else {
+            sleep(TICK).await;
+            continue;
+        };
+        let checker = source.clone();
+        let found =
+            source.machine.blocking_for(id, move |machine, id| lasting_blockers(&checker, machine, id)).await;
+        let pause = now.elapsed() * PAUSE_FACTOR;
+        match found.map(|blockers| schedule.record(&blockers, Instant::now())) {
+            Ok(Some(result)) => source.node.send_event(id, InstanceEvent::Inspected(result)).await,
+            Ok(None) => {}
+            // Usually a process has just exited.
+            Err(error) => {
+                tracing::debug!(instance = %id, "periodic preflight check failed: {error:#}");
+                schedule.due = Instant::now() + schedule.interval;
+            }
+        }
+        // A task that is slow to check doesn't hold up the others for all of the pause.
+        schedule.due = schedule.due.max(Instant::now() + pause);
+        sleep(pause.min(TICK)).await;
+    }
+}
+
+fn is_undisturbed(task: &TaskReport) -> bool {
+    task.phase == TaskPhase::Running && task.transfer_phase == TransferPhase::Idle
+}
+
+fn lasting_blockers(source: &MigrationSource, machine: &Machine, id: &InstanceId) -> Result<Vec<Blocker>> {
+    let mut report = DumpCandidate::inspect_passively(machine, id)?.report;
+    report.blockers.retain(|blocker| blocker.timeout().is_none());
+    let assignment = source.node.assignment();
+    let policy = assignment.workloads.get(&id.task.workload).map(|workload| &workload.spec.migration);
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let limit_ms = policy.map(|policy| {
+        predicted_freeze_limit_ms(ms(policy.downtime_budget), policy.max_downtime.map(ms), policy.on_timeout)
+    });
+    let long_freeze =
+        limit_ms.and_then(|limit_ms| source.history.check_freeze(&id.task, &report.counts, limit_ms));
+    Ok(report.blockers.into_iter().chain(long_freeze).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocker_is_reported_when_found_twice_in_a_row() {
+        let (now, blocker) = (Instant::now(), [Blocker::OpenTwice { path: "/pipe".into() }]);
+        let mut schedule = Schedule::new(now);
+        let mut check = |is_blocked: bool| {
+            let result = schedule.record(&blocker[..usize::from(is_blocked)], now);
+            (result.map(|result| result != Migratability::Migratable), (schedule.due - now).as_secs())
+        };
+        let results =
+            [false, false, true, false, true, true, true, true, false, false, false].map(&mut check);
+        let (yes, no) = (Some(true), Some(false));
+        assert_eq!(
+            results,
+            [
+                (no, 2),
+                (no, 4),
+                (None, 2),
+                (no, 4),
+                (None, 2),
+                (yes, 4),
+                (yes, 8),
+                (yes, 10),
+                (no, 20),
+                (no, 40),
+                (no, 60)
+            ]
+        );
+    }
+}

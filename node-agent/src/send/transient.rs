@@ -1,0 +1,115 @@
+//! Postpones a freeze while something blocks it that passes by itself, such as a login in progress or an `exec`
+//! command. Pre-copy continues meanwhile, so the task is neither frozen in vain nor for longer.
+
+use super::execs::ExecEviction;
+use super::task::{DumpCandidate, ensure_no_blockers};
+use crate::handle::NodeHandle;
+use anyhow::{Context as _, Result};
+use container_checkpoint::preflight::deferred::{DEFERRED_HANDSHAKE_TIMEOUT, DeferAcceptPorts};
+use container_checkpoint::preflight::diag::pending_sockets;
+use container_checkpoint::preflight::{Blocker, TRANSIENT_BLOCKER_TIMEOUT, summarize};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// How long an `exec` command may still run once its task is ready to be frozen.
+pub(crate) const EXEC_GRACE: Duration = Duration::from_secs(10);
+/// How long a freeze that is overdue still waits, so that `exec` commands can be ended.
+const URGENT_TIMEOUT: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The wait of one migration or checkpoint for a moment without blockers.
+pub(super) struct TransientBlockers {
+    candidate: DumpCandidate,
+    node: NodeHandle,
+    /// `None` for checkpoints and the balancer's migrations, which wait only for sockets, and end no commands.
+    execs: Option<ExecEviction>,
+    /// See [`super::freeze::FreezeAttempt::wait_for_closed_sockets`].
+    waits_for_closed_sockets: bool,
+    found: Vec<Blocker>,
+    /// For each timeout, since when there has always been a blocker that has it.
+    blocked_since: BTreeMap<Option<Duration>, Instant>,
+    checked_at: Option<Instant>,
+    ready_at: Option<Instant>,
+    urgent_at: Option<Instant>,
+    is_announced: bool,
+}
+
+impl TransientBlockers {
+    pub(super) fn new(
+        candidate: &DumpCandidate,
+        node: &NodeHandle,
+        execs: Option<ExecEviction>,
+        waits_for_closed_sockets: bool,
+    ) -> TransientBlockers {
+        TransientBlockers {
+            found: candidate.report.blockers.clone(),
+            candidate: candidate.clone(),
+            node: node.clone(),
+            execs,
+            waits_for_closed_sockets,
+            blocked_since: BTreeMap::new(),
+            checked_at: None,
+            ready_at: None,
+            urgent_at: None,
+            is_announced: false,
+        }
+    }
+
+    /// Returns whether a task that is otherwise ready to be frozen must keep running for now. `is_urgent` says that
+    /// the migration has timed out, or that its group is being frozen.
+    ///
+    /// # Errors
+    /// Fails if a blocker won't pass, or hasn't in time.
+    pub(super) fn should_wait(&mut self, is_urgent: bool) -> Result<bool> {
+        let waited = self.ready_at.get_or_insert_with(Instant::now).elapsed();
+        Ok(self.has_blockers(waited, is_urgent)? || (!is_urgent && self.has_busy_sockets(waited)?))
+    }
+
+    /// Returns the time until the next pre-copy round. It grows, so that a long wait sends little.
+    pub(super) fn pause(&self) -> Duration {
+        let waited = self.ready_at.map(|at| at.elapsed()).unwrap_or_default();
+        (waited / 10).clamp(Duration::from_millis(50), Duration::from_millis(500))
+    }
+
+    fn has_blockers(&mut self, waited: Duration, is_urgent: bool) -> Result<bool> {
+        let Some(execs) = &self.execs else { return Ok(false) };
+        if self.found.is_empty() || self.checked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL) {
+            self.found = self.candidate.current_blockers(!self.found.is_empty())?;
+            self.checked_at = Some(Instant::now());
+        }
+        let since =
+            |one: &Blocker| self.blocked_since.get(&one.timeout()).copied().unwrap_or_else(Instant::now);
+        self.blocked_since = self.found.iter().map(|blocker| (blocker.timeout(), since(blocker))).collect();
+        if self.found.is_empty() {
+            return Ok(false);
+        }
+        let is_overdue =
+            is_urgent && self.urgent_at.get_or_insert_with(Instant::now).elapsed() >= URGENT_TIMEOUT;
+        let has_expired = |blocker: &&Blocker| {
+            is_overdue
+                || self.blocked_since[&blocker.timeout()].elapsed() >= blocker.timeout().unwrap_or_default()
+        };
+        let expired: Vec<_> = self.found.iter().filter(has_expired).cloned().collect();
+        ensure_no_blockers(&expired)
+            .with_context(|| format!("gave up after waiting {} s", waited.as_secs()))?;
+        if self.found.iter().any(Blocker::is_exec) {
+            execs.end_after(if is_urgent { Duration::ZERO } else { EXEC_GRACE });
+        }
+        if waited >= RECHECK_INTERVAL && !std::mem::replace(&mut self.is_announced, true) {
+            let message = format!("the freeze is postponed: {}", summarize(&self.found));
+            self.node.warn(Some(&self.candidate.member.instance.task), "MigrationWaiting", message);
+        }
+        Ok(true)
+    }
+
+    /// Whether the task has connections that no process owns. After a timeout, the freeze is attempted anyway.
+    fn has_busy_sockets(&self, waited: Duration) -> Result<bool> {
+        let init = self.candidate.spec.init;
+        let deferring = DeferAcceptPorts { init, ports: self.candidate.report.defer_accept_ports.clone() };
+        let sockets = pending_sockets(init)?;
+        let is_delivering = self.waits_for_closed_sockets && sockets.unsent > 0;
+        Ok((waited < TRANSIENT_BLOCKER_TIMEOUT && sockets.unix_waiting + sockets.unix_unread > 0)
+            || (waited < DEFERRED_HANDSHAKE_TIMEOUT
+                && (is_delivering || deferring.has_deferred_handshake()?)))
+    }
+}
