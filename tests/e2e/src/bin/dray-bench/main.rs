@@ -11,12 +11,14 @@ mod baselines;
 mod containers;
 mod copies;
 mod dirty_tracking;
+mod drain;
 mod etcd;
 mod image;
 mod ingress;
 mod migrations;
 mod network;
 mod plain_criu;
+mod plain_tls;
 mod pulls;
 mod replicas;
 mod report;
@@ -47,13 +49,13 @@ struct Arguments {
     #[arg(long, default_value_t = 180)]
     budget: u64,
     /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or tracked,
-    /// resets, containers, replicas, copies, network, ingress, pulls, scale, api, scrapes or peers
+    /// resets, containers, replicas, drain, copies, network, ingress, pulls, scale, api, scrapes or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// Number of containers to run sequentially
     #[arg(long, default_value_t = 50)]
     containers: u32,
-    /// Number of replicas to start at once
+    /// Number of replicas to start at once, and to drain
     #[arg(long, default_value_t = 50)]
     replicas: u32,
     /// Size of the pulled image in MB (40 files per MB)
@@ -83,7 +85,7 @@ fn main() -> ExitCode {
 
 fn run(arguments: &Arguments) -> Result<()> {
     interrupt::teardown_on_signal("bench")?;
-    let mut report = BenchReport::default();
+    let (mut report, ticks_before) = (BenchReport::default(), cpu_ticks()?);
     let budget = Duration::from_secs(arguments.budget);
     let plan = BenchPlan { runs: arguments.runs, budget, only: arguments.only.clone() };
     let mut engines = EngineBaselines::default();
@@ -99,6 +101,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     }
     if plan.includes("replicas") {
         replicas::measure(arguments.replicas, &mut report)?;
+    }
+    if plan.includes("drain") {
+        drain::measure(arguments.replicas, &mut report)?;
     }
     if plan.includes("copies") {
         copies::measure(&mut report)?;
@@ -125,5 +130,13 @@ fn run(arguments: &Arguments) -> Result<()> {
     if plan.includes("containers") {
         containers::measure(arguments.containers, &mut report)?;
     }
+    let ticks: Vec<f64> = cpu_ticks()?.iter().zip(ticks_before).map(|(now, before)| now - before).collect();
+    report.add("machine.steal_time", "%", 100.0 * ticks.last().unwrap_or(&0.0) / ticks.iter().sum::<f64>());
     report.write()
+}
+
+/// Returns the time that all CPUs have spent in each state, with steal time last (proc_stat(5)).
+fn cpu_ticks() -> Result<Vec<f64>> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    Ok(stat.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<_, _>>()?)
 }

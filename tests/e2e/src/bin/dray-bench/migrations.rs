@@ -9,7 +9,7 @@ mod steps;
 
 use crate::baselines::EngineBaselines;
 use crate::plain_criu::{self, PlainCriuTimings};
-use crate::report::{BaselineSamples, BenchReport};
+use crate::report::{BaselineSamples, BenchReport, median};
 use anyhow::{Context, Result};
 use case::{Breakdown, LARGE_OVER_SMALLEST_METRIC, MigrationCase, Threshold};
 use dray_e2e::cluster::{ClusterSize, with_limits};
@@ -96,6 +96,8 @@ fn add_metrics(
         &[BaselineSamples { name: "criu", values: &by_hand.totals }],
     );
     report.add_median(&format!("migrate.sent_by_memory.{name}"), "", &moves.sent_by_memory);
+    let plain = BaselineSamples { name: "rustls", values: &moves.plain_throughput };
+    report.add_compared(&format!("migrate.throughput.{name}"), "GB/s", median(&moves.throughput), &[plain]);
     if case.link.is_some() {
         report.add_median(&format!("migrate.throughput_by_link.{name}"), "", &moves.throughput_by_link);
     }

@@ -1,5 +1,6 @@
 //! Samples collected from the migrations of one benchmark case.
 
+use super::case::MigrationCase;
 use super::fixture::{MigrationFixture, MigrationTiming};
 use super::memory::ClusterMemory;
 use super::steps::StepDurations;
@@ -21,6 +22,10 @@ pub(crate) struct MigrationSamples {
     pub(crate) totals: Vec<f64>,
     pub(crate) sent_by_memory: Vec<f64>,
     pub(crate) throughput_by_link: Vec<f64>,
+    /// The speed of the first pre-copy round, in GB/s.
+    pub(crate) throughput: Vec<f64>,
+    /// The speed of a minimal program that takes turns with the migrations, if the case is large and idle.
+    pub(crate) plain_throughput: Vec<f64>,
     pub(crate) steps: StepDurations,
     /// Whether dirty pages were tracked with soft-dirty bits.
     pub(crate) soft_dirty: bool,
@@ -38,6 +43,9 @@ impl MigrationSamples {
         let (mut samples, started) = (MigrationSamples::default(), Instant::now());
         for _ in 0..runs {
             samples.add(scene.migrate_once()?, scene.case.link);
+            if scene.case == MigrationCase::LARGE {
+                samples.plain_throughput.push(crate::plain_tls::measure(scene.case.mib)?);
+            }
             if budget.is_some_and(|budget| started.elapsed() > budget) {
                 break;
             }
@@ -58,6 +66,9 @@ impl MigrationSamples {
         if let Some(link) = link.and_then(bytes_per_second) {
             self.throughput_by_link.push(bytes / (float(total_us) / 1e6) / link);
         }
+        self.throughput.extend(
+            migration.rounds.first().map(|round| float(round.sent_bytes) / float(round.took_us) / 1e3),
+        );
         self.steps.add(&migration);
         self.soft_dirty = migration.params.engine == "softDirty";
     }

@@ -1,0 +1,54 @@
+//! The least that a pre-copy round must do: read a process's memory, send it over rustls, and write it to fresh pages.
+
+use anyhow::{Result, anyhow};
+use nix::sys::uio::{RemoteIoVec, process_vm_readv};
+use nix::unistd::Pid;
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
+use std::fs::File;
+use std::io::{IoSliceMut, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::Instant;
+
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Transfers `mib` of this process's memory over loopback, and returns the speed in GB/s.
+pub(crate) fn measure(mib: u32) -> Result<f64> {
+    let (memory, listener) = (vec![1_u8; mib as usize * CHUNK_BYTES], TcpListener::bind("127.0.0.1:0")?);
+    let (client, server) = connections()?;
+    let mut source = StreamOwned::new(client, TcpStream::connect(listener.local_addr()?)?);
+    let mut target = StreamOwned::new(server, listener.accept()?.0);
+    let started = Instant::now();
+    let receiving = std::thread::spawn(move || {
+        let (mut store, mut chunk) =
+            (File::from(memfd_create("pages", MemfdFlags::CLOEXEC)?), vec![0; CHUNK_BYTES]);
+        (0..mib).try_for_each(|_| target.read_exact(&mut chunk).and_then(|()| store.write_all(&chunk)))?;
+        anyhow::Ok(started.elapsed())
+    });
+    let mut chunk = vec![0; CHUNK_BYTES];
+    for pages in memory.chunks(CHUNK_BYTES) {
+        let remote = RemoteIoVec { base: pages.as_ptr().expose_provenance(), len: pages.len() };
+        process_vm_readv(Pid::this(), &mut [IoSliceMut::new(&mut chunk)], &[remote])?;
+        source.write_all(&chunk)?;
+    }
+    source.flush()?;
+    let took = receiving.join().map_err(|_| anyhow!("the receiver panicked"))??;
+    Ok(f64::from(mib) * f64::from(1 << 20) / 1e9 / took.as_secs_f64())
+}
+
+fn connections() -> Result<(ClientConnection, ServerConnection)> {
+    dray_proto::tls::install_crypto();
+    let (made, mut roots) =
+        (rcgen::generate_simple_self_signed(["localhost".to_owned()])?, RootCertStore::empty());
+    roots.add(made.cert.der().clone())?;
+    let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
+    let server =
+        ServerConfig::builder().with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key)?;
+    let client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    Ok((
+        ClientConnection::new(Arc::new(client), "localhost".try_into()?)?,
+        ServerConnection::new(Arc::new(server))?,
+    ))
+}
