@@ -1,5 +1,5 @@
 #!/bin/bash
-# Builds the example images from Debian 12 packages as OCI layout tars. Needs no registry, container tool or root.
+# Builds the example images from Debian 12 and conda-forge packages as OCI layout tars. Needs no registry, container tool or root.
 # The output is reproducible for the same packages. Images that are up to date are not rebuilt.
 set -euo pipefail
 
@@ -81,6 +81,25 @@ install_trees() {
     done
 }
 
+# Installs conda-forge's packages $2... into /opt/conda of layer $1. They need the recipe to unpack libc6.
+install_conda() {
+    local layer=$1
+    shift
+    command -v micromamba >/dev/null || { echo "micromamba not found: it installs $*" >&2; exit 1; }
+    micromamba create --quiet --yes --always-copy --channel conda-forge \
+        --prefix "$layer/opt/conda" --relocate-prefix /opt/conda "$@" >/dev/null
+    rm -rf "$layer"/opt/conda/{conda-meta,include,man,share/doc,share/man,lib/*.a,lib/jvm/jmods,lib/jvm/lib/src.zip}
+    (cd "$packages" && cp -a --parents usr/lib64/ld-linux* \
+        usr/lib/*/{ld-linux*,lib{anl,c,dl,m,pthread,resolv,rt,util}.so.*} "$layer")
+}
+
+# Finishes image $3 from layer $1 with user 999, whose home is /data, and moves it to $2.
+finish_conda_image() {
+    add_user "$1" "${4:-app}" /data
+    compression=1 add_layer "$1" data
+    finish_image "$3" '{"User":"999:999","Env":["PATH=/opt/conda/bin:/usr/sbin:/usr/bin:/sbin:/bin","HOME=/data"],"WorkingDir":"/data"}' "$2"
+}
+
 # Adds user $2 with UID 999 and home directory $3 to layer $1.
 add_user() {
     local layer=$1 name=$2 home=$3
@@ -112,7 +131,7 @@ add_layer() {
     tar -cf "$tar" "${flags[@]}" --owner=0 --group=0 --anchored "${excludes[@]}" .
     if [[ $# -gt 0 ]]; then tar -rf "$tar" "${flags[@]}" --owner=999 --group=999 "${@/#/./}"; fi
     diff_ids+=("sha256:$(sha256sum <"$tar" | cut -d ' ' -f 1)")
-    digest=$(gzip -n -6 <"$tar" | add_blob)
+    digest=$(gzip -n "-${compression:-6}" <"$tar" | add_blob)
     layers+=("$(descriptor application/vnd.oci.image.layer.v1.tar+gzip "$digest")")
 }
 

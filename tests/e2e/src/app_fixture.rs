@@ -65,6 +65,8 @@ pub struct AppFixture<'c> {
     cluster: &'c Cluster,
     task: String,
     migrations: Vec<Migration>,
+    /// The freeze time that a dry run predicted under load, before the first migration.
+    predicted_freeze: Option<Duration>,
 }
 
 /// A client script running in the background in the client container.
@@ -104,6 +106,13 @@ fn reference(image: &str) -> Result<&'static str> {
         "openjdk" => "openjdk:17",
         "nodejs" => "nodejs:18",
         "python" => "python:3.11",
+        "caddy" => "caddy:2",
+        "postgres18" => "postgres:18",
+        "valkey" => "valkey:9",
+        "mongodb" => "mongodb:8",
+        "openjdk25" => "openjdk:25",
+        "nodejs26" => "nodejs:26",
+        "jupyter" => "jupyter:2",
         "dray-load" => "load:1",
         "dray-state" => "state:1",
         other => bail!("unknown test image {other}"),
@@ -173,7 +182,7 @@ impl<'c> AppFixture<'c> {
         cluster.apply(&manifest(client)?)?;
         cluster.wait_running(CLIENT_TASK)?;
         cluster.wait_running(task)?;
-        Ok(AppFixture { cluster, task: task.to_owned(), migrations: Vec::new() })
+        Ok(AppFixture { cluster, task: task.to_owned(), migrations: Vec::new(), predicted_freeze: None })
     }
 
     /// Returns the application's IP address.
@@ -204,6 +213,7 @@ impl<'c> AppFixture<'c> {
     /// second migration uses `verify: contents`, and only the others are timed.
     pub fn migrate_under_load(&mut self, script: &str) -> Result<String> {
         let client = self.spawn_client(script)?;
+        let predicted_freeze = self.predict_freeze()?;
         let moves = (0..MIGRATIONS).map(|number| {
             let moved = self
                 .migrate_once(if number % 2 == 0 { "state" } else { "contents" })
@@ -216,7 +226,15 @@ impl<'c> AppFixture<'c> {
         let output = client.stop();
         self.migrations =
             moves.with_context(|| format!("client output: {output:?}"))?.into_iter().step_by(2).collect();
+        self.predicted_freeze = predicted_freeze;
         output
+    }
+
+    fn predict_freeze(&self) -> Result<Option<Duration>> {
+        let output = self.cluster.ctl_output(&["migrate", &self.task, "--dry-run", "-o", "json"], b"")?;
+        let plan: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let seconds = plan.pointer("/estimate/freeze").and_then(Value::as_str);
+        Ok(seconds.and_then(|text| text.strip_suffix('s')?.parse().ok()).map(Duration::from_secs_f64))
     }
 
     /// Attempts a migration that must abort, and returns the abort reason. Checks that the task stays on its
@@ -323,6 +341,7 @@ impl<'c> AppFixture<'c> {
             "moves": self.migrations.len(),
             "freeze_p50_ms": freezes.get(freezes.len() / 2),
             "freeze_max_ms": freezes.last(),
+            "freeze_predicted_ms": self.predicted_freeze.map(|time| time.as_millis()),
             "memory_mib": memory >> 20,
             "sent_mib": self.migrations.iter().map(|migration| migration.bytes).max().unwrap_or(0) >> 20,
         });

@@ -1,5 +1,6 @@
-//! Redis, PostgreSQL, MariaDB and SQLite lose no acknowledged write during migrations.
+//! Redis, Valkey, PostgreSQL, MariaDB, MongoDB and SQLite lose no acknowledged write during migrations.
 
+use crate::python;
 use anyhow::{Result, ensure};
 use dray_e2e::app_fixture::{AppFixture, AppSpec, DEFAULT_APP, with_app};
 use dray_e2e::postgres;
@@ -67,6 +68,37 @@ fn redis_with_1000_connections() -> Result<()> {
     })
 }
 
+#[test]
+fn valkey_with_io_threads() -> Result<()> {
+    let command =
+        "valkey-server --protected-mode no --io-threads 4 --appendonly yes --enable-debug-command yes";
+    let command = &command.split(' ').collect::<Vec<_>>();
+    let valkey =
+        AppSpec { name: "valkey", image: "valkey", command, client: "redis", volume: "/data", ..DEFAULT_APP };
+    with_app(valkey, |stage| {
+        let ip = stage.ip()?;
+        stage.run_until_ok(&format!("redis-cli -h {ip} PING"))?;
+        stage.run(&format!("redis-benchmark -h {ip} -q -t set -n 60000 -r 1000000 -d 1000 -P 16"))?;
+        let acknowledged = stage.migrate_under_load(&increment_script(ip, 50, 50_000))?;
+        check_redis_data(stage, &acknowledged)
+    })
+}
+
+#[test]
+fn mongodb_with_journaled_writes() -> Result<()> {
+    let command =
+        &["mongod", "--dbpath", "/data", "--bind_ip_all", "--quiet", "--wiredTigerCacheSizeGB", "0.25"];
+    let mongodb =
+        AppSpec { name: "mongodb", image: "mongodb", command, args: &[], client: "mongodb", ..POSTGRES };
+    with_app(mongodb, |stage| {
+        let ip = stage.ip()?;
+        stage.run_until_ok(&format!("nc {ip} 27017 </dev/null"))?;
+        let report = stage.migrate_under_load(&python(include_str!("served/documents.py"), ip))?;
+        println!("{report}");
+        Ok(())
+    })
+}
+
 const POSTGRES: AppSpec<'_> = AppSpec {
     name: "postgres",
     image: "postgres",
@@ -93,6 +125,43 @@ fn postgresql_with_500_mb() -> Result<()> {
         postgres::verify_consistency(&tally, books)?;
         ensure!(books.bytes > 500 << 20, "{books:?}");
         postgres::check_files(stage)
+    })
+}
+
+/// The replica runs in the client's container. It must follow over one connection, and end up with the same data.
+#[test]
+fn postgresql_18_with_streaming_replica() -> Result<()> {
+    let start = "initdb --auth=trust --locale=C -D db && echo 'host all,replication all all trust' >>db/pg_hba.conf &&
+        exec postgres -D db -c listen_addresses=* -c max_wal_size=256MB -c wal_keep_size=128MB";
+    let command = &["/bin/sh", "-c", start];
+    let primary = AppSpec {
+        name: "postgres18",
+        image: "postgres18",
+        command,
+        args: &[],
+        client: "postgres18",
+        ..POSTGRES
+    };
+    with_app(primary, |stage| {
+        postgres::init_pgbench(stage, 10)?;
+        let ip = stage.ip()?.to_string();
+        stage.run(&format!(
+            "pg_basebackup -h {ip} -c fast -R -D copy && pg_ctl -D copy -l log start </dev/null"
+        ))?;
+        let ask = |stage: &AppFixture<'_>, host: &str, query: &str| {
+            stage.run(&format!("psql -h {host} -Atc \"{query}\""))
+        };
+        let sender = "SELECT pid, client_port FROM pg_stat_replication";
+        let before = stage.run_until_ok(&format!("psql -h {ip} -Atc '{sender}' | grep ."))?;
+        let printed = stage.migrate_under_load(&postgres::pgbench_script(stage, "")?)?;
+        let totals = postgres::query_totals(stage)?;
+        postgres::verify_consistency(&postgres::pgbench_stats(stage, &printed, totals)?, totals)?;
+        ensure!(ask(stage, &ip, sender)? == before, "the replica had to reconnect");
+        let digest = "SELECT md5(string_agg(abalance::text, ',' ORDER BY aid)) FROM pgbench_accounts";
+        let expected = ask(stage, &ip, digest)?;
+        stage
+            .run_until_ok(&format!("psql -h localhost -Atc \"{digest}\" | grep {}", expected.trim()))
+            .map(drop)
     })
 }
 

@@ -1,5 +1,6 @@
-//! Servers that keep connections open: nginx, Java, Node.js and CPython.
+//! Servers that keep connections open: nginx, Caddy, Java, Node.js, CPython and Jupyter.
 
+use crate::python;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
 
@@ -83,13 +84,91 @@ const JAVA: AppSpec<'_> = AppSpec {
 
 #[test]
 fn java_with_1_gib_heap() -> Result<()> {
-    with_app(JAVA, |stage| {
+    serve_and_check(JAVA)
+}
+
+#[test]
+fn java_25_with_g1() -> Result<()> {
+    java_25("java-g1", "G1")
+}
+
+/// ZGC's heap is a memfd that is mapped in pieces.
+#[test]
+fn java_25_with_zgc() -> Result<()> {
+    java_25("java-zgc", "Z")
+}
+
+fn java_25(name: &str, collector: &str) -> Result<()> {
+    let start = JAVA.args[0].replace("-Xms1g -Xmx1g", &format!("-Xms2g -Xmx2g -XX:+Use{collector}GC"));
+    serve_and_check(AppSpec {
+        name,
+        image: "openjdk25",
+        args: &[&start, JAVA.args[1]],
+        memory: "2700Mi",
+        ..JAVA
+    })
+}
+
+#[test]
+fn nodejs_26_with_worker_threads() -> Result<()> {
+    let command = &["node", "-e", include_str!("served/sums.js")];
+    serve_and_check(AppSpec {
+        name: "nodejs26",
+        image: "nodejs26",
+        command,
+        args: &[],
+        memory: "1Gi",
+        ..JAVA
+    })
+}
+
+/// Migrates a server that counts its requests, and checks its memory on `/check`.
+fn serve_and_check(server: AppSpec<'_>) -> Result<()> {
+    with_app(server, |stage| {
         let url = format!("http://{}:8080", stage.ip()?);
         stage.run_until_ok(&format!("wget -q -O /dev/null {url}/check"))?;
         let report = stage.migrate_under_load(&wrk(50, &format!("{url}/")))?;
         let status = stage.run(&format!("wget -q -O - {url}/check"))?;
         ensure!(number_after(&status, "wrong")? == 0, "{status}");
         check_request_counts(&report, number_after(&status, "requests")?, 50)
+    })
+}
+
+/// Caddy is written in Go.
+#[test]
+fn caddy_with_keep_alive() -> Result<()> {
+    let start = r"printf '{\nmetrics\n}\n:8080 {\nmetrics /metrics\nrespond /hello hello 202\n}' >Caddyfile; exec caddy run";
+    with_app(
+        AppSpec { name: "caddy", image: "caddy", command: &["/bin/sh", "-c", start], ..NGINX },
+        |stage| {
+            let url = format!("http://{}:8080", stage.ip()?);
+            stage.run_until_ok(&format!("wget -q -O /dev/null {url}/metrics"))?;
+            let report = stage.migrate_under_load(&wrk(100, &format!("{url}/hello")))?;
+            let served = stage.run(&format!(
+                "wget -q -O - {url}/metrics | grep 'request_duration_seconds_count.code=.202'"
+            ))?;
+            check_request_counts(&report, number_after(&served, "}")?, 100)
+        },
+    )
+}
+
+/// IPython keeps an SQLite database in its home directory, which must be a volume.
+#[test]
+fn jupyter_in_mid_computation() -> Result<()> {
+    let command = &["jupyter", "server", "--ip=0.0.0.0", "--IdentityProvider.token=secret"];
+    let jupyter = AppSpec {
+        name: "jupyter",
+        image: "jupyter",
+        command,
+        client: "jupyter",
+        volume: "/data",
+        ..DEFAULT_APP
+    };
+    with_app(jupyter, |stage| {
+        let ip = stage.ip()?;
+        stage.run_until_ok(&format!("wget -q -O /dev/null http://{ip}:8888/api"))?;
+        println!("{}", stage.migrate_under_load(&python(include_str!("served/notebook.py"), ip))?);
+        Ok(())
     })
 }
 
