@@ -74,9 +74,9 @@ impl PlannerConfig {
     fn limit(&self, state: &State, scope: LimitScope<'_>) -> u32 {
         match scope {
             LimitScope::Node(node) => {
-                let draining = state.node(node).filter(|node| node.draining);
+                let deadline = state.node(node).and_then(|node| node.drain_deadline);
                 let default =
-                    self.migrations_per_node.max(draining.map_or(0, |_| drain::MIGRATIONS_PER_DRAIN.into()));
+                    self.migrations_per_node.max(deadline.map_or(0, |_| drain::DEADLINE_MIGRATIONS.into()));
                 self.node_migration_limits.get(node).copied().unwrap_or(default)
             }
             LimitScope::Link(..) => self.migrations_per_link.unwrap_or(u32::MAX),

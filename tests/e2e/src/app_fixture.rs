@@ -65,8 +65,8 @@ pub struct AppFixture<'c> {
     cluster: &'c Cluster,
     task: String,
     migrations: Vec<Migration>,
-    /// The freeze time that a dry run predicted under load, before the first migration.
-    predicted_freeze: Option<Duration>,
+    /// The freeze time that a dry run predicted before each timed migration.
+    predicted_freezes: Vec<Option<Duration>>,
 }
 
 /// A client script running in the background in the client container.
@@ -182,7 +182,12 @@ impl<'c> AppFixture<'c> {
         cluster.apply(&manifest(client)?)?;
         cluster.wait_running(CLIENT_TASK)?;
         cluster.wait_running(task)?;
-        Ok(AppFixture { cluster, task: task.to_owned(), migrations: Vec::new(), predicted_freeze: None })
+        Ok(AppFixture {
+            cluster,
+            task: task.to_owned(),
+            migrations: Vec::new(),
+            predicted_freezes: Vec::new(),
+        })
     }
 
     /// Returns the application's IP address.
@@ -213,8 +218,11 @@ impl<'c> AppFixture<'c> {
     /// second migration uses `verify: contents`, and only the others are timed.
     pub fn migrate_under_load(&mut self, script: &str) -> Result<String> {
         let client = self.spawn_client(script)?;
-        let predicted_freeze = self.predict_freeze()?;
+        let mut predicted_freezes = Vec::new();
         let moves = (0..MIGRATIONS).map(|number| {
+            if number % 2 == 0 {
+                predicted_freezes.push(self.predict_freeze()?);
+            }
             let moved = self
                 .migrate_once(if number % 2 == 0 { "state" } else { "contents" })
                 .with_context(|| format!("migration {} failed", number + 1));
@@ -226,7 +234,7 @@ impl<'c> AppFixture<'c> {
         let output = client.stop();
         self.migrations =
             moves.with_context(|| format!("client output: {output:?}"))?.into_iter().step_by(2).collect();
-        self.predicted_freeze = predicted_freeze;
+        self.predicted_freezes = predicted_freezes;
         output
     }
 
@@ -336,12 +344,15 @@ impl<'c> AppFixture<'c> {
             self.migrations.iter().map(|migration| migration.freeze_us / 1000).collect();
         freezes.sort_unstable();
         let memory = self.migrations.iter().map(|migration| migration.memory_bytes).max().unwrap_or(0);
+        let percent = |(migration, predicted): (&Migration, &Option<Duration>)| {
+            (u128::from(migration.freeze_us) * 100).checked_div((*predicted)?.as_micros())
+        };
         let line: Value = json!({
             "program": name,
             "moves": self.migrations.len(),
             "freeze_p50_ms": freezes.get(freezes.len() / 2),
             "freeze_max_ms": freezes.last(),
-            "freeze_predicted_ms": self.predicted_freeze.map(|time| time.as_millis()),
+            "freeze_percent_of_predicted": Vec::from_iter(self.migrations.iter().zip(&self.predicted_freezes).map(percent)),
             "memory_mib": memory >> 20,
             "sent_mib": self.migrations.iter().map(|migration| migration.bytes).max().unwrap_or(0) >> 20,
         });

@@ -7,7 +7,7 @@
 use super::{Plan, PlannerConfig};
 use crate::command::{CheckpointRequest, Op};
 use crate::disruption_budget::DisruptionBudgets;
-use crate::migration_group::failed_since;
+use crate::migration_group::{LimitScope, failed_since};
 use crate::place::{
     ClusterSnapshot, Departure, DrainPlan, TimeSlot, departure, has_no_state_to_migrate, plan_drain,
     time_slots,
@@ -19,8 +19,10 @@ use dray_model::ids::NodeName;
 use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node, Task};
 use std::collections::BTreeSet;
 
-/// Number of concurrent migrations of a drain. Only one of them may be large.
-pub(super) const MIGRATIONS_PER_DRAIN: u8 = 4;
+/// Number of concurrent migrations of a drain with a deadline.
+pub(super) const DEADLINE_MIGRATIONS: u8 = 4;
+/// The CPUs that one migration keeps busy. Without a deadline, a drain starts no more than fit, as freezes would grow.
+const CPUS_PER_MIGRATION: u32 = 2;
 const DEADLINE_RETRY_MS: u64 = 1000;
 /// For how long a failed migration confirms a blocker.
 const CONFIRMED_MS: u64 = 60_000;
@@ -39,8 +41,13 @@ pub(super) fn plan_drains<'a>(
     for node in draining() {
         plan_restarts_elsewhere(state, node, plan);
         plan_completion(snapshot, node, plan);
-        let limit = usize::from(MIGRATIONS_PER_DRAIN);
-        let retry_ms = node.drain_deadline.map_or(config.retry_ms, |_| DEADLINE_RETRY_MS);
+        let fitting = (node.info.capabilities.cpus / CPUS_PER_MIGRATION).max(1);
+        let (limit, retry_ms) = match node.drain_deadline {
+            Some(_) => (DEADLINE_MIGRATIONS.into(), DEADLINE_RETRY_MS),
+            None => {
+                (config.limit(state, LimitScope::Node(&node.name)).min(fitting) as usize, config.retry_ms)
+            }
+        };
         let (mut here, slots) =
             (outgoing_migrations(state, &node.name), time_slots(snapshot, &node.name, now_ms));
         let mut sends_large = slots.iter().any(|slot| slot.is_large() && slot.task.migration.is_some());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// What every migration takes: namespaces, mounts, the network and the commit.
-const BASE_US: u64 = 50_000;
+const BASE_US: u64 = 70_000;
 
 /// The kernel objects of a task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,14 +46,14 @@ impl ObjectCounts {
             (count.saturating_mul(us.saturating_add(us.saturating_mul(count) / doubles_at)), count, name)
         };
         [
-            cost(self.processes, 9_000, 1_000, "processes"),
-            cost(self.threads, 1_200, u64::MAX, "threads"),
-            cost(self.mappings, 40, u64::MAX, "memory mappings"),
-            cost(self.descriptors, 60, u64::MAX, "file descriptors"),
-            cost(self.sockets, 400, u64::MAX, "sockets"),
-            cost(self.zombies, 1_500, 3_000, "zombies"),
-            cost(self.orphaned_sessions, 9_000, 300, "sessions without a leader"),
-            cost(self.multicast_groups, 50, 1_000, "multicast groups"),
+            cost(self.processes, 8_500, 1_000, "processes"),
+            cost(self.threads, 1_500, u64::MAX, "threads"),
+            cost(self.mappings, 45, u64::MAX, "memory mappings"),
+            cost(self.descriptors, 140, u64::MAX, "file descriptors"),
+            cost(self.sockets, 520, u64::MAX, "sockets"),
+            cost(self.zombies, 1_000, 2_000, "zombies"),
+            cost(self.orphaned_sessions, 1_000, 10, "sessions without a leader"),
+            cost(self.multicast_groups, 100, 400, "multicast groups"),
         ]
     }
 }

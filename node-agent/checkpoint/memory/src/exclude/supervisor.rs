@@ -1,6 +1,7 @@
 //! The seccomp supervisor thread that emulates CRIU's intercepted syscalls.
 
 use checkpoint_process::{bounded, vmas};
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::fd::{AsFd, OwnedFd};
@@ -44,7 +45,7 @@ pub fn exclude_memory(
         if let Ok(listener) = filter::install_at(&mut gate, session, criu.process.as_fd()) {
             active_flag.store(true, Ordering::Relaxed);
             let segments = segments(&excluded);
-            Supervisor { criu, listener, excluded, segments }.run();
+            Supervisor { criu, listener, excluded, segments, pagemap: Cell::default() }.run();
         }
     };
     thread::Builder::new().name("exclude-pages".to_owned()).spawn(run).map_err(InjectError::Thread)?;
@@ -64,6 +65,16 @@ struct Supervisor {
     excluded: ExcludedMemory,
     /// IDs of the shared memory segments that are excluded from CRIU's dump.
     segments: BTreeSet<u64>,
+    /// The pagemap of the last query. CRIU makes one query for each mapping.
+    pagemap: Cell<Option<Pagemap>>,
+}
+
+/// A `/proc/PID/pagemap` file that CRIU has open.
+struct Pagemap {
+    /// CRIU's descriptor.
+    fd: i32,
+    pid: i32,
+    file: File,
 }
 
 /// Returns the IDs of the shared memory segments that are excluded from CRIU's dump of any process.
@@ -110,17 +121,22 @@ impl Supervisor {
             libc::SYS_lseek => return self.handle_seek(call),
             _ => {}
         }
-        let Some((pagemap, excluded)) = self.target_pagemap(call)? else { return Ok(SyscallReply::Continue) };
-        if i64::from(call.number) == libc::SYS_ioctl {
-            self.handle_scan(call, &pagemap, excluded)
-        } else {
-            self.handle_read(call, &pagemap, excluded)
-        }
+        let Some(pagemap) = self.target_pagemap(call)? else { return Ok(SyscallReply::Continue) };
+        let reply = match self.excluded.processes.get(&pagemap.pid) {
+            Some(excluded) if i64::from(call.number) == libc::SYS_ioctl => {
+                self.handle_scan(call, &pagemap.file, excluded)
+            }
+            Some(excluded) => self.handle_read(call, &pagemap.file, excluded),
+            None => Ok(SyscallReply::Continue),
+        };
+        self.pagemap.set(Some(pagemap));
+        reply
     }
 
     /// Handles CRIU opening the `smaps` of a process whose memory is excluded from the dump: substitutes a
     /// file without the statistics that make the kernel walk every page.
     fn handle_open(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
+        self.pagemap.set(None);
         let [dir, path, ..] = call.arguments;
         let mut name = [0; filter::SMAPS_NAME.len()];
         self.criu.memory.read_exact_at(&mut name, path)?;
@@ -147,21 +163,22 @@ impl Supervisor {
         Ok(if is_excluded { SyscallReply::Returns(-i64::from(libc::ENXIO)) } else { SyscallReply::Continue })
     }
 
-    /// Returns the `/proc/PID/pagemap` file that CRIU's intercepted syscall queries, and the ranges of that
-    /// process that are excluded from the dump.
-    fn target_pagemap(&self, call: &InterceptedSyscall) -> io::Result<Option<(File, &Ranges)>> {
+    /// Returns the pagemap that CRIU's intercepted syscall queries, if any.
+    fn target_pagemap(&self, call: &InterceptedSyscall) -> io::Result<Option<Pagemap>> {
         // CRIU's forked helpers inherit the filter but have their own descriptor tables.
         if call.pid != self.criu.pid {
             return Ok(None);
         }
-        let number = i32::try_from(call.arguments[0]).map_err(io::Error::other)?;
-        let path = fs::read_link(format!("/proc/{}/fd/{number}", self.criu.pid))?;
+        let fd = i32::try_from(call.arguments[0]).map_err(io::Error::other)?;
+        // Only a pagemap is scanned, and CRIU can't have opened another without an intercepted `openat`.
+        let is_scan = i64::from(call.number) == libc::SYS_ioctl;
+        if let Some(known) = self.pagemap.take().filter(|known| is_scan && known.fd == fd) {
+            return Ok(Some(known));
+        }
+        let path = fs::read_link(format!("/proc/{}/fd/{fd}", self.criu.pid))?;
         let pid =
             path.to_str().and_then(|path| path.strip_suffix("/pagemap")?.rsplit('/').next()?.parse().ok());
-        let Some(excluded) = pid.and_then(|pid: i32| self.excluded.processes.get(&pid)) else {
-            return Ok(None);
-        };
-        Ok(Some((duplicate_fd(&self.criu.process, number)?.into(), excluded)))
+        pid.map(|pid| Ok(Pagemap { fd, pid, file: duplicate_fd(&self.criu.process, fd)?.into() })).transpose()
     }
 
     fn handle_scan(

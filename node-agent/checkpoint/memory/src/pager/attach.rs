@@ -73,6 +73,14 @@ pub(super) struct Attached {
     pub(super) eager: Ranges,
 }
 
+impl Attached {
+    /// Returns what remains to be served once the eager pages are filled.
+    pub(super) fn into_space(self, mut stored: Extents) -> (Uffd, AddressSpace) {
+        self.eager.iter().for_each(|span| drop(stored.remove(span)));
+        (self.uffd, AddressSpace::new(stored, self.registered))
+    }
+}
+
 impl RestoredProcess {
     /// Registers the restored process's address ranges that have pages in the page store with a new
     /// userfaultfd, so that a thread touching a missing page blocks until the page is filled. Shared memory
@@ -103,19 +111,14 @@ impl RestoredProcess {
 
     /// Fills the pages that must be present before the restored process runs. They must already have arrived
     /// in the page store.
-    pub(super) fn complete(
+    pub(super) fn fill_eager(
         &self,
-        attached: Attached,
+        attached: &Attached,
         stored: &ProcessPages,
         store: &UnsealedStore,
-    ) -> Result<(Uffd, AddressSpace), AttachError> {
-        let mut missing = stored.pages.clone();
+    ) -> Result<(), AttachError> {
         let memory = open_memory(self.pid).map_err(self.step("open the memory"))?;
-        for span in attached.eager.iter() {
-            self.overwrite(&memory, span, &missing, store)?;
-            missing.remove(span);
-        }
-        Ok((attached.uffd, AddressSpace::new(missing, attached.registered)))
+        attached.eager.iter().try_for_each(|span| self.overwrite(&memory, span, &stored.pages, store))
     }
 
     /// Registers the mappings that have pages in the page store with the userfaultfd. Returns the registered
