@@ -181,9 +181,7 @@ async fn serve(config: Config) -> Result<()> {
     let endpoint_resolver = endpoints::run_resolver(machine.clone(), node.clone(), catalog.clone());
     let dns_server = dns::run_server(machine.clone(), node.clone(), catalog.clone());
     let floating_ips = FloatingIps::new(&machine, &node, &contact);
-    let policy_sync = policy.run(machine.clone(), node.clone());
     let probes = probe::run_probes(Prober::new(&machine, &node, &parts.probe_locks), actor.runs());
-    let preflights = send::run_preflights(parts.source.clone(), actor.reports());
     let ActionContext { source, target, probe_locks, .. } = parts;
     let agent = AgentService {
         floating_ips: floating_ips.clone(),
@@ -202,10 +200,11 @@ async fn serve(config: Config) -> Result<()> {
     // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the agent
     // exits. Unlike `select!`, this polls only the future that was woken.
     let mut loops = FuturesUnordered::from_iter([
+        send::run_preflights(agent.source.clone(), actor.reports()).map(Ok).boxed_local(),
         actor.run().boxed_local(),
         endpoint_resolver.boxed_local(),
         dns_server.boxed_local(),
-        policy_sync.boxed_local(),
+        policy.run(agent.machine.clone(), agent.node.clone()).boxed_local(),
         floating_ips.run(catalog.clone()).boxed_local(),
         catalog.run_persist_loop().map(Ok).boxed_local(),
         serve::serve(agent.clone()).boxed_local(),
@@ -213,7 +212,6 @@ async fn serve(config: Config) -> Result<()> {
         leader::extend_leases(session).map(Ok).boxed_local(),
         images::run_reconciler(agent.images).map(Ok).boxed_local(),
         probes.map(Ok).boxed_local(),
-        preflights.map(Ok).boxed_local(),
         limit_enforcer.map(Ok).boxed_local(),
         measuring.map(Ok).boxed_local(),
         secret_updates.map(Ok).boxed_local(),

@@ -372,10 +372,7 @@ impl ObservedState {
         match event {
             InstanceEvent::Removed => drop(self.instances.remove(id)),
             InstanceEvent::RemoveFailed { message } => failed(instance, message, now_ms),
-            InstanceEvent::Started => {
-                instance.migratability = Migratability::Unknown;
-                mark_running(instance, now_ms);
-            }
+            InstanceEvent::Started => started(instance, now_ms),
             InstanceEvent::Inspected(found) => instance.migratability = found,
             InstanceEvent::HealthChanged(health_status) => instance.health = health_status,
             InstanceEvent::Resized { message } if instance.stage == InstanceStage::Running => {
@@ -471,6 +468,11 @@ fn resumed(instance: &mut Instance, now_ms: u64) {
     if !instance.exited {
         mark_running(instance, now_ms);
     }
+}
+
+fn started(instance: &mut Instance, now_ms: u64) {
+    instance.migratability = Migratability::Unknown;
+    mark_running(instance, now_ms);
 }
 
 fn mark_running(instance: &mut Instance, now_ms: u64) {

@@ -1,7 +1,7 @@
 //! Makes CRIU restore existing memfds, which already have their contents, instead of creating new ones.
 //!
 //! CRIU can inherit a memfd only by its name, which isn't unique, and would then share one file offset among all its
-//! descriptors. So the patch turns the memfd into an external regular file, which CRIU opens anew for each use.
+//! descriptors. So the patch turns the memfd into an external regular file, which CRIU reopens for each use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -296,7 +296,7 @@ fn undumpable_task_aborts_with_reason() -> Result<()> {
 }
 
 #[test]
-fn running_exec_blocks_migration() -> Result<()> {
+fn migration_waits_for_a_short_exec() -> Result<()> {
     with_cluster("exec-moves", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("counter", 1, COUNTER_SCRIPT))?;
@@ -308,14 +308,17 @@ fn running_exec_blocks_migration() -> Result<()> {
         wait::until_ok("the dry run to report the exec process", WAIT_TIMEOUT, || {
             let output = cluster.ctl_output(&dry_run, b"")?;
             let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-            ensure!(!output.status.success() && text.contains("from outside the container (exec)"), "{text}");
+            ensure!(output.status.success() && text.contains("ends `clusterctl exec` commands"), "{text}");
             Ok(())
+        })?;
+        let migration = cluster.migrate("counter-0", &target)?;
+        wait::until("the migration to wait", WAIT_TIMEOUT, || {
+            Ok(cluster.events()?.into_iter().find(|event| event.reason == "MigrationWaiting"))
         })?;
         // Closing stdin makes `cat` exit.
         drop(child.stdin.take());
-        child.wait()?;
-        wait::until_ok("the dry run to succeed", WAIT_TIMEOUT, || cluster.ctl(&dry_run).map(drop))?;
-        cluster.migrate_and_wait("counter-0", &target)?;
+        ensure!(child.wait()?.success(), "the command was ended before its grace period");
+        expect_phase(&cluster.wait_for_migration(&migration)?, "cleaned")?;
         wait_for_log_progress(cluster, "counter-0")
     })
 }

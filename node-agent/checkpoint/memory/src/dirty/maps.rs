@@ -156,6 +156,14 @@ ffffffffff600000-ffffffffff601000 --xp 00000000 00:00 0                  [vsysca
     }
 
     #[test]
+    fn system_v_segment_differs_from_memfd_with_same_inode() {
+        let id =
+            |name| segment(&format!("1000-2000 rw-s 00000000 00:01 7 {name} (deleted)"), "00:01").unwrap().id;
+        assert_eq!(id("/memfd:/SYSV"), 7);
+        assert_ne!(id("/SYSV0052e2c1"), 7);
+    }
+
+    #[test]
     fn distinguishes_shared_memory_from_files() {
         let starts = |device| -> Vec<u64> {
             let found = SHARED.lines().filter_map(|line| segment(line, device));

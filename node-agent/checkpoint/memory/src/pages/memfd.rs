@@ -107,7 +107,7 @@ impl Drop for Allocator {
 /// The main loop of the [`Allocator`]. Must not allocate heap memory.
 fn allocate(file: &File, mut procs: &File, mut requests: &UnixStream) -> io::Result<()> {
     procs.write_all(b"0")?;
-    // The OOM killer must be able to end this process, even if it spares the agent.
+    // The OOM killer must be able to end this process, even if the agent is exempt.
     let score =
         rustix::fs::open(c"/proc/self/oom_score_adj", rustix::fs::OFlags::WRONLY, rustix::fs::Mode::empty())?;
     rustix::io::write(score, b"1000")?;
