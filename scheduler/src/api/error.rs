@@ -47,7 +47,7 @@ fn reason(refusal: &Refusal) -> Reason {
         R::SecretExists { .. } | R::CheckpointExists { .. } | R::WorkloadExists { .. } => {
             Reason::AlreadyExists
         }
-        R::EtagMismatch { .. } => Reason::EtagMismatch,
+        R::EtagMismatch { .. } | R::ReportsChanged => Reason::EtagMismatch,
         R::Stale { .. } | R::SessionExpired { .. } => Reason::Conflict,
         R::SecretInUse { .. }
         | R::ImageInUse { .. }
@@ -97,7 +97,6 @@ fn reason(refusal: &Refusal) -> Reason {
         R::ClusterOnHold => Reason::ClusterOnHold,
         R::ClusterNotOnHold => Reason::ClusterNotOnHold,
         R::NodesMissing { .. } => Reason::NodesMissing,
-        R::ReportsChanged => Reason::EtagMismatch,
     }
 }
 
